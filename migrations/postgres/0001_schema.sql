@@ -154,7 +154,7 @@ CREATE TABLE work_item (
     action                BIGINT,
     journal_bytes         BIGINT NOT NULL DEFAULT 0,
     input_bytes           BIGINT NOT NULL DEFAULT 0,
-    pending_steps         BIGINT NOT NULL DEFAULT 0,
+    woken                 BIGINT NOT NULL DEFAULT 0,
     ready_tenant          TEXT COLLATE "C" GENERATED ALWAYS AS (
         CASE WHEN state = 1 THEN tenant ELSE '' END
     ) STORED,
@@ -197,7 +197,9 @@ CREATE TABLE work_item_read (
 CREATE TABLE step (
     work_item_id     BYTEA NOT NULL,
     number           BIGINT NOT NULL,
-    round_start      BIGINT NOT NULL,
+    started_after    BIGINT NOT NULL,
+    completion       BIGINT,
+    request_digest   BYTEA NOT NULL,
     message_id       BYTEA NOT NULL,
     idempotency_key  BYTEA NOT NULL,
     retries          BIGINT NOT NULL,
@@ -207,6 +209,7 @@ CREATE TABLE step (
     path             TEXT NOT NULL,
     report_uncertain BIGINT NOT NULL,
     finished_at      BIGINT,
+    outcome_bytes    BIGINT NOT NULL,
     error_kind       TEXT COLLATE "C",
     error            TEXT,
     status           BIGINT,

@@ -203,8 +203,8 @@ CREATE TABLE work_item (
     journal_bytes         INTEGER NOT NULL DEFAULT 0,
     -- Size of its `flow_input`, and of the reads that `journal_bytes` does not include.
     input_bytes           INTEGER NOT NULL DEFAULT 0,
-    -- Number of steps that a waiting item waits for. 0 in all other states.
-    pending_steps         INTEGER NOT NULL DEFAULT 0,
+    -- 1 if a step finished while the item was processing, so that it must not start to wait.
+    woken                 INTEGER NOT NULL DEFAULT 0,
     -- Groups ready rows by tenant in the claim index. Delayed and processing rows stay in time order.
     ready_tenant          TEXT AS (CASE WHEN state = 1 THEN tenant ELSE '' END) VIRTUAL,
     waiting_source        INTEGER AS (CASE WHEN state = 0 THEN source_lane_id END) VIRTUAL,
@@ -257,12 +257,15 @@ CREATE TABLE work_item_read (
     records BLOB NOT NULL
 ) STRICT;
 
--- The journal: the requests that a WorkItem's flow has awaited, and their outcomes.
+-- The journal: the requests that a WorkItem's flow has started, and their outcomes.
 CREATE TABLE step (
     work_item_id     BLOB NOT NULL,
     number           INTEGER NOT NULL,
-    -- Number of the first step that was awaited together with this one.
-    round_start      INTEGER NOT NULL,
+    -- Number of completions that the flow had received when it started this step.
+    started_after    INTEGER NOT NULL,
+    -- Order in which the flow received the outcome. NULL until something that depends on it is stored.
+    completion       INTEGER,
+    request_digest   BLOB NOT NULL,
     message_id       BLOB NOT NULL,
     idempotency_key  BLOB NOT NULL,
     retries          INTEGER NOT NULL,
@@ -273,6 +276,7 @@ CREATE TABLE step (
     report_uncertain INTEGER NOT NULL,
     -- NULL while the step is outstanding. Afterwards it has either an error or a response.
     finished_at      INTEGER,
+    outcome_bytes    INTEGER NOT NULL,
     error_kind       TEXT,
     error            TEXT,
     status           INTEGER,

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use data_encoding::BASE64;
 use forebay_core::model::event::Header;
 use forebay_core::model::ids::{EventId, MessageId};
+use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::GenerationNumber;
-use forebay_core::model::step::JournalEntry;
 use forebay_core::model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -138,10 +138,10 @@ pub struct StoredEvent {
     pub timer_id: Option<MessageId>,
 }
 
-impl From<JournalEntry> for Response {
-    fn from(step: JournalEntry) -> Self {
-        let at = Some(step.finished_at);
-        match step.outcome {
+impl From<(StepOutcome, Timestamp)> for Response {
+    fn from((outcome, at): (StepOutcome, Timestamp)) -> Self {
+        let at = Some(at);
+        match outcome {
             Ok(response) => Self {
                 status: Some(response.status),
                 at,

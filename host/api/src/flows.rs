@@ -127,13 +127,14 @@ pub struct StateDetail {
     pub value: Body,
 }
 
-impl From<journal::Journal> for Journal {
-    fn from(journal: journal::Journal) -> Self {
-        let (state, settings) = journal.input.map_or((None, None), |input| (input.state, input.settings));
+impl Journal {
+    /// Describes the input that a run recorded, and some of its steps.
+    pub fn new(input: Option<journal::RecordedInput>, steps: Vec<journal::Step>) -> Self {
+        let (state, settings) = input.map_or((None, None), |input| (input.state, input.settings));
         Self {
             state: state.as_deref().map(Body::complete),
             settings: settings.as_deref().cloned().unwrap_or_default(),
-            steps: journal.steps.into_iter().map(Into::into).collect(),
+            steps: steps.into_iter().map(Into::into).collect(),
         }
     }
 }

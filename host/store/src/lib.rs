@@ -61,6 +61,7 @@ pub use engine::timeouts::TransactionTimeouts;
 pub use engine::url::DatabaseUrl;
 pub use engine::witness::Witness;
 pub use error::StoreError;
+pub use flows::shortcut::{Continuation, HeldOutcome, LocalLanes, ResidentRuns, Shortcut, StepClaims};
 pub use flows::{FlowQuery, LoadedFlows, RecordedTick, ScheduleId, ScheduleStatus};
 use forebay_platform::env::{self, Env};
 use futures_util::future::BoxFuture;

@@ -23,7 +23,7 @@ impl RunOutcome {
         match self {
             Self::Ignored { reason } => Some(ignored_digest(reason)),
             Self::Completed(output) => Some(output.digest()),
-            Self::Suspended { .. } | Self::RetryStep { .. } => None,
+            Self::Unanswered | Self::RetryStep { .. } => None,
         }
     }
 }

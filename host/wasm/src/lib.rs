@@ -18,13 +18,13 @@ mod failure;
 mod forward;
 mod generation;
 mod imports;
-mod journal;
 mod limits;
 mod long_calls;
 mod manifest;
 mod output;
 mod package;
 mod reads;
+mod run;
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;
 #[cfg(test)]
@@ -42,7 +42,6 @@ use forebay_core::model::event::{Event, Header};
 use forebay_core::model::message::DueAction;
 use forebay_core::model::names::{DestinationName, PackName};
 use forebay_core::model::pack::{GenerationNumber, Manifest};
-use forebay_core::model::step::{JournalEntry, StepRequest};
 use forebay_core::model::time::Timestamp;
 
 pub use self::build::{
@@ -58,6 +57,7 @@ pub use self::long_calls::long_calls_max;
 pub use self::manifest::{MANIFEST_SCHEMA, PRESETS, latest_tick, next_tick, parse_manifest, verify_names};
 pub use self::package::PACK_BYTES_MAX;
 pub use self::reads::{DecodedRecords, ReadContext, ReadRequest, replay_reads};
+pub use self::run::{Instance, JournalSource, Run, Segment, SegmentEnd};
 pub use self::waiting::{WaitingCalls, WaitingGuard};
 
 /// Configuration of a [`GuestHost`].
@@ -65,8 +65,10 @@ pub use self::waiting::{WaitingCalls, WaitingGuard};
 pub struct GuestOptions {
     /// Directory of the compilation cache. Must be owned by the host's user.
     pub cache_dir: PathBuf,
-    /// Maximum number of live instances. Further calls wait.
+    /// Maximum number of instances that are executing. Further calls wait.
     pub instances_max: u32,
+    /// Maximum number of instances that wait for a step, in addition.
+    pub parked_max: u32,
     /// Maximum number of calls running past their first epoch tick. Should be less than the number of guest threads.
     pub long_calls_max: usize,
     /// Largest memory limit that a manifest may request, in bytes.
@@ -93,14 +95,14 @@ pub struct Invocation<'a> {
     pub state: Option<&'a [u8]>,
     /// The tenant's overrides of the manifest's settings.
     pub settings: Option<&'a Arc<BTreeMap<String, String>>>,
-    /// Finished steps.
-    pub journal: &'a [JournalEntry],
+    /// Whether an earlier execution has passed the first await, and so has written the log lines before it.
+    pub is_replay: bool,
 }
 
 impl<'a> Invocation<'a> {
-    /// Creates an invocation with no timer, state, overrides or finished steps.
+    /// Creates an invocation of a new run with no timer, state or overrides.
     pub fn new(event: &'a Event, attempt: u32) -> Self {
-        Self { event, attempt, timer: None, state: None, settings: None, journal: &[] }
+        Self { event, attempt, timer: None, state: None, settings: None, is_replay: false }
     }
 
     /// Returns the time on the guest's clock before the first step.
@@ -119,13 +121,8 @@ pub enum RunOutcome {
     },
     /// The flow finished.
     Completed(FlowOutput),
-    /// The flow awaits steps that are not in its journal.
-    Suspended {
-        /// Index of the first of `steps`. Inherited journal entries from this index on are obsolete.
-        first: u32,
-        /// Requests to send concurrently. Never empty.
-        steps: Vec<StepRequest>,
-    },
+    /// A dry run or a simulation has no response for the steps that the flow awaits. A guest never returns this.
+    Unanswered,
     /// The flow declared one of the responses that it received last to be retryable.
     RetryStep {
         /// Index of the step in the journal.
@@ -148,7 +145,7 @@ pub struct FlowOutput {
     pub timers: Vec<TimerChange>,
     /// Change to the source's state.
     pub state: StateChange,
-    /// Number of journal entries that the flow used.
+    /// Number of steps that the flow started.
     pub steps: u32,
 }
 

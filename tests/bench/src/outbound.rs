@@ -201,6 +201,7 @@ impl TimelineHarness {
                             changes: None,
                         },
                         followers: Vec::new(),
+                        shortcut: Default::default(),
                         successor: None,
                         now: env.now(),
                     }

@@ -207,6 +207,7 @@ impl Queue {
                 epoch: item.epoch,
                 disposition: disposition.clone(),
                 followers: Vec::new(),
+                shortcut: Default::default(),
                 successor: None,
                 now: self.env.now(),
             })

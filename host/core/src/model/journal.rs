@@ -1,9 +1,10 @@
-//! The stored journal of a WorkItem, and the decisions about which steps to send.
+//! The stored journal of a WorkItem: the steps that its flow started, their outcomes and the order of their completions.
 //!
-//! A flow awaits its steps in *rounds*: one step, or several joined ones. It resumes when the whole round has finished.
-//!
-//! The replay of a dead WorkItem starts with a copy of its parent's steps. They are tentative until the replay first
-//! suspends, which discards those that it has not asked for. From then on the flow must repeat every request exactly.
+//! Steps are *numbered* in the order in which the flow starts them. An outcome can be recorded at any time and by any
+//! host. It gets its *position* only when an execution hands it to the flow, and that position is stored with the first
+//! thing that can depend on it: a later step, or the result of the run. [`Cursor`] makes these decisions.
+
+mod cursor;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,33 +13,34 @@ use std::time::Duration;
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
+pub use self::cursor::{Cursor, Next, Origin, StartError};
 use super::event::Header;
 use super::ids::{MessageId, WorkItemId};
 use super::message::{Lifecycle, MessageState, NewMessage};
 use super::reading::Reading;
-use super::retry::RetryPolicy;
-use super::step::{JournalEntry, StepCall, StepError, StepErrorKind, StepRequest, StepResponse, StepTag};
+use super::step::{StepCall, StepError, StepErrorKind, StepRequest, StepResponse, StepTag};
 use super::time::Timestamp;
 
-/// Paces the retries that a flow requests. Without a requested delay they span one to two hours.
-const FLOW_RETRY: RetryPolicy =
-    RetryPolicy { initial: Duration::from_millis(250), max: Duration::from_secs(600), failures_max: 24 };
+/// Maximum number of steps in one page of a journal.
+pub const PAGE_STEPS: u32 = 256;
 
-/// Upper bound of the delay that a flow can request. GitHub's rate limit resets hourly.
-const FLOW_RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
+/// A page includes the outcomes of at most this many bytes. Larger ones are read when the flow needs them.
+pub const PAGE_OUTCOME_BYTES_MAX: u64 = 8 * 1_024;
 
 /// The result of a step, as the flow receives it.
 pub type StepOutcome = Result<StepResponse, StepError>;
 
-/// Everything besides the Event that is needed to run a WorkItem again with the same result.
+/// What a WorkItem has recorded besides its steps.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Journal {
+pub struct JournalHead {
     /// Recorded when the flow first suspends, or when it ends after seeing state or settings.
     pub input: Option<RecordedInput>,
     /// Recorded batch reads.
     pub readings: Vec<Reading>,
-    /// Steps, indexed by their number.
-    pub steps: Vec<Step>,
+    /// The number of completions that preceded the last successful step. Only known while `input` is `None`.
+    pub handled: u32,
+    /// The first page of steps.
+    pub steps: Vec<StepEntry>,
 }
 
 /// The mutable inputs of a flow, as its first run saw them. Resumptions and previews see the same values.
@@ -55,10 +57,12 @@ pub struct RecordedInput {
 /// A request of a flow and, once it has finished, its outcome.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
-    /// Position in the journal, starting at 0.
+    /// Order in which the flow started the step, from 0.
     pub number: u32,
-    /// Number of the first step of the round.
-    pub round: u32,
+    /// Number of completions that the flow had received when it started the step.
+    pub started_after: u32,
+    /// Order in which the flow received the outcome, from 0. `None` until something that depends on it is stored.
+    pub position: Option<u32>,
     /// The message that carries the request. A retry that the flow requests is a new message.
     pub message: MessageId,
     /// ID of the first message that carried the request.
@@ -69,19 +73,64 @@ pub struct Step {
     pub inherited: bool,
     /// The request.
     pub request: StepRequest,
-    /// The outcome and the time at which it was recorded.
+    /// The outcome and the time at which it arrived.
     pub finished: Option<(StepOutcome, Timestamp)>,
 }
 
-/// Changes to a journal.
+/// What a replay needs to know about a [`Step`]. Its size is bounded, whatever the size of the step.
 #[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StepEntry {
+    /// See [`Step::number`].
+    pub number: u32,
+    /// See [`Step::position`].
+    pub position: Option<u32>,
+    /// See [`Step::message`].
+    pub message: MessageId,
+    /// See [`Step::idempotency_key`].
+    pub idempotency_key: MessageId,
+    /// See [`StepRequest::digest`].
+    pub request_digest: [u8; 32],
+    /// `None` while the step is outstanding.
+    pub finished: Option<Finished>,
+}
+
+/// The end of a step, as a [`StepEntry`] describes it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Finished {
+    /// Time at which the outcome arrived.
+    pub at: Timestamp,
+    /// Status of the response, if there is one.
+    pub status: Option<u16>,
+    /// See [`outcome_bytes`].
+    pub bytes: u64,
+    /// The outcome, if it is in memory.
+    pub outcome: Option<StepOutcome>,
+}
+
+/// An outcome that is handed to the flow.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Completion {
+    /// Number of the step.
+    pub number: u32,
+    /// Its result.
+    pub outcome: StepOutcome,
+    /// Time at which the outcome arrived. The guest's clock advances to it.
+    pub at: Timestamp,
+}
+
+/// Changes to a journal.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct JournalUpdate {
     /// If set, the steps from this number on are deleted.
     pub truncate: Option<u32>,
     /// Steps to insert or replace.
     pub steps: Vec<Step>,
-    /// Size of the journal after the update, including its batch reads.
-    pub bytes: u64,
+    /// New positions of other steps, by number.
+    pub positions: Vec<(u32, Option<u32>)>,
+    /// Change of the journal's size, which includes its batch reads.
+    pub bytes: i64,
+    /// Whether a suspending flow can continue without another outcome.
+    pub can_continue: bool,
 }
 
 /// The WorkItem whose steps are being sent, and its limits.
@@ -97,109 +146,29 @@ pub struct StepContext {
     pub now: Timestamp,
 }
 
-impl Journal {
-    /// Returns the leading finished steps, for a dry run of a finished WorkItem.
-    pub fn entries(&self) -> Vec<JournalEntry> {
-        self.steps.iter().map_while(|step| step.entry(step.inherited)).collect()
-    }
+/// When a step's message is due.
+#[derive(Debug, Clone, Copy, Default)]
+struct Pacing {
+    delay: Duration,
+    /// Whether the whole lane waits that long.
+    throttles_lane: bool,
+}
 
-    /// Returns the entries from which the next execution of an unfinished WorkItem is answered.
-    pub fn entries_to_resume(&self) -> Vec<JournalEntry> {
-        let is_tentative = self.input.is_none();
-        let length = if is_tentative { self.reusable_prefix() } else { self.steps.len() };
-        self.steps[..length].iter().map_while(|step| step.entry(is_tentative)).collect()
-    }
-
-    /// Returns how many inherited steps a replay may reuse.
-    ///
-    /// An unsuccessful step is sent again, unless a later round succeeded. In that case the flow has handled it, as
-    /// with a 404 followed by a request that creates the resource.
-    fn reusable_prefix(&self) -> usize {
-        let last_round = self.steps.iter().rfind(|step| step.succeeded()).map_or(0, |step| step.round);
-        self.steps.iter().take_while(|step| step.number < last_round || step.succeeded()).count()
-    }
-
-    /// Starts a round whose steps are numbered from `first`. Returns the changes and the messages to wait for.
-    pub fn start_round(
-        &self,
-        context: StepContext,
-        first: u32,
-        requests: Vec<StepRequest>,
-    ) -> (JournalUpdate, Vec<NewMessage>) {
-        let (mut steps, mut length) = (Vec::new(), first);
-        for (number, request) in (first..).zip(requests) {
-            length += 1;
-            let message = context.message_id(number, 0);
-            let idempotency_key = match self.steps.get(number as usize).filter(|old| old.request == request) {
-                // The parent's step succeeded, although one that was joined with it did not.
-                Some(old) if old.succeeded() => continue,
-                // The parent's request may have taken effect.
-                Some(old) if old.response().is_none() => old.idempotency_key,
-                // A provider answers a known key with the same rejection again.
-                Some(_) | None => message,
-            };
-            let (round, retries, inherited) = (first, 0, false);
-            steps.push(Step { number, round, message, idempotency_key, retries, inherited, request, finished: None });
+impl JournalUpdate {
+    /// Makes the changes that the store makes, to all steps of a journal.
+    pub fn apply(&self, steps: &mut Vec<Step>) {
+        if let Some(length) = self.truncate {
+            steps.truncate(length as usize);
         }
-        let messages = steps.iter().map(|step| context.message(step, Duration::ZERO, None)).collect();
-        (self.update(length, steps), messages)
-    }
-
-    /// Sends a step again because the flow found its response retryable. A `delay` throttles the whole lane.
-    ///
-    /// If the retries are exhausted, the step fails and there is no message to wait for. Returns `None` if the step
-    /// has no response.
-    pub fn retry_step(
-        &self,
-        context: StepContext,
-        number: u32,
-        delay: Option<Duration>,
-        reason: &str,
-    ) -> Option<(JournalUpdate, Vec<NewMessage>)> {
-        let old = self.steps.get(number as usize).filter(|step| step.response().is_some())?;
-        let mut step = Step { retries: old.retries + 1, inherited: false, finished: None, ..old.clone() };
-        let mut messages = Vec::new();
-        if let Some(backoff) = FLOW_RETRY.delay_after(step.retries, step.idempotency_key.as_bytes()) {
-            step.message = context.message_id(number, step.retries);
-            messages.push(context.message(&step, backoff, delay.filter(|delay| !delay.is_zero())));
-        } else {
-            let message = format!("the flow found {} responses retryable: {reason}", step.retries);
-            step.finished = Some((Err(StepError { kind: StepErrorKind::Failed, message }), context.now));
-        }
-        let is_kept = |later: &&Step| self.input.is_some() || later.round <= number && later.finished.is_some();
-        let last = self.steps[number as usize..].iter().take_while(is_kept).last()?;
-        Some((self.update(last.number + 1, vec![step]), messages))
-    }
-
-    /// Discards the inherited steps that a completed flow did not use.
-    pub fn complete(&self, used: u32) -> Option<JournalUpdate> {
-        ((used as usize) < self.steps.len()).then(|| self.update(used, Vec::new()))
-    }
-
-    /// Makes the changes that the store makes for `update`.
-    pub fn apply(&mut self, update: JournalUpdate) {
-        if let Some(length) = update.truncate {
-            self.steps.truncate(length as usize);
-        }
-        for step in update.steps {
-            match self.steps.get_mut(step.number as usize) {
-                Some(replaced) => *replaced = step,
-                None => self.steps.push(step),
+        for step in &self.steps {
+            match steps.get_mut(step.number as usize) {
+                Some(replaced) => replaced.clone_from(step),
+                None => steps.push(step.clone()),
             }
         }
-    }
-
-    /// Returns the steps that have no outcome yet.
-    pub fn outstanding(&mut self) -> impl Iterator<Item = &mut Step> {
-        self.steps.iter_mut().filter(|step| step.finished.is_none())
-    }
-
-    fn update(&self, length: u32, steps: Vec<Step>) -> JournalUpdate {
-        let replaced: u64 = steps.iter().filter_map(|step| self.steps.get(step.number as usize)).map(Step::bytes).sum();
-        let total: u64 = self.steps.iter().take(length as usize).chain(&steps).map(Step::bytes).sum();
-        let truncate = ((length as usize) < self.steps.len()).then_some(length);
-        let readings: usize = self.readings.iter().flat_map(|reading| &reading.value).map(|value| value.len()).sum();
-        JournalUpdate { truncate, steps, bytes: total - replaced + readings as u64 }
+        for &(number, position) in &self.positions {
+            steps[number as usize].position = position;
+        }
     }
 }
 
@@ -209,20 +178,28 @@ impl Step {
         self.finished.as_ref()?.0.as_ref().ok()
     }
 
+    /// Returns the step's entry, with its outcome.
+    pub fn entry(&self) -> StepEntry {
+        StepEntry {
+            number: self.number,
+            position: self.position,
+            message: self.message,
+            idempotency_key: self.idempotency_key,
+            request_digest: self.request.digest(),
+            finished: self.finished.clone().map(|(outcome, at)| Finished::new(outcome, at)),
+        }
+    }
+}
+
+impl Finished {
+    /// Describes an outcome that arrived at `at`.
+    pub fn new(outcome: StepOutcome, at: Timestamp) -> Self {
+        let status = outcome.as_ref().ok().map(|response| response.status);
+        Self { at, status, bytes: outcome_bytes(&outcome), outcome: Some(outcome) }
+    }
+
     fn succeeded(&self) -> bool {
-        self.response().is_some_and(|response| response.status < 400)
-    }
-
-    fn entry(&self, inherited: bool) -> Option<JournalEntry> {
-        let (outcome, finished_at) = self.finished.clone()?;
-        Some(JournalEntry { request: self.request.clone(), outcome, finished_at, inherited })
-    }
-
-    /// Never zero, so that the size tells whether a WorkItem has a journal.
-    fn bytes(&self) -> u64 {
-        let StepRequest { method, path, headers, body, .. } = &self.request;
-        let outcome = self.finished.as_ref().map_or(0, |(outcome, _)| outcome_bytes(outcome));
-        (method.as_str().len() + path.len() + header_bytes(headers) + body.len()) as u64 + outcome
+        self.status.is_some_and(|status| status < 400)
     }
 }
 
@@ -236,11 +213,10 @@ impl StepContext {
         MessageId::new(self.now, std::array::from_fn(|index| digest[index]))
     }
 
-    fn message(self, step: &Step, backoff: Duration, throttle: Option<Duration>) -> NewMessage {
+    fn message(self, step: &Step, Pacing { delay, throttles_lane }: Pacing) -> NewMessage {
         let StepRequest { destination, method, path, content_type, headers, body, report_uncertain } =
             step.request.clone();
-        let tag = StepTag { number: step.number, report_uncertain, throttles_lane: throttle.is_some() };
-        let delay = throttle.unwrap_or(backoff).min(FLOW_RETRY_DELAY_MAX);
+        let tag = StepTag { number: step.number, report_uncertain, throttles_lane };
         NewMessage {
             id: step.message,
             destination,
@@ -264,6 +240,13 @@ pub fn outcome_bytes(outcome: &StepOutcome) -> u64 {
     outcome.as_ref().map_or(0, |response| (header_bytes(&response.headers) + response.body.len()) as u64)
 }
 
+/// Returns the number of bytes that a request adds to the journal. It is never zero, so that the size of a journal
+/// tells whether it has steps.
+pub fn request_bytes(request: &StepRequest) -> u64 {
+    let StepRequest { method, path, headers, body, .. } = request;
+    (method.as_str().len() + path.len() + header_bytes(headers) + body.len()) as u64
+}
+
 fn header_bytes(headers: &[Header]) -> usize {
     headers.iter().map(|header| header.name.len() + header.value.len()).sum()
 }
@@ -283,6 +266,3 @@ pub fn step_error(message: &Lifecycle, last_error: Option<&str>) -> StepError {
     };
     StepError { kind, message: last_error.map_or(text.to_owned(), |error| format!("{text}; last error: {error}")) }
 }
-
-#[cfg(test)]
-mod tests;

@@ -154,17 +154,17 @@ pub enum ImportName {
 /// Resource limits of one guest call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GuestLimits {
-    /// Fuel budget; roughly one unit per wasm instruction.
+    /// Fuel budget between two awaits; roughly one unit per wasm instruction.
     pub fuel: u64,
     /// Total size of all linear memories, in bytes.
     pub memory_bytes: u64,
-    /// Total wall-clock time for `prepare`, batch reads and `run`.
+    /// Wall-clock time between two awaits. The time until the first one includes `prepare` and batch reads.
     pub deadline: Duration,
     /// Total output size, in bytes.
     pub output_bytes: u64,
     /// Maximum number of messages emitted by one `run`.
     pub messages: u32,
-    /// Log output per call, in bytes. The excess is dropped and counted.
+    /// Log output between two awaits, in bytes. The excess is dropped and counted.
     pub log_bytes: u64,
     /// Maximum concurrent calls per generation and host. Further calls wait.
     pub concurrency: u32,
@@ -188,9 +188,9 @@ impl GuestLimits {
         messages: 256,
         log_bytes: 64 * 1024,
         concurrency: 1_024,
-        steps: 100,
+        steps: 100_000,
         response_bytes: 1024 * 1024,
-        journal_bytes: 8 * 1024 * 1024,
+        journal_bytes: 256 * 1024 * 1024,
         flow_age: Duration::from_secs(7 * 86_400),
     };
 }

@@ -1,12 +1,12 @@
-//! Steps: HTTP requests that a flow awaits, and the journal of their outcomes.
+//! Steps: HTTP requests that a flow awaits, and their outcomes.
 
 use bytes::Bytes;
 use http::Method;
 use macro_rules_attribute::apply;
+use sha2::{Digest, Sha256};
 
 use super::event::Header;
 use super::names::DestinationName;
-use super::time::Timestamp;
 use crate::named_enum;
 
 /// A validated request of a flow. It contains no credentials.
@@ -26,6 +26,21 @@ pub struct StepRequest {
     pub body: Bytes,
     /// Whether an uncertain attempt ends the step with [`StepErrorKind::Uncertain`] instead of being repeated.
     pub report_uncertain: bool,
+}
+
+impl StepRequest {
+    /// Returns the digest by which a replay recognizes the request. Journals store it, so it must never change.
+    pub fn digest(&self) -> [u8; 32] {
+        let Self { destination, method, path, content_type, headers, body, report_uncertain } = self;
+        let fixed = [destination.as_str(), method.as_str(), path, content_type].map(str::as_bytes);
+        let headers = headers.iter().flat_map(|header| [header.name.as_bytes(), &header.value]);
+        let mut digest = Sha256::new_with_prefix([u8::from(*report_uncertain)]);
+        for part in fixed.into_iter().chain([&body[..]]).chain(headers) {
+            digest.update((part.len() as u64).to_be_bytes());
+            digest.update(part);
+        }
+        digest.finalize().into()
+    }
 }
 
 /// Marks a message as a step. Holds what the timeline needs to know about it.
@@ -85,18 +100,4 @@ pub enum StepErrorKind {
     Cancelled,
     /// The response exceeds the pack's limit.
     TooLarge,
-}
-
-/// A finished step. A journal lists them in the order in which the flow requested them.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct JournalEntry {
-    /// The flow's request.
-    pub request: StepRequest,
-    /// The result that the flow receives.
-    pub outcome: Result<StepResponse, StepError>,
-    /// Time at which the outcome was recorded. The guest's clock advances to it.
-    pub finished_at: Timestamp,
-    /// Whether the entry comes from another run of the event. If the flow makes a different request, an inherited entry
-    /// is discarded with all later ones, whereas the flow's own entry proves non-determinism.
-    pub inherited: bool,
 }

@@ -294,7 +294,7 @@ impl Engine {
             status: result.status(),
             error: result.error(),
             trace: Some(AttemptTrace { duration_ms: elapsed.as_millis() as u64, response }),
-            step_outcome,
+            step_outcome: step_outcome.map(|outcome| (outcome, finished_at)),
         };
         if let Some(error) = &record.error
             && self.failure_log.should_log(started_at + elapsed)

@@ -53,6 +53,7 @@ impl UnconfirmedClaims {
                             epoch,
                             disposition,
                             followers: Vec::new(),
+                            shortcut: Default::default(),
                             successor: None,
                             now,
                         };

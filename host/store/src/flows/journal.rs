@@ -3,53 +3,68 @@
 //! A step has its own copy of the request, because its message may be deleted before its WorkItem.
 //! `work_item.journal_bytes` is nonzero exactly if the item has steps, so a claim reveals whether to load them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use forebay_core::model::event::Header;
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::journal::{Journal, JournalUpdate, RecordedInput, Step, StepOutcome};
+use forebay_core::model::journal::{
+    Finished, JournalHead, JournalUpdate, PAGE_OUTCOME_BYTES_MAX, PAGE_STEPS, RecordedInput, Step, StepEntry,
+    StepOutcome, outcome_bytes,
+};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::step::{StepError, StepRequest, StepResponse};
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 
+use super::resume::FinishedStep;
 use crate::engine::{Query, ReadBatch, ReadHandle, ReadResults, Row, columns, from_row, query};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
 const STEPS: &str = "
-    SELECT work_item_id, number, retries, inherited, round_start, message_id, idempotency_key, destination, method,
+    SELECT number, retries, inherited, started_after, completion, message_id, idempotency_key, destination, method,
         path, content_type, request_headers, request_body, report_uncertain, finished_at, error_kind, error, status,
         response_headers, response_body
-    FROM {batch} {join} step ON work_item_id = :id";
+    FROM step WHERE work_item_id = :id AND number >= :start AND number < :end ORDER BY number";
 
-pub(super) const OUTCOMES: &str = "
-    SELECT message_id, finished_at, error_kind, error, status, response_headers, response_body
-    FROM {batch} {join} step ON work_item_id = :id AND number = :number";
+const ENTRIES: &str = "
+    SELECT work_item_id, number, completion, message_id, idempotency_key, request_digest, finished_at, outcome_bytes,
+        error_kind, error, status,
+        CASE WHEN outcome_bytes <= :bytes_max THEN response_headers END AS response_headers,
+        CASE WHEN outcome_bytes <= :bytes_max THEN response_body END AS response_body
+    FROM {batch} {join} step ON work_item_id = :id AND number >= :start AND number < :end";
 
-const INPUTS: &str = "
+const HEADS: &str = "
     SELECT work_item.id, flow_input.started_at, flow_input.document, flow_input.settings, work_item_read.total,
-        work_item_read.bytes, work_item_read.records
+        work_item_read.bytes, work_item_read.records,
+        CASE WHEN flow_input.started_at IS NULL THEN (
+            SELECT max(started_after) FROM step WHERE step.work_item_id = work_item.id AND step.status < 400)
+        END AS handled
     FROM {batch} {join} work_item ON work_item.id = :id
     LEFT JOIN flow_input ON flow_input.work_item_id = work_item.id
     LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal";
 
 const SET_STEP: &str = "
-    INSERT INTO step (work_item_id, number, retries, inherited, round_start, message_id, idempotency_key, destination,
-        method, path, content_type, request_headers, request_body, report_uncertain, finished_at, error_kind, error,
-        status, response_headers, response_body)
+    INSERT INTO step (work_item_id, number, retries, inherited, started_after, completion, request_digest, message_id,
+        idempotency_key, destination, method, path, content_type, request_headers, request_body, report_uncertain,
+        finished_at, outcome_bytes, error_kind, error, status, response_headers, response_body)
     VALUES {batch}
     ON CONFLICT (work_item_id, number) DO UPDATE
-    SET retries = excluded.retries, inherited = excluded.inherited, round_start = excluded.round_start,
-        message_id = excluded.message_id, idempotency_key = excluded.idempotency_key,
-        destination = excluded.destination, method = excluded.method, path = excluded.path,
-        content_type = excluded.content_type, request_headers = excluded.request_headers,
+    SET retries = excluded.retries, inherited = excluded.inherited, started_after = excluded.started_after,
+        completion = excluded.completion, request_digest = excluded.request_digest, message_id = excluded.message_id,
+        idempotency_key = excluded.idempotency_key, destination = excluded.destination, method = excluded.method,
+        path = excluded.path, content_type = excluded.content_type, request_headers = excluded.request_headers,
         request_body = excluded.request_body, report_uncertain = excluded.report_uncertain,
-        finished_at = excluded.finished_at, error_kind = excluded.error_kind, error = excluded.error,
-        status = excluded.status, response_headers = excluded.response_headers, response_body = excluded.response_body";
+        finished_at = excluded.finished_at, outcome_bytes = excluded.outcome_bytes, error_kind = excluded.error_kind,
+        error = excluded.error, status = excluded.status, response_headers = excluded.response_headers,
+        response_body = excluded.response_body";
+
+const SET_POSITION: &str = "
+    UPDATE step {index:PRIMARY} SET completion = :completion FROM {batch} WHERE work_item_id = :id AND number = :number";
 
 const INSERT_INPUT: &str = "INSERT INTO flow_input (work_item_id, started_at, document, settings) VALUES {batch}";
 
@@ -58,12 +73,12 @@ const SET_SIZE: &str = "UPDATE work_item {index:work_item_id} SET journal_bytes 
 const TRUNCATE: &str = "DELETE FROM step WHERE work_item_id = :id AND number >= :length";
 
 const INHERIT: &str = "
-    INSERT INTO step (work_item_id, number, retries, inherited, round_start, message_id, idempotency_key, destination,
-        method, path, content_type, request_headers, request_body, report_uncertain, finished_at, error_kind, error,
-        status, response_headers, response_body)
-    SELECT :child, number, 0, 1, round_start, message_id, idempotency_key, destination,
-        method, path, content_type, request_headers, request_body, report_uncertain, finished_at, error_kind, error,
-        status, response_headers, response_body
+    INSERT INTO step (work_item_id, number, retries, inherited, started_after, completion, request_digest, message_id,
+        idempotency_key, destination, method, path, content_type, request_headers, request_body, report_uncertain,
+        finished_at, outcome_bytes, error_kind, error, status, response_headers, response_body)
+    SELECT :child, number, 0, 1, started_after, completion, request_digest, message_id,
+        idempotency_key, destination, method, path, content_type, request_headers, request_body, report_uncertain,
+        finished_at, outcome_bytes, error_kind, error, status, response_headers, response_body
     FROM step AS parent WHERE parent.work_item_id = :parent";
 
 const OUTSTANDING: &str = "
@@ -75,51 +90,91 @@ const DELETE_STEPS: &str = "DELETE FROM step WHERE work_item_id IN {batch}";
 const DELETE_INPUT: &str = "DELETE FROM flow_input WHERE work_item_id IN {batch}";
 
 impl Store {
-    /// Returns the journal of a WorkItem, which is empty if the item recorded nothing or does not exist.
-    pub async fn journal(&self, id: WorkItemId) -> Result<Journal, StoreError> {
+    /// Returns the head of a WorkItem's journal, which is empty if the item recorded nothing or does not exist.
+    pub async fn journal_head(&self, id: WorkItemId) -> Result<JournalHead, StoreError> {
         let mut pooled = self.read_connection().await?;
         let mut connection = pooled.connection();
         let mut reads = ReadBatch::default();
-        let journals = JournalReads::push(&mut reads, vec![id]);
-        Ok(journals.decode(&reads.fetch(&mut connection).await?)?.remove(&id).unwrap_or_default())
+        let heads = HeadReads::push(&mut reads, vec![id]);
+        Ok(heads.decode(&reads.fetch(&mut connection).await?)?.remove(&id).unwrap_or_default())
+    }
+
+    /// Returns the entries of the steps `numbers`, and the page that begins at step `start`. Takes one round trip.
+    pub async fn journal_entries(
+        &self,
+        id: WorkItemId,
+        numbers: &[u32],
+        start: u32,
+    ) -> Result<(Vec<StepEntry>, Vec<StepEntry>), StoreError> {
+        let mut pooled = self.read_connection().await?;
+        let mut connection = pooled.connection();
+        let mut reads = ReadBatch::default();
+        // These can be many, so only the first ones include their outcomes.
+        let selected = reads.add((0..).zip(numbers).map(|(index, &number)| {
+            let bytes_max = if index < PAGE_STEPS { PAGE_OUTCOME_BYTES_MAX } else { 0 };
+            query!(ENTRIES, id, start = number, end = number + 1, bytes_max)
+        }));
+        let page = reads.add(page(id, start));
+        let results = reads.fetch(&mut connection).await?;
+        let mut page: Vec<StepEntry> = results.read(page)?;
+        page.sort_unstable_by_key(|entry| entry.number);
+        Ok((results.read(selected)?, page))
+    }
+
+    /// Returns the steps of a WorkItem whose numbers are in `numbers`, in order. Each can have several megabytes.
+    pub async fn steps(&self, id: WorkItemId, numbers: Range<u32>) -> Result<Vec<Step>, StoreError> {
+        self.query_all(query!(STEPS, id, start = numbers.start, end = numbers.end)).await
     }
 }
 
-/// Journal queries that were added to a [`ReadBatch`].
-pub(super) struct JournalReads {
-    inputs: ReadHandle,
-    steps: ReadHandle,
+fn page(id: WorkItemId, start: u32) -> Query {
+    query!(ENTRIES, id, start, end = start + PAGE_STEPS, bytes_max = PAGE_OUTCOME_BYTES_MAX)
 }
 
-impl JournalReads {
+/// Queries for the heads of journals that were added to a [`ReadBatch`].
+pub(super) struct HeadReads {
+    heads: ReadHandle,
+    pages: ReadHandle,
+}
+
+impl HeadReads {
     pub(super) fn push(reads: &mut ReadBatch, ids: Vec<WorkItemId>) -> Self {
-        let inputs = reads.add(ids.iter().map(|&id| query!(INPUTS, id)));
-        Self { inputs, steps: reads.add(ids.iter().map(|&id| query!(STEPS, id))) }
+        let heads = reads.add(ids.iter().map(|&id| query!(HEADS, id)));
+        Self { heads, pages: reads.add(ids.iter().map(|&id| page(id, 0))) }
     }
 
-    pub(super) fn decode(self, results: &ReadResults) -> Result<HashMap<WorkItemId, Journal>, sqlx::Error> {
-        let mut journals: HashMap<_, _> = results.read_with(self.inputs, decode_input)?.into_iter().collect();
-        let mut steps: Vec<(WorkItemId, Step)> = results.read_with(self.steps, columns!(work_item_id, step))?;
-        steps.sort_unstable_by_key(|(_, step)| step.number);
-        for (id, step) in steps {
-            journals.entry(id).or_default().steps.push(step);
+    pub(super) fn decode(self, results: &ReadResults) -> Result<HashMap<WorkItemId, JournalHead>, sqlx::Error> {
+        let mut heads: HashMap<_, _> = results.read_with(self.heads, decode_head)?.into_iter().collect();
+        let mut entries: Vec<(WorkItemId, StepEntry)> = results.read_with(self.pages, columns!(work_item_id, entry))?;
+        entries.sort_unstable_by_key(|(_, entry)| entry.number);
+        for (id, entry) in entries {
+            heads.entry(id).or_default().steps.push(entry);
         }
-        Ok(journals)
+        Ok(heads)
     }
 }
 
-/// Records inputs and applies journal updates. The caller must lock the WorkItems and set their `journal_bytes`.
+/// Records inputs and outcomes, and applies journal updates. The caller must lock the WorkItems and set their
+/// `journal_bytes`.
 pub(super) fn write(
     tx: &mut Transaction<'_>,
     inputs: Vec<(WorkItemId, RecordedInput)>,
+    finished: Vec<FinishedStep>,
     updates: Vec<(WorkItemId, JournalUpdate)>,
 ) {
-    let mut steps = Vec::new();
+    let (mut steps, mut positions) = (Vec::new(), BTreeMap::new());
     for (id, update) in updates {
         tx.connection.buffer(update.truncate.map(|length| query!(TRUNCATE, id, length)));
         steps.extend(update.steps.into_iter().map(|step| set_step(id, step)));
+        positions.extend(update.positions.into_iter().map(|(number, position)| ((id, number), position)));
     }
     tx.connection.buffer(inputs.into_iter().map(|(id, input)| insert_input(id, input)));
+    tx.connection.buffer(finished.into_iter().map(|step| {
+        let position = positions.remove(&(step.work_item, step.number)).flatten();
+        step.record(position)
+    }));
+    tx.connection
+        .buffer(positions.into_iter().map(|((id, number), completion)| query!(SET_POSITION, id, number, completion)));
     tx.connection.buffer(steps);
 }
 
@@ -169,7 +224,7 @@ fn insert_input(work_item_id: WorkItemId, input: RecordedInput) -> Query {
     )
 }
 
-fn decode_input(row: &Row) -> Result<(WorkItemId, Journal), sqlx::Error> {
+fn decode_head(row: &Row) -> Result<(WorkItemId, JournalHead), sqlx::Error> {
     let state = row.get("document")?;
     let pair = |header: Header| (header.name, String::from_utf8_lossy(&header.value).into_owned());
     let settings: Option<Vec<Header>> = row.get("settings")?;
@@ -180,7 +235,8 @@ fn decode_input(row: &Row) -> Result<(WorkItemId, Journal), sqlx::Error> {
         RecordedReads::Retained(readings) => readings,
         RecordedReads::TooLarge { .. } => Vec::new(),
     };
-    Ok((row.get("id")?, Journal { input, readings, steps: Vec::new() }))
+    let handled = row.get::<Option<u32>>("handled")?.unwrap_or(0);
+    Ok((row.get("id")?, JournalHead { input, readings, handled, steps: Vec::new() }))
 }
 
 fn set_step(work_item_id: WorkItemId, step: Step) -> Query {
@@ -193,7 +249,9 @@ fn set_step(work_item_id: WorkItemId, step: Step) -> Query {
         number = step.number,
         retries = step.retries,
         inherited = step.inherited,
-        round_start = step.round,
+        started_after = step.started_after,
+        completion = step.position,
+        request_digest = request.digest(),
         message_id = step.message,
         idempotency_key = step.idempotency_key,
         destination = &request.destination,
@@ -204,6 +262,7 @@ fn set_step(work_item_id: WorkItemId, step: Step) -> Query {
         request_body = request.body,
         report_uncertain = request.report_uncertain,
         finished_at,
+        outcome_bytes = outcome.bytes,
         error_kind = outcome.error_kind,
         error = outcome.error,
         status = outcome.status,
@@ -212,9 +271,10 @@ fn set_step(work_item_id: WorkItemId, step: Step) -> Query {
     )
 }
 
-/// The stored form of a [`StepOutcome`]. All columns are NULL while the step is outstanding.
+/// The stored form of a [`StepOutcome`]. The default is that of an outstanding step.
 #[derive(Default)]
 pub(super) struct OutcomeColumns {
+    pub(super) bytes: u64,
     pub(super) error_kind: Option<&'static str>,
     pub(super) error: Option<String>,
     pub(super) status: Option<u16>,
@@ -224,8 +284,10 @@ pub(super) struct OutcomeColumns {
 
 impl From<StepOutcome> for OutcomeColumns {
     fn from(outcome: StepOutcome) -> Self {
+        let bytes = outcome_bytes(&outcome);
         match outcome {
             Ok(StepResponse { status, headers, body }) => Self {
+                bytes,
                 status: Some(status),
                 response_headers: Some(headers),
                 response_body: Some(body),
@@ -237,7 +299,7 @@ impl From<StepOutcome> for OutcomeColumns {
 }
 
 /// Decodes a step's outcome and its time, unless the step is outstanding.
-pub(super) fn decode_outcome(row: &Row) -> Result<Option<(StepOutcome, Timestamp)>, sqlx::Error> {
+fn decode_outcome(row: &Row) -> Result<Option<(StepOutcome, Timestamp)>, sqlx::Error> {
     let Some(finished_at) = row.get("finished_at")? else { return Ok(None) };
     let outcome = match decode_error(row)? {
         Some(error) => Err(error),
@@ -266,7 +328,8 @@ from_row!(|row| StepRequest {
 
 from_row!(|row| Step {
     number,
-    round: row.get("round_start")?,
+    started_after,
+    position: row.get("completion")?,
     message: row.get("message_id")?,
     idempotency_key,
     retries,
@@ -274,3 +337,22 @@ from_row!(|row| Step {
     request,
     finished: decode_outcome(row)?,
 });
+
+from_row!(|row| StepEntry {
+    number,
+    position: row.get("completion")?,
+    message: row.get("message_id")?,
+    idempotency_key,
+    request_digest,
+    finished: decode_finished(row)?,
+});
+
+fn decode_finished(row: &Row) -> Result<Option<Finished>, sqlx::Error> {
+    let Some(at) = row.get("finished_at")? else { return Ok(None) };
+    let outcome = match decode_error(row)? {
+        Some(error) => Some(Err(error)),
+        None if row.get::<Option<Bytes>>("response_headers")?.is_some() => Some(Ok(row.read()?)),
+        None => None,
+    };
+    Ok(Some(Finished { at, status: row.get("status")?, bytes: row.get("outcome_bytes")?, outcome }))
+}

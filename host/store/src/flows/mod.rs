@@ -7,6 +7,7 @@ pub(crate) mod columns;
 pub(crate) mod journal;
 pub(crate) mod resume;
 mod schedules;
+pub(crate) mod shortcut;
 pub(crate) mod state;
 pub(crate) mod summary;
 pub(crate) mod timers;
@@ -15,10 +16,11 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use forebay_core::model::flow::{FlowChanges, SourceId, SourceState};
 use forebay_core::model::ids::{MessageId, WorkItemId};
-use forebay_core::model::journal::{Journal, StepOutcome};
+use forebay_core::model::journal::JournalHead;
 use forebay_core::model::time::Timestamp;
 
-use self::journal::JournalReads;
+use self::journal::HeadReads;
+use self::resume::FinishedStep;
 pub use self::schedules::{RecordedTick, ScheduleId, ScheduleStatus};
 use self::state::LockedStates;
 use crate::engine::{ReadBatch, columns, query};
@@ -28,10 +30,8 @@ use crate::{Store, StoreError};
 /// Selects what [`Store::load_flows`] reads.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FlowQuery {
-    /// WorkItems whose journals to load.
+    /// WorkItems whose journals' heads to load.
     pub journals: Vec<WorkItemId>,
-    /// Steps whose outcomes to load, by WorkItem and number.
-    pub outcomes: Vec<(WorkItemId, u32)>,
     /// Distinct sources whose state to load.
     pub sources: Vec<SourceId>,
     /// Actions of timers that have fired.
@@ -41,10 +41,8 @@ pub struct FlowQuery {
 /// Result of [`Store::load_flows`].
 #[derive(Debug, Default)]
 pub struct LoadedFlows {
-    /// The journals that exist.
-    pub journals: HashMap<WorkItemId, Journal>,
-    /// The outcomes that have been recorded and their times, by the message of the step.
-    pub outcomes: HashMap<MessageId, (StepOutcome, Timestamp)>,
+    /// The heads of the journals that exist.
+    pub journals: HashMap<WorkItemId, JournalHead>,
     /// The states that exist and have not expired.
     pub states: HashMap<SourceId, SourceState>,
     /// The timers that were neither replaced nor cancelled.
@@ -60,8 +58,7 @@ impl Store {
         let mut pooled = self.read_connection().await?;
         let mut connection = pooled.connection();
         let mut reads = ReadBatch::default();
-        let journals = JournalReads::push(&mut reads, query.journals);
-        let outcomes = reads.add(query.outcomes.into_iter().map(|(id, number)| query!(journal::OUTCOMES, id, number)));
+        let journals = HeadReads::push(&mut reads, query.journals);
         let states = reads.add(
             query
                 .sources
@@ -72,11 +69,8 @@ impl Store {
         let results = reads.fetch(&mut connection).await?;
         let mut states: Vec<(SourceId, SourceState)> = results.read_with(states, columns!(source, state))?;
         states.retain(|(_, state)| state.expire_at.is_none_or(|expire_at| now < expire_at));
-        let outcomes =
-            results.read_with(outcomes, |row| Ok(Some(row.get("message_id")?).zip(journal::decode_outcome(row)?)))?;
         Ok(LoadedFlows {
             journals: journals.decode(&results)?,
-            outcomes: outcomes.into_iter().flatten().collect(),
             states: states.into_iter().collect(),
             current_timers: results.read(timers)?.into_iter().collect(),
         })
@@ -90,14 +84,15 @@ pub(crate) struct RunChanges {
     pub(crate) now: Timestamp,
 }
 
-/// Writes the changes of several runs. If two affect the same state or timer, the later one wins. `locked` must
+/// Writes the changes of several runs, and the outcomes with which they continued. If two affect the same state or timer, the later one wins. `locked` must
 /// include every state that they change.
 pub(crate) async fn write(
     tx: &mut Transaction<'_>,
     runs: Vec<RunChanges>,
+    finished: Vec<FinishedStep>,
     locked: &LockedStates,
 ) -> Result<(), sqlx::Error> {
-    let Some(now) = runs.last().map(|run| run.now) else { return Ok(()) };
+    let Some(now) = runs.last().map(|run| run.now).or(finished.last().map(|step| step.at)) else { return Ok(()) };
     let mut inputs = Vec::new();
     let mut journals = Vec::new();
     let mut states = BTreeMap::new();
@@ -109,7 +104,7 @@ pub(crate) async fn write(
         timers.extend(changes.timers);
     }
     timers::write(tx, timers, now).await?;
-    journal::write(tx, inputs, journals);
+    journal::write(tx, inputs, finished, journals);
     locked.write(tx, states);
     Ok(())
 }

@@ -135,7 +135,7 @@ const COLUMNS: [&str; 8] = [
     "SELECT ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, source_lane_id, route_lane_id,
         blockers, lane_ordinal, run_after, lease_token, epoch, attempt, failures, created_at, finished_at, ignored, note,
         failure_class, failure_message, queue_class, replayed_at, replay_of, replay_event, coalesces, projection_key,
-        projection_active_key, waiting_source, waiting_route, ready_tenant, mirror, pending_steps
+        projection_active_key, waiting_source, waiting_route, ready_tenant, mirror, woken
     FROM work_item WHERE ordinal IS NULL",
     "SELECT id, tenant, pack, kind, `key`, head, last_ordinal FROM lane WHERE id IS NULL",
     "SELECT pack, work_type, generation, state, stripe, count FROM work_item_counter WHERE pack IS NULL",

@@ -75,8 +75,8 @@ pub struct OutcomeRecord {
     pub error: Option<String>,
     /// Details for the attempt log, or `None` if the attempt is being recovered.
     pub trace: Option<AttemptTrace>,
-    /// The outcome passed to the flow, if the destination responded to a step.
-    pub step_outcome: Option<StepOutcome>,
+    /// The outcome passed to the flow, and the time of its arrival, if the destination responded to a step.
+    pub step_outcome: Option<(StepOutcome, Timestamp)>,
 }
 
 /// The payload of a message.
@@ -110,7 +110,7 @@ impl Payload {
 impl OutcomeRecord {
     /// Returns the size of the response to record in a journal.
     pub fn journal_bytes(&self) -> usize {
-        self.step_outcome.iter().flatten().map(|response| response.body.len()).sum()
+        self.step_outcome.iter().flat_map(|(outcome, _)| outcome).map(|response| response.body.len()).sum()
     }
 }
 

@@ -23,7 +23,7 @@ const SELECT_EXISTING: &str = "SELECT id FROM {batch} {join} message ON id = :id
 const INSERT: &str = "
     INSERT INTO message (ordinal, id, shard, seq, event_id, work_item_id, tenant, destination, ordering_key, due_at,
         eligible_at, expire_at, bytes, created_at, state, generation, attempt, action, action_pack, action_generation,
-        queue_class, step, event_type, queued_at)
+        queue_class, step, event_type, queued_at, admitted_at)
     VALUES {batch}";
 
 const INSERT_PAYLOAD: &str = "
@@ -44,7 +44,9 @@ pub(crate) async fn emit(
     let mut existing_ids = HashSet::new();
     // Duplicates are rare. On a server they fail the first attempt, which saves all other finishes a round trip.
     if !is_deferred || tx.attempt > 0 {
-        let select = emitted.iter().map(|emitted| query!(SELECT_EXISTING, id = emitted.message.id)).collect::<Vec<_>>();
+        // A step is stored only by the commit that adds it to its journal.
+        let repeatable = emitted.iter().filter(|emitted| emitted.message.step.is_none());
+        let select = repeatable.map(|emitted| query!(SELECT_EXISTING, id = emitted.message.id)).collect::<Vec<_>>();
         let (results, ids) = shards.load_with(tx, |reads| reads.add(select)).await?;
         existing_ids.extend(results.read::<MessageId>(ids)?);
     }
@@ -56,7 +58,7 @@ pub(crate) async fn emit(
         if !existing_ids.insert(emitted.message.id) {
             continue;
         }
-        tx.count_message(None, MessageState::Scheduled);
+        tx.count_message(None, emitted.state());
         tx.usage.add(&emitted.tenant, emitted.usage());
         // Resolve relative delays against the transaction's time, so that a slow host clock cannot cause early
         // delivery.
@@ -69,7 +71,9 @@ pub(crate) async fn emit(
         let shard = tx.partitions.shard_of(&emitted.tenant, &emitted.message, tx.context.shard_count);
         let ordinal = tx.sequences.message();
         let bytes = u32::try_from(emitted.message.bytes()).unwrap_or(u32::MAX);
-        let seq = if is_deferred {
+        let seq = if emitted.is_admitted {
+            sequencer::placeholder(ordinal)
+        } else if is_deferred {
             pending.push(Pending { shard, ordinal, generation: 1 });
             sequencer::placeholder(ordinal)
         } else {
@@ -136,9 +140,9 @@ fn insert_message(
         expire_at = message.expire_at,
         bytes,
         created_at = emitted.now,
-        state = MessageState::Scheduled,
+        state = emitted.state(),
         generation = 1_u32,
-        attempt = 0_u32,
+        attempt = u32::from(emitted.is_admitted),
         action = action.map(|action| action.name.as_str()),
         action_pack = action.map(|action| &action.pack),
         action_generation = action.map(|action| action.generation),
@@ -146,6 +150,7 @@ fn insert_message(
         step = message.step.as_ref().map(|step| encode_tag(step.tag)),
         event_type = message.event_type(),
         queued_at,
+        admitted_at = emitted.is_admitted.then_some(emitted.now),
     )
 }
 

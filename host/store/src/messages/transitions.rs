@@ -6,6 +6,7 @@
 //! | from | to | trigger |
 //! |---|---|---|
 //! | `scheduled`, `retry_wait` | `publishing` | admission, under an unexpired lease |
+//! | none | `publishing` | a step that takes the [short cut](crate::Shortcut), under an unexpired lease |
 //! | `publishing` | depends on the attempt | outcome, from the current owner |
 //! | `publishing` | `handed_off`, plus a new WorkItem | outcome of an action |
 //! | `scheduled`, `retry_wait` | `expired` | expiry, from the current owner |
@@ -36,7 +37,7 @@ use super::sequencer::{self, Pending};
 use super::{
     Admission, AdmissionRequest, CancelOutcome, OutcomeRecord, RedriveOutcome, RescheduleOutcome, ResolveOutcome,
 };
-use crate::engine::{FromRow, ReadBatch, Row, columns, from_row, query};
+use crate::engine::{FromRow, ReadBatch, ReadHandle, ReadResults, Row, columns, from_row, query};
 use crate::flows::resume::{self, FinishedStep};
 use crate::sharding::ShardId;
 use crate::shards::{ShardLease, ShardSet};
@@ -108,7 +109,9 @@ struct Entry {
     /// For a step, its place in the journal of a WorkItem.
     step: Option<(StepTag, WorkItemId)>,
     /// For a step, the response that this transaction records.
-    step_outcome: Option<StepOutcome>,
+    step_outcome: Option<(StepOutcome, Timestamp)>,
+    /// Whether the outcome has been taken for the journal.
+    is_journaled: bool,
     tenant: TenantName,
     /// Whether the message was sent directly.
     is_sent: bool,
@@ -121,6 +124,8 @@ enum Change {
     Unchanged,
     /// An attempt progressed. The feed position is unchanged.
     Updated,
+    /// An attempt did not finish a step that was admitted as it was stored. The step now appears in the feed.
+    Queued,
     /// A command was applied. The message reappears in the feed and keeps its lane position.
     Resequenced,
     /// A command started a new generation. The message reappears in the feed and moves to the end of its lane.
@@ -136,8 +141,11 @@ impl Entry {
     /// If this transaction made a step terminal, returns the outcome for its flow.
     fn finish_step(&mut self, message: MessageId) -> Option<FinishedStep> {
         let ((tag, work_item), at) = self.step.zip(self.lifecycle.finished_at)?;
-        let outcome =
-            self.step_outcome.take().unwrap_or_else(|| Err(step_error(&self.lifecycle, self.error.as_deref())));
+        if std::mem::replace(&mut self.is_journaled, true) {
+            return None;
+        }
+        let (outcome, at) =
+            self.step_outcome.take().unwrap_or_else(|| (Err(step_error(&self.lifecycle, self.error.as_deref())), at));
         if self.lifecycle.state == MessageState::Dead {
             self.lifecycle.state = MessageState::HandedOff;
         }
@@ -148,7 +156,7 @@ impl Entry {
     fn incident(&self) -> Option<(IncidentKind, Timestamp)> {
         match (self.change, self.lifecycle.state) {
             (Change::Updated, MessageState::Dead) => Some((IncidentKind::DeadMessage, self.lifecycle.finished_at?)),
-            (Change::Updated, MessageState::Uncertain) => {
+            (Change::Updated | Change::Queued, MessageState::Uncertain) => {
                 Some((IncidentKind::UncertainMessage, self.lifecycle.admitted_at?))
             }
             _ => None,
@@ -205,6 +213,7 @@ impl FromRow for Entry {
             drained_to: None,
             step: Option::zip(row.get("step")?, row.get("work_item_id")?),
             step_outcome: None,
+            is_journaled: false,
             tenant: row.get("tenant")?,
             is_sent: row.get("is_sent")?,
             change: Change::Unchanged,
@@ -256,19 +265,36 @@ impl<'s> MessageSet<'s> {
     pub(crate) async fn load(
         tx: &mut Transaction<'_>,
         shards: &'s mut ShardSet,
-        mut ids: Vec<MessageId>,
+        ids: Vec<MessageId>,
     ) -> Result<Self, sqlx::Error> {
+        if ids.is_empty() {
+            return Ok(Self::new(tx, shards, HashMap::new()));
+        }
+        let (results, rows) = shards.load_with(tx, |reads| Self::lock(reads, ids)).await?;
+        Self::receive(tx, shards, &results, rows)
+    }
+
+    /// Adds the query that locks messages to `reads`. The same round trip must load the shards.
+    pub(crate) fn lock(reads: &mut ReadBatch, mut ids: Vec<MessageId>) -> ReadHandle {
         ids.sort_unstable();
         ids.dedup();
-        let is_shared = tx.connection.engine().is_server();
-        let mut entries = HashMap::new();
-        if !ids.is_empty() {
-            let lock = |reads: &mut ReadBatch| reads.add(ids.into_iter().map(|id| query!(LOAD, id)));
-            let (results, rows) = shards.load_with(tx, lock).await?;
-            entries.extend(results.read_with::<(MessageId, Entry)>(rows, columns!(id, entry))?);
-        }
-        let tenants = tx.tenants.clone();
-        Ok(Self { entries, failures: Vec::new(), tenants, shards, database_now: tx.connection.time(), is_shared })
+        reads.add(ids.into_iter().map(|id| query!(LOAD, id)))
+    }
+
+    /// Creates the set from the result of [`Self::lock`].
+    pub(crate) fn receive(
+        tx: &Transaction<'_>,
+        shards: &'s mut ShardSet,
+        results: &ReadResults,
+        rows: ReadHandle,
+    ) -> Result<Self, sqlx::Error> {
+        let entries = results.read_with::<(MessageId, Entry)>(rows, columns!(id, entry))?;
+        Ok(Self::new(tx, shards, entries.into_iter().collect()))
+    }
+
+    fn new(tx: &Transaction<'_>, shards: &'s mut ShardSet, entries: HashMap<MessageId, Entry>) -> Self {
+        let (tenants, is_shared) = (tx.tenants.clone(), tx.connection.engine().is_server());
+        Self { entries, failures: Vec::new(), tenants, shards, database_now: tx.connection.time(), is_shared }
     }
 
     /// Returns the time for due and expiry decisions: the database's if available, else the caller's.
@@ -282,10 +308,29 @@ impl<'s> MessageSet<'s> {
         self.entries.get_mut(&id).filter(|entry| entry.shard == lease.shard)
     }
 
+    /// Returns `true` if `lease` allows Publish Admission. The transaction then commits only if it is still current.
+    pub(crate) fn can_admit(&mut self, lease: &ShardLease, now: Timestamp) -> bool {
+        let shared_now = self.is_shared.then(|| self.time(now));
+        self.shards.fence(lease).is_some_and(|ownership| ownership.can_admit(lease, shared_now))
+    }
+
+    /// Returns `true` if [`Self::record`] would apply `outcome`, to a step of `work_item`.
+    pub(crate) fn awaits(&mut self, work_item: WorkItemId, lease: &ShardLease, outcome: &OutcomeRecord) -> bool {
+        self.get_owned(outcome.id, lease).is_some_and(|entry| {
+            let Lifecycle { state, generation, attempt, .. } = entry.lifecycle;
+            (state, generation, attempt) == (MessageState::Publishing, outcome.generation, outcome.attempt)
+                && entry.step.is_some_and(|(_, owner)| owner == work_item)
+        })
+    }
+
+    /// Takes the outcome of a step that has become terminal. The caller must record it and need not wake its run.
+    pub(crate) fn take_finished_step(&mut self, id: MessageId) -> Option<FinishedStep> {
+        self.entries.get_mut(&id)?.finish_step(id)
+    }
+
     pub(crate) fn admit(&mut self, request: OwnerRequest<AdmissionRequest>) -> Vec<Admission> {
         let OwnerRequest { lease, items, now } = request;
-        let shared_now = self.is_shared.then(|| self.time(now));
-        let can_admit = self.shards.fence(&lease).is_some_and(|ownership| ownership.can_admit(&lease, shared_now));
+        let can_admit = self.can_admit(&lease, now);
         let refusal = if self.shards.fence(&lease).is_some() { Admission::LeaseExpired } else { Admission::Fenced };
         let database_now = self.database_now;
         let admit = |item: AdmissionRequest| {
@@ -319,6 +364,9 @@ impl<'s> MessageSet<'s> {
                 return false;
             }
             entry.mark_updated();
+            if entry.step.is_some() && entry.lane_seq < 0 && !entry.lifecycle.state.is_terminal() {
+                entry.change = Change::Queued;
+            }
             entry.status = status;
             entry.error = error.clone();
             if matches!(entry.lifecycle.state, MessageState::Published | MessageState::HandedOff) {
@@ -473,7 +521,7 @@ impl<'s> MessageSet<'s> {
             let batch = match entry.change {
                 Change::Unchanged => continue,
                 Change::Updated => &mut updated,
-                Change::Resequenced | Change::NewGeneration => &mut resequenced,
+                Change::Queued | Change::Resequenced | Change::NewGeneration => &mut resequenced,
             };
             tx.count_message(Some(entry.original.state), entry.lifecycle.state);
             tx.usage.add(&entry.tenant, entry.usage_change());
@@ -505,7 +553,7 @@ async fn write_resequenced(
     let mut pending = Vec::new();
     for entry in entries {
         let Entry { shard, ordinal, lifecycle: Lifecycle { generation, due_at, .. }, .. } = entry;
-        let moves_to_end = entry.change == Change::NewGeneration;
+        let moves_to_end = matches!(entry.change, Change::Queued | Change::NewGeneration);
         tx.feeds.mark_changed(shard);
         let seq = if tx.connection.engine().is_server() {
             pending.push(Pending { shard, ordinal, generation });

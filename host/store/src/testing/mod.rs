@@ -320,6 +320,7 @@ impl Fixture {
             epoch: item.epoch,
             disposition,
             followers: Vec::new(),
+            shortcut: Default::default(),
             successor: None,
             now: self.now(),
         }

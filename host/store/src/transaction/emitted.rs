@@ -1,7 +1,7 @@
 //! New messages that a transaction has accepted but not stored yet.
 
 use forebay_core::model::ids::{EventId, WorkItemId};
-use forebay_core::model::message::NewMessage;
+use forebay_core::model::message::{MessageState, NewMessage};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::storage::Usage;
@@ -18,10 +18,17 @@ pub(crate) struct EmittedMessage {
     /// Queue class of the emitting WorkItem, which actions inherit.
     pub(crate) queue_class: QueueClass,
     pub(crate) message: NewMessage,
+    /// Whether Publish Admission is recorded along with the message, which then bypasses the feed.
+    pub(crate) is_admitted: bool,
     pub(crate) now: Timestamp,
 }
 
 impl EmittedMessage {
+    /// Returns the state in which the message is stored.
+    pub(crate) fn state(&self) -> MessageState {
+        if self.is_admitted { MessageState::Publishing } else { MessageState::Scheduled }
+    }
+
     /// Returns what storing the message adds to its tenant's usage.
     pub(crate) fn usage(&self) -> Usage {
         Usage::row(self.message.bytes() as u64) + Usage::backlog(self.event_id.is_none().into())

@@ -64,10 +64,10 @@ const LOCK_ITEM: &str = "
 
 const OPEN_STEP: &str = "SELECT number FROM step WHERE work_item_id = :id AND finished_at IS NULL LIMIT 1";
 
-/// Like the outcome of a last step, this takes back the attempt that the next claim will count.
+/// Like the outcome of a step, this takes back the attempt that the next claim will count.
 const RESUME: &str = "
     UPDATE work_item {index:work_item_id}
-    SET state = {ready}, pending_steps = 0, attempt = greatest(attempt - 1, 0) WHERE id = :id";
+    SET state = {ready}, attempt = greatest(attempt - 1, 0) WHERE id = :id";
 
 const TICKS: &str = "
     SELECT tenant, pack, name, tick FROM schedule_tick WHERE tenant > :after ORDER BY tenant, pack, name LIMIT :limit";

@@ -144,7 +144,7 @@ pub(crate) const MOVE: &str = "
 
 pub(crate) const MARK_DEAD: &str = "
     UPDATE work_item {index:PRIMARY}
-    SET state = {dead}, sort_key = lane_ordinal, pending_steps = 0, blockers = 0, route_lane_id = NULL,
+    SET state = {dead}, sort_key = lane_ordinal, blockers = 0, route_lane_id = NULL,
         source_lane_id = NULL, lease_token = NULL, projection_active_key = NULL, finished_at = :now,
         failure_class = :class, failure_message = :message
     FROM {batch} WHERE ordinal = :ordinal AND generation = :generation AND state = :state AND epoch = :epoch";
@@ -214,8 +214,8 @@ async fn mark_dead(tx: &mut Transaction<'_>, rows: Vec<DrainedItem>, now: Timest
     for row in &rows {
         tx.count_work_items(&row.scope, Some(row.state), WorkState::Dead, 1);
     }
-    let waiting = rows.iter().filter(|row| row.state == WorkState::Waiting).map(|row| row.ordinal).collect();
-    journal::abandon(tx, waiting, now).await?;
+    let started = rows.iter().filter(|row| row.state != WorkState::Blocked).map(|row| row.ordinal).collect();
+    journal::abandon(tx, started, now).await?;
     let removed = rows.iter().map(|row| (row.ordinal, row.lanes)).collect();
     tx.connection.buffer_exact(rows.into_iter().map(|DrainedItem { ordinal, scope, state, epoch, .. }| {
         let message = format!("dead-lettered when an operator drained generation {}", scope.generation);

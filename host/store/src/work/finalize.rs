@@ -2,15 +2,18 @@
 //!
 //! Invariant: only the lease holder can change a row. State, token and epoch are checked in memory and again in the
 //! update's predicate. A follower has no lease of its own. It is only changed together with its leased head, once the
-//! items before it have left its lanes.
+//! items before it have left its lanes. A [`Continuation`] has none either. Its epoch shows that nobody has claimed the
+//! item, and its outcomes can be recorded only once.
 //!
-//! A group takes three round trips: lock the items and the states that they change, lock their lanes and read the
-//! successors, then write and commit.
+//! A group takes three round trips: lock the items, the states that they change and the steps that they continued
+//! with; lock their lanes and read the successors; then write and commit. Runs that only suspend skip the second.
 
 use std::collections::{HashMap, HashSet};
+use std::time::Duration;
 
 use forebay_core::model::failure::Failure;
-use forebay_core::model::ids::{EventId, LeaseToken, WorkItemId};
+use forebay_core::model::ids::{EventId, LeaseToken, MessageId, WorkItemId};
+use forebay_core::model::journal::outcome_bytes;
 use forebay_core::model::lane::releases_lanes;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::TenantName;
@@ -28,8 +31,12 @@ use super::lane::LaneIds;
 use super::promotion::{self, Departure, LockedLanes};
 use super::records;
 use crate::engine::{Query, ReadBatch, ReadHandle, columns, query, row_struct};
+use crate::flows::resume::FinishedStep;
+use crate::flows::shortcut::Continuation;
 use crate::flows::state::LockedStates;
 use crate::flows::{self, RunChanges, journal};
+use crate::messages::transitions::{MessageSet, OwnerRequest};
+use crate::shards::{ShardLease, ShardSet};
 use crate::transaction::emitted::EmittedMessage;
 use crate::transaction::incidents::{IncidentKey, IncidentKind};
 use crate::transaction::{Results, Scope, Transaction};
@@ -37,23 +44,28 @@ use crate::transaction::{Results, Scope, Transaction};
 pub(crate) const LOAD: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id,
         lane_ordinal, run_after, lease_token AS lease, epoch, attempt, failures, queue_class, coalesces, journal_bytes,
+        woken AS is_woken,
         coalesce((SELECT kind FROM lane WHERE lane.id = source_lane_id), 0) = {projection_lane} AS is_projected
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
 /// A follower is still blocked and has no lease. Its epoch advances as if it had been claimed.
 pub(crate) const FINALIZE: &str = "
     UPDATE work_item {index:PRIMARY}
-    SET state = :state, sort_key = :sort_key, pending_steps = :pending_steps, source_lane_id = :source_lane,
+    SET state = :state, sort_key = :sort_key, woken = 0, source_lane_id = :source_lane,
         route_lane_id = :route_lane, run_after = :run_after, attempt = :attempt, failures = :failures,
         finished_at = :finished_at, ignored = :ignored, note = :note, output_digest = :output_digest,
         failure_class = coalesce(:failure_class, failure_class),
         failure_message = coalesce(:failure_message, failure_message),
-        journal_bytes = coalesce(:journal_bytes, journal_bytes), input_bytes = input_bytes + :input_bytes,
+        journal_bytes = :journal_bytes, input_bytes = input_bytes + :input_bytes,
         lease_token = NULL, blockers = 0,
         epoch = CASE WHEN :old_state = {blocked} THEN :epoch + 1 ELSE :epoch END,
         projection_active_key = CASE WHEN :state = {done} OR :source_lane IS NULL THEN NULL ELSE projection_active_key END
     FROM {batch} WHERE ordinal = :ordinal AND state = :old_state AND epoch = :epoch
-        AND (:old_state = {blocked} OR lease_token = :lease)";
+        AND (:old_state <> {processing} OR lease_token = :lease)";
+
+/// For a locked item that goes on waiting. Unlike [`FINALIZE`], this touches no index.
+const RESIZE_JOURNAL: &str =
+    "UPDATE work_item {index:PRIMARY} SET journal_bytes = :journal_bytes FROM {batch} WHERE ordinal = :ordinal";
 
 pub(crate) const RENEW: &str = "
     UPDATE work_item {index:work_item_id} SET sort_key = :until
@@ -86,6 +98,8 @@ row_struct! {
         queue_class: QueueClass,
         coalesces: Option<String>,
         journal_bytes: u64,
+        /// Whether a step has finished that the execution may not have seen.
+        is_woken: bool,
         /// Whether the item is in a projection lane, as a generation or a replay.
         is_projected: bool,
     }
@@ -96,7 +110,6 @@ struct ItemUpdate {
     row: LockedItem,
     state: WorkState,
     sort_key: i64,
-    pending_steps: usize,
     leaves_lanes: bool,
     run_after: Timestamp,
     attempt: u32,
@@ -106,8 +119,7 @@ struct ItemUpdate {
     note: Option<String>,
     failure: Option<Failure>,
     output_digest: Option<[u8; 32]>,
-    /// The size of the journal, if it changes.
-    journal_bytes: Option<u64>,
+    journal_bytes: u64,
     /// The size of the input and reads that this execution records outside the journal.
     input_bytes: usize,
     reads: RecordedReads,
@@ -115,13 +127,17 @@ struct ItemUpdate {
 }
 
 /// The changes that a group of finishes makes.
-struct Plan {
+struct Plan<'s> {
     /// Locked rows that no finish has taken yet.
     rows: HashMap<WorkItemId, LockedItem>,
     lanes: LockedLanes,
     updates: Vec<ItemUpdate>,
     emitted: Vec<EmittedMessage>,
     handoffs: Vec<Handoff>,
+    /// The steps that runs continued with.
+    messages: MessageSet<'s>,
+    /// The outcomes of those steps, if the continuation applies.
+    finished: Vec<FinishedStep>,
     /// The database's time, if claims use its clock.
     database_now: Option<Timestamp>,
 }
@@ -129,34 +145,59 @@ struct Plan {
 /// Applies finishes in order. Returns their results and the emitted messages, which the caller must store.
 pub(crate) async fn finish(
     tx: &mut Transaction<'_>,
+    shards: &mut ShardSet,
     attempts: Vec<Attempt<Finish>>,
 ) -> Result<(Results<Attempted<Finish, FinishOutcome>>, Vec<EmittedMessage>), sqlx::Error> {
     if attempts.is_empty() {
         return Ok((Vec::new(), Vec::new()));
     }
-    let mut reads = ReadBatch::default();
-    let rows = lock(&mut reads, attempts.iter().flat_map(|attempt| item_ids(&attempt.request)).collect());
-    let changes = attempts.iter().flat_map(|attempt| attempt.request.changes());
-    let states = LockedStates::lock(&mut reads, changes.filter_map(|changes| Some(&changes.state.as_ref()?.0)));
-    let locked = reads.fetch(&mut tx.connection).await?;
+    let finishes = || attempts.iter().map(|attempt| &attempt.request);
+    let lock_all = |reads: &mut ReadBatch| {
+        // Messages are locked before WorkItems, as when outcomes are recorded on their own.
+        let messages = MessageSet::lock(reads, finishes().flat_map(Finish::outcomes).map(|record| record.id).collect());
+        let rows = lock(reads, finishes().flat_map(item_ids).collect());
+        let states = finishes().flat_map(Finish::changes).filter_map(|changes| Some(&changes.state.as_ref()?.0));
+        (messages, rows, LockedStates::lock(reads, states))
+    };
+    let needs_shards =
+        |finish: &Finish| finish.shortcut.continuation.is_some() || !finish.shortcut.admissions.is_empty();
+    let (locked, (messages, rows, states)) = if finishes().any(needs_shards) {
+        shards.load_with(tx, lock_all).await?
+    } else {
+        let mut reads = ReadBatch::default();
+        let handles = lock_all(&mut reads);
+        (reads.fetch(&mut tx.connection).await?, handles)
+    };
+    let messages = MessageSet::receive(tx, shards, &locked, messages)?;
     let states = LockedStates::receive(&locked, states)?;
     let rows: HashMap<_, _> = locked.read::<LockedItem>(rows)?.into_iter().map(|row| (row.id, row)).collect();
-    let leaving = attempts.iter().map(|attempt| &attempt.request).filter(|finish| may_leave_lanes(&finish.disposition));
+    let leaving = finishes().filter(|finish| may_leave_lanes(&finish.disposition));
     let departures: Vec<_> =
         leaving.flat_map(item_ids).filter_map(|id| rows.get(&id)).map(LockedItem::departure).collect();
     let lanes = LockedLanes::lock(tx, &departures, OnBusy::for_group(tx.connection.engine(), &attempts)).await?;
     let database_now = tx.connection.time();
-    let mut plan = Plan { rows, lanes, updates: Vec::new(), emitted: Vec::new(), handoffs: Vec::new(), database_now };
+    let mut plan = Plan {
+        rows,
+        lanes,
+        updates: Vec::new(),
+        emitted: Vec::new(),
+        handoffs: Vec::new(),
+        messages,
+        finished: Vec::new(),
+        database_now,
+    };
     let mut results = Vec::with_capacity(attempts.len());
     for attempt in attempts {
         let is_busy =
             item_ids(&attempt.request).filter_map(|id| plan.rows.get(&id)).any(|row| plan.lanes.is_busy(row.lanes));
-        let result = if is_busy { attempt.defer() } else { Attempted::Done(plan.add(results.len(), attempt.request)?) };
+        let result =
+            if is_busy { attempt.defer() } else { Attempted::Done(plan.add(tx, results.len(), attempt.request)?) };
         results.push(Ok(result));
     }
-    for (finish, item) in write(tx, plan.updates, plan.lanes, states, plan.handoffs).await? {
+    for (finish, item) in write(tx, plan.updates, plan.finished, plan.lanes, states, plan.handoffs).await? {
         results[finish] = Ok(Attempted::Done(FinishOutcome::Continued(Box::new(item))));
     }
+    plan.messages.save(tx).await?;
     Ok((results, plan.emitted))
 }
 
@@ -173,14 +214,27 @@ fn item_ids(finish: &Finish) -> impl Iterator<Item = WorkItemId> {
     std::iter::once(finish.work_item_id).chain(finish.followers.iter().map(|(id, _)| *id))
 }
 
-impl Plan {
+impl Plan<'_> {
     /// Adds the finish with the given index in the group.
-    fn add(&mut self, index: usize, finish: Finish) -> Result<FinishOutcome, sqlx::Error> {
-        // Only the owner's finish removes the row, so that a repeat of it in this group sees a lost lease.
-        let is_owner = self.rows.get(&finish.work_item_id).is_some_and(|row| row.is_held_by(&finish));
-        let Some(head) = is_owner.then(|| self.rows.remove(&finish.work_item_id)).flatten() else {
-            return Ok(FinishOutcome::LeaseLost);
+    fn add(
+        &mut self,
+        tx: &mut Transaction<'_>,
+        index: usize,
+        mut finish: Finish,
+    ) -> Result<FinishOutcome, sqlx::Error> {
+        let head = match finish.shortcut.continuation.take() {
+            Some(continuation) => self.take_resident(tx, &finish, continuation),
+            None => self.take_leased(&finish),
         };
+        let head = match head {
+            Ok(head) => head,
+            Err(refusal) => return Ok(refusal),
+        };
+        if matches!(finish.disposition, Disposition::Wait { .. }) && !finish.shortcut.admissions.is_empty() {
+            let first = self.emitted.len();
+            self.update(head, finish.disposition, finish.now);
+            return Ok(FinishOutcome::Admitted(self.admit(tx, first, finish.shortcut.admissions)));
+        }
         if let Some(handoff) = head.handoff(index, &finish) {
             // The handoff advances the lanes, once it knows which item is next.
             self.handoffs.push(handoff);
@@ -201,6 +255,58 @@ impl Plan {
             }
         }
         Ok(if taken == offered { FinishOutcome::Applied } else { FinishOutcome::Truncated(taken) })
+    }
+
+    /// Only the owner's finish takes the row, so that a repeat of it in this group sees a lost lease.
+    fn take_leased(&mut self, finish: &Finish) -> Result<LockedItem, FinishOutcome> {
+        let is_owner = self.rows.get(&finish.work_item_id).is_some_and(|row| row.is_held_by(finish));
+        is_owner.then(|| self.rows.remove(&finish.work_item_id)).flatten().ok_or(FinishOutcome::LeaseLost)
+    }
+
+    /// Records the outcomes of a continuation, and takes its row as if they had made it ready and it had been claimed.
+    fn take_resident(
+        &mut self,
+        tx: &mut Transaction<'_>,
+        finish: &Finish,
+        Continuation { generation, outcomes }: Continuation,
+    ) -> Result<LockedItem, FinishOutcome> {
+        let id = finish.work_item_id;
+        if outcomes.is_empty() || !outcomes.iter().all(|(lease, record)| self.messages.awaits(id, lease, record)) {
+            return Err(FinishOutcome::LeaseLost);
+        }
+        let messages: Vec<MessageId> = outcomes.iter().map(|(_, record)| record.id).collect();
+        for (lease, record) in outcomes {
+            self.messages.record(OwnerRequest { lease, items: vec![record], now: finish.now });
+        }
+        let is_current = self.rows.get(&id).is_some_and(|row| {
+            matches!(row.state, WorkState::Waiting | WorkState::Ready)
+                && (row.epoch, row.scope.generation) == (finish.epoch, generation)
+                && !tx.tenants.holds_runs(&row.tenant, row.scope.work_type)
+        });
+        let mut row = is_current.then(|| self.rows.remove(&id)).flatten().ok_or(FinishOutcome::Overtaken)?;
+        for step in messages.into_iter().filter_map(|message| self.messages.take_finished_step(message)) {
+            let bytes = outcome_bytes(&step.outcome);
+            tx.usage.add(&row.tenant, Usage::bytes(bytes));
+            row.journal_bytes += bytes;
+            self.finished.push(step);
+        }
+        row.is_woken = row.state == WorkState::Ready;
+        row.attempt += u32::from(row.is_woken);
+        Ok(row)
+    }
+
+    /// Records Publish Admission for those of the messages from index `first` on that have a claim, and returns them.
+    fn admit(&mut self, tx: &Transaction<'_>, first: usize, claims: Vec<(MessageId, ShardLease)>) -> Vec<MessageId> {
+        let claims: HashMap<MessageId, ShardLease> = claims.into_iter().collect();
+        let mut admitted = Vec::new();
+        for emitted in &mut self.emitted[first..] {
+            let Some(lease) = claims.get(&emitted.message.id) else { continue };
+            emitted.is_admitted = emitted.message.due_after == Some(Duration::ZERO)
+                && lease.shard == tx.partitions.shard_of(&emitted.tenant, &emitted.message, tx.context.shard_count)
+                && self.messages.can_admit(lease, emitted.now);
+            admitted.extend(emitted.is_admitted.then_some(emitted.message.id));
+        }
+        admitted
     }
 
     /// Takes a follower's row as if it had been claimed, provided that it now heads its lanes and was not drained.
@@ -224,6 +330,7 @@ impl Plan {
             tenant: update.row.tenant.clone(),
             queue_class: update.row.queue_class,
             message,
+            is_admitted: false,
             now,
         }));
         let advances_lanes = update.advances_lanes();
@@ -236,6 +343,7 @@ impl Plan {
 async fn write(
     tx: &mut Transaction<'_>,
     mut updates: Vec<ItemUpdate>,
+    finished: Vec<FinishedStep>,
     mut lanes: LockedLanes,
     states: LockedStates,
     handoffs: Vec<Handoff>,
@@ -249,8 +357,16 @@ async fn write(
         }
         tx.work_changed |= matches!(update.state, WorkState::Ready | WorkState::Delayed);
     }
-    flows::write(tx, updates.iter_mut().filter_map(|update| update.changes.take()).collect(), &states).await?;
+    flows::write(tx, updates.iter_mut().filter_map(|update| update.changes.take()).collect(), finished, &states)
+        .await?;
     let records: Vec<_> = updates.iter_mut().filter_map(ItemUpdate::take_reads).collect();
+    let (waiting, updates): (Vec<_>, Vec<_>) =
+        updates.into_iter().partition(|update| [update.row.state, update.state] == [WorkState::Waiting; 2]);
+    tx.connection.buffer_exact(
+        waiting
+            .iter()
+            .map(|update| query!(RESIZE_JOURNAL, ordinal = update.row.ordinal, journal_bytes = update.journal_bytes)),
+    );
     tx.connection.buffer_exact(updates.into_iter().map(ItemUpdate::into_query));
     tx.connection.buffer(records.into_iter().map(|(ordinal, reads)| records::insert(ordinal, reads)));
     let successors = handoff::supersede(tx, &mut lanes, handoffs).await?;
@@ -289,10 +405,11 @@ impl LockedItem {
 impl ItemUpdate {
     /// Computes the row update for `disposition`, and returns it with the emitted messages.
     fn new(row: LockedItem, disposition: Disposition, now: Timestamp) -> (Self, Vec<NewMessage>) {
+        let journal = disposition.changes().and_then(|changes| changes.journal.as_ref());
+        let can_continue = row.is_woken || journal.is_some_and(|journal| journal.can_continue);
         let mut update = Self {
             state: WorkState::Ready,
             sort_key: row.lane_ordinal,
-            pending_steps: 0,
             leaves_lanes: false,
             run_after: row.run_after,
             attempt: row.attempt,
@@ -302,7 +419,7 @@ impl ItemUpdate {
             note: None,
             failure: None,
             output_digest: None,
-            journal_bytes: disposition.changes().and_then(|changes| Some(changes.journal.as_ref()?.bytes)),
+            journal_bytes: row.journal_bytes.saturating_add_signed(journal.map_or(0, |journal| journal.bytes)),
             input_bytes: disposition
                 .changes()
                 .and_then(|changes| changes.input.as_ref())
@@ -325,9 +442,10 @@ impl ItemUpdate {
             Disposition::Wait { messages, reads, changes } => {
                 update.reads = reads;
                 update.changes = Some(RunChanges { work_item: update.row.id, changes, now });
-                match messages.len() {
-                    0 => update.attempt = update.attempt.saturating_sub(1),
-                    steps => (update.state, update.pending_steps) = (WorkState::Waiting, steps),
+                if can_continue {
+                    update.attempt = update.attempt.saturating_sub(1);
+                } else {
+                    update.state = WorkState::Waiting;
                 }
                 return (update, messages);
             }
@@ -354,8 +472,7 @@ impl ItemUpdate {
     }
 
     fn usage_change(&self) -> Usage {
-        let journal_bytes = self.journal_bytes.unwrap_or(self.row.journal_bytes);
-        Usage::bytes(journal_bytes + self.input_bytes as u64) + -Usage::bytes(self.row.journal_bytes)
+        Usage::bytes(self.journal_bytes + self.input_bytes as u64) + -Usage::bytes(self.row.journal_bytes)
     }
 
     /// Takes the reads recorded by a successful run, if any.
@@ -380,7 +497,6 @@ impl ItemUpdate {
             epoch = self.row.epoch,
             state = self.state,
             sort_key = self.sort_key,
-            pending_steps = self.pending_steps,
             source_lane = lanes.source,
             route_lane = lanes.route,
             run_after = self.run_after,

@@ -4,11 +4,14 @@ use std::time::Duration;
 
 use forebay_core::model::failure::Failure;
 use forebay_core::model::flow::FlowChanges;
-use forebay_core::model::ids::{LeaseToken, WorkItemId};
+use forebay_core::model::ids::{LeaseToken, MessageId, WorkItemId};
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::reading::{RecordedReads, RunRecord};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
+
+use crate::flows::shortcut::Shortcut;
+use crate::messages::OutcomeRecord;
 
 /// A request to finalize one execution.
 #[derive(Debug, Clone)]
@@ -28,6 +31,8 @@ pub struct Finish {
     pub followers: Vec<(WorkItemId, Disposition)>,
     /// Lease for claiming a coalescing item's successor in the same transaction.
     pub successor: Option<SuccessorLease>,
+    /// Outcomes and admissions of steps to commit along with the result.
+    pub shortcut: Shortcut,
     /// Current time.
     pub now: Timestamp,
 }
@@ -59,7 +64,7 @@ pub enum Disposition {
     },
     /// The flow awaits steps. The item releases its lease, but keeps its place in its lanes and its failure count.
     Wait {
-        /// The steps' messages. The item is ready again when all of them are terminal.
+        /// The messages of its new steps. The item is ready again when any outstanding step finishes.
         messages: Vec<NewMessage>,
         /// Batch reads, if this is the first suspension.
         reads: RecordedReads,
@@ -97,6 +102,11 @@ pub enum FinishOutcome {
     Truncated(usize),
     /// The result was committed, and the source's latest waiting item was claimed for the caller.
     Continued(Box<ClaimedWorkItem>),
+    /// The result was committed, and these steps of [`Shortcut::admissions`] are `publishing`. The others are queued.
+    Admitted(Vec<MessageId>),
+    /// Only the outcomes of a [`Continuation`](crate::Continuation) were committed. The run has been claimed, drained or
+    /// held in the meantime.
+    Overtaken,
     /// The caller no longer owns the item. Nothing changed.
     LeaseLost,
 }
@@ -133,13 +143,22 @@ impl Finish {
         dispositions.filter_map(Disposition::changes)
     }
 
+    /// Returns the outcomes with which the run continued.
+    pub(crate) fn outcomes(&self) -> impl Iterator<Item = &OutcomeRecord> {
+        self.shortcut.continuation.iter().flat_map(|continuation| &continuation.outcomes).map(|(_, record)| record)
+    }
+
     /// Returns the number of items and messages.
     pub(crate) fn rows(&self) -> usize {
-        1 + self.followers.len() + self.messages().count()
+        1 + self.followers.len() + self.messages().count() + self.outcomes().count()
     }
 
     /// Returns the total body size of the emitted messages, steps and state.
     pub(crate) fn body_bytes(&self) -> usize {
-        self.messages().map(|message| message.body.len()).chain(self.changes().map(FlowChanges::bytes)).sum()
+        let messages = self.messages().map(|message| message.body.len());
+        messages
+            .chain(self.changes().map(FlowChanges::bytes))
+            .chain(self.outcomes().map(OutcomeRecord::journal_bytes))
+            .sum()
     }
 }

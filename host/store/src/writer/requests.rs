@@ -238,7 +238,7 @@ impl Batches {
     /// transaction.
     pub(crate) async fn apply(&mut self, tx: &mut Transaction<'_>, retry: RetryMode) -> Result<(), sqlx::Error> {
         let mut shards = ShardSet::default();
-        let (finish_results, emitted) = finalize::finish(tx, self.finishes.requests(retry)).await?;
+        let (finish_results, emitted) = finalize::finish(tx, &mut shards, self.finishes.requests(retry)).await?;
         self.finishes.results = finish_results;
         self.renewals.results = finalize::renew(tx, self.renewals.requests(retry)).await?;
         outbox::emit(tx, &mut shards, emitted).await?;

@@ -1,0 +1,504 @@
+//! An execution's place in its journal.
+//!
+//! The guest starts steps and asks for completions. The cursor matches the starts against the stored steps, chooses each
+//! completion, and collects what has to be stored. It works the same during a replay and after it, so a guest cannot tell
+//! whether it has stayed in memory.
+//!
+//! Invariants:
+//! - The stored positions are `0..n` without gaps. They include every completion that preceded a stored step.
+//! - Memory and the cost of each call do not depend on the number of steps that have completed.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use super::{
+    Completion, Finished, JournalUpdate, PAGE_STEPS, Pacing, Step, StepContext, StepEntry, StepOutcome, outcome_bytes,
+    request_bytes,
+};
+use crate::model::failure::{Failure, FailureClass};
+use crate::model::ids::MessageId;
+use crate::model::message::NewMessage;
+use crate::model::pack::GuestLimits;
+use crate::model::retry::RetryPolicy;
+use crate::model::step::{StepError, StepErrorKind, StepRequest};
+use crate::model::time::Timestamp;
+
+/// Paces the retries that a flow requests. Without a requested delay they span one to two hours.
+const FLOW_RETRY: RetryPolicy =
+    RetryPolicy { initial: Duration::from_millis(250), max: Duration::from_secs(600), failures_max: 24 };
+/// Upper bound of the delay that a flow can request. GitHub's rate limit resets hourly.
+const FLOW_RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
+/// Maximum size of a step's request and response bodies together. They share a row, which TiDB limits to 6 MiB.
+const STEP_BYTES_MAX: u64 = 5 << 20;
+/// Number of new steps at which a transaction is full. The others follow in later ones.
+const COMMIT_STEPS_MAX: usize = 1_024;
+/// The same for the size of their requests.
+const COMMIT_BYTES_MAX: u64 = 4 << 20;
+/// Total size of the outcomes that are kept until the guest asks for them. Others are read again.
+const HELD_BYTES_MAX: u64 = 4 << 20;
+/// Allowance for the bookkeeping of one step.
+const STEP_OVERHEAD_BYTES: u64 = 512;
+
+/// Where the stored steps come from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    /// The run recorded them itself, so it must make the same requests in the same order.
+    Own,
+    /// They were copied from the dead run that this one replays. Those that the flow has not asked for when it first
+    /// suspends are discarded, and the rest become its own.
+    Inherited {
+        /// The number of completions that preceded the last successful step. An unsuccessful step among them is not
+        /// sent again, because the flow has handled it, as with a 404 followed by a request that creates the resource.
+        handled: u32,
+        /// The stored size of the journal.
+        bytes: u64,
+    },
+}
+
+/// The reason why a flow cannot start a step.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StartError {
+    /// The journal has another request under this number.
+    Diverged(u32),
+    /// The step exceeds a limit.
+    Limit(Failure),
+}
+
+/// The answer to a guest that asks for its next completion.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Next {
+    /// The guest continues with this.
+    Completion(Completion),
+    /// The outcome of this step must be read and passed to [`Cursor::load`] first.
+    Load(u32),
+    /// The run must suspend.
+    Suspend,
+    /// An earlier execution started the step with this number before it waited.
+    Diverged(u32),
+    /// The flow cannot continue.
+    Failed(Failure),
+}
+
+/// See the [module documentation](self).
+#[derive(Debug)]
+pub struct Cursor {
+    origin: Origin,
+    /// Stored steps that the guest has not started yet.
+    ahead: VecDeque<StepEntry>,
+    /// Whether the store may have further steps.
+    has_more: bool,
+    /// Number of steps that the guest has started.
+    started: u32,
+    /// Number of completions that it has received.
+    received: u32,
+    /// The value of `received` when it last started a step.
+    settled: u32,
+    /// Stored steps that it has started and not received.
+    open: BTreeMap<u32, StepEntry>,
+    /// The finished ones among them, in the order in which it will receive them.
+    available: BTreeSet<CompletionOrder>,
+    /// Total size of the outcomes in `open`.
+    held_bytes: u64,
+    /// The latest completions, whose positions may not be stored.
+    recent: VecDeque<Received>,
+    /// Steps that it has started, and that are not stored.
+    unsent: VecDeque<Unsent>,
+    unsent_bytes: u64,
+    /// Size of the requests that it has started and of the outcomes that it has received.
+    total_bytes: u64,
+    /// The change of the stored size that is not due to `unsent`.
+    size_change: i64,
+}
+
+/// A stored position comes first. Other outcomes follow in the order of their arrival.
+type CompletionOrder = (u32, Timestamp, u32);
+
+#[derive(Debug)]
+struct Received {
+    number: u32,
+    position: u32,
+    stored_position: Option<u32>,
+    at: Timestamp,
+}
+
+#[derive(Debug)]
+struct Unsent {
+    number: u32,
+    started_after: u32,
+    request: StepRequest,
+    /// Set if an earlier message carried the same request.
+    idempotency_key: Option<MessageId>,
+    retries: u32,
+    pacing: Pacing,
+    /// Set if the step ends without being sent.
+    error: Option<StepError>,
+}
+
+impl Cursor {
+    /// Creates a cursor at the beginning of a journal, given its first page.
+    pub fn new(origin: Origin, page: Vec<StepEntry>) -> Self {
+        let mut cursor = Self {
+            origin,
+            ahead: VecDeque::new(),
+            has_more: false,
+            started: 0,
+            received: 0,
+            settled: 0,
+            open: BTreeMap::new(),
+            available: BTreeSet::new(),
+            held_bytes: 0,
+            recent: VecDeque::new(),
+            unsent: VecDeque::new(),
+            unsent_bytes: 0,
+            total_bytes: 0,
+            size_change: match origin {
+                Origin::Own => 0,
+                Origin::Inherited { bytes, .. } => -bytes.cast_signed(),
+            },
+        };
+        cursor.add_page(page);
+        cursor
+    }
+
+    /// Returns the first step of a page that must be passed to [`Self::add_page`] before the guest goes on.
+    pub fn wanted_page(&self) -> Option<u32> {
+        (self.has_more && self.ahead.is_empty()).then_some(self.started)
+    }
+
+    /// Adds the next page. One with fewer than [`PAGE_STEPS`] steps is the last.
+    pub fn add_page(&mut self, page: Vec<StepEntry>) {
+        self.has_more = page.len() >= PAGE_STEPS as usize;
+        self.ahead.extend(page);
+    }
+
+    /// Returns the number of steps that the guest has started.
+    pub fn started(&self) -> u32 {
+        self.started
+    }
+
+    /// Returns the number of the next stored step if an earlier execution of this run has got further.
+    pub fn replaying(&self) -> Option<u32> {
+        self.ahead.front().filter(|_| self.origin == Origin::Own).map(|entry| entry.number)
+    }
+
+    /// Returns `true` if a stored step that the guest has started has no outcome.
+    pub fn has_outstanding(&self) -> bool {
+        self.open.len() > self.available.len()
+    }
+
+    /// Returns the memory in use, in bytes.
+    pub fn memory_bytes(&self) -> u64 {
+        let steps = self.open.len() + self.recent.len() + self.unsent.len();
+        self.held_bytes + self.unsent_bytes + steps as u64 * STEP_OVERHEAD_BYTES
+    }
+
+    /// Records that the guest has started a step.
+    pub fn start(&mut self, request: &StepRequest, limits: &GuestLimits) -> Result<(), StartError> {
+        let (number, bytes) = (self.started, request_bytes(request));
+        self.total_bytes += bytes;
+        self.check_step(request, limits).map_err(StartError::Limit)?;
+        let stored = self.ahead.pop_front().map(|entry| (entry.request_digest == request.digest(), entry));
+        let mut idempotency_key = None;
+        let reused = match (self.origin, stored) {
+            (Origin::Own, Some((true, entry))) => Some(entry),
+            (Origin::Own, Some((false, _))) => return Err(StartError::Diverged(number)),
+            (Origin::Inherited { handled, .. }, Some((true, entry))) => match &entry.finished {
+                Some(end) if end.succeeded() || entry.position.is_some_and(|position| position < handled) => {
+                    self.size_change += (bytes + end.bytes).cast_signed();
+                    Some(entry)
+                }
+                // A provider answers a known key with the same rejection again.
+                Some(Finished { status: Some(_), .. }) => None,
+                // The parent's request may have taken effect.
+                Some(_) | None => {
+                    idempotency_key = Some(entry.idempotency_key);
+                    None
+                }
+            },
+            (Origin::Inherited { .. }, Some((false, _))) | (_, None) => None,
+        };
+        match reused {
+            Some(entry) => self.insert(entry),
+            None => {
+                self.unsent_bytes += bytes;
+                self.unsent.push_back(Unsent {
+                    number,
+                    started_after: self.received,
+                    request: request.clone(),
+                    idempotency_key,
+                    retries: 0,
+                    pacing: Pacing::default(),
+                    error: None,
+                });
+            }
+        }
+        self.started += 1;
+        self.settled = self.received;
+        while self.recent.front().is_some_and(Received::is_stored) {
+            self.recent.pop_front();
+        }
+        Ok(())
+    }
+
+    fn check_step(&self, request: &StepRequest, limits: &GuestLimits) -> Result<(), Failure> {
+        let number = self.started;
+        if number >= limits.steps {
+            return Err(limit(format!("the flow started more than {} steps: raise `limits.steps`", limits.steps)));
+        }
+        let body_max = STEP_BYTES_MAX.saturating_sub(limits.response_bytes);
+        if request.body.len() as u64 > body_max {
+            return Err(limit(format!(
+                "the body of step {number} exceeds {body_max} bytes: 5 MiB less `limits.response_kib`"
+            )));
+        }
+        self.check_size(limits)
+    }
+
+    fn check_size(&self, limits: &GuestLimits) -> Result<(), Failure> {
+        let (bytes, bytes_max) = (self.total_bytes, limits.journal_bytes);
+        if bytes <= bytes_max {
+            return Ok(());
+        }
+        Err(limit(format!("the steps total {bytes} bytes, which exceeds {bytes_max}: raise `limits.journal_kib`")))
+    }
+
+    /// Chooses the completion for a guest that waits.
+    pub fn next(&mut self, limits: &GuestLimits) -> Next {
+        let first = self.available.first().copied();
+        if let Some(number) = self.replaying()
+            && first.is_none_or(|(position, ..)| position != self.received)
+        {
+            return Next::Diverged(number);
+        }
+        let Some((_, at, number)) = first.filter(|_| self.commit_len() == self.unsent.len()) else {
+            if self.open.is_empty() && self.unsent.is_empty() {
+                return Next::Failed(Failure::new(FailureClass::BadOutput, "the flow waits, but has started no step"));
+            }
+            return Next::Suspend;
+        };
+        if self.open[&number].finished.as_ref().is_some_and(|finished| finished.outcome.is_none()) {
+            return Next::Load(number);
+        }
+        let entry = self.remove(number).expect("an available step is open");
+        let outcome = entry.finished.and_then(|finished| finished.outcome).expect("the outcome is in memory");
+        self.total_bytes += outcome_bytes(&outcome);
+        if let Err(failure) = self.check_size(limits) {
+            return Next::Failed(failure);
+        }
+        self.recent.push_back(Received { number, position: self.received, stored_position: entry.position, at });
+        self.received += 1;
+        Next::Completion(Completion { number, outcome, at })
+    }
+
+    /// Supplies the outcome that [`Next::Load`] asked for.
+    pub fn load(&mut self, number: u32, outcome: StepOutcome) {
+        if let Some(finished) = self.open.get_mut(&number).and_then(|entry| entry.finished.as_mut())
+            && finished.outcome.replace(outcome).is_none()
+        {
+            self.held_bytes += finished.bytes;
+        }
+    }
+
+    /// Returns `true` if `message` carries an outstanding step with this number.
+    pub fn awaits(&self, number: u32, message: MessageId) -> bool {
+        self.open.get(&number).is_some_and(|entry| entry.message == message && entry.finished.is_none())
+    }
+
+    /// Adds the outcome of a step that the cursor [awaits](Self::awaits). It need not be stored yet.
+    pub fn finish(&mut self, number: u32, outcome: StepOutcome, at: Timestamp) {
+        if let Some(entry) = self.remove(number) {
+            self.insert(StepEntry { finished: Some(Finished::new(outcome.clone(), at)), ..entry });
+            self.load(number, outcome);
+        }
+    }
+
+    /// Returns what [`Self::refresh`] needs: the numbers of stored steps that can still change, and the first step of
+    /// the page that follows all stored steps.
+    pub fn unsettled(&self) -> (Vec<u32>, u32) {
+        let numbers = self.recent.iter().map(|received| received.number).chain(self.open.keys().copied());
+        (numbers.collect(), self.unsent.front().map_or(self.started, |unsent| unsent.number))
+    }
+
+    /// Catches up with a journal that other hosts may have changed.
+    ///
+    /// Returns `false` if the guest has seen something that contradicts it. The cursor is then unusable.
+    pub fn refresh(&mut self, unsettled: Vec<StepEntry>, page: Vec<StepEntry>) -> bool {
+        if unsettled.len() != self.recent.len() + self.open.len() || !(page.is_empty() || self.unsent.is_empty()) {
+            return false;
+        }
+        let mut entries: BTreeMap<u32, StepEntry> = unsettled.into_iter().map(|entry| (entry.number, entry)).collect();
+        for received in &mut self.recent {
+            let Some(entry) = entries.remove(&received.number) else { return false };
+            let is_same_outcome = entry.finished.is_some_and(|finished| finished.at == received.at);
+            if !is_same_outcome || entry.position.is_some_and(|position| position != received.position) {
+                return false;
+            }
+            received.stored_position = entry.position;
+        }
+        for (number, entry) in entries {
+            if self.remove(number).is_none() || entry.position.is_some_and(|position| position < self.received) {
+                return false;
+            }
+            self.insert(entry);
+        }
+        self.ahead.clear();
+        self.add_page(page);
+        true
+    }
+
+    /// Returns `true` if the flow may have this step sent again, because no other step depends on its outcome.
+    pub fn can_retry(&self, number: u32) -> bool {
+        self.recent.iter().any(|received| received.number == number && received.position >= self.settled)
+    }
+
+    /// Sends a stored step again because the flow found its response retryable. A `delay` throttles the whole lane. If
+    /// the retries are exhausted, the step fails instead.
+    ///
+    /// The guest has ended, so the cursor can only [suspend](Self::suspension) afterwards.
+    pub fn retry(&mut self, step: Step, delay: Option<Duration>, reason: &str) {
+        let retries = step.retries + 1;
+        let backoff = FLOW_RETRY.delay_after(retries, step.idempotency_key.as_bytes());
+        let throttle = delay.filter(|delay| !delay.is_zero());
+        let delay = throttle.or(backoff).unwrap_or_default().min(FLOW_RETRY_DELAY_MAX);
+        let error = backoff.is_none().then(|| StepError {
+            kind: StepErrorKind::Failed,
+            message: format!("the flow found {retries} responses retryable: {reason}"),
+        });
+        let bytes = request_bytes(&step.request);
+        let outcome = step.finished.as_ref().map_or(0, |(outcome, _)| outcome_bytes(outcome));
+        self.size_change -= (bytes + outcome).cast_signed();
+        self.recent.retain(|received| received.number != step.number);
+        self.unsent_bytes += bytes;
+        self.unsent.push_front(Unsent {
+            number: step.number,
+            started_after: step.started_after,
+            request: step.request,
+            idempotency_key: Some(step.idempotency_key),
+            retries,
+            pacing: Pacing { delay, throttles_lane: throttle.is_some() },
+            error,
+        });
+    }
+
+    /// Returns `true` if the guest has started steps that are not stored.
+    pub fn has_unsent(&self) -> bool {
+        !self.unsent.is_empty()
+    }
+
+    /// Returns what to store when the run suspends, and the messages to send. Call [`Self::confirm`] once it is stored.
+    pub fn suspension(&self, context: StepContext) -> (JournalUpdate, Vec<NewMessage>) {
+        let count = self.commit_len();
+        let is_partial = count < self.unsent.len();
+        let settled = if is_partial { self.unsent[count - 1].started_after } else { self.settled };
+        let (mut update, messages) = self.update(context, count, settled);
+        update.can_continue = is_partial || messages.len() < count;
+        (update, messages)
+    }
+
+    /// Returns what to store when the run completes, or `None` if it must first suspend to store some of its steps.
+    pub fn completion(&self, context: StepContext) -> Option<(JournalUpdate, Vec<NewMessage>)> {
+        (self.commit_len() == self.unsent.len()).then(|| self.update(context, self.unsent.len(), self.received))
+    }
+
+    /// Builds the update for the first `count` unsent steps and the first `settled` completions.
+    fn update(&self, context: StepContext, count: usize, settled: u32) -> (JournalUpdate, Vec<NewMessage>) {
+        let mut update = JournalUpdate { bytes: self.size_change, ..JournalUpdate::default() };
+        let mut messages = Vec::with_capacity(count);
+        for unsent in self.unsent.iter().take(count) {
+            let message = context.message_id(unsent.number, unsent.retries);
+            let step = Step {
+                number: unsent.number,
+                started_after: unsent.started_after,
+                position: None,
+                message,
+                idempotency_key: unsent.idempotency_key.unwrap_or(message),
+                retries: unsent.retries,
+                inherited: false,
+                request: unsent.request.clone(),
+                finished: unsent.error.clone().map(|error| (Err(error), context.now)),
+            };
+            messages.extend(step.finished.is_none().then(|| context.message(&step, unsent.pacing)));
+            update.bytes += request_bytes(&step.request).cast_signed();
+            update.steps.push(step);
+        }
+        for received in &self.recent {
+            let position = Some(received.position).filter(|position| *position < settled);
+            update.positions.extend((position != received.stored_position).then_some((received.number, position)));
+        }
+        if self.origin != Origin::Own {
+            update.truncate = Some(self.started);
+            let stale = self.open.values().filter(|entry| entry.position.is_some());
+            update.positions.extend(stale.map(|entry| (entry.number, None)));
+        }
+        (update, messages)
+    }
+
+    /// Records that the result of [`Self::suspension`] has been stored.
+    pub fn confirm(&mut self, update: &JournalUpdate) {
+        for step in &update.steps {
+            self.unsent.pop_front();
+            self.unsent_bytes -= request_bytes(&step.request);
+            self.insert(step.entry());
+        }
+        let positions: BTreeMap<u32, Option<u32>> = update.positions.iter().copied().collect();
+        for received in &mut self.recent {
+            received.stored_position = positions.get(&received.number).copied().unwrap_or(received.stored_position);
+        }
+        let settled = self.settled;
+        self.recent.retain(|received| !received.is_stored() || received.position >= settled);
+        (self.origin, self.size_change, self.has_more) = (Origin::Own, 0, false);
+        self.ahead = VecDeque::new();
+    }
+
+    /// Returns the number of unsent steps that fit in one transaction. The one that ends an inheritance takes them
+    /// all, because it deletes the steps that follow its last.
+    fn commit_len(&self) -> usize {
+        let fits = self.unsent.len() <= COMMIT_STEPS_MAX && self.unsent_bytes <= COMMIT_BYTES_MAX;
+        if fits || self.origin != Origin::Own {
+            return self.unsent.len();
+        }
+        let mut bytes = 0;
+        let has_room = |unsent: &&Unsent| {
+            let before = bytes;
+            bytes += request_bytes(&unsent.request);
+            before < COMMIT_BYTES_MAX
+        };
+        self.unsent.iter().take(COMMIT_STEPS_MAX).take_while(has_room).count()
+    }
+
+    fn insert(&mut self, mut entry: StepEntry) {
+        self.available.extend(completion_order(&entry));
+        if let Some(finished) = entry.finished.as_mut().filter(|finished| finished.outcome.is_some()) {
+            if self.held_bytes + finished.bytes > HELD_BYTES_MAX {
+                finished.outcome = None;
+            } else {
+                self.held_bytes += finished.bytes;
+            }
+        }
+        self.open.insert(entry.number, entry);
+    }
+
+    fn remove(&mut self, number: u32) -> Option<StepEntry> {
+        let entry = self.open.remove(&number)?;
+        if let Some(order) = completion_order(&entry) {
+            self.available.remove(&order);
+        }
+        let held = entry.finished.as_ref().filter(|finished| finished.outcome.is_some());
+        self.held_bytes -= held.map_or(0, |finished| finished.bytes);
+        Some(entry)
+    }
+}
+
+impl Received {
+    fn is_stored(&self) -> bool {
+        self.stored_position == Some(self.position)
+    }
+}
+
+fn completion_order(entry: &StepEntry) -> Option<CompletionOrder> {
+    Some((entry.position.unwrap_or(u32::MAX), entry.finished.as_ref()?.at, entry.number))
+}
+
+fn limit(message: String) -> Failure {
+    Failure::new(FailureClass::FlowLimit, message)
+}

@@ -1,0 +1,244 @@
+//! Drives a guest through its journal.
+//!
+//! A guest executes in *segments*, each of which ends when it awaits a step or returns. A [`Run`] checks the steps that
+//! each segment starts against the journal, and resumes the guest for as long as the journal has completions for it. The
+//! comparison does not rely on the guest or its SDK.
+
+use std::time::Duration;
+
+use data_encoding::HEXLOWER;
+use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::journal::{Completion, Cursor, Next, PAGE_STEPS, StartError, Step, StepEntry, StepOutcome};
+use forebay_core::model::pack::GuestLimits;
+use forebay_core::model::step::StepRequest;
+use forebay_platform::env;
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, ready};
+use sha2::{Digest, Sha256};
+use tokio::time::Instant;
+
+use crate::output::bad_output;
+use crate::{Outcome, RunOutcome};
+
+/// What a guest did between two awaits.
+pub struct Segment {
+    /// The steps that it started, in order.
+    pub started: Vec<StepRequest>,
+    /// Why it stopped.
+    pub end: SegmentEnd,
+    /// The fuel that it consumed.
+    pub fuel: u64,
+}
+
+/// The reason why a [`Segment`] ended.
+pub enum SegmentEnd {
+    /// The guest waits for its next completion.
+    Awaits(Box<dyn Instance>),
+    /// The guest returned or failed, and its instance is gone.
+    Ended(Outcome),
+}
+
+impl From<Outcome> for Segment {
+    fn from(outcome: Outcome) -> Self {
+        Self { started: Vec::new(), end: SegmentEnd::Ended(outcome), fuel: 0 }
+    }
+}
+
+/// A guest that waits for a completion. It occupies no thread.
+pub trait Instance: Send {
+    /// Runs the next segment with fresh fuel. Its log lines are dropped if an earlier execution has written them.
+    fn resume(
+        self: Box<Self>,
+        completion: Completion,
+        is_replay: bool,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Segment>;
+
+    /// Releases the permits of a running call until the next [`Self::resume`].
+    ///
+    /// The caller must keep the number of parked instances within [`GuestOptions::parked_max`](crate::GuestOptions).
+    fn park(&mut self);
+
+    /// Returns the memory that the instance occupies, in bytes.
+    fn memory_bytes(&self) -> u64;
+}
+
+/// The stored steps of one run.
+pub trait JournalSource: Sync {
+    /// Returns the page that begins at step `start`.
+    fn page(&self, start: u32) -> BoxFuture<'_, Result<Vec<StepEntry>, Failure>>;
+
+    /// Returns a step, unless it does not exist.
+    fn step(&self, number: u32) -> BoxFuture<'_, Result<Option<Step>, Failure>>;
+}
+
+impl JournalSource for Vec<Step> {
+    fn page(&self, start: u32) -> BoxFuture<'_, Result<Vec<StepEntry>, Failure>> {
+        ready(Ok(self.iter().skip(start as usize).take(PAGE_STEPS as usize).map(Step::entry).collect())).boxed()
+    }
+
+    fn step(&self, number: u32) -> BoxFuture<'_, Result<Option<Step>, Failure>> {
+        ready(Ok(self.get(number as usize).cloned())).boxed()
+    }
+}
+
+/// A guest and its place in its journal.
+pub struct Run {
+    /// The place in the journal.
+    pub cursor: Cursor,
+    /// The fuel that the guest has consumed so far.
+    pub fuel: u64,
+    /// Steps of the latest segment that the cursor has not seen.
+    started: Vec<StepRequest>,
+    /// `None` only while a segment is executing.
+    guest: Option<SegmentEnd>,
+    limits: GuestLimits,
+}
+
+impl Run {
+    /// Creates a run from its guest's first segment. `limits.deadline` applies to each later one.
+    pub fn new(cursor: Cursor, first: Segment, limits: GuestLimits) -> Self {
+        Self { cursor, fuel: first.fuel, started: first.started, guest: Some(first.end), limits }
+    }
+
+    /// Returns how the flow ended, or `None` if it waits. Only final after [`Self::advance`].
+    pub fn outcome(&self) -> Option<&Outcome> {
+        match &self.guest {
+            Some(SegmentEnd::Ended(outcome)) => Some(outcome),
+            Some(SegmentEnd::Awaits(_)) | None => None,
+        }
+    }
+
+    /// Returns the memory that the guest and the cursor occupy, in bytes.
+    pub fn memory_bytes(&self) -> u64 {
+        let guest = match &self.guest {
+            Some(SegmentEnd::Awaits(instance)) => instance.memory_bytes(),
+            Some(SegmentEnd::Ended(_)) | None => 0,
+        };
+        guest + self.cursor.memory_bytes()
+    }
+
+    /// See [`Instance::park`].
+    pub fn park(&mut self) {
+        if let Some(SegmentEnd::Awaits(instance)) = &mut self.guest {
+            instance.park();
+        }
+    }
+
+    /// Executes the guest until it ends or must suspend. A failure of `journal` ends it.
+    ///
+    /// The run must be discarded if this future is dropped.
+    pub async fn advance(&mut self, journal: &dyn JournalSource) {
+        if let Err(failure) = self.try_advance(journal).await {
+            self.guest = Some(SegmentEnd::Ended(Err(failure)));
+        }
+    }
+
+    async fn try_advance(&mut self, journal: &dyn JournalSource) -> Result<(), Failure> {
+        loop {
+            let started = std::mem::take(&mut self.started);
+            if let Some(Err(failure)) = self.outcome() {
+                return Err(failure.clone());
+            }
+            for request in started {
+                self.read_ahead(journal).await?;
+                match self.cursor.start(&request, &self.limits) {
+                    Ok(()) => {}
+                    Err(StartError::Limit(failure)) => return Err(failure),
+                    Err(StartError::Diverged(number)) => {
+                        return Err(divergence(journal, number, &format!("requests {}", describe(&request))).await);
+                    }
+                }
+            }
+            self.read_ahead(journal).await?;
+            if self.outcome().is_some() {
+                return self.check_end(journal).await;
+            }
+            match self.cursor.next(&self.limits) {
+                Next::Completion(completion) => self.resume(completion).await,
+                Next::Load(number) => self.cursor.load(number, finished_step(journal, number).await?.1),
+                Next::Suspend => return Ok(()),
+                Next::Diverged(number) => return Err(divergence(journal, number, "waits without it").await),
+                Next::Failed(failure) => return Err(failure),
+            }
+        }
+    }
+
+    async fn read_ahead(&mut self, journal: &dyn JournalSource) -> Result<(), Failure> {
+        if let Some(start) = self.cursor.wanted_page() {
+            self.cursor.add_page(journal.page(start).await?);
+        }
+        Ok(())
+    }
+
+    async fn resume(&mut self, completion: Completion) {
+        let Some(SegmentEnd::Awaits(instance)) = self.guest.take() else { unreachable!("the guest has not ended") };
+        // A long replay never waits for anything, and must not keep its thread from other runs.
+        tokio::task::consume_budget().await;
+        let deadline = env::deadline(self.limits.deadline);
+        let segment = instance.resume(completion, self.cursor.replaying().is_some(), deadline).await;
+        self.fuel += segment.fuel;
+        (self.started, self.guest) = (segment.started, Some(segment.end));
+    }
+
+    /// Checks that a guest that has returned made all of its recorded requests, and may retry the step that it names.
+    async fn check_end(&mut self, journal: &dyn JournalSource) -> Result<(), Failure> {
+        if let Some(number) = self.cursor.replaying() {
+            return Err(divergence(journal, number, "finishes without it").await);
+        }
+        match self.outcome() {
+            Some(Ok(RunOutcome::RetryStep { index, .. })) if !self.cursor.can_retry(*index) => {
+                Err(bad_output(format!("cannot retry step {index}: check a response before starting another step")))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Prepares the cursor to send a step again, as [`RunOutcome::RetryStep`] asks. Its outcome must be stored.
+    pub async fn retry_step(
+        &mut self,
+        journal: &dyn JournalSource,
+        number: u32,
+        delay: Option<Duration>,
+        reason: &str,
+    ) -> Result<(), Failure> {
+        let (step, outcome) = finished_step(journal, number).await?;
+        if outcome.is_err() {
+            return Err(bad_output(format!("cannot retry step {number}: it has no response")));
+        }
+        self.cursor.retry(step, delay, reason);
+        Ok(())
+    }
+}
+
+async fn finished_step(journal: &dyn JournalSource, number: u32) -> Result<(Step, StepOutcome), Failure> {
+    let step = journal.step(number).await?.ok_or_else(incomplete)?;
+    let (outcome, _) = step.finished.clone().ok_or_else(incomplete)?;
+    Ok((step, outcome))
+}
+
+fn incomplete() -> Failure {
+    Failure::new(FailureClass::Host, "the journal is incomplete")
+}
+
+async fn divergence(journal: &dyn JournalSource, number: u32, actual: &str) -> Failure {
+    let recorded = match journal.step(number).await {
+        Ok(Some(step)) => describe(&step.request),
+        Ok(None) => return incomplete(),
+        Err(failure) => return failure,
+    };
+    let message = format!(
+        "step {number} was {recorded}, but the resumed flow {actual}. Steps must not depend on the attempt number"
+    );
+    Failure::new(FailureClass::NonDeterministic, message)
+}
+
+/// Formats a request for an error message. The parts that carry payload data appear only as digests.
+fn describe(request: &StepRequest) -> String {
+    let StepRequest { destination, method, path, content_type, headers, body, report_uncertain } = request;
+    let digest = |bytes: &[u8]| HEXLOWER.encode(&Sha256::digest(bytes)[..4]);
+    let (path, query) = path.split_once('?').unwrap_or((path, ""));
+    let options = format!("{content_type}{headers:?}{report_uncertain}");
+    let (query, options, body) = (digest(query.as_bytes()), digest(options.as_bytes()), digest(body));
+    format!("`{method} {path:.200}` to `{destination}` (query {query}, headers {options}, body {body})")
+}
