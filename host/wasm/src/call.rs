@@ -7,6 +7,8 @@
 //! wait for a permit ──> instantiate ──> call ──> lift the result ──> drop store, instance, permit
 //!        └───────────────────┴─ timeout ─┴─ fuel, epochs, limiter ─┘
 //! ```
+//!
+//! Fuel, the deadline and the log budget apply to a segment. Only `run` can have more than one (see `instance`).
 
 use std::sync::Arc;
 
@@ -16,15 +18,14 @@ use forebay_platform::env;
 use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
-use wasmtime::{Engine, Store, UpdateDeadline};
+use wasmtime::{AsContextMut, Engine, Store, StoreContextMut, UpdateDeadline};
 
 use super::contract::Connector;
 use super::failure::{classify, deadline as deadline_failure};
 use super::imports::{CallState, LinkedComponent};
-use super::long_calls::LongCallLimiter;
+use super::long_calls::{LongCallLimiter, Turn};
 use super::ticker::{TICK, Ticker, TickerGuard};
 use super::waiting::WaitingCalls;
-use forebay_core::model::pack::GuestLimits;
 
 /// Lifting budget on top of the output limit. Records and lists take more space in the host than in guest memory.
 const LIFT_OVERHEAD_BYTES: usize = 1024 * 1024;
@@ -40,90 +41,116 @@ pub(super) struct InstancePool {
     pub(super) long_calls: LongCallLimiter,
 }
 
-/// Fuel accounting and log settings shared by the calls of one flow.
-#[derive(Debug, Default)]
-pub(super) struct FuelMeter {
-    /// Fuel consumed so far.
-    pub(super) fuel: u64,
-    /// Whether guest log lines are dropped.
-    pub(super) muted: bool,
+/// Where the calls of one generation and tenant get their permits.
+pub(super) struct PermitSource {
+    pub(super) pool: Arc<InstancePool>,
+    /// Enforces the pack's `limits.concurrency`.
+    pub(super) pack: Arc<FairSemaphore>,
+    pub(super) tenant: Option<TenantName>,
+}
+
+/// What an instance needs in order to execute.
+pub(super) struct Permits {
+    _running: TickerGuard,
+    _pool: OwnedSemaphorePermit,
+    _share: FairPermit,
+    _pack: FairPermit,
+}
+
+impl PermitSource {
+    /// Waits for the permits of the pack, the tenant and the pool.
+    pub(super) async fn acquire(&self, deadline: Instant) -> Result<Permits, Failure> {
+        let (pool, tenant) = (&self.pool, self.tenant.as_ref());
+        // Acquire the pack's permit first, so that a call waiting for it does not occupy a pool slot.
+        let pack = wait_for("the pack's concurrency limit", self.pack.acquire(tenant, 1), deadline).await?;
+        // This wait does not count as pressure, which would slow the claims of other tenants.
+        let share = wait_for("a guest instance", pool.shares.acquire(tenant, 1), deadline).await?;
+        let _waiting = pool.waiting.enter();
+        let permit = wait_for("a guest instance", Arc::clone(&pool.permits).acquire_owned(), deadline).await?;
+        let permit = permit.expect("the semaphore is never closed");
+        Ok(Permits { _running: pool.ticker.enter(), _pool: permit, _share: share, _pack: pack })
+    }
+}
+
+/// Decides at each epoch tick whether a guest goes on.
+pub(super) struct Preemption {
+    deadline: Instant,
+    turn: Turn,
 }
 
 /// An instance that is ready to be called once.
 pub(super) struct Call {
     pub(super) store: Store<CallState>,
     pub(super) connector: Connector,
-    _running: TickerGuard,
-    _permits: (OwnedSemaphorePermit, FairPermit, FairPermit),
+    pub(super) permits: Permits,
 }
 
 impl Call {
-    /// Acquires the pack and pool permits, then instantiates the component.
+    /// Acquires the permits, then instantiates the component.
     pub(super) async fn start(
-        pool: &InstancePool,
+        source: &PermitSource,
         linked: &LinkedComponent,
-        pack_permits: &Arc<FairSemaphore>,
-        tenant: Option<&TenantName>,
-        limits: &GuestLimits,
-        state: CallState,
+        mut state: CallState,
         deadline: Instant,
     ) -> Result<Self, Failure> {
-        // Acquire the pack's permit first, so that a call waiting for it does not occupy a pool slot.
-        let pack_permit = wait_for("the pack's concurrency limit", pack_permits.acquire(tenant, 1), deadline).await?;
-        // This wait does not count as pressure, which would slow the claims of other tenants.
-        let share = wait_for("a guest instance", pool.shares.acquire(tenant, 1), deadline).await?;
-        let waiting_guard = pool.waiting.enter();
-        let pool_permit = wait_for("a guest instance", Arc::clone(&pool.permits).acquire_owned(), deadline).await?;
-        let pool_permit = pool_permit.expect("the semaphore is never closed");
-        drop(waiting_guard);
-        let running = pool.ticker.enter();
-        let mut store = Store::new(&pool.engine, state);
+        let permits = source.acquire(deadline).await?;
+        let limits = state.manifest.limits;
+        state.preemption = Some(Preemption { deadline, turn: source.pool.long_calls.turn(source.tenant.as_ref()) });
+        let mut store = Store::new(&source.pool.engine, state);
         store.limiter(|state| &mut state.memory);
         store.set_hostcall_fuel(
             usize::try_from(limits.output_bytes).unwrap_or(usize::MAX).saturating_add(LIFT_OVERHEAD_BYTES),
         );
-        store.set_epoch_deadline(1);
-        let turn = pool.long_calls.turn(tenant);
-        store.epoch_deadline_callback(move |_| {
-            Ok(if env::has_passed(deadline) {
-                UpdateDeadline::Interrupt
-            } else {
-                UpdateDeadline::YieldCustom(1, Box::pin(turn.clone().next(deadline)))
+        store.epoch_deadline_callback(|store| {
+            Ok(match &store.data().preemption {
+                Some(Preemption { deadline, turn }) if !env::has_passed(*deadline) => {
+                    UpdateDeadline::YieldCustom(1, Box::pin(turn.clone().next(*deadline)))
+                }
+                Some(_) | None => UpdateDeadline::Interrupt,
             })
         });
-        let result = match store.set_fuel(limits.fuel) {
+        let result = match begin_segment(store.as_context_mut(), deadline) {
             Ok(()) => with_deadline(deadline, linked.instantiate_async(&mut store)).await,
             Err(error) => Some(Err(error)),
         };
         match result {
-            Some(Ok(connector)) => {
-                Ok(Self { store, connector, _running: running, _permits: (pool_permit, share, pack_permit) })
-            }
-            Some(Err(error)) => Err(classify(&error, store.data(), limits)),
-            None => Err(deadline_failure(limits, "")),
+            Some(Ok(connector)) => Ok(Self { store, connector, permits }),
+            Some(Err(error)) => Err(classify(&error, store.data(), &limits)),
+            None => Err(deadline_failure(&limits, "")),
         }
     }
 
-    /// Suppresses guest logging if `meter` belongs to a dry run.
-    pub(super) fn configure_logging(&mut self, meter: &FuelMeter) {
-        self.store.data_mut().muted = meter.muted;
+    /// Releases the instance, and returns the result with the fuel consumed. `result` is `None` if [`with_deadline`]
+    /// timed out.
+    pub(super) fn finish<T>(mut self, result: Option<wasmtime::Result<T>>) -> (Result<T, Failure>, u64) {
+        let fuel = end_segment(self.store.as_context_mut());
+        let state = self.store.data();
+        let result = match result {
+            Some(result) => result.map_err(|error| classify(&error, state, &state.manifest.limits)),
+            None => Err(deadline_failure(&state.manifest.limits, "")),
+        };
+        (result, fuel)
     }
+}
 
-    /// Adds the fuel consumed by this call to `meter`.
-    pub(super) fn record_fuel(&self, limits: &GuestLimits, meter: &mut FuelMeter) {
-        let remaining = self.store.get_fuel().unwrap_or(0);
-        meter.fuel += limits.fuel.saturating_sub(remaining);
+/// Gives the guest its fuel, its deadline and the rest of the current epoch tick.
+pub(super) fn begin_segment(mut store: StoreContextMut<'_, CallState>, deadline: Instant) -> wasmtime::Result<()> {
+    if let Some(preemption) = &mut store.data_mut().preemption {
+        preemption.deadline = deadline;
     }
+    store.set_epoch_deadline(1);
+    store.set_fuel(store.data().manifest.limits.fuel)
+}
 
-    /// Releases the instance and converts errors into a [`Failure`]. `result` is `None` if [`with_deadline`] timed out.
-    pub(super) fn finish<T>(self, limits: &GuestLimits, result: Option<wasmtime::Result<T>>) -> Result<T, Failure> {
-        self.store.data().report_log_truncation();
-        match result {
-            Some(Ok(value)) => Ok(value),
-            Some(Err(error)) => Err(classify(&error, self.store.data(), limits)),
-            None => Err(deadline_failure(limits, "")),
-        }
+/// Ends the guest's turn and renews its log budget. Returns the fuel consumed since [`begin_segment`].
+pub(super) fn end_segment(mut store: StoreContextMut<'_, CallState>) -> u64 {
+    let remaining = store.get_fuel().unwrap_or(0);
+    let state = store.data_mut();
+    if let Some(preemption) = &state.preemption {
+        preemption.turn.release();
     }
+    state.renew_log_budget();
+    state.manifest.limits.fuel.saturating_sub(remaining)
 }
 
 async fn wait_for<T>(resource: &str, permit: impl Future<Output = T>, deadline: Instant) -> Result<T, Failure> {

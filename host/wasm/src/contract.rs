@@ -5,9 +5,10 @@
 
 use bytes::Bytes;
 use forebay_core::model::event::Header;
+use forebay_core::model::journal::Completion;
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::reading::Reading;
-use forebay_core::model::step::{JournalEntry, StepErrorKind};
+use forebay_core::model::step::StepErrorKind;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
 pub(super) use self::bindings::forebay::connector::{clock, config, diagnostics, log, random, steps, types, utf8};
@@ -28,7 +29,6 @@ mod bindings {
     wasmtime::component::bindgen!({
         path: "../../wit",
         world: "connector",
-        imports: { "forebay:connector/steps": trappable },
         exports: { default: async },
     });
 }
@@ -95,20 +95,23 @@ pub(super) fn lower_readings(readings: &[Reading]) -> Vec<types::Reading> {
     readings.iter().map(lower).collect()
 }
 
-pub(super) fn lower_step_result(entry: &JournalEntry) -> Result<types::HttpResponse, steps::StepError> {
-    let response = entry.outcome.as_ref().map_err(|error| steps::StepError {
-        kind: match error.kind {
-            StepErrorKind::Uncertain => steps::ErrorKind::Uncertain,
-            StepErrorKind::Failed => steps::ErrorKind::Failed,
-            StepErrorKind::Expired => steps::ErrorKind::Expired,
-            StepErrorKind::Cancelled => steps::ErrorKind::Cancelled,
-            StepErrorKind::TooLarge => steps::ErrorKind::TooLarge,
-        },
-        message: error.message.clone(),
-    })?;
-    Ok(types::HttpResponse {
-        status: response.status,
-        headers: lower_headers(&response.headers),
-        body: response.body.to_vec(),
-    })
+pub(super) fn lower_completion(completion: Completion) -> steps::Completion {
+    let outcome = match completion.outcome {
+        Ok(response) => steps::Outcome::Response(types::HttpResponse {
+            status: response.status,
+            headers: lower_headers(&response.headers),
+            body: response.body.into(),
+        }),
+        Err(error) => steps::Outcome::Error(steps::StepError {
+            kind: match error.kind {
+                StepErrorKind::Uncertain => steps::ErrorKind::Uncertain,
+                StepErrorKind::Failed => steps::ErrorKind::Failed,
+                StepErrorKind::Expired => steps::ErrorKind::Expired,
+                StepErrorKind::Cancelled => steps::ErrorKind::Cancelled,
+                StepErrorKind::TooLarge => steps::ErrorKind::TooLarge,
+            },
+            message: error.message,
+        }),
+    };
+    steps::Completion { handle: completion.number, outcome }
 }

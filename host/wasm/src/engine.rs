@@ -5,7 +5,7 @@
 //! - Features that connectors do not need are disabled: memory64, GC and component concurrency.
 //! - A reused pool slot contains no data from its previous instance. `pagemap_scan` stays disabled because it misses
 //!   dirty pages that are swapped out or being migrated.
-//! - The pool has a slot for every call permit, so it cannot be exhausted.
+//! - The pool has a slot for every call permit and every parked instance, so it cannot be exhausted.
 
 use std::num::NonZeroUsize;
 
@@ -84,7 +84,7 @@ fn config() -> Config {
 
 fn pool(options: &GuestOptions) -> Result<PoolingAllocationConfig, LoadError> {
     // Each compilation needs an extra slot for its trial instantiation.
-    let instances = options.instances_max.saturating_add(COMPILATIONS_MAX);
+    let instances = options.instances_max.saturating_add(options.parked_max).saturating_add(COMPILATIONS_MAX);
     let memory_bytes = usize::try_from(options.memory_bytes_max).map_err(|_| {
         LoadError(format!("guest memory limit of {} bytes exceeds the address space", options.memory_bytes_max))
     })?;

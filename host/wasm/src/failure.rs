@@ -7,7 +7,6 @@ use forebay_core::model::pack::GuestLimits;
 use wasmtime::{PoolConcurrencyLimitError, Trap, WasmBacktrace};
 
 use super::imports::CallState;
-use super::journal::Stop;
 use super::limits::GrowthDenial;
 
 /// Maximum number of backtrace frames in a failure message.
@@ -15,9 +14,14 @@ const FRAMES_SHOWN_MAX: usize = 6;
 /// Longer function names are truncated.
 const FRAME_BYTES_MAX: usize = 120;
 
+/// The error with which a host function ends a call.
+#[derive(Debug, thiserror::Error)]
+#[error("the host stopped the guest")]
+pub(super) struct Stop(pub(super) Failure);
+
 /// Classifies the error that ended a call.
 pub(super) fn classify(error: &wasmtime::Error, state: &CallState, limits: &GuestLimits) -> Failure {
-    if let Some(Stop(Err(failure))) = error.downcast_ref() {
+    if let Some(Stop(failure)) = error.downcast_ref() {
         return failure.clone();
     }
     match error.downcast_ref::<Trap>() {

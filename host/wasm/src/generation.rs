@@ -6,31 +6,33 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::model::failure::Failure;
+use forebay_core::model::journal::{Cursor, Origin};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::{GenerationNumber, GuestLimits, Manifest, Reader};
 use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead};
 use forebay_core::model::tenant::TenantDirectory;
-use forebay_platform::env::Env;
+use forebay_platform::env::{self, Env};
 use forebay_platform::semaphore::FairSemaphore;
+use futures_util::FutureExt;
+use http::header;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 use wasmtime::component::Component;
-use wasmtime::{Engine, Store, Trap, WasmBacktrace};
+use wasmtime::{Engine, Store, Trap};
 
 use super::cache::ArtifactCache;
-use super::call::{Call, FuelMeter, InstancePool, with_deadline};
-use super::contract::{Connector, PACKAGE, ReadResponse, VERSION, lower_event, lower_readings, lower_response};
+use super::call::{Call, InstancePool, PermitSource, with_deadline};
+use super::contract::{Connector, PACKAGE, ReadResponse, VERSION, lower_event, lower_response};
 use super::dry_run::DryRunResult;
 use super::failure::describe_denial;
-use super::imports::{CallState, EntryPoint, LinkedComponent, link};
-use super::journal::Stop;
+use super::imports::{CallState, EntryPoint, LinkedComponent, Logging, link};
 use super::long_calls::LongCallLimiter;
 use super::output::validate_reads;
 use super::reads::{DecodedRecords, ReadContext, ReadRequest, replay_reads, validate_records, validate_request};
+use super::run::{JournalSource, Run, Segment};
 use super::ticker::Ticker;
 use super::waiting::WaitingCalls;
-use super::{GuestOptions, Invocation, LoadError, RunOutcome, check, engine, forward};
-use http::header;
-use tokio::time::Instant;
+use super::{GuestOptions, Invocation, LoadError, RunOutcome, check, engine, forward, instance};
 
 /// Fuel limit for a trial instantiation, roughly one second of CPU time.
 const TRIAL_FUEL_MAX: u64 = 1_000_000_000;
@@ -43,7 +45,7 @@ pub struct GuestHost {
 
 /// State shared by all guest calls.
 struct SharedEngine {
-    pool: InstancePool,
+    pool: Arc<InstancePool>,
     compilations: Arc<Semaphore>,
     compilation_timeout: Duration,
     cache: ArtifactCache,
@@ -58,7 +60,7 @@ struct SharedEngine {
 pub struct GuestUsage {
     /// Number of generations in memory, including those kept alive only by running calls.
     pub generations: usize,
-    /// Number of instances in use.
+    /// Number of instances in use, except those that are parked.
     pub instances: usize,
 }
 
@@ -81,7 +83,7 @@ impl GuestHost {
             memory_bytes_max: options.memory_bytes_max,
             instances_max: options.instances_max as usize,
             loaded_generations: AtomicUsize::new(0),
-            pool,
+            pool: Arc::new(pool),
         };
         Ok(Self { shared: Arc::new(shared) })
     }
@@ -177,7 +179,9 @@ pub(super) fn link_and_validate(
     store.set_epoch_deadline(u64::MAX / 2);
     let instance = linked
         .instance_pre()
-        .instantiate(&mut store)
+        .instantiate_async(&mut store)
+        .now_or_never()
+        .expect("only epoch ticks and steps make a guest yield")
         .map_err(|error| instantiation_error(error, store.data(), &manifest.limits))?;
     Connector::new(&mut store, &instance).map_err(mismatch_error)?;
     Ok(linked)
@@ -234,65 +238,55 @@ impl LoadedGeneration {
         self.number
     }
 
-    /// Calls `prepare` if the pack has readers. `deadline` applies to the whole flow, including this call.
+    /// Calls `prepare` if the pack has readers. The first segment of `run` shares `deadline` with this call.
     pub async fn prepare(&self, invocation: Invocation<'_>, deadline: Instant) -> Result<Vec<RequestedRead>, Failure> {
-        self.prepare_metered(invocation, deadline, &mut FuelMeter::default()).await
+        self.call_prepare(invocation, Logging::Enabled, deadline).await.0
     }
 
-    async fn prepare_metered(
+    /// Returns the reads and the fuel consumed.
+    async fn call_prepare(
         &self,
         invocation: Invocation<'_>,
+        logging: Logging,
         deadline: Instant,
-        meter: &mut FuelMeter,
-    ) -> Result<Vec<RequestedRead>, Failure> {
+    ) -> (Result<Vec<RequestedRead>, Failure>, u64) {
         if self.manifest.readers.is_empty() {
-            return Ok(Vec::new());
+            return (Ok(Vec::new()), 0);
         }
-        let state = CallState::for_call(&self.manifest, invocation, EntryPoint::Prepare);
-        let mut call = self.start_call(Some(&invocation.event.tenant), state, deadline).await?;
-        call.configure_logging(meter);
+        let state = CallState::for_call(&self.manifest, invocation, EntryPoint::Prepare, logging);
+        let source = self.permit_source(Some(&invocation.event.tenant));
+        let mut call = match Call::start(&source, self.linked(), state, deadline).await {
+            Ok(call) => call,
+            Err(failure) => return (Err(failure), 0),
+        };
         let event = lower_event(invocation, &self.manifest);
         let flow = call.connector.forebay_connector_flow();
         let result = with_deadline(deadline, flow.call_prepare(&mut call.store, &event, invocation.state)).await;
-        call.record_fuel(&self.manifest.limits, meter);
-        validate_reads(call.finish(&self.manifest.limits, result)?, &self.manifest)
+        let (result, fuel) = call.finish(result);
+        (result.and_then(|reads| validate_reads(reads, &self.manifest)), fuel)
     }
 
-    /// Calls `run` until the flow finishes or awaits a step that is not in its journal.
-    pub async fn run(
+    /// Calls `run` until the flow ends or first awaits a step. A [`Run`] continues from there.
+    pub async fn run(&self, invocation: Invocation<'_>, readings: &[Reading], deadline: Instant) -> Segment {
+        self.call_run(invocation, readings, Logging::Enabled, deadline).await
+    }
+
+    async fn call_run(
         &self,
         invocation: Invocation<'_>,
         readings: &[Reading],
+        logging: Logging,
         deadline: Instant,
-    ) -> Result<RunOutcome, Failure> {
-        self.run_metered(invocation, readings, deadline, &mut FuelMeter::default()).await
-    }
-
-    async fn run_metered(
-        &self,
-        invocation: Invocation<'_>,
-        readings: &[Reading],
-        deadline: Instant,
-        meter: &mut FuelMeter,
-    ) -> Result<RunOutcome, Failure> {
+    ) -> Segment {
         if let Some(settings) = &self.manifest.forward {
-            return forward::run(settings, &self.manifest, invocation.event);
+            return forward::run(settings, &self.manifest, invocation.event).into();
         }
-        let state = CallState::for_call(&self.manifest, invocation, EntryPoint::Run);
-        let mut call = self.start_call(Some(&invocation.event.tenant), state, deadline).await?;
-        call.configure_logging(meter);
-        call.store.data_mut().empty_backtrace = Some(WasmBacktrace::capture(&call.store));
-        let event = lower_event(invocation, &self.manifest);
-        let readings = lower_readings(readings);
-        let flow = call.connector.forebay_connector_flow();
-        let result = with_deadline(deadline, flow.call_run(&mut call.store, &event, invocation.state, &readings)).await;
-        call.record_fuel(&self.manifest.limits, meter);
-        let journal = call.store.data_mut().journal.take().unwrap_or_default();
-        let result = result.map(|returned| match returned {
-            Ok(output) => Ok(journal.conclude(output, &self.manifest, invocation)),
-            Err(error) => error.downcast::<Stop>().map(|Stop(outcome)| outcome),
-        });
-        call.finish(&self.manifest.limits, result)?
+        let state = CallState::for_call(&self.manifest, invocation, EntryPoint::Run, logging);
+        let source = self.permit_source(Some(&invocation.event.tenant));
+        match Call::start(&source, self.linked(), state, deadline).await {
+            Ok(call) => instance::run(call, source, invocation, readings, deadline).await,
+            Err(failure) => Err(failure).into(),
+        }
     }
 
     /// Calls `encode-read` to build the request for `keys`.
@@ -304,10 +298,11 @@ impl LoadedGeneration {
         deadline: Instant,
     ) -> Result<ReadRequest, Failure> {
         let state = CallState::for_read(self.manifest(), self.number(), reader, keys, context, EntryPoint::EncodeRead);
-        let mut call = self.start_call(context.tenant.as_ref(), state, deadline).await?;
+        let mut call =
+            Call::start(&self.permit_source(context.tenant.as_ref()), self.linked(), state, deadline).await?;
         let flow = call.connector.forebay_connector_flow();
         let result = with_deadline(deadline, flow.call_encode_read(&mut call.store, reader.name.as_str(), keys)).await;
-        validate_request(call.finish(&self.manifest.limits, result)?, reader, self.manifest())
+        validate_request(call.finish(result).0?, reader, self.manifest())
     }
 
     /// Calls `decode-read` to extract the records for `keys` from `response`.
@@ -322,34 +317,54 @@ impl LoadedGeneration {
         // Cookies may contain credentials.
         response.headers.remove(header::SET_COOKIE);
         let state = CallState::for_read(self.manifest(), self.number(), reader, keys, context, EntryPoint::DecodeRead);
-        let mut call = self.start_call(context.tenant.as_ref(), state, deadline).await?;
+        let mut call =
+            Call::start(&self.permit_source(context.tenant.as_ref()), self.linked(), state, deadline).await?;
         let response = lower_response(&response);
         let flow = call.connector.forebay_connector_flow();
         let result =
             with_deadline(deadline, flow.call_decode_read(&mut call.store, reader.name.as_str(), keys, &response))
                 .await;
-        validate_records(call.finish(&self.manifest.limits, result)?, keys, self.manifest())
+        validate_records(call.finish(result).0?, keys, self.manifest())
     }
 
-    /// Dry-runs a flow, using the reads recorded by the original run.
-    pub async fn dry_run(&self, invocation: Invocation<'_>, reads: &RecordedReads, deadline: Instant) -> DryRunResult {
-        let mut meter = FuelMeter { fuel: 0, muted: true };
-        let run = async {
-            let requested = self.prepare_metered(invocation, deadline, &mut meter).await?;
-            let readings = replay_reads(&requested, reads)?;
-            self.run_metered(invocation, &readings, deadline, &mut meter).await
+    /// Calls `prepare` and then `run`, with the reads recorded by the original run. The flow logs nothing, in any
+    /// segment. The fuel of the result includes that of `prepare`.
+    pub async fn start_dry_run(&self, invocation: Invocation<'_>, reads: &RecordedReads, deadline: Instant) -> Segment {
+        let (requested, fuel) = self.call_prepare(invocation, Logging::Muted, deadline).await;
+        let segment = match requested.and_then(|requested| replay_reads(&requested, reads)) {
+            Ok(readings) => self.call_run(invocation, &readings, Logging::Muted, deadline).await,
+            Err(failure) => Err(failure).into(),
         };
-        DryRunResult { outcome: run.await, fuel: meter.fuel }
+        Segment { fuel: fuel + segment.fuel, ..segment }
     }
 
-    async fn start_call(
+    /// Dry-runs a flow against the reads and the journal of the original run. `deadline` applies to each segment.
+    ///
+    /// The outcome is [`RunOutcome::Unanswered`] if the flow would have to suspend.
+    pub async fn dry_run(
         &self,
-        tenant: Option<&TenantName>,
-        state: CallState,
-        deadline: Instant,
-    ) -> Result<Call, Failure> {
-        let linked = self.linked.as_ref().expect("a forwarding pack has no readers, and runs natively");
-        Call::start(&self.engine.pool, linked, &self.call_permits, tenant, &self.manifest.limits, state, deadline).await
+        invocation: Invocation<'_>,
+        reads: &RecordedReads,
+        journal: &dyn JournalSource,
+        deadline: Duration,
+    ) -> DryRunResult {
+        let cursor = match journal.page(0).await {
+            Ok(page) => Cursor::new(Origin::Own, page),
+            Err(failure) => return DryRunResult { outcome: Err(failure), fuel: 0 },
+        };
+        let first = self.start_dry_run(invocation, reads, env::deadline(deadline)).await;
+        let mut run = Run::new(cursor, first, GuestLimits { deadline, ..self.manifest.limits });
+        run.advance(journal).await;
+        DryRunResult { outcome: run.outcome().cloned().unwrap_or(Ok(RunOutcome::Unanswered)), fuel: run.fuel }
+    }
+
+    fn linked(&self) -> &LinkedComponent {
+        self.linked.as_ref().expect("a forwarding pack has no readers, and runs natively")
+    }
+
+    fn permit_source(&self, tenant: Option<&TenantName>) -> PermitSource {
+        let pool = Arc::clone(&self.engine.pool);
+        PermitSource { pool, pack: Arc::clone(&self.call_permits), tenant: tenant.cloned() }
     }
 }
 

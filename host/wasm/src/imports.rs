@@ -12,14 +12,14 @@ use forebay_core::model::pack::{GenerationNumber, ImportName, Manifest, Reader};
 use forebay_core::model::time::Timestamp;
 use sha2::{Digest, Sha256};
 use strum::IntoStaticStr;
+use wasmtime::Engine;
 use wasmtime::component::{Component, HasSelf, Linker};
-use wasmtime::{Engine, WasmBacktrace};
 
 use super::Invocation;
-use super::contract::{ConnectorPre, clock, config, diagnostics, log, lower_step_result, random, steps, types, utf8};
-use super::journal::{JournalCursor, Stop};
+use super::call::Preemption;
+use super::contract::{ConnectorPre, clock, config, diagnostics, log, random, types, utf8};
+use super::instance::{StepState, add_steps_to_linker};
 use super::limits::MemoryLimiter;
-use super::output::bad_output;
 
 /// The export being called. Each export has its own random sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr)]
@@ -35,17 +35,26 @@ pub(super) enum EntryPoint {
     Run,
 }
 
+/// Whether a call's log lines are written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Logging {
+    Enabled,
+    /// As in a dry run.
+    Muted,
+}
+
 /// Per-call state, owned by the call's store.
 pub(super) struct CallState {
     pub(super) memory: MemoryLimiter,
     pub(super) panic: Option<String>,
-    /// Whether log lines are dropped.
-    pub(super) muted: bool,
     /// Present only in `run`.
-    pub(super) journal: Option<JournalCursor>,
-    /// Attached to a [`Stop`]. Wasmtime walks and symbolicates the stack for any error that has no backtrace.
-    pub(super) empty_backtrace: Option<WasmBacktrace>,
-    manifest: Arc<Manifest>,
+    pub(super) steps: Option<StepState>,
+    /// Absent in a trial instantiation.
+    pub(super) preemption: Option<Preemption>,
+    pub(super) manifest: Arc<Manifest>,
+    /// Whether an earlier execution has written the log lines of this segment.
+    is_replay: bool,
+    logging: Logging,
     setting_overrides: Option<Arc<BTreeMap<String, String>>>,
     origin: LogOrigin,
     now: Timestamp,
@@ -62,7 +71,12 @@ struct LogOrigin {
 
 impl CallState {
     /// Creates the state for a call that handles one event.
-    pub(super) fn for_call(manifest: &Arc<Manifest>, invocation: Invocation<'_>, entry: EntryPoint) -> Self {
+    pub(super) fn for_call(
+        manifest: &Arc<Manifest>,
+        invocation: Invocation<'_>,
+        entry: EntryPoint,
+        logging: Logging,
+    ) -> Self {
         let event = invocation.event;
         let origin = LogOrigin {
             generation: super::generation_label(&event.pack, event.generation),
@@ -73,7 +87,8 @@ impl CallState {
         let seed = *invocation.timer.map_or(event.id.as_bytes(), |timer| timer.id.as_bytes());
         let random = DeterministicRng { seed, generation, call: entry.into(), counter: 0 };
         Self {
-            journal: (entry == EntryPoint::Run).then(|| JournalCursor::new(invocation.journal)),
+            is_replay: entry == EntryPoint::Run && invocation.is_replay,
+            logging,
             setting_overrides: invocation.settings.cloned(),
             ..Self::new(manifest, origin, invocation.started_at(), random)
         }
@@ -117,23 +132,31 @@ impl CallState {
         Self {
             memory: MemoryLimiter::new(manifest.limits.memory_bytes),
             panic: None,
-            muted: false,
-            journal: None,
-            empty_backtrace: None,
+            logging: Logging::Enabled,
+            steps: None,
+            preemption: None,
+            is_replay: false,
             setting_overrides: None,
             origin,
             now,
             random,
-            log: LogBudget { bytes_left: manifest.limits.log_bytes, lines_truncated: 0, bytes_truncated: 0 },
+            log: LogBudget::new(manifest.limits.log_bytes),
             manifest: Arc::clone(manifest),
         }
     }
 
-    /// Logs a single warning if the call exceeded its log budget.
-    pub(super) fn report_log_truncation(&self) {
-        if self.log.lines_truncated > 0 {
+    /// Prepares the segment that follows a completion, which arrived at `at`.
+    pub(super) fn resume(&mut self, at: Timestamp, is_replay: bool) {
+        self.now = self.now.max(at);
+        self.is_replay = is_replay;
+    }
+
+    /// Renews the log budget, with a single warning if the guest exceeded it.
+    pub(super) fn renew_log_budget(&mut self) {
+        let spent = std::mem::replace(&mut self.log, LogBudget::new(self.manifest.limits.log_bytes));
+        if spent.lines_truncated > 0 {
             let LogOrigin { generation, event, call } = &self.origin;
-            let (lines, bytes) = (self.log.lines_truncated, self.log.bytes_truncated);
+            let (lines, bytes) = (spent.lines_truncated, spent.bytes_truncated);
             tracing::warn!(target: "guest", generation, event, call, lines, bytes, "guest log output truncated");
         }
     }
@@ -150,7 +173,7 @@ pub(super) fn link(
 ) -> wasmtime::Result<LinkedComponent> {
     let linker = &mut Linker::new(engine);
     types::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
-    steps::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
+    add_steps_to_linker(linker)?;
     utf8::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
     diagnostics::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
     for import in declared {
@@ -166,27 +189,10 @@ pub(super) fn link(
 
 impl types::Host for CallState {}
 
-impl steps::Host for CallState {
-    /// Returns the recorded results of `steps` and advances the clock past them, or stops the guest.
-    fn perform(
-        &mut self,
-        steps: Vec<steps::Step>,
-    ) -> wasmtime::Result<Vec<Result<types::HttpResponse, steps::StepError>>> {
-        let journal =
-            self.journal.as_mut().ok_or_else(|| Stop::from(bad_output("steps are available only in `run`")))?;
-        let entries = journal.advance(steps, &self.manifest).map_err(|stop| match self.empty_backtrace.take() {
-            Some(backtrace) => wasmtime::Error::new(stop).context(backtrace),
-            None => stop.into(),
-        })?;
-        self.now = entries.iter().map(|entry| entry.finished_at).fold(self.now, Timestamp::max);
-        Ok(entries.iter().map(lower_step_result).collect())
-    }
-}
-
 impl log::Host for CallState {
     /// Writes a line to the host's log, truncated to the remaining budget.
     fn write(&mut self, level: log::Level, message: String) {
-        if self.muted || self.journal.as_ref().is_some_and(JournalCursor::is_replaying) {
+        if self.logging == Logging::Muted || self.is_replay {
             return;
         }
         let Some(line) = self.log.admit(&message) else { return };
@@ -238,7 +244,7 @@ impl diagnostics::Host for CallState {
     }
 }
 
-/// Remaining log budget of a call, with counters for truncated output.
+/// Remaining log budget of a segment, with counters for truncated output.
 struct LogBudget {
     bytes_left: u64,
     lines_truncated: u64,
@@ -246,6 +252,10 @@ struct LogBudget {
 }
 
 impl LogBudget {
+    fn new(bytes: u64) -> Self {
+        Self { bytes_left: bytes, lines_truncated: 0, bytes_truncated: 0 }
+    }
+
     /// Charges `line` to the budget and returns the prefix that fits, or `None` if nothing does.
     fn admit<'line>(&mut self, line: &'line str) -> Option<&'line str> {
         let remaining = usize::try_from(self.bytes_left).unwrap_or(usize::MAX);
@@ -299,7 +309,7 @@ mod tests {
     // GST-3
     #[test]
     fn log_budget_truncates_at_char_boundary() {
-        let mut budget = LogBudget { bytes_left: 8, lines_truncated: 0, bytes_truncated: 0 };
+        let mut budget = LogBudget::new(8);
         assert_eq!(budget.admit("abcde"), Some("abcde"));
         assert_eq!(budget.admit("xyä"), Some("xy"));
         assert_eq!(budget.admit("ü"), None);
@@ -312,7 +322,7 @@ mod tests {
     // GST-3
     #[test]
     fn empty_lines_consume_log_budget() {
-        let mut budget = LogBudget { bytes_left: 2, lines_truncated: 0, bytes_truncated: 0 };
+        let mut budget = LogBudget::new(2);
         let written = (0..10).filter(|_| budget.admit("").is_some()).count();
         assert_eq!((written, budget.lines_truncated), (2, 8));
     }

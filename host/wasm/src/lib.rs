@@ -1,8 +1,8 @@
 //! Builds, validates and runs packs as WebAssembly components. No other crate uses wasmtime.
 //!
 //! Invariants:
-//! - Every call runs in a fresh instance with a fuel limit, a wall-clock deadline and size limits. A failed call
-//!   affects only its own store.
+//! - Every call runs in a fresh instance with size limits, and with a fuel limit and a wall-clock deadline between
+//!   two awaits. A failed call affects only its own store.
 //! - A guest can access only what its manifest declares.
 //! - The same event, state, journal and generation always produce the same output.
 
@@ -18,6 +18,7 @@ mod failure;
 mod forward;
 mod generation;
 mod imports;
+mod instance;
 mod limits;
 mod long_calls;
 mod manifest;

@@ -34,6 +34,11 @@ impl MemoryLimiter {
         Self { bytes_max: usize::try_from(bytes_max).unwrap_or(usize::MAX), bytes: 0, last_denial: None }
     }
 
+    /// Returns the total size of the memories, in bytes.
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes as u64
+    }
+
     /// Returns the most recently denied request.
     pub(super) fn last_denial(&self) -> Option<GrowthDenial> {
         self.last_denial

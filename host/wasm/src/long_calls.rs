@@ -1,6 +1,6 @@
 //! Limits the number of long-running guest calls that execute concurrently.
 //!
-//! A call's first epoch tick is free. Every further tick requires a permit, and there are fewer permits than threads,
+//! A segment's first epoch tick is free. Every further tick requires a permit, and there are fewer permits than threads,
 //! so a thread remains available for short calls however many guests are spinning.
 //!
 //! ```text
@@ -54,16 +54,17 @@ impl Turn {
     ///
     /// At the deadline it returns without a permit, so that the guest resumes and traps with a backtrace.
     pub(super) async fn next(self, deadline: Instant) {
-        self.set_permit(None);
+        self.release();
         tokio::task::yield_now().await;
         let permit = self.limiter.0.acquire(self.tenant.as_ref(), 1);
         if let Ok(permit) = tokio::time::timeout_at(deadline, permit).await {
-            self.set_permit(Some(permit));
+            *self.permit.lock() = Some(permit);
         }
     }
 
-    fn set_permit(&self, permit: Option<FairPermit>) {
-        *self.permit.lock() = permit;
+    /// Releases the current permit, if there is one.
+    pub(super) fn release(&self) {
+        *self.permit.lock() = None;
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::model::event::Header;
-use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::failure::{Failure, FailureClass, truncate_message};
 use forebay_core::model::message::limits::{
     HEADERS_MAX, check_content_type, check_header, check_idempotency_key, check_ordering_key,
 };
@@ -19,7 +19,7 @@ use forebay_core::model::url::check_path;
 use http::Method;
 
 use super::contract::{GuestResult, steps, types};
-use super::{Due, EmittedMessage, FlowOutput, Invocation, RunOutcome, StateChange, TimerChange};
+use super::{Due, EmittedMessage, FlowOutput, Outcome, RunOutcome, StateChange, TimerChange};
 use forebay_core::model::reading::RequestedRead;
 
 /// Notes and ignore reasons are truncated to this length.
@@ -35,14 +35,27 @@ const KEYS_PER_EVENT_MAX: usize = 1_000;
 const READ_KEY_BYTES_MAX: usize = 512;
 /// Scheduling horizon of ten years.
 const FUTURE_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
+/// Longest delay for which a guest can throttle a destination.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(86_400);
 
-/// Validates the output of a flow that finished after `steps` steps.
-pub(super) fn validate_output(
-    output: types::Output,
+/// Validates the result of a flow that began at `since` and started `steps` steps.
+pub(super) fn validate_result(
+    result: GuestResult<types::Output>,
     steps: u32,
     manifest: &Manifest,
-    invocation: Invocation<'_>,
-) -> Result<RunOutcome, Failure> {
+    since: Timestamp,
+) -> Outcome {
+    match result {
+        Ok(output) => validate_output(output, steps, manifest, since),
+        Err(types::Failure::RetryStep((index, retry))) => {
+            let delay = retry.delay.map(|millis| Duration::from_millis(millis).min(RETRY_DELAY_MAX));
+            Ok(RunOutcome::RetryStep { index, delay, reason: truncate_message(retry.reason) })
+        }
+        Err(failure) => Err(convert_failure(failure)),
+    }
+}
+
+fn validate_output(output: types::Output, steps: u32, manifest: &Manifest, since: Timestamp) -> Outcome {
     let types::Output { note, messages, timers, state, ignored } = output;
     let note = note.map(truncate_note);
     let state = match state {
@@ -63,7 +76,6 @@ pub(super) fn validate_output(
     let timer_bytes: usize = timers.iter().map(|timer| timer.name.len() + timer.body.len()).sum();
     check_output_size(messages.iter().map(message_size).sum::<usize>() + timer_bytes, manifest)?;
     check_state(&state, manifest)?;
-    let since = invocation.started_at();
     let messages =
         messages.into_iter().map(|message| validate_message(message, manifest, since)).collect::<Result<_, _>>()?;
     let last_by_name: BTreeMap<_, _> = timers.into_iter().map(|timer| (timer.name.clone(), timer)).collect();
@@ -83,7 +95,7 @@ fn check_state(change: &StateChange, manifest: &Manifest) -> Result<(), Failure>
     }
 }
 
-/// Validates an argument of `steps.perform`.
+/// Validates an argument of `steps.start`.
 pub(super) fn validate_step(step: steps::Step, manifest: &Manifest) -> Result<StepRequest, Failure> {
     let types::HttpRequest { method, path, mut headers, body } = step.request;
     let destination = validate_destination(&step.destination, manifest)?;
@@ -94,7 +106,6 @@ pub(super) fn validate_step(step: steps::Step, manifest: &Manifest) -> Result<St
         return Err(invalid(&format!("has a path of {} bytes (maximum {PATH_BYTES_MAX})", path.len())));
     }
     check_path(&path).map_err(|error| invalid(&format!("is invalid: {error}")))?;
-    check_output_size(path.len() + body.len(), manifest)?;
     let content_type = match headers.extract_if(.., |header| header.name.eq_ignore_ascii_case("content-type")).last() {
         Some(header) => check_content_type(String::from_utf8(header.value).unwrap_or_default()).map_err(bad_output)?,
         None => String::new(),

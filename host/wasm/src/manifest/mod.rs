@@ -127,33 +127,33 @@ enum Language {
 section! {
     /// Resource limits. A host rejects a pack that requests more memory than its `memory.guest_max_mib`.
     struct RawLimits {
-        /// Computation per call, roughly in instructions. The maximum is about four minutes of CPU time.
+        /// Computation between two awaits, roughly in instructions. The maximum is about four minutes of CPU time.
         #[schemars(range(min = 1, max = 1_000_000_000_000_u64))]
         fuel: u64 = GuestLimits::DEFAULT.fuel,
         /// Total linear memory per call.
         #[serde(rename = "memory_mib", with = "Mib")]
         #[schemars(range(min = 1, max = 1_024))]
         memory_bytes: usize = GuestLimits::DEFAULT.memory_bytes as usize,
-        /// Wall time of a flow, counted anew each time it resumes after a step.
+        /// Wall time between two awaits.
         #[serde(rename = "deadline_ms", with = "Millis")]
         #[schemars(range(min = 1, max = 300_000))]
         deadline: Duration = GuestLimits::DEFAULT.deadline,
-        /// Output size per call.
+        /// Size of a call's output, and of the steps that a flow starts between two awaits.
         #[serde(rename = "output_kib", with = "Kib")]
         #[schemars(range(min = 1, max = 65_536))]
         output_bytes: usize = GuestLimits::DEFAULT.output_bytes as usize,
         /// Messages and timer changes per call.
         #[schemars(range(min = 0, max = 1_024))]
         messages: u32 = GuestLimits::DEFAULT.messages,
-        /// Log size per call.
+        /// Log size between two awaits.
         #[serde(rename = "log_kib", with = "Kib")]
         #[schemars(range(min = 0, max = 1_024))]
         log_bytes: usize = GuestLimits::DEFAULT.log_bytes as usize,
-        /// Concurrent calls of the pack per host.
+        /// Concurrent calls of the pack per host. A flow that waits for a step does not count.
         #[schemars(range(min = 1, max = 1_024))]
         concurrency: u32 = GuestLimits::DEFAULT.concurrency,
         /// Steps per flow.
-        #[schemars(range(min = 0, max = 1_000))]
+        #[schemars(range(min = 0, max = 1_000_000))]
         steps: u32 = GuestLimits::DEFAULT.steps,
         /// Size of a step's response body.
         #[serde(rename = "response_kib", with = "Kib")]
@@ -161,7 +161,7 @@ section! {
         response_bytes: usize = GuestLimits::DEFAULT.response_bytes as usize,
         /// Total size of a flow's requests and responses.
         #[serde(rename = "journal_kib", with = "Kib")]
-        #[schemars(range(min = 1, max = 32_768))]
+        #[schemars(range(min = 1, max = 4_194_304))]
         journal_bytes: usize = GuestLimits::DEFAULT.journal_bytes as usize,
         /// Age of a flow at which its unfinished steps expire.
         #[serde(rename = "flow_age_seconds", with = "Seconds")]

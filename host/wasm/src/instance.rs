@@ -1,0 +1,247 @@
+//! A call of `run`, which pauses whenever the guest awaits a step.
+//!
+//! The call is a future that owns the store and the guest's stack. Whoever holds the [`Instance`] polls it, so a segment
+//! needs neither a task nor another thread. `steps.next` leaves a [`Pause`] in a mailbox and returns `Pending` without
+//! a waker. The holder takes it, and polls again only after it has left a [`Resumption`], or to unwind the guest.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::journal::{Completion, request_bytes};
+use forebay_core::model::pack::{GuestLimits, Manifest};
+use forebay_core::model::reading::Reading;
+use forebay_core::model::step::StepRequest;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use wasmtime::component::Linker;
+use wasmtime::{AsContextMut, StoreContextMut, WasmBacktrace};
+
+use crate::Invocation;
+use crate::call::{Call, PermitSource, Permits, begin_segment, end_segment, with_deadline};
+use crate::contract::{PACKAGE, VERSION, lower_completion, lower_event, lower_readings, steps};
+use crate::failure::{Stop, classify, deadline as deadline_failure};
+use crate::imports::CallState;
+use crate::output::{bad_output, validate_result, validate_step};
+use crate::run::{Instance, Segment, SegmentEnd};
+
+/// What a step and each of its headers count against `limits.output_kib` besides their contents, so that the limit also
+/// bounds the host's memory for many empty ones.
+const STEP_OVERHEAD_BYTES: u64 = 64;
+const HEADER_OVERHEAD_BYTES: u64 = 32;
+/// Resident memory of an instance besides its linear memory: the used part of its stack, its tables, wasmtime's
+/// metadata and the kernel's page tables.
+const INSTANCE_OVERHEAD_BYTES: u64 = 96 * 1024;
+
+/// The steps of a call of `run`, as the store knows them.
+pub(super) struct StepState {
+    mailbox: Arc<Mutex<Mailbox>>,
+    /// Number of steps that the guest has started.
+    count: u32,
+    /// Those of the current segment.
+    started: Vec<StepRequest>,
+    started_bytes: u64,
+    /// Attached to the error that unwinds a dropped instance. Wasmtime walks and symbolicates the stack for any error
+    /// that has no backtrace.
+    empty_backtrace: Option<WasmBacktrace>,
+}
+
+#[derive(Default)]
+struct Mailbox {
+    pause: Option<Pause>,
+    resumption: Option<Resumption>,
+}
+
+/// The end of a segment in `steps.next`.
+struct Pause {
+    started: Vec<StepRequest>,
+    fuel: u64,
+    linear_memory_bytes: u64,
+}
+
+/// The arguments of [`Instance::resume`].
+struct Resumption {
+    completion: Completion,
+    is_replay: bool,
+    deadline: Instant,
+}
+
+/// The holder's side of a call of `run`.
+struct Guest {
+    /// Resolves to the last segment. It precedes `permits`, so that its pool slot is free before they are.
+    call: BoxFuture<'static, Segment>,
+    mailbox: Arc<Mutex<Mailbox>>,
+    /// Whether the guest is in `steps.next`.
+    is_paused: bool,
+    /// `None` while the instance is parked.
+    permits: Option<Permits>,
+    source: PermitSource,
+    limits: GuestLimits,
+    /// Size of the host's copy of the arguments, which lives as long as the call.
+    argument_bytes: u64,
+    linear_memory_bytes: u64,
+}
+
+/// Calls `run` and executes its first segment.
+pub(super) async fn run(
+    call: Call,
+    source: PermitSource,
+    invocation: Invocation<'_>,
+    readings: &[Reading],
+    deadline: Instant,
+) -> Segment {
+    let Call { mut store, connector, permits } = call;
+    let manifest = Arc::clone(&store.data().manifest);
+    let limits = manifest.limits;
+    let mailbox = Arc::<Mutex<Mailbox>>::default();
+    store.data_mut().steps = Some(StepState {
+        mailbox: Arc::clone(&mailbox),
+        count: 0,
+        started: Vec::new(),
+        started_bytes: 0,
+        empty_backtrace: Some(WasmBacktrace::capture(&store)),
+    });
+    let event = lower_event(invocation, &manifest);
+    let state = invocation.state.map(<[u8]>::to_vec);
+    let readings = lower_readings(readings);
+    let values = readings.iter().map(|reading| &reading.value).chain([&state]).flatten();
+    let argument_bytes = (event.body.len() + values.map(Vec::len).sum::<usize>()) as u64;
+    let started_at = invocation.started_at();
+    let call = async move {
+        let result = connector.forebay_connector_flow().call_run(&mut store, &event, state.as_deref(), &readings).await;
+        let fuel = end_segment(store.as_context_mut());
+        let StepState { count, started, .. } = store.data_mut().steps.take().expect("set before the call");
+        let outcome = match result {
+            Ok(result) => validate_result(result, count, &manifest, started_at),
+            Err(error) => Err(classify(&error, store.data(), &manifest.limits)),
+        };
+        Segment { started, end: SegmentEnd::Ended(outcome), fuel }
+    };
+    let guest = Guest {
+        call: call.boxed(),
+        mailbox,
+        is_paused: false,
+        permits: Some(permits),
+        source,
+        limits,
+        argument_bytes,
+        linear_memory_bytes: 0,
+    };
+    Box::new(guest).execute(deadline).await
+}
+
+impl Guest {
+    /// Polls the call until the guest awaits a step or ends.
+    async fn execute(mut self: Box<Self>, deadline: Instant) -> Segment {
+        self.is_paused = false;
+        let stopped = poll_fn(|context| match self.call.poll_unpin(context) {
+            Poll::Ready(last) => Poll::Ready(Err(last)),
+            // Without a pause, the guest has yielded at an epoch tick and will wake the task.
+            Poll::Pending => self.mailbox.lock().pause.take().map_or(Poll::Pending, |pause| Poll::Ready(Ok(pause))),
+        });
+        match with_deadline(deadline, stopped).await {
+            Some(Ok(Pause { started, fuel, linear_memory_bytes })) => {
+                self.is_paused = true;
+                self.linear_memory_bytes = linear_memory_bytes;
+                Segment { started, end: SegmentEnd::Awaits(self), fuel }
+            }
+            Some(Err(last)) => last,
+            None => Err(deadline_failure(&self.limits, "")).into(),
+        }
+    }
+}
+
+impl Instance for Guest {
+    fn resume(
+        mut self: Box<Self>,
+        completion: Completion,
+        is_replay: bool,
+        deadline: Instant,
+    ) -> BoxFuture<'static, Segment> {
+        Box::pin(async move {
+            if self.permits.is_none() {
+                match self.source.acquire(deadline).await {
+                    Ok(permits) => self.permits = Some(permits),
+                    Err(failure) => return Err(failure).into(),
+                }
+            }
+            self.mailbox.lock().resumption = Some(Resumption { completion, is_replay, deadline });
+            self.execute(deadline).await
+        })
+    }
+
+    fn park(&mut self) {
+        self.permits = None;
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        self.linear_memory_bytes + self.argument_bytes + INSTANCE_OVERHEAD_BYTES
+    }
+}
+
+impl Drop for Guest {
+    /// Lets `steps.next` fail, which is cheaper than wasmtime's own cancellation. No guest code runs.
+    fn drop(&mut self) {
+        if self.is_paused {
+            drop(self.call.poll_unpin(&mut Context::from_waker(Waker::noop())));
+        }
+    }
+}
+
+/// Defines the `steps` interface. The generated bindings would not give `next` the store, whose fuel it renews.
+pub(super) fn add_steps_to_linker(linker: &mut Linker<CallState>) -> wasmtime::Result<()> {
+    let mut interface = linker.instance(&format!("{PACKAGE}/steps@{VERSION}"))?;
+    interface.func_wrap("start", |mut store, (step,): (steps::Step,)| {
+        let CallState { steps, manifest, .. } = store.data_mut();
+        Ok((steps.as_mut().ok_or_else(outside_run)?.start(step, manifest).map_err(Stop)?,))
+    })?;
+    interface.func_wrap_async("next", |store, (): ()| Box::new(next(store)))
+}
+
+impl StepState {
+    fn start(&mut self, step: steps::Step, manifest: &Manifest) -> Result<steps::Handle, Failure> {
+        let request = validate_step(step, manifest)?;
+        let overhead = STEP_OVERHEAD_BYTES + HEADER_OVERHEAD_BYTES * request.headers.len() as u64;
+        self.started_bytes += request_bytes(&request) + request.content_type.len() as u64 + overhead;
+        let (bytes, bytes_max) = (self.started_bytes, manifest.limits.output_bytes);
+        if bytes > bytes_max {
+            return Err(bad_output(format!(
+                "the {} steps started since the last await total {bytes} bytes, which exceeds {bytes_max}: start fewer \
+                 at once, or raise `limits.output_kib`",
+                self.started.len() + 1
+            )));
+        }
+        self.started.push(request);
+        self.count += 1;
+        Ok(self.count - 1)
+    }
+}
+
+/// Ends the segment, and begins the next one when the holder polls again.
+async fn next(mut store: StoreContextMut<'_, CallState>) -> wasmtime::Result<(steps::Completion,)> {
+    let mut steps = store.data_mut().steps.take().ok_or_else(outside_run)?;
+    let fuel = end_segment(store.as_context_mut());
+    let linear_memory_bytes = store.data().memory.bytes();
+    steps.started_bytes = 0;
+    steps.mailbox.lock().pause = Some(Pause { started: std::mem::take(&mut steps.started), fuel, linear_memory_bytes });
+
+    let mut is_first_poll = true;
+    let pause = poll_fn(|_| if std::mem::take(&mut is_first_poll) { Poll::Pending } else { Poll::Ready(()) });
+    let steps = store.data_mut().steps.insert(steps);
+    pause.await;
+
+    let Some(Resumption { completion, is_replay, deadline }) = steps.mailbox.lock().resumption.take() else {
+        let error = wasmtime::Error::new(Stop(Failure::new(FailureClass::Host, "the instance was dropped")));
+        return Err(error.context(steps.empty_backtrace.take().expect("an instance is dropped once")));
+    };
+    store.data_mut().resume(completion.at, is_replay);
+    begin_segment(store, deadline)?;
+    Ok((lower_completion(completion),))
+}
+
+fn outside_run() -> Stop {
+    Stop(bad_output("steps are available only in `run`"))
+}
