@@ -1,5 +1,5 @@
 import { type Content, type Payload, decodeJson, encodeJson, toPayload } from "./http.js";
-import { Destination, StepQueue } from "./step.js";
+import { Destination, type Steps } from "./step.js";
 
 /** The cause of a flow. */
 export type Trigger = "webhook" | "timer" | "schedule";
@@ -71,22 +71,22 @@ export class Context<State = unknown> {
   readonly timer: string | undefined;
   /** @internal */
   readonly output: Output = { ignored: false, messages: [], timers: new Map() };
-  /** @internal */
-  readonly steps = new StepQueue();
+  readonly #steps: Steps;
   #state: Uint8Array | null;
   readonly #readings: Reading[];
 
   /** @internal */
-  constructor(event: Event, timer: string | undefined, state: Uint8Array | null, readings: Reading[]) {
+  constructor(event: Event, timer: string | undefined, state: Uint8Array | null, readings: Reading[], steps: Steps) {
     this.event = event;
     this.timer = timer;
     this.#state = state;
     this.#readings = readings;
+    this.#steps = steps;
   }
 
   /** Returns a client for one of the `destinations` in `pack.toml`. */
   destination(name: string): Destination {
-    return new Destination(String(name), this.steps);
+    return new Destination(String(name), this.#steps);
   }
 
   /** Posts a message to a destination's URL after the flow has finished. */

@@ -18,7 +18,7 @@ export class Failure extends Error {
   readonly kind: FailureKind;
   /** Minimum delay before a retry. */
   readonly delayMs?: number;
-  /** Position of the step to send again. */
+  /** Handle of the step to send again. */
   readonly step?: number;
 
   /** Creates a failure that is retried with the host's backoff, and after at least `delayMs`. */

@@ -1,9 +1,9 @@
 /**
  * Write a connector for Forebay.
  *
- * Awaiting a request is a *step*. The host stops the flow, sends the request and records the response. It then runs the
- * flow again from the start, answering finished steps from the record. `Date`, `Math.random` and `config` return the
- * same values on every call.
+ * A request is a *step*. The host sends it, records the response and lets the flow continue. After a crash, or to save
+ * memory, the host runs the flow again from the start and answers finished steps from the record, in their original
+ * order. `Date`, `Math.random` and `config` return the same values each time.
  *
  * @module
  */

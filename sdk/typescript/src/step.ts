@@ -16,7 +16,7 @@ export interface StepOptions extends RequestOptions {
 export interface Response extends HttpResponse {
   /**
    * Creates a failure that makes the host throttle the destination for `delayMs` and then send the request again. Throw
-   * it before awaiting another step.
+   * it before starting another step.
    */
   retryAfter(delayMs: number, reason: string): Failure;
 }
@@ -26,32 +26,42 @@ export interface Response extends HttpResponse {
  *
  * A path is empty or starts with `/`. Pass untrusted segments through `encodeURIComponent`. The host retries transport
  * errors and the statuses 401, 429 and 5xx. Any other status outside 2xx throws a `StepError`, unless it is allowed.
- * Requests that are started together, as with `Promise.all`, are sent concurrently.
+ * Requests are sent concurrently, and each one completes as soon as its response is recorded.
  */
 export class Destination {
   readonly #name: string;
-  readonly #queue: StepQueue;
+  readonly #steps: Steps;
 
   /** @internal */
-  constructor(name: string, queue: StepQueue) {
+  constructor(name: string, steps: Steps) {
     this.#name = name;
-    this.#queue = queue;
+    this.#steps = steps;
   }
 
   /** Sends a request. */
-  async request(method: string, path: string, options: StepOptions = {}): Promise<Response> {
-    const request = toRequest(method, path, options);
-    const step = { destination: this.#name, request, reportUncertain: Boolean(options.reportUncertain) };
-    // After the `await`, the caller is no longer on the stack.
-    const { stack } = new Error();
-    const [index, result] = await this.#queue.push(step);
-    const failure = (code: StepErrorKind, message: string) =>
-      Object.assign(new StepError(code, `step ${index} (${method} to \`${this.#name}\`) failed: ${message}`), { stack });
-    if (result.tag === "err") throw failure(result.val.kind, result.val.message);
-    const { status } = result.val;
-    if ((status < 200 || status > 299) && !options.allow?.includes(status)) throw failure(status, `status ${status}`);
-    const retryAfter = (delayMs: number, reason: string) => new Failure("retry-step", reason, delayMs, index);
-    return Object.assign(toResponse(result.val), { retryAfter });
+  request(method: string, path: string, options: StepOptions = {}): Promise<Response> {
+    // When the step ends, the caller is no longer on the stack.
+    const caller = new Error();
+    return new Promise((resolve, reject) => {
+      const { allow, reportUncertain } = options;
+      const request = toRequest(method, path, options);
+      this.#steps.start({ destination: this.#name, request, reportUncertain: !!reportUncertain }, (handle, outcome) => {
+        let code: StepErrorKind, message: string;
+        if (outcome.tag === "response") {
+          code = outcome.val.status;
+          if ((code >= 200 && code <= 299) || allow?.includes(code)) {
+            const retryAfter = (delayMs: number, reason: string) => new Failure("retry-step", reason, delayMs, handle);
+            return resolve(Object.assign(toResponse(outcome.val), { retryAfter }));
+          }
+          message = `status ${code}`;
+        } else {
+          ({ kind: code, message } = outcome.val);
+        }
+        const error = new StepError(code, `step ${handle} (${method} to \`${this.#name}\`) failed: ${message}`);
+        error.stack = caller.stack;
+        reject(error);
+      });
+    });
   }
 
   /** Sends a `GET` request. */
@@ -88,57 +98,101 @@ export interface Step {
 }
 
 /** @internal */
-export type StepResult =
-  | { tag: "ok"; val: Pick<HttpResponse, "status" | "headers" | "body"> }
-  | { tag: "err"; val: { kind: StepErrorKind; message: string } };
+export type Outcome =
+  | { tag: "response"; val: Pick<HttpResponse, "status" | "headers" | "body"> }
+  | { tag: "error"; val: { kind: StepErrorKind; message: string } };
 
 /**
- * Collects requests until the flow is idle. They go to the host as one group and their results arrive together, so the
- * order of requests never depends on which response came first.
+ * The contract's `steps` interface.
  *
  * @internal
  */
-export class StepQueue {
-  #waiting: { step: Step; resolve(result: [number, StepResult]): void }[] = [];
-  #finished = 0;
+export interface StepHost {
+  start(step: Step): number;
+  next(): { handle: number; outcome: Outcome };
+}
 
-  push(step: Step): Promise<[number, StepResult]> {
-    return new Promise((resolve) => this.#waiting.push({ step, resolve }));
+type OnCompletion = (handle: number, outcome: Outcome) => void;
+
+/**
+ * The steps of one flow.
+ *
+ * A flow ends when its promise has settled and no *required* step is in flight. Every step is required until a race is
+ * decided. Nothing tells which steps a promise depends on, so all that are in flight then count as the race's losers.
+ *
+ * @internal
+ */
+export class Steps {
+  readonly #host: StepHost;
+  readonly #inFlight = new Map<number, OnCompletion>();
+  #started = 0;
+  /** Steps with a lower handle are not required. */
+  #firstRequired = 0;
+  /** The number of required steps in flight. */
+  #required = 0;
+  #result?: "done" | { error: unknown };
+
+  constructor(host: StepHost) {
+    this.#host = host;
   }
 
-  /** Resolves the waiting steps through `perform`. Returns whether there were any. */
-  flush(perform: (steps: Step[]) => StepResult[]): boolean {
-    if (this.#waiting.length === 0) return false;
-    const group = this.#waiting.splice(0);
-    const results = perform(group.map(({ step }) => step));
-    group.forEach(({ resolve }, position) => resolve([this.#finished++, results[position]]));
+  start(step: Step, onCompletion: OnCompletion): void {
+    this.#inFlight.set(this.#host.start(step), onCompletion);
+    this.#started++;
+    this.#required++;
+  }
+
+  /** Lets the flow end without the steps that are in flight. */
+  raceDecided(): void {
+    this.#firstRequired = this.#started;
+    this.#required = 0;
+  }
+
+  /** Observes what the connector's `run` returned. */
+  follow(flow: void | Promise<void>): void {
+    Promise.resolve(flow).then(
+      () => void (this.#result = "done"),
+      (error) => void (this.#result = { error }),
+    );
+  }
+
+  /**
+   * Delivers the next completion, or returns `false` if the flow has ended. Throws if it has failed.
+   *
+   * All promise callbacks must have run before each call.
+   */
+  advance(): boolean {
+    if (typeof this.#result === "object") throw this.#result.error;
+    if (this.#result && this.#required === 0) return false;
+    if (this.#inFlight.size === 0) {
+      throw Failure.reject("the flow awaits something other than a step; use a timer to wait");
+    }
+    const { handle, outcome } = this.#host.next();
+    const onCompletion = this.#inFlight.get(handle)!;
+    this.#inFlight.delete(handle);
+    if (handle >= this.#firstRequired) this.#required--;
+    onCompletion(handle, outcome);
     return true;
   }
 }
 
 /**
- * Follows a flow to its end. After creating it, let all promise callbacks run before each call to `advance`.
+ * Returns versions of `Promise.race` and `Promise.any` that call `onDecided` before their result is seen.
  *
  * @internal
  */
-export class Execution {
-  #outcome?: "done" | { error: unknown };
-
-  constructor(
-    readonly queue: StepQueue,
-    flow: void | Promise<void>,
-  ) {
-    Promise.resolve(flow).then(
-      () => (this.#outcome = "done"),
-      (error) => (this.#outcome = { error }),
-    );
-  }
-
-  /** Performs the next group of steps, even if nothing awaits them. Returns `false` once the flow has finished. */
-  advance(perform: (steps: Step[]) => StepResult[]): boolean {
-    if (typeof this.#outcome === "object") throw this.#outcome.error;
-    if (this.queue.flush(perform)) return true;
-    if (!this.#outcome) throw Failure.reject("the flow awaits something other than a step; use a timer to wait");
-    return false;
-  }
+export function observedRaces(onDecided: () => void): Pick<PromiseConstructor, "race" | "any"> {
+  const { race, any } = Promise;
+  const won = <T>(value: T) => (onDecided(), value);
+  return {
+    race(values: Iterable<unknown>) {
+      return race.call(this, values as unknown[]).then(won, (error) => {
+        throw won(error);
+      });
+    },
+    // If `any` rejects, it has no losers.
+    any(values: Iterable<unknown>) {
+      return any.call(this, values).then(won);
+    },
+  };
 }

@@ -10,7 +10,7 @@ import { Context, type Event, type Output, type Reading } from "./context.js";
 import { Failure, type StepErrorKind } from "./failure.js";
 import { type Content, type HttpRequest, Payload } from "./http.js";
 import { decodeJson, encodeJson, toPayload, toRequest, toResponse } from "./http.js";
-import { Execution, type StepResult } from "./step.js";
+import { type Outcome, type StepHost, Steps, observedRaces } from "./step.js";
 import { virtualDate, virtualRandom } from "./virtual.js";
 
 const START = 1_700_000_000_000;
@@ -36,28 +36,34 @@ export function event(content: Content, fields: Partial<Omit<Event, keyof Payloa
 /**
  * A mock host for the events of one source. It keeps state and timers between flows, and enforces no limits.
  *
- * It replaces `Date` and `Math.random` while a flow runs, so run one flow at a time.
+ * It replaces `Date`, `Math.random`, `Promise.race` and `Promise.any` while a flow runs, so run one flow at a time.
  */
 export class TestHost<State = unknown> {
   /** Every step and batch read so far. `to` names the destination or reader. */
   readonly requests: (HttpRequest & { to: string })[] = [];
-  readonly #responses: { to: string; result: StepResult }[] = [];
+  readonly #responses: { to: string; outcome: Outcome; delayMs: number }[] = [];
   readonly #timers = new Map<string, { due: number; event: Event }>();
   #state: Uint8Array | null = null;
   #now = START;
+  #steps?: Steps;
 
   constructor(
     private readonly connector: Connector<State>,
     private readonly settings: Record<string, string> = {},
   ) {}
 
-  /** Queues a status, or an error such as `uncertain`, for the next request to a destination or reader. */
-  respond(to: string, status: StepErrorKind, content: Content = {}): this {
-    const result: StepResult =
+  /**
+   * Queues a status, or an error such as `uncertain`, for the next request to a destination or reader.
+   *
+   * A step completes `delayMs` after its start on the mock clock, so delays choose the order of completions. Steps that
+   * end at the same time complete in the order in which they started.
+   */
+  respond(to: string, status: StepErrorKind, options: Content & { delayMs?: number } = {}): this {
+    const outcome: Outcome =
       typeof status === "number"
-        ? { tag: "ok", val: { ...toPayload(content), status } }
-        : { tag: "err", val: { kind: status, message: status } };
-    this.#responses.push({ to, result });
+        ? { tag: "response", val: { ...toPayload(options), status } }
+        : { tag: "error", val: { kind: status, message: status } };
+    this.#responses.push({ to, outcome, delayMs: options.delayMs ?? 0 });
     return this;
   }
 
@@ -66,7 +72,7 @@ export class TestHost<State = unknown> {
     return this.#state ? decodeJson(this.#state, "state") : undefined;
   }
 
-  /** Runs a flow to its end and commits its state and timers. Rejects if it fails or a request has no response. */
+  /** Runs a flow to its end and commits its state and timers. Rejects if it fails or awaits a missing response. */
   flow(event: Event): Promise<Output> {
     this.#now = Math.max(this.#now, event.receivedAt);
     return this.#commit(event);
@@ -84,15 +90,17 @@ export class TestHost<State = unknown> {
       this.#now = Math.max(this.#now, due);
       outputs.push(await this.#commit(event, name));
     }
-    this.#now = end;
+    this.#now = Math.max(this.#now, end);
     return outputs;
   }
 
   async #commit(event: Event, timer?: string): Promise<Output> {
-    const real = [Date, Math.random] as const;
+    const real = [Date, Math.random, Promise.race, Promise.any] as const;
     globalThis.Date = virtualDate(() => this.#now);
+    Object.assign(Promise, observedRaces(() => this.#steps?.raceDecided()));
     provideSettings((name) => this.settings[name]);
-    const output = await this.#execute(event, timer).finally(() => ([globalThis.Date, Math.random] = real));
+    const restore = () => ([globalThis.Date, Math.random, Promise.race, Promise.any] = real);
+    const output = await this.#execute(event, timer).finally(restore);
     if (output.state !== undefined) this.#state = output.state;
     for (const [name, change] of output.timers) {
       this.#timers.delete(name);
@@ -105,38 +113,81 @@ export class TestHost<State = unknown> {
   }
 
   async #execute(event: Event, timer?: string): Promise<Output> {
-    const reads = this.connector.prepare?.(new Context<State>(event, timer, this.#state, [])) ?? {};
+    const startedAt = this.#now;
+    const journal: JournalEntry[] = [];
+    const inFlight = new Set<number>();
+    let started = 0;
+    const host: StepHost = {
+      start: ({ destination, request }) => {
+        journal[started] ??= this.#send(destination, request);
+        inFlight.add(started);
+        return started++;
+      },
+      next: () => {
+        const handle = [...inFlight].reduce((first, other) =>
+          journal[other].endsAt < journal[first].endsAt ? other : first,
+        );
+        const outcome = outcomeOf(journal[handle]);
+        inFlight.delete(handle);
+        journal[handle].startedBefore = started;
+        this.#now = Math.max(this.#now, journal[handle].endsAt);
+        return { handle, outcome };
+      },
+    };
+    const reads = this.connector.prepare?.(new Context<State>(event, timer, this.#state, [], new Steps(host))) ?? {};
     const readings = Object.entries(reads).flatMap(([reader, keys]) => (keys.length ? this.#read(reader, keys) : []));
-    const journal: StepResult[] = [];
     for (;;) {
       Math.random = virtualRandom();
-      const ctx = new Context<State>(event, timer, this.#state, readings);
-      let index = 0;
-      const answer = (to: string, request: HttpRequest) => (journal[index++] ??= this.#answer(to, request));
+      const steps = (this.#steps = new Steps(host));
+      const ctx = new Context<State>(event, timer, this.#state, readings, steps);
       try {
-        const execution = new Execution(ctx.steps, this.connector.run(ctx));
+        steps.follow(this.connector.run(ctx));
         do await new Promise((idle) => setTimeout(idle));
-        while (execution.advance((steps) => steps.map((step) => answer(step.destination, step.request))));
+        while (steps.advance());
         return ctx.output;
       } catch (error) {
         if (!(error instanceof Failure) || error.step === undefined) throw error;
-        delete journal[error.step];
+        const { request, startedBefore } = journal[error.step];
+        if (startedBefore !== started) {
+          throw new Error(`cannot retry step ${error.step}: check a response before starting another step`);
+        }
+        this.#now += error.delayMs ?? 0;
+        journal[error.step] = this.#send(request.to, request);
+        inFlight.clear();
+        started = 0;
+        this.#now = startedAt;
       }
     }
   }
 
   #read(reader: string, keys: string[]): Reading[] {
     const request = this.connector.encodeRead!(reader, keys);
-    const result = this.#answer(reader, toRequest(request.method, request.path, request));
-    if (result.tag === "err") throw Failure.retry(result.val.message);
-    const records = this.connector.decodeRead!(reader, keys, toResponse(result.val));
+    const outcome = outcomeOf(this.#send(reader, toRequest(request.method, request.path, request)));
+    if (outcome.tag === "error") throw Failure.retry(outcome.val.message);
+    const records = this.connector.decodeRead!(reader, keys, toResponse(outcome.val));
     return records.map(([key, value]) => ({ reader, key, value: encodeJson(value) }));
   }
 
-  #answer(to: string, request: HttpRequest): StepResult {
+  #send(to: string, content: HttpRequest): JournalEntry {
+    const request = Object.assign(content, { to });
+    this.requests.push(request);
     const position = this.#responses.findIndex((response) => response.to === to);
-    if (position < 0) throw new Error(`no response is queued for ${request.method} ${request.path} to ${to}`);
-    this.requests.push(Object.assign(request, { to }));
-    return this.#responses.splice(position, 1)[0].result;
+    if (position < 0) return { request, endsAt: Infinity };
+    const [{ outcome, delayMs }] = this.#responses.splice(position, 1);
+    return { request, outcome, endsAt: this.#now + delayMs };
   }
+}
+
+/** A request that was sent. Without a queued response, it never ends. */
+interface JournalEntry {
+  request: HttpRequest & { to: string };
+  outcome?: Outcome;
+  endsAt: number;
+  /** The number of steps that the flow had started when it received the outcome. */
+  startedBefore?: number;
+}
+
+function outcomeOf({ request, outcome }: JournalEntry): Outcome {
+  if (!outcome) throw new Error(`no response is queued for ${request.method} ${request.path} to ${request.to}`);
+  return outcome;
 }

@@ -1,16 +1,14 @@
 // The component's entry point: converts between the contract's types and the SDK's.
 
-import { finishBuilding, toText } from "./globals.js";
+import { finishBuilding, steps, toText } from "./globals.js";
 
 import diagnostics from "host:diagnostics";
-import steps from "host:steps";
 import * as pack from "pack:entry";
 
 import { runJobs, throwUnhandled } from "./promise.js";
 import { Context } from "./sdk/context.js";
 import { Failure } from "./sdk/failure.js";
 import { Payload, encodeJson, toRequest, toResponse } from "./sdk/http.js";
-import { Execution } from "./sdk/step.js";
 import { mapStack } from "./stack.js";
 
 const connector = Reflect.get(pack, "default");
@@ -40,9 +38,9 @@ export const flow = {
 
   run: guarded((event, state, readings) => {
     const ctx = createContext(event, state, readings);
-    const execution = new Execution(ctx.steps, connector.run(ctx));
+    steps.follow(connector.run(ctx));
     do runJobs();
-    while (execution.advance(steps.perform));
+    while (steps.advance());
     throwUnhandled();
     return lowerOutput(ctx.output);
   }),
@@ -53,7 +51,7 @@ function createContext(event, state, readings) {
   event.trigger = tag;
   event.sourceKey ??= undefined;
   event.receivedAt = Number(event.receivedAt);
-  return new Context(Object.setPrototypeOf(event, Payload.prototype), timer, state, readings);
+  return new Context(Object.setPrototypeOf(event, Payload.prototype), timer, state, readings, steps);
 }
 
 /** Turns a `Failure` into the export's error result. Other exceptions trap, so their message is reported first. */

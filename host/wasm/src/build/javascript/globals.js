@@ -4,10 +4,12 @@ import clock from "host:clock";
 import config from "host:config";
 import log from "host:log";
 import random from "host:random";
+import stepHost from "host:steps";
 import utf8 from "host:utf8";
 
 import { QueuedPromise, queueMicrotask } from "./promise.js";
 import { provideSettings } from "./sdk/config.js";
+import { Steps, observedRaces } from "./sdk/step.js";
 import { virtualDate, virtualRandom } from "./sdk/virtual.js";
 
 // Top-level code runs at build time, where the host's imports do not exist.
@@ -18,6 +20,10 @@ export function finishBuilding() {
   building = false;
   provideSettings((name) => config.get(toText(name)) ?? undefined);
 }
+
+/** The steps of the flow. An instance runs only one. */
+export const steps = new Steps(stepHost);
+Object.assign(QueuedPromise, observedRaces(() => steps.raceDecided()));
 
 /** Converts a value to a string that can cross the component boundary. */
 export const toText = (value) => String(value).toWellFormed();
