@@ -86,6 +86,11 @@ section! {
         /// the executors for interactive and default work, and share half among all classes, oldest first. The last
         /// quarter serves only bulk work (`reserved`), or all classes with bulk first (`default-heavy`).
         pub queue_profile: Profile = Profile::Reserved,
+        /// Share of suspensions at which a run is dropped from memory although it fits, so that a flow that cannot be
+        /// replayed fails now and not after a restart. Beyond 32 steps, the share falls with the length of the run.
+        /// `forebay dev` uses 100.
+        #[schemars(range(min = 0, max = 100))]
+        pub replay_percent: u8 = 0,
         /// Log per-stage timings for every event at `debug` level.
         pub stage_timing: bool = false,
         /// Maximum backoff after the first failure. Doubles with each further failure.
@@ -228,6 +233,11 @@ section! {
         #[serde(rename = "guest_max_mib", with = "Mib")]
         #[schemars(range(min = 1, max = 1_024))]
         pub guest_bytes_max: usize = 256 * MIB,
+        /// Memory for runs that wait for a step. A run that does not fit is replayed from its journal when it resumes,
+        /// which takes more CPU time. With `0`, every run is.
+        #[serde(rename = "resident_mib", with = "Mib")]
+        #[schemars(range(min = 0, max = 262_144))]
+        pub resident_bytes: usize = 160 * MIB,
     }
 }
 

@@ -246,6 +246,7 @@ async fn start_services(
     running
         .start_supervisor(
             options::supervise(config, &directory, directories, &guests),
+            options::residency(config),
             packs,
             guests,
             transport,

@@ -15,7 +15,7 @@ use forebay_delivery::timeline::{
     CheckpointLocation, CheckpointOptions, PANIC_RESTART_POLICY, ResourceFloors, TimelineOptions,
 };
 use forebay_inbound::claim::ClaimOptions;
-use forebay_inbound::execute::{ExecuteOptions, SLOTS_SAFE_MAX, rows_in_flight_max};
+use forebay_inbound::execute::{ExecuteOptions, ResidencyOptions, SLOTS_SAFE_MAX, rows_in_flight_max};
 use forebay_inbound::intake::IntakeOptions;
 use forebay_platform::outbound::{ClientOptions, PoolLimits};
 use forebay_platform::secrets::{Secret, Secrets};
@@ -85,10 +85,15 @@ pub(super) fn guest(config: &Config, directories: &Directories) -> GuestOptions 
     GuestOptions {
         cache_dir: directories.cache.clone(),
         instances_max: GUEST_INSTANCES_MAX,
+        parked_max: residency(config).runs_max(),
         long_calls_max: long_calls_max(),
         memory_bytes_max: config.memory.guest_bytes_max as u64,
         compilation_timeout: COMPILATION_TIMEOUT,
     }
+}
+
+pub(super) fn residency(config: &Config) -> ResidencyOptions {
+    ResidencyOptions { bytes_max: config.memory.resident_bytes as u64, replay_percent: config.inbound.replay_percent }
 }
 
 pub(super) fn publish(config: &Config, deny_addresses: [SocketAddr; 2]) -> PublishOptions {

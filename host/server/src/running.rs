@@ -24,6 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{Launcher, StartError};
 use forebay_admin::{self as admin, AdminDeps, AdminOptions, Stage};
 use forebay_delivery::destinations::DestinationRegistry;
+use forebay_inbound::execute::{ResidencyOptions, Residents};
 use forebay_inbound::service::WorkItemService;
 use forebay_supervisor::history;
 use forebay_supervisor::operational_events::{OperationalEventOptions, OperationalEvents};
@@ -219,6 +220,7 @@ impl RunningApp {
     pub(super) async fn start_supervisor(
         &mut self,
         options: SuperviseOptions,
+        residency: ResidencyOptions,
         packs: Vec<PackFile>,
         guests: GuestHost,
         caller: Arc<dyn ReadTransport>,
@@ -227,7 +229,12 @@ impl RunningApp {
         let (threads, guest_runtime) = GuestRuntime::start().map_err(StartError::GuestRuntime)?;
         self.guest_runtime = Some(threads);
         let (store, env) = (self.store.clone(), self.env.clone());
+        let residents = Residents::new(residency, env.clone());
+        let publisher = self.publisher.as_ref().expect("the publisher must start before the supervisor");
+        publisher.set_resident_runs(residents.for_publisher());
         let deps = SupervisorDeps {
+            residents,
+            lanes: self.timeline.as_ref().map(|(timeline, _)| timeline.local_lanes()),
             resources: self.destinations.as_ref().map(|(registry, _)| Arc::clone(registry.tenants().resources())),
             service: WorkItemService::new(store.clone()),
             store,

@@ -56,11 +56,11 @@ use forebay_core::model::pack::{GenerationNumber, Manifest};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_inbound::claim::{ClaimOptions, ManualClaimResult, PressureProbes, ProbeStatus};
-use forebay_inbound::execute::{ExecuteOptions, Generations, ReadTransport};
+use forebay_inbound::execute::{ExecuteOptions, Generations, ReadTransport, Residents};
 use forebay_inbound::intake::{RouteConflict, RouteTable};
 use forebay_inbound::service::WorkItemService;
 use forebay_platform::env::{self, Env};
-use forebay_store::{Store, StoreError};
+use forebay_store::{LocalLanes, Store, StoreError};
 use forebay_tenants::ResourceCache;
 use forebay_wasm::{GuestHost, LoadError, PackFile, generation_label};
 use metrics::{describe_counter, describe_gauge, gauge};
@@ -158,6 +158,10 @@ pub struct SupervisorDeps {
     pub env: Env,
     /// Client that performs the readers' outbound calls.
     pub caller: Arc<dyn ReadTransport>,
+    /// Where runs stay while they wait for steps.
+    pub residents: Residents,
+    /// The lanes that may admit steps at once.
+    pub lanes: Option<Arc<dyn LocalLanes>>,
     /// Dedicated Tokio runtime for guests, so that CPU-bound guests cannot starve other tasks.
     pub guest_runtime: Handle,
 }

@@ -182,6 +182,8 @@ impl Pools {
             generations: self.generations.clone(),
             env: self.deps.env.clone(),
             transport: Arc::clone(&self.deps.caller),
+            residents: self.deps.residents.clone(),
+            lanes: self.deps.lanes.clone(),
             runtime: self.deps.guest_runtime.clone(),
         }
     }

@@ -31,6 +31,7 @@ fn deps(harness: &Harness) -> SupervisorDeps {
     let guests = GuestOptions {
         cache_dir: harness.directory().join("cache"),
         instances_max: 4,
+        parked_max: 0,
         long_calls_max: 1,
         memory_bytes_max: 64 * 1024 * 1024,
         compilation_timeout: Duration::from_secs(120),
@@ -43,6 +44,8 @@ fn deps(harness: &Harness) -> SupervisorDeps {
         routes: RouteTable::empty(),
         env: harness.env.clone(),
         caller: Arc::new(DisabledTransport),
+        residents: forebay_inbound::execute::Residents::new(Default::default(), harness.env.clone()),
+        lanes: None,
         guest_runtime: Handle::current(),
     }
 }

@@ -14,7 +14,7 @@ use forebay_core::model::verification::Verification;
 use forebay_core::model::work_item::WorkState;
 use forebay_inbound::claim::ClaimOptions;
 use forebay_inbound::execute::stubs::{DisabledTransport, NoopFlow};
-use forebay_inbound::execute::{ExecuteOptions, ExecutorDeps, Generations};
+use forebay_inbound::execute::{ExecuteOptions, ExecutorDeps, Generations, ResidencyOptions, Residents};
 use forebay_inbound::service::WorkItemService;
 use forebay_platform::env::{self, Env};
 use forebay_supervisor::Pool;
@@ -93,6 +93,8 @@ async fn drain(queue: &Queue, args: &Arguments) -> anyhow::Result<(Duration, u64
     let generations = Generations::default();
     generations.insert(queue.pack.clone(), queue.generation, Arc::new(NoopFlow::new(Arc::new(manifest(queue)))));
     let deps = ExecutorDeps {
+        residents: Residents::new(ResidencyOptions::default(), queue.env.clone()),
+        lanes: None,
         resources: None,
         pack: queue.pack.clone(),
         options: ExecuteOptions { slots: args.workers, ..ExecuteOptions::default() },

@@ -16,7 +16,7 @@ use forebay_core::model::reading::{Reading, RequestedRead};
 use forebay_core::model::work_item::WorkState;
 use forebay_inbound::claim::ClaimOptions;
 use forebay_inbound::execute::stubs::DisabledTransport;
-use forebay_inbound::execute::{ExecuteOptions, ExecutorDeps, Flow, Generations};
+use forebay_inbound::execute::{ExecuteOptions, ExecutorDeps, Flow, Generations, ResidencyOptions, Residents};
 use forebay_inbound::service::WorkItemService;
 use forebay_platform::env::{self, Env};
 use forebay_supervisor::Pool;
@@ -104,6 +104,8 @@ async fn measure(queue: &Queue, backlog: u64, duration: Duration, runtime: Handl
     let flow = BusyFlow { manifest: Arc::new(manifest(queue)), duration, env: env.clone() };
     generations.insert(queue.pack.clone(), queue.generation, Arc::new(flow));
     let deps = ExecutorDeps {
+        residents: Residents::new(ResidencyOptions::default(), queue.env.clone()),
+        lanes: None,
         resources: None,
         pack: queue.pack.clone(),
         options: ExecuteOptions::default(),

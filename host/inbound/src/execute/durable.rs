@@ -1,4 +1,4 @@
-//! Connects one execution to its journal and its source's state. Performs no I/O.
+//! Connects one execution to its journal and its source's state, and decides what it commits.
 //!
 //! The first suspension records the state, settings and batch reads that the flow saw. Every later execution gets the
 //! recorded values, so that only a guest's own fault can make it diverge from its journal.
@@ -8,147 +8,196 @@ use std::sync::Arc;
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::{FlowChanges, SourceId, SourceState};
-use forebay_core::model::journal::{Journal, JournalUpdate, RecordedInput, StepContext};
-use forebay_core::model::message::NewMessage;
-use forebay_core::model::pack::Manifest;
+use forebay_core::model::journal::{Cursor, JournalUpdate, Origin, RecordedInput, StepContext};
+use forebay_core::model::pack::{GuestLimits, Manifest};
 use forebay_core::model::reading::{Reading, RecordedReads, RunRecord};
-use forebay_core::model::step::JournalEntry;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_tenants::Settings;
-use forebay_wasm::{Invocation, RunOutcome, StateChange};
+use forebay_wasm::{Invocation, JournalSource, Run, RunOutcome, Segment, StateChange};
 
-use super::input::{Input, check_journal_size};
+use super::input::Input;
 use super::outcome::ExecutionOutcome;
 
-/// Maximum size of a step's request and response bodies together. They share a row, which TiDB limits to 6 MiB.
-const STEP_BYTES_MAX: u64 = 5 << 20;
-
-/// One execution of a flow, from its beginning to its end or its next suspension.
-pub(super) struct Execution<'a> {
-    item: &'a ClaimedWorkItem,
-    input: &'a Input,
-    manifest: &'a Manifest,
+/// What an execution starts from, before its guest has run.
+pub(super) struct Start {
+    manifest: Arc<Manifest>,
     seen: RecordedInput,
-    entries: Vec<JournalEntry>,
+    is_resumed: bool,
+    cursor: Cursor,
 }
 
-impl<'a> Execution<'a> {
-    /// Prepares an execution. Fails if the journal is too large or incomplete.
+/// A guest, from its first segment to its end. It can outlive several suspensions.
+pub(super) struct Execution {
+    pub(super) run: Run,
+    manifest: Arc<Manifest>,
+    seen: RecordedInput,
+    /// The results of the batch reads, until a suspension has recorded them along with `seen`.
+    unrecorded: Option<Vec<Reading>>,
+    /// Set once the flow has asked for a step to be sent again. Only a replay can give it the new response.
+    needs_replay: bool,
+}
+
+/// Returns the state and settings that the flow of `input` sees.
+pub(super) fn seen_input(
+    input: &Input,
+    manifest: &Manifest,
+    settings: Option<Arc<Settings>>,
+    now: Timestamp,
+) -> RecordedInput {
+    input.journal.input.clone().unwrap_or_else(|| RecordedInput {
+        started_at: now,
+        state: input.state.clone().filter(|_| manifest.state.is_some()),
+        settings,
+    })
+}
+
+/// Records the input of a flow that ends without ever suspending, if a preview would need it.
+pub(super) fn final_input(seen: &RecordedInput) -> Option<RecordedInput> {
+    (seen.state.is_some() || seen.settings.is_some()).then(|| seen.clone())
+}
+
+impl Start {
+    /// Prepares an execution, and takes the first page of the journal out of `input`.
     pub(super) fn new(
-        item: &'a ClaimedWorkItem,
-        input: &'a Input,
-        manifest: &'a Manifest,
+        item: &ClaimedWorkItem,
+        input: &mut Input,
+        manifest: &Arc<Manifest>,
         settings: Option<Arc<Settings>>,
         now: Timestamp,
     ) -> Result<Self, Failure> {
-        check_journal_size(item.journal_bytes, manifest)?;
-        let journal = &input.journal;
-        let entries = journal.entries_to_resume();
+        let (page, is_resumed) = (std::mem::take(&mut input.journal.steps), input.journal.input.is_some());
         // Running without a recorded step would send it again.
-        if (item.journal_bytes > 0 && journal.steps.is_empty())
-            || (journal.input.is_some() && entries.len() < journal.steps.len())
-        {
+        if item.journal_bytes > 0 && page.is_empty() {
             return Err(Failure::new(FailureClass::Host, "the journal is incomplete"));
         }
-        let fresh = || RecordedInput {
-            started_at: now,
-            state: input.state.clone().filter(|_| manifest.state.is_some()),
-            settings,
+        let origin = if is_resumed || page.is_empty() {
+            Origin::Own
+        } else {
+            Origin::Inherited { handled: input.journal.handled, bytes: item.journal_bytes }
         };
-        Ok(Self { item, input, manifest, seen: journal.input.clone().unwrap_or_else(fresh), entries })
+        let seen = seen_input(input, manifest, settings, now);
+        Ok(Self { manifest: Arc::clone(manifest), seen, is_resumed, cursor: Cursor::new(origin, page) })
     }
 
     /// Returns the arguments for the guest.
-    pub(super) fn invocation(&self) -> Invocation<'_> {
+    pub(super) fn invocation<'a>(&'a self, item: &ClaimedWorkItem, input: &'a Input) -> Invocation<'a> {
         Invocation {
-            timer: self.input.action.as_ref(),
+            timer: input.action.as_ref(),
             state: self.seen.state.as_deref(),
             settings: self.seen.settings.as_ref(),
-            journal: &self.entries,
-            ..Invocation::new(&self.input.event, self.item.attempt)
+            is_replay: self.cursor.replaying().is_some(),
+            ..Invocation::new(&input.event, item.attempt)
         }
     }
 
     /// Returns `true` if the flow has suspended before, in which case its input and reads are already recorded.
     pub(super) fn is_resumed(&self) -> bool {
-        self.input.journal.input.is_some()
+        self.is_resumed
     }
 
-    /// Determines what to commit, given the guest's result and the readings that it received.
-    pub(super) fn conclude(
-        &self,
-        outcome: RunOutcome,
-        readings: Vec<Reading>,
-        now: Timestamp,
-    ) -> Result<ExecutionOutcome, Failure> {
-        match outcome {
-            RunOutcome::Ignored { reason } => Ok(ExecutionOutcome::Ignored {
-                reason,
-                reads: self.final_reads(readings),
-                changes: self.final_changes(),
-            }),
-            RunOutcome::Completed(output) => {
-                let record = Box::new(RunRecord { output_digest: output.digest(), reads: self.final_reads(readings) });
-                let changes = FlowChanges {
-                    journal: self.input.journal.complete(output.steps),
-                    state: state_change(output.state, &self.input.event, self.manifest, now)?,
-                    ..self.final_changes()
-                };
-                let (note, messages, timers) = (output.note, output.messages, output.timers);
-                Ok(ExecutionOutcome::Completed { note, messages, timers, record, changes })
-            }
-            RunOutcome::Suspended { first, steps } => {
-                self.suspend(readings, now, |journal, context| Ok(journal.start_round(context, first, steps)))
-            }
-            RunOutcome::RetryStep { index, delay, reason } => self.suspend(readings, now, |journal, context| {
-                journal.retry_step(context, index, delay, &reason).ok_or_else(|| {
-                    Failure::new(FailureClass::BadOutput, format!("cannot retry step {index}: it has no response"))
-                })
-            }),
+    /// Creates the execution from the guest's first segment, and the readings that it received.
+    pub(super) fn execution(self, first: Segment, readings: Vec<Reading>, limits: GuestLimits) -> Execution {
+        Execution {
+            run: Run::new(self.cursor, first, limits),
+            manifest: self.manifest,
+            seen: self.seen,
+            unrecorded: (!self.is_resumed).then_some(readings),
+            needs_replay: false,
         }
     }
+}
 
-    fn final_reads(&self, readings: Vec<Reading>) -> RecordedReads {
-        if self.is_resumed() { RecordedReads::NONE } else { RecordedReads::new(readings) }
-    }
-
-    /// Records the input of a flow that ends without ever suspending, if a preview would need it.
-    pub(super) fn final_changes(&self) -> FlowChanges {
-        let is_needed = !self.is_resumed() && (self.seen.state.is_some() || self.seen.settings.is_some());
-        FlowChanges { input: is_needed.then(|| self.seen.clone()), ..FlowChanges::default() }
-    }
-
-    fn suspend(
-        &self,
-        readings: Vec<Reading>,
+impl Execution {
+    /// Determines what to commit once the run has advanced as far as it can.
+    pub(super) async fn conclude(
+        &mut self,
+        item: &ClaimedWorkItem,
+        event: &Event,
+        journal: &dyn JournalSource,
         now: Timestamp,
-        plan: impl FnOnce(&Journal, StepContext) -> Result<(JournalUpdate, Vec<NewMessage>), Failure>,
     ) -> Result<ExecutionOutcome, Failure> {
         let limits = &self.manifest.limits;
         let expire_at = self.seen.started_at + limits.flow_age;
-        if expire_at <= now {
-            let seconds = limits.flow_age.as_secs();
-            let message = format!("the flow requested a step after reaching its maximum age of {seconds} s");
-            return Err(Failure::new(FailureClass::FlowLimit, message));
-        }
-        let context =
-            StepContext { work_item: self.item.id, expire_at, response_bytes_max: limits.response_bytes, now };
-        let ((update, messages), input, reads) = if self.is_resumed() {
-            (plan(&self.input.journal, context)?, None, RecordedReads::NONE)
-        } else {
-            let journal = Journal { readings, ..self.input.journal.clone() };
-            (plan(&journal, context)?, Some(self.seen.clone()), RecordedReads::Retained(journal.readings))
+        let context = StepContext { work_item: item.id, expire_at, response_bytes_max: limits.response_bytes, now };
+        let result = match self.run.outcome().cloned() {
+            None | Some(Ok(RunOutcome::Unanswered)) => self.suspend(context),
+            Some(Ok(RunOutcome::RetryStep { index, delay, reason })) => {
+                self.needs_replay = true;
+                self.run.retry_step(journal, index, delay, &reason).await.and_then(|()| self.suspend(context))
+            }
+            Some(Ok(outcome)) => self.complete(outcome, event, context),
+            Some(Err(failure)) => Err(failure),
         };
-        check_journal_size(update.bytes, self.manifest)?;
-        let body_max = STEP_BYTES_MAX.saturating_sub(limits.response_bytes);
-        if let Some(step) = update.steps.iter().find(|step| step.request.body.len() as u64 > body_max) {
-            let message =
-                format!("the body of step {} exceeds {body_max} bytes: 5 MiB less `limits.response_kib`", step.number);
-            return Err(Failure::new(FailureClass::FlowLimit, message));
+        match result {
+            // Otherwise the next event of its source could overtake those steps, and a replay would repeat them.
+            Err(failure) if failure.class != FailureClass::NotRun && self.run.cursor.has_outstanding() => {
+                let (messages, changes) = (Vec::new(), FlowChanges::default());
+                Ok(ExecutionOutcome::Suspended { messages, reads: RecordedReads::NONE, changes })
+            }
+            result => result,
         }
+    }
+
+    /// Returns `true` if the guest can go on from where it is.
+    pub(super) fn is_resumable(&self) -> bool {
+        !self.needs_replay
+    }
+
+    /// Records that a suspension has been committed with `update`.
+    pub(super) fn confirm(&mut self, update: Option<&JournalUpdate>) {
+        if let Some(update) = update {
+            self.run.cursor.confirm(update);
+            self.unrecorded = None;
+        }
+    }
+
+    /// Returns the state and settings that the flow sees.
+    pub(super) fn seen(&self) -> &RecordedInput {
+        &self.seen
+    }
+
+    fn complete(&self, outcome: RunOutcome, event: &Event, context: StepContext) -> Result<ExecutionOutcome, Failure> {
+        self.check_age(context)?;
+        let Some((update, steps)) = self.run.cursor.completion(context) else { return self.suspend(context) };
+        let mut changes = FlowChanges {
+            input: self.unrecorded.as_ref().and_then(|_| final_input(&self.seen)),
+            journal: (update != JournalUpdate::default()).then_some(update),
+            ..FlowChanges::default()
+        };
+        let reads = self.unrecorded.clone().map_or(RecordedReads::NONE, RecordedReads::new);
+        match outcome {
+            RunOutcome::Ignored { reason } => Ok(ExecutionOutcome::Ignored { reason, steps, reads, changes }),
+            RunOutcome::Completed(output) => {
+                let record = Box::new(RunRecord { output_digest: output.digest(), reads });
+                changes.state = state_change(output.state, event, &self.manifest, context.now)?;
+                let (note, messages, timers) = (output.note, output.messages, output.timers);
+                Ok(ExecutionOutcome::Completed { note, messages, timers, steps, record, changes })
+            }
+            RunOutcome::Unanswered | RunOutcome::RetryStep { .. } => unreachable!("the flow has finished"),
+        }
+    }
+
+    fn suspend(&self, context: StepContext) -> Result<ExecutionOutcome, Failure> {
+        self.check_age(context)?;
+        let (mut update, messages) = self.run.cursor.suspension(context);
+        let records = self.unrecorded.iter().flatten().flat_map(|reading| &reading.value);
+        update.bytes += records.map(|value| value.len() as u64).sum::<u64>().cast_signed();
+        let input = self.unrecorded.as_ref().map(|_| self.seen.clone());
+        let reads = self.unrecorded.clone().map_or(RecordedReads::NONE, RecordedReads::Retained);
         let changes = FlowChanges { input, journal: Some(update), ..FlowChanges::default() };
         Ok(ExecutionOutcome::Suspended { messages, reads, changes })
+    }
+
+    fn check_age(&self, context: StepContext) -> Result<(), Failure> {
+        if context.now < context.expire_at || !self.run.cursor.has_unsent() {
+            return Ok(());
+        }
+        let seconds = self.manifest.limits.flow_age.as_secs();
+        let message = format!(
+            "the flow requested a step after reaching its maximum age of {seconds} s: raise `limits.flow_age_seconds`"
+        );
+        Err(Failure::new(FailureClass::FlowLimit, message))
     }
 }
 

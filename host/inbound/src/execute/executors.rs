@@ -8,7 +8,8 @@
 //! waits only for its own share of the memory. A waiting row is treated like a running one: its lease is renewed, and it is
 //! released on shutdown.
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use forebay_core::lanes::{Layout, Shape};
@@ -19,7 +20,7 @@ use forebay_core::model::pack::{Coalescing, FailedHeadPolicy, GenerationNumber};
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_platform::env::{self, Env};
 use forebay_platform::semaphore::FairSemaphore;
-use forebay_store::{Disposition, SuccessorLease, TenantShares};
+use forebay_store::{Disposition, LocalLanes, SuccessorLease, TenantShares};
 use forebay_tenants::ResourceCache;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
@@ -30,15 +31,18 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::catalog::Generations;
+use super::continuation::{Continuer, LiveRun, Residents, journal_update};
 use super::finish::{RecordResult, Recorder};
 use super::heartbeat::WorkLeaseRenewer;
 use super::input::Input;
+use super::journal::StoredJournal;
 use super::leases::LeaseTable;
-use super::loader::{InputLoader, Inputs, LoadError, SMALL_BODY_BYTES};
+use super::loader::{InputLoader, Inputs, LoadError, SMALL_BODY_BYTES, journal_memory};
 use super::metrics::{DrainProgress, ExecutorMetrics, StageTimes};
-use super::reads::{BatchReader, BatchTicket, ReadBatcher, ReadTransport};
+use super::reads::{BatchReader, ReadBatcher, ReadTransport};
+use super::residents::{Continue, Resident, ResidentGuard};
 use super::row::{ClaimTimes, ClaimedRow};
-use super::runner::FlowRunner;
+use super::runner::{Entry, Executed, FlowRunner};
 use super::slots::{Reservation, Slots};
 use super::streak::{FOLLOWER_TIME_MAX, StreakLoader};
 use super::{ExecuteOptions, SLOTS_SAFE_MAX, outcome, span};
@@ -65,6 +69,10 @@ pub struct ExecutorDeps {
     pub transport: Arc<dyn ReadTransport>,
     /// Source of per-tenant settings, if there are any.
     pub resources: Option<Arc<ResourceCache>>,
+    /// Where runs stay while they wait for steps.
+    pub residents: Residents,
+    /// The lanes that may admit steps at once. Without them, every step queues on the timeline.
+    pub lanes: Option<Arc<dyn LocalLanes>>,
     /// Tokio runtime for executions, separate from the one that runs intake and the timeline.
     pub runtime: Handle,
 }
@@ -88,11 +96,14 @@ struct Shared {
     streaks: StreakLoader,
     runner: FlowRunner,
     recorder: Recorder,
+    /// The size of the latest new run if it suspended, and otherwise 0. The next one is expected to do the same.
+    expected_run_bytes: AtomicU64,
+    continue_run: Continue<LiveRun>,
     /// See [`Executors::set_limiter`].
     limiter: RwLock<Box<dyn Fn() -> u32 + Send + Sync>>,
     metrics: ExecutorMetrics,
     batch_reader: Arc<BatchReader>,
-    /// Cancelled when a drain starts. Disables handoffs and streaks.
+    /// Cancelled when a drain starts. Disables handoffs, streaks and continuations.
     draining: CancellationToken,
     /// Cancelled when a drain times out. Aborts executions and releases their rows.
     release: CancellationToken,
@@ -136,12 +147,13 @@ impl Executors {
         let runner = FlowRunner { deps: Arc::clone(&deps), metrics: metrics.clone(), release: release.clone() };
         let recorder = Recorder {
             store: deps.service.repository.clone(),
+            lanes: deps.lanes.clone(),
             env: deps.env.clone(),
             retry: deps.options.retry,
             metrics: metrics.clone(),
         };
         Self {
-            shared: Arc::new(Shared {
+            shared: Arc::new_cyclic(|shared| Shared {
                 slots,
                 shares,
                 overdraft_shares,
@@ -151,6 +163,8 @@ impl Executors {
                 streaks: StreakLoader::new(),
                 runner,
                 recorder,
+                expected_run_bytes: AtomicU64::new(0),
+                continue_run: continue_run(Weak::clone(shared)),
                 limiter: RwLock::new(Box::new(|| 1)),
                 metrics,
                 batch_reader,
@@ -254,7 +268,7 @@ impl Executors {
     }
 
     /// Sets the function that returns how many fresh rows an occupied slot may take on at this moment (PRS-1). It bounds
-    /// the length of streaks, and a result of 0 also prevents handoffs. Until it is set, a slot takes one row at a
+    /// the length of streaks, and a result of 0 also prevents handoffs and continuations. Until it is set, a slot takes one row at a
     /// time.
     pub fn set_limiter(&self, limiter: impl Fn() -> u32 + Send + Sync + 'static) {
         *self.shared.limiter.write() = Box::new(limiter);
@@ -283,8 +297,19 @@ impl Executors {
             ClaimedRow::new(item, claim, lease, slot)
         };
         let rows: Vec<ClaimedRow> = claimed.into_iter().map(&mut assign_slot).collect();
-        let shared = Arc::clone(&self.shared);
-        env::spawn_on(&self.shared.deps.runtime, "executor batch", shared.start(rows));
+        let ExecutorDeps { runtime, residents, .. } = &*self.shared.deps;
+        let mut to_load = Vec::with_capacity(rows.len());
+        for row in rows {
+            match (row.item.journal_bytes > 0).then(|| residents.0.get(row.item.id)).flatten() {
+                Some(resident) => {
+                    drop(env::spawn_on(runtime, "executor", Arc::clone(&self.shared).resume(row, resident)))
+                }
+                None => to_load.push(row),
+            }
+        }
+        if !to_load.is_empty() {
+            env::spawn_on(runtime, "executor batch", Arc::clone(&self.shared).start(to_load));
+        }
     }
 
     /// Waits until no row is in flight.
@@ -307,7 +332,40 @@ impl Executors {
     }
 }
 
+/// Returns the function that continues a resident run of these executors, unless they have stopped taking on work.
+fn continue_run(shared: Weak<Shared>) -> Continue<LiveRun> {
+    Arc::new(move |resident| {
+        let Some(shared) = shared.upgrade().filter(|shared| shared.fresh_rows_max() > 0) else {
+            return drop(resident.take_outcomes());
+        };
+        env::spawn_on(&shared.deps.runtime.clone(), "continuation", async move {
+            Continuer { runner: &shared.runner, recorder: &shared.recorder }.run(resident).await;
+        });
+    })
+}
+
 impl Shared {
+    /// Executes a row from where its resident guest waits, or replays it if that guest is of no use.
+    async fn resume(self: Arc<Self>, row: ClaimedRow, resident: Arc<Resident<LiveRun>>) {
+        let mut guard = tokio::select! {
+            biased;
+            () = row.lease.lost() => return,
+            () = self.release.cancelled() => return self.release_rows(vec![row]).await,
+            guard = resident.lock() => guard,
+        };
+        let journal = StoredJournal::new(self.deps.service.repository.clone(), row.item.id);
+        let is_same_attempt =
+            |run: &LiveRun| (run.item.generation, run.item.attempt) == (row.item.generation, row.item.attempt);
+        if let Some(LiveRun { input, mut execution, .. }) = guard.run.take().filter(is_same_attempt)
+            && journal.refresh(&mut execution.run.cursor).await
+        {
+            self.metrics.resumed_by_claim.increment(1);
+            return self.execute(row, input, Entry::Resident(Box::new(execution)), Some(guard)).await;
+        }
+        drop(guard);
+        self.start_one(row).await;
+    }
+
     /// Starts an execution for each row, as memory for its body becomes free.
     async fn start(self: Arc<Self>, rows: Vec<ClaimedRow>) {
         let rows = self.start_small(rows).await;
@@ -326,7 +384,7 @@ impl Shared {
         }
     }
 
-    /// Starts the rows that have a small or cached body and get a permit immediately. Returns the remaining rows.
+    /// Starts the rows that have a small body and get a permit immediately. Returns the remaining rows.
     async fn start_small(self: &Arc<Self>, rows: Vec<ClaimedRow>) -> Vec<ClaimedRow> {
         let (mut ready, mut remaining) = (Vec::new(), Vec::new());
         for row in rows {
@@ -343,7 +401,7 @@ impl Shared {
         let (small, large): (Vec<ClaimedRow>, Vec<ClaimedRow>) =
             ready.into_iter().partition(|row| inputs.body_bytes(&row.item).is_some());
         let shrink_permit = |mut row: ClaimedRow| {
-            let bytes = inputs.body_bytes(&row.item).unwrap_or(0) + row.item.journal_bytes;
+            let bytes = inputs.body_bytes(&row.item).unwrap_or(0) + journal_memory(&row.item);
             if let Some(permit) = &mut row.body_permit {
                 permit.shrink_to(bytes);
             }
@@ -436,7 +494,7 @@ impl Shared {
         let runtime = &self.deps.runtime;
         let tickets = ReadBatcher::tickets(&self.batch_reader, runtime, rows.len());
         for ((row, input), ticket) in rows.into_iter().zip(tickets) {
-            drop(env::spawn_on(runtime, "executor", Arc::clone(self).execute(row, input, ticket)));
+            drop(env::spawn_on(runtime, "executor", Arc::clone(self).execute(row, input, Entry::Start(ticket), None)));
         }
     }
 
@@ -445,9 +503,11 @@ impl Shared {
         if self.draining.is_cancelled() { 0 } else { self.limiter.read()() }
     }
 
-    /// Flows with readers have no streaks, because only claimed rows may cause requests (SCH-4).
+    /// Flows with readers have no streaks, because only claimed rows may cause requests (SCH-4). A head that suspends
+    /// would have loaded its followers in vain.
     fn may_lead_streak(&self, item: &ClaimedWorkItem) -> bool {
-        let flow = item.backlog.and_then(|_| self.deps.generations.get(&self.deps.pack, item.generation));
+        let backlog = item.backlog.filter(|_| self.expected_run_bytes.load(Ordering::Relaxed) == 0);
+        let flow = backlog.and_then(|_| self.deps.generations.get(&self.deps.pack, item.generation));
         flow.is_some_and(|flow| flow.manifest().readers.is_empty())
     }
 
@@ -475,22 +535,45 @@ impl Shared {
         self.record(row, disposition, failed_head).await;
     }
 
-    /// Executes one loaded row and its followers, and records their outcomes.
-    async fn execute(self: Arc<Self>, mut row: ClaimedRow, input: Input, ticket: BatchTicket) {
+    /// Executes one loaded row and its followers, and records their outcomes. `guard` is the row's entry if it is resident.
+    async fn execute(
+        self: Arc<Self>,
+        mut row: ClaimedRow,
+        mut input: Input,
+        entry: Entry,
+        mut guard: Option<ResidentGuard<LiveRun>>,
+    ) {
+        let (residents, is_new) = (&self.deps.residents, row.item.journal_bytes == 0);
+        let place = match self.expected_run_bytes.load(Ordering::Relaxed) {
+            bytes @ 1.. if is_new => residents.0.reserve(&row.item.tenant, bytes).await,
+            _ => None,
+        };
         let started = self.monotonic();
-        let Some((disposition, policy, times, span)) = self.runner.execute(&row, &row.item, &input, ticket).await
+        let Some(Executed { disposition, policy, times, span, execution }) =
+            self.runner.execute(&row, &row.item, &mut input, entry).await
         else {
             return;
         };
-        self.inputs.suspended.insert(&row.item, input, &disposition);
+        let mut run = execution.map(|execution| LiveRun::new(row.item.clone(), input, policy, execution));
+        if is_new {
+            self.expected_run_bytes.store(run.as_ref().map_or(0, |run| run.size().bytes.max(1)), Ordering::Relaxed);
+        }
+        // The entry exists before the commit, and stays locked until after it. No response or claim can then miss it.
+        run.take_if(|run| {
+            let new_entry =
+                || residents.0.new_entry(row.item.id, row.item.tenant.clone(), Arc::clone(&self.continue_run));
+            !residents.keep(guard.get_or_insert_with(new_entry), run, place)
+        });
+        let update = run.as_ref().and_then(|_| journal_update(&disposition));
+        let kept = run.zip(guard);
         self.metrics.record_outcome(&disposition);
         let mut stages = vec![(row.item.event_id, times, span)];
-        while let Some((item, input)) = row.streak.next(&disposition, self.monotonic().saturating_sub(started))
+        while let Some((item, mut input)) = row.streak.next(&disposition, self.monotonic().saturating_sub(started))
             && self.fresh_rows_max() > 0
         {
-            let ticket = ReadBatcher::tickets(&self.batch_reader, &self.deps.runtime, 1).remove(0);
-            let execution = timeout(FOLLOWER_TIME_MAX, self.runner.execute(&row, &item, &input, ticket)).await;
-            let Ok(Some((result, _, times, span))) = execution else { break };
+            let entry = Entry::Start(ReadBatcher::tickets(&self.batch_reader, &self.deps.runtime, 1).remove(0));
+            let execution = timeout(FOLLOWER_TIME_MAX, self.runner.execute(&row, &item, &mut input, entry)).await;
+            let Ok(Some(Executed { disposition: result, times, span, .. })) = execution else { break };
             row.streak.results.push((item.id, result));
             stages.push((item.event_id, times, span));
         }
@@ -499,9 +582,17 @@ impl Shared {
         if let Some(shape) = row.slot.shape {
             self.shares[shape.index()].charge(&row.item.tenant, finish_start.saturating_sub(row.claim.completed));
         }
-        let recorded = match self.should_hand_off(&row, &disposition, policy.coalescing) {
-            true => Arc::clone(&self).hand_off(row, disposition, policy.failed_head).await,
-            false => self.record(row, disposition, policy.failed_head).await,
+        let recorded = if let Some((mut run, mut guard)) = kept {
+            let (result, recorded) = self.record(row, disposition, policy.failed_head).await;
+            if matches!(result, RecordResult::Applied { .. }) {
+                run.execution.confirm(update.as_ref());
+                *guard.run = Some(run);
+            }
+            recorded
+        } else if self.should_hand_off(&row, &disposition, policy.coalescing) {
+            Arc::clone(&self).hand_off(row, disposition, policy.failed_head).await
+        } else {
+            self.record(row, disposition, policy.failed_head).await.1
         };
         let finish = self.monotonic().saturating_sub(finish_start);
         for (position, (event_id, times, mut span)) in stages.into_iter().enumerate() {
@@ -518,15 +609,22 @@ impl Shared {
 
     /// Frees the row's execution slot, then records its outcome while the lease is still being renewed.
     ///
-    /// Returns the number of items of its streak that were recorded.
-    async fn record(&self, row: ClaimedRow, disposition: Disposition, failed_head: FailedHeadPolicy) -> usize {
+    /// Returns the result, and the number of items of its streak that were recorded.
+    async fn record(
+        &self,
+        row: ClaimedRow,
+        disposition: Disposition,
+        failed_head: FailedHeadPolicy,
+    ) -> (RecordResult, usize) {
         let row = ClaimedRow { slot: self.slots.begin_finish(row.slot).await, ..row };
         let released = matches!(disposition, Disposition::Release);
-        match self.recorder.record(&row, disposition, None, failed_head).await {
+        let result = self.recorder.record(&row, disposition, None, failed_head).await;
+        let recorded = match result {
             // A release returns the row to the queue and does not count as progress.
             RecordResult::Applied { .. } if released => 1,
-            result => self.recorder.count(&row, &result),
-        }
+            _ => self.recorder.count(&row, &result),
+        };
+        (result, recorded)
     }
 
     /// Returns whether the slot should continue with the latest row of the same source.

@@ -4,15 +4,18 @@
 //! either the earlier attempt committed or the row was reclaimed. The row is then read to tell which. This only affects
 //! the counters, as neither case needs further action.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::model::failure::{Failure, FailureClass};
-use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::pack::FailedHeadPolicy;
 use forebay_core::model::retry::{Backoff, RetryPolicy};
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
 use forebay_platform::env::{self, Env};
-use forebay_store::{Disposition, Finish, FinishOutcome, Store, StoreError, SuccessorLease};
+use forebay_store::{
+    Disposition, Finish, FinishOutcome, LocalLanes, Shortcut, StepClaims, Store, StoreError, SuccessorLease,
+};
 
 use super::metrics::ExecutorMetrics;
 use super::outcome;
@@ -34,6 +37,8 @@ pub(super) enum RecordResult {
     Continued(Box<ClaimedWorkItem>),
     /// The row is no longer leased to this execution.
     LeaseLost,
+    /// The outcome cannot be stored, and a failure is durable in its place.
+    Replaced,
     /// The store can never hold this outcome, for the given reason.
     Unstorable(String),
     /// The outcome could not be recorded. The row is reclaimed when its lease expires.
@@ -43,6 +48,7 @@ pub(super) enum RecordResult {
 /// Records the outcomes of one pack's rows.
 pub(super) struct Recorder {
     pub(super) store: Store,
+    pub(super) lanes: Option<Arc<dyn LocalLanes>>,
     pub(super) env: Env,
     pub(super) retry: RetryPolicy,
     pub(super) metrics: ExecutorMetrics,
@@ -72,7 +78,10 @@ impl Recorder {
         self.metrics.record_failure(failure.class);
         let (retry, now) = (&self.retry, self.env.now());
         let fallback = outcome::failure_disposition(failure, &row.item, failed_head, retry, now);
-        self.send(row, fallback, Vec::new(), None).await
+        match self.send(row, fallback, Vec::new(), None).await {
+            RecordResult::Applied { .. } => RecordResult::Replaced,
+            result => result,
+        }
     }
 
     /// Sends a finish until the result is definite, the lease expires or [`ATTEMPTS_MAX`] is reached.
@@ -83,34 +92,36 @@ impl Recorder {
         followers: Vec<(WorkItemId, Disposition)>,
         successor: Option<SuccessorLease>,
     ) -> RecordResult {
-        let finish = Finish {
-            work_item_id: row.item.id,
-            lease: row.item.lease,
-            epoch: row.item.epoch,
-            disposition,
-            followers,
-            successor,
-            now: self.env.now(),
-        };
         let (Self { store, env, metrics, .. }, ClaimedRow { item, lease, .. }) = (self, row);
+        let mut finish = Finish { followers, successor, ..self.finish(item, disposition) };
+        let mut claims = self.claim_steps(item, &mut finish, &[]).await;
         let mut backoff = Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX);
         let mut maybe_committed = false;
         for _ in 0..ATTEMPTS_MAX {
-            match store.finish(finish.clone()).await {
+            let result = store.finish(finish.clone()).await;
+            // The claims are for one attempt. A lane may be paused by the time of the next.
+            finish.shortcut = Shortcut::default();
+            match &result {
+                Err(StoreError::Unknown(_)) => maybe_committed = true,
+                Err(_) | Ok(FinishOutcome::LeaseLost) if maybe_committed => {}
+                result => send_steps(claims.take(), result.as_ref().ok()),
+            }
+            match result {
                 Ok(FinishOutcome::Continued(successor)) => return RecordResult::Continued(successor),
-                Ok(FinishOutcome::Applied) => return RecordResult::Applied { followers: finish.followers.len() },
+                Ok(FinishOutcome::Applied | FinishOutcome::Admitted(_)) => {
+                    return RecordResult::Applied { followers: finish.followers.len() };
+                }
                 Ok(FinishOutcome::Truncated(followers)) => return RecordResult::Applied { followers },
                 Ok(FinishOutcome::LeaseLost) if maybe_committed && already_applied(item, store).await => {
                     return RecordResult::Applied { followers: finish.followers.len() };
                 }
-                Ok(FinishOutcome::LeaseLost) => return RecordResult::LeaseLost,
+                Ok(FinishOutcome::LeaseLost | FinishOutcome::Overtaken) => return RecordResult::LeaseLost,
                 Err(StoreError::Unstorable(reason)) => return RecordResult::Unstorable(reason),
                 Err(StoreError::Rejected(reason) | StoreError::InvalidState(reason)) => {
                     tracing::error!(run = %item.id, %reason, "failed to record outcome");
                     return RecordResult::Abandoned;
                 }
-                Err(StoreError::Unknown(_)) => maybe_committed = true,
-                Err(StoreError::Busy { .. } | StoreError::Unavailable(_)) => {}
+                Err(StoreError::Unknown(_) | StoreError::Busy { .. } | StoreError::Unavailable(_)) => {}
             }
             metrics.finish_retries.increment(1);
             env::sleep(backoff.next_delay()).await;
@@ -122,13 +133,41 @@ impl Recorder {
         RecordResult::Abandoned
     }
 
+    /// Builds the request that records `disposition` for `item` alone.
+    pub(super) fn finish(&self, item: &ClaimedWorkItem, disposition: Disposition) -> Finish {
+        Finish {
+            work_item_id: item.id,
+            lease: item.lease,
+            epoch: item.epoch,
+            disposition,
+            followers: Vec::new(),
+            successor: None,
+            shortcut: Shortcut::default(),
+            now: self.env.now(),
+        }
+    }
+
+    /// Asks the local lanes to claim the new steps of a suspension, and adds their Publish Admission to `finish`.
+    pub(super) async fn claim_steps(
+        &self,
+        item: &ClaimedWorkItem,
+        finish: &mut Finish,
+        answered: &[MessageId],
+    ) -> Option<Box<dyn StepClaims>> {
+        let Disposition::Wait { messages, .. } = &finish.disposition else { return None };
+        let lanes = self.lanes.as_ref().filter(|_| !messages.is_empty())?;
+        let claims = lanes.claim(&item.tenant, item.id, messages, answered).await?;
+        finish.shortcut.admissions = claims.admissions();
+        Some(claims)
+    }
+
     /// Counts the result of a finish, and returns the number of items that it recorded.
     ///
     /// Followers are only counted here. One that was discarded has made no attempt, and counts when it runs again.
     pub(super) fn count(&self, row: &ClaimedRow, result: &RecordResult) -> usize {
         let followers = match result {
             RecordResult::Applied { followers } => *followers,
-            RecordResult::Continued(_) => 0,
+            RecordResult::Continued(_) | RecordResult::Replaced => 0,
             RecordResult::LeaseLost => {
                 self.metrics.leases_lost_at_finish.increment(1);
                 return 0;
@@ -141,6 +180,15 @@ impl Recorder {
         row.streak.results[..followers].iter().for_each(|(_, disposition)| self.metrics.record_outcome(disposition));
         (0..=followers).for_each(|_| self.metrics.progress.record_finish(self.env.clock.monotonic()));
         1 + followers
+    }
+}
+
+/// Sends the steps that a finish has durably admitted, given its definite outcome, and releases the other claims.
+pub(super) fn send_steps(claims: Option<Box<dyn StepClaims>>, outcome: Option<&FinishOutcome>) {
+    match (claims, outcome) {
+        (Some(claims), Some(FinishOutcome::Admitted(admitted))) => claims.send(admitted),
+        (Some(claims), _) => claims.send(&[]),
+        (None, _) => {}
     }
 }
 

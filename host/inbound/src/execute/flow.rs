@@ -5,7 +5,7 @@ use std::sync::Arc;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::pack::{Manifest, Reader};
 use forebay_core::model::reading::{Reading, RequestedRead};
-use forebay_wasm::{DecodedRecords, Invocation, LoadedGeneration, ReadContext, ReadRequest, ReadResponse, RunOutcome};
+use forebay_wasm::{DecodedRecords, Invocation, LoadedGeneration, ReadContext, ReadRequest, ReadResponse, Segment};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use tokio::time::Instant;
@@ -45,13 +45,13 @@ pub trait Flow: Send + Sync {
         ready(Err(no_reader(reader))).boxed()
     }
 
-    /// Runs the flow until it finishes or awaits steps.
+    /// Runs the flow until it finishes or first awaits a step.
     fn run<'a>(
         &'a self,
         invocation: Invocation<'a>,
         readings: &'a [Reading],
         deadline: Instant,
-    ) -> BoxFuture<'a, Result<RunOutcome, Failure>>;
+    ) -> BoxFuture<'a, Segment>;
 }
 
 impl Flow for LoadedGeneration {
@@ -93,7 +93,7 @@ impl Flow for LoadedGeneration {
         invocation: Invocation<'a>,
         readings: &'a [Reading],
         deadline: Instant,
-    ) -> BoxFuture<'a, Result<RunOutcome, Failure>> {
+    ) -> BoxFuture<'a, Segment> {
         LoadedGeneration::run(self, invocation, readings, deadline).boxed()
     }
 }

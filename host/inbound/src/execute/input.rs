@@ -2,11 +2,9 @@
 
 use bytes::Bytes;
 use forebay_core::model::event::Event;
-use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::SourceId;
-use forebay_core::model::journal::Journal;
+use forebay_core::model::journal::{JournalHead, RecordedInput};
 use forebay_core::model::message::DueAction;
-use forebay_core::model::pack::Manifest;
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_store::LoadedFlows;
 
@@ -19,7 +17,7 @@ pub(super) struct Input {
     pub(super) is_obsolete: bool,
     /// Current state of the Event's source.
     pub(super) state: Option<Bytes>,
-    pub(super) journal: Journal,
+    pub(super) journal: JournalHead,
 }
 
 impl Input {
@@ -38,18 +36,19 @@ impl Input {
         Self { event, action, is_obsolete, state, journal }
     }
 
+    /// Drops what only the guest's first segment needs, once the run has recorded `seen`.
+    pub(super) fn into_resumed(self, seen: RecordedInput) -> Self {
+        Self {
+            event: Event { headers: Vec::new(), body: Bytes::new(), ..self.event },
+            action: self.action.map(|action| DueAction { body: Bytes::new(), ..action }),
+            is_obsolete: false,
+            state: None,
+            journal: JournalHead { input: Some(seen), ..JournalHead::default() },
+        }
+    }
+
     /// Returns the size of the Event's and the action's bodies.
     pub(super) fn body_bytes(&self) -> u64 {
         (self.event.body.len() + self.action.as_ref().map_or(0, |action| action.body.len())) as u64
     }
-}
-
-/// Checks the size of a journal. The responses to one round can exceed the limit; such a journal is never loaded.
-pub(super) fn check_journal_size(bytes: u64, manifest: &Manifest) -> Result<(), Failure> {
-    let limit = manifest.limits.journal_bytes;
-    if bytes <= limit {
-        return Ok(());
-    }
-    let message = format!("the steps and reads total {bytes} bytes: `limits.journal_kib` allows {limit}");
-    Err(Failure::new(FailureClass::FlowLimit, message))
 }

@@ -16,18 +16,16 @@ use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_platform::env::{self, Env};
 use forebay_store::{FlowQuery, Follower, Store, StoreError};
 use futures_util::FutureExt;
-use metrics::{Counter, counter};
 
 use super::ExecutorDeps;
 use super::catalog::Generations;
-use super::input::{Input, check_journal_size};
-use super::suspended::SuspendedFlows;
+use super::input::Input;
 use crate::service::EventLoader;
 
 /// Bodies up to this size, which covers most webhooks, are loaded without a size query.
 pub(super) const SMALL_BODY_BYTES: u32 = 16 * 1_024;
-/// The cache of suspended flows may use the body budget divided by this, in addition to the budget itself.
-const CACHE_DIVISOR: u64 = 8;
+/// A longer journal is read in pages, so this is all that its replay keeps in memory.
+const JOURNAL_BYTES_MAX: u64 = 8 << 20;
 /// Attempts per store query before the batch's rows are released.
 const LOAD_ATTEMPTS_MAX: u32 = 6;
 /// Delay before the first retry. Doubles with each attempt.
@@ -48,8 +46,6 @@ pub(super) struct InputLoader {
     events: Arc<dyn EventLoader>,
     generations: Generations,
     env: Env,
-    pub(super) suspended: SuspendedFlows,
-    cache_hits: Counter,
 }
 
 impl InputLoader {
@@ -60,28 +56,24 @@ impl InputLoader {
             events: Arc::clone(&deps.service.loader),
             generations: deps.generations.clone(),
             env: deps.env.clone(),
-            suspended: SuspendedFlows::new(deps.options.bodies_bytes_max as u64 / CACHE_DIVISOR),
-            cache_hits: counter!("forebay_journal_cache_hits_total", "pack" => deps.pack.to_string()),
         }
     }
 
     /// Returns the bytes to reserve for [`Self::load_small`], or `None` for an action whose size must be queried.
     pub(super) fn size_hint(&self, item: &ClaimedWorkItem) -> Option<u64> {
-        let small = (item.work_type == WorkType::ConnectorEvent).then_some(SMALL_BODY_BYTES.into());
-        Some(self.suspended.body_bytes(item).or(small)? + item.journal_bytes)
+        (item.work_type == WorkType::ConnectorEvent).then(|| u64::from(SMALL_BODY_BYTES) + journal_memory(item))
     }
 
     /// Returns the input size in bytes of each item, in order. A missing input counts as empty.
     pub(super) async fn sizes(&self, items: &[&ClaimedWorkItem]) -> Result<Vec<u64>, LoadError> {
         let (events, actions) = (event_ids(items), action_ids(items));
         let store = &self.store;
-        let sizes = self.query_with_retry(|| async {
-            Ok((store.event_sizes(&events).await?, store.action_sizes(&actions).await?))
-        });
+        let sizes =
+            query_with_retry(|| async { Ok((store.event_sizes(&events).await?, store.action_sizes(&actions).await?)) });
         let (events, actions) = sizes.await?;
         let size = |item: &ClaimedWorkItem| {
             let action = actions.get(&item.id).copied().unwrap_or(0);
-            events.get(&item.event_id).copied().unwrap_or(0) + action + item.journal_bytes
+            events.get(&item.event_id).copied().unwrap_or(0) + action + journal_memory(item)
         };
         Ok(items.iter().copied().map(size).collect())
     }
@@ -92,35 +84,21 @@ impl InputLoader {
         query.catch_unwind().await.ok().and_then(Result::ok).unwrap_or_default()
     }
 
-    /// Loads only cached flows, and the Events whose bodies fit in `body_bytes_max`.
+    /// Loads only the Events whose bodies fit in `body_bytes_max`.
     pub(super) async fn load_small(&self, items: &[&ClaimedWorkItem], body_bytes_max: u32) -> Inputs {
-        let (mut cached, mut uncached) = (HashMap::new(), Vec::new());
-        for &item in items {
-            if self.needs_journal(item)
-                && let Some(input) = self.suspended.take(item)
-            {
-                cached.insert(item.id, input);
-            } else if item.work_type == WorkType::ConnectorEvent {
-                uncached.push(item);
-            }
-        }
-        let query = AssertUnwindSafe(self.fetch(&uncached, Some(body_bytes_max), cached));
+        let items: Vec<_> = items.iter().copied().filter(|item| item.work_type == WorkType::ConnectorEvent).collect();
+        let query = AssertUnwindSafe(self.fetch(&items, Some(body_bytes_max)));
         // Errors can be ignored: rows that are not loaded here fall back to the slow path.
         query.catch_unwind().await.ok().and_then(Result::ok).unwrap_or_default()
     }
 
     /// Loads the inputs of all items.
     pub(super) async fn load(&self, items: &[&ClaimedWorkItem]) -> Result<Inputs, LoadError> {
-        self.query_with_retry(|| self.fetch(items, None, HashMap::new())).await
+        query_with_retry(|| self.fetch(items, None)).await
     }
 
-    /// Reads the inputs of `items` and the new outcomes of `cached` flows. Makes no query for what none of them has.
-    async fn fetch(
-        &self,
-        items: &[&ClaimedWorkItem],
-        body_bytes_max: Option<u32>,
-        mut cached: HashMap<WorkItemId, Input>,
-    ) -> Result<Inputs, StoreError> {
+    /// Reads the inputs of `items`. Makes no query for what none of them has.
+    async fn fetch(&self, items: &[&ClaimedWorkItem], body_bytes_max: Option<u32>) -> Result<Inputs, StoreError> {
         let events =
             if items.is_empty() { Vec::new() } else { self.events.load(&event_ids(items), body_bytes_max).await? };
         let events: HashMap<EventId, Event> = events.into_iter().map(|event| (event.id, event)).collect();
@@ -132,25 +110,14 @@ impl InputLoader {
             if self.manifest_allows(item, |manifest| manifest.state.is_some()) {
                 query.sources.extend(SourceId::of(event));
             }
-            if self.needs_journal(item) {
+            if item.journal_bytes > 0 {
                 query.journals.push(item.id);
             }
         }
         query.sources.sort_unstable();
         query.sources.dedup();
-        for (id, input) in &mut cached {
-            query.outcomes.extend(input.journal.outstanding().map(|step| (*id, step.number)));
-        }
         let mut flows = self.store.load_flows(query, self.env.now()).await?;
-        cached.retain(|_, input| {
-            input.journal.outstanding().all(|step| {
-                step.finished = flows.outcomes.remove(&step.message);
-                step.finished.is_some()
-            })
-        });
-        self.cache_hits.increment(cached.len() as u64);
-        let mut inputs = Inputs(cached);
-        inputs.0.reserve(items.len());
+        let mut inputs = Inputs(HashMap::with_capacity(items.len()));
         for item in items {
             // Cloned because several actions can share one Event.
             let Some(event) = events.get(&item.event_id).cloned() else { continue };
@@ -162,37 +129,36 @@ impl InputLoader {
         Ok(inputs)
     }
 
-    fn needs_journal(&self, item: &ClaimedWorkItem) -> bool {
-        item.journal_bytes > 0
-            && self.manifest_allows(item, |manifest| check_journal_size(item.journal_bytes, manifest).is_ok())
-    }
-
     /// Also returns `true` for a missing generation, which may be loaded by the time the item runs.
     fn manifest_allows(&self, item: &ClaimedWorkItem, predicate: impl FnOnce(&Manifest) -> bool) -> bool {
         self.generations.get(&self.pack, item.generation).is_none_or(|flow| predicate(flow.manifest()))
     }
+}
 
-    /// Runs a store query, retrying transient errors with exponential backoff.
-    async fn query_with_retry<T, F>(&self, query: impl Fn() -> F) -> Result<T, LoadError>
-    where
-        F: Future<Output = Result<T, StoreError>>,
-    {
-        let mut backoff = Backoff::new(LOAD_BACKOFF_INITIAL, Duration::MAX);
-        for _ in 0..LOAD_ATTEMPTS_MAX {
-            let pack = &self.pack;
-            match AssertUnwindSafe(query()).catch_unwind().await {
-                Ok(Ok(value)) => return Ok(value),
-                Ok(Err(StoreError::InvalidState(reason))) => {
-                    tracing::error!(%pack, reason, "failed to decode Event");
-                    return Err(LoadError::Corrupt);
-                }
-                Ok(Err(error)) => tracing::warn!(%pack, %error, "failed to load Events"),
-                Err(_) => return Err(LoadError::Unavailable),
+/// Returns the memory to reserve for an item's journal, in bytes.
+pub(super) fn journal_memory(item: &ClaimedWorkItem) -> u64 {
+    item.journal_bytes.min(JOURNAL_BYTES_MAX)
+}
+
+/// Runs a store query, retrying transient errors with exponential backoff.
+pub(super) async fn query_with_retry<T, F>(query: impl Fn() -> F) -> Result<T, LoadError>
+where
+    F: Future<Output = Result<T, StoreError>>,
+{
+    let mut backoff = Backoff::new(LOAD_BACKOFF_INITIAL, Duration::MAX);
+    for _ in 0..LOAD_ATTEMPTS_MAX {
+        match AssertUnwindSafe(query()).catch_unwind().await {
+            Ok(Ok(value)) => return Ok(value),
+            Ok(Err(StoreError::InvalidState(reason))) => {
+                tracing::error!(reason, "failed to decode the input of a run");
+                return Err(LoadError::Corrupt);
             }
-            env::sleep(backoff.next_delay()).await;
+            Ok(Err(error)) => tracing::warn!(%error, "failed to load the input of a run"),
+            Err(_) => return Err(LoadError::Unavailable),
         }
-        Err(LoadError::Unavailable)
+        env::sleep(backoff.next_delay()).await;
     }
+    Err(LoadError::Unavailable)
 }
 
 /// The inputs loaded for a batch.

@@ -19,7 +19,7 @@ pub(super) fn describe() {
     describe_counter!("forebay_finishes_abandoned_total", "Outcomes that could not be recorded; the run is repeated");
     describe_counter!("forebay_executor_restarts_total", "Executors restarted after a panic");
     describe_counter!("forebay_body_budget_waits_total", "Executions that waited for the body memory budget");
-    describe_counter!("forebay_journal_cache_hits_total", "Flows resumed without reloading their event and journal");
+    describe_counter!("forebay_resumptions_total", "Runs resumed after a step: by its response, a claim or a replay");
     describe_counter!("forebay_messages_emitted_total", "Messages and actions emitted by flows");
     describe_histogram!("forebay_stage_seconds", Unit::Seconds, "Execution duration, by stage");
 }
@@ -35,6 +35,9 @@ pub(super) struct ExecutorMetrics {
     pub(super) finishes_abandoned: Counter,
     pub(super) slot_restarts: Counter,
     pub(super) body_budget_waits: Counter,
+    pub(super) resumed_by_response: Counter,
+    pub(super) resumed_by_claim: Counter,
+    pub(super) resumed_by_replay: Counter,
     done: Counter,
     ignored: Counter,
     suspended: Counter,
@@ -73,6 +76,33 @@ pub(super) struct StageTimes {
     pub(super) finish: Duration,
 }
 
+/// What the metrics count of a [`Disposition`].
+#[derive(Clone, Copy)]
+pub(super) struct Tally {
+    outcome: Outcome,
+    messages: usize,
+}
+
+#[derive(Clone, Copy)]
+enum Outcome {
+    Done { ignored: bool },
+    Suspended,
+    Failed(FailureClass),
+    Released,
+}
+
+impl From<&Disposition> for Tally {
+    fn from(disposition: &Disposition) -> Self {
+        let outcome = match disposition {
+            Disposition::Done { ignored, .. } => Outcome::Done { ignored: *ignored },
+            Disposition::Wait { .. } => Outcome::Suspended,
+            Disposition::Retry { failure, .. } | Disposition::Dead { failure, .. } => Outcome::Failed(failure.class),
+            Disposition::Release => Outcome::Released,
+        };
+        Self { outcome, messages: disposition.messages().len() }
+    }
+}
+
 impl ExecutorMetrics {
     pub(super) fn new(pack: &PackName) -> Self {
         let name = || pack.to_string();
@@ -80,6 +110,7 @@ impl ExecutorMetrics {
             |reason: &'static str| counter!("forebay_leases_lost_total", "pack" => name(), "reason" => reason);
         let executions =
             |outcome: &'static str| counter!("forebay_executions_total", "pack" => name(), "outcome" => outcome);
+        let resumptions = |via: &'static str| counter!("forebay_resumptions_total", "pack" => name(), "via" => via);
         let stage = |stage: &'static str| histogram!("forebay_stage_seconds", "pack" => name(), "stage" => stage);
         Self {
             progress: Arc::default(),
@@ -90,6 +121,9 @@ impl ExecutorMetrics {
             finishes_abandoned: counter!("forebay_finishes_abandoned_total", "pack" => name()),
             slot_restarts: counter!("forebay_executor_restarts_total", "pack" => name()),
             body_budget_waits: counter!("forebay_body_budget_waits_total", "pack" => name()),
+            resumed_by_response: resumptions("response"),
+            resumed_by_claim: resumptions("claim"),
+            resumed_by_replay: resumptions("replay"),
             done: executions("done"),
             ignored: executions("ignored"),
             suspended: executions("suspended"),
@@ -109,20 +143,19 @@ impl ExecutorMetrics {
     }
 
     /// Counts an execution and its messages.
-    pub(super) fn record_outcome(&self, disposition: &Disposition) {
-        match disposition {
-            Disposition::Done { ignored, .. } => {
-                let outcome = if *ignored { &self.ignored } else { &self.done };
+    pub(super) fn record_outcome(&self, tally: impl Into<Tally>) {
+        let Tally { outcome, messages } = tally.into();
+        match outcome {
+            Outcome::Done { ignored } => {
+                let outcome = if ignored { &self.ignored } else { &self.done };
                 outcome.increment(1);
                 Count::Processed.increment();
             }
-            Disposition::Wait { .. } => self.suspended.increment(1),
-            Disposition::Retry { failure, .. } | Disposition::Dead { failure, .. } => {
-                self.record_failure(failure.class)
-            }
-            Disposition::Release => self.released.increment(1),
+            Outcome::Suspended => self.suspended.increment(1),
+            Outcome::Failed(class) => self.record_failure(class),
+            Outcome::Released => self.released.increment(1),
         }
-        self.messages.increment(disposition.messages().len() as u64);
+        self.messages.increment(messages as u64);
     }
 
     /// Counts a failed execution. The handle is not cached because failures are rare.

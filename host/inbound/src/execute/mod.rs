@@ -10,6 +10,9 @@
 //!                     └──> lease table <──renew── renewer ──lease lost──> execution dropped, nothing recorded
 //! ```
 //!
+//! A run that awaits a step gives up its slot and its lease. Its guest may stay in memory (`residents`), and goes on
+//! when the response arrives (`continuation`) or when the run is claimed again. Otherwise it is replayed.
+//!
 //! Invariants:
 //! - This module never polls the queue. Rows arrive through [`Executors::dispatch`]. A slot may go on to later items of
 //!   the same lane, in a `streak` or a handoff, but only as far as the scheduler's limiter allows.
@@ -20,18 +23,21 @@
 //! - Payloads, headers and keys never appear in logs, metrics or failure messages.
 
 mod catalog;
+mod continuation;
 mod durable;
 mod executors;
 mod finish;
 mod flow;
 mod heartbeat;
 mod input;
+mod journal;
 mod leases;
 mod loader;
 mod metrics;
 mod outcome;
 mod reads;
 mod report;
+mod residents;
 mod row;
 mod runner;
 pub mod simulation;
@@ -40,7 +46,6 @@ mod span;
 mod streak;
 #[cfg(any(test, feature = "stubs"))]
 pub mod stubs;
-mod suspended;
 #[cfg(any(test, feature = "test-util"))]
 #[doc(hidden)]
 pub mod testing;
@@ -50,6 +55,7 @@ mod tests;
 use std::time::Duration;
 
 pub use catalog::Generations;
+pub use continuation::Residents;
 pub use executors::{ExecutorDeps, Executors};
 pub use flow::Flow;
 use forebay_core::lanes::Profile;
@@ -57,10 +63,12 @@ use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::work_item::WorkType;
 pub use heartbeat::{WorkLeaseRenewer, WorkRenewalResult};
+pub use journal::StoredJournal;
 pub use metrics::DrainProgress;
 pub use reads::{
     CallOutcome, DestinationTransport, ReadCallError, ReadTransport, ReaderCall, SuspectedCause, read_all,
 };
+pub use residents::ResidencyOptions;
 pub use row::ClaimTimes;
 pub use slots::{Reservation, rows_in_flight_max};
 pub use streak::STREAK_ITEMS_MAX;
@@ -69,6 +77,7 @@ pub use streak::STREAK_ITEMS_MAX;
 pub fn describe() {
     reads::describe();
     metrics::describe();
+    residents::describe();
 }
 
 /// The work types that executors handle. Other types are left to hosts that support them.

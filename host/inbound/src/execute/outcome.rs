@@ -23,16 +23,18 @@ use sha2::{Digest, Sha256};
 #[derive(Debug)]
 pub(super) enum ExecutionOutcome {
     /// The flow ignored the event.
-    Ignored { reason: String, reads: RecordedReads, changes: FlowChanges },
+    Ignored { reason: String, steps: Vec<NewMessage>, reads: RecordedReads, changes: FlowChanges },
     /// The flow succeeded. `changes` does not include `timers` yet.
     Completed {
         note: Option<String>,
         messages: Vec<EmittedMessage>,
         timers: Vec<TimerChange>,
+        /// Steps that it started and did not wait for.
+        steps: Vec<NewMessage>,
         record: Box<RunRecord>,
         changes: FlowChanges,
     },
-    /// The flow awaits these steps.
+    /// The flow awaits a step. `messages` are those that it has newly started.
     Suspended { messages: Vec<NewMessage>, reads: RecordedReads, changes: FlowChanges },
     /// The item's timer was cancelled or replaced, so the flow did not run.
     ObsoleteTimer,
@@ -54,16 +56,16 @@ pub(super) fn disposition(
     now: Timestamp,
 ) -> Option<Disposition> {
     Some(match outcome {
-        ExecutionOutcome::Ignored { reason, reads, changes } => {
+        ExecutionOutcome::Ignored { reason, steps, reads, changes } => {
             let record = RunRecord { output_digest: ignored_digest(&reason), reads };
             let (note, changes) = (Some(truncate_message(reason)), changes.boxed());
-            Disposition::Done { note, ignored: true, messages: Vec::new(), record, changes }
+            Disposition::Done { note, ignored: true, messages: steps, record, changes }
         }
         ExecutionOutcome::ObsoleteTimer => {
             let note = Some("the timer was cancelled or replaced".to_owned());
             Disposition::Done { note, ignored: true, messages: Vec::new(), record: RunRecord::empty(), changes: None }
         }
-        ExecutionOutcome::Completed { note, messages, timers, record, mut changes } => {
+        ExecutionOutcome::Completed { note, messages, timers, steps, record, mut changes } => {
             let emitter =
                 Emitter { event, generation: item.generation, id_salt: id_salt(item), output: record.output_digest };
             let mut messages = emitter.messages(messages, now);
@@ -72,6 +74,7 @@ pub(super) fn disposition(
                 changes.timers.push((key, action.as_ref().map(|action| action.id)));
                 messages.extend(action);
             }
+            messages.extend(steps);
             let (note, changes) = (note.map(truncate_message), changes.boxed());
             Disposition::Done { note, ignored: false, messages, record: *record, changes }
         }

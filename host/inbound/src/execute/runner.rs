@@ -7,9 +7,8 @@ use std::time::Duration;
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::FlowChanges;
-use forebay_core::model::pack::Coalescing;
+use forebay_core::model::pack::{Coalescing, GuestLimits};
 use forebay_core::model::reading::{Reading, RequestedRead};
-use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_platform::env;
 use forebay_platform::trace::Span;
@@ -19,9 +18,10 @@ use futures_util::FutureExt;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::durable::Execution;
+use super::durable::{Execution, Start, final_input, seen_input};
 use super::flow::Flow;
 use super::input::Input;
+use super::journal::StoredJournal;
 use super::leases::LeaseGuard;
 use super::metrics::{ExecutorMetrics, StageTimes};
 use super::outcome::{self, ExecutionOutcome, RouteLanePolicy};
@@ -30,6 +30,8 @@ use super::row::ClaimedRow;
 use super::{ExecutorDeps, span};
 
 type LoadedFlow = (Arc<dyn Flow>, RouteLanePolicy);
+/// An outcome, and the execution if it suspends.
+type Concluded = (ExecutionOutcome, Option<Execution>);
 
 /// Extra time for a flow to report its own timeout, which is more informative than the executor's.
 const DEADLINE_GRACE: Duration = Duration::from_millis(100);
@@ -42,31 +44,65 @@ pub(super) struct FlowRunner {
     pub(super) release: CancellationToken,
 }
 
+/// Where an execution begins.
+pub(super) enum Entry {
+    /// At the beginning of the flow. Its reads join those of this batch.
+    Start(BatchTicket),
+    /// Where a resident guest waits.
+    Resident(Box<Execution>),
+}
+
+/// The result of [`FlowRunner::execute`].
+pub(super) struct Executed {
+    pub(super) disposition: Disposition,
+    pub(super) policy: RouteLanePolicy,
+    pub(super) times: StageTimes,
+    pub(super) span: Span,
+    /// Set if the run suspends.
+    pub(super) execution: Option<Execution>,
+}
+
 impl FlowRunner {
     /// Executes `item`, which is the claimed row or one of its followers. Returns `None` if the row's lease was lost.
     pub(super) async fn execute(
         &self,
         row: &ClaimedRow,
         item: &ClaimedWorkItem,
-        input: &Input,
-        ticket: BatchTicket,
-    ) -> Option<(Disposition, RouteLanePolicy, StageTimes, Span)> {
-        let event = &input.event;
-        let queued_at = input.action.as_ref().map_or(event.received_at, |action| action.due_at);
+        input: &mut Input,
+        entry: Entry,
+    ) -> Option<Executed> {
+        let queued_at = input.action.as_ref().map_or(input.event.received_at, |action| action.due_at);
         let mut times = StageTimes {
             queued: row.claim.sent_at.since(queued_at),
             claim: row.claim.completed.saturating_sub(row.claim.sent),
             load: self.monotonic().saturating_sub(row.claim.completed),
             ..StageTimes::default()
         };
-        let mut span = span::start(item, event, &times);
-        let (outcome, policy) = match self.flow_for(item, event) {
-            Err(failure) => (ExecutionOutcome::Failed(failure), RouteLanePolicy::DEFAULT),
-            Ok(None) => (ExecutionOutcome::Released, RouteLanePolicy::DEFAULT),
+        let mut span = span::start(item, &input.event, &times);
+        let ((outcome, execution), policy) = match self.flow_for(item, &input.event) {
+            Err(failure) => ((ExecutionOutcome::Failed(failure), None), RouteLanePolicy::DEFAULT),
+            Ok(None) => ((ExecutionOutcome::Released, None), RouteLanePolicy::DEFAULT),
+            Ok(Some((_, policy))) if input.is_obsolete => ((ExecutionOutcome::ObsoleteTimer, None), policy),
             Ok(Some((flow, policy))) => {
-                (self.run_isolated(&flow, item, &row.lease, input, ticket, &mut times).await, policy)
+                (self.isolate(item, &row.lease, self.run_flow(&flow, item, input, entry, &mut times)).await, policy)
             }
         };
+        let mut disposition = self.disposition(outcome, item, &input.event, policy).await?;
+        if let Disposition::Dead { changes, .. } = &mut disposition {
+            *changes = self.unrecorded_input(item, input);
+        }
+        span::conclude(&mut span, &mut disposition);
+        Some(Executed { disposition, policy, times, span, execution })
+    }
+
+    /// Turns an outcome into what the store records. Returns `None` if the lease was lost.
+    pub(super) async fn disposition(
+        &self,
+        outcome: ExecutionOutcome,
+        item: &ClaimedWorkItem,
+        event: &Event,
+        policy: RouteLanePolicy,
+    ) -> Option<Disposition> {
         let (retry, now) = (&self.deps.options.retry, self.deps.env.now());
         let mut disposition = outcome::disposition(outcome, item, event, policy.failed_head, retry, now)?;
         if let (Disposition::Done { messages, .. }, Some(resources)) = (&mut disposition, &self.deps.resources)
@@ -78,18 +114,15 @@ impl FlowRunner {
                 Err(_) => disposition = Disposition::Release,
             }
         }
-        if let Disposition::Dead { changes, .. } = &mut disposition {
-            *changes = self.unrecorded_input(item, input, now);
-        }
-        span::conclude(&mut span, &mut disposition);
-        Some((disposition, policy, times, span))
+        Some(disposition)
     }
 
     /// Returns the state and settings that a failed flow saw, unless they are already recorded.
-    fn unrecorded_input(&self, item: &ClaimedWorkItem, input: &Input, now: Timestamp) -> Option<Box<FlowChanges>> {
+    fn unrecorded_input(&self, item: &ClaimedWorkItem, input: &Input) -> Option<Box<FlowChanges>> {
         let flow = self.deps.generations.get(&self.deps.pack, item.generation)?;
-        let settings = self.settings(&input.event).ok()?;
-        Execution::new(item, input, flow.manifest(), settings, now).ok()?.final_changes().boxed()
+        let seen = seen_input(input, flow.manifest(), self.settings(&input.event).ok()?, self.deps.env.now());
+        let input = final_input(&seen).filter(|_| input.journal.input.is_none());
+        FlowChanges { input, ..FlowChanges::default() }.boxed()
     }
 
     /// Returns the row's flow and lane policy, or `None` if its generation is not loaded.
@@ -115,75 +148,91 @@ impl FlowRunner {
         }
     }
 
-    /// Runs the flow, aborting on lease loss or shutdown. A panic fails only this row.
-    async fn run_isolated(
+    /// Awaits a flow, aborting on lease loss or shutdown. A panic fails only this row.
+    async fn isolate(
         &self,
-        flow: &Arc<dyn Flow>,
         item: &ClaimedWorkItem,
         lease: &LeaseGuard,
-        input: &Input,
-        ticket: BatchTicket,
-        times: &mut StageTimes,
-    ) -> ExecutionOutcome {
-        let flow_run = AssertUnwindSafe(self.run_flow(flow, item, input, ticket, times)).catch_unwind();
-        let outcome = tokio::select! {
+        flow_run: impl Future<Output = Result<Concluded, Failure>>,
+    ) -> Concluded {
+        let result = tokio::select! {
             biased;
-            () = lease.lost() => return ExecutionOutcome::LeaseLost,
-            () = self.release.cancelled() => return ExecutionOutcome::Released,
-            outcome = flow_run => outcome,
+            () = lease.lost() => return (ExecutionOutcome::LeaseLost, None),
+            () = self.release.cancelled() => return (ExecutionOutcome::Released, None),
+            result = AssertUnwindSafe(flow_run).catch_unwind() => result,
         };
-        outcome.unwrap_or_else(|_| {
-            // The panic message may contain payload data, so it is left to the panic hook and not stored.
-            tracing::error!(pack = %self.deps.pack, run = %item.id, "host panicked during execution");
-            self.metrics.slot_restarts.increment(1);
-            ExecutionOutcome::Failed(Failure::new(FailureClass::Host, "host panicked while executing this event"))
-        })
+        let failure = match result {
+            Ok(Ok(concluded)) => return concluded,
+            // Host overload is not the event's fault, so it does not consume an attempt.
+            Ok(Err(failure)) if failure.class == FailureClass::NotRun => return (ExecutionOutcome::Released, None),
+            Ok(Err(failure)) => failure,
+            Err(_) => {
+                // The panic message may contain payload data, so it is left to the panic hook and not stored.
+                tracing::error!(pack = %self.deps.pack, run = %item.id, "host panicked during execution");
+                self.metrics.slot_restarts.increment(1);
+                Failure::new(FailureClass::Host, "host panicked while executing this event")
+            }
+        };
+        (ExecutionOutcome::Failed(failure), None)
     }
 
-    /// Runs `prepare`, its reads and `run` under a single deadline.
+    /// Runs the flow until it ends or must suspend.
     async fn run_flow(
         &self,
         flow: &Arc<dyn Flow>,
         item: &ClaimedWorkItem,
-        input: &Input,
+        input: &mut Input,
+        entry: Entry,
+        times: &mut StageTimes,
+    ) -> Result<Concluded, Failure> {
+        let mut execution = match entry {
+            Entry::Start(ticket) => self.start(flow, item, input, ticket, times).await?,
+            Entry::Resident(execution) => *execution,
+        };
+        let run_start = self.monotonic();
+        let journal = StoredJournal::new(self.deps.service.repository.clone(), item.id);
+        execution.run.advance(&journal).await;
+        times.run += self.monotonic().saturating_sub(run_start);
+        let outcome = execution.conclude(item, &input.event, &journal, self.deps.env.now()).await?;
+        let is_suspended = matches!(outcome, ExecutionOutcome::Suspended { .. });
+        Ok((outcome, is_suspended.then_some(execution)))
+    }
+
+    /// Runs `prepare`, its reads and the first segment of `run` under a single deadline.
+    async fn start(
+        &self,
+        flow: &Arc<dyn Flow>,
+        item: &ClaimedWorkItem,
+        input: &mut Input,
         ticket: BatchTicket,
         times: &mut StageTimes,
-    ) -> ExecutionOutcome {
-        if input.is_obsolete {
-            return ExecutionOutcome::ObsoleteTimer;
-        }
-        let event = &input.event;
+    ) -> Result<Execution, Failure> {
         let limit = flow.manifest().limits.deadline.min(self.deps.options.deadline_max);
         let deadline = env::deadline(limit);
         let execution = async {
             let prepare_start = self.monotonic();
-            let execution = Execution::new(item, input, flow.manifest(), self.settings(event)?, self.deps.env.now())?;
-            let readings = if execution.is_resumed() {
+            let start = Start::new(item, input, flow.manifest(), self.settings(&input.event)?, self.deps.env.now())?;
+            let readings = if start.is_resumed() {
                 drop(ticket);
-                input.journal.readings.clone()
+                self.metrics.resumed_by_replay.increment(1);
+                std::mem::take(&mut input.journal.readings)
             } else {
-                let reads = flow.prepare(execution.invocation(), deadline).await;
+                let reads = flow.prepare(start.invocation(item, input), deadline).await;
                 let prepared_at = self.monotonic();
                 times.prepare = prepared_at.saturating_sub(prepare_start);
-                let readings = self.read(flow, item, event, ticket, reads?, deadline).await;
+                let readings = self.read(flow, item, &input.event, ticket, reads?, deadline).await;
                 times.read =
                     (!readings.as_ref().is_ok_and(Vec::is_empty)).then(|| self.monotonic().saturating_sub(prepared_at));
                 readings?
             };
             let run_start = self.monotonic();
-            let output = flow.run(execution.invocation(), &readings, deadline).await;
+            let first = flow.run(start.invocation(item, input), &readings, deadline).await;
             times.run = self.monotonic().saturating_sub(run_start);
-            execution.conclude(output?, readings, self.deps.env.now())
+            Ok(start.execution(first, readings, GuestLimits { deadline: limit, ..flow.manifest().limits }))
         };
-        match timeout_at(deadline + DEADLINE_GRACE, execution).await {
-            // Host overload is not the event's fault, so it does not consume an attempt.
-            Ok(Err(failure)) if failure.class == FailureClass::NotRun => ExecutionOutcome::Released,
-            Ok(outcome) => outcome.unwrap_or_else(ExecutionOutcome::Failed),
-            Err(_) => {
-                let message = format!("flow exceeded its deadline of {} ms", limit.as_millis());
-                ExecutionOutcome::Failed(Failure::new(FailureClass::Deadline, message))
-            }
-        }
+        timeout_at(deadline + DEADLINE_GRACE, execution).await.unwrap_or_else(|_| {
+            Err(Failure::new(FailureClass::Deadline, format!("flow exceeded its deadline of {} ms", limit.as_millis())))
+        })
     }
 
     fn settings(&self, event: &Event) -> Result<Option<Arc<Settings>>, Failure> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use forebay_core::model::failure::Failure;
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::reading::{Reading, RequestedRead};
-use forebay_wasm::{FlowOutput, Invocation, ReadResponse, RunOutcome};
+use forebay_wasm::{FlowOutput, Invocation, ReadResponse, RunOutcome, Segment};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use tokio::time::Instant;
@@ -33,13 +33,8 @@ impl Flow for NoopFlow {
         ready(Ok(Vec::new())).boxed()
     }
 
-    fn run<'a>(
-        &'a self,
-        _: Invocation<'a>,
-        _: &'a [Reading],
-        _: Instant,
-    ) -> BoxFuture<'a, Result<RunOutcome, Failure>> {
-        ready(Ok(RunOutcome::Completed(FlowOutput::EMPTY))).boxed()
+    fn run<'a>(&'a self, _: Invocation<'a>, _: &'a [Reading], _: Instant) -> BoxFuture<'a, Segment> {
+        ready(Ok(RunOutcome::Completed(FlowOutput::EMPTY)).into()).boxed()
     }
 }
 

@@ -20,7 +20,7 @@ use forebay_platform::env::{Env, ManualClock};
 use forebay_store::testing::RawConnection;
 use forebay_store::testing::{Fixture, GENERATION, ROUTE, START, pack};
 use forebay_store::{ClaimRequest, EnqueueOutcome, NewEvent, Store, Webhook};
-use forebay_wasm::{FlowOutput, Invocation, RunOutcome};
+use forebay_wasm::{FlowOutput, Invocation, RunOutcome, Segment};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
@@ -28,7 +28,10 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
 use super::stubs::DisabledTransport;
-use super::{ClaimTimes, ExecuteOptions, ExecutorDeps, Executors, Flow, Generations, SERVED_WORK_TYPES};
+use super::{
+    ClaimTimes, ExecuteOptions, ExecutorDeps, Executors, Flow, Generations, ResidencyOptions, Residents,
+    SERVED_WORK_TYPES,
+};
 use crate::service::WorkItemService;
 
 /// A store, a generation catalog and a manual clock.
@@ -174,6 +177,8 @@ impl Harness {
 
     pub fn deps(&self, options: ExecuteOptions) -> ExecutorDeps {
         ExecutorDeps {
+            residents: Residents::new(ResidencyOptions::default(), self.env.clone()),
+            lanes: None,
             resources: None,
             pack: pack(),
             options,
@@ -291,12 +296,7 @@ impl Flow for ScriptedFlow {
         async { Ok(Vec::new()) }.boxed()
     }
 
-    fn run<'a>(
-        &'a self,
-        invocation: Invocation<'a>,
-        _: &'a [Reading],
-        _: Instant,
-    ) -> BoxFuture<'a, Result<RunOutcome, Failure>> {
+    fn run<'a>(&'a self, invocation: Invocation<'a>, _: &'a [Reading], _: Instant) -> BoxFuture<'a, Segment> {
         async move {
             let Invocation { event, attempt, timer, .. } = invocation;
             let step = (self.script)(event, attempt);
@@ -319,6 +319,7 @@ impl Flow for ScriptedFlow {
                 }
             }
         }
+        .map(Segment::from)
         .boxed()
     }
 }

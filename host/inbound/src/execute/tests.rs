@@ -1,7 +1,7 @@
 //! Executor tests with a real store and scripted flows that fail, hang or panic.
 
 mod body_budget;
-mod suspended;
+mod resident;
 
 use std::pin::pin;
 use std::sync::Arc;

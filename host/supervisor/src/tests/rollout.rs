@@ -43,6 +43,7 @@ impl TestHost {
         let guests = GuestOptions {
             cache_dir: fixture.directory.path().join("cache"),
             instances_max: 4,
+            parked_max: 0,
             long_calls_max: 1,
             memory_bytes_max: 64 * 1024 * 1024,
             compilation_timeout: Duration::from_secs(120),
@@ -56,6 +57,8 @@ impl TestHost {
             routes: RouteTable::empty(),
             env: fixture.env.clone(),
             caller: Arc::new(forebay_inbound::execute::stubs::DisabledTransport),
+            residents: forebay_inbound::execute::Residents::new(Default::default(), fixture.env.clone()),
+            lanes: None,
             guest_runtime: Handle::current(),
         };
         let supervisor = Supervisor::start(options(), packs, deps).await.unwrap();

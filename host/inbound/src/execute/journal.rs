@@ -1,0 +1,49 @@
+//! Reads a run's steps from the store.
+
+use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::journal::{Cursor, Step, StepEntry};
+use forebay_store::Store;
+use forebay_wasm::JournalSource;
+use futures_util::future::BoxFuture;
+
+use super::loader::{LoadError, query_with_retry};
+
+/// The journal of one WorkItem.
+pub struct StoredJournal {
+    store: Store,
+    id: WorkItemId,
+}
+
+impl StoredJournal {
+    /// Creates a source for the steps of the WorkItem `id`.
+    pub fn new(store: Store, id: WorkItemId) -> Self {
+        Self { store, id }
+    }
+
+    /// Brings the cursor of a resident run up to date. Returns `false` if the run must be replayed instead.
+    pub(super) async fn refresh(&self, cursor: &mut Cursor) -> bool {
+        let (numbers, start) = cursor.unsettled();
+        let entries = query_with_retry(|| self.store.journal_entries(self.id, &numbers, start)).await;
+        entries.is_ok_and(|(unsettled, page)| cursor.refresh(unsettled, page))
+    }
+}
+
+impl JournalSource for StoredJournal {
+    fn page(&self, start: u32) -> BoxFuture<'_, Result<Vec<StepEntry>, Failure>> {
+        Box::pin(async move { Ok(query_with_retry(|| self.store.journal_entries(self.id, &[], start)).await?.1) })
+    }
+
+    fn step(&self, number: u32) -> BoxFuture<'_, Result<Option<Step>, Failure>> {
+        Box::pin(async move { Ok(query_with_retry(|| self.store.steps(self.id, number..number + 1)).await?.pop()) })
+    }
+}
+
+impl From<LoadError> for Failure {
+    fn from(error: LoadError) -> Self {
+        match error {
+            LoadError::Unavailable => Failure::new(FailureClass::NotRun, "failed to read the journal"),
+            LoadError::Corrupt => Failure::new(FailureClass::Host, "failed to decode the journal"),
+        }
+    }
+}

@@ -1,0 +1,126 @@
+use std::pin::pin;
+
+use futures_util::FutureExt;
+
+use super::*;
+
+const UNIT: u64 = RUN_BYTES_MIN;
+
+fn cache(runs: u64) -> Arc<Cache<()>> {
+    Cache::new(ResidencyOptions { bytes_max: runs * UNIT, replay_percent: 0 }, Env::system())
+}
+
+fn id(run: u8) -> WorkItemId {
+    WorkItemId::from_bytes([run; 16])
+}
+
+fn tenant(name: &str) -> TenantName {
+    name.parse().unwrap()
+}
+
+/// Suspends a run that has `steps` steps, and returns whether it stays resident.
+async fn suspend(cache: &Arc<Cache<()>>, name: &str, run: u8, steps: u32) -> bool {
+    let mut guard = match cache.get(id(run)) {
+        Some(resident) => resident.lock().await,
+        None => cache.new_entry(id(run), tenant(name), Arc::new(drop)),
+    };
+    *guard.run = cache.keep(&guard, RunSize { bytes: 1, steps }, None).then_some(());
+    guard.run.is_some()
+}
+
+async fn finish(cache: &Arc<Cache<()>>, run: u8) {
+    *cache.get(id(run)).unwrap().lock().await.run = None;
+}
+
+fn residents(cache: &Cache<()>) -> Vec<u8> {
+    let state = cache.state.lock();
+    assert_eq!(state.bytes, state.holdings.values().map(|holding| holding.bytes).sum::<u64>());
+    let mut runs: Vec<u8> = state.entries.keys().map(|id| id.as_bytes()[0]).collect();
+    runs.sort_unstable();
+    runs
+}
+
+// STP-11
+#[tokio::test]
+async fn residents_stay_when_more_runs_take_turns_than_fit() {
+    let cache = cache(3);
+    for steps in 1..50 {
+        for run in (0..5).rev() {
+            assert_eq!(suspend(&cache, "acme", run, steps).await, run >= 2);
+        }
+    }
+}
+
+// STP-11, STP-13
+#[tokio::test]
+async fn long_run_displaces_the_shortest() {
+    let cache = cache(2);
+    suspend(&cache, "acme", 0, 5).await;
+    suspend(&cache, "acme", 1, 3).await;
+    assert!(!suspend(&cache, "acme", 2, 7).await);
+    assert!(suspend(&cache, "acme", 2, 8).await);
+    assert_eq!(residents(&cache), [0, 2]);
+}
+
+// STP-11, SHR-5
+#[tokio::test]
+async fn tenant_with_the_most_gives_way() {
+    let cache = cache(4);
+    for run in 0..4 {
+        suspend(&cache, "busy", run, 1_000).await;
+    }
+    for (run, is_kept) in [(10, true), (11, true), (12, false)] {
+        assert_eq!(suspend(&cache, "quiet", run, 1).await, is_kept);
+    }
+    assert_eq!(residents(&cache), [2, 3, 10, 11]);
+}
+
+// STP-11
+#[tokio::test]
+async fn executing_run_is_not_evicted() {
+    let cache = cache(1);
+    suspend(&cache, "acme", 0, 1).await;
+    let executing = cache.get(id(0)).unwrap().lock().await;
+    assert!(!suspend(&cache, "acme", 1, 100).await);
+    drop(executing);
+    assert!(suspend(&cache, "acme", 1, 100).await);
+}
+
+// STP-11
+#[tokio::test(start_paused = true)]
+async fn new_run_waits_only_while_residents_finish() {
+    let (cache, acme) = (cache(2), tenant("acme"));
+    suspend(&cache, "acme", 0, 1).await;
+    suspend(&cache, "acme", 1, 1).await;
+    assert!(cache.reserve(&acme, UNIT).now_or_never().unwrap().is_none());
+
+    finish(&cache, 0).await;
+    let first = cache.reserve(&acme, UNIT).await.unwrap();
+    let mut second = pin!(cache.reserve(&acme, UNIT));
+    assert!(second.as_mut().now_or_never().is_none());
+    finish(&cache, 1).await;
+    let second = second.await.unwrap();
+
+    drop((first, second));
+    assert!(cache.state.lock().holdings.is_empty());
+}
+
+// STP-11
+#[tokio::test(start_paused = true)]
+async fn run_that_waits_long_is_evicted() {
+    let cache = cache(1);
+    suspend(&cache, "acme", 0, 1).await;
+    env::sleep(IDLE_MAX / 2).await;
+    assert_eq!(residents(&cache), [0]);
+    env::sleep(IDLE_MAX).await;
+    assert!(residents(&cache).is_empty());
+}
+
+// STP-13
+#[test]
+fn replay_checks_get_rarer_in_a_long_run() {
+    let cache = Cache::<()>::new(ResidencyOptions { bytes_max: UNIT, replay_percent: 100 }, Env::system());
+    assert!((1..=CHECKED_STEPS).all(|steps| cache.checks_replay(steps)));
+    let replayed: u32 = (1..30_000).filter(|steps| cache.checks_replay(*steps)).sum();
+    assert!(replayed < 30_000 * CHECKED_STEPS * 3, "{replayed} steps were replayed");
+}
