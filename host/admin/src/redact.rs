@@ -5,6 +5,7 @@
 //! Masking would not do: it finds only verbatim copies, and confirms guesses at what it masks.
 
 use forebay_api as api;
+use forebay_api::fixture::Scenario;
 use forebay_core::model::reading::RecordedReads;
 use forebay_store::MessageDetail;
 use forebay_supervisor::Recording;
@@ -39,7 +40,7 @@ pub(crate) fn run(deps: &AdminDeps, caller: &Caller, run: &mut api::Run) {
         let manifest = deps.services().ok().and_then(|services| services.supervisor.active_manifest(&run.pack));
         manifest.is_none_or(|manifest| !manifest.readers.is_empty())
     };
-    let has_shared_steps = run.steps.iter().any(|step| !caller.manages(&step.destination));
+    let has_shared_steps = run.step_destinations.iter().any(|destination| !caller.manages(destination));
     if has_shared_steps || run.reads.is_some() || (run.failure.is_some() && may_have_read()) {
         let failure = run.failure.as_mut().map(|failure| &mut failure.message);
         run.note.iter_mut().chain(failure).for_each(|text| WITHHELD.clone_into(text));
@@ -64,8 +65,9 @@ pub(crate) fn journal(caller: &Caller, journal: &mut api::Journal) {
 }
 
 /// Fails if the fixture of a run needs responses that the caller may not see. Without them, it would test another run.
-pub(crate) fn check_fixture(caller: &Caller, recording: &Recording) -> Result<(), ApiError> {
-    let has_shared_steps = recording.journal.iter().any(|step| !caller.manages(&step.request.destination));
+pub(crate) fn check_fixture(caller: &Caller, recording: &Recording, fixture: &Scenario) -> Result<(), ApiError> {
+    let mut responses = fixture.scenario.iter().flat_map(|entry| entry.responses.iter().flatten());
+    let has_shared_steps = responses.any(|(name, _)| !name.parse().is_ok_and(|name| caller.manages(&name)));
     if has_shared_steps || recording.reads != RecordedReads::NONE {
         caller.require_host("export a run that contains responses of a shared destination")?;
     }

@@ -89,7 +89,9 @@ pub struct EventDetail {
     pub variants: Vec<EventVariant>,
     /// The original run and the newest 1,000 others, oldest first.
     pub runs: Vec<Run>,
-    /// Up to 1,000 messages emitted for the event, oldest first.
+    /// Number of messages emitted for the event, including those that carry steps.
+    pub message_count: u64,
+    /// Up to 1,000 of them, oldest first. If there are more, those that carry steps are left out.
     pub messages: Vec<MessageSummary>,
 }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use data_encoding::BASE64;
 use forebay_core::model::event::Header;
 use forebay_core::model::ids::{EventId, MessageId};
-use forebay_core::model::journal::StepOutcome;
+use forebay_core::model::journal::Step;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
@@ -110,8 +110,14 @@ with_body! {
         error: String,
         /// Message of the error.
         message: String,
-        /// Time at which the flow received it. Such a response is never retried by the host.
+        /// Marks a step that never finishes, instead of a status.
+        pending: bool,
+        /// Duration of the request, such as `2s`.
+        after: String,
+        /// Time at which a recorded response arrived, instead of `after`. The host never retries such a response.
         at: Timestamp,
+        /// Order in which the flow received a recorded response. It takes precedence over the times.
+        position: u32,
         /// Response headers.
         headers: BTreeMap<String, String>,
     }
@@ -138,20 +144,18 @@ pub struct StoredEvent {
     pub timer_id: Option<MessageId>,
 }
 
-impl From<(StepOutcome, Timestamp)> for Response {
-    fn from((outcome, at): (StepOutcome, Timestamp)) -> Self {
-        let at = Some(at);
-        match outcome {
+impl From<Step> for Response {
+    fn from(Step { position, finished, .. }: Step) -> Self {
+        let Some((outcome, at)) = finished else { return Self { pending: Some(true), ..Self::default() } };
+        let response = match outcome {
             Ok(response) => Self {
                 status: Some(response.status),
-                at,
                 headers: Some(header_map(response.headers)),
                 ..Self::with_bytes(&response.body)
             },
-            Err(error) => {
-                Self { error: Some(error.kind.to_string()), message: Some(error.message), at, ..Self::default() }
-            }
-        }
+            Err(error) => Self { error: Some(error.kind.to_string()), message: Some(error.message), ..Self::default() },
+        };
+        Self { at: Some(at), position, ..response }
     }
 }
 

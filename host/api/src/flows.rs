@@ -16,7 +16,7 @@ use crate::{Body, HeaderValue};
 /// A request that a flow has awaited.
 #[apply(response!)]
 pub struct Step {
-    /// Position in the journal, starting at 0.
+    /// Order in which the flow started the step, from 0.
     pub number: u32,
     /// Destination name.
     pub destination: DestinationName,
@@ -58,13 +58,19 @@ pub struct Journal {
     pub state: Option<Body>,
     /// The tenant's overrides of the pack's settings, as the flow saw them.
     pub settings: BTreeMap<String, String>,
-    /// Steps in the order in which the flow requested them.
+    /// Up to 100 steps, in the order in which the flow started them. A page of large steps has fewer.
     pub steps: Vec<JournalStep>,
+    /// The `from_step` of the next page, or null on the last page.
+    pub next_step: Option<u32>,
 }
 
 /// A step with its complete request and response.
 #[apply(response!)]
 pub struct JournalStep {
+    /// Order in which the flow started the step, from 0.
+    pub number: u32,
+    /// Order in which the flow received the outcome, from 0. Null until a later step or the result depends on it.
+    pub position: Option<u32>,
     /// Destination name.
     pub destination: DestinationName,
     /// HTTP method.
@@ -128,12 +134,13 @@ pub struct StateDetail {
 }
 
 impl Journal {
-    /// Describes the input that a run recorded, and some of its steps.
-    pub fn new(input: Option<journal::RecordedInput>, steps: Vec<journal::Step>) -> Self {
+    /// Describes the input that a run recorded, and a page of its `step_count` steps.
+    pub fn new(input: Option<journal::RecordedInput>, steps: Vec<journal::Step>, step_count: u32) -> Self {
         let (state, settings) = input.map_or((None, None), |input| (input.state, input.settings));
         Self {
             state: state.as_deref().map(Body::complete),
             settings: settings.as_deref().cloned().unwrap_or_default(),
+            next_step: steps.last().map(|step| step.number + 1).filter(|next| *next < step_count),
             steps: steps.into_iter().map(Into::into).collect(),
         }
     }
@@ -148,6 +155,8 @@ impl From<journal::Step> for JournalStep {
         });
         let (request, (outcome, finished_at)) = (step.request, step.finished.unzip());
         Self {
+            number: step.number,
+            position: step.position,
             destination: request.destination,
             method: request.method.to_string(),
             path: request.path,

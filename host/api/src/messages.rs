@@ -47,6 +47,8 @@ pub struct MessageSummary {
     pub bytes: u32,
     /// Sort key that gives the order of the messages in a lane.
     pub position: u64,
+    /// Number of the step that the message carries, or null if it is not a step.
+    pub step: Option<u32>,
     /// When the message was created.
     pub created_at: Timestamp,
     /// When the message reached a terminal state.

@@ -76,9 +76,15 @@ pub struct Difference {
 /// Outcome of a flow. At most one of `waiting`, `ignored` and `failure` is present.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Outcome {
-    /// Requests that the flow awaited.
+    /// Number of steps before those in `steps`. A preview of a long run shows the steps from its first difference.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub earlier_steps: Option<u32>,
+    /// Requests that the flow started.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub steps: Vec<RequestedStep>,
+    /// Number of steps after those in `steps`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub later_steps: Option<u32>,
     /// Reason why the flow could not be run to its end.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waiting: Option<String>,
@@ -118,7 +124,7 @@ pub struct RequestedStep {
     /// Whether the flow handles an uncertain attempt itself.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub report_uncertain: bool,
-    /// The status or the kind of error that the flow received, if any.
+    /// The status or the kind of error with which the step ended, if it did.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub result: Option<String>,
 }

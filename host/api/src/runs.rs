@@ -2,7 +2,7 @@
 
 use forebay_core::model::failure::Failure;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
-use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::names::{DestinationName, PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
@@ -14,7 +14,7 @@ use utoipa::ToSchema;
 
 use crate::{BatchResult, Journal, Reads, Step};
 
-/// One execution of a flow for an event or a timer, with all its steps.
+/// One execution of a flow for an event or a timer.
 #[apply(response!)]
 pub struct Run {
     /// Run ID (`run_…`).
@@ -65,7 +65,11 @@ pub struct Run {
     pub reads: Option<Reads>,
     /// ID of the message whose action this run applies.
     pub action: Option<MessageId>,
-    /// Steps in the order in which the flow requested them.
+    /// Number of steps in the journal.
+    pub step_count: u32,
+    /// The destinations of all steps.
+    pub step_destinations: Vec<DestinationName>,
+    /// The last 100 steps and the first 100 unfinished ones, in the order in which the flow started them.
     pub steps: Vec<Step>,
 }
 

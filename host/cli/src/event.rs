@@ -241,6 +241,13 @@ fn format_event(event: &api::EventDetail) -> String {
     if !event.messages.is_empty() {
         let _ = write!(text, "\n{}", message_table(&event.messages));
     }
+    if let omitted @ 1.. = event.message_count.saturating_sub(event.messages.len() as u64) {
+        let api::EventDetail { id, message_count, .. } = event;
+        let _ = writeln!(
+            text,
+            "{omitted} of {message_count} messages are not shown: see `forebay message show --event {id}`"
+        );
+    }
     text.push_str(&format_headers_and_body(&event.headers, &event.body));
     for variant in &event.variants {
         let fields = format_fields(&[

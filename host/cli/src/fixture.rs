@@ -28,7 +28,7 @@ pub(super) const EXPECTED_SUFFIX: &str = ".expected.json";
 /// Maximum number of fixtures per pack.
 const FIXTURES_MAX: usize = 1_000;
 /// Maximum size of a fixture file.
-const FIXTURE_BYTES_MAX: u64 = 16 * 1024 * 1024;
+const FIXTURE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// An unsigned webhook request.
 #[derive(Debug)]

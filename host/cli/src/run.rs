@@ -22,7 +22,8 @@ are only counted. Executors that prefer a queue class claim that class first.
 
 Examples:
   forebay run show --pack github --limit 5
-  forebay run show run_019a…";
+  forebay run show run_019a…
+  forebay run show run_019a… --from-step 200";
 
 /// Subcommands of `forebay run`.
 #[derive(Debug, Subcommand)]
@@ -45,6 +46,9 @@ pub(super) struct ShowArguments {
     /// Run ID
     #[arg(conflicts_with_all = ["pack", "limit"])]
     id: Option<WorkItemId>,
+    /// Show 100 steps from this one on, instead of the last and the unfinished ones
+    #[arg(long, value_name = "N", requires = "id", conflicts_with = "pack")]
+    from_step: Option<u32>,
     /// List the queue of this pack
     #[arg(long, value_name = "NAME")]
     pack: Option<PackName>,
@@ -57,8 +61,9 @@ pub(super) struct ShowArguments {
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
-        Command::Show(ShowArguments { id: Some(id), host, .. }) => {
-            Client::new(&host)?.get(&format!("/api/v1/runs/{id}")).await?.print(&host, |run| format_run(&run))
+        Command::Show(ShowArguments { id: Some(id), from_step, host, .. }) => {
+            let query = Query::new(format!("/api/v1/runs/{id}")).param("from_step", from_step);
+            Client::new(&host)?.get(query.as_str()).await?.print(&host, |run| format_run(&run))
         }
         Command::Show(ShowArguments { pack: Some(pack), limit, host, .. }) => {
             let query = Query::new(format!("/api/v1/packs/{pack}/queue")).param("limit", Some(limit));
@@ -127,7 +132,17 @@ pub(super) fn format_run(item: &api::Run) -> String {
         ("output", optional(&item.output_sha256)),
         ("read", optional(&item.reads.as_ref().map(format_reads))),
     ]);
-    fields + &item.steps.iter().map(format_step).collect::<String>()
+    fields + &item.steps.iter().map(format_step).collect::<String>() + &format_omitted_steps(item)
+}
+
+/// Formats a line about the steps that a run's summary leaves out, if there are any.
+pub(super) fn format_omitted_steps(api::Run { id, step_count, steps, .. }: &api::Run) -> String {
+    match (*step_count as usize).saturating_sub(steps.len()) {
+        0 => String::new(),
+        omitted => {
+            format!("{omitted} of {step_count} steps are not shown: see `forebay run show {id} --from-step N`\n")
+        }
+    }
 }
 
 /// Formats a step's request and, on a second line, its result or what it is waiting for.

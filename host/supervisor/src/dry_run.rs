@@ -24,7 +24,7 @@ use super::loader::{GenerationKey, GenerationLoadError, Loader};
 use super::rollout::RolloutError;
 
 /// Time after which a partial result is returned.
-const TIMEOUT: Duration = Duration::from_secs(240);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(240);
 /// Number of events loaded into memory at a time.
 const EVENTS_PER_PAGE: u32 = 50;
 const CACHED_GENERATIONS_MAX: usize = 8;

@@ -24,6 +24,7 @@ mod dry_run;
 pub mod history;
 mod loader;
 pub mod operational_events;
+mod playback;
 mod pool;
 mod pools;
 mod preconditions;

@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use forebay_api::{Cost, Difference, Preview};
 use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::journal::{Cursor, Origin};
 use forebay_core::model::names::PackName;
-use forebay_core::model::pack::GenerationNumber;
-use forebay_core::model::step::{JournalEntry, StepRequest};
-use forebay_inbound::execute::simulation::FlowTrace;
+use forebay_core::model::pack::{GenerationNumber, GuestLimits};
 use forebay_platform::env;
 use forebay_store::{EventDetail, StoreError};
-use forebay_wasm::{DryRunResult, Invocation, LoadedGeneration, RunOutcome};
+use forebay_wasm::{Invocation, LoadedGeneration, Run};
 use futures_util::{StreamExt, stream};
 
 use super::Recording;
 use super::dry_run::{DryRunner, GenerationCache, RecentEvents};
+use super::playback::{Playback, Played};
 use super::rollout::{RolloutError, UploadPermit, parse_pack_file, require_generation};
 
 /// Maximum number of differences reported in detail. The rest are only counted.
@@ -156,67 +156,56 @@ impl DryRunner {
             let recording =
                 Recording::load(&self.store, self.resources.as_deref(), event, item, self.env.now()).await?;
             let Some(recording) = recording else { continue };
-            let before = self.dry_run(baseline, &recording, &mut comparison.before).await;
-            let after = self.dry_run(candidate, &recording, &mut comparison.after).await;
-            if before != after {
-                let timer = recording.timer.map(|timer| timer.name);
-                comparison.difference = Some(Difference {
-                    event_id: event.id,
-                    route: event.route.clone(),
-                    timer,
-                    before: (&before).into(),
-                    after: (&after).into(),
-                });
-                break;
+            let playback = Playback::load(&self.store, &recording).await?;
+            let mut before = self.play(baseline, &recording, &playback, 0, &mut comparison.before).await?;
+            let mut after = self.play(candidate, &recording, &playback, 0, &mut comparison.after).await?;
+            let step = before.first_different_step(&after);
+            if step.is_none() && before.outcome == after.outcome {
+                continue;
             }
+            // Flows are deterministic, so running them again is a way to report a late step without keeping them all.
+            if let Some(step) = step.filter(|step| before.omits(*step) || after.omits(*step)) {
+                before = self.play(baseline, &recording, &playback, step, &mut Cost::default()).await?;
+                after = self.play(candidate, &recording, &playback, step, &mut Cost::default()).await?;
+            }
+            comparison.difference = Some(Difference {
+                event_id: event.id,
+                route: event.route.clone(),
+                timer: recording.timer.map(|timer| timer.name),
+                before: before.into(),
+                after: after.into(),
+            });
+            break;
         }
         Ok(comparison)
     }
 
-    /// Resumes a flow for as long as the recording has responses to its steps.
-    async fn dry_run(&self, generation: &LoadedGeneration, recording: &Recording, cost: &mut Cost) -> FlowTrace {
+    /// Runs a flow for as long as `playback` has responses to its steps, and reports those from number `start` on.
+    async fn play(
+        &self,
+        generation: &LoadedGeneration,
+        recording: &Recording,
+        playback: &Playback<'_>,
+        start: usize,
+        cost: &mut Cost,
+    ) -> Result<Played, StoreError> {
         let (manifest, route) = (generation.manifest(), &recording.event.route);
         if manifest.schedule(route).is_none() && manifest.routes.iter().all(|declared| declared.path != *route) {
             cost.failures += 1;
             let reason = format!("the pack does not declare the route `{route}`");
-            return FlowTrace { steps: Vec::new(), outcome: Err(Failure::new(FailureClass::Host, reason)) };
+            return Ok(Played::from(Err(Failure::new(FailureClass::Host, reason))));
         }
-        let (mut unused, mut journal, mut steps) = (recording.journal.clone(), Vec::new(), Vec::new());
         let state = recording.state.as_deref().filter(|_| manifest.state.is_some());
-        loop {
-            let (start, deadline) =
-                (self.env.clock.monotonic(), env::deadline(manifest.limits.deadline.min(self.deadline_max)));
-            let invocation = Invocation { state, journal: &journal, ..recording.invocation() };
-            let DryRunResult { outcome, fuel } = generation.dry_run(invocation, &recording.reads, deadline).await;
-            let micros = self.env.clock.monotonic().saturating_sub(start).as_micros();
-            *cost += Cost { fuel, time_us: micros.try_into().unwrap_or(u64::MAX), failures: outcome.is_err().into() };
-            let Ok(RunOutcome::Suspended { steps: requests, .. }) = &outcome else {
-                return FlowTrace { steps, outcome };
-            };
-            for request in requests {
-                let entry = take_response(&mut unused, request);
-                steps.push((request.clone(), entry.as_ref().map(|entry| entry.outcome.clone())));
-                journal.extend(entry);
-            }
-            if journal.len() < steps.len() {
-                return FlowTrace { steps, outcome };
-            }
-        }
+        let invocation = Invocation { state, ..recording.invocation() };
+        let limits = GuestLimits { deadline: manifest.limits.deadline.min(self.deadline_max), ..manifest.limits };
+        let started_at = self.env.clock.monotonic();
+        let first = generation.start_dry_run(invocation, &recording.reads, env::deadline(limits.deadline)).await;
+        let mut run = Run::new(Cursor::new(Origin::Own, Vec::new()), first, limits);
+        let played = playback.play(&mut run, start).await?;
+        let time_us = self.env.clock.monotonic().saturating_sub(started_at).as_micros().try_into().unwrap_or(u64::MAX);
+        *cost += Cost { fuel: run.fuel, time_us, failures: played.outcome.is_err().into() };
+        Ok(played)
     }
-}
-
-/// Takes the recorded response to the same request or else to the same endpoint, so that a changed body, header or query
-/// does not hide the rest of the flow.
-fn take_response(recorded: &mut Vec<JournalEntry>, request: &StepRequest) -> Option<JournalEntry> {
-    let is_same_endpoint = |JournalEntry { request: old, .. }: &JournalEntry| {
-        (&old.destination, &old.method) == (&request.destination, &request.method)
-            && old.path.split('?').next() == request.path.split('?').next()
-    };
-    let index = recorded
-        .iter()
-        .position(|entry| entry.request == *request)
-        .or_else(|| recorded.iter().position(is_same_endpoint))?;
-    Some(JournalEntry { request: request.clone(), inherited: false, ..recorded.remove(index) })
 }
 
 /// Result for one event.

@@ -1,23 +1,31 @@
 //! The stored inputs of a run, from which previews, verification and fixtures repeat it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use forebay_api::fixture::{Content, Entry, Scenario, StoredEvent, header_map};
+use forebay_api::fixture::{Content, Entry, Response, Scenario, StoredEvent, header_map};
 use forebay_api::{Run, hex};
 use forebay_core::model::event::Event;
 use forebay_core::model::flow::SourceId;
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::journal::outcome_bytes;
 use forebay_core::model::message::DueAction;
 use forebay_core::model::reading::{RecordedReads, RunRecord};
-use forebay_core::model::step::JournalEntry;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{WorkState, WorkType};
 use forebay_store::{Store, StoreError};
 use forebay_tenants::{ResourceCache, Settings};
 use forebay_wasm::Invocation;
 
-/// Everything that the guest of one WorkItem saw.
+/// Allowance for the fields of a fixture's response, besides its headers and body.
+const RESPONSE_OVERHEAD_BYTES: u64 = 256;
+
+/// Everything that the guest of one WorkItem saw, except for its steps, which are read in pages.
+#[derive(Clone)]
 pub struct Recording {
+    /// The WorkItem.
+    pub run: WorkItemId,
     /// The Event that the flow ran for.
     pub event: Event,
     /// The number of the attempt.
@@ -30,11 +38,14 @@ pub struct Recording {
     pub settings: Option<Arc<Settings>>,
     /// The results of its batch reads.
     pub reads: RecordedReads,
-    /// Its steps and their outcomes.
-    pub journal: Vec<JournalEntry>,
+    /// The number of its steps.
+    pub step_count: u32,
 }
 
 impl Recording {
+    /// Maximum size of the responses in a fixture, which is built in memory.
+    pub const FIXTURE_BYTES_MAX: u64 = 32 << 20;
+
     /// Loads the inputs of `item`. Returns `None` for a timer that was cancelled, or that retention has deleted.
     ///
     /// An item that has neither finished nor suspended has recorded nothing. It gets the current state and settings,
@@ -53,8 +64,7 @@ impl Recording {
                 return Ok(None);
             }
         }
-        let stored = store.journal(item.id).await?;
-        let journal = stored.entries();
+        let stored = store.journal_head(item.id).await?;
         let (state, settings) = match stored.input {
             Some(input) => (input.state, input.settings),
             None if matches!(item.state, WorkState::Done | WorkState::Dead) => (None, None),
@@ -72,7 +82,8 @@ impl Recording {
         } else {
             RecordedReads::Retained(stored.readings)
         };
-        Ok(Some(Self { event: event.clone(), attempt: item.attempt.max(1), timer, state, settings, reads, journal }))
+        let (run, attempt, step_count) = (item.id, item.attempt.max(1), item.step_count);
+        Ok(Some(Self { run, event: event.clone(), attempt, timer, state, settings, reads, step_count }))
     }
 
     /// Returns the arguments for the guest.
@@ -81,14 +92,31 @@ impl Recording {
             timer: self.timer.as_ref(),
             state: self.state.as_deref(),
             settings: self.settings.as_ref(),
-            journal: &self.journal,
             ..Invocation::new(&self.event, self.attempt)
         }
     }
-}
 
-impl From<Recording> for Scenario {
-    fn from(Recording { event, attempt, timer, state, settings, reads, journal }: Recording) -> Self {
+    /// Returns a fixture that repeats the run, or `None` if its responses exceed [`Self::FIXTURE_BYTES_MAX`].
+    pub async fn to_fixture(&self, store: &Store) -> Result<Option<Scenario>, StoreError> {
+        let mut responses = BTreeMap::<String, Vec<Response>>::new();
+        let (mut start, mut bytes) = (0, 0);
+        while start < self.step_count {
+            let page = store.step_page(self.run, start).await?;
+            start = page.last().ok_or_else(journal_changed)?.number + 1;
+            for step in page {
+                bytes +=
+                    RESPONSE_OVERHEAD_BYTES + step.finished.as_ref().map_or(0, |(outcome, _)| outcome_bytes(outcome));
+                responses.entry(step.request.destination.to_string()).or_default().push(step.into());
+            }
+            if bytes > Self::FIXTURE_BYTES_MAX {
+                return Ok(None);
+            }
+        }
+        Ok(Some(self.clone().into_scenario(responses)))
+    }
+
+    fn into_scenario(self, responses: BTreeMap<String, Vec<Response>>) -> Scenario {
+        let Self { event, attempt, timer, state, settings, reads, .. } = self;
         let stored = StoredEvent {
             id: event.id,
             generation: event.generation,
@@ -104,23 +132,16 @@ impl From<Recording> for Scenario {
             source: event.source_key.clone(),
             stored: Some(stored),
             headers: Some(header_map(event.headers)),
+            responses: (!responses.is_empty()).then_some(responses),
             ..Entry::with_bytes(timer.as_ref().map_or(&event.body, |timer| &timer.body))
         };
-        for step in journal {
-            entry
-                .responses
-                .get_or_insert_default()
-                .entry(step.request.destination.to_string())
-                .or_default()
-                .push(step.into());
-        }
         if let RecordedReads::Retained(readings) = reads {
             for reading in readings {
                 let records = entry.records.get_or_insert_default().entry(reading.reader.to_string()).or_default();
                 records.insert(reading.key, reading.value.as_deref().map(Content::with_bytes));
             }
         }
-        Self {
+        Scenario {
             start: Some(timer.map_or(event.received_at, |timer| timer.due_at)),
             tenant: Some(event.tenant),
             settings: settings.as_deref().cloned().unwrap_or_default(),
@@ -128,4 +149,8 @@ impl From<Recording> for Scenario {
             scenario: vec![entry],
         }
     }
+}
+
+fn journal_changed() -> StoreError {
+    StoreError::Rejected("the run's steps were deleted while they were being read: try again".to_owned())
 }

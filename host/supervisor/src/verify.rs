@@ -9,13 +9,14 @@ use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
 use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::work_item::WorkState;
+use forebay_inbound::execute::StoredJournal;
 use forebay_inbound::execute::simulation::FlowTrace;
 use forebay_platform::env;
 use forebay_store::{EventDetail, StoreError};
-use forebay_wasm::{LoadedGeneration, RunOutcome};
+use forebay_wasm::{DryRunResult, LoadedGeneration, RunOutcome};
 
 use super::Recording;
-use super::dry_run::{DryRunner, GenerationCache, RecentEvents};
+use super::dry_run::{DryRunner, GenerationCache, RecentEvents, TIMEOUT};
 use super::rollout::{RolloutError, UploadPermit};
 
 /// Maximum number of runs reported in detail. The rest are only counted.
@@ -43,6 +44,9 @@ impl DryRunner {
         let mut verification = Verification::default();
         while let Some(page) = events.next_page().await? {
             for detail in page {
+                if events.timed_out() {
+                    break;
+                }
                 for run in self.verify_detail(detail, &mut cache).await? {
                     count(&mut verification, run, false);
                 }
@@ -79,7 +83,11 @@ impl DryRunner {
 
     async fn rerun(&self, flow: &LoadedGeneration, recording: &Recording, recorded: String) -> RunComparison {
         let limit = flow.manifest().limits.deadline.min(self.deadline_max);
-        let outcome = flow.dry_run(recording.invocation(), &recording.reads, env::deadline(limit)).await.outcome;
+        let journal = StoredJournal::new(self.store.clone(), recording.run);
+        let dry_run = flow.dry_run(recording.invocation(), &recording.reads, &journal, limit);
+        let Ok(DryRunResult { outcome, .. }) = tokio::time::timeout(TIMEOUT, dry_run).await else {
+            return RunComparison::Unknown { reason: format!("the re-run took more than {} s", TIMEOUT.as_secs()) };
+        };
         if let Err(failure) = &outcome
             && matches!(failure.class, FailureClass::NotRun | FailureClass::Deadline | FailureClass::Host)
         {
@@ -92,7 +100,7 @@ impl DryRunner {
         RunComparison::Differs {
             recorded_sha256: recorded,
             actual_sha256: actual,
-            actual: Box::new((&FlowTrace { steps: Vec::new(), outcome }).into()),
+            actual: Box::new((&FlowTrace::from(outcome)).into()),
         }
     }
 }

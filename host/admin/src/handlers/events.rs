@@ -112,8 +112,16 @@ async fn export_fixture(
     let recording =
         Recording::load(&deps.store, Some(services.resources()), &detail.event, item, deps.env.now()).await?;
     let recording = recording.ok_or_else(no_run)?;
-    redact::check_fixture(&caller, &recording)?;
-    Ok(Json(api::fixture::Scenario::from(recording)).into_response())
+    let fixture = recording.to_fixture(&deps.store).await?.ok_or_else(|| {
+        ApiError::Unprocessable(format!(
+            "the responses of run {0} exceed {1} MiB, the limit for a fixture: read them in pages from \
+             /api/v1/runs/{0}?journal=true, or check the run with `forebay event verify` or `forebay pack preview`",
+            item.id,
+            Recording::FIXTURE_BYTES_MAX >> 20,
+        ))
+    })?;
+    redact::check_fixture(&caller, &recording, &fixture)?;
+    Ok(Json(fixture).into_response())
 }
 
 async fn prioritize(State(deps): Deps, Path(id): Path<EventId>) -> Reply<api::Run> {

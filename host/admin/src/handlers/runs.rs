@@ -44,9 +44,11 @@ pub(super) fn operations() -> Vec<Operation> {
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 struct ShowOptions {
-    /// Include the state that the run saw, and the complete requests and responses of its steps.
+    /// Include the state that the run saw, and the complete requests and responses of a page of its steps.
     #[serde(default)]
     journal: bool,
+    /// Return the page that begins at this step, in `steps` and in the journal.
+    from_step: Option<u32>,
 }
 
 async fn show(
@@ -56,7 +58,14 @@ async fn show(
     Query(options): Query<ShowOptions>,
 ) -> Reply<api::RunDetail> {
     let mut run = find(&deps, id).await?;
-    let mut journal = if options.journal { Some(deps.store.journal(id).await?.into()) } else { None };
+    if let Some(start) = options.from_step {
+        run.steps = deps.store.step_summaries(id, start).await?;
+    }
+    let mut journal = None;
+    if options.journal {
+        let steps = deps.store.step_page(id, options.from_step.unwrap_or(0)).await?;
+        journal = Some(api::Journal::new(deps.store.journal_head(id).await?.input, steps, run.step_count));
+    }
     redact::run(&deps, &caller, &mut run);
     journal.iter_mut().for_each(|journal| redact::journal(&caller, journal));
     Ok(Json(api::RunDetail { run, journal }))

@@ -117,14 +117,12 @@ impl FixtureSender {
             {
                 let mut text = format!("  {event} {}\n", format_outcome(item));
                 text.extend(item.steps.iter().map(format_step));
+                text.push_str(&crate::run::format_omitted_steps(item));
                 if item.state == WorkState::Dead {
                     // Unblock the source for the next try. This is refused if the item blocks nothing.
                     let _ = self.client.post(&format!("/api/v1/runs/{}/skip", item.id)).await;
                 }
-                for message in &detail.messages {
-                    if item.steps.iter().any(|step| step.message_id == message.id) {
-                        continue;
-                    }
+                for message in detail.messages.iter().filter(|message| message.step.is_none()) {
                     let message: api::MessageDetail =
                         self.get_json(&format!("/api/v1/messages/{}", message.id)).await?;
                     text.push_str(&format_message(&message));

@@ -377,12 +377,17 @@ impl WatchedPack {
 }
 
 fn load_config(args: &Arguments, document: Option<serde_json::Value>) -> Result<Config, CliError> {
-    let flag = |flag, key, value: &String| FlagOverride { flag, key, value: value.clone() };
+    let flag = |flag, key, value: &str| FlagOverride { flag, key, value: value.to_owned() };
     super::serve::load_config(Sources {
         file: args.config.as_deref(),
         document,
         environment: std::env::vars_os().collect(),
-        flags: vec![flag("--intake", "intake.listen", &args.intake), flag("--admin", "admin.listen", &args.admin)],
+        flags: vec![
+            flag("--intake", "intake.listen", &args.intake),
+            flag("--admin", "admin.listen", &args.admin),
+            // A flow that cannot be replayed should fail during development, not after a restart in production.
+            flag("forebay dev", "inbound.replay_percent", "100"),
+        ],
     })
 }
 

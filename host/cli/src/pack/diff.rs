@@ -1,6 +1,9 @@
 //! Line diffs for `pack test` and `pack preview`.
 
-use similar::{Algorithm, capture_diff_slices, group_diff_ops};
+use std::time::Duration;
+
+use forebay_platform::env;
+use similar::{Algorithm, capture_diff_slices_deadline, group_diff_ops};
 
 /// Number of unchanged lines to show around a change.
 const CONTEXT: usize = 2;
@@ -8,12 +11,15 @@ const CONTEXT: usize = 2;
 const RUN_LINES_MAX: usize = 60;
 /// Maximum number of lines to show in total.
 const LINES_MAX: usize = 200;
+/// Time after which a longer diff is accepted. Finding the shortest is quadratic in the number of changed lines.
+const SEARCH_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Returns the changed lines with their context, or an empty string if the lines are equal.
 pub(super) fn diff(before: &str, after: &str) -> String {
     let (old, new): (Vec<&str>, Vec<&str>) = (before.lines().collect(), after.lines().collect());
     let mut lines = Vec::new();
-    for hunk in group_diff_ops(capture_diff_slices(Algorithm::Myers, &old, &new), CONTEXT) {
+    let deadline = env::deadline(SEARCH_TIME_MAX).into_std();
+    for hunk in group_diff_ops(capture_diff_slices_deadline(Algorithm::Myers, &old, &new, Some(deadline)), CONTEXT) {
         if !lines.is_empty() {
             lines.push("  …\n".to_owned());
         }

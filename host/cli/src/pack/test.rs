@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use clap::Args;
-use forebay_inbound::execute::Flow;
-use forebay_wasm::{InstantiationCheck, PackBuildOptions, PackFile, build_pack};
+use forebay_wasm::{InstantiationCheck, LoadedGeneration, PackBuildOptions, PackFile, build_pack};
 use serde::Serialize;
 
 use super::diff::diff;
@@ -67,8 +66,11 @@ struct Report {
 #[derive(Serialize)]
 struct FixtureResult {
     name: String,
-    /// `same`, `differs`, `blessed`, or `failed` if a response is missing or unused.
+    /// `same`, `differs`, `blessed`, or `failed` if there is an `error`.
     status: &'static str,
+    /// A missing or unused response, or a difference between a run and its replay.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
     /// Diff from the expected result to the actual one. Empty if they match.
     diff: String,
 }
@@ -76,8 +78,10 @@ struct FixtureResult {
 pub(super) async fn test(args: Arguments) -> Result<(), CliError> {
     let report = run_fixtures(&args).await?;
     print_as(args.json, &report, &sanitize_multiline(&format_report(&report)))?;
-    if let Some(FixtureResult { name, .. }) = report.fixtures.iter().find(|fixture| fixture.status == "failed") {
-        return Err(CliError::Differs(format!("the `responses` of fixture {name} do not match the pack's requests")));
+    for FixtureResult { name, error, .. } in &report.fixtures {
+        if let Some(error) = error {
+            return Err(CliError::Differs(format!("fixture {name} failed: {}", sanitize_multiline(error))));
+        }
     }
     match report.fixtures.iter().filter(|fixture| fixture.status == "differs").count() {
         0 => Ok(()),
@@ -112,16 +116,16 @@ async fn run_fixtures(args: &Arguments) -> anyhow::Result<Report> {
 async fn run_fixture(
     dir: &Path,
     name: String,
-    generation: &Arc<dyn Flow>,
+    generation: &Arc<LoadedGeneration>,
     bless: bool,
 ) -> anyhow::Result<FixtureResult> {
     let transcript = scenario::play(generation, &fixture::read(dir, &name)?).await;
-    let scenario::Transcript { text: actual, is_complete } = transcript.with_context(|| format!("fixture {name}"))?;
+    let scenario::Transcript { text: actual, error } = transcript.with_context(|| format!("fixture {name}"))?;
     let expected_file = dir.join(format!("{name}{EXPECTED_SUFFIX}"));
     let expected = if expected_file.exists() { fixture::read_text(&expected_file)? } else { String::new() };
     let diff = diff(&expected, &actual);
     let status = match (diff.is_empty(), bless) {
-        _ if !is_complete => "failed",
+        _ if error.is_some() => "failed",
         (true, _) => "same",
         (false, false) => "differs",
         (false, true) => {
@@ -129,12 +133,12 @@ async fn run_fixture(
             "blessed"
         }
     };
-    Ok(FixtureResult { name, status, diff })
+    Ok(FixtureResult { name, status, error, diff })
 }
 
 fn format_report(report: &Report) -> String {
     let mut text = String::new();
-    for FixtureResult { name, status, diff } in &report.fixtures {
+    for FixtureResult { name, status, diff, .. } in &report.fixtures {
         text.push_str(&format!("{status:<8} {name}\n"));
         text.push_str(diff);
     }

@@ -2,11 +2,10 @@
 
 use forebay_api::{self as api, BODY_DISPLAY_BYTES_MAX, Body, Encoding, HeaderValue};
 use forebay_core::model::event::Header;
-use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::step::StepRequest;
 use forebay_wasm::{Due, EmittedMessage, Outcome, RunOutcome, StateChange, TimerChange};
 
-use super::simulation::FlowTrace;
+use super::simulation::{FlowTrace, StepResult};
 
 impl From<&FlowTrace> for api::Outcome {
     fn from(trace: &FlowTrace) -> Self {
@@ -14,7 +13,7 @@ impl From<&FlowTrace> for api::Outcome {
     }
 }
 
-fn step((request, outcome): &(StepRequest, Option<StepOutcome>)) -> api::RequestedStep {
+fn step((request, result): &(StepRequest, Option<StepResult>)) -> api::RequestedStep {
     let content_type = (!request.content_type.is_empty()).then(|| format!("content-type: {}", request.content_type));
     api::RequestedStep {
         destination: request.destination.clone(),
@@ -22,9 +21,9 @@ fn step((request, outcome): &(StepRequest, Option<StepOutcome>)) -> api::Request
         headers: content_type.into_iter().chain(request.headers.iter().map(format_header)).collect(),
         body: (!request.body.is_empty()).then(|| body_to_json(&request.body)),
         report_uncertain: request.report_uncertain,
-        result: outcome.as_ref().map(|outcome| match outcome {
-            Ok(response) => response.status.to_string(),
-            Err(error) => error.kind.to_string(),
+        result: result.map(|result| match result {
+            Ok(status) => status.to_string(),
+            Err(kind) => kind.to_string(),
         }),
     }
 }
@@ -34,9 +33,7 @@ fn outcome(outcome: &Outcome) -> api::Outcome {
     match outcome {
         Ok(RunOutcome::Ignored { reason }) => api::Outcome { ignored: Some(reason.clone()), ..empty },
         Err(failure) => api::Outcome { failure: Some(failure.to_string()), ..empty },
-        Ok(RunOutcome::Suspended { .. }) => {
-            api::Outcome { waiting: Some("a step has no response".to_owned()), ..empty }
-        }
+        Ok(RunOutcome::Unanswered) => api::Outcome { waiting: Some("a step has no response".to_owned()), ..empty },
         Ok(RunOutcome::RetryStep { index, reason, .. }) => {
             api::Outcome { waiting: Some(format!("step {index} is retried: {reason}")), ..empty }
         }

@@ -2,40 +2,54 @@
 //!
 //! The executor's own code decides what each execution commits. This module stands in only for the store, by applying
 //! those commits in memory. Flows run one after another, and a failed flow is not retried.
+//!
+//! A guest stays in memory, and receives its outcomes one by one in simulated time. When it has ended, it is replayed
+//! once from its journal, so that both ways of resuming a run are tested.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use forebay_core::model::event::Event;
-use forebay_core::model::failure::Failure;
+use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::{FlowChanges, SourceState, TimerKey};
 use forebay_core::model::ids::{LeaseToken, WorkItemId};
-use forebay_core::model::journal::{StepOutcome, outcome_bytes};
+use forebay_core::model::journal::{JournalHead, JournalUpdate, RecordedInput, Step, StepContext, StepOutcome};
 use forebay_core::model::message::{DueAction, NewMessage};
 use forebay_core::model::pack::{FailedHeadPolicy, GenerationNumber};
 use forebay_core::model::reading::{Reading, RecordedReads};
-use forebay_core::model::step::StepRequest;
+use forebay_core::model::step::{StepErrorKind, StepRequest};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_platform::env::{self, Env};
 use forebay_store::Disposition;
 use forebay_tenants::Settings;
-use forebay_wasm::{Invocation, Outcome, replay_reads};
+use forebay_wasm::{Invocation, JournalSource, LoadedGeneration, Outcome, RunOutcome, replay_reads};
 use tokio::time::Instant;
 
-use super::durable::Execution;
+use super::durable::{Execution, Start};
 use super::input::Input;
 use super::outcome::disposition;
 use super::{ExecuteOptions, Flow, ReadTransport, read_all};
 
+/// The status of a step's response, or the kind of its error.
+pub type StepResult = Result<u16, StepErrorKind>;
+
 /// The requests that a flow made, and how it ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FlowTrace {
-    /// Each request with its outcome, or `None` if none was available.
-    pub steps: Vec<(StepRequest, Option<StepOutcome>)>,
+    /// Each request with its result, or `None` if it never finishes.
+    pub steps: Vec<(StepRequest, Option<StepResult>)>,
     /// Outcome of the last execution.
     pub outcome: Outcome,
+    /// Describes how a replay of the flow differed, if it did.
+    pub replay_difference: Option<String>,
+}
+
+impl From<Outcome> for FlowTrace {
+    fn from(outcome: Outcome) -> Self {
+        Self { steps: Vec::new(), outcome, replay_difference: None }
+    }
 }
 
 /// The reason for a flow to run.
@@ -58,14 +72,61 @@ impl Trigger {
     }
 }
 
-/// Takes a step and the time at which it is sent. Returns its outcome and the time at which that arrives.
-pub type StepResponder<'a> = &'a (dyn Fn(&StepRequest, Timestamp) -> Option<(StepOutcome, Timestamp)> + Sync);
+/// The simulated end of a step.
+#[derive(Debug, Clone)]
+pub struct Answer {
+    /// The outcome.
+    pub outcome: StepOutcome,
+    /// Time at which it arrives.
+    pub at: Timestamp,
+    /// The order in which a real run received it, which can differ from the order of the times.
+    pub position: Option<u32>,
+}
+
+/// Takes a step and the time at which it is sent. Returns `None` if the step never finishes.
+pub type StepResponder<'a> = &'a (dyn Fn(&StepRequest, Timestamp) -> Option<Answer> + Sync);
+
+/// The steps of one simulated run.
+#[derive(Default)]
+struct Steps {
+    journal: Vec<Step>,
+    /// Answers that have not arrived, by position, time and step number.
+    outstanding: BTreeMap<(u32, Timestamp, u32), Answer>,
+    /// See [`FlowTrace::steps`]. Unlike the journal, it has an entry for each retry that the flow requests.
+    log: Vec<(StepRequest, Option<StepResult>)>,
+}
+
+impl Steps {
+    /// Applies a commit, and sends the steps among its messages.
+    fn send(&mut self, update: &JournalUpdate, messages: &[NewMessage], respond: StepResponder<'_>) {
+        update.apply(&mut self.journal);
+        for message in messages {
+            let Some(number) = message.step.as_ref().map(|step| step.tag.number) else { continue };
+            let request = &self.journal[number as usize].request;
+            let answer = respond(request, message.due_at);
+            let result = answer.as_ref().map(|answer| match &answer.outcome {
+                Ok(response) => Ok(response.status),
+                Err(error) => Err(error.kind),
+            });
+            self.log.push((request.clone(), result));
+            self.outstanding
+                .extend(answer.map(|answer| ((answer.position.unwrap_or(u32::MAX), answer.at, number), answer)));
+        }
+    }
+
+    /// Records the answer that arrives next, and returns it with the number of its step.
+    fn finish_next(&mut self) -> Option<(u32, Answer)> {
+        let ((_, _, number), answer) = self.outstanding.pop_first()?;
+        self.journal[number as usize].finished = Some((answer.outcome.clone(), answer.at));
+        Some((number, answer))
+    }
+}
 
 /// The state, timers and clock that a sequence of flows shares.
 pub struct Simulation {
     /// The simulated time.
     pub now: Timestamp,
-    flow: Arc<dyn Flow>,
+    flow: Arc<LoadedGeneration>,
     settings: Option<Arc<Settings>>,
     /// State by source key.
     states: BTreeMap<String, SourceState>,
@@ -75,7 +136,12 @@ pub struct Simulation {
 
 impl Simulation {
     /// Creates a simulation with the given setting overrides and initial states.
-    pub fn new(flow: Arc<dyn Flow>, settings: Settings, states: BTreeMap<String, Bytes>, now: Timestamp) -> Self {
+    pub fn new(
+        flow: Arc<LoadedGeneration>,
+        settings: Settings,
+        states: BTreeMap<String, Bytes>,
+        now: Timestamp,
+    ) -> Self {
         let expire_at = flow.manifest().state.as_ref().and_then(|policy| policy.ttl).map(|ttl| now + ttl);
         let states = states.into_iter().map(|(key, value)| (key, SourceState { value, updated_at: now, expire_at }));
         Self { now, flow, settings: Some(Arc::new(settings)), states: states.collect(), timers: Vec::new() }
@@ -99,9 +165,8 @@ impl Simulation {
         let mut traces = Vec::new();
         for batch in triggers.chunks(if self.flow.manifest().state.is_some() { 1 } else { usize::MAX }) {
             for (trigger, readings) in batch.iter().zip(self.read(batch, transport).await) {
-                let mut steps = Vec::new();
-                let outcome = async { self.run_flow(trigger, readings?, respond, &mut steps).await }.await;
-                traces.push(FlowTrace { steps, outcome });
+                let trace = async { self.run_flow(trigger, readings?, respond).await }.await;
+                traces.push(trace.unwrap_or_else(|failure| Err(failure).into()));
             }
         }
         traces
@@ -123,59 +188,112 @@ impl Simulation {
             });
         }
         let (settings, transport) = (self.settings.clone(), Arc::clone(transport));
+        let flow: Arc<dyn Flow> = Arc::<LoadedGeneration>::clone(&self.flow);
         let fetched =
-            read_all(&self.flow, GenerationNumber(1), settings, requests, transport, Env::system(), self.deadline());
+            read_all(&flow, GenerationNumber(1), settings, requests, transport, Env::system(), self.deadline());
         let mut fetched = fetched.await.into_iter();
         known.into_iter().filter_map(|result| result.or_else(|| fetched.next())).collect()
     }
 
-    /// Executes a flow until it ends or a step gets no response. Appends its steps to `log`.
+    /// Executes a flow until it ends or waits in vain, and then checks that its journal reproduces it.
     async fn run_flow(
         &mut self,
         trigger: &Trigger,
         readings: Vec<Reading>,
         respond: StepResponder<'_>,
-        log: &mut Vec<(StepRequest, Option<StepOutcome>)>,
-    ) -> Outcome {
-        let (flow, event, mut item) = (Arc::clone(&self.flow), &trigger.event, work_item(trigger));
+    ) -> Result<FlowTrace, Failure> {
+        let (event, item) = (&trigger.event, work_item(trigger));
         let mut input = Input {
             event: event.clone(),
             action: trigger.timer.clone(),
             is_obsolete: false,
             state: self.state(event),
-            journal: Default::default(),
+            journal: JournalHead::default(),
         };
-        loop {
-            let execution = Execution::new(&item, &input, flow.manifest(), self.settings.clone(), self.now)?;
-            let outcome = flow.run(execution.invocation(), &readings, self.deadline()).await?;
-            let concluded = execution.conclude(outcome.clone(), readings.clone(), self.now)?;
-            let retry = ExecuteOptions::default().retry;
-            let (messages, changes) =
-                match disposition(concluded, &item, event, FailedHeadPolicy::DEFAULT, &retry, self.now) {
-                    Some(Disposition::Wait { messages, changes, .. }) => (messages, *changes),
-                    Some(Disposition::Done { messages, changes: Some(changes), .. }) => {
-                        self.commit(event, *changes, &messages);
-                        return Ok(outcome);
-                    }
-                    _ => return Ok(outcome),
+        let (retry, mut steps) = (ExecuteOptions::default().retry, Steps::default());
+        let mut execution = self.start(&item, &mut input, &readings).await?;
+        let outcome = loop {
+            execution.run.advance(&steps.journal).await;
+            if execution.run.outcome().is_some() || execution.run.cursor.has_unsent() {
+                let concluded = match execution.conclude(&item, event, &steps.journal, self.now).await {
+                    Ok(concluded) => concluded,
+                    Err(failure) => break Err(failure),
                 };
-            let journal = &mut input.journal;
-            if changes.input.is_some() {
-                (journal.input, journal.readings) = (changes.input, readings.clone());
-            }
-            let mut update = changes.journal.expect("a suspension changes the journal");
-            item.journal_bytes = update.bytes;
-            for step in &mut update.steps {
-                if let Some(message) = messages.iter().find(|message| message.id == step.message) {
-                    step.finished = respond(&step.request, message.due_at);
-                    log.push((step.request.clone(), step.finished.clone().map(|(outcome, _)| outcome)));
+                match disposition(concluded, &item, event, FailedHeadPolicy::DEFAULT, &retry, self.now) {
+                    Some(Disposition::Wait { messages, changes, .. }) => {
+                        execution.confirm(changes.journal.as_ref());
+                        if let Some(update) = &changes.journal {
+                            steps.send(update, &messages, respond);
+                            if !execution.is_resumable() {
+                                input.journal.input = Some(execution.seen().clone());
+                                input.journal.steps = steps.journal.page(0).await?;
+                                execution = self.start(&item, &mut input, &readings).await?;
+                            }
+                            continue;
+                        }
+                    }
+                    Some(Disposition::Done { messages, changes, .. }) => {
+                        let changes = *changes.unwrap_or_default();
+                        changes.journal.iter().for_each(|update| steps.send(update, &messages, respond));
+                        self.commit(event, changes, &messages);
+                        break execution.run.outcome().cloned().expect("a flow that is done has ended");
+                    }
+                    _ => unreachable!("`conclude` returns failures as errors"),
                 }
-                let Some((result, finished_at)) = &step.finished else { return Ok(outcome) };
-                self.now = self.now.max(*finished_at);
-                item.journal_bytes += outcome_bytes(result);
             }
-            journal.apply(update);
+            let Some((number, Answer { outcome, at, .. })) = steps.finish_next() else {
+                break Ok(RunOutcome::Unanswered);
+            };
+            self.now = self.now.max(at);
+            execution.run.cursor.finish(number, outcome, at);
+        };
+        let replay_difference = self.check_replay(trigger, readings, &execution, steps.journal).await;
+        Ok(FlowTrace { steps: steps.log, outcome, replay_difference })
+    }
+
+    async fn start(
+        &self,
+        item: &ClaimedWorkItem,
+        input: &mut Input,
+        readings: &[Reading],
+    ) -> Result<Execution, Failure> {
+        let manifest = self.flow.manifest();
+        let start = Start::new(item, input, manifest, self.settings.clone(), self.now)?;
+        let first = self.flow.run(start.invocation(item, input), readings, self.deadline()).await;
+        Ok(start.execution(first, readings.to_vec(), manifest.limits))
+    }
+
+    /// Replays a flow that has ended, as a host would that had lost it. Describes the difference, if there is one.
+    async fn check_replay(
+        &self,
+        Trigger { event, timer, attempt, .. }: &Trigger,
+        readings: Vec<Reading>,
+        execution: &Execution,
+        mut journal: Vec<Step>,
+    ) -> Option<String> {
+        let original = execution.run.outcome().filter(|_| !journal.is_empty())?;
+        // A flow that has failed has not stored the order of its last completions.
+        let work_item = WorkItemId::from_bytes(*event.id.as_bytes());
+        let context = StepContext { work_item, expire_at: self.now, response_bytes_max: 0, now: self.now };
+        let (JournalUpdate { positions, .. }, _) = execution.run.cursor.completion(context).unwrap_or_default();
+        JournalUpdate { positions, ..JournalUpdate::default() }.apply(&mut journal);
+
+        let RecordedInput { state, settings, .. } = execution.seen();
+        let (timer, state, settings) = (timer.as_ref(), state.as_deref(), settings.as_ref());
+        let invocation = Invocation { timer, state, settings, ..Invocation::new(event, *attempt) };
+        let (reads, deadline) = (RecordedReads::Retained(readings), self.flow.manifest().limits.deadline);
+        let replayed = self.flow.dry_run(invocation, &reads, &journal, deadline).await.outcome;
+        let timed_out =
+            |outcome: &Outcome| outcome.as_ref().is_err_and(|failure| failure.class == FailureClass::Deadline);
+        if replayed == *original || timed_out(original) || timed_out(&replayed) {
+            return None;
         }
+        let actual = match replayed {
+            Err(failure) => format!("fails with {failure}"),
+            Ok(RunOutcome::Unanswered) => "waits for a step that the run did not wait for".to_owned(),
+            Ok(_) => "has another result".to_owned(),
+        };
+        Some(format!("the replay of a run from its journal {actual}"))
     }
 
     fn commit(&mut self, event: &Event, changes: FlowChanges, messages: &[NewMessage]) {

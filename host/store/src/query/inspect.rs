@@ -57,7 +57,9 @@ pub struct EventDetail {
     pub variants: Vec<EventVariant>,
     /// WorkItems, oldest first. Includes the newest 1,000 replays and actions.
     pub work_items: Vec<Run>,
-    /// The first 1,000 emitted messages, oldest first.
+    /// Number of emitted messages, including those that carry steps.
+    pub message_count: u64,
+    /// Up to 1,000 of them, oldest first. If there are more, those that carry steps are left out.
     pub messages: Vec<MessageSummary>,
 }
 
@@ -108,14 +110,25 @@ impl Store {
         let replays = query!(REPLAYS_BY_EVENT, id, limit = EVENT_REPLAYS_MAX);
         work_items.extend(connection.query_all::<Run>(replays).await?);
         summary::attach(&mut connection, &mut work_items).await?;
-        let messages = connection.query_all(query!(MESSAGES_BY_EVENT, id, limit = EVENT_MESSAGES_MAX)).await?;
+        let limit = EVENT_MESSAGES_MAX;
+        let mut messages: Vec<MessageSummary> =
+            connection.query_all(query!(MESSAGES_BY_EVENT, id, with_steps = true, limit)).await?;
+        let mut message_count = messages.len() as u64;
+        if message_count == u64::from(EVENT_MESSAGES_MAX) {
+            message_count = connection.query_one(query!(MESSAGE_COUNT, id)).await?;
+        }
+        // The steps of a long run would otherwise hide what it emitted in the end.
+        if message_count > u64::from(EVENT_MESSAGES_MAX) {
+            messages = connection.query_all(query!(MESSAGES_BY_EVENT, id, with_steps = false, limit)).await?;
+        }
         work_items.sort_by_key(|item| (item.created_at, item.replay_of.is_some(), item.id));
         let intake = connection.query(query!(EVENT_INTAKE, id)).await?;
         let Some((anomalies, duplicates)) = intake.optional(columns!(anomalies, duplicates))? else {
             return Ok(None);
         };
         let variants = duplicates::variants(&mut connection, id).await?;
-        Ok(Some(EventDetail { event, anomalies: Anomalies(anomalies), duplicates, variants, work_items, messages }))
+        let anomalies = Anomalies(anomalies);
+        Ok(Some(EventDetail { event, anomalies, duplicates, variants, work_items, message_count, messages }))
     }
 
     /// Looks up a WorkItem by id.
@@ -186,7 +199,9 @@ const MESSAGES_BY_EVENT: &str = "
         expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step, created_at, finished_at,
         coalesce(message.event_type, (SELECT event.event_type FROM event WHERE event.id = message.event_id))
             AS event_type
-    FROM message WHERE event_id = :id ORDER BY ordinal LIMIT :limit";
+    FROM message WHERE event_id = :id AND (step IS NULL OR :with_steps = 1) ORDER BY ordinal LIMIT :limit";
+
+const MESSAGE_COUNT: &str = "SELECT count(*) FROM message WHERE event_id = :id";
 
 const MESSAGE: &str = "
     SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
@@ -224,6 +239,8 @@ from_row!(|row| Run {
     action: row.get("action_id")?,
     output_sha256: row.get::<Option<_>>("output_digest")?.map(api::hex),
     reads: Reads::from_recorded(&row.read()?),
+    step_count: 0,
+    step_destinations: Vec::new(),
     steps: Vec::new(),
 });
 
@@ -296,6 +313,7 @@ impl From<EventDetail> for api::EventDetail {
             duplicates: detail.duplicates,
             variants: detail.variants,
             runs: detail.work_items,
+            message_count: detail.message_count,
             messages: detail.messages.into_iter().map(Into::into).collect(),
         }
     }
@@ -320,6 +338,7 @@ impl From<MessageSummary> for api::MessageSummary {
             expire_at: entry.expire_at,
             bytes: entry.bytes,
             position: entry.position,
+            step: entry.step.map(|tag| tag.number),
             created_at: summary.created_at,
             finished_at: summary.finished_at,
         }

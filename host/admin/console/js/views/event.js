@@ -30,8 +30,7 @@ export async function event({ id, get }) {
   const isFinished = last && ["done", "dead"].includes(last.state);
   const actions = detail.messages.filter(({ adapter }) => adapter === "timer").slice(-TIMERS_MAX);
   const timers = await Promise.all(actions.map((action) => get("/api/v1/messages/{id}", { id: action.id })));
-  const steps = new Set(detail.runs.flatMap((item) => item.steps.map((step) => step.message_id)));
-  const messages = detail.messages.filter((message) => !steps.has(message.id) && !actions.includes(message));
+  const messages = detail.messages.filter((message) => message.step === null && !actions.includes(message));
   return [
     heading(`Event ${detail.type ?? ""}`, {
       state: last ? badge(last.state) : badge("no run", "bad"),
@@ -70,6 +69,15 @@ export async function event({ id, get }) {
     ),
     timers.length ? section("Timers", timerTable(timers)) : null,
     messages.length ? section("Messages", messageTable(messages)) : null,
+    detail.message_count > detail.messages.length
+      ? h(
+          "p",
+          { class: "notice tone-muted" },
+          `${detail.message_count - detail.messages.length} of ${detail.message_count} messages are not shown. `,
+          "List them with ",
+          h("code", null, `forebay message show --event ${detail.id}`),
+        )
+      : null,
     section("Runs", runTable(detail.runs)),
     h(
       "div",

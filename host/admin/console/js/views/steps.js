@@ -16,6 +16,14 @@ export function stepSection(title, item) {
   return panel(
     title,
     [],
+    item.step_count > item.steps.length
+      ? h(
+          "p",
+          { class: "notice tone-muted" },
+          `${item.step_count - item.steps.length} of ${item.step_count} steps are not shown. List them with `,
+          h("code", null, `forebay run show ${item.id} --from-step 0`),
+        )
+      : null,
     h(
       "ol",
       { class: "timeline" },
@@ -67,7 +75,8 @@ function result({ status, error, waiting }) {
  * @param {Schema<"Step">} step
  */
 async function exchange(item, { number }) {
-  const step = (await get("/api/v1/runs/{id}", { id: item.id, journal: true })).journal.steps[number];
+  const { journal } = await get("/api/v1/runs/{id}", { id: item.id, journal: true, from_step: number });
+  const [step] = journal.steps;
   /** @param {string} title @param {Schema<"JournalStep"> | Schema<"StepResponse">} content */
   const part = (title, content, type) => [
     h("h3", null, title),
