@@ -75,6 +75,7 @@ pub use maintenance::readiness::CoverageScan;
 pub use maintenance::resize::resize_shards;
 pub use messages::feed::FeedPage;
 pub use messages::send::{SendItem, SendOutcome, SendRequest};
+pub use messages::sequencer::UNSEQUENCED;
 pub use messages::{
     Admission, AdmissionRequest, AttemptTrace, CancelOutcome, LoggedAttempt, OutcomeRecord, Payload, RedriveOutcome,
     RescheduleOutcome, Resolution, ResolveOutcome,

@@ -31,7 +31,7 @@ use forebay_store::{
     StoreError,
 };
 use futures_util::future::{join, join_all};
-use metrics::Histogram;
+use metrics::{Counter, Histogram};
 
 use super::admission::{AdmissionBatch, AdmissionQueue, SizeClass};
 use super::attempt_result::{AttemptReport, AttemptResult};
@@ -39,6 +39,7 @@ use super::claim::{Claim, TimeUpperBound};
 use super::message::{ClaimResult, ClaimedMessage};
 use super::outcomes::{FinishedAttempt, OutcomeRecorder};
 use super::routes::Routes;
+use super::shortcut::Offers;
 use super::span::AttemptSpan;
 use super::store_retry::StoreRetry;
 
@@ -51,6 +52,8 @@ pub(super) struct Engine {
     pub(super) admission_queues: [AdmissionQueue; 2],
     pub(super) admission_wait: Histogram,
     pub(super) routes: Routes,
+    pub(super) offers: Offers,
+    pub(super) direct_steps: Counter,
     pub(super) failure_log: RateLimitedLog,
 }
 
@@ -89,7 +92,7 @@ impl Engine {
 
     /// Updates each claim to its destination's current route, and recalls claims whose destination was removed.
     /// Claims that lack a credential or exceed a rate limit return to their lanes.
-    fn refresh_routes(&self, claims: Vec<Claim>) -> Vec<Claim> {
+    pub(super) fn refresh_routes(&self, claims: Vec<Claim>) -> Vec<Claim> {
         let refresh = |mut claim: Claim| match self.routes.get(&claim.message.destination) {
             Some(route) => match route.adapter.try_access(&claim.message.tenant) {
                 Ok(access) => {
@@ -126,7 +129,7 @@ impl Engine {
         let request = |claim: &Claim| AdmissionRequest { id: claim.message.id, generation: claim.message.generation };
         let requests: Vec<AdmissionRequest> = claims.iter().map(request).collect();
         for claim in &mut claims {
-            claim.mark_maybe_admitted();
+            claim.settle_on_drop(ClaimResult::Unrecorded);
         }
         let admissions = match self.request_admission(lease, &requests, latest).await {
             Ok(admissions) => admissions,
@@ -235,7 +238,7 @@ impl Engine {
     }
 
     /// Makes one attempt and records its outcome.
-    async fn attempt(
+    pub(super) async fn attempt(
         self: Arc<Self>,
         lease: ShardLease,
         claim: Claim,
@@ -249,6 +252,8 @@ impl Engine {
         let expires = claim.message.expire_at.map(|expire_at| latest.to_monotonic(expire_at));
         let send_deadline = claim.send_deadline.clone().with_expiry(expires);
         let failed_attempts = payload.as_ref().map_or(0, |payload| payload.failed_attempts);
+        let step =
+            payload.as_ref().and_then(|payload| Some((payload.work_item_id?, payload.step.as_ref()?.tag.number)));
         let mut policy = claim.route.policy;
         if payload.as_ref().is_some_and(Payload::reports_uncertain) {
             policy.uncertain = UncertainPolicy::End;
@@ -303,7 +308,15 @@ impl Engine {
             tracing::warn!(%tenant, %destination, message_id = %id, attempt, %error, "delivery attempt failed");
         }
         span.conclude(&outcome, &record);
-        self.outcomes.record(FinishedAttempt { claim, lease, record, claim_result, finished_at, span }).await;
+        let mut finished =
+            FinishedAttempt { claim, lease, record, may_be_recorded: false, claim_result, finished_at, span };
+        // Only an accepted attempt has a response for its run. One that backs off or counts against the circuit has none.
+        if let Some((work_item, number)) = step.filter(|_| finished.record.step_outcome.is_some())
+            && self.offers.offer(work_item, number, &mut finished).await
+        {
+            return finished.settle();
+        }
+        self.outcomes.record(finished).await;
     }
 
     /// Pauses the tenant's lanes to a destination that returned 410, until an operator resumes them.

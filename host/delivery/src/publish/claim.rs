@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use forebay_core::model::destination::DeliveryPolicy;
 use forebay_core::model::ids::MessageId;
+use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Clock;
+use forebay_store::UNSEQUENCED;
 use forebay_tenants::Access;
 use tokio::sync::mpsc;
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -45,6 +47,13 @@ pub struct Settlement {
     pub permit: Option<InFlightPermit>,
 }
 
+impl Settlement {
+    /// Returns `true` if a step that took the short cut was published.
+    pub(crate) fn is_direct_success(&self) -> bool {
+        self.seq == UNSEQUENCED && matches!(self.result, ClaimResult::Outcome { after: AfterAttempt::Published, .. })
+    }
+}
+
 /// A claimed message that has not settled yet.
 pub(super) struct Claim {
     pub(super) message: ClaimedMessage,
@@ -57,7 +66,8 @@ pub(super) struct Claim {
     pub(super) claimed_at: Duration,
     result: ClaimResult,
     settlements: mpsc::Sender<Settlement>,
-    permit: Option<InFlightPermit>,
+    /// `None` once the step's successor has taken its place.
+    pub(super) permit: Option<InFlightPermit>,
     _drain_token: TaskTrackerToken,
 }
 
@@ -85,9 +95,9 @@ impl Claim {
         }
     }
 
-    /// Marks the claim as possibly admitted, so that dropping it reports [`ClaimResult::Unrecorded`].
-    pub(super) fn mark_maybe_admitted(&mut self) {
-        self.result = ClaimResult::Unrecorded;
+    /// Sets the result that the claim reports if it is dropped.
+    pub(super) fn settle_on_drop(&mut self, result: ClaimResult) {
+        self.result = result;
     }
 
     /// Settles the claim with `result`.

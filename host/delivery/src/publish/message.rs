@@ -56,4 +56,6 @@ pub enum ClaimResult {
     },
     /// Possibly admitted, but no outcome was recorded. The message may still be `publishing`.
     Unrecorded,
+    /// A step that was not sent, because it is unknown whether its run's commit stored and admitted it.
+    Unsent,
 }

@@ -16,6 +16,7 @@ const DENIED: &str = "forebay_publish_denied_total";
 /// Destination label shared by all timers, since packs can be installed at any time.
 const TIMER: &str = "timer";
 const ADMISSION_WAIT: &str = "forebay_publish_admission_wait_seconds";
+const DIRECT_STEPS: &str = "forebay_direct_steps_total";
 const IN_FLIGHT: &str = "forebay_publish_in_flight";
 
 /// Registers the descriptions of the publisher's metrics.
@@ -25,6 +26,12 @@ pub fn describe() {
     describe_counter!(DENIED, "Publish attempts rejected by the address guard");
     describe_gauge!(IN_FLIGHT, "Messages between claim and outcome");
     describe_histogram!(ADMISSION_WAIT, metrics::Unit::Seconds, "Time from claim to Publish Admission");
+    describe_counter!(DIRECT_STEPS, "Steps that were admitted as they were stored, and sent without queueing");
+}
+
+/// Returns the counter of steps that took the short cut.
+pub(super) fn direct_steps() -> Counter {
+    counter!(DIRECT_STEPS)
 }
 
 /// Returns the histogram of the time from claim to admission.

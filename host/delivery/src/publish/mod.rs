@@ -17,6 +17,7 @@ mod message;
 mod outcomes;
 mod permits;
 mod routes;
+mod shortcut;
 mod store_retry;
 
 mod attempt_result;
@@ -58,6 +59,8 @@ use outcomes::OutcomeRecorder;
 pub use permits::{InFlightPermit, PermitPool, ShardPermits};
 use routes::Routes;
 pub use send_deadline::SendDeadline;
+use shortcut::Offers;
+pub(crate) use shortcut::{ClaimedSteps, DirectSteps};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_util::task::TaskTracker;
@@ -156,6 +159,8 @@ impl Publisher {
                 admission_queues,
                 admission_wait,
                 routes,
+                offers: Offers::default(),
+                direct_steps: metrics::direct_steps(),
                 failure_log: RateLimitedLog::default(),
             }),
             permit_pool,

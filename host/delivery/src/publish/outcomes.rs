@@ -30,11 +30,22 @@ pub(super) struct FinishedAttempt {
     /// Lease under which the attempt was admitted.
     pub(super) lease: ShardLease,
     pub(super) record: OutcomeRecord,
+    /// Whether the step's run may have committed the outcome without learning of it.
+    pub(super) may_be_recorded: bool,
     /// Result to report once the outcome is durable.
     pub(super) claim_result: ClaimResult,
     /// Upper bound on the time at which the attempt finished.
     pub(super) finished_at: Timestamp,
     pub(super) span: AttemptSpan,
+}
+
+impl FinishedAttempt {
+    /// Settles the claim of an attempt whose outcome is durable.
+    pub(super) fn settle(self) {
+        // Shutdown flushes spans as soon as all claims have settled.
+        drop(self.span);
+        self.claim.settle(self.claim_result);
+    }
 }
 
 /// Batching writer for outcomes.
@@ -107,10 +118,11 @@ impl OutcomeRecorder {
         match self.write(&batch).await {
             Ok(applied) => {
                 assert_eq!(applied.len(), batch.len(), "expected one result per outcome");
-                for (finished, applied) in batch.into_iter().zip(applied) {
-                    // Shutdown flushes spans as soon as all claims have settled.
-                    drop(finished.span);
-                    finished.claim.settle(if applied { finished.claim_result } else { ClaimResult::Unrecorded });
+                for (mut finished, applied) in batch.into_iter().zip(applied) {
+                    if !applied {
+                        finished.claim_result = ClaimResult::Unrecorded;
+                    }
+                    finished.settle();
                 }
             }
             // The dropped claims settle as `Unrecorded`. Their rows stay `publishing` until the shard recovers them.
@@ -125,7 +137,7 @@ impl OutcomeRecorder {
             return Ok(Vec::new());
         };
         let mut retry = StoreRetry::new(last.lease.shard);
-        let mut unconfirmed = false;
+        let mut unconfirmed = batch.iter().any(|finished| finished.may_be_recorded);
         loop {
             let result = self.store.record_outcomes(last.lease, records.clone(), now).await;
             let error = match result {

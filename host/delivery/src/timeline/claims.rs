@@ -6,14 +6,18 @@
 //!
 //! A claim is *active* until the publisher settles it, regardless of feed updates. It is *unresolved* if it settled
 //! without a known outcome. It is *superseded* once the feed delivers a newer row for the message, in which case its
-//! settlement no longer affects the message's index entry.
+//! settlement no longer affects the message's index entry. A [`direct`] claim has no index entry at all.
+
+mod direct;
 
 use std::collections::HashMap;
 use std::time::Duration;
 
+pub(super) use direct::NewStep;
 use forebay_core::lanes::{AttemptHealth, Offer, Permit, Turn, message_cost};
 use forebay_core::model::message::{AfterAttempt, MessageEntry, MessageState};
 use forebay_core::model::time::Timestamp;
+use forebay_store::UNSEQUENCED;
 
 use super::clock::Interval;
 use super::database::IndexError;
@@ -38,8 +42,29 @@ struct Claim {
     superseded: bool,
     /// Claim time. Inherited claims use the message's eligibility time instead.
     claimed_at: Timestamp,
-    /// Lane permit, or `None` if the claim is unresolved.
-    permit: Option<Permit>,
+    /// Number of consecutive steps of the run, up to this one, that were claimed ahead of due messages.
+    overtakes: u8,
+    state: ClaimState,
+}
+
+#[derive(Debug)]
+enum ClaimState {
+    /// The publisher has not settled the claim. It has its lane permit, unless the next step has taken its place.
+    Active(Option<Permit>),
+    /// The claim settled without a known outcome.
+    Unresolved,
+    /// Unresolved as well, because the step may have been admitted. But it was not sent.
+    Unsent { since: Timestamp },
+}
+
+impl Claim {
+    fn new(entry: Entry, epoch: u64, claimed_at: Timestamp, state: ClaimState) -> Self {
+        Self { entry, epoch, superseded: false, claimed_at, overtakes: 0, state }
+    }
+
+    fn is_active(&self) -> bool {
+        matches!(self.state, ClaimState::Active(_))
+    }
 }
 
 /// The bounded set of a shard's outstanding claims.
@@ -112,7 +137,7 @@ pub(super) struct SettlementSummary {
     pub fenced: bool,
     /// The store failed to admit a message.
     pub admission_failed: bool,
-    /// A message changed after it was claimed, so its row must be reread.
+    /// A message changed after it was claimed, or was not sent, so its row must be reread.
     pub has_stale: bool,
 }
 
@@ -136,18 +161,18 @@ impl Claims {
         if self.unresolved == 0 {
             return None;
         }
-        self.claims.values().filter(|claim| claim.permit.is_none()).map(|claim| claim.claimed_at).min()
+        self.claims.values().filter(|claim| !claim.is_active()).map(|claim| claim.claimed_at).min()
     }
 
     /// Returns the lane of each active claim.
     pub(super) fn active_lanes(&self) -> HashMap<ClaimKey, LaneNumber> {
-        let active = self.claims.iter().filter(|(_, claim)| claim.permit.is_some());
+        let active = self.claims.iter().filter(|(_, claim)| claim.is_active());
         active.map(|(key, claim)| (*key, claim.entry.lane)).collect()
     }
 
     /// Returns `true` if the claim exists and has not settled.
     pub(super) fn is_active(&self, key: &ClaimKey) -> bool {
-        self.claims.get(key).is_some_and(|claim| claim.permit.is_some())
+        self.claims.get(key).is_some_and(Claim::is_active)
     }
 
     /// Returns `true` if the claim is active or unresolved.
@@ -179,7 +204,7 @@ impl Claims {
                 Some(entry) if entry.claim_key() == key => {
                     schedule.inherit(entry.lane);
                     batch.mark_dirty(entry.lane);
-                    let claim = Claim { entry, epoch, superseded: false, claimed_at: entry.eligible_at, permit: None };
+                    let claim = Claim::new(entry, epoch, entry.eligible_at, ClaimState::Unresolved);
                     self.claims.insert(key, claim);
                     self.unresolved += 1;
                 }
@@ -202,7 +227,7 @@ impl Claims {
         batch.adopt_admitted(entry)?;
         schedule.inherit(entry.lane);
         let (entry, epoch) = (Entry { state: values::EntryState::Queued, ..*entry }, batch.epoch());
-        let claim = Claim { entry, epoch, superseded: false, claimed_at: entry.eligible_at, permit: None };
+        let claim = Claim::new(entry, epoch, entry.eligible_at, ClaimState::Unresolved);
         self.claims.insert(entry.claim_key(), claim);
         self.unresolved += 1;
         Ok(())
@@ -225,7 +250,7 @@ impl Claims {
                 return Ok(());
             }
             match claim {
-                Some(claim) if claim.permit.is_some() => {
+                Some(claim) if claim.is_active() => {
                     claim.superseded = true;
                     batch.delete_entry(row.id);
                 }
@@ -276,7 +301,9 @@ impl Claims {
                 continue;
             };
             let Claim { entry, epoch, superseded, .. } = *claim;
-            if let Some(permit) = claim.permit.take() {
+            let unresolved =
+                if *result == ClaimResult::Unsent { ClaimState::Unsent { since: now } } else { ClaimState::Unresolved };
+            if let ClaimState::Active(Some(permit)) = std::mem::replace(&mut claim.state, unresolved) {
                 schedule.settle(entry.lane, permit, attempt_health(result), now);
             }
             batch.mark_dirty(entry.lane);
@@ -285,8 +312,8 @@ impl Claims {
                 ClaimResult::Unrecorded | ClaimResult::Stale if superseded => Disposition::Remove,
                 // Usually the feed will deliver the new state. But the row may also be `publishing`, if an admission
                 // committed and its response was lost, so the claim has to be resolved against the store.
-                ClaimResult::Unrecorded | ClaimResult::Stale => {
-                    summary.has_stale |= *result == ClaimResult::Stale;
+                ClaimResult::Unrecorded | ClaimResult::Stale | ClaimResult::Unsent => {
+                    summary.has_stale |= *result != ClaimResult::Unrecorded;
                     self.unresolved += 1;
                     continue;
                 }
@@ -326,7 +353,7 @@ impl Claims {
 
     /// Returns up to `rows_max` unresolved claims, round-robin so that stuck claims cannot starve the others.
     pub(super) fn next_unresolved(&mut self, rows_max: usize) -> Vec<ClaimKey> {
-        let unresolved = self.claims.iter().filter(|(_, claim)| claim.permit.is_none());
+        let unresolved = self.claims.iter().filter(|(_, claim)| !claim.is_active());
         let mut keys: Vec<ClaimKey> = unresolved.map(|(key, _)| *key).collect();
         keys.sort_unstable();
         let start = keys.partition_point(|key| Some(*key) <= self.resolve_cursor);
@@ -349,6 +376,8 @@ impl Claims {
             let Some(claim) = self.claims.get(key) else { continue };
             let Claim { entry, epoch, superseded, .. } = *claim;
             let disposition = match rows.get(&key.id) {
+                // The step has joined the feed.
+                Some(row) if key.is_direct() && row.seq != UNSEQUENCED => Disposition::Remove,
                 Some(row) if row.generation == key.generation => match row.state {
                     // The outcome is still unrecorded. Try again later.
                     MessageState::Publishing => continue,
@@ -377,6 +406,9 @@ impl Claims {
 
 /// Removes a claim from the index and, unless it is superseded, applies `disposition` to its message.
 fn finish_claim(batch: &mut IndexBatch<'_>, entry: &Entry, epoch: u64, superseded: bool, disposition: Disposition) {
+    if entry.claim_key().is_direct() {
+        return;
+    }
     if superseded {
         return batch.delete_claim(epoch, entry.claim_key());
     }
@@ -399,6 +431,7 @@ fn attempt_health(result: &ClaimResult) -> AttemptHealth {
         | ClaimResult::NotAdmitted
         | ClaimResult::Recalled
         | ClaimResult::Held(_)
+        | ClaimResult::Unsent
         | ClaimResult::Unrecorded => AttemptHealth::NotCalled,
     }
 }
@@ -487,6 +520,11 @@ impl Claims {
             if !schedule.check_reconciled(number, head.position()) {
                 break;
             }
+            // The feed was faster than the settlement of the step's first attempt, which will wake the lane.
+            if self.is_active(&ClaimKey::direct(head.id)) {
+                schedule.deactivate(current);
+                break;
+            }
             let may_have_expired = head.expire_at.is_some_and(|expire_at| expire_at <= now.latest);
             if !may_have_expired && schedule.park_if_blocked(number, now.earliest) {
                 break;
@@ -507,8 +545,7 @@ impl Claims {
                 break;
             };
             batch.claim(&head)?;
-            let (epoch, claimed_at) = (batch.epoch(), now.earliest);
-            let claim = Claim { entry: head, epoch, superseded: false, claimed_at, permit: Some(permit) };
+            let claim = Claim::new(head, batch.epoch(), now.earliest, ClaimState::Active(Some(permit)));
             let service_gap = schedule.record_service(number, now.earliest);
             pending.push(PendingClaim { message: claimed_message(batch, &head), in_flight_permit, claim, service_gap });
             if schedule.is_parked(number) {

@@ -37,6 +37,7 @@ mod index_stats;
 mod index_vec;
 mod keys;
 mod lease;
+mod local_lanes;
 mod metrics;
 mod placement;
 mod quarantine;
@@ -67,7 +68,7 @@ use forebay_core::model::message::MessageEntry;
 use forebay_core::model::names::DestinationName;
 use forebay_core::watchdog::Overdue;
 use forebay_platform::env::{self, Env};
-use forebay_store::{CheckpointRow, ShardId, Store};
+use forebay_store::{CheckpointRow, LocalLanes, ShardId, Store};
 pub use metrics::describe;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -78,6 +79,7 @@ use self::checkpoint::Checkpoints;
 use self::context::{ShardContext, Subscriptions};
 use self::database::{MemoryBudget, OPEN_FILES_MAX, OPEN_FILES_MIN};
 use self::evidence::ServiceEvidence;
+use self::local_lanes::{HostLanes, REPLY_WAIT_MAX};
 use self::placement::{HostHeartbeat, Placement};
 use self::request::ShardRequest;
 use self::shard::Shard;
@@ -99,6 +101,7 @@ pub struct Timeline {
     evidence: Arc<ServiceEvidence>,
     pressure: watch::Receiver<ResourcePressure>,
     lease: Duration,
+    store: Store,
 }
 
 /// Error returned when the timeline fails to start.
@@ -195,7 +198,13 @@ impl Timeline {
             let done = actor::spawn(shard).map_err(|error| start_error(&error))?;
             shards.push(ShardHandle { status, done });
         }
-        Ok(Self { shards: shards.into(), destinations, wake, evidence, pressure, lease: options.lease })
+        let store = ctx.store.clone();
+        Ok(Self { shards: shards.into(), destinations, wake, evidence, pressure, lease: options.lease, store })
+    }
+
+    /// Returns the lanes in which runs can claim their new steps.
+    pub fn local_lanes(&self) -> Arc<dyn LocalLanes> {
+        Arc::new(HostLanes { shards: Arc::clone(&self.shards), store: self.store.clone(), reply_wait: REPLY_WAIT_MAX })
     }
 
     /// Wakes all shards to recheck the feed and the clock.

@@ -237,6 +237,52 @@ impl Schedule {
         turn: &mut Turn,
         now: Timestamp,
     ) -> Option<(Permit, InFlightPermit)> {
+        let acquired = self.acquire(head, pick, queued, permits, now)?;
+        self.charge(turn, message_cost(head.bytes));
+        self.endpoints.update_suspension(self.lane_endpoint(head.lane), now);
+        Some(acquired)
+    }
+
+    /// Acquires both permits for a message that has just become due and is in no queue, unless its lane is blocked.
+    pub(super) fn claim_arrival(
+        &mut self,
+        entry: &Entry,
+        permits: &ShardPermits,
+        now: Timestamp,
+    ) -> Option<(Permit, InFlightPermit)> {
+        if self.block_reason(entry.lane, now).is_some() {
+            return None;
+        }
+        let pick = if self.is_in_doubt(entry.lane) { Pick::Arrival } else { Pick::Oldest };
+        let acquired = self.acquire(entry, pick, 1, permits, now)?;
+        self.endpoints.update_suspension(self.lane_endpoint(entry.lane), now);
+        Some(acquired)
+    }
+
+    /// Returns `true` if the lane's endpoint doubts its backlog.
+    pub(super) fn is_in_doubt(&self, number: LaneNumber) -> bool {
+        self.endpoints.endpoint(self.lane_endpoint(number)).in_doubt_since().is_some()
+    }
+
+    /// Returns `true` if the circuit limits the attempts of the lane's endpoint, and other messages wait for them.
+    pub(super) fn is_circuit_contended(&self, number: LaneNumber) -> bool {
+        !matches!(self.circuit(number), Circuit::Closed { .. })
+            && self.endpoints.has_active_lanes(self.lane_endpoint(number))
+    }
+
+    /// Returns `true` if a claim turn could achieve something before the next message or endpoint is due.
+    pub(super) fn has_work(&self) -> bool {
+        !self.is_idle() || self.has_waiters() || !self.deferred.is_empty()
+    }
+
+    fn acquire(
+        &mut self,
+        head: &Entry,
+        pick: Pick,
+        queued: u64,
+        permits: &ShardPermits,
+        now: Timestamp,
+    ) -> Option<(Permit, InFlightPermit)> {
         let ScheduledLane { ref mut lane, endpoint, .. } = self.lanes[head.lane];
         let backlog = lane.available().min(u32::try_from(queued).unwrap_or(u32::MAX)) as usize;
         let Ok(permit) = lane.claim(self.endpoints.endpoint_mut(endpoint), pick, head.bytes, now) else {
@@ -248,8 +294,6 @@ impl Schedule {
             self.finish_claim(head.lane);
             return None;
         };
-        self.charge(turn, message_cost(head.bytes));
-        self.endpoints.update_suspension(endpoint, now);
         Some((permit, in_flight_permit))
     }
 
@@ -367,11 +411,23 @@ impl Schedule {
         if !belongs_in_queue(row.state, ordering.is_ordered()) {
             return None;
         }
-        batch.set_ordering(&row.destination, mode);
-        let number = batch.get_or_create_lane(&LaneName { tenant, destination, ordering });
-        self.register(number, &batch.lane(number).name, destinations);
+        let number = self.open_lane(batch, &LaneName { tenant, destination, ordering }, mode, destinations);
         self.mark_recent(number);
         Some(number)
+    }
+
+    /// Returns the named lane of a destination with the ordering `mode`, creating and registering it if necessary.
+    pub(super) fn open_lane(
+        &mut self,
+        batch: &mut IndexBatch<'_>,
+        name: &LaneName,
+        mode: Ordering,
+        destinations: &Destinations,
+    ) -> LaneNumber {
+        batch.set_ordering(&name.destination, mode);
+        let number = batch.get_or_create_lane(name);
+        self.register(number, &batch.lane(number).name, destinations);
+        number
     }
 
     /// Registers a lane with its limits, weight and gate. Idempotent.

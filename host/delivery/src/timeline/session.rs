@@ -10,7 +10,8 @@
 //! Invariants:
 //! - Nothing is claimed while the clock is untrusted or the lease deadline has passed. Commands are still applied.
 //! - A claim is written to the index before it reaches the publisher. An outcome is recorded in SQL before it reaches
-//!   the index.
+//!   the index. The exception is a direct claim, which the index never sees (see `claims::direct`).
+//! - Settlements and configuration changes that have arrived are applied before a new step is claimed.
 
 mod audit;
 mod backpressure;
@@ -64,11 +65,12 @@ use super::clock::{ClockUntrusted, Interval, TrustedClock};
 use super::context::ShardContext;
 use super::database::IndexError;
 use super::index::Index;
+use super::local_lanes::STEPS_MAX;
 use super::metrics::ShardMetrics;
 use super::recovery;
 use super::request::{REQUESTS_MAX, ShardRequest};
 use super::status::ShardStatus;
-use crate::publish::ClaimedMessage;
+use crate::publish::{ClaimedMessage, Settlement};
 
 /// Attempt duration after which a destination counts as slow.
 const SLOW_AFTER: Duration = Duration::from_millis(500);
@@ -192,7 +194,7 @@ impl<'s> Session<'s> {
             );
             let now = self.trusted_time().await?;
             let (store, destinations) = (&self.ctx.store, self.config.destinations());
-            let rows = recovery::recover_attempts(store, lease, destinations, rows, now).await;
+            let rows = recovery::recover_attempts(store, lease, destinations, rows, now, |_| false).await;
             self.queues.apply(&rows.map_err(SessionEnd::Store)?, None, destinations, self.clock.now())?;
         }
         while self.queues.claims().unresolved() > 0 {
@@ -260,6 +262,10 @@ impl<'s> Session<'s> {
         // Claim only after loading the gates and the entire feed: a later feed row may hold a message that is ordered
         // before those already applied.
         let now = time.ok().filter(|_| is_lease_valid && self.is_up_to_date());
+        if let Some(now) = now {
+            self.claimer.timer.wake_if_due(now.earliest);
+            self.expirer.timer.wake_if_due(now.earliest);
+        }
         let next = match (self.next_class(now.is_some()), time) {
             (Some(class), _) => {
                 self.run_turn(class, held.lease, now).await?;
@@ -291,7 +297,7 @@ impl<'s> Session<'s> {
         let needs_store =
             self.resolver.is_due(self.queues.claims(), &self.clock) || self.reconciler.is_due(&self.queues, monotonic);
         let control = self.config.has_changes() || needs_store;
-        let outcomes = self.inbox.has_settlements();
+        let outcomes = self.inbox.has_settlements() || self.inbox.has_steps();
         // During catch-up the feed is the only source of writes, so RocksDB's own throttling is sufficient.
         let can_apply_feed = !self.catch_up.is_done || self.backpressure.pressure.index_accepts_new();
         let feed = self.inbox.has_page() && can_apply_feed;
@@ -331,7 +337,7 @@ impl<'s> Session<'s> {
                 let (destinations, permits) = (self.config.destinations(), self.claimer.permits());
                 amount(self.sweep.turn(&mut self.queues, destinations, permits, now, started_at)?)
             }
-            (WorkClass::OutcomeAndControl, _) => amount(self.control_turn(lease).await?),
+            (WorkClass::OutcomeAndControl, _) => amount(self.control_turn(lease, now).await?),
             (WorkClass::SourceApply, _) => self.apply_next_page()?,
             (WorkClass::Expiry, Some(now)) => {
                 amount(self.expirer.turn(&mut self.queues, self.config.destinations(), &self.clock, lease, now).await?)
@@ -353,9 +359,14 @@ impl<'s> Session<'s> {
             self.claimed += processed.records as u64;
         }
         match class {
-            // These classes can make messages claimable or expirable.
-            WorkClass::LeaseFence | WorkClass::OutcomeAndControl | WorkClass::SourceApply => self.wake_timers(),
-            WorkClass::Expiry | WorkClass::DueScheduler | WorkClass::Gc | WorkClass::Query | WorkClass::Checkpoint => {}
+            // These classes can make messages claimable or expirable. A control turn knows whether it has.
+            WorkClass::LeaseFence | WorkClass::SourceApply => self.wake_timers(),
+            WorkClass::OutcomeAndControl
+            | WorkClass::Expiry
+            | WorkClass::DueScheduler
+            | WorkClass::Gc
+            | WorkClass::Query
+            | WorkClass::Checkpoint => {}
         }
         let is_within_budget = self.work.record_turn(class, processed);
         let elapsed = self.clock.monotonic().saturating_sub(started_at);
@@ -365,19 +376,56 @@ impl<'s> Session<'s> {
         Ok(())
     }
 
-    /// Applies settlements and configuration changes, then resolves claims and reconciles queues if due.
-    async fn control_turn(&mut self, lease: ShardLease) -> Result<usize, SessionEnd> {
+    /// Applies settlements and configuration changes and claims new steps, then resolves claims and reconciles queues if
+    /// due.
+    async fn control_turn(&mut self, lease: ShardLease, now: Option<Interval>) -> Result<usize, SessionEnd> {
         let mut records = self.apply_settlements()?;
         if self.config.has_changes() {
             records += self.config.turn(&mut self.queues, self.clock.now())?;
             self.recall_blocked();
+            self.wake_timers();
         }
-        let destinations = self.config.destinations();
+        records += self.claim_steps(lease, now)?;
+        if self.queues.schedule().has_work() {
+            self.claimer.timer.wake_now();
+        }
         if self.resolver.is_due(self.queues.claims(), &self.clock) {
-            records += self.resolver.turn(&mut self.queues, destinations, &mut self.clock, lease).await?;
+            records += self.resolver.turn(&mut self.queues, self.config.destinations(), &mut self.clock, lease).await?;
+            self.wake_timers();
         }
         if self.reconciler.is_due(&self.queues, self.clock.monotonic()) {
-            records += self.reconciler.turn(&mut self.queues, destinations, &mut self.clock).await?;
+            records += self.reconciler.turn(&mut self.queues, self.config.destinations(), &mut self.clock).await?;
+            self.wake_timers();
+        }
+        Ok(records)
+    }
+
+    /// Answers the runs that wait for their new steps to be claimed, and returns the number of steps.
+    ///
+    /// All are refused unless `now` is set.
+    fn claim_steps(&mut self, lease: ShardLease, now: Option<Interval>) -> Result<usize, IndexError> {
+        if !self.inbox.has_steps() {
+            return Ok(0);
+        }
+        let now = now.filter(|_| !self.config.has_changes() && !self.claimer.timer.is_deferred(self.clock.monotonic()));
+        let deadline = self.lease.deadline(lease, &self.ctx.env.clock);
+        let (destinations, pressure) = (self.config.destinations(), &self.backpressure.pressure);
+        let mut records = 0;
+        while records < STEPS_MAX
+            && let Some(request) = self.inbox.take_steps()
+        {
+            records += request.steps.len();
+            if let Some(now) = now.filter(|_| !request.reply.is_closed()) {
+                let claimed = self.claimer.claim_steps(
+                    &mut self.queues,
+                    request,
+                    destinations,
+                    pressure,
+                    (lease, &deadline),
+                    now,
+                )?;
+                self.claimed += claimed as u64;
+            }
         }
         Ok(records)
     }
@@ -391,6 +439,9 @@ impl<'s> Session<'s> {
         let summary =
             self.queues.update(now, |batch, schedule, claims| Ok(claims.settle(batch, schedule, &settlements, now)))?;
         self.recall_blocked();
+        if !settlements.iter().all(Settlement::is_direct_success) {
+            self.wake_timers();
+        }
         if summary.has_stale {
             // Resolve immediately. The message was probably cancelled and should not delay its successors.
             self.resolver.wake();
@@ -543,7 +594,12 @@ impl<'s> Session<'s> {
             biased;
             () = stop.cancelled() => {}
             () = self.lease.changed() => {}
-            () = self.inbox.recv_any() => {}
+            () = self.inbox.recv_any() => {
+                // A run's steps usually leave the queues as they are, and then need no turn for claiming or expiry.
+                if self.inbox.has_settlements() || self.inbox.has_steps() {
+                    return;
+                }
+            }
             () = self.config.changed() => {}
             () = self.claimer.permit_released() => {}
             () = env::sleep(delay) => {}
@@ -584,6 +640,7 @@ impl<'s> Session<'s> {
     async fn drain(mut self, mut end: SessionEnd) -> SessionEnd {
         // Leave claims that have not started admission to the next owner.
         self.ctx.publisher.recall(self.lease.lease(), |_| true);
+        self.inbox.close_steps();
         self.claimer.cancel_waits();
         let deadline = env::sleep(if matches!(end, SessionEnd::Fenced) { FENCED_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT });
         tokio::pin!(deadline);
@@ -606,6 +663,16 @@ impl<'s> Session<'s> {
         }
         if remaining > 0 {
             tracing::warn!(messages = remaining, "shard drain timed out with messages in flight");
+        }
+        // The next owner would have to assume that these steps were sent.
+        if self.queues.claims().has_unsent()
+            && !matches!(end, SessionEnd::Fenced | SessionEnd::Index(_))
+            && let Err(error) = self
+                .resolver
+                .turn(&mut self.queues, self.config.destinations(), &mut self.clock, self.lease.lease())
+                .await
+        {
+            end = SessionEnd::Index(error);
         }
         self.checkpointer.shutdown().await;
         if matches!(end, SessionEnd::Stopped)

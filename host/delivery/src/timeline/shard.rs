@@ -296,6 +296,7 @@ impl Shard {
         );
         let (inbox, pages, requests) = Inbox::new(options.claimed_max);
         self.resources.track_settlements(inbox.settlement_tx());
+        self.status.set_step_sender(inbox.step_sender());
         let deps = SessionDeps { ctx: &self.ctx, status: &self.status, metrics: &self.metrics };
         let mut session =
             Session::new(deps, SessionLease::new(lease, lease_rx), config, restored, checkpointer, inbox)?;

@@ -1,5 +1,6 @@
 //! Shard status, written by the actor and read through the timeline handle.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use tokio::time::Instant;
 
 use forebay_platform::env;
 
+use super::local_lanes::StepSender;
 use super::request::RequestSender;
 
 /// Time that a shard may take to move between hosts or to recover before it counts as stalled.
@@ -42,6 +44,8 @@ pub(super) struct ShardStatus {
     /// Set whenever the shard stops being active or remote.
     transition_deadline: Mutex<Option<Instant>>,
     request_sender: Mutex<RequestSender>,
+    /// The channel of the latest session, which closes it when it stops claiming.
+    step_sender: Mutex<Option<Arc<StepSender>>>,
     fault: Mutex<Option<ShardFault>>,
     /// The session's pressure levels, and the reason why it claims nothing.
     backpressure: Mutex<(ResourcePressure, Option<BlockReason>)>,
@@ -93,6 +97,15 @@ impl ShardStatus {
 
     pub(super) fn set_request_sender(&self, request_sender: RequestSender) {
         *self.request_sender.lock() = request_sender;
+    }
+
+    /// Returns the channel for claiming new steps, if the shard is active.
+    pub(super) fn step_sender(&self) -> Option<Arc<StepSender>> {
+        self.is_active().then(|| self.step_sender.lock().clone())?
+    }
+
+    pub(super) fn set_step_sender(&self, step_sender: StepSender) {
+        *self.step_sender.lock() = Some(Arc::new(step_sender));
     }
 
     /// Returns the actor's latest panic since startup, if any.

@@ -13,10 +13,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::model::event::Header;
-use forebay_core::model::ids::MessageId;
+use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::StepOutcome;
 pub use forebay_core::model::message::Resolution;
-use forebay_core::model::message::{AfterAttempt, MessageEntry, MessageState, TooLate};
+use forebay_core::model::message::{AfterAttempt, MessageEntry, MessageState, NewMessage, TooLate};
+use forebay_core::model::names::TenantName;
 use forebay_core::model::step::StepCall;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
@@ -96,11 +97,28 @@ pub struct Payload {
     pub failed_attempts: u32,
     /// Set if a flow is waiting for the response.
     pub step: Option<StepCall>,
+    /// The WorkItem that emitted the message, if any.
+    pub work_item_id: Option<WorkItemId>,
     /// Parent span of the request.
     pub trace: Option<TraceContext>,
 }
 
 impl Payload {
+    /// Returns what [`Store::payloads`] will return once the WorkItem has stored `message`.
+    pub fn of_new(tenant: &TenantName, work_item_id: WorkItemId, message: &NewMessage) -> Self {
+        Self {
+            id: message.id,
+            idempotency_key: outbox::idempotency_key(tenant, message),
+            content_type: message.content_type.clone(),
+            headers: message.headers.clone(),
+            body: message.body.clone(),
+            failed_attempts: 0,
+            step: message.step.clone(),
+            work_item_id: Some(work_item_id),
+            trace: message.trace,
+        }
+    }
+
     /// Returns `true` if an uncertain attempt goes to the flow, whatever the destination's policy.
     pub fn reports_uncertain(&self) -> bool {
         self.step.as_ref().is_some_and(|step| step.tag.report_uncertain)
@@ -253,10 +271,10 @@ const ENTRIES: &str = "
 
 const PAYLOADS: &str = "
     SELECT id, failed_attempts, step, idempotency_key, content_type, headers, codec, body, traceparent, method, path,
-        response_max
+        response_max, work_item_id
     FROM {batch} {join} message ON id = :id {join} message_payload AS payload ON payload.ordinal = message.ordinal";
 
-/// Decodes a sequence number. A negative one is the placeholder of a message in the outbox.
+/// Decodes a sequence number. A negative one is the placeholder of a message that is not in the feed.
 fn feed_position(stored: i64) -> u64 {
     u64::try_from(stored).unwrap_or(sequencer::UNSEQUENCED)
 }
@@ -289,6 +307,7 @@ from_row!(|row| Payload {
     failed_attempts,
     trace: row.get("traceparent")?,
     step: decode_call(row)?,
+    work_item_id,
 });
 
 fn decode_call(row: &Row) -> Result<Option<StepCall>, sqlx::Error> {

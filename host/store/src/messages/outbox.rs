@@ -5,7 +5,8 @@
 use std::collections::HashSet;
 
 use forebay_core::model::ids::MessageId;
-use forebay_core::model::message::{MessageEntry, MessageState};
+use forebay_core::model::message::{MessageEntry, MessageState, NewMessage};
+use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
 
 use super::send;
@@ -154,15 +155,20 @@ fn insert_message(
     )
 }
 
-/// Buffers the later parts of a large body, and returns the query for the rest of the payload.
-fn insert_payload(connection: &mut Connection<'_>, emitted: EmittedMessage, ordinal: i64) -> Query {
-    let EmittedMessage { tenant, message, .. } = emitted;
-    let idempotency_key = match message.idempotency_key {
-        Some(key) if message.action.is_some() => key,
+/// Returns the key that the receiver of `message` sees.
+pub(super) fn idempotency_key(tenant: &TenantName, message: &NewMessage) -> String {
+    match &message.idempotency_key {
+        Some(key) if message.action.is_some() => key.clone(),
         // Neither a tenant's name nor a message ID contains a colon, so no tenant can produce another's `webhook-id`.
         Some(key) => format!("{tenant}:{key}"),
         None => message.id.to_string(),
-    };
+    }
+}
+
+/// Buffers the later parts of a large body, and returns the query for the rest of the payload.
+fn insert_payload(connection: &mut Connection<'_>, emitted: EmittedMessage, ordinal: i64) -> Query {
+    let EmittedMessage { tenant, message, .. } = emitted;
+    let idempotency_key = idempotency_key(&tenant, &message);
     let first = BodyTable::Messages.insert_rest(connection, ordinal, EncodedBody::new(&message.body));
     let (codec, body) = first.map(|part| (part.codec, part.bytes)).unzip();
     let step = message.step.as_ref();

@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use forebay_core::model::ids::{HostId, MessageId};
+use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 
@@ -61,6 +62,11 @@ impl Store {
     /// Returns the shard for messages from `tenant` to `destination`, or the first one if it is partitioned.
     pub fn shard_of(&self, tenant: &TenantName, destination: &DestinationName) -> ShardId {
         shard_of(tenant, destination, self.shards)
+    }
+
+    /// Returns the shard in which this host would store `message`.
+    pub fn shard_of_new(&self, tenant: &TenantName, message: &NewMessage) -> ShardId {
+        self.writer.partitions.borrow().shard_of(tenant, message, self.shards)
     }
 
     /// Returns the shard that a stored message belongs to.

@@ -59,6 +59,7 @@ fn payload() -> Payload {
         body: Bytes::from_static(br#"{"a":1}"#),
         failed_attempts: 0,
         step: None,
+        work_item_id: None,
         trace: None,
     }
 }

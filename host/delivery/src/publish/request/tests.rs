@@ -17,6 +17,7 @@ fn payload(headers: &[(&str, &[u8])]) -> Payload {
         body: Bytes::from_static(b"{}"),
         failed_attempts: 0,
         step: None,
+        work_item_id: None,
         trace: None,
     }
 }

@@ -260,6 +260,10 @@ impl Endpoints {
         self.endpoints[number.0].resumed_at
     }
 
+    pub(super) fn has_active_lanes(&self, number: EndpointNumber) -> bool {
+        self.drr.active_children(Key::Endpoint(number)) > 0
+    }
+
     pub(super) fn is_waiting_for_permit(&self, number: EndpointNumber) -> bool {
         self.endpoints[number.0].is_waiting_for_permit
     }

@@ -7,6 +7,7 @@ use forebay_core::model::time::Timestamp;
 
 use super::queues::Queues;
 use crate::timeline::database::IndexError;
+use crate::timeline::keys::ClaimKey;
 use crate::timeline::values::EntryState;
 
 /// A session's reply to the watchdog.
@@ -46,6 +47,9 @@ pub(super) fn verdict(
     blocked: Option<BlockReason>,
     now: Timestamp,
 ) -> Result<Verdict, IndexError> {
+    if queues.claims().contains(&ClaimKey::direct(row.id)) {
+        return Ok(Verdict::Claimed);
+    }
     let Some(entry) = queues.index().entry(row.id)? else { return Ok(Verdict::Unknown) };
     if queues.claims().contains(&entry.claim_key()) {
         return Ok(Verdict::Claimed);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use forebay_core::lanes::{Amount, POLL_INTERVAL, ResourcePressure, WorkClass};
+use forebay_core::model::destination::Destinations;
 use forebay_core::model::retry::Backoff;
 use forebay_store::{ShardId, ShardLease};
 use tokio::sync::mpsc;
@@ -14,6 +15,8 @@ use crate::timeline::claims::{ClaimTurn, Claims, SettlementSummary, TurnEnd};
 use crate::timeline::clock::Interval;
 use crate::timeline::context::ShardContext;
 use crate::timeline::database::IndexError;
+use crate::timeline::keys::ClaimKey;
+use crate::timeline::local_lanes::StepRequest;
 use crate::timeline::metrics::ShardMetrics;
 use crate::timeline::schedule::Discovery;
 
@@ -101,6 +104,36 @@ impl<'s> Claimer<'s> {
             let messages = queues.activate_claims(pending);
             let latest = TimeUpperBound::new(now.latest, now.at);
             ctx.publisher.publish(lease, lease_deadline, messages, latest, self.settlement_tx.clone());
+        }
+        Ok(claimed)
+    }
+
+    /// Claims those of a run's new steps that their lanes admit now, and replies with them. Returns their number.
+    pub(super) fn claim_steps(
+        &self,
+        queues: &mut Queues,
+        StepRequest { steps, answered, reply }: StepRequest,
+        destinations: &Destinations,
+        pressure: &ResourcePressure,
+        (lease, lease_deadline): (ShardLease, &SendDeadline),
+        now: Interval,
+    ) -> Result<usize, IndexError> {
+        let ShardContext { publisher, evidence, .. } = self.ctx;
+        let offered = |id| publisher.offered_claim(id).map(|(generation, seq)| ClaimKey { id, generation, seq });
+        let answered: Vec<ClaimKey> = answered.into_iter().filter_map(offered).collect();
+        queues.set_claim_limit(self.limit(queues.claims(), pressure));
+        let pending = queues.update(now.earliest, |batch, schedule, claims| {
+            let mut turn = ClaimTurn::new(batch, schedule, &self.permits, now);
+            claims.claim_direct(&mut turn, destinations, steps, &answered, |id| publisher.release_offered(id));
+            Ok(turn.pending)
+        })?;
+        let claimed = pending.len();
+        if claimed > 0 {
+            pending.iter().for_each(|pending| self.metrics.record_claim(pending, now.earliest));
+            evidence.record(lease.shard, &pending, now.earliest);
+            let (steps, latest) = (queues.activate_claims(pending), TimeUpperBound::new(now.latest, now.at));
+            // If the run has stopped waiting, the claims are dropped, which releases them.
+            _ = reply.send(publisher.hold_steps(lease, lease_deadline, steps, latest, &self.settlement_tx));
         }
         Ok(claimed)
     }

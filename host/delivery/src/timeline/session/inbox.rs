@@ -1,14 +1,17 @@
-//! A session's input channels: feed pages, operator requests and claim settlements.
+//! A session's input channels: feed pages, operator requests, claim settlements and new steps.
 
 use tokio::sync::mpsc;
 
 use crate::publish::Settlement;
 use crate::timeline::claims::OVERDRAFT_MAX;
 use crate::timeline::feed::{PAGES_MAX, Page};
+use crate::timeline::local_lanes::{StepRequest, StepSender};
 use crate::timeline::request::{REQUESTS_MAX, ShardRequest};
 
 /// Maximum number of settlements applied per turn.
 pub(super) const SETTLEMENTS_MAX: usize = 256;
+/// Number of runs that can wait for their steps to be claimed. The steps of further ones queue.
+const STEP_REQUESTS_MAX: usize = 1_024;
 
 /// Input channels of a session. Items received while waiting are buffered until a turn takes them.
 pub(in crate::timeline) struct Inbox {
@@ -20,6 +23,9 @@ pub(in crate::timeline) struct Inbox {
     /// Cloned for each claim. Also keeps the channel open.
     settlement_tx: mpsc::Sender<Settlement>,
     settlements: Vec<Settlement>,
+    step_rx: mpsc::Receiver<StepRequest>,
+    step_tx: mpsc::Sender<StepRequest>,
+    buffered_steps: Option<StepRequest>,
 }
 
 impl Inbox {
@@ -30,6 +36,7 @@ impl Inbox {
         let (page_tx, page_rx) = mpsc::channel(PAGES_MAX);
         let (request_tx, request_rx) = mpsc::channel(REQUESTS_MAX);
         let (settlement_tx, settlement_rx) = mpsc::channel(claimed_max * OVERDRAFT_MAX);
+        let (step_tx, step_rx) = mpsc::channel(STEP_REQUESTS_MAX);
         let inbox = Self {
             page_rx,
             buffered_page: None,
@@ -38,12 +45,34 @@ impl Inbox {
             settlement_rx,
             settlement_tx,
             settlements: Vec::new(),
+            step_rx,
+            step_tx,
+            buffered_steps: None,
         };
         (inbox, page_tx, request_tx)
     }
 
     pub(in crate::timeline) fn settlement_tx(&self) -> &mpsc::Sender<Settlement> {
         &self.settlement_tx
+    }
+
+    pub(in crate::timeline) fn step_sender(&self) -> StepSender {
+        StepSender::new(self.step_tx.clone())
+    }
+
+    pub(super) fn has_steps(&self) -> bool {
+        self.buffered_steps.is_some() || !self.step_rx.is_empty()
+    }
+
+    /// Returns the next run's steps without waiting.
+    pub(super) fn take_steps(&mut self) -> Option<StepRequest> {
+        self.buffered_steps.take().or_else(|| self.step_rx.try_recv().ok())
+    }
+
+    /// Refuses the steps that are waiting, and all later ones.
+    pub(super) fn close_steps(&mut self) {
+        self.step_rx.close();
+        while self.take_steps().is_some() {}
     }
 
     /// Returns `true` while the feed reader is running.
@@ -87,11 +116,12 @@ impl Inbox {
         std::mem::take(&mut self.settlements)
     }
 
-    /// Waits for any input and buffers it. At most one page and one request are buffered.
+    /// Waits for any input and buffers it. Except for settlements, at most one of each kind is buffered.
     pub(super) async fn recv_any(&mut self) {
         tokio::select! {
             biased;
             _ = self.settlement_rx.recv_many(&mut self.settlements, SETTLEMENTS_MAX) => {}
+            Some(steps) = self.step_rx.recv(), if self.buffered_steps.is_none() => self.buffered_steps = Some(steps),
             Some(page) = self.page_rx.recv(), if self.buffered_page.is_none() => self.buffered_page = Some(page),
             Some(request) = self.request_rx.recv(), if self.buffered_request.is_none() => {
                 self.buffered_request = Some(request);

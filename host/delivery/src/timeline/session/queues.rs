@@ -6,6 +6,7 @@ use forebay_core::model::destination::Destinations;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageEntry;
 use forebay_core::model::time::Timestamp;
+use forebay_store::UNSEQUENCED;
 
 use crate::publish::{ClaimedMessage, InFlightPermit, ShardPermits};
 use crate::timeline::claims::{Claims, PendingClaim};
@@ -87,7 +88,8 @@ impl Queues {
         now: Timestamp,
     ) -> Result<(), IndexError> {
         self.update(now, |batch, schedule, claims| {
-            for row in rows {
+            // Such a row was read by id. Its entry would look newer than the one that the feed is going to deliver.
+            for row in rows.iter().filter(|row| row.seq != UNSEQUENCED) {
                 let lane = schedule.assign_lane(batch, row, destinations);
                 claims.apply(batch, schedule, row, lane)?;
                 // The flow that saw the rate limit may have run on another host. An operator's reschedule is no throttle.

@@ -1,9 +1,11 @@
 //! Resolves attempts without a recorded outcome, from previous owners or from this session.
 
+use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
 use forebay_core::model::destination::Destinations;
-use forebay_store::{ShardLease, Store};
+use forebay_core::model::message::MessageEntry;
+use forebay_store::{ShardLease, Store, UNSEQUENCED};
 
 use super::queues::Queues;
 use super::time::{RETRY_DELAY, SessionClock, with_timeout};
@@ -57,11 +59,18 @@ impl<'s> Resolver<'s> {
         lease: ShardLease,
         now: Interval,
     ) -> Result<(), IndexError> {
-        let keys = queues.next_unresolved(recovery::ROWS_MAX as usize);
-        let ids: Vec<_> = keys.iter().map(|key| key.id).collect();
+        let mut keys = queues.next_unresolved(recovery::ROWS_MAX as usize);
+        let ids = Vec::from_iter(keys.iter().map(|key| key.id).collect::<BTreeSet<_>>());
+        let indexed: HashSet<_> = keys.iter().filter(|key| !key.is_direct()).map(|key| key.id).collect();
+        let claims = queues.claims();
         let request = async {
             let rows = self.store.witnessed_entries(&ids).await?;
-            recovery::recover_attempts(self.store, lease, destinations, rows, now).await
+            // A step that has joined the feed is no longer its direct claim's, and may be in flight under another.
+            let (own, others): (Vec<_>, Vec<_>) =
+                rows.into_iter().partition(|row| row.seq == UNSEQUENCED || indexed.contains(&row.id));
+            let is_unsent = |row: &MessageEntry| row.seq == UNSEQUENCED && claims.is_unsent(row.id);
+            Ok([recovery::recover_attempts(self.store, lease, destinations, own, now, is_unsent).await?, others]
+                .concat())
         };
         let rows = match with_timeout(request).await {
             Ok(rows) => rows,
@@ -70,6 +79,7 @@ impl<'s> Resolver<'s> {
                 return Ok(());
             }
         };
+        keys.retain(|key| !claims.may_commit_late(key, now.earliest) || rows.iter().any(|row| row.id == key.id));
         queues.update(clock.now(), |batch, schedule, claims| {
             claims.resolve(batch, schedule, &keys, &rows);
             Ok(())

@@ -61,6 +61,13 @@ impl WorkTimer {
         self.wakeup = Wakeup::Now;
     }
 
+    /// Fires the timer if its time has come.
+    pub(super) fn wake_if_due(&mut self, earliest: Timestamp) {
+        if matches!(self.wakeup, Wakeup::At(Some(at)) if at <= earliest) {
+            self.wake_now();
+        }
+    }
+
     /// Sets the next wakeup time, replacing the current one.
     pub(super) fn wake_at(&mut self, at: Option<Timestamp>) {
         self.wakeup = Wakeup::At(at);

@@ -16,6 +16,7 @@ use crate::publish::Settlement;
 use crate::timeline::feed::{PAGE_BYTES_MAX, PAGE_ROWS_MAX, PAGES_MAX, ROW_BYTES};
 use crate::timeline::keys::LaneNumber;
 use crate::timeline::lease::LeaseState;
+use crate::timeline::local_lanes::STEPS_MAX;
 use crate::timeline::recovery;
 use crate::timeline::request::{REQUESTS_MAX, ShardRequest};
 use crate::timeline::schedule::{self, TURN_BYTES, TURN_MESSAGES_MAX};
@@ -47,7 +48,7 @@ pub(in crate::timeline) fn plan(claimed_max: usize, queue_bytes: usize) -> Resul
     );
     let outcomes = Amount::from_records(claimed_max, size_of::<Settlement>());
     let control = recovery::ROWS_MAX as usize + RECONCILE_BATCH_MAX + RECONFIGURE_BATCH_MAX;
-    let control = amount(WorkClass::OutcomeAndControl, SETTLEMENTS_MAX + control);
+    let control = amount(WorkClass::OutcomeAndControl, SETTLEMENTS_MAX + 2 * STEPS_MAX + control);
     let outcomes = reserved(OUTCOME_WEIGHT, outcomes, control, STORE_TURN_TIME);
     // One page buffered in the inbox, plus those in the channel.
     let pages = Amount::from_records((1 + PAGES_MAX) * page, ROW_BYTES);
