@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use self::bindings::exports::forebay::connector::flow::Guest;
 use self::bindings::forebay::connector::{steps, types as wire};
-use crate::step::{Step, StepResult, drive};
+use crate::step::{Step, StepHost, StepResult, drive};
 use crate::{
     Connector, Context, Due, Event, Failure, Header, HttpRequest, HttpResponse, Message, Output, Read, Reading,
     StateChange, StepErrorKind, Timestamp, Trigger,
@@ -58,14 +58,24 @@ impl<C: Connector> Guest for Exported<C> {
     ) -> Result<wire::Output, wire::Failure> {
         install_panic_hook();
         let ctx = Context::new(event.into(), state, readings.into_iter().map(Reading::from).collect());
-        Ok(drive::<C>(&ctx, perform)?.into())
+        Ok(drive::<C>(&ctx, &mut ImportedSteps)?.into())
     }
 }
 
-fn perform(group: Vec<Step>) -> Vec<StepResult> {
-    let group: Vec<_> = group.into_iter().map(steps::Step::from).collect();
-    let results = steps::perform(&group).into_iter();
-    results.map(|result| result.map(HttpResponse::from).map_err(|error| (error.kind.into(), error.message))).collect()
+struct ImportedSteps;
+
+impl StepHost for ImportedSteps {
+    fn start(&mut self, step: Step) -> u32 {
+        steps::start(&step.into())
+    }
+
+    fn next(&mut self) -> (u32, StepResult) {
+        let steps::Completion { handle, outcome } = steps::next();
+        match outcome {
+            steps::Outcome::Response(response) => (handle, Ok(response.into())),
+            steps::Outcome::Error(error) => (handle, Err((error.kind.into(), error.message))),
+        }
+    }
 }
 
 /// Installs a hook that reports panic messages to the host, because the resulting trap carries none.

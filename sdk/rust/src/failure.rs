@@ -33,7 +33,7 @@ pub enum Failure {
     /// Send a step again. Created by [`Response::retry_after`](crate::Response::retry_after).
     #[non_exhaustive]
     RetryStep {
-        /// Position of the step in the flow.
+        /// Number of the step, in the order in which the flow started them.
         index: u32,
         /// Minimum delay.
         delay: Duration,

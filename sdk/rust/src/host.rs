@@ -90,6 +90,7 @@ pub mod clock {
     use crate::Timestamp;
 
     /// Returns the event's admission time or the timer's due time, and after a step, the time at which it finished.
+    /// It never goes backwards.
     pub fn now() -> Timestamp {
         #[cfg(target_arch = "wasm32")]
         return Timestamp::from_millis(super::wire::clock::now());

@@ -30,9 +30,11 @@
 //!
 //! # Execution model
 //!
-//! - Awaiting a [`Request`] is a *step*. The host stops the flow, sends the request and records the response. It then
-//!   runs the flow again from the start, answering finished steps from the record. Use [`join`] and its relatives to
-//!   send requests concurrently.
+//! - Awaiting a [`Request`] is a *step*. The host sends the request and records the response. After a restart or a long
+//!   wait, it may run the flow again from the start, answering finished steps from the record.
+//! - Steps complete one by one, in a recorded order. Use [`join`] and its relatives to await several,
+//!   [`future::select`] for a race, and [`stream`] for a pool.
+//! - The limits on fuel and time apply between two awaits, so a loop can make thousands of steps.
 //! - Messages, timers and state take effect together, when the flow returns `Ok`.
 //! - Each call has a fresh instance. Statics are reset, and a panic affects no other run.
 //! - [`clock`], [`random`] and [`config`] return the same values on every call.
@@ -52,7 +54,9 @@ mod step;
 pub mod testing;
 mod time;
 
-pub use futures_util::future::{join, join_all, try_join, try_join_all};
+pub use futures_util::future::{join, join_all, try_join};
+#[doc(no_inline)]
+pub use futures_util::{future, stream};
 
 pub use self::context::Context;
 pub use self::event::{Event, Header, Trigger};
@@ -60,7 +64,7 @@ pub use self::failure::Failure;
 pub use self::host::{clock, config, log, random};
 pub use self::output::{Due, Message, Output, StateChange, Timer};
 pub use self::reads::{HttpRequest, HttpResponse, Read, Reading};
-pub use self::step::{Destination, Request, Response, StepErrorKind, escape};
+pub use self::step::{Destination, Request, Response, StepErrorKind, escape, try_join_all};
 pub use self::time::Timestamp;
 
 /// The event-handling logic of a pack. The implementing type is never instantiated.

@@ -1,9 +1,10 @@
 //! Steps, and the executor that drives a flow through them.
 //!
-//! The flow is polled until it is idle. The requests that it is then waiting for go to the host as one group, and their
-//! results arrive together. The order of requests therefore never depends on which response came first.
+//! The flow is polled until it is idle. The requests that it is then waiting for are started, and it is polled again after
+//! each completion. The host repeats the completions in the same order on a replay, so the flow takes the same path.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -13,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{self, Poll, Wake, Waker};
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, TryStreamExt};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -24,6 +26,18 @@ use crate::{Connector, Context, Failure, Header, HttpRequest, HttpResponse, Outp
 pub fn escape(value: impl Display) -> String {
     const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
     utf8_percent_encode(&value.to_string(), RESERVED).to_string()
+}
+
+/// Awaits futures or [`Request`]s concurrently, and returns their results in order or the first error to occur.
+///
+/// Unlike its namesake in `futures`, it never holds an error back while other futures start steps. That would make
+/// [`Response::retry_after`] fail.
+pub async fn try_join_all<T, E>(
+    futures: impl IntoIterator<Item: IntoFuture<Output = Result<T, E>>>,
+) -> Result<Vec<T>, E> {
+    let numbered = futures.into_iter().enumerate().map(|(index, future)| async move { Ok((index, future.await?)) });
+    let results: BTreeMap<usize, T> = numbered.collect::<FuturesUnordered<_>>().try_collect().await?;
+    Ok(results.into_values().collect())
 }
 
 /// A client for a destination. The operator supplies its base URL and credential.
@@ -73,6 +87,8 @@ impl<'a> Destination<'a> {
 ///
 /// The host retries transport errors and the statuses 401, 429 and 5xx. Any other status outside 2xx is a
 /// [`Failure::Step`], unless it is [allowed](Self::allow).
+///
+/// Once the flow has waited with the request pending, dropping its future does not cancel it. The response is ignored.
 #[must_use = "a request is not sent unless it is awaited"]
 pub struct Request<'a> {
     queue: &'a StepQueue,
@@ -193,7 +209,7 @@ impl Response {
 
     /// Creates a failure that makes the host throttle the destination for `delay` and then send the request again.
     ///
-    /// Return it from the flow before awaiting another step.
+    /// Return it from the flow before any of its branches awaits a new request.
     pub fn retry_after(&self, delay: Duration, reason: impl Into<String>) -> Failure {
         Failure::RetryStep { index: self.index, delay, reason: reason.into() }
     }
@@ -224,6 +240,15 @@ pub(crate) struct Step {
 
 pub(crate) type StepResult = Result<HttpResponse, (StepErrorKind, String)>;
 
+/// The host's side of steps.
+pub(crate) trait StepHost {
+    /// Starts a step and returns its handle.
+    fn start(&mut self, step: Step) -> u32;
+
+    /// Waits until a step has ended, and returns its handle and result.
+    fn next(&mut self) -> (u32, StepResult);
+}
+
 /// Requests that have not gone to the host yet. One whose future was dropped is not sent.
 #[derive(Default)]
 pub(crate) struct StepQueue(RefCell<Vec<(Step, Weak<Slot>)>>);
@@ -243,15 +268,12 @@ impl Wake for Woken {
     }
 }
 
-/// Runs a flow to its end, passing each group of steps to `perform`.
-pub(crate) fn drive<C: Connector>(
-    ctx: &Context,
-    mut perform: impl FnMut(Vec<Step>) -> Vec<StepResult>,
-) -> Result<Output, Failure> {
+/// Runs a flow to its end.
+pub(crate) fn drive<C: Connector>(ctx: &Context, host: &mut impl StepHost) -> Result<Output, Failure> {
     let woken = Arc::new(Woken::default());
     let waker = Waker::from(Arc::clone(&woken));
     let mut flow = pin!(C::run(ctx));
-    let mut indices = 0..;
+    let mut outstanding = BTreeMap::new();
     loop {
         if let Poll::Ready(result) = flow.as_mut().poll(&mut task::Context::from_waker(&waker)) {
             return result.map(|()| ctx.output.take());
@@ -259,13 +281,15 @@ pub(crate) fn drive<C: Connector>(
         if woken.0.swap(false, Ordering::Relaxed) {
             continue;
         }
-        let awaited = ctx.steps.0.take().into_iter().filter_map(|(step, slot)| Some((step, slot.upgrade()?)));
-        let (steps, slots): (Vec<_>, Vec<_>) = awaited.unzip();
-        if steps.is_empty() {
+        for (step, slot) in ctx.steps.0.borrow_mut().drain(..).filter(|(_, slot)| slot.strong_count() > 0) {
+            outstanding.insert(host.start(step), slot);
+        }
+        if outstanding.is_empty() {
             return Err(Failure::reject("the flow awaits something other than a step; use a timer to wait"));
         }
-        for ((slot, result), index) in slots.iter().zip(perform(steps)).zip(&mut indices) {
-            slot.result.set(Some((index, result)));
+        let (handle, result) = host.next();
+        if let Some(slot) = outstanding.remove(&handle).and_then(|slot| slot.upgrade()) {
+            slot.result.set(Some((handle, result)));
             if let Some(waker) = slot.waker.take() {
                 waker.wake();
             }
@@ -275,9 +299,11 @@ pub(crate) fn drive<C: Connector>(
 
 #[cfg(test)]
 mod tests {
+    use futures_util::{FutureExt, StreamExt};
+
     use super::*;
     use crate::testing::{TestHost, event};
-    use crate::try_join_all;
+    use crate::{clock, future, stream};
 
     /// Runs as many concurrent chains of two requests as the body says.
     struct Chains;
@@ -296,28 +322,82 @@ mod tests {
         }
     }
 
-    #[test]
-    fn concurrent_chains_advance_in_groups() {
-        // Above 30 futures, `try_join_all` polls only those that were woken.
-        for count in [2, 100] {
-            let mut groups = Vec::new();
-            let ctx = Context::new(event(&[], count.to_string()), None, Vec::new());
-            let perform = |steps: Vec<Step>| {
-                groups.push(steps.len());
-                vec![Ok(HttpResponse::json_body(200, &"x").unwrap()); steps.len()]
-            };
-            drive::<Chains>(&ctx, perform).unwrap();
-            assert_eq!(groups, [count, count]);
+    /// Races two requests, drops a third before it is sent, and makes another while the loser is outstanding.
+    struct Race;
+
+    impl Connector for Race {
+        async fn run(ctx: &Context) -> Result<(), Failure> {
+            let api = ctx.destination("api");
+            assert!(api.get("/dropped").send().now_or_never().is_none());
+            let race = future::select(api.get("/a").into_future(), api.get("/b").into_future());
+            let winner = race.await.factor_first().0?.json::<String>()?;
+            let last = api.get(format!("/after/{winner}")).await?.json::<String>()?;
+            ctx.note(format!("{last} {}", clock::now().as_millis() - ctx.event().received_at.as_millis()));
+            Ok(())
         }
+    }
+
+    /// Makes four requests, two at a time. Its note lists the responses in the order of their arrival.
+    struct Pool;
+
+    impl Connector for Pool {
+        async fn run(ctx: &Context) -> Result<(), Failure> {
+            let get = async |_| ctx.destination("api").get("").await?.json::<String>();
+            ctx.note(stream::iter(0..4).map(get).buffer_unordered(2).try_collect::<String>().await?);
+            Ok(())
+        }
+    }
+
+    /// Returns a host that gives these responses, each after its number of milliseconds.
+    fn host(responses: &[(&str, u64)]) -> TestHost {
+        responses.iter().fold(TestHost::new(), |host, (body, millis)| {
+            host.respond("api", 200, body).after(Duration::from_millis(*millis))
+        })
+    }
+
+    fn paths(host: &TestHost) -> Vec<&str> {
+        host.requests().iter().map(|(_, request)| request.path.as_str()).collect()
+    }
+
+    fn note<C: Connector>(host: &mut TestHost) -> String {
+        host.flow::<C>(&event(&[], "")).unwrap().unwrap().note.unwrap()
+    }
+
+    #[test]
+    fn concurrent_chains_advance_independently() {
+        let mut host = host(&[("slow", 9), ("fast", 1), ("", 0), ("", 0)]);
+        host.flow::<Chains>(&event(&[], "2")).unwrap();
+        assert_eq!(paths(&host), ["/first?n=0", "/first?n=1", "/second?q=fast", "/second?q=slow"]);
+    }
+
+    // STP-12
+    #[test]
+    fn race_goes_to_the_first_response_and_ignores_the_other() {
+        let mut host = host(&[("a", 5), ("b", 2), ("last", 10)]);
+        assert_eq!(note::<Race>(&mut host), "last 12");
+        assert_eq!(paths(&host), ["/a", "/b", "/after/b"]);
+    }
+
+    // STP-12
+    #[test]
+    fn pool_refills_as_soon_as_a_step_completes() {
+        assert_eq!(note::<Pool>(&mut host(&[("a", 5), ("b", 2), ("c", 2), ("d", 2)])), "bcad");
     }
 
     #[test]
     fn retried_step_takes_the_next_response() {
-        let mut host =
-            TestHost::new().respond("api", 200, &"busy").respond("api", 200, &"a&b").respond("api", 404, &());
+        let mut host = host(&[("busy", 0), ("a&b", 0)]).respond("api", 404, &());
         host.flow::<Chains>(&event(&[], "1")).unwrap();
-        let paths: Vec<_> = host.requests().iter().map(|(_, request)| &request.path).collect();
-        assert_eq!(paths, ["/first?n=0", "/first?n=0", "/second?q=a%26b"]);
+        assert_eq!(paths(&host), ["/first?n=0", "/first?n=0", "/second?q=a%26b"]);
+    }
+
+    #[test]
+    fn retry_in_a_large_join_is_returned_before_other_chains_go_on() {
+        let mut responses = [("x", 1); 201];
+        responses[99] = ("busy", 0);
+        let mut host = host(&responses);
+        host.flow::<Chains>(&event(&[], "100")).unwrap();
+        assert_eq!(paths(&host)[99..102], ["/first?n=99", "/first?n=99", "/second?q=x"]);
     }
 
     #[test]

@@ -1,14 +1,14 @@
 //! Helpers for testing a connector natively: build an [`event`] and run it with a [`TestHost`] in a plain `#[test]`.
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::log::Level;
-use crate::step::{Step, StepResult, drive};
+use crate::step::{Step, StepHost, StepResult, drive};
 use crate::{
     Connector, Context, Due, Event, Failure, Header, HttpRequest, HttpResponse, Output, Read, Reading, StateChange,
     StepErrorKind, Timestamp, Trigger,
@@ -40,10 +40,29 @@ pub struct TestHost {
     imports: Imports,
     records: HashMap<(String, String), Vec<u8>>,
     provider: Option<Provider>,
-    responses: HashMap<String, VecDeque<StepResult>>,
+    responses: VecDeque<QueuedResponse>,
     requests: Vec<(String, HttpRequest)>,
     state: Option<Vec<u8>>,
     timers: BTreeMap<String, (Timestamp, Event)>,
+}
+
+#[derive(Debug, Clone)]
+struct QueuedResponse {
+    destination: String,
+    result: StepResult,
+    latency: Duration,
+}
+
+/// The steps of one flow, which is replayed whenever it retries one.
+struct Journal<'a> {
+    host: &'a mut TestHost,
+    /// Results and their times of arrival, by handle.
+    finished: HashMap<u32, (StepResult, Timestamp)>,
+    /// The time of the latest retry. Nothing is sent earlier.
+    retried_at: Timestamp,
+    started: u32,
+    /// Times of arrival and handles of the steps that have not completed.
+    outstanding: BTreeSet<(Timestamp, u32)>,
 }
 
 /// The state behind [`crate::config`], [`crate::clock`], [`crate::random`] and [`crate::log`].
@@ -94,7 +113,23 @@ impl TestHost {
     /// Queues any result for the next step to `destination`.
     pub fn respond_with(mut self, destination: &str, result: Result<HttpResponse, StepErrorKind>) -> Self {
         let result = result.map_err(|kind| (kind, format!("{kind:?}")));
-        self.responses.entry(destination.to_owned()).or_default().push_back(result);
+        self.responses.push_back(QueuedResponse {
+            destination: destination.to_owned(),
+            result,
+            latency: Duration::ZERO,
+        });
+        self
+    }
+
+    /// Makes the result that was queued last arrive `latency` after its request, and advances the clock accordingly.
+    ///
+    /// This decides races. Steps whose results arrive at the same time complete in the order in which they started.
+    ///
+    /// # Panics
+    ///
+    /// Panics if no result is queued.
+    pub fn after(mut self, latency: Duration) -> Self {
+        self.responses.back_mut().expect("`after` should follow `respond`").latency = latency;
         self
     }
 
@@ -124,6 +159,7 @@ impl TestHost {
         let result = self.execute::<C>(event);
         self.imports = HOST.take();
         let output = result?;
+        let now = self.imports.now.unwrap_or(now);
         match &output.state {
             StateChange::Keep => {}
             StateChange::Set(state) => self.state = Some(state.clone()),
@@ -151,10 +187,10 @@ impl TestHost {
             && due <= end
         {
             self.timers.remove(&name);
-            self.imports.now = Some(due);
+            self.imports.now = self.imports.now.max(Some(due));
             outputs.extend(self.flow::<C>(&event)?);
         }
-        self.imports.now = Some(end);
+        self.imports.now = self.imports.now.max(Some(end));
         Ok(outputs)
     }
 
@@ -162,27 +198,53 @@ impl TestHost {
         HOST.set(self.imports.clone());
         let reads = C::prepare(&Context::new(event.clone(), self.state.clone(), Vec::new()))?;
         let readings = resolve_reads::<C>(reads, self.records.clone(), self.provider)?;
+        let (state, retried_at) = (self.state.clone(), now());
         let imports = HOST.take();
-        let mut journal = HashMap::new();
+        let mut journal =
+            Journal { host: self, finished: HashMap::new(), retried_at, started: 0, outstanding: BTreeSet::new() };
         loop {
             HOST.set(imports.clone());
-            let ctx = Context::new(event.clone(), self.state.clone(), readings.clone());
-            let mut indices = 0..;
-            let result = drive::<C>(&ctx, |steps| {
-                let steps = steps.into_iter().zip(&mut indices);
-                steps.map(|(step, index)| journal.entry(index).or_insert_with(|| self.answer(step)).clone()).collect()
-            });
+            let result = drive::<C>(&Context::new(event.clone(), state.clone(), readings.clone()), &mut journal);
             let Err(Failure::RetryStep { index, .. }) = result else { return result };
-            journal.remove(&index);
+            journal.retry(index);
         }
     }
 
-    fn answer(&mut self, Step { destination, request, .. }: Step) -> StepResult {
-        let Some(result) = self.responses.get_mut(&destination).and_then(VecDeque::pop_front) else {
+    fn answer(&mut self, Step { destination, request, .. }: Step) -> QueuedResponse {
+        let Some(index) = self.responses.iter().position(|response| response.destination == destination) else {
             panic!("no response is queued for {} {} to `{destination}`", request.method, request.path)
         };
         self.requests.push((destination, request));
-        result
+        self.responses.remove(index).expect("the index was just found")
+    }
+}
+
+impl Journal<'_> {
+    /// Forgets the result of a step, and prepares a replay.
+    fn retry(&mut self, handle: u32) {
+        self.finished.remove(&handle);
+        self.retried_at = now();
+        self.started = 0;
+        self.outstanding.clear();
+    }
+}
+
+impl StepHost for Journal<'_> {
+    fn start(&mut self, step: Step) -> u32 {
+        let handle = self.started;
+        self.started += 1;
+        let (_, at) = self.finished.entry(handle).or_insert_with(|| {
+            let QueuedResponse { result, latency, .. } = self.host.answer(step);
+            (result, now().max(self.retried_at) + latency)
+        });
+        self.outstanding.insert((*at, handle));
+        handle
+    }
+
+    fn next(&mut self) -> (u32, StepResult) {
+        let (at, handle) = self.outstanding.pop_first().expect("a flow waits only if a step is outstanding");
+        HOST.with_borrow_mut(|host| host.now = host.now.max(Some(at)));
+        (handle, self.finished[&handle].0.clone())
     }
 }
 

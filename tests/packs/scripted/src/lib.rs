@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forebay_sdk::{Connector, Context, Failure, Message, StepErrorKind, Trigger, clock, config, random, try_join_all};
+use forebay_sdk::stream::{self, StreamExt, TryStreamExt};
+use forebay_sdk::{
+    Connector, Context, Failure, Message, StepErrorKind, Trigger, clock, config, future, random, try_join_all,
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -22,6 +25,13 @@ struct Script {
 enum Op {
     Call(Call),
     Join(Vec<Call>),
+    /// Keeps the first result.
+    Race(Vec<Call>),
+    /// Makes `width` calls at a time, and keeps the results in the order of their completion.
+    Pool {
+        width: usize,
+        calls: Vec<Call>,
+    },
     Forever(Call),
     GetState,
     SetState(String),
@@ -70,6 +80,15 @@ impl Connector for Scripted {
                 Op::Join(calls) => {
                     let joined = try_join_all(calls.iter().map(|call| call.send(ctx, &results))).await?;
                     results.extend(joined);
+                }
+                Op::Race(calls) => {
+                    let first = future::select_all(calls.iter().map(|call| Box::pin(call.send(ctx, &results)))).await.0;
+                    results.push(first?);
+                }
+                Op::Pool { width, calls } => {
+                    let pool = stream::iter(&calls).map(|call| call.send(ctx, &results)).buffer_unordered(width);
+                    let completed: Vec<_> = pool.try_collect().await?;
+                    results.extend(completed);
                 }
                 Op::Forever(call) => loop {
                     call.send(ctx, &results).await?;
