@@ -61,7 +61,10 @@ pub(super) fn classify(error: &wasmtime::Error, state: &CallState, limits: &Gues
 
 /// Returns a deadline failure. `stack` is the guest's backtrace, or empty if the guest was not running.
 pub(super) fn deadline(limits: &GuestLimits, stack: &str) -> Failure {
-    let message = format!("flow timed out after {} ms{stack}", limits.deadline.as_millis());
+    let message = format!(
+        "flow timed out after {} ms{stack}: reduce the work or raise `limits.deadline_ms`",
+        limits.deadline.as_millis()
+    );
     Failure::new(FailureClass::Deadline, message)
 }
 

@@ -34,7 +34,7 @@ const STEP_OVERHEAD_BYTES: u64 = 64;
 const HEADER_OVERHEAD_BYTES: u64 = 32;
 /// Resident memory of an instance besides its linear memory: the used part of its stack, its tables, wasmtime's
 /// metadata and the kernel's page tables.
-const INSTANCE_OVERHEAD_BYTES: u64 = 96 * 1024;
+const INSTANCE_OVERHEAD_BYTES: u64 = 80 * 1024;
 
 /// The steps of a call of `run`, as the store knows them.
 pub(super) struct StepState {
@@ -177,6 +177,7 @@ impl Instance for Guest {
         self.permits = None;
     }
 
+    /// Counts all of the linear memory, because resetting a pool slot makes even its untouched pages resident.
     fn memory_bytes(&self) -> u64 {
         self.linear_memory_bytes + self.argument_bytes + INSTANCE_OVERHEAD_BYTES
     }

@@ -57,6 +57,7 @@ pub trait Instance: Send {
     /// Releases the permits of a running call until the next [`Self::resume`].
     ///
     /// The caller must keep the number of parked instances within [`GuestOptions::parked_max`](crate::GuestOptions).
+    /// An instance counts as parked until it is dropped or has its permits again, for which `resume` may have to wait.
     fn park(&mut self);
 
     /// Returns the memory that the instance occupies, in bytes.

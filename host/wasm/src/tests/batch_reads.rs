@@ -74,7 +74,9 @@ async fn batch_read_round_trip() {
     let name = &reader(&generation).name;
     let reading = |key: &str, value| Reading { reader: name.clone(), key: key.to_owned(), value };
     let readings = [reading("a", Some(Bytes::from_static(b"1"))), reading("b", None)];
-    let output = completed(generation.run(Invocation::new(&event, 1), &readings, far_deadline()).await.unwrap());
+    let output = completed(
+        run_without_journal(&generation, Invocation::new(&event, 1), &readings, far_deadline()).await.unwrap(),
+    );
     assert_eq!(output.note.as_deref(), Some("a=1, b not found"));
 }
 
@@ -193,12 +195,15 @@ async fn dry_run_uses_only_recorded_reads() {
     let value = Some(Bytes::from_static(b"1"));
     let reading = Reading { reader: reader(&generation).name, key: "a".to_owned(), value };
     let recording = RecordedReads::Retained(vec![reading]);
-    let first = generation.dry_run(Invocation::new(&event, 1), &recording, far_deadline()).await.outcome;
-    assert_eq!(generation.dry_run(Invocation::new(&event, 1), &recording, far_deadline()).await.outcome, first);
+    let first = generation.dry_run(Invocation::new(&event, 1), &recording, &Vec::new(), LONG_TIMEOUT).await.outcome;
+    assert_eq!(
+        generation.dry_run(Invocation::new(&event, 1), &recording, &Vec::new(), LONG_TIMEOUT).await.outcome,
+        first
+    );
     let Ok(RunOutcome::Completed(output)) = &first else { panic!("{first:?}") };
     assert_eq!(output.note.as_deref(), Some("a=1"));
     for missing in [RecordedReads::NONE, RecordedReads::TooLarge { count: 1, bytes: 1 << 20 }] {
-        let outcome = generation.dry_run(Invocation::new(&event, 1), &missing, far_deadline()).await.outcome;
+        let outcome = generation.dry_run(Invocation::new(&event, 1), &missing, &Vec::new(), LONG_TIMEOUT).await.outcome;
         assert!(matches!(&outcome, Err(failure) if failure.class == FailureClass::ReadRejected), "{outcome:?}");
     }
 }

@@ -1,13 +1,12 @@
 //! Tests with the `hostile` example pack. Each misbehavior must produce the right failure class and a useful message,
 //! without affecting other calls.
 
-use std::io::Write;
-
 use expect_test::{Expect, expect};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::DueAction;
 use serde_json::{Value, json};
 
+use super::steps::TestFlow;
 use super::*;
 
 fn hostile_event(behavior: serde_json::Value) -> Event {
@@ -122,28 +121,11 @@ async fn output_size_is_checked_before_copying() {
 // GST-3
 #[tokio::test(flavor = "current_thread")]
 async fn log_flood_is_truncated_and_counted() {
-    #[derive(Clone, Default)]
-    struct Captured(Arc<Mutex<Vec<u8>>>);
-    impl Write for Captured {
-        fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-            self.0.lock().extend_from_slice(bytes);
-            Ok(bytes.len())
-        }
-        fn flush(&mut self) -> std::io::Result<()> {
-            Ok(())
-        }
-    }
     let engine = TestEngine::start();
     let generation = engine.load("hostile", |_| ()).await;
-    let captured = Captured::default();
-    let writer = captured.clone();
-    let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone()).finish();
-    let guard = tracing::subscriber::set_default(subscriber);
-    let output =
-        run_flow(&generation, &hostile_event(json!({ "do": "log", "lines": 1_000, "bytes": 1_000_000 }))).await;
-    drop(guard);
+    let flood = hostile_event(json!({ "do": "log", "lines": 1_000, "bytes": 1_000_000 }));
+    let (output, text) = capture_log(run_flow(&generation, &flood)).await;
     assert_eq!(output.unwrap().unwrap().note.as_deref(), Some("logged"));
-    let text = String::from_utf8(captured.0.lock().clone()).unwrap();
     assert!(text.len() < 8 * 1024, "{} bytes", text.len());
     assert!(text.contains("guest log output truncated") && text.contains("lines=1000 bytes=999995904"), "{text}");
 }
@@ -246,7 +228,7 @@ async fn timers_run_under_call_limits() {
             due_at: Timestamp::from_millis(1_800_000_000_000),
         };
         let invocation = Invocation { timer: Some(&action), ..Invocation::new(&event, 3) };
-        generation.run(invocation, &[], deadline(LONG_TIMEOUT)).await.map(completed)
+        run_without_journal(&generation, invocation, &[], deadline(LONG_TIMEOUT)).await.map(completed)
     };
     let output = apply(json!({ "do": "until", "attempt": 3 })).await.unwrap();
     assert_eq!(output.note.as_deref(), Some("attempt 3"));
@@ -268,7 +250,7 @@ async fn randomness_is_deterministic_per_event() {
     let first = run_flow(&generation, &random_event).await.unwrap();
     assert_eq!(run_flow(&generation, &random_event).await.unwrap(), first);
     let deadline = deadline(LONG_TIMEOUT);
-    let retried = generation.run(Invocation::new(&random_event, 7), &[], deadline).await.unwrap();
+    let retried = run_without_journal(&generation, Invocation::new(&random_event, 7), &[], deadline).await.unwrap();
     assert_eq!(Some(completed(retried)), first);
     random_event.id = EventId::from_bytes([9; 16]);
     let other = run_flow(&generation, &random_event).await.unwrap();
@@ -342,6 +324,11 @@ async fn falls_back_to_on_demand_allocation() {
     let note = hostile_event(json!({ "do": "note", "text": "fine" }));
     assert!(run_flow(&generation, &note).await.is_ok());
     assert_eq!(failure(&generation, json!({ "do": "allocate" })).await.class, FailureClass::Memory);
+
+    let scripted = engine.load("scripted", |_| ()).await;
+    let mut flow = TestFlow::scripted(&scripted, json!([{ "call": {} }]));
+    let mut run = flow.start().await;
+    assert_eq!(completed(flow.complete(&mut run, 0, "").await.unwrap()).steps, 1);
 }
 
 // GST-1

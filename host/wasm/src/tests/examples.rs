@@ -53,7 +53,8 @@ async fn unhandled_event_is_ignored_with_reason() {
     let engine = TestEngine::start();
     let generation = engine.load("github", |_| ()).await;
     let star = event("github", &[("x-github-event", "star")], "{}");
-    let outcome = generation.run(Invocation::new(&star, 1), &[], deadline(LONG_TIMEOUT)).await.unwrap();
+    let outcome =
+        run_without_journal(&generation, Invocation::new(&star, 1), &[], deadline(LONG_TIMEOUT)).await.unwrap();
     assert_eq!(outcome, RunOutcome::Ignored { reason: "`star` is not handled".to_owned() });
 }
 

@@ -13,19 +13,19 @@ use super::*;
 #[derive(Clone, Copy)]
 pub(super) struct WatGuest {
     /// Import declarations.
-    imports: &'static str,
+    pub(super) imports: &'static str,
     /// Memory declaration.
-    memory: &'static str,
+    pub(super) memory: &'static str,
     /// Additional functions, tables, globals or a `(start ..)`.
-    extra: &'static str,
+    pub(super) extra: &'static str,
     /// Body of `cabi_realloc`, which the host calls to allocate arguments.
-    realloc: &'static str,
+    pub(super) realloc: &'static str,
     /// Body of `prepare`. Returns a pointer to the result.
-    prepare: &'static str,
+    pub(super) prepare: &'static str,
     /// Body of `run`. Returns a pointer to the result.
-    run: &'static str,
+    pub(super) run: &'static str,
     /// Body of the post-return function of `run`.
-    post_return: &'static str,
+    pub(super) post_return: &'static str,
 }
 
 /// Bump allocator that starts at 64 KiB.
@@ -91,7 +91,7 @@ impl WatGuest {
     }
 
     /// Runs an event, then checks that a healthy pack still works in the same pool slot.
-    async fn outcome(&self) -> Result<Option<FlowOutput>, Failure> {
+    pub(super) async fn outcome(&self) -> Result<Option<FlowOutput>, Failure> {
         let engine = TestEngine::with_instances(1);
         let generation = self.load(&engine).await.unwrap();
         let outcome = run_flow(&generation, &event("hostile", &[("x", "y")], "{}")).await;
@@ -101,7 +101,7 @@ impl WatGuest {
         outcome
     }
 
-    async fn assert_fails(&self, class: FailureClass, expected: Expect) {
+    pub(super) async fn assert_fails(&self, class: FailureClass, expected: Expect) {
         let failure = self.outcome().await.unwrap_err();
         assert_eq!(failure.class, class, "{failure}");
         expected.assert_eq(&failure.message);

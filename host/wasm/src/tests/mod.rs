@@ -6,18 +6,23 @@ mod calls;
 mod examples;
 mod hostile;
 mod packages;
+mod segments;
 mod steps;
 mod typescript;
 mod validation;
 
+use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::{EventId, ReceiptId};
+use forebay_core::model::journal::{Cursor, Origin};
+use forebay_core::model::reading::Reading;
 use forebay_platform::env::{Env, deadline};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::*;
 use crate::testing::{example, target_directory};
@@ -59,6 +64,7 @@ fn options(cache: PathBuf) -> GuestOptions {
     GuestOptions {
         cache_dir: cache,
         instances_max: 4,
+        parked_max: 4,
         long_calls_max: 1,
         memory_bytes_max: 512 * 1024 * 1024,
         compilation_timeout: 10 * LONG_TIMEOUT,
@@ -103,10 +109,48 @@ async fn run_flow_with_timeout(
     let deadline = deadline(timeout);
     let invocation = Invocation::new(event, 1);
     generation.prepare(invocation, deadline).await?;
-    Ok(match generation.run(invocation, &[], deadline).await? {
+    Ok(match run_without_journal(generation, invocation, &[], deadline).await? {
         RunOutcome::Ignored { .. } => None,
         outcome => Some(completed(outcome)),
     })
+}
+
+/// Calls `run` until it ends or must suspend.
+async fn run_without_journal(
+    generation: &LoadedGeneration,
+    invocation: Invocation<'_>,
+    readings: &[Reading],
+    deadline: Instant,
+) -> Outcome {
+    let first = generation.run(invocation, readings, deadline).await;
+    let mut run = Run::new(Cursor::new(Origin::Own, Vec::new()), first, generation.manifest().limits);
+    run.advance(&Vec::new()).await;
+    outcome(&run)
+}
+
+fn outcome(run: &Run) -> Outcome {
+    run.outcome().cloned().unwrap_or(Ok(RunOutcome::Unanswered))
+}
+
+/// Returns the result of `future` and what this thread logs meanwhile.
+async fn capture_log<T>(future: impl Future<Output = T>) -> (T, String) {
+    #[derive(Clone, Default)]
+    struct Captured(Arc<Mutex<Vec<u8>>>);
+    impl Write for Captured {
+        fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+            self.0.lock().extend_from_slice(bytes);
+            Ok(bytes.len())
+        }
+        fn flush(&mut self) -> std::io::Result<()> {
+            Ok(())
+        }
+    }
+    let captured = Captured::default();
+    let writer = captured.clone();
+    let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone()).finish();
+    let _guard = tracing::subscriber::set_default(subscriber);
+    let result = future.await;
+    (result, String::from_utf8(captured.0.lock().clone()).unwrap())
 }
 
 fn completed(outcome: RunOutcome) -> FlowOutput {

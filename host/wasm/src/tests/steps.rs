@@ -1,5 +1,8 @@
 //! Tests of steps, state and timers with the `scripted` example pack.
 
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::journal::{Step, StepContext};
+use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::step::StepResponse;
 use serde_json::{Value, json};
 
@@ -9,30 +12,84 @@ use super::*;
 pub(super) struct TestFlow<'a> {
     pub(super) generation: &'a LoadedGeneration,
     pub(super) event: Event,
-    pub(super) journal: Vec<JournalEntry>,
+    pub(super) journal: Vec<Step>,
+    origin: Origin,
+    /// The time of the latest response.
+    now: Timestamp,
 }
 
 impl<'a> TestFlow<'a> {
-    fn scripted(generation: &'a LoadedGeneration, ops: Value) -> Self {
-        Self { generation, event: event("scripted", &[], json!({ "ops": ops }).to_string()), journal: Vec::new() }
+    pub(super) fn new(generation: &'a LoadedGeneration, event: Event) -> Self {
+        Self { generation, now: event.received_at, event, journal: Vec::new(), origin: Origin::Own }
+    }
+
+    pub(super) fn scripted(generation: &'a LoadedGeneration, ops: Value) -> Self {
+        Self::new(generation, event("scripted", &[], json!({ "ops": ops }).to_string()))
+    }
+
+    /// Executes the flow in a new instance, as far as its journal allows.
+    pub(super) async fn replay(&self) -> Run {
+        let cursor = Cursor::new(self.origin, self.journal.page(0).await.unwrap());
+        let invocation = Invocation { is_replay: cursor.replaying().is_some(), ..Invocation::new(&self.event, 1) };
+        let first = self.generation.run(invocation, &[], deadline(LONG_TIMEOUT)).await;
+        let mut run = Run::new(cursor, first, self.generation.manifest().limits);
+        run.advance(&self.journal).await;
+        run
     }
 
     pub(super) async fn run(&self) -> Outcome {
-        let invocation = Invocation { journal: &self.journal, ..Invocation::new(&self.event, 1) };
-        self.generation.run(invocation, &[], deadline(LONG_TIMEOUT)).await
+        outcome(&self.replay().await)
     }
 
-    /// Answers the awaited steps with `body`, one second apart, and returns their paths.
+    /// Replays the flow, stores its new steps and parks it.
+    pub(super) async fn start(&mut self) -> Run {
+        let mut run = self.replay().await;
+        assert_eq!(run.outcome(), None);
+        self.store(&mut run);
+        run
+    }
+
+    /// Answers one step of a parked run, which continues until it ends or is parked again.
+    pub(super) async fn complete(&mut self, run: &mut Run, number: u32, body: &'static str) -> Outcome {
+        self.respond(number, body);
+        let (response, at) = self.journal[number as usize].finished.clone().unwrap();
+        run.cursor.finish(number, response, at);
+        run.advance(&self.journal).await;
+        self.store(run);
+        outcome(run)
+    }
+
+    /// Replays the flow, answers all steps that it awaits with `body`, and returns their paths.
     pub(super) async fn answer(&mut self, body: &'static str) -> Vec<String> {
-        let outcome = self.run().await;
-        let Ok(RunOutcome::Suspended { first, steps }) = outcome else { panic!("{outcome:?}") };
-        self.journal.truncate(first as usize);
-        for request in steps.iter().cloned() {
-            let outcome = Ok(StepResponse { status: 200, headers: Vec::new(), body: body.into() });
-            let finished_at = self.event.received_at + Duration::from_secs(self.journal.len() as u64 + 1);
-            self.journal.push(JournalEntry { request, outcome, finished_at, inherited: false });
-        }
-        steps.into_iter().map(|request| request.path).collect()
+        self.start().await;
+        let outstanding = self.journal.iter().filter(|step| step.finished.is_none());
+        let (numbers, paths): (Vec<_>, _) = outstanding.map(|step| (step.number, step.request.path.clone())).unzip();
+        numbers.into_iter().for_each(|number| self.respond(number, body));
+        paths
+    }
+
+    /// Records a response that arrives one second after the previous one.
+    fn respond(&mut self, number: u32, body: &'static str) {
+        self.now = self.now + Duration::from_secs(1);
+        let response = StepResponse { status: 200, headers: Vec::new(), body: body.into() };
+        self.journal[number as usize].finished = Some((Ok(response), self.now));
+    }
+
+    fn store(&mut self, run: &mut Run) {
+        let work_item = WorkItemId::from_bytes([3; 16]);
+        let context = StepContext { work_item, expire_at: Timestamp::MAX, response_bytes_max: 1_024, now: self.now };
+        let (update, _) = match run.outcome() {
+            Some(_) => run.cursor.completion(context).unwrap(),
+            None => run.cursor.suspension(context),
+        };
+        update.apply(&mut self.journal);
+        run.cursor.confirm(&update);
+        run.park();
+        self.origin = Origin::Own;
+    }
+
+    fn paths(&self) -> Vec<&str> {
+        self.journal.iter().map(|step| step.request.path.as_str()).collect()
     }
 
     pub(super) async fn assert_fails(&self, expected: &str) {
@@ -58,6 +115,85 @@ async fn flow_resumes_with_the_same_clock_and_randomness() {
     assert_eq!((output.state, output.steps), (StateChange::Set(r#""1""#.into()), 3));
 }
 
+// STP-12
+#[tokio::test]
+async fn race_goes_to_the_first_completion_on_every_replay() {
+    let generation = TestEngine::start().load("scripted", |_| ()).await;
+    let race = json!({ "race": [{ "path": "/a" }, { "path": "/b" }] });
+    let mut flow = TestFlow::scripted(&generation, json!([race, call("/{last}/{now}"), call("/{now}")]));
+    let mut run = flow.start().await;
+    flow.complete(&mut run, 1, "b").await.unwrap();
+    // Hosts with slow clocks record the others. That neither changes the winner nor turns the guest's clock back.
+    flow.now = flow.now - Duration::from_secs(60);
+    assert_eq!(flow.complete(&mut run, 0, "a").await, Ok(RunOutcome::Unanswered));
+    flow.complete(&mut run, 2, "c").await.unwrap();
+    let resident = flow.complete(&mut run, 3, "d").await;
+    assert_eq!(flow.paths(), ["/a", "/b", "/b/1700000001000", "/1700000001000"]);
+    assert_eq!(flow.run().await, resident);
+    assert_eq!(completed(resident.unwrap()).note.unwrap(), r#"["200 b","200 c","200 d"]"#);
+}
+
+// STP-12
+#[tokio::test]
+async fn pool_starts_a_step_for_each_completion() {
+    let generation = TestEngine::start().load("scripted", |_| ()).await;
+    let mut flow = TestFlow::scripted(&generation, json!([{ "pool": { "width": 2, "calls": [{}, {}, {}, {}] } }]));
+    let mut run = flow.start().await;
+    assert_eq!(flow.journal.len(), 2);
+    for (number, body, started) in [(1, "b", 3), (2, "c", 4), (0, "a", 4), (3, "d", 4)] {
+        flow.complete(&mut run, number, body).await.unwrap();
+        assert_eq!(flow.journal.len(), started);
+        assert_eq!(flow.run().await, outcome(&run));
+    }
+    assert_eq!(completed(outcome(&run).unwrap()).note.unwrap(), r#"["200 b","200 c","200 a","200 d"]"#);
+}
+
+// STP-13
+#[tokio::test]
+async fn fuel_and_memory_per_step_are_constant() {
+    const STEPS: u32 = 1_000;
+    // Enough for a few steps only, so the loop and its replay both need fresh fuel at each await.
+    let limit = |manifest: &mut Manifest| (manifest.limits.fuel, manifest.limits.steps) = (1_000_000, u32::MAX);
+    let generation = TestEngine::start().load("scripted", limit).await;
+    let mut flow = TestFlow::scripted(&generation, json!([{ "forever": {} }]));
+    let mut run = flow.start().await;
+    let mut samples = Vec::new();
+    for number in 0..3 * STEPS {
+        assert_eq!(flow.complete(&mut run, number, "ok").await, Ok(RunOutcome::Unanswered));
+        samples.extend((number % STEPS == STEPS - 1).then(|| (run.fuel, run.memory_bytes())));
+    }
+    let (early, late) = (samples[1].0 - samples[0].0, samples[2].0 - samples[1].0);
+    assert!(early.abs_diff(late) < early / 100, "{samples:?}");
+    assert_eq!(samples[0].1, samples[2].1);
+    assert_eq!(flow.replay().await.fuel, run.fuel);
+    let invocation = Invocation::new(&flow.event, 1);
+    let dry_run = generation.dry_run(invocation, &RecordedReads::NONE, &flow.journal, LONG_TIMEOUT).await;
+    assert_eq!((dry_run.outcome, dry_run.fuel), (Ok(RunOutcome::Unanswered), run.fuel));
+}
+
+// STP-11
+#[tokio::test]
+async fn parked_instances_hold_no_permit_and_free_their_slots() {
+    let engine = TestEngine::with_instances(1);
+    let generation = engine.load("scripted", |manifest| manifest.limits.concurrency = 1).await;
+    // Each round fills the pool, and drops three instances that are still parked.
+    for _ in 0..3 {
+        let mut parked = Vec::new();
+        for _ in 0..4 {
+            let mut flow = TestFlow::scripted(&generation, json!([call("/a")]));
+            parked.push((flow.start().await, flow));
+        }
+        assert_eq!(engine.host.usage().instances, 0);
+        let unparked = TestFlow::scripted(&generation, json!([call("/a")])).replay().await;
+        assert_eq!(engine.host.usage().instances, 1);
+        let (run, flow) = &mut parked[0];
+        let mut resumed = std::pin::pin!(flow.complete(run, 0, ""));
+        assert!(futures_util::poll!(&mut resumed).is_pending(), "the resumption should wait for the permits");
+        drop(unparked);
+        assert_eq!(completed(resumed.await.unwrap()).steps, 1);
+    }
+}
+
 // STP-6, STP-7
 #[tokio::test]
 async fn divergence_fails_unless_the_journal_is_inherited() {
@@ -71,7 +207,8 @@ async fn divergence_fails_unless_the_journal_is_inherited() {
     changed.assert_fails("requests `GET /c`").await;
     shorter.assert_fails("finishes without it").await;
 
-    changed.journal.iter_mut().chain(&mut shorter.journal).for_each(|entry| entry.inherited = true);
+    changed.origin = Origin::Inherited { handled: 1, bytes: 10 };
+    shorter.origin = changed.origin;
     assert_eq!(changed.answer("").await, ["/c"]);
     assert_eq!(completed(changed.run().await.unwrap()).steps, 2);
     assert_eq!(completed(shorter.run().await.unwrap()).steps, 1);
@@ -90,7 +227,8 @@ async fn guest_can_retry_one_of_joined_steps() {
 // GST-3, GST-4, STP-6, STT-1
 #[tokio::test]
 async fn steps_and_state_are_validated() {
-    let generation = TestEngine::start().load("scripted", |manifest| manifest.limits.journal_bytes = 100).await;
+    let limit = |manifest: &mut Manifest| (manifest.limits.journal_bytes, manifest.limits.steps) = (100, 20);
+    let generation = TestEngine::start().load("scripted", limit).await;
     for path in [
         "a",
         "@evil.example",
@@ -120,7 +258,7 @@ async fn steps_and_state_are_validated() {
     for _ in 0..20 {
         endless.answer("").await;
     }
-    endless.assert_fails("requested 21 steps: `limits.steps` is 20").await;
+    endless.assert_fails("more than 20 steps: raise `limits.steps`").await;
 
     let stateless = TestEngine::start().load("scripted", |manifest| manifest.state = None).await;
     TestFlow::scripted(&stateless, json!(["increment"])).assert_fails("add a `[state]` table").await;

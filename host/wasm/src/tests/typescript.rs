@@ -3,7 +3,6 @@
 use std::fs;
 
 use forebay_core::model::ids::MessageId;
-use forebay_core::model::reading::Reading;
 use forebay_testkit::optional;
 
 use super::steps::TestFlow;
@@ -37,7 +36,7 @@ fn build() -> PackFile {
 }
 
 fn case<'a>(generation: &'a LoadedGeneration, name: &str, body: &'static [u8]) -> TestFlow<'a> {
-    TestFlow { generation, event: event("probe", &[("case", name)], body), journal: Vec::new() }
+    TestFlow::new(generation, event("probe", &[("case", name)], body))
 }
 
 async fn note(flow: &TestFlow<'_>) -> String {
@@ -87,9 +86,9 @@ async fn check_steps(generation: &LoadedGeneration) {
     assert!(matches!(flow.run().await, Ok(RunOutcome::RetryStep { index: 0, delay: Some(_), .. })));
     flow.journal.clear();
     flow.answer("next").await;
-    assert_eq!(flow.answer("done").await, ["/next/1700000002000"; 2]);
+    assert_eq!(flow.answer("done").await, ["/next/1700000001000", "/next/1700000002000"]);
     assert_eq!(note(&flow).await, "done,done");
-    flow.journal[3].outcome.as_mut().unwrap().status = 404;
+    flow.journal[3].finished.as_mut().unwrap().0.as_mut().unwrap().status = 404;
     flow.assert_fails("rejected: step 3 (POST to `sink`) failed: status 404 (at pack.ts:17)").await;
 }
 
@@ -113,7 +112,7 @@ async fn check_reads_and_effects(generation: &LoadedGeneration) {
         .remove("a");
 
     let readings = [Reading { reader: reader.name.clone(), key: "a".to_owned(), value }];
-    let output = completed(generation.run(invocation, &readings, deadline).await.unwrap());
+    let output = completed(run_without_journal(generation, invocation, &readings, deadline).await.unwrap());
     assert_eq!(output.state, StateChange::Set(r#"[1,"t",2]"#.into()));
     let set = TimerChange::Set { name: "a".to_owned(), body: "\"é\"".into(), due: Due::At(Timestamp::from_millis(5)) };
     assert_eq!(output.timers, [set, TimerChange::Cancel { name: "b".to_owned() }]);

@@ -1,0 +1,150 @@
+//! Tests of the limits between two awaits, with hand-written guests that call `steps` directly.
+
+use expect_test::expect;
+use forebay_core::model::journal::Completion;
+use forebay_core::model::pack::GuestLimits;
+use forebay_core::model::reading::RecordedReads;
+use forebay_core::model::step::StepResponse;
+
+use super::hostile::{NOOP_GUEST, WatGuest};
+use super::steps::TestFlow;
+use super::*;
+
+/// A guest with helpers: `$get` starts a step, `$wait` awaits one, `$log` writes eight bytes, and `$work` loops.
+const GUEST: WatGuest = WatGuest {
+    imports: r#"
+        (import "forebay:connector/steps@0.1.0" "start"
+            (func $start (param i32 i32 i32 i32 i32 i32 i32 i32 i32 i32 i32) (result i32)))
+        (import "forebay:connector/steps@0.1.0" "next" (func $next (param i32)))
+        (import "forebay:connector/log@0.1.0" "write" (func $write (param i32 i32 i32)))"#,
+    extra: r#"
+        (data (i32.const 16) "sinkGET" "<a line>")
+        (func $get (drop (call $start (i32.const 16) (i32.const 4) (i32.const 20) (i32.const 3) (i32.const 0)
+            (i32.const 0) (i32.const 0) (i32.const 0) (i32.const 0) (i32.const 0) (i32.const 0))))
+        (func $wait (call $next (i32.const 512)))
+        (func $log (call $write (i32.const 2) (i32.const 23) (i32.const 8)))
+        (func $work (param $rounds i32)
+            (loop $again (br_if $again (local.tee $rounds (i32.sub (local.get $rounds) (i32.const 1))))))"#,
+    ..NOOP_GUEST
+};
+
+async fn load(run: &'static str, change: impl FnOnce(&mut GuestLimits)) -> Arc<LoadedGeneration> {
+    let mut manifest = example("hostile").manifest;
+    manifest.limits.deadline = LONG_TIMEOUT;
+    change(&mut manifest.limits);
+    let component = WatGuest { run, ..GUEST }.component();
+    TestEngine::start().host.load(GenerationNumber(1), Arc::new(manifest), component).await.unwrap()
+}
+
+async fn start(generation: &LoadedGeneration) -> Segment {
+    generation.run(Invocation::new(&event("hostile", &[], ""), 1), &[], deadline(LONG_TIMEOUT)).await
+}
+
+async fn resume(segment: Segment, timeout: Duration) -> Segment {
+    let SegmentEnd::Awaits(instance) = segment.end else { panic!("{:?}", ended(segment)) };
+    let outcome = Ok(StepResponse { status: 200, headers: Vec::new(), body: Bytes::new() });
+    instance.resume(Completion { number: 0, outcome, at: Timestamp::default() }, false, deadline(timeout)).await
+}
+
+fn ended(segment: Segment) -> Outcome {
+    let SegmentEnd::Ended(outcome) = segment.end else { panic!("the guest awaits a step") };
+    outcome
+}
+
+// GST-2, STP-6
+#[tokio::test]
+async fn fuel_is_renewed_but_not_saved_up() {
+    let run = "(call $work (i32.const 100000)) (call $get) (call $wait)
+        (call $work (i32.const 100000)) (call $get) (call $wait)
+        (call $get) (call $wait)
+        (call $work (i32.const 200000)) (i32.const 2048)";
+    let mut segment = start(&*load(run, |limits| limits.fuel = 800_000).await).await;
+    for _ in 0..2 {
+        assert!(segment.fuel > 400_000, "{}", segment.fuel);
+        segment = resume(segment, LONG_TIMEOUT).await;
+    }
+    assert_eq!(ended(resume(segment, LONG_TIMEOUT).await).unwrap_err().class, FailureClass::OutOfFuel);
+}
+
+// GST-2, STP-6
+#[tokio::test]
+async fn each_segment_has_its_own_deadline_and_turn() {
+    // The work spans several epoch ticks, at which the deadline is checked.
+    let run = "(call $get) (call $wait)
+        (call $work (i32.const 50000000)) (call $get) (call $wait)
+        (loop $again (br $again)) unreachable";
+    let generation = load(run, |limits| limits.fuel = u64::MAX / 2).await;
+    // A guest whose deadline has passed still reaches its first await, unless an epoch tick happens to come first.
+    let event = event("hostile", &[], "");
+    let late = loop {
+        let segment = generation.run(Invocation::new(&event, 1), &[], deadline(Duration::ZERO)).await;
+        if matches!(segment.end, SegmentEnd::Awaits(_)) {
+            break segment;
+        }
+    };
+    let waiting = resume(late, LONG_TIMEOUT).await;
+    // There is only one permit for long calls, which the waiting guest must have released.
+    let other = resume(start(&generation).await, LONG_TIMEOUT).await;
+    for segment in [waiting, other] {
+        let failure = ended(resume(segment, Duration::ZERO).await).unwrap_err();
+        assert_eq!(failure.class, FailureClass::Deadline);
+        assert!(failure.message.contains("`limits.deadline_ms`"), "{failure}");
+    }
+}
+
+// GST-3
+#[tokio::test]
+async fn log_budget_is_renewed_and_lines_are_not_repeated() {
+    let run = "(loop $again (call $log) (call $log) (call $get) (call $wait) (br $again)) unreachable";
+    let generation = load(run, |limits| limits.log_bytes = 8).await;
+    let mut flow = TestFlow::new(&generation, event("hostile", &[], r#"{"do":"note"}"#));
+    let ((), text) = capture_log(async {
+        for _ in 0..3 {
+            flow.answer("").await;
+        }
+        let invocation = Invocation::new(&flow.event, 1);
+        let dry_run = generation.dry_run(invocation, &RecordedReads::NONE, &flow.journal, LONG_TIMEOUT).await;
+        assert_eq!(dry_run.outcome, Ok(RunOutcome::Unanswered));
+    })
+    .await;
+    assert_eq!((text.matches("<a line>").count(), text.matches("truncated").count()), (3, 3), "{text}");
+}
+
+// GST-3, STP-6
+#[tokio::test]
+async fn started_steps_are_bounded_per_segment() {
+    WatGuest { run: "(loop $again (call $get) (br $again)) unreachable", ..GUEST }
+        .assert_fails(FailureClass::BadOutput, expect!["the 3913 steps started since the last await total 262171 bytes, which exceeds 262144: start fewer at once, or raise `limits.output_kib`"])
+        .await;
+    let run = "(call $get) (call $wait) (call $get) (call $wait) (call $get) (i32.const 2048)";
+    let mut segment = start(&*load(run, |limits| limits.output_bytes = 100).await).await;
+    for _ in 0..2 {
+        segment = resume(segment, LONG_TIMEOUT).await;
+        assert_eq!(segment.started.len(), 1);
+    }
+    assert_eq!(completed(ended(segment).unwrap()).steps, 3);
+}
+
+// GST-4
+#[tokio::test]
+async fn waiting_without_a_step_fails() {
+    WatGuest { run: "(call $wait) unreachable", ..GUEST }
+        .assert_fails(FailureClass::BadOutput, expect!["the flow waits, but has started no step"])
+        .await;
+}
+
+// GST-4
+#[tokio::test]
+async fn steps_outside_run_fail() {
+    for prepare in ["(call $get) unreachable", "(call $wait) unreachable"] {
+        WatGuest { prepare, ..GUEST }
+            .assert_fails(FailureClass::BadOutput, expect!["steps are available only in `run`"])
+            .await;
+    }
+    // The canonical ABI forbids these two to call the host.
+    for guest in
+        [WatGuest { realloc: "(call $wait) unreachable", ..GUEST }, WatGuest { post_return: "(call $get)", ..GUEST }]
+    {
+        assert_eq!(guest.outcome().await.unwrap_err().class, FailureClass::Trap);
+    }
+}
