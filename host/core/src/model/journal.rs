@@ -5,6 +5,8 @@
 //! thing that can depend on it: a later step, or the result of the run. [`Cursor`] makes these decisions.
 
 mod cursor;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -24,14 +24,14 @@ use crate::model::step::{StepError, StepErrorKind, StepRequest};
 use crate::model::time::Timestamp;
 
 /// Paces the retries that a flow requests. Without a requested delay they span one to two hours.
-const FLOW_RETRY: RetryPolicy =
+pub(super) const FLOW_RETRY: RetryPolicy =
     RetryPolicy { initial: Duration::from_millis(250), max: Duration::from_secs(600), failures_max: 24 };
 /// Upper bound of the delay that a flow can request. GitHub's rate limit resets hourly.
-const FLOW_RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
+pub(super) const FLOW_RETRY_DELAY_MAX: Duration = Duration::from_secs(3_600);
 /// Maximum size of a step's request and response bodies together. They share a row, which TiDB limits to 6 MiB.
 const STEP_BYTES_MAX: u64 = 5 << 20;
 /// Number of new steps at which a transaction is full. The others follow in later ones.
-const COMMIT_STEPS_MAX: usize = 1_024;
+pub(super) const COMMIT_STEPS_MAX: usize = 1_024;
 /// The same for the size of their requests.
 const COMMIT_BYTES_MAX: u64 = 4 << 20;
 /// Total size of the outcomes that are kept until the guest asks for them. Others are read again.
@@ -118,8 +118,11 @@ struct Received {
     number: u32,
     position: u32,
     stored_position: Option<u32>,
-    at: Timestamp,
+    arrival: Arrival,
 }
+
+/// Tells an outcome from another one of the same step: its message, time, status and size.
+type Arrival = (MessageId, Timestamp, Option<u16>, u64);
 
 #[derive(Debug)]
 struct Unsent {
@@ -234,10 +237,15 @@ impl Cursor {
         }
         self.started += 1;
         self.settled = self.received;
-        while self.recent.front().is_some_and(Received::is_stored) {
+        self.forget_settled();
+        Ok(())
+    }
+
+    /// Drops the completions whose positions are stored and cannot change.
+    fn forget_settled(&mut self) {
+        while self.recent.front().is_some_and(|received| received.is_stored() && received.position < self.settled) {
             self.recent.pop_front();
         }
-        Ok(())
     }
 
     fn check_step(&self, request: &StepRequest, limits: &GuestLimits) -> Result<(), Failure> {
@@ -280,12 +288,13 @@ impl Cursor {
             return Next::Load(number);
         }
         let entry = self.remove(number).expect("an available step is open");
+        let arrival = arrival(&entry).expect("an available step has finished");
         let outcome = entry.finished.and_then(|finished| finished.outcome).expect("the outcome is in memory");
         self.total_bytes += outcome_bytes(&outcome);
         if let Err(failure) = self.check_size(limits) {
             return Next::Failed(failure);
         }
-        self.recent.push_back(Received { number, position: self.received, stored_position: entry.position, at });
+        self.recent.push_back(Received { number, position: self.received, stored_position: entry.position, arrival });
         self.received += 1;
         Next::Completion(Completion { number, outcome, at })
     }
@@ -329,7 +338,7 @@ impl Cursor {
         let mut entries: BTreeMap<u32, StepEntry> = unsettled.into_iter().map(|entry| (entry.number, entry)).collect();
         for received in &mut self.recent {
             let Some(entry) = entries.remove(&received.number) else { return false };
-            let is_same_outcome = entry.finished.is_some_and(|finished| finished.at == received.at);
+            let is_same_outcome = arrival(&entry) == Some(received.arrival);
             if !is_same_outcome || entry.position.is_some_and(|position| position != received.position) {
                 return false;
             }
@@ -421,7 +430,10 @@ impl Cursor {
             update.bytes += request_bytes(&step.request).cast_signed();
             update.steps.push(step);
         }
-        for received in &self.recent {
+        // Only inherited steps can have a stored position that is not settled. A large join has many such completions.
+        for received in
+            self.recent.iter().take_while(|received| received.position < settled || self.origin != Origin::Own)
+        {
             let position = Some(received.position).filter(|position| *position < settled);
             update.positions.extend((position != received.stored_position).then_some((received.number, position)));
         }
@@ -440,12 +452,14 @@ impl Cursor {
             self.unsent_bytes -= request_bytes(&step.request);
             self.insert(step.entry());
         }
-        let positions: BTreeMap<u32, Option<u32>> = update.positions.iter().copied().collect();
-        for received in &mut self.recent {
-            received.stored_position = positions.get(&received.number).copied().unwrap_or(received.stored_position);
+        // The positions are in the order of `recent`.
+        let mut recent = self.recent.iter_mut();
+        for &(number, position) in &update.positions {
+            if let Some(received) = recent.find(|received| received.number == number) {
+                received.stored_position = position;
+            }
         }
-        let settled = self.settled;
-        self.recent.retain(|received| !received.is_stored() || received.position >= settled);
+        self.forget_settled();
         (self.origin, self.size_change, self.has_more) = (Origin::Own, 0, false);
         self.ahead = VecDeque::new();
     }
@@ -497,6 +511,10 @@ impl Received {
 
 fn completion_order(entry: &StepEntry) -> Option<CompletionOrder> {
     Some((entry.position.unwrap_or(u32::MAX), entry.finished.as_ref()?.at, entry.number))
+}
+
+fn arrival(entry: &StepEntry) -> Option<Arrival> {
+    entry.finished.as_ref().map(|finished| (entry.message, finished.at, finished.status, finished.bytes))
 }
 
 fn limit(message: String) -> Failure {

@@ -1,0 +1,191 @@
+mod model;
+
+use http::Method;
+
+use super::cursor::{COMMIT_STEPS_MAX, FLOW_RETRY, FLOW_RETRY_DELAY_MAX};
+use super::*;
+use crate::model::pack::GuestLimits;
+
+const NOW: Timestamp = Timestamp::from_millis(1_000_000);
+const LIMITS: GuestLimits = GuestLimits::DEFAULT;
+/// Stands for a step that ended without a response.
+const ERROR: u16 = 0;
+
+fn context(item: u8) -> StepContext {
+    StepContext { work_item: WorkItemId::from_bytes([item; 16]), expire_at: NOW, response_bytes_max: 1, now: NOW }
+}
+
+fn request(name: impl std::fmt::Display) -> StepRequest {
+    StepRequest {
+        destination: "api".parse().unwrap(),
+        method: Method::POST,
+        path: format!("/{name}"),
+        content_type: String::new(),
+        headers: Vec::new(),
+        body: Bytes::new(),
+        report_uncertain: false,
+    }
+}
+
+fn outcome(status: u16) -> StepOutcome {
+    match status {
+        ERROR => Err(StepError { kind: StepErrorKind::Uncertain, message: String::new() }),
+        _ => Ok(StepResponse { status, headers: Vec::new(), body: Bytes::new() }),
+    }
+}
+
+fn size(steps: &[Step]) -> u64 {
+    let outcome = |step: &Step| step.finished.as_ref().map_or(0, |(outcome, _)| outcome_bytes(outcome));
+    steps.iter().map(|step| request_bytes(&step.request) + outcome(step)).sum()
+}
+
+/// Returns the origin of a copy of `steps`, as the store computes it.
+fn inheritance(steps: &[Step]) -> Origin {
+    let successes = steps.iter().filter(|step| step.response().is_some_and(|response| response.status < 400));
+    Origin::Inherited { handled: successes.map(|step| step.started_after).max().unwrap_or(0), bytes: size(steps) }
+}
+
+fn open(origin: Origin, steps: &[Step]) -> Cursor {
+    Cursor::new(origin, steps.iter().map(Step::entry).collect())
+}
+
+fn start(cursor: &mut Cursor, count: usize) {
+    (0..count).for_each(|_| cursor.start(&request(cursor.started()), &LIMITS).unwrap());
+}
+
+/// Returns the numbers of the steps that complete before the run suspends, or has received all of them.
+fn receive(cursor: &mut Cursor) -> Vec<u32> {
+    let next = || if let Next::Completion(completion) = cursor.next(&LIMITS) { Some(completion.number) } else { None };
+    std::iter::from_fn(next).collect()
+}
+
+fn suspend(cursor: &mut Cursor, steps: &mut Vec<Step>) -> JournalUpdate {
+    let (update, _) = cursor.suspension(context(1));
+    update.apply(steps);
+    cursor.confirm(&update);
+    update
+}
+
+/// Returns the journal of a flow whose consecutive joins received these statuses.
+fn journal(joins: &[&[u16]]) -> Vec<Step> {
+    let (mut cursor, mut steps) = (open(Origin::Own, &[]), Vec::new());
+    for statuses in joins {
+        let first = cursor.started();
+        start(&mut cursor, statuses.len());
+        suspend(&mut cursor, &mut steps);
+        for (number, &status) in (first..).zip(*statuses) {
+            steps[number as usize].finished = Some((outcome(status), NOW));
+            cursor.finish(number, outcome(status), NOW);
+        }
+        receive(&mut cursor);
+    }
+    steps
+}
+
+// STP-7
+#[test]
+fn replay_reuses_successes_and_handled_failures() {
+    let reused = |joins: &[&[u16]]| {
+        let steps = journal(joins);
+        let (mut cursor, mut reused) = (open(inheritance(&steps), &steps), Vec::new());
+        for statuses in joins {
+            if !cursor.has_unsent() {
+                start(&mut cursor, statuses.len());
+                reused.extend(receive(&mut cursor));
+            }
+        }
+        reused
+    };
+    assert_eq!(reused(&[&[200], &[201]]), [0, 1]);
+    assert_eq!(reused(&[&[200], &[422]]), [0]);
+    assert_eq!(reused(&[&[404], &[ERROR]]), [0; 0]);
+    assert_eq!(reused(&[&[404], &[ERROR], &[201], &[403]]), [0, 1, 2]);
+    assert_eq!(reused(&[&[404], &[200, ERROR, 201]]), [0, 1, 3]);
+}
+
+// STP-4, STP-7
+#[test]
+fn replay_resends_only_the_failures_of_a_join() {
+    let steps = journal(&[&[ERROR, 201, 422], &[403]]);
+    let mut cursor = open(inheritance(&steps), &steps);
+    start(&mut cursor, 3);
+    assert_eq!(receive(&mut cursor), [1]);
+    let (update, messages) = cursor.suspension(context(2));
+    let [uncertain, rejected] = &update.steps[..] else { panic!("{update:?}") };
+    assert_eq!((uncertain.number, rejected.number, messages.len()), (0, 2, 2));
+    assert_eq!(uncertain.idempotency_key, steps[0].idempotency_key);
+    assert_ne!(uncertain.message, steps[0].message);
+    assert_ne!(rejected.idempotency_key, steps[2].idempotency_key);
+    assert_eq!((update.truncate, update.bytes, update.positions), (Some(3), -6, vec![(1, None)]));
+}
+
+// STP-5
+#[test]
+fn requested_retries_keep_their_key_and_are_bounded() {
+    let mut steps = journal(&[&[200]]);
+    let key = steps[0].idempotency_key.to_string();
+    for retries in 1..=FLOW_RETRY.failures_max {
+        let mut cursor = open(Origin::Own, &steps);
+        start(&mut cursor, 1);
+        assert!(receive(&mut cursor) == [0] && cursor.can_retry(0));
+        cursor.retry(steps[0].clone(), Some(Duration::MAX), "busy");
+        let (update, messages) = cursor.suspension(context(1));
+        assert_ne!(update.steps[0].message, steps[0].message);
+        update.apply(&mut steps);
+        let is_exhausted = retries == FLOW_RETRY.failures_max;
+        assert_eq!((update.bytes, update.can_continue, messages.is_empty()), (0, is_exhausted, is_exhausted));
+        for message in messages {
+            assert_eq!((message.idempotency_key.as_ref(), message.due_after), (Some(&key), Some(FLOW_RETRY_DELAY_MAX)));
+            steps[0].finished = Some((outcome(200), NOW));
+        }
+    }
+    assert_eq!(steps.remove(0).finished.unwrap().0.unwrap_err().kind, StepErrorKind::Failed);
+}
+
+// STP-6, STP-12
+#[test]
+fn replay_follows_the_stored_order_and_detects_divergence() {
+    let mut steps = journal(&[&[200, 200], &[200]]);
+    (steps[0].position, steps[1].position) = (Some(1), Some(0));
+    let mut cursor = open(Origin::Own, &steps);
+    start(&mut cursor, 2);
+    assert_eq!((receive(&mut cursor), cursor.next(&LIMITS)), (vec![1, 0], Next::Diverged(2)));
+    assert_eq!(cursor.start(&request("other"), &LIMITS), Err(StartError::Diverged(2)));
+}
+
+// STP-11
+#[test]
+fn refresh_rejects_an_outcome_that_was_not_stored() {
+    for (stored, is_same) in [(None, false), (Some(404), false), (Some(200), true)] {
+        let (mut cursor, mut steps) = (open(Origin::Own, &[]), Vec::new());
+        start(&mut cursor, 1);
+        suspend(&mut cursor, &mut steps);
+        cursor.finish(0, outcome(200), NOW);
+        receive(&mut cursor);
+        steps[0].finished = stored.map(|status| (outcome(status), NOW));
+        assert_eq!(cursor.refresh(vec![steps[0].entry()], Vec::new()), is_same, "{stored:?}");
+    }
+}
+
+// STP-13
+#[test]
+fn large_join_is_stored_in_parts() {
+    let (mut cursor, mut steps) = (open(Origin::Own, &[]), Vec::new());
+    start(&mut cursor, 2 * COMMIT_STEPS_MAX + 1);
+    assert_eq!(cursor.completion(context(1)), None);
+    let parts =
+        [(); 3].map(|()| suspend(&mut cursor, &mut steps)).map(|update| (update.steps.len(), update.can_continue));
+    assert_eq!(parts, [(COMMIT_STEPS_MAX, true), (COMMIT_STEPS_MAX, true), (1, false)]);
+}
+
+// STP-6
+#[test]
+fn limits_name_their_keys() {
+    for (limits, key) in [
+        (GuestLimits { steps: 0, ..LIMITS }, "limits.steps"),
+        (GuestLimits { journal_bytes: 1, ..LIMITS }, "journal_kib"),
+    ] {
+        let result = open(Origin::Own, &[]).start(&request(0), &limits);
+        assert!(matches!(&result, Err(StartError::Limit(failure)) if failure.message.contains(key)), "{result:?}");
+    }
+}
