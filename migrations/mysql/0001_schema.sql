@@ -216,6 +216,11 @@ CREATE TABLE step (
     PRIMARY KEY (work_item_id, number) /*T![clustered_index] NONCLUSTERED */
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
 
+CREATE TABLE deleted_journal (
+    work_item_id BINARY(16) NOT NULL,
+    PRIMARY KEY (work_item_id)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
 CREATE TABLE flow_input (
     work_item_id BINARY(16) NOT NULL,
     started_at   BIGINT NOT NULL,

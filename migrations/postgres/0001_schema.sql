@@ -221,6 +221,10 @@ CREATE TABLE step (
     PRIMARY KEY (work_item_id, number)
 );
 
+CREATE TABLE deleted_journal (
+    work_item_id BYTEA NOT NULL PRIMARY KEY
+);
+
 CREATE TABLE flow_input (
     work_item_id BYTEA NOT NULL,
     started_at   BIGINT NOT NULL,

@@ -288,6 +288,11 @@ CREATE TABLE step (
     PRIMARY KEY (work_item_id, number)
 ) STRICT;
 
+-- Deleted WorkItems whose steps are too many for one transaction, and are being deleted in pages.
+CREATE TABLE deleted_journal (
+    work_item_id BLOB NOT NULL PRIMARY KEY
+) STRICT, WITHOUT ROWID;
+
 -- The source state and settings that a WorkItem's flow saw.
 CREATE TABLE flow_input (
     work_item_id BLOB NOT NULL,

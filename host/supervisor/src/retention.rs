@@ -162,7 +162,8 @@ impl RetentionTask {
         }
     }
 
-    /// Deletes one page. A pass begins with source state, the audit log and rate buckets, for which this returns `None`.
+    /// Deletes one page. A pass begins with source state, the audit log, rate buckets and the steps of deleted runs,
+    /// for which this returns `None`.
     async fn purge(&self, category: usize, cursor: Option<RetentionCursor>) -> Result<Option<PurgePage>, StoreError> {
         let (store, now) = (&self.shared.store, self.shared.env.now());
         if (category, cursor) == (0, None) {
@@ -170,7 +171,8 @@ impl RetentionTask {
             counter!(REMOVED, "kind" => "states").increment(states as u64);
             let entries = store.purge_audit(self.shared.options.audit, now).await?;
             counter!(REMOVED, "kind" => "audit_entries").increment(entries as u64);
-            if states.max(entries).max(store.purge_rate_buckets(now).await?) == PURGE_PAGE_MAX as usize {
+            let is_full = states.max(entries).max(store.purge_rate_buckets(now).await?) == PURGE_PAGE_MAX as usize;
+            if is_full || store.purge_journals().await? {
                 return Ok(None);
             }
         }

@@ -31,14 +31,14 @@ const STEPS: &str = "
         response_headers, response_body
     FROM step WHERE work_item_id = :id AND number >= :start AND number < :end ORDER BY number";
 
-const ENTRIES: &str = "
+pub(crate) const ENTRIES: &str = "
     SELECT work_item_id, number, completion, message_id, idempotency_key, request_digest, finished_at, outcome_bytes,
         error_kind, error, status,
         CASE WHEN outcome_bytes <= :bytes_max THEN response_headers END AS response_headers,
         CASE WHEN outcome_bytes <= :bytes_max THEN response_body END AS response_body
     FROM {batch} {join} step ON work_item_id = :id AND number >= :start AND number < :end";
 
-const HEADS: &str = "
+pub(crate) const HEADS: &str = "
     SELECT work_item.id, flow_input.started_at, flow_input.document, flow_input.settings, work_item_read.total,
         work_item_read.bytes, work_item_read.records,
         CASE WHEN flow_input.started_at IS NULL THEN (
@@ -63,8 +63,10 @@ const SET_STEP: &str = "
         error = excluded.error, status = excluded.status, response_headers = excluded.response_headers,
         response_body = excluded.response_body";
 
-const SET_POSITION: &str = "
-    UPDATE step {index:PRIMARY} SET completion = :completion FROM {batch} WHERE work_item_id = :id AND number = :number";
+/// A position without an outcome would make every replay diverge, so the transaction fails instead.
+pub(crate) const SET_POSITION: &str = "
+    UPDATE step {index:PRIMARY} SET completion = :completion FROM {batch}
+    WHERE work_item_id = :id AND number = :number AND finished_at IS NOT NULL";
 
 const INSERT_INPUT: &str = "INSERT INTO flow_input (work_item_id, started_at, document, settings) VALUES {batch}";
 
@@ -80,14 +82,6 @@ const INHERIT: &str = "
         idempotency_key, destination, method, path, content_type, request_headers, request_body, report_uncertain,
         finished_at, outcome_bytes, error_kind, error, status, response_headers, response_body
     FROM step AS parent WHERE parent.work_item_id = :parent";
-
-const OUTSTANDING: &str = "
-    SELECT step.message_id FROM {batch} {join} work_item ON work_item.ordinal = :ordinal
-    {join} step ON step.work_item_id = work_item.id AND step.finished_at IS NULL";
-
-const DELETE_STEPS: &str = "DELETE FROM step WHERE work_item_id IN {batch}";
-
-const DELETE_INPUT: &str = "DELETE FROM flow_input WHERE work_item_id IN {batch}";
 
 impl Store {
     /// Returns the head of a WorkItem's journal, which is empty if the item recorded nothing or does not exist.
@@ -173,8 +167,9 @@ pub(super) fn write(
         let position = positions.remove(&(step.work_item, step.number)).flatten();
         step.record(position)
     }));
-    tx.connection
-        .buffer(positions.into_iter().map(|((id, number), completion)| query!(SET_POSITION, id, number, completion)));
+    tx.connection.buffer_exact(
+        positions.into_iter().map(|((id, number), completion)| query!(SET_POSITION, id, number, completion)),
+    );
     tx.connection.buffer(steps);
 }
 
@@ -191,18 +186,6 @@ pub(crate) fn inherit(tx: &mut Transaction<'_>, replays: Vec<Inheritance>) {
     replays.iter().for_each(|replay| tx.usage.add(&replay.tenant, Usage::bytes(replay.bytes)));
     tx.connection.buffer(replays.iter().map(|replay| query!(INHERIT, parent = replay.parent, child = replay.child)));
     tx.connection.buffer(replays.iter().map(|replay| query!(SET_SIZE, id = replay.child, bytes = replay.bytes)));
-}
-
-/// Cancels the outstanding steps of WorkItems, given by ordinal, that will not resume.
-pub(crate) async fn abandon(tx: &mut Transaction<'_>, items: Vec<i64>, now: Timestamp) -> Result<(), sqlx::Error> {
-    let messages = tx.connection.query_all(items.into_iter().map(|ordinal| query!(OUTSTANDING, ordinal))).await?;
-    super::cancel_messages(tx, messages, now).await
-}
-
-/// Deletes the journals of locked WorkItems.
-pub(crate) fn delete(tx: &mut Transaction<'_>, ids: Vec<WorkItemId>) {
-    tx.connection.buffer(ids.iter().map(|&work_item_id| query!(DELETE_STEPS, work_item_id)));
-    tx.connection.buffer(ids.iter().map(|&work_item_id| query!(DELETE_INPUT, work_item_id)));
 }
 
 /// Returns the size of the state and settings that a flow saw.

@@ -4,6 +4,7 @@
 //! them too. A run without changes causes no statement here.
 
 pub(crate) mod columns;
+pub(crate) mod disposal;
 pub(crate) mod journal;
 pub(crate) mod resume;
 mod schedules;
@@ -84,8 +85,8 @@ pub(crate) struct RunChanges {
     pub(crate) now: Timestamp,
 }
 
-/// Writes the changes of several runs, and the outcomes with which they continued. If two affect the same state or timer, the later one wins. `locked` must
-/// include every state that they change.
+/// Writes the changes of several runs, and the outcomes with which they continued. If two affect the same state or
+/// timer, the later one wins. `locked` must include every state that they change.
 pub(crate) async fn write(
     tx: &mut Transaction<'_>,
     runs: Vec<RunChanges>,

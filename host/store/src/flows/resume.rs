@@ -32,14 +32,14 @@ const LOCK_ITEM: &str = "
     SELECT id, tenant, pack, work_type, generation, state
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
-const RECORD: &str = "
+pub(crate) const RECORD: &str = "
     UPDATE step {index:PRIMARY}
     SET finished_at = :finished_at, completion = :completion, outcome_bytes = :outcome_bytes, error_kind = :error_kind,
         error = :error, status = :status, response_headers = :response_headers, response_body = :response_body
     FROM {batch} WHERE work_item_id = :work_item AND number = :number AND message_id = :message";
 
 /// A resumed flow continues the same attempt, so this takes back the increment that the next claim will make.
-const WAKE: &str = "
+pub(crate) const WAKE: &str = "
     UPDATE work_item {index:work_item_id}
     SET state = :state, attempt = attempt - :refund, woken = :woken, journal_bytes = journal_bytes + :bytes
     FROM {batch} WHERE id = :id AND state = :old_state";

@@ -314,9 +314,11 @@ impl<'s> MessageSet<'s> {
         self.shards.fence(lease).is_some_and(|ownership| ownership.can_admit(lease, shared_now))
     }
 
-    /// Returns `true` if [`Self::record`] would apply `outcome`, to a step of `work_item`.
+    /// Returns `true` if [`Self::record`] would apply `outcome`, and finish a step of `work_item` with its response.
     pub(crate) fn awaits(&mut self, work_item: WorkItemId, lease: &ShardLease, outcome: &OutcomeRecord) -> bool {
-        self.get_owned(outcome.id, lease).is_some_and(|entry| {
+        let has_response = outcome.step_outcome.is_some()
+            && matches!(outcome.after.state(), MessageState::Published | MessageState::HandedOff);
+        self.get_owned(outcome.id, lease).filter(|_| has_response).is_some_and(|entry| {
             let Lifecycle { state, generation, attempt, .. } = entry.lifecycle;
             (state, generation, attempt) == (MessageState::Publishing, outcome.generation, outcome.attempt)
                 && entry.step.is_some_and(|(_, owner)| owner == work_item)

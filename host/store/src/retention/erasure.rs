@@ -5,7 +5,7 @@
 //!
 //! 1. Events and their WorkItems. A running flow loses its lease, and so emits nothing.
 //! 2. Messages. Live ones are first cancelled, so that the feed removes them from the shard indexes.
-//! 3. Lanes and source state.
+//! 3. The steps of long journals, lanes and source state.
 //! 4. The small tables, the resources and the tenant itself, atomically.
 //!
 //! Invariants:
@@ -105,6 +105,7 @@ impl Store {
         }
         let unfinished = self.erase_messages(&deletions, env).await?;
         deletions.retain(|name, _| !unfinished.contains(name));
+        while !deletions.is_empty() && paced(env, self.purge_journals()).await? {}
         let mut erased = Vec::new();
         for batch in batches(&deletions) {
             self.erase_stage(batch.clone(), Stage::Sources, env).await?;

@@ -6,7 +6,7 @@ use forebay_core::model::retention::{RetentionCutoffs, WorkItemRetentionInfo};
 use forebay_core::model::storage::Usage;
 
 use crate::engine::{Connection, Row, from_row, query};
-use crate::flows::journal;
+use crate::flows::disposal;
 use crate::transaction::{Scope, Transaction, check_row_count};
 
 pub(super) const BY_ORDINAL: &str = "
@@ -83,7 +83,7 @@ pub(super) async fn remove(tx: &mut Transaction<'_>, mut items: Vec<Item>) -> Re
         tx.uncount_work_item(scope, status.state);
         tx.usage.add(&item.tenant, -Usage::row(item.bytes));
     }
-    journal::delete(tx, items.iter().map(|item| item.id).collect());
+    disposal::delete(tx, items.iter().map(|item| (item.id, item.bytes)).collect()).await?;
     let ordinals = || items.iter().map(|item| item.ordinal);
     let connection = &mut tx.connection;
     connection.buffer(ordinals().map(|ordinal| query!("DELETE FROM work_item_read WHERE ordinal IN {batch}", ordinal)));

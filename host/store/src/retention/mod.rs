@@ -11,7 +11,8 @@
 //! Invariants:
 //! - Eligibility is decided under row locks. The initial scan only selects candidates.
 //! - An Event is retained as long as any of its messages is, so references to Events never dangle.
-//! - A group is deleted atomically, together with its counter updates.
+//! - A group is deleted atomically, together with its counter updates. Only the steps of a long journal follow later
+//!   (see `flows::disposal`).
 //! - The newest Event, message and replay are retained. Ordinals continue from the largest stored one and must not be
 //!   reused.
 //! - The scan reads an index range no longer than the page.

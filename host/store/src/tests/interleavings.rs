@@ -181,11 +181,11 @@ async fn finish_races_reclaim() {
                 assert!(!ids(&claimed).contains(&head));
                 assert_ne!(first.state(next).await, WorkState::Blocked);
             }
-            FinishOutcome::Continued(_) | FinishOutcome::Truncated(_) => panic!("no successor was requested"),
             FinishOutcome::LeaseLost => {
                 assert_eq!(ids(&claimed), [head]);
                 assert_eq!(first.state(next).await, WorkState::Blocked);
             }
+            other => panic!("{other:?}"),
         }
         first.assert_counters_match().await;
     }

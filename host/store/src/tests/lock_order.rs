@@ -43,13 +43,14 @@ async fn finish_locks_route_lanes_before_source_lanes() {
     let context = TxContext { shard_count: 2, stripe: 0, database_clock: false };
     let mut tx = Transaction::new(connection, Sequences::default(), context, 0);
     let finishes = items.iter().map(|item| Attempt::last(finish_with_successor(&fixture, item))).collect();
+    let mut shards = ShardSet::default();
     let check = async {
         super::interleavings::wait_for_waiters(1, &mut watcher).await;
         // `NOWAIT` fails if the waiting finish has already locked the source lane.
         holder.count(&format!("SELECT id FROM lane WHERE id = {source} FOR UPDATE NOWAIT")).await;
     };
     tokio::select! {
-    _ = finalize::finish(&mut tx, finishes) => panic!("the route lane is locked"),
+    _ = finalize::finish(&mut tx, &mut shards, finishes) => panic!("the route lane is locked"),
     () = check => assert_eq!(items.len(), 2),
     }
 }

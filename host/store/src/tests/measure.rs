@@ -141,12 +141,36 @@ impl Fixture {
     /// Applies `finishes` as one group, and rolls them back.
     pub(super) async fn try_finish_group(&self, finishes: Vec<Finish>) -> Vec<FinishOutcome> {
         let finishes = finishes.into_iter().map(Attempt::first).collect();
-        let (results, _) = self.measure(async |tx, _| finalize::finish(tx, finishes).await.unwrap()).await;
+        let (results, _) =
+            self.measure(async |tx, _| finalize::finish(tx, &mut ShardSet::default(), finishes).await.unwrap()).await;
         let outcome = |result| match result {
             Ok(Attempted::Done(outcome)) => outcome,
             other => panic!("{other:?}"),
         };
         results.into_iter().map(outcome).collect()
+    }
+
+    /// Measures a finish that must be applied.
+    pub(super) async fn finish_cost(&self, finish: &Finish) -> u64 {
+        self.min_cost(async |tx| {
+            let attempts = vec![Attempt::first(finish.clone())];
+            let (results, _) = finalize::finish(tx, &mut ShardSet::default(), attempts).await.unwrap();
+            assert!(matches!(results[0], Ok(Attempted::Done(FinishOutcome::Applied))), "{results:?}");
+        })
+        .await
+    }
+
+    /// Measures `operation`.
+    pub(super) async fn min_cost(&self, operation: impl AsyncFn(&mut Transaction<'_>)) -> u64 {
+        let mut cost = u64::MAX;
+        for _ in 0..SAMPLES {
+            let sample = self.measure(async |tx, meter| {
+                operation(tx).await;
+                meter.lap(tx).await
+            });
+            cost = cost.min(sample.await);
+        }
+        cost
     }
 
     /// Measures each operation. Requires 32 ready `default` rows and a single lane of `interactive` rows.
@@ -281,7 +305,7 @@ impl Fixture {
 
     async fn finish_in(&self, tx: &mut Transaction<'_>, items: &[ClaimedWorkItem]) {
         let finishes = items.iter().map(|item| Attempt::first(self.finish_request(item, done(vec![])))).collect();
-        let (finished, _) = finalize::finish(tx, finishes).await.unwrap();
+        let (finished, _) = finalize::finish(tx, &mut ShardSet::default(), finishes).await.unwrap();
         assert!(finished.iter().all(|finished| matches!(finished, Ok(Attempted::Done(FinishOutcome::Applied)))));
         tx.write_counters();
     }

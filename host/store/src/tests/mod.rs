@@ -46,6 +46,7 @@ use tempfile::TempDir;
 use super::engine::codes::Coded as _;
 use super::engine::dialect::Engine;
 use super::maintenance::{counters, coverage};
+use super::shards::ShardSet;
 use super::testing::{
     CommitFault, Fixture, LEASE, START, create_database, create_database_url, done, env, options, pack, tenant,
 };

@@ -4,6 +4,7 @@ use expect_test::{Expect, expect};
 
 use super::*;
 use crate::engine::explainable;
+use crate::flows::{disposal, journal, resume};
 use crate::packs;
 use crate::watchdog::{messages, runs};
 use crate::work::{candidate, claiming, drain, finalize, handoff, lane, projection, promotion, supersede};
@@ -13,7 +14,7 @@ async fn plan(raw: &mut RawConnection, sql: &str) -> Vec<String> {
     // SQLite treats the unbound parameters as NULL.
     let explain = Query::unchecked(&format!("EXPLAIN QUERY PLAN {}", explainable(sql)));
     let steps: Vec<String> = raw.connection().query(explain).await.unwrap().all(|row| row.get("detail")).unwrap();
-    let tables = ["work_item", "waiting", "lane", "work_item_counter", "message"];
+    let tables = ["work_item", "waiting", "lane", "work_item_counter", "message", "step"];
     let mut steps: Vec<String> =
         steps.into_iter().filter(|step| step.split(' ').nth(1).is_some_and(|name| tables.contains(&name))).collect();
     steps.dedup();
@@ -127,8 +128,47 @@ async fn watchdog_reads_index_ranges() {
     assert_plans([
         ("first run", runs::FIRST, expect!["SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=?)"]),
         ("last runs", runs::LAST, expect!["SEARCH work_item USING INDEX work_item_claim (pack=? AND work_type=? AND generation=? AND state=? AND queue_class=? AND ready_tenant=? AND sort_key>? AND sort_key<?)"]),
-        ("waiting runs", runs::WAITING, expect!["SEARCH work_item USING INDEX work_item_suspended (pack=? AND work_type=? AND generation=? AND queue_class=? AND ready_tenant=? AND sort_key>?)"]),
+        ("waiting runs", runs::WAITING, expect![[r#"
+            SEARCH work_item USING INDEX work_item_suspended (pack=? AND work_type=? AND generation=? AND queue_class=? AND ready_tenant=? AND sort_key>?)
+            SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=?)"#]]),
         ("open messages", messages::OPEN, expect!["SEARCH message USING INDEX message_open (shard=? AND seq>?)"]),
+    ])
+    .await;
+}
+
+// STP-13
+#[tokio::test]
+async fn journal_statements_use_keys() {
+    assert_plans([
+        (
+            "entries",
+            journal::ENTRIES,
+            expect!["SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=? AND number>? AND number<?)"],
+        ),
+        (
+            "heads",
+            journal::HEADS,
+            expect![[r#"
+            SEARCH work_item USING COVERING INDEX sqlite_autoindex_work_item_1 (id=?)
+            SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=?)"#]],
+        ),
+        (
+            "position",
+            journal::SET_POSITION,
+            expect!["SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=? AND number=?)"],
+        ),
+        (
+            "outcome",
+            resume::RECORD,
+            expect!["SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=? AND number=?)"],
+        ),
+        ("wake", resume::WAKE, expect!["SEARCH work_item USING INDEX sqlite_autoindex_work_item_1 (id=?)"]),
+        ("resize", finalize::RESIZE_JOURNAL, expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
+        (
+            "abandon",
+            disposal::STEPS_BEFORE,
+            expect!["SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=? AND number<?)"],
+        ),
     ])
     .await;
 }

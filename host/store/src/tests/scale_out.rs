@@ -105,7 +105,7 @@ async fn busy_lane_defers_only_its_own_requests() {
 
     let mut tx = begin(&mut raw).await;
     let group = heads.iter().map(|head| Attempt::first(fixture.finish_request(head, done(vec![])))).collect();
-    let (results, _) = finalize::finish(&mut tx, group).await.unwrap();
+    let (results, _) = finalize::finish(&mut tx, &mut ShardSet::default(), group).await.unwrap();
     assert!(
         matches!(results[..], [Ok(Attempted::Deferred(_)), Ok(Attempted::Done(FinishOutcome::Applied))]),
         "{results:?}"

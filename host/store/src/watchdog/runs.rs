@@ -49,11 +49,12 @@ const SHORTEN: &str = "
     SET sort_key = :until, run_after = CASE WHEN :state = {delayed} THEN :until ELSE run_after END
     FROM {batch} WHERE id = :id AND state = :state AND epoch = :epoch AND sort_key = :sort_key";
 
-/// MySQL's claim index covers all states. The other engines have the partial index `work_item_suspended`.
+/// MySQL's claim index covers all states. The other engines have the partial index `work_item_suspended`. The search
+/// for an outstanding step begins at the end of the journal, where it usually is.
 pub(crate) const WAITING: &str = "
     SELECT id, sort_key,
-        (SELECT number FROM step WHERE work_item_id = work_item.id AND step.finished_at IS NULL LIMIT 1) IS NULL
-            AS is_stuck
+        (SELECT number FROM step WHERE work_item_id = work_item.id AND step.finished_at IS NULL
+            ORDER BY number DESC LIMIT 1) IS NULL AS is_stuck
     FROM work_item {index:work_item_claim}
     WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND queue_class = :class
         AND state = {waiting} AND ready_tenant = '' AND sort_key > :after
@@ -62,7 +63,8 @@ pub(crate) const WAITING: &str = "
 const LOCK_ITEM: &str = "
     SELECT pack, work_type, generation, state FROM work_item {index:work_item_id} WHERE id = :id FOR UPDATE";
 
-const OPEN_STEP: &str = "SELECT number FROM step WHERE work_item_id = :id AND finished_at IS NULL LIMIT 1";
+pub(crate) const OPEN_STEP: &str =
+    "SELECT number FROM step WHERE work_item_id = :id AND finished_at IS NULL ORDER BY number DESC LIMIT 1";
 
 /// Like the outcome of a step, this takes back the attempt that the next claim will count.
 const RESUME: &str = "

@@ -11,7 +11,7 @@
 
 use forebay_api::DrainOutcome;
 use forebay_core::model::failure::FailureClass;
-use forebay_core::model::ids::MessageId;
+use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
@@ -22,7 +22,7 @@ use super::lane::LaneIds;
 use super::promotion;
 use crate::compat::ownership;
 use crate::engine::{Sum, columns, query, row_struct};
-use crate::flows::journal;
+use crate::flows::disposal::Abandoned;
 use crate::transaction::{Scope, Transaction};
 use crate::{Store, StoreError};
 
@@ -68,7 +68,9 @@ impl Store {
             let Some(last) = rows.last() else { break };
             after = *last;
             let drain = Drain { pack: pack.clone(), from, target, rows, now };
-            progress.rows += self.write("drain", move |tx| Box::pin(apply(tx, drain))).await?;
+            let (rows, abandoned) = self.write("drain", move |tx| Box::pin(apply(tx, drain))).await?;
+            self.cancel_abandoned(abandoned, now).await?;
+            progress.rows += rows;
         }
         self.drain_actions(pack, from, target, now, &mut progress).await?;
         let Sum(unfinished) = self.query_one(query!(UNFINISHED, pack, generation = from)).await?;
@@ -134,8 +136,8 @@ const PENDING_ACTIONS: &str = "
     ORDER BY ordinal LIMIT :limit";
 
 pub(crate) const LOAD: &str = "
-    SELECT ordinal, pack, work_type, generation, state, sort_key, route_lane_id, source_lane_id, epoch,
-        mirror AS is_mirror
+    SELECT ordinal, id, pack, work_type, generation, state, sort_key, route_lane_id, source_lane_id, epoch,
+        journal_bytes, mirror AS is_mirror
     FROM {batch} {join} work_item ON ordinal = :ordinal FOR UPDATE OF work_item";
 
 pub(crate) const MOVE: &str = "
@@ -153,24 +155,28 @@ row_struct! {
     /// A locked row to be drained.
     struct DrainedItem {
         ordinal: i64,
+        id: WorkItemId,
         scope: Scope,
         state: WorkState,
         sort_key: i64,
         lanes: LaneIds,
         epoch: u32,
+        journal_bytes: u64,
         is_mirror: bool,
     }
 }
 
-/// Drains a batch and returns the number of rows that were still drainable.
-async fn apply(tx: &mut Transaction<'_>, drain: Drain) -> Result<u64, sqlx::Error> {
+/// Drains a batch and returns the number of rows that were still drainable, and the steps that remain to be cancelled.
+async fn apply(tx: &mut Transaction<'_>, drain: Drain) -> Result<(u64, Abandoned), sqlx::Error> {
     let rows = load(tx, &drain).await?;
     let count = rows.len() as u64;
     match drain.target {
-        DrainTarget::Generation(to) => move_to(tx, rows, to),
-        DrainTarget::DeadLetter => mark_dead(tx, rows, drain.now).await?,
+        DrainTarget::Generation(to) => {
+            move_to(tx, rows, to);
+            Ok((count, Abandoned::default()))
+        }
+        DrainTarget::DeadLetter => Ok((count, mark_dead(tx, rows, drain.now).await?)),
     }
-    Ok(count)
 }
 
 /// Locks the batch and returns the rows that are still drainable.
@@ -210,12 +216,12 @@ fn move_to(tx: &mut Transaction<'_>, rows: Vec<DrainedItem>, to: GenerationNumbe
     }));
 }
 
-async fn mark_dead(tx: &mut Transaction<'_>, rows: Vec<DrainedItem>, now: Timestamp) -> Result<(), sqlx::Error> {
+async fn mark_dead(tx: &mut Transaction<'_>, rows: Vec<DrainedItem>, now: Timestamp) -> Result<Abandoned, sqlx::Error> {
     for row in &rows {
         tx.count_work_items(&row.scope, Some(row.state), WorkState::Dead, 1);
     }
-    let started = rows.iter().filter(|row| row.state != WorkState::Blocked).map(|row| row.ordinal).collect();
-    journal::abandon(tx, started, now).await?;
+    let started = rows.iter().filter(|row| row.journal_bytes > 0).map(|row| row.id);
+    let abandoned = Abandoned::new(started).cancel_page(tx, now).await?;
     let removed = rows.iter().map(|row| (row.ordinal, row.lanes)).collect();
     tx.connection.buffer_exact(rows.into_iter().map(|DrainedItem { ordinal, scope, state, epoch, .. }| {
         let message = format!("dead-lettered when an operator drained generation {}", scope.generation);
@@ -230,5 +236,6 @@ async fn mark_dead(tx: &mut Transaction<'_>, rows: Vec<DrainedItem>, now: Timest
             message
         )
     }));
-    promotion::leave(tx, removed).await
+    promotion::leave(tx, removed).await?;
+    Ok(abandoned)
 }

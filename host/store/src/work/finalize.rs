@@ -64,7 +64,7 @@ pub(crate) const FINALIZE: &str = "
         AND (:old_state <> {processing} OR lease_token = :lease)";
 
 /// For a locked item that goes on waiting. Unlike [`FINALIZE`], this touches no index.
-const RESIZE_JOURNAL: &str =
+pub(crate) const RESIZE_JOURNAL: &str =
     "UPDATE work_item {index:PRIMARY} SET journal_bytes = :journal_bytes FROM {batch} WHERE ordinal = :ordinal";
 
 pub(crate) const RENEW: &str = "
@@ -302,6 +302,7 @@ impl Plan<'_> {
         for emitted in &mut self.emitted[first..] {
             let Some(lease) = claims.get(&emitted.message.id) else { continue };
             emitted.is_admitted = emitted.message.due_after == Some(Duration::ZERO)
+                && emitted.message.expire_at.is_none_or(|expire_at| tx.time(emitted.now) < expire_at)
                 && lease.shard == tx.partitions.shard_of(&emitted.tenant, &emitted.message, tx.context.shard_count)
                 && self.messages.can_admit(lease, emitted.now);
             admitted.extend(emitted.is_admitted.then_some(emitted.message.id));
@@ -523,10 +524,12 @@ pub(crate) async fn renew(
     for renewal in &renewals {
         tx.load_time().await?;
         let until = tx.time(renewal.now) + renewal.lease_duration;
-        leases.extend(renewal.rows.iter().map(|&(id, lease, epoch)| query!(RENEW, id, lease, epoch, until)));
+        leases.extend(renewal.rows.iter().map(|&(id, lease, epoch)| (id, query!(RENEW, id, lease, epoch, until))));
     }
+    // Finishes and the outcomes of steps lock the same rows, in this order.
+    leases.sort_by_key(|(id, _)| *id);
     let expected = leases.len();
-    let renewed = tx.connection.modify(leases).await?;
+    let renewed = tx.connection.modify(leases.into_iter().map(|(_, query)| query)).await?;
     if usize::try_from(renewed) == Ok(expected) {
         let all_ids = |renewal: Renewal| Ok(renewal.rows.into_iter().map(|(id, _, _)| id).collect());
         return Ok(renewals.into_iter().map(all_ids).collect());

@@ -69,6 +69,15 @@ pub(crate) fn ordinal(number: i64, work_type: WorkType) -> i64 {
     item_ordinal(-number, work_type)
 }
 
+/// Number of copied steps at which a transaction is full. A single journal is always copied whole.
+const COPY_STEPS_MAX: u64 = 1_024;
+/// The same for their size.
+const COPY_BYTES_MAX: u64 = 8 << 20;
+
+const JOURNAL_SIZES: &str = "
+    SELECT id, journal_bytes, (SELECT {max}(number) FROM step WHERE work_item_id = work_item.id) AS last_step
+    FROM {batch} {join} work_item ON id = :id AND state = {dead}";
+
 /// Selects each WorkItem's Event, and whether the Event's original WorkItem is a projection generation, in which case
 /// replays join the projection lane. Both are immutable, so no lock is needed.
 const SELECT_EVENTS: &str = "
@@ -150,12 +159,38 @@ struct Plan {
 }
 
 impl Store {
-    /// Replays finished WorkItems that have no child yet, in one transaction. The children join their lanes in the
-    /// order of `batch`, which is also the order of the results.
+    /// Replays finished WorkItems that have no child yet. The children join their lanes in the order of `batch`, which
+    /// is also the order of the results. This takes one transaction, unless the journals to copy are large.
     ///
     /// If a parent is a dead head, it is removed from its lanes. Otherwise it would block the child forever.
     pub async fn replay(&self, batch: Vec<Replay>) -> Result<Vec<ReplayOutcome>, StoreError> {
-        self.write_rows("replay", batch.len(), move |tx| Box::pin(apply(tx, batch))).await
+        let mut outcomes = Vec::with_capacity(batch.len());
+        for part in self.split_by_journals(batch).await? {
+            outcomes.extend(self.write_rows("replay", part.len(), move |tx| Box::pin(apply(tx, part))).await?);
+        }
+        Ok(outcomes)
+    }
+
+    /// Splits `batch` into parts that end once they copy [`COPY_STEPS_MAX`] steps or [`COPY_BYTES_MAX`] bytes.
+    async fn split_by_journals(&self, batch: Vec<Replay>) -> Result<Vec<Vec<Replay>>, StoreError> {
+        let inheriting = batch.iter().filter(|request| !request.from_start);
+        let lookups = Vec::from_iter(inheriting.map(|request| query!(JOURNAL_SIZES, id = request.parent)));
+        let rows = self.read_connection().await?.connection().query(lookups).await?;
+        let sizes: Vec<(WorkItemId, Option<u64>, u64)> = rows.all(columns!(id, last_step, journal_bytes))?;
+        let sizes: HashMap<_, _> =
+            sizes.into_iter().map(|(id, last, bytes)| (id, (last.unwrap_or(0), bytes))).collect();
+        let (mut parts, mut part, mut total) = (Vec::new(), Vec::new(), (0, 0));
+        for request in batch {
+            let (steps, bytes) = sizes.get(&request.parent).copied().unwrap_or_default();
+            total = (total.0 + steps, total.1 + bytes);
+            part.push(request);
+            if total.0 >= COPY_STEPS_MAX || total.1 >= COPY_BYTES_MAX {
+                parts.push(std::mem::take(&mut part));
+                total = (0, 0);
+            }
+        }
+        parts.extend((!part.is_empty()).then_some(part));
+        Ok(parts)
     }
 
     /// Unblocks the lanes of a dead head (failed-head policy `block`). Returns `false` if the item is not such a head.

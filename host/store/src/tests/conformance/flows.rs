@@ -2,8 +2,9 @@
 
 use forebay_api::DrainOutcome;
 use forebay_core::model::flow::{FlowChanges, SourceId, SourceState, TimerKey};
-use forebay_core::model::journal::{Journal, RecordedInput, StepContext};
+use forebay_core::model::journal::{Cursor, JournalHead, JournalUpdate, Next, Origin, RecordedInput, StepContext};
 use forebay_core::model::message::{AfterAttempt, NewMessage};
+use forebay_core::model::pack::GuestLimits;
 use forebay_core::model::reading::{RecordedReads, RunRecord};
 use forebay_core::model::retention::{DAY, RetentionPeriods};
 use forebay_core::model::step::{StepErrorKind, StepRequest, StepResponse};
@@ -12,9 +13,10 @@ use super::publishing::{acquire, admit, outcome, record};
 use super::*;
 use crate::testing::GENERATION;
 
+pub(super) const LIMITS: GuestLimits = GuestLimits::DEFAULT;
 const FLOW_AGE: Duration = Duration::from_secs(1);
 
-/// A flow that waits for one round of steps, with a successor in its lane.
+/// A flow that waits for a join of steps, with a successor in its lane.
 struct WaitingFlow {
     item: ClaimedWorkItem,
     successor: WorkItemId,
@@ -22,7 +24,7 @@ struct WaitingFlow {
     lease: ShardLease,
 }
 
-fn request() -> StepRequest {
+pub(super) fn request() -> StepRequest {
     StepRequest {
         destination: "api".parse().unwrap(),
         method: http::Method::PUT,
@@ -34,12 +36,12 @@ fn request() -> StepRequest {
     }
 }
 
-fn input() -> RecordedInput {
+pub(super) fn input() -> RecordedInput {
     let settings = Some(Arc::new([("a".to_owned(), "b".to_owned())].into()));
     RecordedInput { started_at: START, state: Some(Default::default()), settings }
 }
 
-fn response() -> StepResponse {
+pub(super) fn response() -> StepResponse {
     StepResponse { status: 201, headers: Vec::new(), body: "response".into() }
 }
 
@@ -47,19 +49,32 @@ fn source() -> SourceId {
     SourceId { tenant: tenant(), pack: pack(), key: "s".to_owned() }
 }
 
-fn done_with(messages: Vec<NewMessage>, changes: FlowChanges) -> Disposition {
+pub(super) fn done_with(messages: Vec<NewMessage>, changes: FlowChanges) -> Disposition {
     Disposition::Done { note: None, ignored: false, messages, record: RunRecord::empty(), changes: changes.boxed() }
 }
 
 /// Returns a disposition that suspends `item` on one more step, and that step's message.
 pub(super) async fn next_step(fixture: &Fixture, item: &ClaimedWorkItem) -> (Disposition, MessageId) {
-    let (journal, now) = (fixture.store.journal(item.id).await.unwrap(), fixture.now());
-    let context = StepContext { work_item: item.id, expire_at: now + LEASE * 4, response_bytes_max: 99, now };
-    let number = u32::try_from(journal.entries().len()).unwrap();
-    let (update, messages) = journal.start_round(context, number, vec![request()]);
-    let changes = Box::new(FlowChanges { journal: Some(update), ..FlowChanges::default() });
+    let mut cursor = Cursor::new(Origin::Own, fixture.store.journal_head(item.id).await.unwrap().steps);
+    loop {
+        cursor.start(&request(), &LIMITS).unwrap();
+        if cursor.has_unsent() {
+            break;
+        }
+        assert!(matches!(cursor.next(&LIMITS), Next::Completion(_)));
+    }
+    let (update, messages) = cursor.suspension(context(fixture, item.id));
     let id = messages[0].id;
-    (Disposition::Wait { messages, reads: RecordedReads::NONE, changes }, id)
+    (wait(None, update, messages), id)
+}
+
+pub(super) fn context(fixture: &Fixture, work_item: WorkItemId) -> StepContext {
+    StepContext { work_item, expire_at: fixture.now() + LEASE * 4, response_bytes_max: 99, now: fixture.now() }
+}
+
+pub(super) fn wait(input: Option<RecordedInput>, update: JournalUpdate, messages: Vec<NewMessage>) -> Disposition {
+    let changes = Box::new(FlowChanges { input, journal: Some(update), ..FlowChanges::default() });
+    Disposition::Wait { messages, reads: RecordedReads::NONE, changes }
 }
 
 async fn suspend(fixture: &Fixture, count: usize) -> WaitingFlow {
@@ -67,10 +82,11 @@ async fn suspend(fixture: &Fixture, count: usize) -> WaitingFlow {
     let (_, successor) = fixture.deliver("second", Some("s")).await;
     let item = fixture.claim(1).await.remove(0);
     let context = StepContext { work_item: item.id, expire_at: START + FLOW_AGE, response_bytes_max: 99, now: START };
-    let (update, messages) = Journal::default().start_round(context, 0, vec![request(); count]);
+    let mut cursor = Cursor::new(Origin::Own, Vec::new());
+    (0..count).for_each(|_| cursor.start(&request(), &LIMITS).unwrap());
+    let (update, messages) = cursor.suspension(context);
     let (steps, call) = (messages.iter().map(|message| message.id).collect::<Vec<_>>(), messages[0].step.clone());
-    let changes = Box::new(FlowChanges { input: Some(input()), journal: Some(update), ..FlowChanges::default() });
-    let wait = Disposition::Wait { messages, reads: RecordedReads::NONE, changes };
+    let wait = wait(Some(input()), update, messages);
     assert_eq!(fixture.finish(&item, wait.clone()).await, FinishOutcome::Applied);
     assert_eq!(fixture.finish(&item, wait).await, FinishOutcome::LeaseLost);
     assert_eq!(fixture.store.payloads(&steps[..1]).await.unwrap()[0].step, call);
@@ -80,27 +96,22 @@ async fn suspend(fixture: &Fixture, count: usize) -> WaitingFlow {
 
 pub(super) async fn respond(fixture: &Fixture, lease: ShardLease, id: MessageId) -> bool {
     admit(fixture, lease, id, 1).await;
-    let outcome = OutcomeRecord {
-        id,
-        generation: 1,
-        attempt: 1,
-        after: AfterAttempt::Published,
-        uncertain: false,
-        refunded: false,
-        status: Some(201),
-        error: None,
-        trace: None,
-        step_outcome: Some(Ok(response())),
-    };
-    fixture.store.record_outcomes(lease, vec![outcome], START).await.unwrap()[0]
+    fixture.store.record_outcomes(lease, vec![answer(id)], START).await.unwrap()[0]
 }
 
-async fn errors(fixture: &Fixture, id: WorkItemId) -> Vec<Option<StepErrorKind>> {
-    let entries = fixture.store.journal(id).await.unwrap().entries();
-    entries.into_iter().map(|entry| entry.outcome.err().map(|error| error.kind)).collect()
+/// Returns the outcome of a first attempt that received [`response`].
+pub(super) fn answer(id: MessageId) -> OutcomeRecord {
+    let step_outcome = Some((Ok(response()), START));
+    OutcomeRecord { status: Some(201), error: None, step_outcome, ..outcome(id, 1, 1, AfterAttempt::Published) }
 }
 
-async fn purge_everything(fixture: &Fixture) {
+/// Returns the error, if any, of each finished step.
+pub(super) async fn errors(fixture: &Fixture, id: WorkItemId) -> Vec<Option<StepErrorKind>> {
+    let steps = fixture.store.steps(id, 0..u32::MAX).await.unwrap();
+    steps.into_iter().filter_map(|step| Some(step.finished?.0.err().map(|error| error.kind))).collect()
+}
+
+pub(super) async fn purge_everything(fixture: &Fixture) {
     // The newest rows are never deleted.
     fixture.emit(vec![fixture.message("sink", START)]).await;
     fixture.advance(100 * DAY);
@@ -113,9 +124,10 @@ async fn purge_everything(fixture: &Fixture) {
 // STP-2, STP-3, STP-4, STP-5
 #[apply(all_engines)]
 #[tokio::test]
-async fn flow_resumes_when_its_last_step_ends() {
+async fn flow_resumes_when_any_step_ends() {
     let fixture = start().await;
     let WaitingFlow { item, successor, steps, lease } = suspend(&fixture, 4).await;
+    assert!(fixture.claim(8).await.is_empty());
     assert!(respond(&fixture, lease, steps[3]).await);
     assert!(!respond(&fixture, lease, steps[3]).await, "an outcome must count once");
     assert_eq!(fixture.store.cancel(steps[2], START).await.unwrap(), CancelOutcome::Cancelled);
@@ -124,18 +136,13 @@ async fn flow_resumes_when_its_last_step_ends() {
     let redriven = fixture.store.redrive(vec![steps[1]], START).await.unwrap();
     assert_eq!(redriven, [RedriveOutcome::NotDead(MessageState::HandedOff)]);
 
-    assert!(fixture.claim(8).await.is_empty());
     let detail = fixture.store.work_item(item.id).await.unwrap().unwrap();
-    assert_eq!((detail.state, fixture.state(successor).await), (WorkState::Waiting, WorkState::Blocked));
+    assert_eq!((detail.state, fixture.state(successor).await), (WorkState::Ready, WorkState::Blocked));
     assert_eq!(
         (detail.steps[0].waiting.as_ref().map(|waiting| waiting.state), detail.steps[3].status),
         (Some(MessageState::Scheduled), Some(201))
     );
     fixture.assert_counters_match().await;
-
-    let query = FlowQuery { outcomes: [0, 3, 4].map(|number| (item.id, number)).into(), ..FlowQuery::default() };
-    let outcomes = fixture.store.load_flows(query, START).await.unwrap().outcomes;
-    assert_eq!(Vec::from_iter(outcomes), [(steps[3], (Ok(response()), START))]);
 
     let expiry = vec![AdmissionRequest { id: steps[0], generation: 1 }];
     assert_eq!(fixture.store.expire(lease, expiry, START + FLOW_AGE).await.unwrap(), [true]);
@@ -144,9 +151,11 @@ async fn flow_resumes_when_its_last_step_ends() {
     assert_eq!(resumed.journal_bytes as usize, 4 * "PUT/a?brequest".len() + "response".len());
     let expected = [Some(StepErrorKind::Expired), Some(StepErrorKind::Failed), Some(StepErrorKind::Cancelled), None];
     assert_eq!(errors(&fixture, item.id).await, expected);
-    let journal = fixture.store.journal(item.id).await.unwrap();
-    assert_eq!((&journal.steps[3].request, journal.steps[3].response()), (&request(), Some(&response())));
-    assert_eq!(journal.input, Some(input()));
+    let steps = fixture.store.steps(item.id, 0..4).await.unwrap();
+    assert_eq!((&steps[3].request, steps[3].response()), (&request(), Some(&response())));
+    let query = FlowQuery { journals: vec![item.id], ..FlowQuery::default() };
+    let head = fixture.store.load_flows(query, START).await.unwrap().journals.remove(&item.id).unwrap();
+    assert_eq!((head.input, head.steps), (Some(input()), steps.iter().map(|step| step.entry()).collect()));
     fixture.assert_counters_match().await;
 }
 
@@ -158,13 +167,13 @@ async fn joined_steps_may_end_on_different_hosts() {
     let peer = fixture.peer(0).await;
     let WaitingFlow { item, steps, lease, .. } = suspend(&fixture, 40).await;
     for pair in steps.chunks(2) {
-        assert_eq!(fixture.state(item.id).await, WorkState::Waiting);
         admit(&fixture, lease, pair[0], 1).await;
         let failed = record(&fixture, lease, pair[0], 1, AfterAttempt::Dead);
         let (is_recorded, cancelled) = tokio::join!(failed, peer.store.cancel(pair[1], START));
         assert!(is_recorded && cancelled.unwrap() == CancelOutcome::Cancelled);
     }
     assert_eq!((fixture.state(item.id).await, errors(&fixture, item.id).await.len()), (WorkState::Ready, 40));
+    assert_eq!(fixture.claim(1).await[0].attempt, 1);
     fixture.assert_counters_match().await;
 }
 
@@ -186,7 +195,8 @@ async fn drained_flow_keeps_its_journal_for_a_replay() {
     assert_eq!(fixture.state(item.id).await, WorkState::Dead);
     let child = fixture.replay_first(item.id).await;
     assert_eq!(errors(&fixture, child).await, [None, Some(StepErrorKind::Cancelled)]);
-    assert_eq!(fixture.store.journal(child).await.unwrap().entries_to_resume().len(), 1);
+    let head = fixture.store.journal_head(child).await.unwrap();
+    assert_eq!((head.input, head.handled, head.steps.len()), (None, 0, 2));
     assert!(fixture.store.work_item(child).await.unwrap().unwrap().steps[0].reused);
     fixture.assert_counters_match().await;
 }
@@ -199,6 +209,7 @@ async fn journal_is_retained_as_long_as_its_work_item() {
     let WaitingFlow { item, steps, lease, .. } = suspend(&fixture, 2).await;
     admit(&fixture, lease, steps[0], 1).await;
     record(&fixture, lease, steps[0], 1, AfterAttempt::Dead).await;
+    fixture.finish_next(wait(None, JournalUpdate::default(), Vec::new())).await;
     purge_everything(&fixture).await;
     assert!(fixture.store.message(steps[0]).await.unwrap().is_none());
     assert_eq!(errors(&fixture, item.id).await, [Some(StepErrorKind::Failed)]);
@@ -206,7 +217,7 @@ async fn journal_is_retained_as_long_as_its_work_item() {
     fixture.store.cancel(steps[1], START).await.unwrap();
     assert_eq!(fixture.drain().await.len(), 2);
     purge_everything(&fixture).await;
-    assert_eq!(fixture.store.journal(item.id).await.unwrap(), Journal::default());
+    assert_eq!(fixture.store.journal_head(item.id).await.unwrap(), JournalHead::default());
 }
 
 // STT-1, STT-3

@@ -1,0 +1,134 @@
+//! Journals that span several pages and transactions.
+
+use forebay_core::model::journal::{JournalUpdate, PAGE_OUTCOME_BYTES_MAX, PAGE_STEPS, Step};
+use forebay_core::model::step::StepResponse;
+
+use super::flows::{errors, purge_everything, request, response, wait};
+use super::measure::start_measured;
+use super::shortcut::Resident;
+use super::*;
+use crate::flows::journal;
+use crate::testing::GENERATION;
+use crate::watchdog::runs;
+
+/// Returns a step of a sequence, which has received a response with this body.
+fn finished_step(fixture: &Fixture, number: u32, body_bytes: u64) -> Step {
+    let message = MessageId::new(START, fixture.entropy());
+    let response = StepResponse { body: vec![0; body_bytes as usize].into(), ..response() };
+    Step {
+        number,
+        started_after: number,
+        position: Some(number),
+        message,
+        idempotency_key: message,
+        retries: 0,
+        inherited: false,
+        request: request(),
+        finished: Some((Ok(response), START)),
+    }
+}
+
+/// Stores a waiting run with `steps`.
+async fn store_run(fixture: &Fixture, key: &str, steps: Vec<Step>) -> WorkItemId {
+    fixture.deliver(key, None).await;
+    let bytes = steps.iter().filter_map(Step::response).map(|response| response.body.len() as i64).sum();
+    fixture.finish_next(wait(None, JournalUpdate { steps, bytes, ..JournalUpdate::default() }, Vec::new())).await.id
+}
+
+async fn mark_dead(fixture: &Fixture) {
+    fixture.store.drain_generation(&pack(), GENERATION, DrainTarget::DeadLetter, START).await.unwrap();
+}
+
+// STP-13
+#[apply(all_engines)]
+#[tokio::test]
+async fn journal_is_read_in_pages_without_large_outcomes() {
+    let fixture = start().await;
+    let size = |number| if number % 100 == 1 { PAGE_OUTCOME_BYTES_MAX + 1 } else { 0 };
+    let steps = Vec::from_iter((0..PAGE_STEPS + 2).map(|number| finished_step(&fixture, number, size(number))));
+    let id = store_run(&fixture, "long", steps.clone()).await;
+    let mut entries = Vec::from_iter(steps.iter().map(Step::entry));
+    entries.iter_mut().skip(1).step_by(100).for_each(|entry| entry.finished.as_mut().unwrap().outcome = None);
+    let (first, second) = entries.split_at(PAGE_STEPS as usize);
+    let head = fixture.store.journal_head(id).await.unwrap();
+    assert_eq!((&head.steps[..], head.handled), (first, PAGE_STEPS + 1));
+    let selected = fixture.store.journal_entries(id, &[101, 9_999], PAGE_STEPS).await.unwrap();
+    assert_eq!(selected, (vec![entries[101].clone()], second.to_vec()));
+    assert_eq!(fixture.store.steps(id, 101..102).await.unwrap(), steps[101..102]);
+}
+
+// STP-13
+#[apply(all_engines)]
+#[tokio::test]
+async fn cost_of_a_step_does_not_depend_on_the_journal() {
+    let mut costs = Vec::new();
+    for length in [300, 1_000] {
+        let fixture = start_measured().await;
+        let mut run = Resident::waiting(&fixture, length as usize).await;
+        let finish = run.suspension(&fixture, &Vec::from_iter(0..length), 1);
+        run.commit(&fixture, finish).await;
+        let (id, mut finish) = (run.item.id, run.suspension(&fixture, &[length], 1));
+        finish.shortcut.admissions.clear();
+        let reads = fixture.min_cost(async |tx| {
+            let queries = [
+                query!(journal::HEADS, id),
+                query!(journal::ENTRIES, id, start = 1_u32, end = 1 + PAGE_STEPS, bytes_max = 0_u32),
+                query!(runs::OPEN_STEP, id),
+            ];
+            tx.connection.query(queries).await.unwrap();
+        });
+        costs.push([reads.await, fixture.finish_cost(&finish).await]);
+    }
+    assert!(costs[0].iter().zip(costs[1]).all(|(short, long)| long <= short + short / 20 + 8), "{costs:?}");
+}
+
+// STP-8, STP-13
+#[apply(all_engines)]
+#[tokio::test]
+async fn drain_cancels_a_large_join_in_pages() {
+    let fixture = start().await;
+    fixture.deliver("other", None).await;
+    let other = fixture.claim(1).await.remove(0);
+    fixture.finish(&other, super::flows::next_step(&fixture, &other).await.0).await;
+    let mut run = Resident::waiting(&fixture, 1).await;
+    let mut finish = run.suspension(&fixture, &[0], 600);
+    finish.shortcut.admissions.clear();
+    run.commit(&fixture, finish).await;
+    let before = fixture.store.attempts_and_conflicts().0;
+    mark_dead(&fixture).await;
+    assert_eq!(fixture.store.attempts_and_conflicts().0 - before, 2);
+    assert_eq!((errors(&fixture, run.item.id).await.len(), errors(&fixture, other.id).await.len()), (601, 1));
+    fixture.assert_counters_match().await;
+}
+
+// STP-8, STP-13, RET-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn long_journals_are_copied_one_at_a_time_and_deleted_in_pages() {
+    let fixture = start().await;
+    let mut replays = Vec::new();
+    for (key, length, body_bytes) in [("long", 1_100, 1), ("large", 2, 1 << 20), ("short", 2, 1)] {
+        let steps = (0..length).map(|number| finished_step(&fixture, number, body_bytes)).collect();
+        replays.push(fixture.replay_request(store_run(&fixture, key, steps).await));
+    }
+    mark_dead(&fixture).await;
+    let before = fixture.store.attempts_and_conflicts().0;
+    let children = Vec::from_iter(replays.iter().map(|replay| ReplayOutcome::Replayed(replay.child)));
+    assert_eq!(fixture.store.replay(replays).await.unwrap(), children);
+    assert_eq!(fixture.store.attempts_and_conflicts().0 - before, 2);
+    // The newest replay is never deleted.
+    let (_, newest) = fixture.deliver("newest", None).await;
+    fixture.drain().await;
+    fixture.replay_first(newest).await;
+    fixture.drain().await;
+
+    purge_everything(&fixture).await;
+    let mut raw = RawConnection::open(&fixture).await;
+    let mut left = raw.count("SELECT count(*) FROM step").await;
+    assert_eq!(left, 2 * 1_102);
+    while fixture.store.purge_journals().await.unwrap() {
+        let before = std::mem::replace(&mut left, raw.count("SELECT count(*) FROM step").await);
+        assert!(before - left <= 1_024);
+    }
+    assert_eq!(left, 0);
+}

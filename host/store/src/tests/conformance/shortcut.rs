@@ -1,0 +1,350 @@
+//! Finishes that also record the outcomes of steps and admit the next ones.
+
+use forebay_core::model::flow::FlowChanges;
+use forebay_core::model::journal::{Cursor, JournalUpdate, Next, Origin};
+use forebay_core::model::message::{AfterAttempt, NewMessage, Resolution};
+use forebay_core::model::step::StepErrorKind;
+use forebay_core::model::storage::StorageQuota;
+use forebay_core::model::tenant::{Tenant, TenantDirectory, TenantState};
+
+use super::flows::{
+    LIMITS, answer, context, done_with, errors, input, purge_everything, request, respond, response, wait,
+};
+use super::publishing::{acquire, admit, record};
+use super::*;
+use crate::testing::GENERATION;
+
+/// A run that is kept in memory, on the host that owns the shard of its steps.
+pub(super) struct Resident {
+    pub(super) item: ClaimedWorkItem,
+    pub(super) lease: ShardLease,
+    /// The message of each step.
+    pub(super) steps: Vec<MessageId>,
+    cursor: Cursor,
+    /// What the latest finish stores.
+    update: JournalUpdate,
+}
+
+impl Resident {
+    /// Claims a new run, which has a successor in its lane.
+    async fn claim(fixture: &Fixture) -> Self {
+        fixture.deliver("first", Some("s")).await;
+        fixture.deliver("second", Some("s")).await;
+        let item = fixture.claim(1).await.remove(0);
+        let lease = acquire(fixture, fixture.store.shard_of(&tenant(), &request().destination).0).await;
+        let cursor = Cursor::new(Origin::Own, Vec::new());
+        Self { item, lease, steps: Vec::new(), cursor, update: JournalUpdate::default() }
+    }
+
+    /// Starts a run that waits for `count` admitted steps.
+    pub(super) async fn waiting(fixture: &Fixture, count: usize) -> Self {
+        let mut run = Self::claim(fixture).await;
+        let finish = run.suspension(fixture, &[], count);
+        assert_eq!(run.commit(fixture, finish).await, FinishOutcome::Admitted(run.steps.clone()));
+        run
+    }
+
+    /// Hands responses to the flow, and returns the finish that records them.
+    fn continuation(&mut self, fixture: &Fixture, answered: &[u32]) -> Finish {
+        for &number in answered {
+            self.cursor.finish(number, Ok(response()), START);
+            assert!(matches!(self.cursor.next(&LIMITS), Next::Completion(_)));
+        }
+        let outcomes = answered.iter().map(|&number| (self.lease, answer(self.steps[number as usize]))).collect();
+        let continuation = (!answered.is_empty()).then_some(Continuation { generation: GENERATION, outcomes });
+        let shortcut = Shortcut { continuation, admissions: Vec::new() };
+        Finish { shortcut, ..fixture.finish_request(&self.item, Disposition::Release) }
+    }
+
+    /// Returns the finish for a flow that receives the responses `answered` and then starts `count` steps.
+    pub(super) fn suspension(&mut self, fixture: &Fixture, answered: &[u32], count: usize) -> Finish {
+        let mut finish = self.continuation(fixture, answered);
+        (0..count).for_each(|_| self.cursor.start(&request(), &LIMITS).unwrap());
+        let (update, messages) = self.cursor.suspension(context(fixture, self.item.id));
+        finish.shortcut.admissions = messages.iter().map(|message| (message.id, self.lease)).collect();
+        finish.disposition = wait(self.steps.is_empty().then(input), update.clone(), messages);
+        self.steps.extend(update.steps.iter().map(|step| step.message));
+        self.update = update;
+        finish
+    }
+
+    /// Returns the finish for a flow that receives the responses `answered` and completes.
+    fn completion(&mut self, fixture: &Fixture, answered: &[u32]) -> Finish {
+        let finish = self.continuation(fixture, answered);
+        let (update, messages) = self.cursor.completion(context(fixture, self.item.id)).unwrap();
+        Finish {
+            disposition: done_with(messages, FlowChanges { journal: Some(update), ..Default::default() }),
+            ..finish
+        }
+    }
+
+    pub(super) async fn commit(&mut self, fixture: &Fixture, finish: Finish) -> FinishOutcome {
+        self.cursor.confirm(&std::mem::take(&mut self.update));
+        fixture.store.finish(finish).await.unwrap()
+    }
+
+    /// Returns the stored position of each step.
+    async fn positions(&self, fixture: &Fixture) -> Vec<Option<u32>> {
+        fixture.store.journal_head(self.item.id).await.unwrap().steps.iter().map(|step| step.position).collect()
+    }
+
+    async fn feed(&self, fixture: &Fixture) -> Vec<(MessageId, MessageState)> {
+        let page = fixture.store.feed(self.lease.shard, 0, false, 100).await.unwrap();
+        assert!(page.entries.iter().all(|entry| entry.position <= entry.seq || entry.state.is_terminal()));
+        page.entries.iter().map(|entry| (entry.id, entry.state)).collect()
+    }
+}
+
+fn messages(finish: &mut Finish) -> &mut Vec<NewMessage> {
+    let Disposition::Wait { messages, .. } = &mut finish.disposition else { panic!("the run does not wait") };
+    messages
+}
+
+// STP-10
+#[apply(all_engines)]
+#[tokio::test]
+async fn sequential_step_takes_one_transaction() {
+    let fixture = start_with(|options| (options.lease_clock, options.writers) = (LeaseClock::Database, 1)).await;
+    if fixture.store.is_shared() {
+        // Steps expire on the database's clock.
+        let now = RawConnection::open(&fixture).await.count("SELECT {now}").await;
+        fixture.advance(Timestamp::from_millis(now).since(START));
+    }
+    let mut run = Resident::waiting(&fixture, 1).await;
+    let trips = || fixture.options.database_url.as_ref().map_or(0, DatabaseUrl::round_trips);
+    for number in 0..4 {
+        let is_last = number == 3;
+        let finish = if is_last { run.completion(&fixture, &[number]) } else { run.suspension(&fixture, &[number], 1) };
+        let before = (fixture.store.attempts_and_conflicts().0, trips());
+        let outcome = run.commit(&fixture, finish).await;
+        let spent = (fixture.store.attempts_and_conflicts().0 - before.0, trips() - before.1);
+        assert!(spent.0 == 1 && spent.1 <= if is_last { 3 } else { 2 }, "step {number}: {spent:?}");
+        let next = run.steps[number as usize + 1..].to_vec();
+        assert_eq!(outcome, if is_last { FinishOutcome::Applied } else { FinishOutcome::Admitted(next) });
+        assert_eq!(fixture.message_state(run.steps[number as usize]).await, MessageState::Published);
+        fixture.assert_counters_match().await;
+    }
+    assert_eq!(run.positions(&fixture).await, [0, 1, 2, 3].map(Some));
+    assert_eq!(run.feed(&fixture).await, []);
+    let detail = fixture.store.work_item(run.item.id).await.unwrap().unwrap();
+    assert_eq!((detail.state, detail.attempt, fixture.claim(8).await.len()), (WorkState::Done, 1, 1));
+}
+
+// STP-10
+#[apply(all_engines)]
+#[tokio::test]
+async fn step_that_cannot_be_admitted_is_queued() {
+    let fixture = start().await;
+    let mut run = Resident::claim(&fixture).await;
+    let mut finish = run.suspension(&fixture, &[], 6);
+    finish.shortcut.admissions[1].1.epoch += 1;
+    finish.shortcut.admissions[2].1 = acquire(&fixture, 1 - run.lease.shard.0).await;
+    messages(&mut finish)[3].due_after = Some(LEASE);
+    messages(&mut finish)[4].expire_at = Some(START);
+    finish.shortcut.admissions.pop();
+    assert_eq!(run.commit(&fixture, finish).await, FinishOutcome::Admitted(vec![run.steps[0]]));
+    assert_eq!(
+        run.feed(&fixture).await,
+        Vec::from_iter(run.steps[1..].iter().map(|id| (*id, MessageState::Scheduled)))
+    );
+
+    // An expired lease still records outcomes. It admits only if no other host can take over.
+    fixture.advance(2 * LEASE);
+    let finish = run.suspension(&fixture, &[0], 1);
+    let admitted = if fixture.store.is_shared() { Vec::new() } else { vec![run.steps[6]] };
+    assert_eq!(run.commit(&fixture, finish).await, FinishOutcome::Admitted(admitted));
+    fixture.assert_counters_match().await;
+}
+
+// STP-4, STP-10
+#[apply(all_engines)]
+#[tokio::test]
+async fn continuation_applies_only_with_all_of_its_outcomes() {
+    let fixture = start_with(|options| options.shards = Some(1)).await;
+    let mut run = Resident::waiting(&fixture, 2).await;
+    let finish = run.suspension(&fixture, &[1, 0], 1);
+    let (_, other) = fixture.deliver("other", None).await;
+    let faults: [&dyn Fn(&mut Finish, &mut Continuation); 6] = [
+        &|_, continuation| continuation.outcomes.clear(),
+        &|_, continuation| continuation.outcomes[1].0.epoch += 1,
+        &|_, continuation| continuation.outcomes[1].1.attempt += 1,
+        &|_, continuation| continuation.outcomes[1].1.after = AfterAttempt::RetryAt(START),
+        &|_, continuation| continuation.outcomes[1].1.step_outcome = None,
+        &|finish, _| finish.work_item_id = other,
+    ];
+    for (index, fault) in faults.into_iter().enumerate() {
+        let mut finish = finish.clone();
+        let mut continuation = finish.shortcut.continuation.take().unwrap();
+        fault(&mut finish, &mut continuation);
+        finish.shortcut.continuation = Some(continuation);
+        assert_eq!(fixture.store.finish(finish).await.unwrap(), FinishOutcome::LeaseLost, "fault {index}");
+        assert_eq!(errors(&fixture, run.item.id).await, []);
+    }
+    let admitted = FinishOutcome::Admitted(vec![run.steps[2]]);
+    let twice = fixture.try_finish_group(vec![finish.clone(), finish.clone()]).await;
+    assert_eq!(twice, [admitted.clone(), FinishOutcome::LeaseLost]);
+    assert_eq!(run.commit(&fixture, finish.clone()).await, admitted);
+    assert_eq!(fixture.store.finish(finish).await.unwrap(), FinishOutcome::LeaseLost);
+    assert_eq!(run.positions(&fixture).await, [Some(1), Some(0), None]);
+    fixture.assert_counters_match().await;
+}
+
+// STP-11
+#[apply(all_engines)]
+#[tokio::test]
+async fn overtaken_continuation_records_only_its_outcome() {
+    let fixture = start().await;
+    let mut run = Resident::waiting(&fixture, 7).await;
+    let (id, lease, store) = (run.item.id, run.lease, &fixture.store);
+    let mut next = 0;
+    let mut assert_overtaken = async |run: &mut Resident, expected: WorkState| {
+        let finish = run.suspension(&fixture, &[next], 1);
+        assert_eq!(store.finish(finish).await.unwrap(), FinishOutcome::Overtaken, "step {next}");
+        next += 1;
+        assert_eq!((fixture.state(id).await, errors(&fixture, id).await.len()), (expected, next as usize));
+        assert_eq!(run.positions(&fixture).await, [None; 7]);
+        fixture.assert_counters_match().await;
+    };
+
+    let (tenants, quota) = (TenantDirectory::new([]), StorageQuota::default());
+    tenants.set(&tenant(), Some(Tenant { id: 1, state: TenantState::Disabled, weight: 1, packs: None, quota }));
+    store.set_tenants(tenants);
+    assert_overtaken(&mut run, WorkState::Ready).await;
+    store.set_tenants(TenantDirectory::default());
+
+    let claimed = fixture.claim(1).await.remove(0);
+    assert_overtaken(&mut run, WorkState::Processing).await;
+    let idle = || wait(None, JournalUpdate::default(), Vec::new());
+    fixture.finish(&claimed, idle()).await;
+    let claimed = fixture.finish_next(idle()).await;
+    assert_eq!((claimed.attempt, fixture.state(id).await), (1, WorkState::Waiting));
+    assert_overtaken(&mut run, WorkState::Ready).await;
+
+    run.item = fixture.finish_next(idle()).await;
+    let second = fixture.install(2).await.number;
+    store.drain_generation(&pack(), GENERATION, DrainTarget::Generation(second), START).await.unwrap();
+    assert_overtaken(&mut run, WorkState::Ready).await;
+    store.drain_generation(&pack(), second, DrainTarget::Generation(GENERATION), START).await.unwrap();
+
+    let retry = Disposition::Retry { failure: failure(), run_after: START + LEASE, leaves_lane: false };
+    run.item = fixture.finish_next(retry).await;
+    assert_overtaken(&mut run, WorkState::Delayed).await;
+    store.drain_generation(&pack(), GENERATION, DrainTarget::DeadLetter, START).await.unwrap();
+    assert_overtaken(&mut run, WorkState::Dead).await;
+    assert_eq!(store.publishing_entries(lease.shard, None, 100).await.unwrap().len(), 1);
+}
+
+// STP-3, STP-12
+#[apply(all_engines)]
+#[tokio::test]
+async fn outcome_that_a_run_has_not_seen_keeps_it_ready() {
+    let fixture = start().await;
+    let mut run = Resident::waiting(&fixture, 3).await;
+    assert!(respond(&fixture, run.lease, run.steps[0]).await);
+    let finish = run.suspension(&fixture, &[2], 1);
+    assert_eq!(run.commit(&fixture, finish).await, FinishOutcome::Admitted(vec![run.steps[3]]));
+    assert_eq!(run.positions(&fixture).await, [None, None, Some(0), None]);
+
+    run.item = fixture.claim(1).await.remove(0);
+    let (numbers, start) = run.cursor.unsettled();
+    let (entries, page) = fixture.store.journal_entries(run.item.id, &numbers, start).await.unwrap();
+    assert!(run.cursor.refresh(entries, page));
+    assert!(matches!(run.cursor.next(&LIMITS), Next::Completion(completion) if completion.number == 0));
+    assert!(respond(&fixture, run.lease, run.steps[1]).await);
+    let finish = run.suspension(&fixture, &[], 1);
+    run.commit(&fixture, finish).await;
+    assert_eq!(run.positions(&fixture).await, [Some(1), None, Some(0), None, None]);
+    assert_eq!((run.item.attempt, fixture.claim(1).await[0].attempt), (1, 1));
+    fixture.assert_counters_match().await;
+}
+
+// STP-12
+#[apply(all_engines)]
+#[tokio::test]
+async fn position_is_never_stored_without_its_outcome() {
+    let fixture = start().await;
+    let mut run = Resident::waiting(&fixture, 2).await;
+    let mut finish = run.suspension(&fixture, &[0, 1], 1);
+    finish.shortcut.continuation.as_mut().unwrap().outcomes.remove(0);
+    assert!(fixture.store.finish(finish).await.is_err());
+    assert_eq!(run.positions(&fixture).await, [None, None]);
+}
+
+// STP-1, STP-5, STP-10
+#[apply(all_engines)]
+#[tokio::test]
+async fn admitted_step_joins_the_feed_unless_its_attempt_ends_it() {
+    let fixture = start().await;
+    let run = Resident::waiting(&fixture, 5).await;
+    let ([retried, uncertain, expired, cancelled, orphan], store) = (run.steps[..].try_into().unwrap(), &fixture.store);
+    assert!(matches!(store.cancel(cancelled, START).await.unwrap(), CancelOutcome::TooLate(_)));
+    let retry = AfterAttempt::RetryAt(START);
+    for (id, after) in
+        [(retried, retry), (uncertain, AfterAttempt::Uncertain), (expired, AfterAttempt::Expired), (cancelled, retry)]
+    {
+        assert!(record(&fixture, run.lease, id, 1, after).await);
+    }
+    let queued = [
+        (retried, MessageState::RetryWait),
+        (uncertain, MessageState::Uncertain),
+        (cancelled, MessageState::RetryWait),
+    ];
+    assert_eq!(run.feed(&fixture).await, queued);
+    assert_eq!(admit(&fixture, run.lease, retried, 1).await, Admission::Admitted { attempt: 2 });
+    assert!(record(&fixture, run.lease, retried, 2, retry).await);
+    assert_eq!(run.feed(&fixture).await, queued, "a later attempt keeps its place");
+    assert_eq!(store.cancel(cancelled, START).await.unwrap(), CancelOutcome::Cancelled);
+    assert_eq!(store.resolve(uncertain, Resolution::Dead, START).await.unwrap(), ResolveOutcome::Resolved);
+    let expected = [StepErrorKind::Failed, StepErrorKind::Expired, StepErrorKind::Cancelled];
+    assert_eq!(errors(&fixture, run.item.id).await, expected.map(Some));
+
+    fixture.advance(2 * LEASE);
+    let next_owner = acquire(&fixture, run.lease.shard.0).await;
+    let found = store.publishing_entries(next_owner.shard, None, 100).await.unwrap();
+    assert_eq!(Vec::from_iter(found.iter().map(|entry| (entry.id, entry.attempt))), [(orphan, 1)]);
+    assert!(!record(&fixture, run.lease, orphan, 1, AfterAttempt::Published).await);
+    assert!(record(&fixture, next_owner, orphan, 1, retry).await);
+    assert_eq!(run.feed(&fixture).await.last(), Some(&(orphan, MessageState::RetryWait)));
+    fixture.assert_counters_match().await;
+}
+
+// STP-8, STP-12, RET-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn loser_of_a_race_outlasts_its_run() {
+    let fixture = start().await;
+    let mut run = Resident::waiting(&fixture, 2).await;
+    let finish = run.completion(&fixture, &[1]);
+    assert_eq!(run.commit(&fixture, finish).await, FinishOutcome::Applied);
+    fixture.drain().await;
+    purge_everything(&fixture).await;
+    assert!(respond(&fixture, run.lease, run.steps[0]).await);
+    assert_eq!(
+        (fixture.state(run.item.id).await, run.positions(&fixture).await),
+        (WorkState::Done, vec![None, Some(0)])
+    );
+    fixture.assert_counters_match().await;
+    purge_everything(&fixture).await;
+    assert_eq!(run.positions(&fixture).await, []);
+}
+
+// TEN-6
+#[apply(all_engines)]
+#[tokio::test]
+async fn erasure_ends_a_resident_run() {
+    let fixture = start().await;
+    fixture.change_tenant(ResourceOp::Set("{}".to_owned())).await;
+    let mut run = Resident::waiting(&fixture, 70).await;
+    fixture.change_tenant(ResourceOp::Remove).await;
+    assert_eq!(fixture.store.erase(&[tenant()], &fixture.env).await.unwrap(), []);
+    let finish = run.suspension(&fixture, &[0], 1);
+    assert_eq!(run.commit(&fixture, finish).await, FinishOutcome::LeaseLost);
+    fixture.store.sequence_all().await;
+    fixture.advance(LEASE);
+    assert_eq!(fixture.store.erase(&[tenant()], &fixture.env).await.unwrap(), [tenant()]);
+    let mut raw = RawConnection::open(&fixture).await;
+    for table in ["step", "deleted_journal", "message"] {
+        assert_eq!(raw.count(&format!("SELECT count(*) FROM {table}")).await, 0, "{table}");
+    }
+    fixture.assert_counters_match().await;
+}
