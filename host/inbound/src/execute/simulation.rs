@@ -247,7 +247,7 @@ impl Simulation {
             self.now = self.now.max(at);
             execution.run.cursor.finish(number, outcome, at);
         };
-        let replay_difference = self.check_replay(trigger, readings, &execution, steps.journal).await;
+        let replay_difference = self.check_replay(trigger, readings, execution, steps.journal).await;
         Ok(FlowTrace { steps: steps.log, outcome, replay_difference })
     }
 
@@ -268,24 +268,24 @@ impl Simulation {
         &self,
         Trigger { event, timer, attempt, .. }: &Trigger,
         readings: Vec<Reading>,
-        execution: &Execution,
+        execution: Execution,
         mut journal: Vec<Step>,
     ) -> Option<String> {
-        let original = execution.run.outcome().filter(|_| !journal.is_empty())?;
+        let original = execution.run.outcome().filter(|_| !journal.is_empty())?.clone();
         // A flow that has failed has not stored the order of its last completions.
         let work_item = WorkItemId::from_bytes(*event.id.as_bytes());
         let context = StepContext { work_item, expire_at: self.now, response_bytes_max: 0, now: self.now };
         let (JournalUpdate { positions, .. }, _) = execution.run.cursor.completion(context).unwrap_or_default();
         JournalUpdate { positions, ..JournalUpdate::default() }.apply(&mut journal);
 
-        let RecordedInput { state, settings, .. } = execution.seen();
+        let RecordedInput { state, settings, .. } = execution.seen().clone();
         let (timer, state, settings) = (timer.as_ref(), state.as_deref(), settings.as_ref());
         let invocation = Invocation { timer, state, settings, ..Invocation::new(event, *attempt) };
         let (reads, deadline) = (RecordedReads::Retained(readings), self.flow.manifest().limits.deadline);
         let replayed = self.flow.dry_run(invocation, &reads, &journal, deadline).await.outcome;
         let timed_out =
             |outcome: &Outcome| outcome.as_ref().is_err_and(|failure| failure.class == FailureClass::Deadline);
-        if replayed == *original || timed_out(original) || timed_out(&replayed) {
+        if replayed == original || timed_out(&original) || timed_out(&replayed) {
             return None;
         }
         let actual = match replayed {
