@@ -55,7 +55,7 @@ impl Checks {
     async fn run(&self, deps: &AdminDeps, disclosure: Disclosure) -> Vec<Finding> {
         let mut findings = Vec::from_iter(self.probe_store(deps).await);
         findings.extend(deps.store.failing_operations());
-        findings.extend(deps.store.check_wal());
+        findings.extend(deps.store.check_snapshots());
         let stage = deps.stage.borrow().clone();
         match stage {
             Stage::Starting => findings.push(Finding::critical("lifecycle", "the host is starting")),

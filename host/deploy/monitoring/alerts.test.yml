@@ -353,3 +353,17 @@ tests:
             exp_annotations:
               summary: Messages are waiting for an unknown destination
               description: Find it with `forebay lane show`. Define it on all hosts, or cancel them.
+
+  - interval: 1m
+    input_series:
+      - series: forebay_store_horizon_age_transactions{job="forebay", instance="a"}
+        values: 20+0x30 5000+5000x40
+    alert_rule_test:
+      - {alertname: ForebayOldSnapshot, eval_time: 30m}
+      - alertname: ForebayOldSnapshot
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay}
+            exp_annotations:
+              summary: An old snapshot in PostgreSQL is slowing down claims and deliveries
+              description: Run `forebay doctor`, which names what holds it, and end that.

@@ -175,6 +175,14 @@ groups:
           summary: The data disk of {{ $labels.instance }} will be full within four hours
           description: Add space or shorten retention.
 
+      - alert: ForebayOldSnapshot
+        expr: max by (job) (forebay_store_horizon_age_transactions) > 10000
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: An old snapshot in PostgreSQL is slowing down claims and deliveries
+          description: Run `forebay doctor`, which names what holds it, and end that.
+
       - alert: ForebayCertificateNotReloaded
         expr: max by (job, instance) (forebay_tls_reload_failing) > 0
         for: 10m

@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use forebay_core::health::Finding;
 use forebay_platform::env::{self, Env};
-use metrics::{counter, describe_counter};
+use metrics::{counter, describe_counter, describe_gauge};
 use parking_lot::Mutex;
 
 use crate::engine::primary::{CHECK_INTERVAL, Primary};
 use crate::maintenance::settings;
+use crate::monitor::{horizon, wakeups};
 use crate::{Store, StoreError};
 
 const ERRORS: &str = "forebay_store_errors_total";
@@ -32,6 +33,8 @@ const FORGET_AFTER: Duration = Duration::from_secs(60);
 
 pub(crate) fn describe() {
     describe_counter!(ERRORS, "Store calls that failed because of the database, by operation");
+    describe_counter!(wakeups::SENT, "Notifications sent to other hosts");
+    describe_gauge!(horizon::AGE, "Transactions since the oldest one whose row versions PostgreSQL must keep");
 }
 
 impl Store {
@@ -46,9 +49,9 @@ impl Store {
         Err(critical(format!("store probe failed: {reason}")))
     }
 
-    /// Reports an SQLite WAL that a long read keeps from shrinking.
-    pub fn check_wal(&self) -> Option<Finding> {
-        self.writer.wal_alarm.finding()
+    /// Reports an old snapshot that keeps SQLite's WAL from shrinking, or PostgreSQL from removing old row versions.
+    pub fn check_snapshots(&self) -> Option<Finding> {
+        self.writer.wal_alarm.finding().or_else(|| self.writer.horizon.finding())
     }
 
     /// Reports each kind of operation that keeps failing, which [`Store::probe`] may not reveal (RDY-7).

@@ -16,6 +16,7 @@ mod engine;
 mod error;
 mod gauges;
 mod health;
+mod monitor;
 
 mod audit;
 mod compat;
@@ -127,7 +128,8 @@ use self::engine::read_pool::{ReadConnection, ReadPool};
 use self::engine::row::Rows;
 use self::engine::schema::{self, DataDir};
 use self::engine::server::{Isolation, Server};
-use self::engine::{Connection, FromRow, Query, query};
+use self::engine::{Connection, Engine, FromRow, Query, query};
+use self::monitor::Monitor;
 use self::rewind::RewindGuard;
 use self::writer::connection::WriterConnection;
 use self::writer::{Writer, WriterDeps};
@@ -167,7 +169,8 @@ pub enum LeaseClock {
 }
 
 /// Returns the most connections that a store opens to a server, given [`StoreOptions::writers`] and
-/// [`StoreOptions::read_connections`]. The periodic check of the primary briefly opens one more.
+/// [`StoreOptions::read_connections`]. The periodic check of the primary briefly opens one more, and PostgreSQL's
+/// monitor keeps another.
 pub fn connections_max(writers: u32, read_connections: u32) -> u32 {
     read_connections + engine::read_pool::RESERVED_CONNECTIONS + writer::class::connections_max(writers)
 }
@@ -175,7 +178,7 @@ pub fn connections_max(writers: u32, read_connections: u32) -> u32 {
 /// Returns the most file descriptors that connections use on any engine, given [`StoreOptions::writers`] and
 /// [`StoreOptions::read_connections`].
 pub fn descriptors_max(writers: u32, read_connections: u32) -> usize {
-    let server = connections_max(writers, read_connections) + 1;
+    let server = connections_max(writers, read_connections) + 2;
     let pooled = read_connections + engine::read_pool::RESERVED_CONNECTIONS;
     // Each read connection, the writer and the checkpointer open the database and the WAL. The shared-memory file and
     // the descriptor for syncing exist once.
@@ -245,6 +248,15 @@ impl Store {
             WriterDeps { dir, shards, read_pool: Arc::clone(&read_pool), witness: Arc::clone(&guard.witness), env };
         let writer = Arc::new(Writer::for_server(deps, &server, options)?);
         writer.spawn("store-primary", health::follow_primary(Arc::clone(server.primary())));
+        if server.engine() == Engine::Postgres {
+            let monitor = Monitor {
+                primary: Arc::clone(server.primary()),
+                notifiers: writer.notifiers.clone(),
+                horizon: Arc::clone(&writer.horizon),
+                idle_timeout: options.timeouts.idle,
+            };
+            writer.spawn("store-monitor", monitor.run());
+        }
         let lease_clock = options.lease_clock;
         let store = Self { writer, read_pool, guard, shards, lease_clock };
         if let Err(error) = store.write("fold_counters", |tx| Box::pin(transaction::counter_stripes::fold(tx))).await {
@@ -253,7 +265,8 @@ impl Store {
         Ok(store)
     }
 
-    /// Returns `true` if other hosts may write to this database. Their commits do not trigger notifications here.
+    /// Returns `true` if other hosts may write to this database. Their commits trigger notifications here only on
+    /// a direct connection to PostgreSQL, and even then some may be lost.
     pub fn is_shared(&self) -> bool {
         self.read_pool.engine().is_server()
     }
@@ -263,18 +276,18 @@ impl Store {
         self.writer.notifiers.work.subscribe()
     }
 
-    /// Subscribes to this host's changes to a shard's feed, and to the results of [`Store::poll_feeds`]. Updates can be
+    /// Subscribes to changes to a shard's feed, and to the results of [`Store::poll_feeds`]. Updates can be
     /// lost. Panics if the shard does not exist.
     pub fn subscribe_feed(&self, shard: ShardId) -> broadcast::Receiver<FeedUpdate> {
         self.writer.notifiers.feeds[usize::from(shard.0)].subscribe()
     }
 
-    /// Subscribes to gate changes committed by this host. Notifications are only hints.
+    /// Subscribes to gate changes. Notifications are only hints.
     pub fn subscribe_gates(&self) -> watch::Receiver<u64> {
         self.writer.notifiers.gates.subscribe()
     }
 
-    /// Subscribes to resource changes committed by this host.
+    /// Subscribes to resource changes. Notifications are only hints.
     pub fn subscribe_resources(&self) -> watch::Receiver<u64> {
         self.writer.notifiers.resources.subscribe()
     }

@@ -34,7 +34,7 @@ impl QueueWatcher {
         Self { work_rx: store.subscribe_work(), pack, store, env, poll, mark: None }
     }
 
-    /// Returns `true` if a local commit has signalled work since the previous call.
+    /// Returns `true` if a commit has signalled work since the previous call.
     pub(super) fn take_signal(&mut self) -> bool {
         let signalled = self.work_rx.has_changed().unwrap_or(false);
         if signalled {
@@ -43,7 +43,7 @@ impl QueueWatcher {
         signalled
     }
 
-    /// Waits for a local commit to signal work, without consuming the signal. Fails if the store is closed.
+    /// Waits for a commit to signal work, without consuming the signal. Fails if the store is closed.
     pub(super) async fn signalled(&self) -> Result<(), watch::error::RecvError> {
         self.work_rx.clone().changed().await
     }

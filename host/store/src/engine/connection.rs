@@ -173,12 +173,12 @@ impl Connection<'_> {
 
     /// Returns the rows of `queries`, for the caller to decode.
     pub(crate) fn query(&mut self, queries: impl IntoIterator<Item = Query>) -> Pending<'_, Rows> {
-        self.send(Command::from_queries(queries), |outputs| Ok(rows(outputs)))
+        self.send(Command::from_queries(queries), |outputs| Ok(Output::rows(outputs)))
     }
 
     /// Decodes all rows of `queries` as `T`.
     pub(crate) fn query_all<T: FromRow>(&mut self, queries: impl IntoIterator<Item = Query>) -> Pending<'_, Vec<T>> {
-        self.send(Command::from_queries(queries), |outputs| rows(outputs).all(T::from_row))
+        self.send(Command::from_queries(queries), |outputs| Output::rows(outputs).all(T::from_row))
     }
 
     /// Decodes the first row of `query` as `T`, if there is one.
@@ -242,16 +242,12 @@ impl Connection<'_> {
                 self.time = Some(row.read().map_err(CommitError::DuringCommit)?);
             }
             if outputs.len() > requested {
-                self.appended_rows = rows(outputs.split_off(requested));
+                self.appended_rows = Output::rows(outputs.split_off(requested));
             }
             outputs.drain(..buffered);
             Ok(outputs)
         })
     }
-}
-
-fn rows(outputs: Vec<Output>) -> Rows {
-    Rows(outputs.into_iter().flat_map(|output| output.rows).collect())
 }
 
 /// Executes `commands` as a few scripts.

@@ -1,10 +1,10 @@
-//! A connection of either driver for database servers, which speaks only the text protocol.
+//! A connection to either kind of database server.
 
 use sqlx::mysql::{MySqlConnection, MySqlQueryResult};
-use sqlx::postgres::{PgConnection, PgQueryResult};
 use sqlx::{AssertSqlSafe, ConnectOptions as _, Connection as _, Executor as _};
 
 use super::dialect::Engine;
+use super::postgres::{Client, Route};
 use super::request::{Command, Output, Response};
 use super::row::{Row, Rows};
 use super::sql::Query;
@@ -12,14 +12,33 @@ use super::url::Options;
 
 pub(super) enum Driver {
     MySql(MySqlConnection),
-    Postgres(PgConnection),
+    Postgres(Box<Client>),
+}
+
+/// What a server receives in one round trip.
+pub(super) enum Request<'a> {
+    /// Statements as one text. This is the only form for the MySQL family.
+    Script(String),
+    /// Prepared statements for PostgreSQL.
+    Pipeline(&'a [Command<'a>]),
+}
+
+impl<'a> Request<'a> {
+    pub(super) fn new(engine: Engine, commands: &'a [Command<'a>]) -> Self {
+        if engine == Engine::Postgres {
+            return Self::Pipeline(commands);
+        }
+        let mut sql = String::new();
+        commands.iter().for_each(|command| command.render(&mut sql, engine));
+        Self::Script(sql)
+    }
 }
 
 impl Driver {
     pub(super) async fn connect(options: &Options) -> Result<Self, sqlx::Error> {
         Ok(match options {
             Options::MySql(options) => Self::MySql(options.connect().await?),
-            Options::Postgres(options) => Self::Postgres(options.connect().await?),
+            Options::Postgres(login) => Self::Postgres(Box::new(Client::connect(login).await?)),
         })
     }
 
@@ -30,22 +49,35 @@ impl Driver {
         }
     }
 
-    /// Sends one request, which may contain several statements.
-    pub(super) async fn send(&mut self, sql: String) -> Response {
-        let sql = sqlx::raw_sql(AssertSqlSafe(sql));
+    /// Returns what is between a connection to PostgreSQL and its server.
+    pub(super) fn route(&self) -> Option<Route> {
+        let Self::Postgres(client) = self else { return None };
+        Some(client.route())
+    }
+
+    pub(super) async fn send(&mut self, request: Request<'_>) -> Response {
+        match (self, request) {
+            (Self::MySql(connection), Request::Script(sql)) => {
+                let stream = connection.fetch_many(sqlx::raw_sql(AssertSqlSafe(sql)));
+                Response::read(stream, MySqlQueryResult::rows_affected, Row::MySql).await
+            }
+            (Self::MySql(_), Request::Pipeline(_)) => unreachable!("pipelines are built for PostgreSQL"),
+            (Self::Postgres(client), Request::Script(sql)) => client.run_script(&sql).await,
+            (Self::Postgres(client), Request::Pipeline(commands)) => client.run(commands).await,
+        }
+    }
+
+    /// Waits for a notification, which the MySQL family never sends. Can be cancelled.
+    pub(super) async fn notification(&mut self) -> Result<String, sqlx::Error> {
         match self {
-            Self::MySql(connection) => {
-                Response::read(connection.fetch_many(sql), MySqlQueryResult::rows_affected, Row::MySql).await
-            }
-            Self::Postgres(connection) => {
-                Response::read(connection.fetch_many(sql), PgQueryResult::rows_affected, Row::Postgres).await
-            }
+            Self::MySql(_) => std::future::pending().await,
+            Self::Postgres(client) => client.notification().await,
         }
     }
 
     /// Returns the rows of `queries`, which are sent as one request.
     pub(super) async fn query(&mut self, queries: Vec<Query>) -> Result<Rows, sqlx::Error> {
-        Ok(Rows(self.run(queries).await?.into_iter().flat_map(|output| output.rows).collect()))
+        Ok(Output::rows(self.run(queries).await?))
     }
 
     /// Executes `queries` as one request, and returns the number of matched rows.
@@ -55,15 +87,13 @@ impl Driver {
 
     async fn run(&mut self, queries: Vec<Query>) -> Result<Vec<Output>, sqlx::Error> {
         let (commands, engine) = (Command::from_queries(queries), self.engine());
-        let mut sql = String::new();
-        commands.iter().for_each(|command| command.render(&mut sql, engine));
-        Ok(self.send(sql).await.into_outputs(engine, &commands)?)
+        Ok(self.send(Request::new(engine, &commands)).await.into_outputs(engine, &commands)?)
     }
 
     pub(super) async fn close(self) {
         let result = match self {
             Self::MySql(connection) => connection.close().await,
-            Self::Postgres(connection) => connection.close().await,
+            Self::Postgres(client) => client.close().await,
         };
         if let Err(error) = result {
             tracing::debug!(%error, "failed to close database connection");

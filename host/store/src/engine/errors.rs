@@ -5,7 +5,6 @@ use std::error::Error;
 
 use sqlx::error::{DatabaseError, ErrorKind};
 use sqlx::mysql::MySqlDatabaseError;
-use sqlx::postgres::{PgDatabaseError, PgSeverity};
 
 /// How the store reacts to an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +55,8 @@ fn postgres_class(state: &str) -> (Class, &'static str) {
         (_, "54") => (Class::Unstorable, "value or row too large"),
         ("42703" | "42P01", _) => (Class::MissingObject, ""),
         ("42501" | "25006", _) => (Class::Forbidden, ""),
+        // A pooler has stopped tracking prepared statements. A new connection finds that out.
+        ("26000" | "42P05", _) => (Class::Disconnected, ""),
         (_, "08") => (Class::Disconnected, ""),
         (_, "53" | "57" | "58") => (Class::Unavailable, ""),
         // These name only columns, types and functions.
@@ -79,11 +80,9 @@ fn sqlite_class(error: &dyn DatabaseError) -> Class {
 /// Returns the class of `error` and a replacement for its message, which is empty if the message never quotes data.
 fn classify(error: &dyn DatabaseError) -> (Class, &'static str) {
     if let Some(error) = error.try_downcast_ref::<Classified>() {
-        (error.class, "")
+        (error.class, error.replacement)
     } else if let Some(error) = error.try_downcast_ref::<MySqlDatabaseError>() {
         mysql_class(error.number())
-    } else if let Some(error) = error.try_downcast_ref::<PgDatabaseError>() {
-        if error.severity() == PgSeverity::Error { postgres_class(error.code()) } else { (Class::Disconnected, "") }
     } else {
         (sqlite_class(error), "")
     }
@@ -143,21 +142,29 @@ pub(super) fn redact(error: sqlx::Error, statement: &str) -> sqlx::Error {
         "" => format!("{code}: {}", original.message()),
         _ => format!("{code}: {replacement} in `{statement:.120}`"),
     };
-    Classified { class, code: Some(code), message }.into()
+    Classified { class, code: Some(code), message, replacement: "" }.into()
+}
+
+/// Creates an error from PostgreSQL's SQLSTATE and message. It has yet to be [redacted](redact).
+pub(super) fn from_postgres(state: String, message: String, ends_connection: bool) -> sqlx::Error {
+    let (class, replacement) = if ends_connection { (Class::Disconnected, "") } else { postgres_class(&state) };
+    Classified { class, code: Some(state), message, replacement }.into()
 }
 
 /// Creates an error that the store detected itself.
 pub(super) fn detected(class: Class, message: String) -> sqlx::Error {
-    Classified { class, code: None, message }.into()
+    Classified { class, code: None, message, replacement: "" }.into()
 }
 
-/// An error whose message is safe to log.
+/// An error whose class is known.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 struct Classified {
     class: Class,
     code: Option<String>,
     message: String,
+    /// Empty if the message is safe to log.
+    replacement: &'static str,
 }
 
 impl DatabaseError for Classified {

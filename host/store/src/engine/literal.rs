@@ -1,22 +1,16 @@
-//! Encodes values as SQL literals. This is the only place where data becomes SQL text.
+//! Encodes values as literals for the MySQL family. This is the only place where data becomes SQL text.
 //!
 //! Invariant: a literal is printable ASCII, and data is copied into it only if [`is_plain`] holds. Every other byte is
-//! written as hex or base64. No value can therefore end its literal, whatever the session's `sql_mode`, character set
-//! or `standard_conforming_strings`.
-
-use std::borrow::Cow;
+//! written as hex or base64. No value can therefore end its literal, whatever the session's `sql_mode` or character
+//! set.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 
-use super::values::{Kind, Value};
+use super::values::Value;
 
 /// Blobs up to this size, which includes all keys, are hex constants. Longer ones use the more compact base64.
 const HEX_BYTES_MAX: usize = 64;
-
-/// PostgreSQL text cannot hold NUL, so NUL and this byte are stored as this byte followed by their value plus one.
-/// The mapping preserves equality and order.
-const ESCAPE: u8 = 1;
 
 /// Returns `true` if `byte` stands for itself inside single quotes on every server.
 fn is_plain(byte: u8) -> bool {
@@ -24,7 +18,7 @@ fn is_plain(byte: u8) -> bool {
 }
 
 /// Appends `value` as a MySQL literal.
-pub(super) fn push_mysql(sql: &mut String, value: &Value) {
+pub(super) fn push(sql: &mut String, value: &Value) {
     match value {
         Value::Null(_) => sql.push_str("NULL"),
         Value::Integer(number @ 0..) => sql.push_str(&number.to_string()),
@@ -35,43 +29,6 @@ pub(super) fn push_mysql(sql: &mut String, value: &Value) {
         Value::Blob(bytes) if bytes.len() <= HEX_BYTES_MAX => push_hex(sql, "_binary X'", bytes, "'"),
         Value::Blob(bytes) => push_base64(sql, "FROM_BASE64('", bytes, "')"),
     }
-}
-
-/// Appends `value` as a PostgreSQL literal with an explicit type.
-pub(super) fn push_postgres(sql: &mut String, value: &Value) {
-    match value {
-        Value::Null(Kind::Integer) => sql.push_str("NULL::int8"),
-        Value::Null(Kind::Text) => sql.push_str("NULL::text"),
-        Value::Null(Kind::Blob) => sql.push_str("NULL::bytea"),
-        Value::Integer(number) => sql.extend(["'", &number.to_string(), "'::int8"]),
-        Value::Text(text) => {
-            sql.push_str("E'");
-            for byte in text.bytes() {
-                match byte {
-                    0 | ESCAPE => push_hex(sql, r"\x01\x", &[byte + 1], ""),
-                    _ if is_plain(byte) => sql.push(char::from(byte)),
-                    _ => push_hex(sql, r"\x", &[byte], ""),
-                }
-            }
-            sql.push_str("'::text");
-        }
-        Value::Blob(bytes) if bytes.len() <= HEX_BYTES_MAX => push_hex(sql, r"E'\\x", bytes, "'::bytea"),
-        Value::Blob(bytes) => push_base64(sql, "decode('", bytes, "', 'base64')"),
-    }
-}
-
-/// Restores the NULs in text that was read from PostgreSQL.
-pub(super) fn unescape_postgres(stored: &str) -> Cow<'_, str> {
-    if !stored.as_bytes().contains(&ESCAPE) {
-        return Cow::Borrowed(stored);
-    }
-    let mut characters = stored.chars().peekable();
-    let mut text = String::with_capacity(stored.len());
-    while let Some(character) = characters.next() {
-        let escaped = characters.next_if(|next| character == char::from(ESCAPE) && matches!(next, '\x01' | '\x02'));
-        text.push(if escaped == Some('\x01') { '\0' } else { character });
-    }
-    Cow::Owned(text)
 }
 
 fn push_hex(sql: &mut String, open: &str, bytes: &[u8], close: &str) {

@@ -47,6 +47,8 @@
 //! - A `SELECT` must not aggregate, sort or limit across the batch, because PostgreSQL runs it once for each row. Use
 //!   `{union_all}` to give each row its own limit. Rows are locked in batch order, but returned in any order.
 //! - After waiting for a lock, PostgreSQL reads only the locked row again. Read dependent rows in a later statement.
+//! - PostgreSQL plans a statement without knowing its values. As on SQLite, one that needs a partial index must spell
+//!   out the index's predicate.
 //! - The condition of an `UPDATE` starts with `key = :parameter`, and rows are looked up by that column.
 //! - On SQLite, a batch is padded with rows of NULLs, which must have no effect. An `INSERT` skips the rows whose first
 //!   column is NULL.
@@ -73,6 +75,7 @@ mod driver;
 pub(super) mod file_identity;
 pub(super) mod migrations;
 mod node;
+pub(super) mod postgres;
 pub(super) mod primary;
 mod quota;
 pub(super) mod read_pool;
@@ -80,6 +83,7 @@ pub(super) mod schema;
 pub(super) mod sequences;
 pub(super) mod server;
 pub(super) mod session;
+pub(super) mod side_connection;
 pub(super) mod timeouts;
 pub(super) mod url;
 pub(super) mod witness;

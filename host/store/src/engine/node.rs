@@ -3,12 +3,12 @@
 //! None of the statements needs a privilege.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 
 use super::cluster::{ClusterKind, Member};
 use super::dialect::Engine;
 use super::driver::Driver;
 use super::errors;
+use super::postgres::Route;
 use super::row::{Row, columns};
 use super::sql::{Query, query};
 
@@ -54,7 +54,9 @@ pub(super) struct Node {
     /// What the server calls itself, for messages.
     pub(super) name: String,
     /// A statement that fails on any other server, and on this one once it is read-only.
-    pub(super) guard: Option<Arc<str>>,
+    pub(super) guard: Option<Query>,
+    /// What is between the connection and the server, if that is PostgreSQL.
+    pub(super) route: Option<Route>,
     /// Set if the server belongs to a cluster in which other nodes may accept writes.
     pub(super) member: Option<Member>,
     /// Why the server cannot be the primary.
@@ -76,8 +78,8 @@ impl Node {
         if defect.is_none() {
             driver.modify(vec![query!("ROLLBACK")]).await?;
         }
-        let guard = Some(render(&query!(POSTGRES_GUARD, started_at), Engine::Postgres));
-        Ok(Self { id: started_at.to_string(), name, guard, member: None, defect })
+        let guard = Some(query!(POSTGRES_GUARD, started_at));
+        Ok(Self { id: started_at.to_string(), name, guard, route: driver.route(), member: None, defect })
     }
 
     async fn mysql(driver: &mut Driver) -> Result<Self, sqlx::Error> {
@@ -88,7 +90,8 @@ impl Node {
         let mut node = Self {
             id: [&expected, variables.get("server_uid"), variables.get("server_uuid")].join("/"),
             name,
-            guard: Some(render(&query!(MYSQL_GUARD, expected), Engine::MYSQL_BASIC)),
+            guard: Some(query!(MYSQL_GUARD, expected)),
+            route: None,
             member: None,
             defect: READ_ONLY_VARIABLES.into_iter().find(|name| variables.is_on(name)).map(read_only_defect),
         };
@@ -144,12 +147,6 @@ impl Node {
 
 fn read_only_defect(setting: &str) -> String {
     format!("{setting} = on: it is a replica or does not accept writes")
-}
-
-fn render(query: &Query, engine: Engine) -> Arc<str> {
-    let mut sql = String::new();
-    query.render(&mut sql, engine);
-    sql.into()
 }
 
 /// System and status variables of a MySQL-compatible server.

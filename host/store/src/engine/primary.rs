@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::cluster::{Claim, WRITER_LEASE};
-use super::driver::Driver;
+use super::driver::{Driver, Request};
 use super::errors::{self, Class};
 use super::node::Node;
 use super::request::Response;
@@ -210,7 +210,7 @@ async fn admit(node: &Node, driver: &mut Driver, setup: &[String]) -> Result<Opt
         return Ok(Some(Failure::Refused(defect.clone())));
     }
     if !setup.is_empty() {
-        driver.send(setup.join(";")).await.error.map_or(Ok(()), Err)?;
+        driver.send(Request::Script(setup.join(";"))).await.into_rows()?;
     }
     let Some(member) = &node.member else { return Ok(None) };
     Ok(match member.claim(driver).await? {
@@ -243,19 +243,32 @@ impl Link {
     }
 
     /// Sends one request. An `Err` means that nothing was sent. Cancelling the request closes the connection.
-    pub(super) async fn send(&mut self, sql: String) -> Result<Response, sqlx::Error> {
+    pub(super) async fn send(&mut self, request: Request<'_>) -> Result<Response, sqlx::Error> {
         let mut driver = self.take()?;
         let response = tokio::select! {
             biased;
-            response = driver.send(sql) => response,
-            Ok(()) = self.changes.changed() => {
-                Response::failed(errors::detected(Class::Disconnected, "the primary has changed".to_owned()))
-            }
+            response = driver.send(request) => response,
+            Ok(()) = self.changes.changed() => Response::failed(primary_changed()),
         };
         if response.error.as_ref().map(errors::class) != Some(Class::Disconnected) {
             self.put_back(driver);
         }
         Ok(response)
+    }
+
+    /// Waits for a notification and returns its payload, or `None` if `interruption` completes first.
+    pub(super) async fn notification(
+        &mut self,
+        interruption: impl Future<Output = ()>,
+    ) -> Result<Option<String>, sqlx::Error> {
+        let mut driver = self.take()?;
+        let payload = tokio::select! {
+            payload = driver.notification() => Some(payload?),
+            () = interruption => None,
+            Ok(()) = self.changes.changed() => return Err(primary_changed()),
+        };
+        self.put_back(driver);
+        Ok(payload)
     }
 
     /// Repeats the claim that a cluster's node is the writer node. Does nothing on other servers.
@@ -299,6 +312,10 @@ impl Link {
             *slot = Slot::Idle(driver);
         }
     }
+}
+
+fn primary_changed() -> sqlx::Error {
+    errors::detected(Class::Disconnected, "the primary has changed".to_owned())
 }
 
 impl From<sqlx::Error> for Failure {

@@ -1,6 +1,6 @@
 //! Several statements that travel to the database in one round trip. Every engine stops at the first one that fails.
 
-use std::sync::Arc;
+use std::borrow::Cow;
 
 use futures_util::TryStreamExt as _;
 use futures_util::stream::BoxStream;
@@ -9,7 +9,8 @@ use sqlx::sqlite::SqliteArguments;
 
 use super::dialect::Engine;
 use super::errors::{self, Class};
-use super::row::Row;
+use super::postgres::Parameters;
+use super::row::{Row, Rows};
 use super::sql::Query;
 use super::values::Value;
 
@@ -24,7 +25,7 @@ pub(super) enum Command<'a> {
     /// A statement with which a session sets itself up.
     Setup(&'a str),
     /// A statement that fails if the server is not the primary.
-    Guard(Arc<str>),
+    Guard(Query),
     Query {
         query: Query,
         /// Number of rows that the statement must match.
@@ -60,8 +61,7 @@ impl Command<'_> {
             Self::Begin => "BEGIN IMMEDIATE",
             Self::Commit => "COMMIT",
             Self::Setup(text) => text,
-            Self::Guard(text) => text,
-            Self::Query { query, .. } => query.text(),
+            Self::Guard(query) | Self::Query { query, .. } => query.text(),
         }
     }
 
@@ -86,33 +86,45 @@ impl Command<'_> {
         self.expected_rows().is_some() && engine != Engine::Postgres
     }
 
-    /// Appends the SQL for a server.
+    /// Appends the SQL for the MySQL family.
     ///
     /// No engine has an assertion in plain SQL, so a wrong row count provokes an unrelated error, which
     /// [`Command::explain`] recognizes.
     pub(super) fn render(&self, sql: &mut String, engine: Engine) {
-        if self.expected_rows().is_some() && engine == Engine::Postgres {
+        match self {
+            Self::Guard(query) | Self::Query { query, .. } => query.render(sql, engine),
+            Self::Begin | Self::Commit | Self::Setup(_) => sql.push_str(self.text()),
+        }
+        sql.push(';');
+        if let Some(rows) = self.expected_rows() {
+            sql.push_str(&format!("SELECT 9223372036854775807 + (ROW_COUNT() <> {rows});"));
+        }
+    }
+
+    /// Like [`Command::render`], for PostgreSQL. Returns the values for the placeholders.
+    pub(super) fn bind(&self, sql: &mut String) -> Parameters<'_> {
+        let mut parameters = Parameters::default();
+        if self.expected_rows().is_some() {
             sql.push_str("WITH matched_rows AS (");
         }
         match self {
-            Self::Query { query, .. } => query.render(sql, engine),
-            Self::Begin | Self::Commit | Self::Setup(_) | Self::Guard(_) => sql.push_str(self.text()),
+            Self::Guard(query) | Self::Query { query, .. } => query.bind(sql, &mut parameters),
+            Self::Begin | Self::Commit | Self::Setup(_) => sql.push_str(self.text()),
         }
-        match (self.expected_rows(), engine) {
-            (None, _) => sql.push(';'),
-            (Some(rows), Engine::Postgres) => sql.push_str(&format!(
-                " RETURNING 1) SELECT ('concurrent change, matched ' || count(*))::int8 FROM matched_rows \
-                 HAVING count(*) <> {rows};"
-            )),
-            (Some(rows), _) => sql.push_str(&format!(";SELECT 9223372036854775807 + (ROW_COUNT() <> {rows});")),
+        if let Some(rows) = self.expected_rows() {
+            sql.push_str(" RETURNING 1) SELECT ('concurrent change, matched ' || count(*))::int8 FROM matched_rows");
+            sql.push_str(" HAVING count(*) <> ");
+            parameters.push(sql, Cow::Owned(rows.into()));
         }
+        sql.push(';');
+        parameters
     }
 
     /// Like [`Command::render`], for SQLite. Moves the values to `arguments`.
     pub(super) fn prepare(&mut self, sql: &mut String, arguments: &mut SqliteArguments) {
         match self {
-            Self::Query { query, .. } => query.prepare(sql, arguments),
-            Self::Begin | Self::Commit | Self::Setup(_) | Self::Guard(_) => sql.push_str(self.text()),
+            Self::Guard(query) | Self::Query { query, .. } => query.prepare(sql, arguments),
+            Self::Begin | Self::Commit | Self::Setup(_) => sql.push_str(self.text()),
         }
         sql.push(';');
         if let Some(rows) = self.expected_rows() {
@@ -150,6 +162,13 @@ pub(super) struct Output {
     pub(super) affected: u64,
 }
 
+impl Output {
+    /// Returns the rows of all `outputs`.
+    pub(super) fn rows(outputs: Vec<Self>) -> Rows {
+        Rows(outputs.into_iter().flat_map(|output| output.rows).collect())
+    }
+}
+
 /// Error of a request that may have contained a commit.
 #[derive(Debug)]
 pub(crate) enum CommitError {
@@ -169,7 +188,7 @@ impl From<CommitError> for sqlx::Error {
 
 /// The outputs of the statements that completed, and the error that stopped the others.
 pub(super) struct Response {
-    outputs: Vec<Output>,
+    pub(super) outputs: Vec<Output>,
     pub(super) error: Option<sqlx::Error>,
 }
 
@@ -195,6 +214,11 @@ impl Response {
                 end => return Self { outputs, error: end.err() },
             }
         }
+    }
+
+    /// Returns all rows, or the error as the server worded it.
+    pub(super) fn into_rows(self) -> Result<Rows, sqlx::Error> {
+        self.error.map_or_else(|| Ok(Output::rows(self.outputs)), Err)
     }
 
     /// Returns exactly one output for each of the `commands` that were sent.

@@ -2,7 +2,6 @@
 //!
 //! A malformed value produces an error, never a panic or a default.
 
-use std::borrow::Cow;
 use std::str::FromStr;
 
 use bytes::Bytes;
@@ -17,11 +16,11 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
 use metrics::counter;
 use sqlx::mysql::MySqlRow;
-use sqlx::postgres::PgRow;
 use sqlx::sqlite::SqliteRow;
 use sqlx::{Column as _, ColumnIndex, Decode, Row as _, Sqlite, Type};
 
-use super::{headers, literal};
+use super::headers;
+use super::postgres::{self, Datum, PostgresRow};
 
 /// A stored value that Forebay never writes, which indicates corruption or a manual edit.
 #[derive(Debug, thiserror::Error)]
@@ -42,7 +41,7 @@ pub(crate) enum Row {
     /// A MySQL row.
     MySql(MySqlRow),
     /// A PostgreSQL row.
-    Postgres(PgRow),
+    Postgres(PostgresRow),
 }
 
 impl Row {
@@ -51,7 +50,7 @@ impl Row {
         self.at(match self {
             Row::Sqlite(row) => column_index(row, name),
             Row::MySql(row) => column_index(row, name),
-            Row::Postgres(row) => column_index(row, name),
+            Row::Postgres(row) => row.column_index(name),
         }?)
     }
 
@@ -76,7 +75,7 @@ impl Row {
         match self {
             Row::Sqlite(row) => row.try_get(index),
             Row::MySql(row) => row.try_get_unchecked::<Option<&[u8]>, _>(index)?.map(T::from_text).transpose(),
-            Row::Postgres(row) => T::from_postgres(row, index, buffer),
+            Row::Postgres(row) => row.get(index)?.map(|datum| T::from_postgres(datum, buffer)).transpose(),
         }
     }
 }
@@ -214,31 +213,34 @@ pub(crate) trait Column: Sized {
     }
 }
 
-/// A type that all drivers can decode. Servers send text, so any numeric or boolean expression decodes as an integer.
+/// A type that all drivers can decode. Any whole number or boolean decodes as an integer.
 pub(crate) trait Stored<'r>: Decode<'r, Sqlite> + Type<Sqlite> {
-    /// Decodes a value of the text protocol.
+    /// Decodes a value of MySQL's text protocol.
     fn from_text(text: &'r [u8]) -> Result<Self, sqlx::Error>;
 
-    /// Decodes a PostgreSQL column, using `buffer` for a value that has to be unescaped.
-    fn from_postgres(row: &'r PgRow, index: usize, buffer: &'r mut Vec<u8>) -> Result<Option<Self>, sqlx::Error> {
-        let Some(stored) = row.try_get_unchecked(index)? else { return Ok(None) };
-        match literal::unescape_postgres(stored) {
-            Cow::Borrowed(text) => Self::from_text(text.as_bytes()).map(Some),
-            Cow::Owned(text) => {
-                *buffer = text.into_bytes();
-                Self::from_text(buffer).map(Some)
-            }
+    /// Decodes a value from PostgreSQL, using `buffer` if it has to be converted.
+    fn from_postgres(datum: Datum<'r>, buffer: &'r mut Vec<u8>) -> Result<Self, sqlx::Error> {
+        match datum {
+            Datum::Integer(number) => Self::from_integer(number, buffer),
+            Datum::Text(stored) if postgres::unescape(stored, buffer) => Self::from_text(buffer),
+            Datum::Text(bytes) | Datum::Blob(bytes) => Self::from_text(bytes),
         }
+    }
+
+    /// Decodes a number as if the server had sent its digits.
+    fn from_integer(number: i64, buffer: &'r mut Vec<u8>) -> Result<Self, sqlx::Error> {
+        *buffer = number.to_string().into_bytes();
+        Self::from_text(buffer)
     }
 }
 
 impl<'r> Stored<'r> for i64 {
     fn from_text(text: &'r [u8]) -> Result<Self, sqlx::Error> {
-        match <&str>::from_text(text)? {
-            "t" => Ok(1),
-            "f" => Ok(0),
-            digits => digits.parse().map_err(|error| corrupt("number", error)),
-        }
+        <&str>::from_text(text)?.parse().map_err(|error| corrupt("number", error))
+    }
+
+    fn from_integer(number: i64, _: &'r mut Vec<u8>) -> Result<Self, sqlx::Error> {
+        Ok(number)
     }
 }
 
@@ -252,21 +254,11 @@ impl<'r> Stored<'r> for &'r [u8] {
     fn from_text(text: &'r [u8]) -> Result<Self, sqlx::Error> {
         Ok(text)
     }
-
-    fn from_postgres(row: &'r PgRow, index: usize, buffer: &'r mut Vec<u8>) -> Result<Option<Self>, sqlx::Error> {
-        let Some(bytes) = row.try_get(index)? else { return Ok(None) };
-        *buffer = bytes;
-        Ok(Some(buffer))
-    }
 }
 
 impl<'r> Stored<'r> for Vec<u8> {
     fn from_text(text: &'r [u8]) -> Result<Self, sqlx::Error> {
         Ok(text.to_vec())
-    }
-
-    fn from_postgres(row: &'r PgRow, index: usize, _: &'r mut Vec<u8>) -> Result<Option<Self>, sqlx::Error> {
-        row.try_get(index)
     }
 }
 

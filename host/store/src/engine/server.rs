@@ -20,21 +20,22 @@ use super::url::DatabaseUrl;
 use crate::StoreError;
 
 /// Settings for every PostgreSQL transaction. Queue tables change size faster than their statistics, and every
-/// statement is written for index lookups in a fixed join order, so the planner is given no alternatives.
-const POSTGRES_SETTINGS: [&str; 8] = [
-    "enable_seqscan = off",
-    "enable_bitmapscan = off",
-    "enable_hashjoin = off",
-    "enable_mergejoin = off",
-    "enable_material = off",
-    "join_collapse_limit = 1",
-    "jit = off",
-    "bytea_output = hex",
+/// statement is written for index lookups in a fixed join order, so the planner is given no alternatives. Its plans
+/// then do not depend on the values, and can be kept.
+const POSTGRES_SETTINGS: [(&str, &str); 8] = [
+    ("plan_cache_mode", "force_generic_plan"),
+    ("enable_seqscan", "off"),
+    ("enable_bitmapscan", "off"),
+    ("enable_hashjoin", "off"),
+    ("enable_mergejoin", "off"),
+    ("enable_material", "off"),
+    ("join_collapse_limit", "1"),
+    ("jit", "off"),
 ];
 
 /// Makes a transaction wait for its WAL to be flushed, without weakening a stricter level.
 const POSTGRES_DURABLE_COMMIT: &str =
-    "SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off'";
+    "CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END";
 
 /// Session variables for the MySQL family. Each is set if the server has it.
 const MYSQL_SETTINGS: [(&str, &str); 11] = [
@@ -60,9 +61,6 @@ const MYSQL_SCAN_STRATEGIES: [&str; 3] = ["block_nested_loop", "semijoin", "mate
 
 /// Idle transaction timeouts (in seconds) of MariaDB and TiDB, respectively.
 const IDLE_TIMEOUTS: [&str; 2] = ["idle_transaction_timeout", "tidb_idle_transaction_timeout"];
-
-/// PostgreSQL's fixed limit for one message.
-const POSTGRES_PACKET_BYTES: u64 = 1 << 30;
 
 /// Bounds queries whose callers set no timeout. A connection that stops responding would otherwise never leave the pool.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -153,7 +151,7 @@ impl Server {
 
     /// Returns the size of the largest request that the server accepts.
     fn packet_bytes(&self) -> u64 {
-        self.number("max_allowed_packet").unwrap_or(POSTGRES_PACKET_BYTES)
+        self.number("max_allowed_packet").unwrap_or(u64::MAX)
     }
 
     /// Opens a write connection with the given isolation level.
@@ -179,14 +177,19 @@ impl Server {
         let (lock_wait, idle) = (self.timeouts.lock_wait.as_secs(), self.timeouts.idle.map(|idle| idle.as_secs()));
         let send = idle.map(|idle| idle.max(SEND_TIMEOUT_MIN_SECONDS));
         if self.engine == Engine::Postgres {
-            options.on_autocommit.extend(POSTGRES_SETTINGS.map(|setting| format!("SET LOCAL {setting}")));
-            options.on_begin.extend_from_slice(&options.on_autocommit);
-            options.on_begin.push(POSTGRES_DURABLE_COMMIT.to_owned());
-            options.on_begin.push(format!("SET LOCAL lock_timeout = '{lock_wait}s'"));
-            options
-                .on_begin
-                .extend(idle.map(|idle| format!("SET LOCAL idle_in_transaction_session_timeout = '{idle}s'")));
-            options.on_begin.extend(send.map(|send| format!("SET LOCAL tcp_user_timeout = '{send}s'")));
+            // One statement does the work of many `SET LOCAL`s. `num_nulls` keeps the values out of the response.
+            let set = |name: &str, value: &str| format!("set_config('{name}', '{value}', true)");
+            let statement = |calls: &[String]| format!("SELECT num_nulls({})", calls.join(", "));
+            let mut calls = Vec::from(POSTGRES_SETTINGS.map(|(name, value)| set(name, value)));
+            options.on_autocommit.push(statement(&calls));
+            calls.push(POSTGRES_DURABLE_COMMIT.to_owned());
+            let timeouts = [
+                ("lock_timeout", Some(lock_wait)),
+                ("idle_in_transaction_session_timeout", idle),
+                ("tcp_user_timeout", send),
+            ];
+            calls.extend(timeouts.into_iter().filter_map(|(name, seconds)| Some(set(name, &format!("{}s", seconds?)))));
+            options.on_begin.push(statement(&calls));
             return options;
         }
         let level = match isolation {

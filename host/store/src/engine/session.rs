@@ -10,14 +10,28 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_platform::env;
 use tokio::time::timeout;
 
 use super::cluster::{ClusterKind, FENCE_GUARD};
 use super::connection::Connection;
 use super::dialect::Engine;
+use super::driver::Request;
 use super::errors::{self, Class};
 use super::primary::{Link, Primary};
 use super::request::{Command, CommitError, Output, REQUEST_BYTES_MAX, Response};
+use super::sql::query;
+
+/// Time spent on requests after which PostgreSQL plans a session's statements again.
+///
+/// A plan that was chosen for an empty table would otherwise last until the table is analyzed. A bad plan uses this time
+/// up quickly, whereas an idle host keeps its plans.
+const REPLAN_AFTER: Duration = Duration::from_secs(1);
+
+/// Surround a search on PostgreSQL. A generic plan would assume that a rare tenant or state is as common as any other,
+/// and look for it in the primary key.
+const PLAN_FOR_VALUES: &str = "SELECT set_config('plan_cache_mode', 'force_custom_plan', true)";
+const PLAN_ONCE: &str = "SELECT set_config('plan_cache_mode', 'force_generic_plan', true)";
 
 /// How a session is set up, and what it adds to the caller's statements.
 pub(super) struct SessionOptions {
@@ -75,12 +89,14 @@ pub(crate) struct Session {
     begins: bool,
     /// Whether the server refused a statement, as a former primary does after a failover.
     refused: bool,
+    /// Time spent on requests since the plans were discarded.
+    busy: Duration,
 }
 
 impl Session {
     pub(super) async fn connect(options: Arc<SessionOptions>) -> Result<Self, sqlx::Error> {
         let link = options.primary.connect(&options.on_connect).await?;
-        Ok(Self { link, options, state: State::Idle, begins: false, refused: false })
+        Ok(Self { link, options, state: State::Idle, begins: false, refused: false, busy: Duration::ZERO })
     }
 
     pub(crate) fn connection(&mut self) -> Connection<'_> {
@@ -131,7 +147,7 @@ impl Session {
     }
 
     pub(super) async fn execute_raw(&mut self, sql: String) -> Result<(), sqlx::Error> {
-        self.round_trip(sql).await?.error.map_or(Ok(()), Err)
+        self.round_trip(Request::Script(sql)).await?.into_rows().map(drop)
     }
 
     /// Executes `commands`, of which the last may be a commit, and returns the output of each.
@@ -155,8 +171,12 @@ impl Session {
             }
         };
         let (mut first, count) = (all.len(), commands.len());
+        let searches = self.engine() == Engine::Postgres
+            && commands.iter().any(|command| matches!(command, Command::Query { query, .. } if query.is_search()));
+        all.extend(searches.then_some(Command::Setup(PLAN_FOR_VALUES)));
         all.extend(commands);
         let commits = all.pop_if(|command| matches!(command, Command::Commit)).is_some();
+        all.extend(searches.then_some(Command::Setup(PLAN_ONCE)));
         if commits {
             self.push_commit(&mut all, &options);
         }
@@ -178,7 +198,7 @@ impl Session {
             (Ok(_), State::Open) if !commits => State::Open,
             _ => State::Idle,
         };
-        Ok(result?.into_iter().skip(first).take(count).collect())
+        Ok(result?.into_iter().skip(first + usize::from(searches)).take(count).collect())
     }
 
     /// Galera can roll a transaction back between two statements of a request without reporting it, and then runs the
@@ -193,7 +213,7 @@ impl Session {
     }
 
     /// Returns the statements that start a transaction if one has just been opened, and otherwise a lone request.
-    fn prelude<'o>(&self, options: &'o SessionOptions) -> Vec<Command<'o>> {
+    fn prelude<'o>(&mut self, options: &'o SessionOptions) -> Vec<Command<'o>> {
         let begins = self.state == State::Open;
         let mut prelude = Vec::new();
         if self.is_galera() {
@@ -201,6 +221,10 @@ impl Session {
         }
         let setup = if begins { &options.on_begin } else { &options.on_autocommit };
         prelude.extend(setup.iter().map(|sql| Command::Setup(sql)));
+        if self.engine() == Engine::Postgres && self.busy >= REPLAN_AFTER {
+            self.busy = Duration::ZERO;
+            prelude.push(Command::Setup("DISCARD PLANS"));
+        }
         if begins && self.is_galera() {
             prelude.push(Command::Setup("SAVEPOINT intact"));
         }
@@ -225,7 +249,7 @@ impl Session {
             return commands.extend(self.guard());
         };
         commands.extend(Command::from_queries(member.fence()));
-        commands.push(Command::Guard(FENCE_GUARD.into()));
+        commands.push(Command::Guard(query!(FENCE_GUARD)));
         if self.is_galera() {
             commands.push(Command::Setup("RELEASE SAVEPOINT intact"));
         }
@@ -246,8 +270,8 @@ impl Session {
             });
             let end = excess.or(commit.filter(|commit| *commit > 0 && self.is_galera()));
             let (request, rest) = commands.split_at(end.unwrap_or(commands.len()).max(1));
-            let sql = self.render(request).map_err(CommitError::BeforeCommit)?;
-            let response = self.round_trip(sql).await.map_err(CommitError::BeforeCommit)?;
+            let response = self.round_trip(Request::new(self.engine(), request)).await;
+            let response = response.map_err(CommitError::BeforeCommit)?;
             outputs.extend(response.into_outputs(self.engine(), request).map_err(|error| self.react_to(error))?);
             commands = rest;
         }
@@ -267,22 +291,20 @@ impl Session {
         error
     }
 
-    fn render(&self, commands: &[Command<'_>]) -> Result<String, sqlx::Error> {
-        let mut sql = String::new();
-        commands.iter().for_each(|command| command.render(&mut sql, self.engine()));
+    /// Sends one request. An `Err` means that it had no effect.
+    async fn round_trip(&mut self, request: Request<'_>) -> Result<Response, sqlx::Error> {
         // The server would drop the connection, which fails the other requests of the group as well.
-        if sql.len() as u64 + 1 >= self.options.packet_bytes {
+        if let Request::Script(sql) = &request
+            && sql.len() as u64 + 1 >= self.options.packet_bytes
+        {
             let message = format!("a request of {} bytes exceeds max_allowed_packet", sql.len());
             return Err(errors::detected(Class::Unstorable, message));
         }
-        Ok(sql)
-    }
-
-    /// Sends one request. An `Err` means that it had no effect.
-    async fn round_trip(&mut self, sql: String) -> Result<Response, sqlx::Error> {
+        let started_at = env::deadline(Duration::ZERO);
         self.options.primary.url().count_round_trip();
         let timed_out = |_| errors::detected(Class::Unavailable, "the query timed out".to_owned());
-        let response = timeout(self.options.request_timeout, self.link.send(sql)).await.map_err(timed_out)??;
+        let response = timeout(self.options.request_timeout, self.link.send(request)).await.map_err(timed_out)??;
+        self.busy += started_at.elapsed();
         self.refused |= response.error.as_ref().is_some_and(errors::is_forbidden);
         Ok(response)
     }

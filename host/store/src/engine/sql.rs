@@ -7,7 +7,8 @@ use std::sync::{Arc, OnceLock};
 use sqlx::sqlite::SqliteArguments;
 
 use super::dialect::{Engine, Lock};
-use super::translate::{Execution, Template, translate};
+use super::postgres::Parameters;
+use super::translate::{Execution, Gap, Template, translate};
 use super::values::Value;
 use super::{literal, syntax};
 
@@ -77,9 +78,9 @@ impl Sql {
         translations.prepared[rows.ilog2() as usize].get_or_init(|| {
             let (mut sql, mut slots) = (String::new(), Vec::new());
             let execution = Execution { engine: Engine::Sqlite, rows, lock: None };
-            translations.sqlite.render(&mut sql, execution, &mut |sql, row, index| {
+            translations.sqlite.render(&mut sql, execution, &mut |sql, gap| {
                 sql.push('?');
-                slots.push((row * self.names.len() + index, false));
+                slots.push((gap.first_value(self.names.len()), false));
             });
             let mut is_used = vec![false; rows * self.names.len()];
             for (index, is_used_later) in slots.iter_mut().rev() {
@@ -168,6 +169,11 @@ impl Query {
         self.rows
     }
 
+    /// Returns `true` if the query was composed at run time, and has parameters.
+    pub(super) fn is_search(&self) -> bool {
+        matches!(self.sql, SqlRef::Composed(_)) && !self.values.is_empty()
+    }
+
     pub(super) fn is_batched(&self) -> bool {
         self.sql.translations().sqlite.is_batched()
     }
@@ -183,6 +189,8 @@ impl Query {
             && self.lock == other.lock
             && self.rows < ROWS_MAX
             && self.is_batched()
+            // A column becomes an array of one type on PostgreSQL.
+            && self.values.iter().zip(&other.values).all(|(ours, theirs)| ours.kind() == theirs.kind())
     }
 
     pub(super) fn merge(&mut self, mut other: Self) {
@@ -190,16 +198,24 @@ impl Query {
         self.rows += other.rows;
     }
 
-    /// Appends the statement for a server, with the values as literals.
+    /// Appends the statement for the MySQL family, with the values as literals.
     pub(super) fn render(&self, sql: &mut String, engine: Engine) {
-        let (translations, columns) = (self.sql.translations(), self.sql.names.len());
-        let (template, push_literal): (_, fn(&mut String, &Value)) = match engine {
-            Engine::MySql { .. } => (&translations.mysql, literal::push_mysql),
-            Engine::Postgres => (&translations.postgres, literal::push_postgres),
-            Engine::Sqlite => unreachable!("SQLite binds its parameters"),
-        };
-        let execution = Execution { engine, rows: self.rows, lock: self.lock };
-        template.render(sql, execution, &mut |sql, row, index| push_literal(sql, &self.values[row * columns + index]));
+        let (execution, columns) = (Execution { engine, rows: self.rows, lock: self.lock }, self.sql.names.len());
+        let template = &self.sql.translations().mysql;
+        template.render(sql, execution, &mut |sql, gap| literal::push(sql, &self.values[gap.first_value(columns)]));
+    }
+
+    /// Appends the statement for PostgreSQL, whose text is the same for any number of rows.
+    pub(super) fn bind<'a>(&'a self, sql: &mut String, parameters: &mut Parameters<'a>) {
+        let execution = Execution { engine: Engine::Postgres, rows: self.rows, lock: self.lock };
+        let columns = self.sql.names.len();
+        self.sql.translations().postgres.render(sql, execution, &mut |sql, gap| {
+            let values = &self.values[gap.first_value(columns)..];
+            match gap {
+                Gap::Value { .. } => parameters.push(sql, Cow::Borrowed(&values[0])),
+                Gap::Array { .. } => parameters.push_array(sql, values, columns),
+            }
+        });
     }
 
     /// Appends the statement for SQLite, and moves the values to `arguments`. Padding rows are all NULL.

@@ -2,9 +2,9 @@
 //!
 //! | | SQLite | MySQL family | PostgreSQL |
 //! |---|---|---|---|
-//! | batch | `VALUES` | `SELECT .. UNION ALL ..` (TiDB has no table constructor) | `VALUES` |
+//! | batch | `VALUES` | `SELECT .. UNION ALL ..` (TiDB has no table constructor) | `unnest` of arrays |
 //! | batched update | `UPDATE .. FROM` | `UPDATE batch STRAIGHT_JOIN table` | `UPDATE .. FROM` |
-//! | batched delete | `key IN (batch)` | `DELETE table FROM batch STRAIGHT_JOIN table` | `key IN (list)` |
+//! | batched delete | `key IN (batch)` | `DELETE table FROM batch STRAIGHT_JOIN table` | `key = ANY (array)` |
 //! | upsert | `ON CONFLICT` | `ON DUPLICATE KEY UPDATE` | `ON CONFLICT` |
 //! | lock order | single writer | `STRAIGHT_JOIN` | `LATERAL` |
 //!
@@ -24,10 +24,35 @@ enum Piece {
     Text(String),
     /// The value of the parameter with this index.
     Value(usize),
+    /// The values of that parameter in all rows.
+    Array(usize),
     /// Repeated for each row of a batch after the first.
     OtherRows(Template),
     /// A locking clause, and the table that it is restricted to.
     Lock(Lock, Option<String>),
+}
+
+/// What belongs in a gap of a [`Template`]. `index` is that of a parameter.
+#[derive(Clone, Copy)]
+pub(super) enum Gap {
+    Value {
+        row: usize,
+        index: usize,
+    },
+    /// The values of all rows. PostgreSQL only.
+    Array {
+        index: usize,
+    },
+}
+
+impl Gap {
+    /// Returns the position of the gap's first value, among rows of `columns` values each.
+    pub(super) fn first_value(self, columns: usize) -> usize {
+        match self {
+            Self::Value { row, index } => row * columns + index,
+            Self::Array { index } => index,
+        }
+    }
 }
 
 /// What varies between executions of a [`Template`].
@@ -40,27 +65,17 @@ pub(super) struct Execution {
 }
 
 impl Template {
-    /// Appends the SQL. `value` is called with the row and the parameter index of each gap.
-    pub(super) fn render(
-        &self,
-        sql: &mut String,
-        execution: Execution,
-        value: &mut impl FnMut(&mut String, usize, usize),
-    ) {
+    /// Appends the SQL. `value` fills each gap.
+    pub(super) fn render(&self, sql: &mut String, execution: Execution, value: &mut impl FnMut(&mut String, Gap)) {
         self.render_row(sql, execution, 0, value);
     }
 
-    fn render_row(
-        &self,
-        sql: &mut String,
-        execution: Execution,
-        row: usize,
-        value: &mut impl FnMut(&mut String, usize, usize),
-    ) {
+    fn render_row(&self, sql: &mut String, execution: Execution, row: usize, value: &mut impl FnMut(&mut String, Gap)) {
         for piece in &self.0 {
             match piece {
                 Piece::Text(text) => sql.push_str(text),
-                Piece::Value(index) => value(sql, row, *index),
+                Piece::Value(index) => value(sql, Gap::Value { row, index: *index }),
+                Piece::Array(index) => value(sql, Gap::Array { index: *index }),
                 Piece::OtherRows(other) => {
                     (1..execution.rows).for_each(|row| other.render_row(sql, execution, row, value))
                 }
@@ -104,7 +119,7 @@ pub(crate) fn explainable(text: &str) -> &'static str {
     let words = text.split(|character: char| !character.is_alphanumeric() && !"_:".contains(character));
     let names: std::collections::BTreeSet<_> = words.filter_map(syntax::parameter).collect();
     let (mut sql, execution) = (String::new(), Execution { engine: Engine::Sqlite, rows: 32, lock: None });
-    translate(Engine::Sqlite, text, &Vec::from_iter(names)).render(&mut sql, execution, &mut |sql, _, _| sql.push('?'));
+    translate(Engine::Sqlite, text, &Vec::from_iter(names)).render(&mut sql, execution, &mut |sql, _| sql.push('?'));
     sql.leak()
 }
 
@@ -124,6 +139,11 @@ impl Translator<'_> {
         let (tokens, end) = (self.tokens, self.tokens.len());
         let batch = tokens.iter().position(|token| *token == BATCH);
         match (tokens, batch) {
+            ([.., "{union_all}"], None) if self.engine == Engine::Postgres => {
+                self.joins_batch = true;
+                self.text("SELECT found.* FROM (").batch().text(") AS batch, LATERAL (");
+                self.copy(0..end - 1).text(") AS found");
+            }
             ([.., "{union_all}"], None) => self.rows("", " UNION ALL ", |this| {
                 this.text("SELECT * FROM (").copy(0..end - 1).text(") AS part");
             }),
@@ -195,10 +215,7 @@ impl Translator<'_> {
                 self.text(&format!("DELETE {table} FROM (")).batch();
                 self.text(&format!(") AS batch STRAIGHT_JOIN {table} ON {table}.{key} = batch.column1"))
             }
-            Engine::Postgres => {
-                self.rows(&format!("DELETE FROM {table} WHERE {key} IN ("), ", ", |this| this.list(&[0]));
-                self.text(")")
-            }
+            Engine::Postgres => self.text(&format!("DELETE FROM {table} WHERE {key} = ANY (")).array(0).text(")"),
         };
     }
 
@@ -216,12 +233,25 @@ impl Translator<'_> {
         self
     }
 
-    /// Appends a `VALUES` list in which each row consists of the parameters with the indexes `row`.
+    /// Appends a `VALUES` list, or its equivalent, whose rows consist of the parameters with the indexes `row`.
     fn values(&mut self, row: &[usize]) -> &mut Self {
+        if self.engine == Engine::Postgres {
+            // In a select list, the arrays are read in step. In `FROM`, each would first be copied, and spill to disk.
+            for (position, &index) in row.iter().enumerate() {
+                self.text(if position == 0 { "SELECT unnest(" } else { ", unnest(" }).array(index);
+                self.text(") AS ").text(&column(position));
+            }
+            return self;
+        }
         self.rows("VALUES ", ", ", |this| {
             this.text("(").list(row);
             this.text(")");
         });
+        self
+    }
+
+    fn array(&mut self, index: usize) -> &mut Self {
+        self.output.0.push(Piece::Array(index));
         self
     }
 
@@ -370,8 +400,9 @@ mod tests {
         let mut sql = String::new();
         for engine in [Engine::Sqlite, Engine::MySql { shared_locks: true, skip_locked: true }, Engine::Postgres] {
             let execution = Execution { engine, rows: 2, lock: None };
-            translate(engine, text, names).render(&mut sql, execution, &mut |sql, row, index| {
-                sql.push_str(&format!("${}{row}", names[index]));
+            translate(engine, text, names).render(&mut sql, execution, &mut |sql, gap| match gap {
+                Gap::Value { row, index } => sql.push_str(&format!("${}{row}", names[index])),
+                Gap::Array { index } => sql.push_str(&format!("${}[]", names[index])),
             });
             sql.push('\n');
         }
@@ -394,12 +425,12 @@ mod tests {
         expect![[r#"
             WITH batch (column1) AS (VALUES ($a0), ($a1)) SELECT b FROM batch CROSS JOIN t ON a = batch.column1
             WITH batch (column1) AS (SELECT $a0 AS column1 UNION ALL SELECT $a1) SELECT b FROM batch STRAIGHT_JOIN t ON a = batch.column1 LOCK IN SHARE MODE
-            SELECT found.* FROM (VALUES ($a0), ($a1)) AS input, LATERAL (WITH batch AS (SELECT input.*) SELECT b FROM batch JOIN t ON a = batch.column1 FOR SHARE OF t OFFSET 0) AS found
+            SELECT found.* FROM (SELECT unnest($a[]) AS column1) AS input, LATERAL (WITH batch AS (SELECT input.*) SELECT b FROM batch JOIN t ON a = batch.column1 FOR SHARE OF t OFFSET 0) AS found
         "#]].assert_eq(&rendered("SELECT b FROM {batch} {join} t ON a = :a FOR SHARE OF t", &["a"]));
         expect![[r#"
             SELECT * FROM (SELECT b FROM t LIMIT coalesce($n0, 0)) AS part UNION ALL SELECT * FROM (SELECT b FROM t LIMIT coalesce($n1, 0)) AS part
             SELECT * FROM (SELECT b FROM t LIMIT $n0) AS part UNION ALL SELECT * FROM (SELECT b FROM t LIMIT $n1) AS part
-            SELECT * FROM (SELECT b FROM t LIMIT $n0) AS part UNION ALL SELECT * FROM (SELECT b FROM t LIMIT $n1) AS part
+            SELECT found.* FROM (SELECT unnest($n[]) AS column1) AS batch, LATERAL (SELECT b FROM t LIMIT batch.column1) AS found
         "#]].assert_eq(&rendered("SELECT b FROM t LIMIT :n {union_all}", &["n"]));
     }
 
@@ -409,12 +440,12 @@ mod tests {
         expect![[r#"
             INSERT INTO t (a, b) SELECT * FROM (VALUES ($a0, $b0), ($a1, $b1)) WHERE column1 IS NOT NULL ON CONFLICT (a) DO UPDATE SET b = max(t.b, excluded.b)
             INSERT INTO t (a, b) VALUES ($a0, $b0), ($a1, $b1) ON DUPLICATE KEY UPDATE b = greatest(t.b, VALUES(b))
-            INSERT INTO t (a, b) VALUES ($a0, $b0), ($a1, $b1) ON CONFLICT (a) DO UPDATE SET b = greatest(t.b, excluded.b)
+            INSERT INTO t (a, b) SELECT unnest($a[]) AS column1, unnest($b[]) AS column2 ON CONFLICT (a) DO UPDATE SET b = greatest(t.b, excluded.b)
         "#]].assert_eq(&rendered(upsert, &["b", "a"]));
         expect![[r#"
             INSERT INTO t (a) SELECT * FROM (VALUES ($a0), ($a1)) WHERE column1 IS NOT NULL ON CONFLICT (a, b) DO NOTHING
             INSERT INTO t (a) VALUES ($a0), ($a1) ON DUPLICATE KEY UPDATE a = a
-            INSERT INTO t (a) VALUES ($a0), ($a1) ON CONFLICT (a, b) DO NOTHING
+            INSERT INTO t (a) SELECT unnest($a[]) AS column1 ON CONFLICT (a, b) DO NOTHING
         "#]].assert_eq(&rendered("INSERT INTO t (a) VALUES {batch} ON CONFLICT (a, b) DO NOTHING", &["a"]));
     }
 
@@ -424,7 +455,7 @@ mod tests {
         expect![[r#"
             UPDATE t SET b = batch.column2 FROM (VALUES ($a0, $b0), ($a1, $b1)) AS batch WHERE a = batch.column1 AND b < batch.column2
             UPDATE (SELECT $a0 AS column1, $b0 AS column2 UNION ALL SELECT $a1, $b1) AS batch STRAIGHT_JOIN t FORCE INDEX (PRIMARY) ON a = batch.column1 AND b < batch.column2 SET b = batch.column2
-            UPDATE t SET b = batch.column2 FROM (VALUES ($a0, $b0), ($a1, $b1)) AS batch WHERE a = ANY (ARRAY[batch.column1]) AND ( a = batch.column1 AND b < batch.column2) IS TRUE
+            UPDATE t SET b = batch.column2 FROM (SELECT unnest($a[]) AS column1, unnest($b[]) AS column2) AS batch WHERE a = ANY (ARRAY[batch.column1]) AND ( a = batch.column1 AND b < batch.column2) IS TRUE
         "#]].assert_eq(&rendered(text, &["a", "b"]));
     }
 
@@ -433,7 +464,7 @@ mod tests {
         expect![[r#"
             DELETE FROM t WHERE a IN (VALUES ($a0), ($a1))
             DELETE t FROM (SELECT $a0 AS column1 UNION ALL SELECT $a1) AS batch STRAIGHT_JOIN t ON t.a = batch.column1
-            DELETE FROM t WHERE a IN ($a0, $a1)
+            DELETE FROM t WHERE a = ANY ($a[])
         "#]]
         .assert_eq(&rendered("DELETE FROM t WHERE a IN {batch}", &["a"]));
     }

@@ -15,6 +15,7 @@ use sqlx::postgres::{PgConnectOptions, PgSslMode};
 use url::{Url, form_urlencoded};
 
 use super::dialect::Engine;
+use super::postgres::Login;
 
 const MODE_PARAMETERS: [&str; 2] = ["sslmode", "ssl-mode"];
 const CA_PARAMETERS: [&str; 2] = ["sslrootcert", "ssl-ca"];
@@ -97,7 +98,7 @@ pub(super) struct Address {
 #[derive(Clone)]
 pub(super) enum Options {
     MySql(Box<MySqlConnectOptions>),
-    Postgres(Box<PgConnectOptions>),
+    Postgres(Box<Login>),
 }
 
 /// TLS modes, under the names that either server's own client uses.
@@ -192,7 +193,10 @@ impl DatabaseUrl {
             (Options::MySql(options), Some(ip)) => {
                 Options::MySql(Box::new(options.host(&ip.to_string()).tls_sni_servername(name)))
             }
-            (Options::Postgres(options), Some(ip)) => Options::Postgres(Box::new(options.hostaddr(ip))),
+            (Options::Postgres(mut login), Some(ip)) => {
+                login.ip = Some(ip);
+                Options::Postgres(login)
+            }
             (options, None) => options,
         }
     }
@@ -231,7 +235,7 @@ impl DatabaseUrl {
     pub(crate) fn database(&self) -> &str {
         match &self.0.hosts[0].options {
             Options::MySql(options) => options.get_database().unwrap_or_default(),
-            Options::Postgres(options) => options.get_database().unwrap_or_default(),
+            Options::Postgres(login) => login.options.get_database().unwrap_or_default(),
         }
     }
 }
@@ -366,7 +370,7 @@ fn list_hosts(
 }
 
 impl ListedHost {
-    /// Builds the driver's options from `url`. Statement logging must stay off, because statements contain data.
+    /// Builds the driver's options from `url`. MySQL's statements contain data, so they must not be logged.
     fn into_host(self, url: &Url, tls: Option<TlsMode>) -> Result<Host, sqlx::Error> {
         let Self { mut name, port, ip } = self;
         let (mysql_mode, postgres_mode) = tls.map(TlsMode::for_drivers).unzip();
@@ -377,12 +381,11 @@ impl ListedHost {
             // The driver needs both while it parses the URL, to find the password in `.pgpass`.
             let mut url = url.clone();
             url.query_pairs_mut().append_pair("host", &name).extend_pairs(port.map(|port| ("port", port.to_string())));
-            let options = PgConnectOptions::from_url(&url)?.disable_statement_logging();
+            let options = PgConnectOptions::from_url(&url)?;
             let mode = postgres_mode.unwrap_or(options.get_ssl_mode());
             let application = options.get_application_name().unwrap_or("forebay").to_owned();
-            // PgBouncer rejects `extra_float_digits` as a startup parameter.
-            let options = options.ssl_mode(mode).application_name(&application).extra_float_digits(None);
-            (options.get_port(), Options::Postgres(Box::new(options)))
+            let options = options.ssl_mode(mode).application_name(&application);
+            (options.get_port(), Options::Postgres(Box::new(Login::new(options))))
         } else {
             let options = MySqlConnectOptions::from_url(url)?.disable_statement_logging();
             if name.is_empty() {

@@ -40,6 +40,15 @@ impl Value {
     /// A NULL for SQLite, which ignores its type.
     pub(super) const NULL: Self = Value::Null(Kind::Integer);
 
+    pub(super) fn kind(&self) -> Kind {
+        match self {
+            Value::Null(kind) => *kind,
+            Value::Integer(_) => Kind::Integer,
+            Value::Text(_) => Kind::Text,
+            Value::Blob(_) => Kind::Blob,
+        }
+    }
+
     /// Appends the value to the arguments of an SQLite statement.
     pub(super) fn bind(self, arguments: &mut SqliteArguments) {
         let result = match self {

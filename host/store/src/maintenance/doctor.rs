@@ -19,6 +19,7 @@ use crate::engine::schema::{self, DataDir};
 use crate::engine::server::{self, Isolation, Server};
 use crate::engine::url::DatabaseUrl;
 use crate::engine::{Connection, Engine, database_now, query};
+use crate::monitor::horizon::{self, Holder};
 use crate::shards::destinations::{self, DestinationRow};
 use crate::shards::layout;
 use crate::{LeaseClock, StoreError, StoreOptions, watchdog};
@@ -93,8 +94,14 @@ impl Inspection {
         self.findings.push(check_clock(clock_ahead_ms(&mut connection, env).await?));
         let settings = Settings::load(&mut connection, url).await?;
         self.findings.extend(settings.check());
-        self.findings
-            .extend(settings.check_connections(crate::connections_max(options.writers, options.read_connections)));
+        let mut connections = crate::connections_max(options.writers, options.read_connections);
+        if connection.engine() == Engine::Postgres {
+            // The monitor has one of its own.
+            connections += 1;
+            let holder: Option<Holder> = connection.query_optional(horizon::holder()).await?;
+            self.findings.extend(holder.and_then(|holder| holder.finding()));
+        }
+        self.findings.extend(settings.check_connections(connections));
         let schema = migrations::pending(&mut connection, MIGRATIONS).await?;
         // The probes write to a table of ours.
         let can_probe = schema.from > 0 && !self.findings.iter().any(Finding::is_critical);

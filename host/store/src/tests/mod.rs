@@ -16,6 +16,7 @@ mod measure;
 mod migrations;
 mod multi_host;
 mod plans;
+mod postgres;
 mod protocol;
 mod rewind;
 mod rollout;

@@ -28,6 +28,7 @@ use crate::engine::file_identity::FileIdentity;
 use crate::engine::schema;
 use crate::engine::witness::PendingCommit;
 use crate::error::StoreError;
+use crate::monitor::wakeups::{Peers, Wakeup};
 use crate::sharding::ShardId;
 use crate::transaction::feeds::{FeedUpdate, FeedUpdates};
 
@@ -50,12 +51,15 @@ pub(crate) struct Notifiers {
     pub(crate) gates: watch::Sender<u64>,
     /// Signalled when a resource has changed.
     pub(crate) resources: watch::Sender<u64>,
+    /// The subscribers on other hosts.
+    pub(crate) peers: Arc<Peers>,
 }
 
 impl Notifiers {
     pub(crate) fn new(shards: u16) -> Self {
         let feeds = (0..shards).map(|_| broadcast::Sender::new(FEED_UPDATES_MAX)).collect();
-        Self { work: watch::Sender::new(0), feeds, gates: watch::Sender::new(0), resources: watch::Sender::new(0) }
+        let [work, gates, resources] = std::array::from_fn(|_| watch::Sender::new(0));
+        Self { work, feeds, gates, resources, peers: Arc::default() }
     }
 
     /// Returns `true` if the shard's feed has a subscriber.
@@ -63,13 +67,32 @@ impl Notifiers {
         self.feeds.get(usize::from(shard.0)).is_some_and(|feed| feed.send(update).is_ok())
     }
 
+    /// Signals the subscribers on this host.
+    pub(crate) fn wake(&self, wakeup: Wakeup) {
+        let sender = match wakeup {
+            Wakeup::Work => &self.work,
+            Wakeup::Gates => &self.gates,
+            Wakeup::Resources => &self.resources,
+            Wakeup::Feed(shard) => {
+                self.notify_feed(shard, FeedUpdate::Changed);
+                return;
+            }
+        };
+        sender.send_modify(|changes| *changes += 1);
+    }
+
     fn notify(&self, changes: &Changes) {
         for (shard, update) in changes.feeds.iter() {
-            self.notify_feed(*shard, update.clone());
+            // Only the owner of a shard subscribes to its feed.
+            if !self.notify_feed(*shard, update.clone()) {
+                self.peers.wake(Wakeup::Feed(*shard));
+            }
         }
-        let senders = [(changes.work, &self.work), (changes.gates, &self.gates), (changes.resources, &self.resources)];
-        for (_, sender) in senders.into_iter().filter(|(changed, _)| *changed) {
-            sender.send_modify(|changes| *changes += 1);
+        let wakeups =
+            [(changes.work, Wakeup::Work), (changes.gates, Wakeup::Gates), (changes.resources, Wakeup::Resources)];
+        for (_, wakeup) in wakeups.into_iter().filter(|(changed, _)| *changed) {
+            self.wake(wakeup);
+            self.peers.wake(wakeup);
         }
     }
 }

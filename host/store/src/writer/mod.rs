@@ -44,6 +44,7 @@ use crate::engine::witness::{LiveWitness, WitnessSlot};
 use crate::error::StoreError;
 use crate::gauges::Level;
 use crate::health::Health;
+use crate::monitor::horizon::Horizon;
 use crate::request_shares;
 use crate::sharding::Partitions;
 use crate::transaction::counter_stripes;
@@ -67,6 +68,7 @@ pub(super) struct Writer {
     pub(super) tenants: watch::Sender<TenantDirectory>,
     pub(super) health: Health,
     pub(super) wal_alarm: wal_checkpoint::Alarm,
+    pub(super) horizon: Arc<Horizon>,
     /// SQLite only.
     barrier: Option<SyncBarrier>,
     #[cfg(any(test, feature = "test-util"))]
@@ -158,6 +160,7 @@ impl Writer {
             partitions: watch::Sender::default(),
             tenants: watch::Sender::default(),
             wal_alarm: wal_checkpoint::Alarm::default(),
+            horizon: Arc::new(Horizon::new(deps.env.clone())),
             barrier: None,
             #[cfg(any(test, feature = "test-util"))]
             faults: FaultInjector::default(),
