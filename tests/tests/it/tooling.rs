@@ -1,12 +1,19 @@
-//! Verifying, previewing and exporting a flow with steps, state, settings and a timer.
+//! Verifying, previewing and exporting flows with steps, state, settings and timers, and inspecting long runs.
 
 use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use forebay_testkit::database::Backend;
+use forebay_testkit::deployment::destination;
 use forebay_testkit::http::post;
+use forebay_testkit::receiver::{Receiver, Reply};
+use forebay_testkit::{all_engines, apply};
 use forebay_tests::harness::{Harness, event_ids};
 use forebay_tests::{paths, wait};
 use forebay_wasm::PackFile;
+use http::{HeaderMap, StatusCode};
 use serde_json::{Value, json};
 use tokio::process::Command;
 
@@ -22,12 +29,52 @@ async fn cli(host: &Harness, line: &str) -> anyhow::Result<String> {
 async fn run(host: &Harness, ops: Value, runs: usize) -> anyhow::Result<Value> {
     let response = post(host.deployment.host.intake, "/in/demo/ordered", &json!({"key": "k", "ops": ops})).await?;
     let id = event_ids(&response)?.remove(0);
-    let is_done = |event: &Value| (0..runs).all(|run| event["runs"][run]["state"] == "done");
+    let is_done = |event: &Value| (0..runs).all(|run| event["runs"][run]["finished_at"].is_string());
     wait::until("the flow ends", async || host.admin().event(&id).await, is_done).await
 }
 
 fn call(path: &str) -> Value {
     json!({"call": {"to": "sink", "path": path}})
+}
+
+/// Starts a host whose `scripted` pack has these `[limits]`. Its `api` never answers `/hang`, and has 1 MiB at `/big`.
+async fn start_with_api(backend: Backend, limits: &str) -> anyhow::Result<(Harness, Receiver)> {
+    let api = Receiver::start(|request| match &*request.path {
+        path if path.ends_with("/hang") => Reply::Delayed(Duration::from_secs(600)),
+        path if path.ends_with("/big") => {
+            Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body: vec![b'x'; 1 << 20].into() }
+        }
+        _ => Reply::Status(StatusCode::CREATED),
+    })
+    .await?;
+    let database = match backend {
+        Backend::Sqlite => String::new(),
+        server => format!("[database]\nurl = '{}'\n[store]\nshards = 1\n", server.create_database()),
+    };
+    let mut host = Harness::prepare(&[], &(destination("api", api.address, "") + &database)).await?;
+    let pack = PackFile::parse(&fs::read(paths::pack("scripted"))?)?;
+    let tables = pack.manifest_text.split("\n\n").filter(|table| !table.contains("[limits]"));
+    let manifest = format!("{}\n[limits]\n{limits}\n", tables.collect::<Vec<_>>().join("\n\n"));
+    let dir = host.deployment.path().to_owned();
+    fs::write(dir.join("old.fpk"), PackFile::encode(&manifest, &pack.component)?)?;
+    let changed = manifest.replace(r#"value = """#, r#"value = "2""#);
+    fs::write(dir.join("new.fpk"), PackFile::encode(&changed, &pack.component)?)?;
+    host.deployment.host.packs = vec![dir.join("old.fpk")];
+    host.restart().await?;
+    Ok((host, api))
+}
+
+/// Writes the sources of the `scripted` pack to the directory `pack`, for `pack test`.
+fn write_sources(host: &Harness) -> anyhow::Result<PathBuf> {
+    let (pack, dir) = (PackFile::parse(&fs::read(paths::pack("scripted"))?)?, host.deployment.path().join("pack"));
+    fs::create_dir_all(dir.join("fixtures"))?;
+    fs::write(dir.join("pack.toml"), pack.manifest_text + "[build]\nkind = 'component'\n")?;
+    fs::write(dir.join("component.wasm"), pack.component)?;
+    Ok(dir)
+}
+
+async fn cli_json(host: &Harness, line: &str) -> anyhow::Result<Value> {
+    Ok(serde_json::from_str(&cli(host, &format!("{line} --json")).await?)?)
 }
 
 // GST-5
@@ -41,7 +88,7 @@ async fn preview_diffs_requests_without_sending() -> anyhow::Result<()> {
     let manifest = pack.manifest_text.replace(r#"value = """#, r#"value = "2""#);
     fs::write(host.deployment.path().join("new.fpk"), PackFile::encode(&manifest, &pack.component)?)?;
 
-    let preview: Value = serde_json::from_str(&cli(&host, "pack preview new.fpk --json").await?)?;
+    let preview = cli_json(&host, "pack preview new.fpk").await?;
     assert!(
         preview["events"] == 3 && preview["changed"] == 2 && preview["differences"][0]["timer"] == "t",
         "{preview}"
@@ -66,13 +113,10 @@ async fn verify_and_exported_fixtures_reproduce_a_run() -> anyhow::Result<()> {
     let event = run(&host, json!([step, step, "increment", timer]), 2).await?;
     let id = event["id"].as_str().context("no ID")?;
     cli(&host, "pack settings scripted --tenant demo value=new").await?;
-    let verification: Value = serde_json::from_str(&cli(&host, &format!("event verify {id} --json")).await?)?;
+    let verification = cli_json(&host, &format!("event verify {id}")).await?;
     assert_eq!(verification["same"], 2, "{verification}");
 
-    let (pack, dir) = (PackFile::parse(&fs::read(paths::pack("scripted"))?)?, host.deployment.path().join("pack"));
-    fs::create_dir_all(dir.join("fixtures"))?;
-    fs::write(dir.join("pack.toml"), pack.manifest_text + "[build]\nkind = 'component'\n")?;
-    fs::write(dir.join("component.wasm"), pack.component)?;
+    let dir = write_sources(&host)?;
     let timer_run = format!(" --run {}", event["runs"][1]["id"].as_str().context("no ID")?);
     for (run, flags) in ["", &timer_run].into_iter().enumerate() {
         let fixture = cli(&host, &format!("event fixture {id}{flags}")).await?;
@@ -90,4 +134,76 @@ async fn verify_and_exported_fixtures_reproduce_a_run() -> anyhow::Result<()> {
     }
     assert_eq!(host.sink.received().len(), 4);
     Ok(())
+}
+
+// STP-7, STP-12
+#[tokio::test]
+async fn tools_reproduce_a_race_whose_loser_never_finished() -> anyhow::Result<()> {
+    let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
+    let race = json!({"race": [{"path": "/hang"}, {"to": "sink", "path": "/winner"}]});
+    let event = run(&host, json!([race, {"call": {"path": "/next?v={setting}"}}]), 1).await?;
+    let (id, real) = (event["id"].as_str().context("no ID")?, &event["runs"][0]);
+    assert_eq!(real["note"], r#"["200 ","201 "]"#);
+    let path = format!("/api/v1/runs/{}?journal=true", real["id"].as_str().context("no ID")?);
+    let journal = host.admin().get(&path).await?["journal"].take();
+    assert_eq!([0, 1, 2].map(|step| journal["steps"][step]["position"].as_u64()), [None, Some(0), Some(1)]);
+
+    assert_eq!(cli_json(&host, &format!("event verify {id}")).await?["same"], 1);
+    let difference = cli_json(&host, "pack preview new.fpk").await?["differences"][0].take();
+    assert_eq!([&difference["before"]["note"], &difference["after"]["note"]], [&real["note"]; 2]);
+
+    let dir = write_sources(&host)?;
+    fs::write(dir.join("fixtures/race.request.json"), cli(&host, &format!("event fixture {id}")).await?)?;
+    cli(&host, "pack test pack --bless").await?;
+    let expected: Value = serde_json::from_slice(&fs::read(dir.join("fixtures/race.expected.json"))?)?;
+    assert_eq!(expected[0]["events"][0]["note"], real["note"]);
+    Ok(())
+}
+
+// STP-8, STP-13
+#[apply(all_engines)]
+#[tokio::test(flavor = "multi_thread")]
+async fn views_of_a_long_run_are_bounded() -> anyhow::Result<()> {
+    let (host, _api) = start_with_api(Backend::current(), "").await?;
+    let race = json!({"race": [{"path": "/hang"}, {"path": "/"}]});
+    let join = json!({"join": vec![json!({"to": "sink"}); 1_000]});
+    let event = run(&host, json!([race, join, call("/last?v={setting}"), {"emit": "sink"}]), 1).await?;
+    let (id, real) = (event["id"].as_str().context("no ID")?, &event["runs"][0]);
+    let run_id = real["id"].as_str().context("no ID")?;
+    assert_eq!(numbers(&real["steps"]), Vec::from_iter([0].into_iter().chain(903..1_003)));
+    assert_eq!((&real["step_count"], &real["step_destinations"]), (&json!(1_003), &json!(["api", "sink"])));
+    assert!(event["message_count"] == 1_004 && event["messages"].as_array().is_some_and(|all| all.len() == 1));
+    let text = cli(&host, &format!("event show {id}")).await?;
+    assert!(text.contains("902 of 1003 steps are not") && text.contains("1003 of 1004 messages are not"), "{text}");
+    let page = cli_json(&host, &format!("run show {run_id} --from-step 250")).await?;
+    assert_eq!(numbers(&page["steps"]), Vec::from_iter(250..350));
+    for (start, end, next) in [(0, 100, Some(100)), (1_000, 1_003, None), (u32::MAX.into(), 0, None)] {
+        let page = host.admin().get(&format!("/api/v1/runs/{run_id}?journal=true&from_step={start}")).await?;
+        assert_eq!(numbers(&page["journal"]["steps"]), Vec::from_iter(start..end));
+        assert_eq!(page["journal"]["next_step"].as_u64(), next);
+    }
+
+    assert_eq!(cli_json(&host, &format!("event verify {id}")).await?["same"], 1);
+    let after = cli_json(&host, "pack preview new.fpk").await?["differences"][0]["after"].take();
+    assert!(after["earlier_steps"] == 1_002 && after["steps"][0]["request"] == "GET /last?v=2", "{after}");
+    Ok(())
+}
+
+// STP-13
+#[tokio::test]
+async fn large_journal_is_paged_by_size_and_refused_as_a_fixture() -> anyhow::Result<()> {
+    let (host, _api) = start_with_api(Backend::Sqlite, "steps = 33").await?;
+    let event = run(&host, json!([{"forever": {"path": "/big"}}]), 1).await?;
+    let path = format!("/api/v1/runs/{}?journal=true", event["runs"][0]["id"].as_str().context("no ID")?);
+    let journal = host.admin().get(&path).await?["journal"].take();
+    assert_eq!((numbers(&journal["steps"]), journal["next_step"].as_u64()), (vec![0, 1, 2, 3], Some(4)));
+    let refusal = cli(&host, &format!("event fixture {}", event["id"].as_str().context("no ID")?)).await.unwrap_err();
+    assert!(refusal.to_string().contains("exceed 32 MiB"), "{refusal}");
+    let preview = cli_json(&host, "pack preview new.fpk").await?;
+    assert!(preview["changed"] == 0 && preview["after"]["failures"] == 1, "{preview}");
+    Ok(())
+}
+
+fn numbers(steps: &Value) -> Vec<u64> {
+    steps.as_array().into_iter().flatten().filter_map(|step| step["number"].as_u64()).collect()
 }
