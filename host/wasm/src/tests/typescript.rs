@@ -84,7 +84,7 @@ async fn check_steps(generation: &LoadedGeneration) {
     let mut flow = case(generation, "steps", b"");
     assert_eq!(flow.answer("busy").await, ["/a", "/b"]);
     assert!(matches!(flow.run().await, Ok(RunOutcome::RetryStep { index: 0, delay: Some(_), .. })));
-    flow.journal.clear();
+    let mut flow = case(generation, "steps", b"");
     flow.answer("next").await;
     assert_eq!(flow.answer("done").await, ["/next/1700000001000", "/next/1700000002000"]);
     assert_eq!(note(&flow).await, "done,done");
