@@ -126,7 +126,7 @@ deny: ## Check licences and advisories, if cargo-deny is installed
 check: lint test chaos-short deny ## Run everything that CI runs
 
 .PHONY: bench
-bench: test-setup pack-github pack-hostile pack-statuses ## Run the benchmarks (SECONDS=10 each; BASELINE=DIR compares with another build)
+bench: test-setup pack-github pack-hostile pack-steps ## Run the benchmarks (SECONDS=10 each; BASELINE=DIR compares with another build)
 	cargo build --locked --release --workspace --bin forebay --bin forebay-bench
 	@for bench in "intake --baseline" "intake" "slow-clients"; do \
 	  $(BENCH) $$bench --seconds $(SECONDS) --pack $(PACKS)/github.fpk; done
@@ -134,7 +134,7 @@ bench: test-setup pack-github pack-hostile pack-statuses ## Run the benchmarks (
 	  "--deliver --database mariadb --round-trip-ms 4.6"; do \
 	  $(BENCH_FLOW) $$workload $(if $(BASELINE),--baseline $(BASELINE)); done
 	@$(BENCH_FLOW) --deliver --database postgres --round-trip-ms 40 --tenants 64 --hosts 1,4
-	@$(BENCH) steps --pack $(PACKS)/statuses.fpk
+	@$(BENCH) waiting --pack $(PACKS)/steps.fpk
 	@$(BENCH) drain --items 50000
 	@$(BENCH) claim --rows 1000,20000
 	@$(BENCH) tenants
@@ -143,6 +143,17 @@ bench: test-setup pack-github pack-hostile pack-statuses ## Run the benchmarks (
 	@$(BENCH) timeline
 	@$(BENCH) neighbours
 	@$(BENCH) guest --pack $(PACKS)/github.fpk --hostile $(PACKS)/hostile.fpk --seconds $(SECONDS)
+
+PEERS := tests/bench/peers
+
+$(PEERS)/node_modules/.package-lock.json: $(PEERS)/package-lock.json
+	cd $(PEERS) && npm ci --ignore-scripts --no-audit --no-fund
+
+.PHONY: bench-peers
+bench-peers: test-setup pack-steps $(PEERS)/node_modules/.package-lock.json ## Compare with Restate and DBOS (BASELINE=DIR adds another build; FLAGS='--rows idle')
+	@$(FOREBAY) pack build tests/packs/ts-steps --output $(PACKS)/ts-steps.fpk
+	cargo build --locked --release --workspace --bin forebay --bin forebay-bench
+	@$(BENCH) peers --packs $(PACKS) $(if $(BASELINE),--baseline $(BASELINE)) $(FLAGS)
 
 .PHONY: chaos-driver
 chaos-driver: test-setup pack-ledger

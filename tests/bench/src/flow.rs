@@ -262,7 +262,7 @@ async fn measure_idle(
 }
 
 /// Waits until every shard has an owner, and no host owns more than its share.
-async fn wait_until_balanced(host: &HostCommand, hosts: usize, env: &Env) -> anyhow::Result<()> {
+pub(super) async fn wait_until_balanced(host: &HostCommand, hosts: usize, env: &Env) -> anyhow::Result<()> {
     let deadline = env.clock.monotonic() + 4 * STALL_TIMEOUT;
     loop {
         let shards = http::get(host.admin, "/api/v1/shards").await?.json()?;

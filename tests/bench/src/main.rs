@@ -1,7 +1,7 @@
 //! Forebay's benchmarks. They report results along with the machine, and never assert on timings.
 //!
-//! `intake` and `flow` run the host as a separate process. The load generator and the receiver share its machine, so
-//! their cost is included in the results. The other benchmarks run in-process.
+//! Those that take packs run the host as a separate process, except for `guest`. The load generator and the receiver
+//! share its machine, so their cost is included in the results.
 
 mod baseline;
 mod claim;
@@ -15,13 +15,14 @@ mod intake;
 mod load;
 mod neighbours;
 mod outbound;
+mod peers;
 mod queue;
 mod report;
 mod slow_clients;
-mod steps;
 mod tenant_scale;
 mod tenants;
 mod timeline;
+mod waiting;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -37,7 +38,8 @@ const HELP: &str = "\
 Examples:
   forebay-bench intake --pack github.fpk --seconds 30
   forebay-bench flow --pack github.fpk
-  forebay-bench steps --pack scripted.fpk
+  forebay-bench peers --rows five-steps --systems rust,restate --rounds 1
+  forebay-bench waiting --pack steps.fpk
   forebay-bench drain --items 100000
   forebay-bench claim --json
   forebay-bench tenants
@@ -64,8 +66,10 @@ enum Benchmark {
     SlowClients(slow_clients::Arguments),
     /// Measure end-to-end throughput: intake, guest execution and, optionally, delivery
     Flow(flow::Arguments),
-    /// Compare the cost of a step with that of a delivered event, and measure the memory of waiting flows
-    Steps(steps::Arguments),
+    /// Compare Forebay with Restate and DBOS on flows with and without steps
+    Peers(peers::Arguments),
+    /// Measure what runs that await a slow API cost the host and another tenant
+    Waiting(waiting::Arguments),
     /// Measure queue throughput with a native no-op flow
     Drain(drain::Arguments),
     /// Measure claim, renewal, finish and promotion latency under a large backlog
@@ -123,7 +127,8 @@ async fn main() -> anyhow::Result<()> {
         Benchmark::Intake(args) => intake::run(args, env).await,
         Benchmark::SlowClients(args) => slow_clients::run(args, env).await,
         Benchmark::Flow(args) => flow::run(args, env).await,
-        Benchmark::Steps(args) => steps::run(args, env).await,
+        Benchmark::Peers(args) => peers::run(args, env).await,
+        Benchmark::Waiting(args) => waiting::run(args, env).await,
         Benchmark::Drain(args) => drain::run(args, env).await,
         Benchmark::Claim(args) => claim::run(args, env).await,
         Benchmark::Tenants(args) => tenants::run(args, env).await,

@@ -105,12 +105,20 @@ pub(super) fn memory_mib(host: &HostProcess, name: &str) -> anyhow::Result<u64> 
     Ok(field(&status, name).trim_end_matches(" kB").parse::<u64>()? / 1_024)
 }
 
-fn read(path: &str) -> String {
+/// Returns the median of `values`, which must not be empty.
+pub(super) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
+    let mut values = Vec::from_iter(values);
+    values.sort_by(f64::total_cmp);
+    values[(values.len() - 1) / 2].midpoint(values[values.len() / 2])
+}
+
+/// Returns the text of a `/proc` file, which is empty if its process has exited.
+pub(super) fn read(path: &str) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }
 
 /// Returns the value of the first `name : value` line in a `/proc` file.
-fn field<'a>(text: &'a str, name: &str) -> &'a str {
+pub(super) fn field<'a>(text: &'a str, name: &str) -> &'a str {
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.trim_start().strip_prefix(':'));
     value.map_or("", str::trim)
 }

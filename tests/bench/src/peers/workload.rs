@@ -1,0 +1,200 @@
+//! The fixed workload: the pushes that start flows, and the API that their steps call.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use forebay_platform::env::{self, Env};
+use forebay_testkit::http::{Connection, get};
+use forebay_testkit::process::free_address;
+use futures_util::future::try_join_all;
+use http::{Request, StatusCode};
+use http_body_util::Full;
+use rustix::time::{ClockId, clock_gettime};
+use serde::Deserialize;
+use tokio::process::{Child, Command};
+
+const PUSH: &str = include_str!("../../../cases/github/push.json");
+const CONNECTIONS: u64 = 64;
+const LOG_TAIL_LINES: usize = 20;
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time between two questions to a server that the benchmark is waiting for.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Returns the directory with the Node.js programs and their packages.
+pub(super) fn scripts_dir() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("peers")
+}
+
+/// Returns a command that runs one of the Node.js programs.
+pub(super) fn node(script: &str) -> Command {
+    let mut command = Command::new("node");
+    command.arg(scripts_dir().join(script)).env("NODE_ENV", "production");
+    command
+}
+
+/// Returns the time on the clock of the API's timestamps.
+pub(super) fn now() -> Duration {
+    clock_gettime(ClockId::Monotonic).try_into().expect("monotonic time is not negative")
+}
+
+/// A server process other than a host, killed on drop.
+pub(super) struct Server {
+    child: Child,
+    log: tempfile::NamedTempFile,
+}
+
+impl Server {
+    /// Starts `command`, and waits until a request for `path` at `address` succeeds.
+    pub(super) async fn start(command: &mut Command, address: SocketAddr, path: &str) -> anyhow::Result<Self> {
+        let program = command.as_std().get_program().display().to_string();
+        let log = tempfile::NamedTempFile::new()?;
+        let output = log.reopen()?;
+        command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).kill_on_drop(true);
+        let mut server = Self { child: command.spawn().with_context(|| format!("starting {program}"))?, log };
+        let deadline = env::deadline(START_TIMEOUT);
+        while !get(address, path).await.is_ok_and(|response| response.status.is_success()) {
+            if server.child.try_wait()?.is_some() || env::has_passed(deadline) {
+                bail!("{program} did not start:\n{}", server.log_tail());
+            }
+            env::sleep(POLL_INTERVAL).await;
+        }
+        Ok(server)
+    }
+
+    pub(super) fn log_tail(&self) -> String {
+        let log = std::fs::read_to_string(&self.log).unwrap_or_default();
+        let lines: Vec<&str> = log.lines().collect();
+        lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n")
+    }
+
+    pub(super) fn pid(&self) -> anyhow::Result<u32> {
+        self.child.id().context("the server has exited")
+    }
+
+    pub(super) async fn kill(mut self) -> anyhow::Result<()> {
+        Ok(self.child.kill().await?)
+    }
+}
+
+/// The API that steps call.
+pub(crate) struct Api {
+    pub(crate) address: SocketAddr,
+    _server: Server,
+}
+
+/// What the API has seen.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Progress {
+    /// Flows whose steps have all arrived, in order and with the right data. Slow flows do not count.
+    pub(super) completed: u64,
+    /// The [`now`] at which the last of them did.
+    completed_at_ns: u64,
+    /// Steps that arrived again.
+    pub(super) repeated: u64,
+    /// Steps that arrived while another flow with the same key was between its first and last step.
+    pub(super) overlapping: u64,
+    /// Requests of slow flows that are not answered yet.
+    pub(crate) slow_requests: u64,
+    error: Option<String>,
+}
+
+impl Api {
+    pub(crate) async fn start() -> anyhow::Result<Self> {
+        let address = free_address()?;
+        let server = Server::start(node("api.js").arg(address.port().to_string()), address, "/progress").await?;
+        Ok(Self { address, _server: server })
+    }
+
+    /// Fails if any step had the wrong data.
+    pub(crate) async fn progress(&self) -> anyhow::Result<Progress> {
+        let progress: Progress = serde_json::from_slice(&get(self.address, "/progress").await?.body)?;
+        if let Some(error) = &progress.error {
+            bail!("the API rejected a step: {error}");
+        }
+        Ok(progress)
+    }
+
+    /// Waits until `flows` flows have completed in total. Returns the [`now`] at which the last step arrived.
+    pub(super) async fn wait_for(&self, flows: u64) -> anyhow::Result<Duration> {
+        loop {
+            env::sleep(POLL_INTERVAL).await;
+            let progress = self.progress().await?;
+            if progress.completed >= flows {
+                return Ok(Duration::from_nanos(progress.completed_at_ns));
+            }
+        }
+    }
+
+    /// Starts one flow on an open connection, and returns the time until its last step arrives.
+    pub(crate) async fn time_flow(&self, pushes: &Pushes, intake: &Intake, env: &Env) -> anyhow::Result<Duration> {
+        let completed = self.progress().await?.completed;
+        let mut connection = Connection::open(intake.address).await?;
+        // A random pause keeps the flows out of step with a system that polls.
+        let [random, ..] = env.id_entropy();
+        env::sleep(POLL_INTERVAL + POLL_INTERVAL * u32::from(random) / 128).await;
+        let start = now();
+        pushes.send_next(&mut connection, intake).await?;
+        Ok(self.wait_for(completed + 1).await?.saturating_sub(start))
+    }
+}
+
+/// Where a system accepts pushes.
+#[derive(Debug, Clone)]
+pub(crate) struct Intake {
+    pub(crate) address: SocketAddr,
+    /// The request path, in which `{key}` stands for the ordering key.
+    pub(crate) path: String,
+}
+
+/// A series of pushes, each with its own ID.
+pub(crate) struct Pushes {
+    /// Starts the IDs and keys. If it is `slow`, the API takes 10 s to answer.
+    name: &'static str,
+    steps: u32,
+    keys: u64,
+    sent: AtomicU64,
+}
+
+impl Pushes {
+    pub(crate) fn new(name: &'static str, steps: u32, keys: u64) -> Self {
+        Self { name, steps, keys, sent: AtomicU64::new(0) }
+    }
+
+    /// Sends `count` pushes over 64 connections, each with one request in flight.
+    pub(crate) async fn send(&self, count: u64, intakes: &[Intake]) -> anyhow::Result<()> {
+        let end = self.sent.load(Ordering::Relaxed) + count;
+        let send_on_connection = async |intake: &Intake| {
+            let mut connection = Connection::open(intake.address).await?;
+            while self.sent.load(Ordering::Relaxed) < end {
+                self.send_next(&mut connection, intake).await?;
+            }
+            anyhow::Ok(())
+        };
+        let connections = intakes.iter().cycle().take(usize::try_from(CONNECTIONS.min(count))?);
+        try_join_all(connections.map(send_on_connection)).await.map(drop)
+    }
+
+    /// Sends a push, and repeats it for as long as the system asks for that.
+    async fn send_next(&self, connection: &mut Connection, intake: &Intake) -> anyhow::Result<()> {
+        let number = self.sent.fetch_add(1, Ordering::Relaxed);
+        let id = format!("{}-{number}", self.name);
+        let key = format!("{}-{}", self.name, number % self.keys);
+        loop {
+            let body = format!(r#"{{"id":"{id}","key":"{key}","steps":{},{}"#, self.steps, &PUSH[1..]);
+            let request = Request::post(intake.path.replace("{key}", &key))
+                .header("host", "localhost")
+                .header("content-type", "application/json")
+                .header("idempotency-key", &id);
+            let response = connection.send(request.body(Full::from(body))?).await?;
+            if !matches!(response.status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
+                ensure!(response.status.is_success(), "a push got {}: {:?}", response.status, response.body);
+                return Ok(());
+            }
+            env::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
