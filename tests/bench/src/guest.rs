@@ -18,7 +18,7 @@ use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_testkit::github::push_body;
-use forebay_wasm::{GuestHost, GuestOptions, Invocation, LoadedGeneration, PackFile, long_calls_max};
+use forebay_wasm::{GuestHost, GuestOptions, Invocation, LoadedGeneration, PackFile, SegmentEnd, long_calls_max};
 use serde::Serialize;
 use tokio::runtime::{Builder, Handle};
 
@@ -126,6 +126,7 @@ fn options(cache: PathBuf) -> GuestOptions {
     GuestOptions {
         cache_dir: cache,
         instances_max: 64,
+        parked_max: 0,
         long_calls_max: long_calls_max(),
         memory_bytes_max: 64 * 1024 * 1024,
         compilation_timeout: Duration::from_secs(600),
@@ -170,7 +171,10 @@ async fn host_flow(generation: &LoadedGeneration, event: &Event) -> anyhow::Resu
     let to_anyhow = |failure: forebay_core::model::failure::Failure| anyhow::anyhow!("{failure}");
     let invocation = Invocation::new(event, 1);
     generation.prepare(invocation, deadline).await.map_err(to_anyhow)?;
-    generation.run(invocation, &[], deadline).await.map(drop).map_err(to_anyhow)
+    match generation.run(invocation, &[], deadline).await.end {
+        SegmentEnd::Ended(outcome) => outcome.map(drop).map_err(to_anyhow),
+        SegmentEnd::Awaits(_) => Ok(()),
+    }
 }
 
 /// Measures the mean time of a flow.
@@ -196,7 +200,7 @@ async fn measure_flow(
         calls += 1;
     }
     let host_us = (env.clock.monotonic() - start).as_secs_f64() * 1e6 / f64::from(calls);
-    let dry_run = generation.dry_run(Invocation::new(event, 1), &RecordedReads::NONE, env::deadline(DEADLINE)).await;
+    let dry_run = generation.dry_run(Invocation::new(event, 1), &RecordedReads::NONE, &Vec::new(), DEADLINE).await;
     Ok(FlowReport {
         pack: pack.manifest.name.to_string(),
         body_bytes: event.body.len(),
