@@ -4,7 +4,8 @@
 //! step in between is idempotent, so an interrupted resize can be repeated, even with another count.
 //!
 //! A moved message keeps its position in its lane. All feeds are first advanced past every existing position, so later
-//! messages still sort after it.
+//! messages still sort after it. A step that was admitted as it was stored is in no feed. It moves without joining one,
+//! and its new owner recovers it.
 
 use std::path::Path;
 
@@ -43,8 +44,8 @@ const MOVE: &str =
 row_struct! {
     struct Message {
         ordinal: i64,
-        seq: u64,
-        lane_seq: u64,
+        seq: i64,
+        lane_seq: i64,
         tenant: TenantName,
         destination: DestinationName,
     }
@@ -100,7 +101,7 @@ async fn resize(
     let sources = step(connection, shards, async |tx| prepare_shards(tx, shards).await).await?;
     let mut moved = 0;
     for source in sources {
-        let mut after = 0;
+        let mut after = -i64::MAX;
         progress(moved);
         while let Some((last, count)) =
             step(connection, shards, async |tx| move_page(tx, source, after, shards).await).await?
@@ -160,18 +161,19 @@ async fn prepare_shards(tx: &mut Transaction<'_>, shards: u16) -> Result<Vec<Sha
 async fn move_page(
     tx: &mut Transaction<'_>,
     source: ShardId,
-    after: u64,
+    after: i64,
     shards: u16,
-) -> Result<Option<(u64, u64)>, sqlx::Error> {
+) -> Result<Option<(i64, u64)>, sqlx::Error> {
     let mut set = ShardSet::default();
     let (results, page) = set.load_with(tx, |reads| reads.add(query!(PAGE, source, after, limit = PAGE_ROWS))).await?;
     let page: Vec<Message> = results.read(page)?;
     let last = page.last().map(|message| message.seq);
     let mut moves = Vec::new();
-    for Message { ordinal, lane_seq, tenant, destination, .. } in page {
+    for Message { ordinal, seq, lane_seq, tenant, destination } in page {
         let shard = shard_of(&tenant, &destination, shards);
         if shard != source {
-            moves.push(query!(MOVE, ordinal, shard, seq = set.next_seq(shard), lane_seq));
+            let seq = if seq < 0 { seq } else { set.next_seq(shard).cast_signed() };
+            moves.push(query!(MOVE, ordinal, shard, seq, lane_seq));
         }
     }
     let count = moves.len() as u64;
