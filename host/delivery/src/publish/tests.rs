@@ -389,7 +389,7 @@ async fn run_with_faults(seed: u64) {
         let is_consistent = match settlements[&message.id] {
             ClaimResult::Outcome { after, .. } => state == after.state(),
             ClaimResult::Stale => state == MessageState::Cancelled,
-            ClaimResult::Unrecorded => state == MessageState::Publishing,
+            ClaimResult::Unrecorded | ClaimResult::Unsent => state == MessageState::Publishing,
             ClaimResult::Fenced
             | ClaimResult::MaybeExpired
             | ClaimResult::NotAdmitted

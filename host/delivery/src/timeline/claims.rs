@@ -14,6 +14,8 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 pub(super) use direct::NewStep;
+#[cfg(test)]
+pub(super) use direct::OVERTAKES_MAX;
 use forebay_core::lanes::{AttemptHealth, Offer, Permit, Turn, message_cost};
 use forebay_core::model::message::{AfterAttempt, MessageEntry, MessageState};
 use forebay_core::model::time::Timestamp;
@@ -72,6 +74,8 @@ pub(super) struct Claims {
     claims: HashMap<ClaimKey, Claim>,
     /// Number of unresolved claims.
     unresolved: usize,
+    /// Number of those that are known not to have been sent.
+    unsent: usize,
     /// Last key returned by `next_unresolved`.
     resolve_cursor: Option<ClaimKey>,
     /// Bound on all claims, including the overdraft.
@@ -143,7 +147,14 @@ pub(super) struct SettlementSummary {
 
 impl Claims {
     pub(super) fn new(max: usize) -> Self {
-        Self { claims: HashMap::new(), unresolved: 0, resolve_cursor: None, max: max * OVERDRAFT_MAX, limit: max }
+        Self {
+            claims: HashMap::new(),
+            unresolved: 0,
+            unsent: 0,
+            resolve_cursor: None,
+            max: max * OVERDRAFT_MAX,
+            limit: max,
+        }
     }
 
     /// Returns the number of claims that the publisher has not settled yet.
@@ -156,12 +167,21 @@ impl Claims {
         self.unresolved
     }
 
-    /// Returns the claim time of the oldest unresolved claim.
+    /// Returns the number of unresolved claims that may have been sent. Only these cause backpressure.
+    pub(super) fn unrecorded(&self) -> usize {
+        self.unresolved - self.unsent
+    }
+
+    /// Returns the claim time of the oldest unresolved claim that may have been sent.
     pub(super) fn oldest_unresolved(&self) -> Option<Timestamp> {
-        if self.unresolved == 0 {
+        if self.unrecorded() == 0 {
             return None;
         }
-        self.claims.values().filter(|claim| !claim.is_active()).map(|claim| claim.claimed_at).min()
+        self.claims
+            .values()
+            .filter(|claim| matches!(claim.state, ClaimState::Unresolved))
+            .map(|claim| claim.claimed_at)
+            .min()
     }
 
     /// Returns the lane of each active claim.
@@ -315,6 +335,7 @@ impl Claims {
                 ClaimResult::Unrecorded | ClaimResult::Stale | ClaimResult::Unsent => {
                     summary.has_stale |= *result != ClaimResult::Unrecorded;
                     self.unresolved += 1;
+                    self.unsent += usize::from(*result == ClaimResult::Unsent);
                     continue;
                 }
                 ClaimResult::Outcome { after, backoff_until, gone, .. } => {
@@ -395,6 +416,7 @@ impl Claims {
                 // Rescheduled or deleted. The feed delivers any new generation.
                 Some(_) | None => Disposition::Remove,
             };
+            self.unsent -= usize::from(matches!(claim.state, ClaimState::Unsent { .. }));
             self.claims.remove(key);
             self.unresolved -= 1;
             schedule.finish_claim(entry.lane);

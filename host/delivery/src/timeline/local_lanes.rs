@@ -133,3 +133,36 @@ impl LocalLanes for HostLanes {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::model::step::{StepCall, StepTag};
+    use forebay_store::testing::{Fixture, START, tenant};
+    use futures_util::FutureExt;
+    use tokio::sync::watch;
+
+    use super::*;
+    use crate::timeline::status::ShardStatus;
+
+    // STP-10
+    #[tokio::test]
+    async fn stalled_session_is_waited_for_only_once() {
+        let fixture = Fixture::starting_at(START).await;
+        let (status, (requests, mut session)) = (Arc::new(ShardStatus::default()), mpsc::channel(8));
+        status.set_active(true);
+        status.set_step_sender(StepSender::new(requests));
+        let shards = Arc::new([ShardHandle { status, done: watch::channel(()).1 }]);
+        let lanes = HostLanes { shards, store: fixture.store.clone(), reply_wait: REPLY_WAIT_MAX };
+        let tag = StepTag { number: 0, report_uncertain: false, throttles_lane: false };
+        let step = Some(StepCall { tag, method: http::Method::GET, path: String::new(), response_bytes_max: 1 });
+        let steps = [NewMessage { due_after: Some(Duration::ZERO), step, ..fixture.message("ok", START) }];
+        let tenant = tenant();
+        let claim = || lanes.claim(&tenant, WorkItemId::from_bytes([0; 16]), &steps, &[]);
+
+        assert!(claim().await.is_none());
+        assert!(matches!(claim().now_or_never(), Some(None)));
+        assert!(session.try_recv().unwrap().reply.is_closed() && session.is_empty());
+        _ = claim().now_or_never();
+        assert_eq!(session.len(), 1, "a session that has caught up is asked again");
+    }
+}

@@ -536,7 +536,7 @@ impl<'s> Session<'s> {
         let oldest = self.queues.claims().oldest_unresolved().map_or(Duration::ZERO, |since| now.since(since));
         let metrics = self.metrics;
         metrics.set_clock_untrusted(self.blocked == Some(BlockReason::ClockUntrusted));
-        metrics.set_capacity(self.blocked == Some(BlockReason::Capacity), self.queues.claims().unresolved(), oldest);
+        metrics.set_capacity(self.blocked == Some(BlockReason::Capacity), self.queues.claims().unrecorded(), oldest);
         self.status.set_backpressure(self.backpressure.pressure, self.blocked);
         metrics.set_pressure(&self.backpressure.pressure, &self.backpressure.stats);
         let newest = self.checkpointer.newest();

@@ -80,7 +80,8 @@ pub trait LocalLanes: Send + Sync {
 
 /// Claims of steps that are not stored yet. They hold permits.
 ///
-/// Drop them if the outcome of the commit is unknown. Their shards then find out from the store.
+/// Drop them if the outcome of the commit is unknown. Their shards then find out from the store, and send the steps that
+/// were admitted through the queue. If the commit has definitely failed, [send](Self::send) none of them instead.
 pub trait StepClaims: Send {
     /// Returns the value for [`Shortcut::admissions`].
     fn admissions(&self) -> Vec<(MessageId, ShardLease)>;

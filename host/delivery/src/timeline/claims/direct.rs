@@ -135,7 +135,7 @@ impl Claims {
 
     /// Returns `true` if any step [is unsent](Self::is_unsent).
     pub(in crate::timeline) fn has_unsent(&self) -> bool {
-        self.claims.values().any(|claim| matches!(claim.state, ClaimState::Unsent { .. }))
+        self.unsent > 0
     }
 
     /// Returns `true` if the claim's step may yet be stored by a commit that was not confirmed.

@@ -181,7 +181,7 @@ impl<'s> Claimer<'s> {
 
     /// Returns the number of active claims that the work plan and backpressure allow.
     fn limit(&self, claims: &Claims, pressure: &ResourcePressure) -> usize {
-        let unresolved = Amount::from_records(claims.unresolved(), CLAIM_BYTES);
+        let unresolved = Amount::from_records(claims.unrecorded(), CLAIM_BYTES);
         let available = self.ctx.work.available(WorkClass::DueScheduler, unresolved);
         available.records.min(available.bytes / CLAIM_BYTES).min(pressure.claims_max(self.ctx.options.claimed_max))
     }

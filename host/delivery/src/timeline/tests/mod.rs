@@ -22,6 +22,7 @@ mod placement;
 mod receiver;
 mod recovery;
 mod resizing;
+mod shortcut;
 mod tenants;
 mod trimming;
 mod watchdog;
