@@ -49,7 +49,9 @@
 //! - After waiting for a lock, PostgreSQL reads only the locked row again. Read dependent rows in a later statement.
 //! - PostgreSQL plans a statement without knowing its values. As on SQLite, one that needs a partial index must spell
 //!   out the index's predicate.
-//! - The condition of an `UPDATE` starts with `key = :parameter`, and rows are looked up by that column.
+//! - The condition of an `UPDATE` starts with `key = :parameter`, and rows are looked up by that column. A key of two
+//!   columns is written in parentheses: `(a = :a AND b = :b)`.
+//! - MySQL looks up the rows of a `{batch}` join by equalities only. Use `{union_all}` to read a range of a key.
 //! - On SQLite, a batch is padded with rows of NULLs, which must have no effect. An `INSERT` skips the rows whose first
 //!   column is NULL.
 

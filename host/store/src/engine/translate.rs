@@ -186,8 +186,16 @@ impl Translator<'_> {
     }
 
     fn update(&mut self, batch: usize) -> Option<()> {
-        let ["FROM", BATCH, "WHERE", key, "=", key_value, ..] = self.tokens[batch - 1..] else { return None };
-        let key_column = column(syntax::position(self.names, syntax::parameter(key_value)?));
+        let keys = match self.tokens[batch - 1..] {
+            ["FROM", BATCH, "WHERE", "(", a, "=", x, "AND", b, "=", y, ")", ..] => vec![(a, x), (b, y)],
+            ["FROM", BATCH, "WHERE", key, "=", value, ..] => vec![(key, value)],
+            _ => return None,
+        };
+        let mut lookup = String::new();
+        for (key, value) in keys {
+            let column = column(syntax::position(self.names, syntax::parameter(value)?));
+            lookup += &format!("{key} = ANY (ARRAY[batch.{column}]) AND ");
+        }
         let set = self.tokens.iter().position(|token| *token == "SET")?;
         let condition = batch + 2..self.tokens.len();
         self.joins_batch = true;
@@ -201,7 +209,7 @@ impl Translator<'_> {
             // all columns but the key from it, and `ANY` keeps it from starting with the table.
             Engine::Postgres => {
                 self.copy(0..batch).text(" (").batch().text(") AS batch WHERE ");
-                self.text(&format!("{key} = ANY (ARRAY[batch.{key_column}]) AND (")).copy(condition).text(") IS TRUE")
+                self.text(&lookup).text("(").copy(condition).text(") IS TRUE")
             }
         };
         Some(())

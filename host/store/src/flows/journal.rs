@@ -36,7 +36,7 @@ pub(crate) const ENTRIES: &str = "
         error_kind, error, status,
         CASE WHEN outcome_bytes <= :bytes_max THEN response_headers END AS response_headers,
         CASE WHEN outcome_bytes <= :bytes_max THEN response_body END AS response_body
-    FROM {batch} {join} step ON work_item_id = :id AND number >= :start AND number < :end";
+    FROM step WHERE work_item_id = :id AND number >= :start AND number < :end {union_all}";
 
 pub(crate) const HEADS: &str = "
     SELECT work_item.id, flow_input.started_at, flow_input.document, flow_input.settings, work_item_read.total,
@@ -66,7 +66,7 @@ const SET_STEP: &str = "
 /// A position without an outcome would make every replay diverge, so the transaction fails instead.
 pub(crate) const SET_POSITION: &str = "
     UPDATE step {index:PRIMARY} SET completion = :completion FROM {batch}
-    WHERE work_item_id = :id AND number = :number AND finished_at IS NOT NULL";
+    WHERE (work_item_id = :id AND number = :number) AND finished_at IS NOT NULL";
 
 const INSERT_INPUT: &str = "INSERT INTO flow_input (work_item_id, started_at, document, settings) VALUES {batch}";
 

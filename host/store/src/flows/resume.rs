@@ -36,7 +36,7 @@ pub(crate) const RECORD: &str = "
     UPDATE step {index:PRIMARY}
     SET finished_at = :finished_at, completion = :completion, outcome_bytes = :outcome_bytes, error_kind = :error_kind,
         error = :error, status = :status, response_headers = :response_headers, response_body = :response_body
-    FROM {batch} WHERE work_item_id = :work_item AND number = :number AND message_id = :message";
+    FROM {batch} WHERE (work_item_id = :work_item AND number = :number) AND message_id = :message";
 
 /// A resumed flow continues the same attempt, so this takes back the increment that the next claim will make.
 pub(crate) const WAKE: &str = "

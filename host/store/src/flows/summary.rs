@@ -18,8 +18,8 @@ const SELECT: &str = "
     SELECT step.work_item_id, step.number, step.message_id, step.destination, step.method, step.path, step.inherited,
         step.retries, step.finished_at, step.status, step.error_kind, step.error, message.state AS message_state,
         message.eligible_at, message.error AS attempt_error
-    FROM {batch} {join} step ON step.work_item_id = :id AND step.number >= :start AND step.number < :end
-    LEFT JOIN message ON message.id = step.message_id AND step.finished_at IS NULL";
+    FROM step LEFT JOIN message ON message.id = step.message_id AND step.finished_at IS NULL
+    WHERE step.work_item_id = :id AND step.number >= :start AND step.number < :end {union_all}";
 
 const TOTALS: &str = "SELECT destination, count(*) AS steps FROM step WHERE work_item_id = :id GROUP BY destination";
 
