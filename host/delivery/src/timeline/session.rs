@@ -379,13 +379,15 @@ impl<'s> Session<'s> {
     /// Applies settlements and configuration changes and claims new steps, then resolves claims and reconciles queues if
     /// due.
     async fn control_turn(&mut self, lease: ShardLease, now: Option<Interval>) -> Result<usize, SessionEnd> {
+        // A run that arrives later waits for the next turn, and thus for the settlements that arrived before it.
+        let runs = self.inbox.waiting_runs();
         let mut records = self.apply_settlements()?;
         if self.config.has_changes() {
             records += self.config.turn(&mut self.queues, self.clock.now())?;
             self.recall_blocked();
             self.wake_timers();
         }
-        records += self.claim_steps(lease, now)?;
+        records += self.claim_steps(runs, lease, now)?;
         if self.queues.schedule().has_work() {
             self.claimer.timer.wake_now();
         }
@@ -400,20 +402,19 @@ impl<'s> Session<'s> {
         Ok(records)
     }
 
-    /// Answers the runs that wait for their new steps to be claimed, and returns the number of steps.
+    /// Answers up to `runs` of those that wait for their new steps to be claimed, and returns the number of steps.
     ///
     /// All are refused unless `now` is set.
-    fn claim_steps(&mut self, lease: ShardLease, now: Option<Interval>) -> Result<usize, IndexError> {
-        if !self.inbox.has_steps() {
+    fn claim_steps(&mut self, runs: usize, lease: ShardLease, now: Option<Interval>) -> Result<usize, IndexError> {
+        if runs == 0 {
             return Ok(0);
         }
         let now = now.filter(|_| !self.config.has_changes() && !self.claimer.timer.is_deferred(self.clock.monotonic()));
         let deadline = self.lease.deadline(lease, &self.ctx.env.clock);
         let (destinations, pressure) = (self.config.destinations(), &self.backpressure.pressure);
         let mut records = 0;
-        while records < STEPS_MAX
-            && let Some(request) = self.inbox.take_steps()
-        {
+        for _ in 0..runs {
+            let Some(request) = (records < STEPS_MAX).then(|| self.inbox.take_steps()).flatten() else { break };
             records += request.steps.len();
             if let Some(now) = now.filter(|_| !request.reply.is_closed()) {
                 let claimed = self.claimer.claim_steps(

@@ -64,6 +64,11 @@ impl Inbox {
         self.buffered_steps.is_some() || !self.step_rx.is_empty()
     }
 
+    /// Returns the number of runs that wait for their steps to be claimed.
+    pub(super) fn waiting_runs(&self) -> usize {
+        usize::from(self.buffered_steps.is_some()) + self.step_rx.len()
+    }
+
     /// Returns the next run's steps without waiting.
     pub(super) fn take_steps(&mut self) -> Option<StepRequest> {
         self.buffered_steps.take().or_else(|| self.step_rx.try_recv().ok())

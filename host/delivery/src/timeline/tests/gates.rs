@@ -271,8 +271,9 @@ async fn possibly_delivered_message_can_be_resolved_not_cancelled() {
     for (id, resolution) in ids.iter().zip([Resolution::Published, Resolution::Dead, Resolution::Retry]) {
         assert_eq!(harness.store.resolve(*id, resolution, harness.now()).await.unwrap(), ResolveOutcome::Resolved);
     }
-    assert_eq!(harness.receiver.next().await, ids[2], "retry should be immediate");
     harness.wait_for_state(ids[2], MessageState::Published).await;
+    assert_eq!(harness.receiver.next().await, ids[2]);
+    assert!(harness.now() < START + 30 * SECOND, "retry should not wait for its backoff");
     host.advance(120 * SECOND);
     host.wait_until_active().await;
     harness.barrier().await;

@@ -247,7 +247,8 @@ async fn rate_limit_and_untrusted_clock_refuse_steps() {
     .await;
     assert!(!executor.admits(&[executor.harness.step("limited")]).await);
     assert!(executor.admits(&[executor.harness.step("ok")]).await);
-    executor.harness.clock.jump_to(executor.harness.now() + 3_600 * SECOND);
+    executor.harness.clock.jump_to(Timestamp::from_millis(START.as_millis() - 3_600_000));
+    wait_until(async || !executor.host.timeline.is_active()).await;
     assert!(!executor.admits(&[executor.harness.step("ok")]).await);
     executor.stop().await;
 }
