@@ -228,7 +228,8 @@ impl random::Host for CallState {
 
 impl utf8::Host for CallState {
     fn decode(&mut self, bytes: Vec<u8>) -> String {
-        String::from_utf8_lossy(&bytes).into_owned()
+        // Strict validation is several times faster, and does not copy.
+        String::from_utf8(bytes).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
     }
 
     fn encode(&mut self, text: String) -> Vec<u8> {

@@ -1,9 +1,13 @@
 import { Failure } from "./failure.js";
 
+// In a pack, these classes do not exist yet when this module is evaluated.
+let encoder: TextEncoder | undefined;
+let decoder: TextDecoder | undefined;
+
 /** @internal */
-export const encode = (text: string): Uint8Array => new TextEncoder().encode(text);
+export const encode = (text: string): Uint8Array => (encoder ??= new TextEncoder()).encode(text);
 /** @internal */
-export const decode = (bytes: Uint8Array): string => new TextDecoder().decode(bytes);
+export const decode = (bytes: Uint8Array): string => (decoder ??= new TextDecoder()).decode(bytes);
 /** @internal */
 export const encodeJson = (value: unknown): Uint8Array => encode(JSON.stringify(value) ?? "null");
 
@@ -25,10 +29,13 @@ export interface Header {
 
 /** The headers and body of an event, request or response. */
 export class Payload {
-  constructor(
-    readonly headers: Header[],
-    readonly body: Uint8Array,
-  ) {}
+  declare readonly headers: Header[];
+  declare readonly body: Uint8Array;
+
+  constructor(headers: Header[], body: Uint8Array) {
+    this.headers = headers;
+    this.body = body;
+  }
 
   /** Returns the first header with the given name. */
   header(name: string): string | undefined {
@@ -74,33 +81,51 @@ export interface RequestOptions extends Content {
   query?: Fields;
 }
 
+function contentType(value: string): Header {
+  return { name: "content-type", value: Uint8Array.from(value, (character) => character.charCodeAt(0)) };
+}
+
+const JSON_TYPE = contentType("application/json");
+const FORM_TYPE = contentType("application/x-www-form-urlencoded");
+
 /** @internal */
-export function toPayload({ headers = {}, json, form, body = "" }: Content): Payload {
-  const all = new Map<string, string>();
+export function toPayload({ headers, json, form, body = "" }: Content): Payload {
+  let all: Header[] = [];
   if (json !== undefined) {
-    all.set("content-type", "application/json");
+    all = [JSON_TYPE];
     body = encodeJson(json);
   } else if (form !== undefined) {
-    all.set("content-type", "application/x-www-form-urlencoded");
+    all = [FORM_TYPE];
     body = urlEncode(form);
   }
-  if (typeof body === "string") body = encode(body);
+  if (typeof body === "string") body = body ? encode(body) : new Uint8Array();
   if (!(body instanceof Uint8Array)) throw new TypeError("`body` must be a string or bytes: use `json` for objects");
-  for (const [name, value] of Object.entries(headers)) all.set(name.toLowerCase(), value);
-  const encoded = Array.from(all, ([name, value]) => ({ name, value: encode(value) }));
-  return new Payload(encoded, body);
+  if (headers !== undefined) {
+    for (const key of Object.keys(headers)) {
+      const name = key.toLowerCase();
+      const position = all.findIndex((header) => header.name === name);
+      all[position < 0 ? all.length : position] = { name, value: encode(headers[key]) };
+    }
+  }
+  return new Payload(all, body);
 }
+
+type Writable<T> = { -readonly [Key in keyof T]: T[Key] };
 
 /** @internal */
 export function toRequest(method: string, path: string, options: RequestOptions): HttpRequest {
-  const query = urlEncode(options.query ?? {});
-  const suffix = query && (path.includes("?") ? "&" : "?") + query;
-  return Object.assign(toPayload(options), { method: method.toUpperCase(), path: path.concat(suffix) });
+  const query = options.query ? urlEncode(options.query) : "";
+  const request = toPayload(options) as Writable<HttpRequest>;
+  request.method = method.toUpperCase();
+  request.path = path.concat(query && (path.includes("?") ? "&" : "?") + query);
+  return request;
 }
 
 /** @internal */
 export function toResponse({ status, headers, body }: Pick<HttpResponse, "status" | "headers" | "body">): HttpResponse {
-  return Object.assign(new Payload(headers, body), { status });
+  const response = new Payload(headers, body) as Writable<HttpResponse>;
+  response.status = status;
+  return response;
 }
 
 function urlEncode(fields: Fields): string {

@@ -1,6 +1,9 @@
 import { Failure, StepError, type StepErrorKind } from "./failure.js";
 import { type HttpRequest, type HttpResponse, type RequestOptions, toRequest, toResponse } from "./http.js";
 
+/** Enough frames to reach the author's line through `request`, `get` and a built-in. Each one costs fuel. */
+const CALLER_FRAMES = 4;
+
 /** The options of a step. */
 export interface StepOptions extends RequestOptions {
   /** Statuses outside 2xx to return to the flow instead of throwing. */
@@ -41,7 +44,11 @@ export class Destination {
   /** Sends a request. */
   request(method: string, path: string, options: StepOptions = {}): Promise<Response> {
     // When the step ends, the caller is no longer on the stack.
+    const errors = Error as { stackTraceLimit?: number };
+    const { stackTraceLimit } = errors;
+    errors.stackTraceLimit = CALLER_FRAMES;
     const caller = new Error();
+    errors.stackTraceLimit = stackTraceLimit;
     return new Promise((resolve, reject) => {
       const { allow, reportUncertain } = options;
       const request = toRequest(method, path, options);
@@ -50,8 +57,9 @@ export class Destination {
         if (outcome.tag === "response") {
           code = outcome.val.status;
           if ((code >= 200 && code <= 299) || allow?.includes(code)) {
-            const retryAfter = (delayMs: number, reason: string) => new Failure("retry-step", reason, delayMs, handle);
-            return resolve(Object.assign(toResponse(outcome.val), { retryAfter }));
+            const response = toResponse(outcome.val) as Response;
+            response.retryAfter = (delayMs, reason) => new Failure("retry-step", reason, delayMs, handle);
+            return resolve(response);
           }
           message = `status ${code}`;
         } else {

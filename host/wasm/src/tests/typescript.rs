@@ -43,7 +43,7 @@ async fn note(flow: &TestFlow<'_>) -> String {
     completed(flow.run().await.unwrap()).note.unwrap()
 }
 
-// GST-1, GST-2, GST-3, GST-4, GST-5
+// GST-1, GST-2, GST-3, GST-4, GST-5, STP-12, STP-13
 #[tokio::test]
 async fn typescript_pack_has_the_whole_guest_interface() {
     if !target_directory().join("packs/ts-hello.fpk").exists() {
@@ -54,6 +54,8 @@ async fn typescript_pack_has_the_whole_guest_interface() {
     let generation = TestEngine::start().host.load(GenerationNumber(1), Arc::new(manifest), component).await.unwrap();
     check_globals(&generation).await;
     check_steps(&generation).await;
+    check_completion_order(&generation).await;
+    check_cost_per_step(&generation).await;
     check_reads_and_effects(&generation).await;
     for (name, body, expected) in [
         ("throws", "{}", "panic: TypeError: cannot read property 'b' of undefined\n  at pack.ts:10"),
@@ -72,6 +74,7 @@ async fn check_globals(generation: &LoadedGeneration) {
     let globals = note(&case(generation, "globals", b"\xc3\xa9%41\xff\xf0\x9f\x98\x80")).await;
     assert_eq!(globals, "0 true ü,2023-11-14T22:13:20.000Z,22,set,É%41\u{fffd}😀");
     assert_eq!(note(&case(generation, "promises", b"")).await, "rejected,4,5");
+    assert_eq!(note(&case(generation, "order", b"")).await, "3,4,5,2,lazy", "callbacks run in the order of Node.js");
     assert_eq!(note(&case(generation, "length", &[b'x'; 200_000])).await, "200000", "decoding should take little fuel");
     let mut random = case(generation, "random", b"");
     let first = note(&random).await;
@@ -90,6 +93,42 @@ async fn check_steps(generation: &LoadedGeneration) {
     assert_eq!(note(&flow).await, "done,done");
     flow.journal[3].finished.as_mut().unwrap().0.as_mut().unwrap().status = 404;
     flow.assert_fails("rejected: step 3 (POST to `sink`) failed: status 404 (at pack.ts:17)").await;
+}
+
+async fn check_completion_order(generation: &LoadedGeneration) {
+    let mut flow = case(generation, "pool", b"");
+    let mut run = flow.start().await;
+    for number in [1, 2, 0, 3] {
+        drop(flow.complete(&mut run, number, "").await);
+    }
+    assert_eq!(note(&flow).await, "b,c,a,d");
+
+    for combinator in ["race", "any"] {
+        let mut flow = case(generation, "race", combinator.as_bytes());
+        let mut run = flow.start().await;
+        drop(flow.complete(&mut run, 2, "fast").await);
+        drop(flow.complete(&mut run, 1, "").await);
+        assert_eq!(run.outcome(), None, "the flow waits for the step that it started after the race");
+        drop(flow.complete(&mut run, 3, "late").await);
+        flow.journal[1].finished.as_mut().unwrap().0.as_mut().unwrap().status = 404;
+        let output = completed(flow.run().await.unwrap());
+        assert_eq!((output.note.as_deref(), output.state), (Some("fast"), StateChange::Set(r#""late""#.into())));
+    }
+}
+
+async fn check_cost_per_step(generation: &LoadedGeneration) {
+    const STEPS: u32 = 300;
+    const STEP_FUEL_MAX: u64 = 250_000;
+    let mut flow = case(generation, "sequence", b"");
+    let mut run = flow.start().await;
+    let mut memory = Vec::new();
+    for number in 0..STEPS {
+        let before = run.fuel;
+        drop(flow.complete(&mut run, number, "{}").await);
+        assert!(run.fuel - before < STEP_FUEL_MAX, "step {number} took {} units of fuel", run.fuel - before);
+        memory.push(run.memory_bytes() - run.cursor.memory_bytes());
+    }
+    assert_eq!(memory.first(), memory.last());
 }
 
 async fn check_reads_and_effects(generation: &LoadedGeneration) {

@@ -33,6 +33,35 @@ const cases: Record<string, (ctx: Context) => unknown> = {
     ctx.cancelTimer("b");
     ctx.send("sink", { form: { a: "b c" }, due: 7 });
   },
+  async race(ctx) {
+    const get = (path: string) => ctx.destination("sink").get(path);
+    const winner = await Promise[ctx.event.text() as "race"]([get("/slow"), get("/fails"), get("/fast")]);
+    get("/unawaited").then((response) => ctx.setState(response.text()));
+    return winner.text();
+  },
+  async pool(ctx) {
+    const queue = ["a", "b", "c", "d"];
+    const done: string[] = [];
+    const work = async () => {
+      for (let item; (item = queue.shift()); done.push(item)) await ctx.destination("sink").get(`/${item}`);
+    };
+    await Promise.all([work(), work()]);
+    return done;
+  },
+  async sequence(ctx) {
+    for (;;) (await ctx.destination("sink").post("", { json: { step: true } })).json();
+  },
+  async order() {
+    const order: unknown[] = [];
+    class Lazy extends Promise<string> {
+      then = (resolve?: any) => resolve("lazy");
+    }
+    const record = async (value: unknown) => order.push(await value);
+    const tasks = [new Lazy(() => {}), Promise.resolve(1).then((n) => n + 1), 3, Promise.resolve(4)].map(record);
+    queueMicrotask(() => order.push(5));
+    await Promise.all(tasks);
+    return order;
+  },
   length: (ctx) => ctx.event.text().length,
   random: () => Math.random(),
   unawaited: () => void Promise.reject(Failure.reject("lost")),

@@ -52,9 +52,11 @@ const { outputFiles } = await build({
   bundle: true,
   format: "esm",
   target: "es2023",
+  define: { "process.env.NODE_ENV": '"production"', global: "globalThis" },
   // See promise.js.
   supported: { "async-await": false, "async-generator": false, "for-await": false, "top-level-await": false },
-  define: { "process.env.NODE_ENV": '"production"', global: "globalThis" },
+  // `__async` is esbuild's helper for them, and the first user of that name in the bundle.
+  footer: { js: "__async = globalThis.forebayRunAsync;" },
   sourcemap: "external",
   outfile: "bundle.js",
   write: false,
@@ -76,8 +78,6 @@ try {
     world: "pack",
     stubWasi: true,
     sync: true,
-    // Flows take about a fifth longer, but the component is 0.5 MB smaller and compiles faster.
-    optSize: true,
   });
   await writeFile(`${here}component.wasm`, component);
 } catch (error) {

@@ -79,11 +79,7 @@ function lowerOutput({ note, messages, timers, state, ignored }) {
   return {
     note: optional(note, toText),
     messages: messages.map(lowerMessage),
-    timers: Array.from(timers, ([name, timer]) => ({
-      name: toText(name),
-      body: timer?.body ?? [],
-      due: timer && lowerDue(timer.due),
-    })),
+    timers: timers.size > 0 ? Array.from(timers, lowerTimer) : [],
     state: state ? { tag: "set", val: state } : { tag: state === null ? "delete" : "keep" },
     ignored,
   };
@@ -100,6 +96,10 @@ function lowerMessage(message) {
     due: optional(message.due, lowerDue) ?? { tag: "now" },
     expireAt: optional(message.expireAt, toMillis),
   };
+}
+
+function lowerTimer([name, timer]) {
+  return { name: toText(name), body: timer?.body ?? [], due: timer && lowerDue(timer.due) };
 }
 
 const lowerDue = (due) => ({ tag: due instanceof Date ? "at" : "after", val: toMillis(due) });

@@ -7,7 +7,7 @@ import random from "host:random";
 import stepHost from "host:steps";
 import utf8 from "host:utf8";
 
-import { QueuedPromise, queueMicrotask } from "./promise.js";
+import { QueuedPromise, queueMicrotask, runAsync } from "./promise.js";
 import { provideSettings } from "./sdk/config.js";
 import { Steps, observedRaces } from "./sdk/step.js";
 import { virtualDate, virtualRandom } from "./sdk/virtual.js";
@@ -62,7 +62,10 @@ class TextDecoder {
 
   decode(input, options) {
     if (options?.stream) throw new RangeError("streaming is not supported");
-    const bytes = new Uint8Array(input?.buffer ?? input, input?.byteOffset, input?.byteLength);
+    const bytes =
+      input instanceof Uint8Array
+        ? input
+        : new Uint8Array(input?.buffer ?? input, input?.byteOffset, input?.byteLength);
     const text = building || this.fatal ? decodeStrictly(bytes) : utf8.decode(bytes);
     return text[0] === "\ufeff" ? text.slice(1) : text;
   }
@@ -87,6 +90,7 @@ Object.assign(globalThis, {
   TextEncoder,
   console,
   fetch: unavailable("fetch", "ctx.destination"),
+  forebayRunAsync: runAsync,
   performance: { now, timeOrigin: 0 },
   queueMicrotask,
   self: globalThis,

@@ -1,22 +1,37 @@
 // A Promise whose callbacks run on demand.
 //
 // The engine runs its own job queue only for asynchronous component exports, and the contract's are synchronous. The
-// build therefore turns `async` functions into generators, which use this class through `globalThis.Promise`.
+// build therefore turns `async` functions into generators, which `runAsync` drives. Every `await` passes through this
+// file, and closures and objects are expensive in the engine, so it creates as few as it can.
 
-const jobs = [];
+/** Pairs of a callback and its argument. */
+let jobs = [];
 const unhandled = new Map();
 
-export const queueMicrotask = (job) => void jobs.push(job);
+/** The executor of a promise that this module settles itself. */
+const SETTLED_HERE = Symbol();
+const invoke = (callback) => callback();
+
+export const queueMicrotask = (callback) => void jobs.push(invoke, callback);
 
 /** Runs callbacks until there are none left. */
 export function runJobs() {
-  while (jobs.length > 0) for (const job of jobs.splice(0)) job();
+  while (jobs.length > 0) {
+    const batch = jobs;
+    jobs = [];
+    for (let index = 0; index < batch.length; index += 2) (0, batch[index])(batch[index + 1]);
+  }
 }
 
 /** Throws the reason of the first rejected promise that has no handler. */
 export function throwUnhandled() {
-  for (const reason of unhandled.values()) throw reason;
+  if (unhandled.size > 0) throw unhandled.values().next().value;
 }
+
+/** Runs an `async` function's generator and returns its promise. `build.js` puts this in place of esbuild's helper. */
+export let runAsync;
+
+let follow, resolve, subscribe, settle;
 
 export class QueuedPromise {
   /** Callbacks that wait for the result, or `null` once there is one. */
@@ -25,56 +40,85 @@ export class QueuedPromise {
   #result;
 
   constructor(executor) {
-    this.#follow(executor);
+    if (executor !== SETTLED_HERE) follow(this, executor);
   }
 
   then(onFulfilled, onRejected) {
-    unhandled.delete(this);
-    return new QueuedPromise((resolve, reject) => {
-      (this.#waiting ?? jobs).push(() => {
-        const handler = this.#rejected ? onRejected : onFulfilled;
-        if (typeof handler !== "function") return (this.#rejected ? reject : resolve)(this.#result);
-        try {
-          resolve(handler(this.#result));
-        } catch (error) {
-          reject(error);
-        }
-      });
+    const derived = new QueuedPromise(SETTLED_HERE);
+    subscribe(this, (source) => {
+      const handler = source.#rejected ? onRejected : onFulfilled;
+      if (typeof handler !== "function") return settle(derived, source.#rejected, source.#result);
+      try {
+        resolve(derived, handler(source.#result));
+      } catch (error) {
+        settle(derived, true, error);
+      }
     });
+    return derived;
   }
 
   static resolve(value) {
-    return value instanceof this ? value : new this((resolve) => resolve(value));
+    return value instanceof this ? value : new this((fulfill) => fulfill(value));
   }
 
-  /** Takes the first result that `executor` reports. */
-  #follow(executor) {
-    let calls = 0;
-    const reject = (reason) => void (calls++ === 0 && this.#settle(true, reason));
-    try {
-      executor((value) => void (calls++ === 0 && this.#resolve(value)), reject);
-    } catch (error) {
-      reject(error);
-    }
-  }
+  static {
+    /** Takes the first result that `executor` reports. */
+    follow = (promise, executor) => {
+      let calls = 0;
+      const reject = (reason) => void (calls++ === 0 && settle(promise, true, reason));
+      try {
+        executor((value) => void (calls++ === 0 && resolve(promise, value)), reject);
+      } catch (error) {
+        reject(error);
+      }
+    };
 
-  #resolve(value) {
-    try {
-      if (value === this) throw new TypeError("a promise cannot resolve to itself");
-      const then = Object(value) === value && value.then;
-      if (typeof then === "function") jobs.push(() => this.#follow(then.bind(value)));
-      else this.#settle(false, value);
-    } catch (error) {
-      this.#settle(true, error);
-    }
-  }
+    resolve = (promise, value) => {
+      try {
+        if (value === promise) throw new TypeError("a promise cannot resolve to itself");
+        const then = (typeof value === "object" || typeof value === "function") && value?.then;
+        if (typeof then === "function") jobs.push((executor) => follow(promise, executor), then.bind(value));
+        else settle(promise, false, value);
+      } catch (error) {
+        settle(promise, true, error);
+      }
+    };
 
-  #settle(rejected, result) {
-    if (rejected && this.#waiting.length === 0) unhandled.set(this, result);
-    for (const job of this.#waiting) jobs.push(job);
-    this.#waiting = null;
-    this.#rejected = rejected;
-    this.#result = result;
+    /** Calls `callback` with the promise once it has a result. */
+    subscribe = (promise, callback) => {
+      if (promise.#waiting) return promise.#waiting.push(callback);
+      if (promise.#rejected) unhandled.delete(promise);
+      jobs.push(callback, promise);
+    };
+
+    settle = (promise, rejected, result) => {
+      const waiting = promise.#waiting;
+      if (rejected && waiting.length === 0) unhandled.set(promise, result);
+      for (let index = 0; index < waiting.length; index++) jobs.push(waiting[index], promise);
+      promise.#waiting = null;
+      promise.#rejected = rejected;
+      promise.#result = result;
+    };
+
+    runAsync = (receiver, args, body) => {
+      const promise = new QueuedPromise(SETTLED_HERE);
+      const generator = body.apply(receiver, args);
+      const resume = (source) => {
+        try {
+          const { done, value } = source?.#rejected ? generator.throw(source.#result) : generator.next(source?.#result);
+          if (done) return resolve(promise, value);
+          // A subclass may override `then`.
+          if (value instanceof QueuedPromise && value.constructor === QueuedPromise) return subscribe(value, resume);
+          const awaited = new QueuedPromise(SETTLED_HERE);
+          subscribe(awaited, resume);
+          resolve(awaited, value);
+        } catch (error) {
+          settle(promise, true, error);
+        }
+      };
+      resume();
+      return promise;
+    };
   }
 }
 
