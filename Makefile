@@ -171,7 +171,7 @@ chaos-short: chaos-driver ## Inject each kind of fault at least once, into the d
 	  $(CHAOS) --binary $(FOREBAY) --faults 1 --engines $$engine; done
 
 .PHONY: chaos-bugs
-chaos-bugs: chaos-driver ## Plant each bug of tests/chaos/bugs in a copy of the source, and expect the checker to find it
+chaos-bugs: chaos-driver ## Plant each bug of tests/chaos/bugs in a copy of the source, and expect the checker to find it (BUG=..)
 	tests/chaos/plant-bugs $(CHAOS) --faults 300 --engines postgres
 
 .PHONY: drr-long
@@ -194,7 +194,7 @@ cluster-long: test-setup pack-github pack-hostile ## Run the full sequence of cl
 	FOREBAY_CLUSTER_LONG=1 cargo test --locked --workspace --test it failover::
 
 .PHONY: power-loss
-power-loss: pack-github pack-hostile ## Cut the power under a host on SQLite, four times per round (ROUNDS=50)
+power-loss: pack-github pack-hostile pack-ledger ## Cut the power under a host on SQLite, eight times per round (ROUNDS=50)
 	FOREBAY_POWER_ROUNDS=$(or $(ROUNDS),50) cargo test --locked --workspace --test it -- --nocapture power_loss::
 
 .PHONY: schemathesis

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::{Context, bail, ensure};
 use forebay_platform::env;
@@ -30,13 +30,17 @@ const REWIND_LOG: &str = "back in time";
 /// Leases are as short as the configuration allows, so that faults of a few seconds outlast them.
 const SETTINGS: &str = r#"
 flow.deadline_ms = 2_000
-inbound = { retry_initial_ms = 50, retry_max_ms = 200 }
+inbound.retry_initial_ms = 50
+inbound.retry_max_ms = 200
 timeline.lease_seconds = 2
 shutdown.timeout_seconds = 3
 store.shards = 2
 publish = { allow_networks = ["127.0.0.0/8"], tenant_networks = ["127.0.0.0/8"] }
 forward.forwarded = { verify = "github", secret = "github", to = ["ordered"], order_by = "/stream" }
 "#;
+
+/// Each start of a host takes the next of these settings: runs stay in memory, never do, or are evicted at random.
+const RESIDENCY: [&str; 5] = ["", "memory.resident_mib = 0", "", "inbound.replay_percent = 50", ""];
 
 pub(crate) struct Cluster {
     pub(crate) hosts: Vec<Host>,
@@ -58,6 +62,14 @@ pub(crate) struct Host {
     pub(crate) proxies: Mutex<Vec<Proxy>>,
     pub(crate) machine: Machine,
     deployment: Deployment,
+    launcher: Launcher,
+}
+
+/// Starts a host's processes.
+struct Launcher {
+    /// The configuration file, without a setting of [`RESIDENCY`].
+    config: String,
+    turn: AtomicUsize,
 }
 
 pub(crate) struct Process {
@@ -100,7 +112,7 @@ impl Cluster {
             settings += &destination(name, receiver, &extra);
         }
         let count = if engine == Engine::Sqlite { 1 } else { options.hosts.get() };
-        let start = |index| Host::start(options, &settings, &urls(index), &dir.join(format!("host-{index}.log")));
+        let start = |index| Host::start(options, index, &settings, &urls(index), dir);
         let hosts = (0..count).map(start).collect::<Result<_, _>>()?;
         Ok(Self { hosts, database, replicas: nodes.map(Replicas::new) })
     }
@@ -175,7 +187,7 @@ impl Database {
 }
 
 impl Host {
-    fn start(options: &RunOptions, settings: &str, urls: &[String], log: &Path) -> anyhow::Result<Self> {
+    fn start(options: &RunOptions, index: usize, settings: &str, urls: &[String], dir: &Path) -> anyhow::Result<Self> {
         let proxies: Vec<_> = urls.iter().map(|url| Ok(Proxy::for_url(url)?.0)).collect::<anyhow::Result<_>>()?;
         let settings = match &proxies[..] {
             [] => settings.to_owned(),
@@ -189,9 +201,15 @@ impl Host {
         let mut deployment = Deployment::new(options.binary.clone(), vec![options.pack.clone()], &settings)?;
         let machine = Machine::new(&deployment.host.data)?;
         deployment.host.env = machine.env();
-        deployment.host.log = log.to_owned();
-        let process = Mutex::new(Process { child: deployment.host.spawn()?, may_fail_to_start: true });
-        Ok(Self { process, proxies: Mutex::new(proxies), machine, deployment })
+        deployment.host.log = dir.join(format!("host-{index}.log"));
+        let launcher = Launcher { config: std::fs::read_to_string(&deployment.host.config)?, turn: (2 * index).into() };
+        let process = Mutex::new(Process { child: launcher.spawn(&deployment.host)?, may_fail_to_start: true });
+        Ok(Self { process, proxies: Mutex::new(proxies), machine, deployment, launcher })
+    }
+
+    /// Starts a process. The previous one must have exited.
+    pub(crate) fn spawn(&self) -> anyhow::Result<HostProcess> {
+        self.launcher.spawn(self.command())
     }
 
     pub(crate) fn command(&self) -> &HostCommand {
@@ -202,7 +220,7 @@ impl Host {
         let mut process = self.process.lock().await;
         loop {
             if !process.is_running()? {
-                *process = Process { child: self.command().spawn()?, may_fail_to_start: false };
+                *process = Process { child: self.spawn()?, may_fail_to_start: false };
             }
             // An open route rejects the missing signature.
             let response = http::post(self.command().intake, &format!("/in/{TENANT}/ledger"), &json!({})).await;
@@ -212,6 +230,14 @@ impl Host {
             }
             env::sleep(POLL_INTERVAL).await;
         }
+    }
+}
+
+impl Launcher {
+    fn spawn(&self, command: &HostCommand) -> anyhow::Result<HostProcess> {
+        let residency = RESIDENCY[self.turn.fetch_add(1, Ordering::Relaxed) % RESIDENCY.len()];
+        std::fs::write(&command.config, format!("{residency}\n{}", self.config))?;
+        command.spawn()
     }
 }
 

@@ -135,8 +135,10 @@ impl Plan {
 /// Injects a fault, heals it and records both.
 pub(crate) async fn inject(run: &Run, fault: Fault) -> anyhow::Result<()> {
     env::sleep(Duration::from_millis(fault.delay_ms)).await;
-    // The load is light, so wait for a moment at which something is in flight.
-    let _ = within(3 * POLL_INTERVAL, run.history.wait_for(run.history.position(), Entry::is_traffic)).await;
+    // The load is light, so wait for a moment at which something is in flight. A run goes through its steps within
+    // milliseconds, so half of the faults aim at that.
+    let moment = if fault.delay_ms.is_multiple_of(2) { Entry::is_step } else { Entry::is_traffic };
+    let _ = within(3 * POLL_INTERVAL, run.history.wait_for(run.history.position(), moment)).await;
     run.history.record(Entry::FaultStarted(fault));
     let evidence = within(FAULT_TIMEOUT, apply(run, fault)).await.flatten().with_context(|| format!("{fault:?}"))?;
     run.history.record(Entry::FaultEnded { fault, evidence });
@@ -188,7 +190,7 @@ async fn restart(host: &Host, kind: FaultKind, duration: Duration) -> anyhow::Re
         FaultKind::IndexLoss => std::fs::remove_dir_all(host.command().data.join("timeline")).is_ok(),
         _ => status.signal() == Some(Signal::KILL.as_raw()),
     };
-    *process = Process { child: host.command().spawn()?, may_fail_to_start: true };
+    *process = Process { child: host.spawn()?, may_fail_to_start: true };
     // The next fault may hit the process while it starts or recovers.
     env::sleep(duration / 2).await;
     Ok(took_effect.then(|| status.to_string()))

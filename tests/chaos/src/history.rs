@@ -103,6 +103,11 @@ impl Entry {
     pub(crate) fn is_traffic(&self) -> bool {
         matches!(self, Self::Acknowledged(_) | Self::Received(_))
     }
+
+    /// Returns whether the entry shows that a run is about to continue.
+    pub(crate) fn is_step(&self) -> bool {
+        matches!(self, Self::Received(receipt) if matches!(receipt.effect.cause, Cause::Step(_)))
+    }
 }
 
 /// What was observed since the cut of replication, and is missing from the standby's tables.
@@ -152,15 +157,38 @@ pub(crate) struct Operation {
     pub(crate) id: OperationId,
     pub(crate) feature: Feature,
     pub(crate) due: Option<i64>,
-    /// Number of sequential steps in the flow.
-    pub(crate) steps: usize,
+    /// The flow's steps. Each stage begins when the previous one has ended.
+    pub(crate) stages: Vec<Stage>,
     pub(crate) timer: Option<Timer>,
 }
 
 impl Operation {
     pub(crate) fn new(feature: Feature, stream: &str, seq: u64) -> Self {
-        Self { id: OperationId { stream: stream.to_owned(), seq }, feature, due: None, steps: 0, timer: None }
+        Self { id: OperationId { stream: stream.to_owned(), seq }, feature, due: None, stages: Vec::new(), timer: None }
     }
+
+    /// Returns the stage of each step.
+    pub(crate) fn steps(&self) -> Vec<usize> {
+        let steps = |(index, stage): (usize, &Stage)| vec![index; if *stage == Stage::Single { 1 } else { 2 }];
+        self.stages.iter().enumerate().flat_map(steps).collect()
+    }
+
+    /// Returns the stage of each answer that the flow awaits before the stage `end`.
+    pub(crate) fn answers_before(&self, end: usize) -> Vec<usize> {
+        let answers = |(index, stage): (usize, &Stage)| vec![index; if *stage == Stage::Join { 2 } else { 1 }];
+        self.stages.iter().enumerate().take(end).flat_map(answers).collect()
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Stage {
+    /// One step.
+    Single,
+    /// Two concurrent steps, both of which are awaited.
+    Join,
+    /// Two concurrent steps. The flow goes on after the first response, and ignores the other.
+    Race,
 }
 
 /// A timer that a flow sets or, without a due time, cancels.
@@ -189,10 +217,13 @@ pub(crate) struct Effect {
     pub(crate) cause: Cause,
     /// Number of flows of the source up to this one, according to its state.
     pub(crate) count: Option<u64>,
-    /// Responses to the flow's earlier steps.
+    /// Responses to the flow's earlier steps, in the order in which it saw them.
     #[serde(default)]
-    pub(crate) answers: Vec<u64>,
+    pub(crate) answers: Vec<Answer>,
 }
+
+/// The number of a step, and the response to it.
+pub(crate) type Answer = (usize, u64);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::client::{Client, Outcome, api};
-use crate::history::{Entry, Feature, Operation, OperationId, Timer, now};
+use crate::history::{Entry, Feature, Operation, OperationId, Stage, Timer, now};
 use crate::run::Run;
 use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, within};
 
@@ -71,7 +71,13 @@ impl Stream<'_> {
 
     async fn start_flow(&mut self, mut operation: Operation) -> anyhow::Result<()> {
         let seq = operation.id.seq;
-        operation.steps = if seq.is_multiple_of(5) { 2 } else { 0 };
+        operation.stages = match seq % 5 {
+            0 => vec![Stage::Single; 3],
+            1 => vec![Stage::Join, Stage::Single],
+            // One loser is outstanding during a later step, and one when the run ends.
+            2 => vec![Stage::Race, Stage::Single, Stage::Race],
+            _ => Vec::new(),
+        };
         // The second flow of each pair replaces or cancels the timer of the first, or leaves it alone.
         let (name, due) = (format!("timer-{}", seq / 2), Some(self.due()));
         operation.timer = match seq % 8 {

@@ -4,12 +4,16 @@
 //! first accepted, and a repetition must be identical.
 
 mod rollback;
+mod steps;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 
 use self::rollback::Window;
-use crate::history::{Cause, Effect, Entry, FaultKind, Feature, Operation, OperationId, Receipt, Record, Response};
+use self::steps::LeaseFaults;
+use crate::history::{
+    Answer, Cause, Effect, Entry, FaultKind, Feature, Operation, OperationId, Receipt, Record, Response, Stage,
+};
 
 /// Number of violations of each kind that a report shows.
 const EXAMPLES_MAX: usize = 5;
@@ -18,9 +22,11 @@ const EXAMPLES_MAX: usize = 5;
 const SILENT_STALL_MS: i64 = 60_000;
 
 /// A run proves nothing about a feature that it did not exercise, so each of these counts must be positive.
-const REQUIRED_COUNTS: [&str; 12] = [
+const REQUIRED_COUNTS: [&str; 14] = [
     "flows",
     "steps",
+    "joins",
+    "races",
     "timers fired",
     "timers cancelled or replaced",
     "ticks",
@@ -35,7 +41,7 @@ const REQUIRED_COUNTS: [&str; 12] = [
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Violation {
-    /// An acknowledged operation, a timer or the next tick never took effect (ADM-3, TL-2, TL-6).
+    /// An acknowledged operation, a step, a timer or the next tick never took effect (ADM-3, TL-2, TL-6).
     Lost,
     /// A message, timer or tick arrived before it was due (TL-3).
     Early,
@@ -49,6 +55,10 @@ pub(crate) enum Violation {
     WrongState,
     /// A flow did not see the responses to its own steps (STP-3).
     WrongAnswer,
+    /// Two requests of a run derive from different responses, or from different orders of them (STP-10, STP-12).
+    Diverged,
+    /// A step was sent again after the run had acted on its response (STP-4).
+    Resent,
     /// An effect that no client asked for.
     Phantom,
     /// Work stalled while all hosts were ready (RDY-7).
@@ -70,6 +80,7 @@ pub(crate) struct Checker {
     requirements: Option<Requirements>,
     is_finished: bool,
     clock: TrustedClock,
+    lease_faults: LeaseFaults,
     progress: Progress,
     window: Option<Window>,
     rollbacks: usize,
@@ -93,6 +104,8 @@ struct Progress {
     /// Operations that the database knows to have possibly been processed, so that it must refuse to cancel them.
     attempted: BTreeSet<OperationId>,
     effects: HashMap<EffectId, Attempts>,
+    /// The longest sequence of answers that each run has shown. It must be durable.
+    journals: HashMap<OperationId, Vec<Answer>>,
     /// Effects that must still take place, and since when.
     outstanding: BTreeMap<EffectId, i64>,
     streams: HashMap<String, Stream>,
@@ -116,6 +129,7 @@ struct TrustedClock {
 #[derive(Clone)]
 struct Attempts {
     first: Receipt,
+    since: i64,
     responses: Vec<Response>,
 }
 
@@ -182,6 +196,7 @@ impl Checker {
     }
 
     fn apply(&mut self, Record { at, entry }: &Record) {
+        self.lease_faults.observe(entry, *at);
         match entry {
             Entry::Started { engine, faults, .. } => {
                 self.requirements = Some(Requirements { faults: *faults, kinds: engine.required_faults() });
@@ -275,7 +290,7 @@ impl Checker {
     fn receive(&mut self, receipt: &Receipt, at: i64) {
         let Effect { id, cause, .. } = &receipt.effect;
         let is_first = !self.is_accepted(id, *cause);
-        self.record_attempt(receipt);
+        self.record_attempt(receipt, at);
         let takes_place = is_first && self.is_accepted(id, *cause);
         if takes_place {
             self.check_state(&receipt.effect);
@@ -297,12 +312,13 @@ impl Checker {
         }
     }
 
-    fn record_attempt(&mut self, receipt: &Receipt) {
+    fn record_attempt(&mut self, receipt: &Receipt, at: i64) {
         let Effect { id, cause, .. } = &receipt.effect;
         let is_reused =
             *self.keys.entry(receipt.key.clone()).or_insert_with(|| receipt.effect.clone()) != receipt.effect;
         let attempts = self.progress.effects.entry((id.clone(), *cause));
-        let attempts = attempts.or_insert_with(|| Attempts { first: receipt.clone(), responses: Vec::new() });
+        let attempts =
+            attempts.or_insert_with(|| Attempts { first: receipt.clone(), since: at, responses: Vec::new() });
         let is_retry = !attempts.responses.is_empty();
         attempts.responses.push(receipt.response);
         if (&attempts.first.key, &attempts.first.effect) != (&receipt.key, &receipt.effect) {
@@ -317,19 +333,10 @@ impl Checker {
     /// Checks what must hold for every request, even one that the receiver refuses.
     fn check_attempt(&mut self, effect: &Effect, operation: &Operation) {
         let id = &effect.id;
-        let steps = match effect.cause {
-            Cause::Request => operation.steps,
-            Cause::Step(step) => step,
-            Cause::Timer | Cause::Tick => {
-                return self.check_due(effect, operation.timer.as_ref().and_then(|timer| timer.due));
-            }
-        };
-        let was_given = |(step, answer): (usize, &u64)| {
-            self.responses(id, Cause::Step(step)).contains(&Response::Accepted(*answer))
-        };
-        if effect.answers.len() != steps || !effect.answers.iter().enumerate().all(was_given) {
-            self.report(Violation::WrongAnswer, format!("{id} saw the answers {:?}", effect.answers));
+        if matches!(effect.cause, Cause::Timer | Cause::Tick) {
+            return self.check_due(effect, operation.timer.as_ref().and_then(|timer| timer.due));
         }
+        self.check_steps(effect, operation);
         self.check_due(effect, operation.due);
         if self.progress.cancelled.contains(id) {
             self.report(Violation::SentAfterCancel, format!("{id} arrived after its cancellation"));
@@ -359,8 +366,21 @@ impl Checker {
     }
 
     /// Applies an effect. A source's flows report in commit order, so this replays the changes to its timers.
-    fn complete(&mut self, cause: Cause, Operation { id, feature, timer, .. }: Operation, at: i64) {
+    fn complete(&mut self, cause: Cause, operation: Operation, at: i64) {
+        let steps = operation.steps().len();
+        let Operation { id, feature, stages, timer, .. } = operation;
         let since = self.progress.outstanding.remove(&(id.clone(), cause)).unwrap_or(at);
+        if cause == Cause::Request {
+            // The loser of a race is sent even if its run has ended.
+            (0..steps).for_each(|step| self.require(&id, Cause::Step(step), since));
+            for stage in stages {
+                match stage {
+                    Stage::Single => {}
+                    Stage::Join => self.count("joins"),
+                    Stage::Race => self.count("races"),
+                }
+            }
+        }
         self.count(match (cause, feature) {
             (Cause::Step(_), _) => "steps",
             (Cause::Timer, _) => "timers fired",

@@ -1,5 +1,6 @@
 use super::Violation::*;
 use super::*;
+use crate::history::Stage::{Join, Race, Single};
 use crate::history::{Engine, Fault, Loss, Timer};
 
 const OK: Response = Response::Accepted(7);
@@ -84,10 +85,22 @@ impl Script {
         self.receive_with(seq, cause, |_| ())
     }
 
-    /// Runs a flow with one step, which reports `answers`.
-    fn step(self, answers: &[u64]) -> Self {
-        let called = self.submit(Feature::Flow, 0, |operation| operation.steps = 1).accept(0, Cause::Step(0));
-        called.receive_with(0, Cause::Request, |receipt| receipt.effect.answers = answers.to_vec())
+    /// Starts a flow with steps.
+    fn stages(self, stages: &[Stage]) -> Self {
+        self.submit(Feature::Flow, 0, |operation| operation.stages = stages.to_vec())
+    }
+
+    /// Receives a step of that flow, which has seen `answers`, and gives it `answer`.
+    fn step(self, step: usize, answers: &[Answer], answer: u64) -> Self {
+        self.receive_with(0, Cause::Step(step), |receipt| {
+            receipt.effect.answers = answers.to_vec();
+            receipt.response = Response::Accepted(answer);
+        })
+    }
+
+    /// Receives the report of that flow.
+    fn end(self, answers: &[Answer]) -> Self {
+        self.receive_with(0, Cause::Request, |receipt| receipt.effect.answers = answers.to_vec())
     }
 
     fn cut(self) -> Self {
@@ -219,9 +232,53 @@ fn state_counts_each_flow_once() {
 
 #[test]
 fn flow_sees_the_answers_to_its_steps() {
-    start().step(&[7]).assert(&[]);
-    start().step(&[8]).assert(&[WrongAnswer]);
-    start().step(&[]).assert(&[WrongAnswer]);
+    let called = |stage| start().stages(&[stage]).step(0, &[], 7);
+    called(Single).end(&[(0, 7)]).assert(&[]);
+    called(Single).end(&[(0, 8)]).assert(&[WrongAnswer]);
+    called(Single).end(&[]).assert(&[WrongAnswer]);
+    called(Single).step(1, &[], 8).end(&[(0, 7)]).assert(&[Phantom]);
+    called(Join).step(1, &[], 8).end(&[(1, 8), (0, 7)]).assert(&[]);
+    called(Join).step(1, &[], 8).end(&[(0, 7), (0, 7)]).assert(&[WrongAnswer]);
+    called(Join).step(1, &[], 8).end(&[(1, 8)]).assert(&[WrongAnswer]);
+}
+
+#[test]
+fn run_must_end_and_send_the_loser_of_a_race() {
+    let won = || start().stages(&[Race]).step(1, &[], 7);
+    won().end(&[(1, 7)]).step(0, &[], 8).assert(&[]);
+    won().end(&[(1, 7)]).assert(&[Lost]);
+    won().step(0, &[], 8).assert(&[Lost]);
+}
+
+#[test]
+fn requests_derive_from_one_journal_unless_a_failover_lost_them() {
+    let raced = || start().stages(&[Race, Single]).step(0, &[], 1).step(0, &[], 2).step(1, &[], 3);
+    let continued = || raced().cut().step(2, &[(0, 1)], 4);
+    continued().end(&[(0, 1), (2, 4)]).assert(&[]);
+    continued().end(&[(0, 2), (2, 4)]).assert(&[Diverged]);
+    continued().end(&[(1, 3), (2, 4)]).assert(&[Diverged]);
+
+    let repeat = |script: Script| {
+        let repeated = script.step(0, &[], 5).receive_with(0, Cause::Step(2), |receipt| {
+            receipt.effect.answers = vec![(1, 3)];
+            receipt.key = "new".to_owned();
+        });
+        repeated.end(&[(1, 3), (2, 7)])
+    };
+    repeat(continued().lose(&[], &[], &["a/0 Step(2)"])).assert(&[]);
+    repeat(continued().lose(&[], &[], &[])).assert(&[Duplicated, Diverged, Resent]);
+}
+
+#[test]
+fn recorded_step_arrives_again_only_from_a_host_that_lost_its_lease() {
+    let check = |kind, first_attempt, expected: &[Violation]| {
+        let ended = Entry::FaultEnded { fault: fault(kind), evidence: None };
+        let healed = start().stages(&[Single]).then(Entry::FaultStarted(fault(kind))).then(ended);
+        healed.at(first_attempt).step(0, &[], 7).end(&[(0, 7)]).step(0, &[], 8).assert(expected);
+    };
+    check(FaultKind::Kill, 0, &[Resent]);
+    check(FaultKind::Pause, 0, &[]);
+    check(FaultKind::Pause, 1, &[Resent]);
 }
 
 #[test]
@@ -322,7 +379,10 @@ fn stall_must_make_a_host_unready() {
 
 #[test]
 fn vacuous_run_does_not_pass() {
-    let mut script = start().step(&[7]).timer(1, Some(0)).timer(2, Some(0)).accept(2, Cause::Timer);
+    let mut script = start().stages(&[Join, Race]).step(0, &[], 1).step(1, &[], 2);
+    let answers = [(0, 1), (1, 2), (2, 3)];
+    script = script.step(2, &answers[..2], 3).step(3, &answers[..2], 4).end(&answers);
+    script = script.timer(1, Some(0)).timer(2, Some(0)).accept(2, Cause::Timer);
     script = script.stream("b").delay(0, 0).cancel(0).delay(1, 0).about(1, |id| Entry::Postponed { id, due: 0 });
     script = script.receive(1, OK).receive(1, OK).accept(0, Cause::Tick);
     for (stream, feature) in [("c", Feature::Forward), ("d", Feature::Send), ("e", Feature::Tenant)] {

@@ -1,9 +1,13 @@
 //! A test guest for `make chaos`. It counts each source's flows in its state and reports them in order, so a receiver
-//! can tell if a flow was skipped, repeated or reordered.
+//! can tell if a flow was skipped, repeated or reordered. Each request repeats the responses that the run has seen, in
+//! the order in which it saw them.
 
-use forebay_sdk::{Connector, Context, Failure, Message, Timestamp, Trigger};
+use std::cell::{Cell, RefCell};
+use std::pin::pin;
+
+use forebay_sdk::{Connector, Context, Failure, Message, Timestamp, Trigger, future, try_join};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 struct Ledger;
 
@@ -17,8 +21,16 @@ struct Input {
     #[serde(alias = "tick")]
     seq: u64,
     #[serde(default)]
-    steps: u32,
+    stages: Vec<Stage>,
     timer: Option<Timer>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Stage {
+    Single,
+    Join,
+    Race,
 }
 
 #[derive(Deserialize)]
@@ -30,11 +42,21 @@ struct Timer {
 
 impl Connector for Ledger {
     async fn run(ctx: &Context) -> Result<(), Failure> {
-        let Input { stream, seq, steps, timer } = ctx.event().json()?;
-        let mut answers: Vec<Value> = Vec::new();
-        for step in 0..steps {
+        let Input { stream, seq, stages, timer } = ctx.event().json()?;
+        let (started, answers) = (Cell::new(0), RefCell::new(Vec::<(u32, u64)>::new()));
+        let call = async || {
+            let step = started.replace(started.get() + 1);
             let request = json!({"stream": stream, "seq": seq, "cause": {"step": step}, "answers": answers});
-            answers.push(ctx.destination("api").post("/step").json(&request).await?.json()?);
+            let answer = ctx.destination("api").post("/step").json(&request).await?.json()?;
+            answers.borrow_mut().push((step, answer));
+            Ok::<_, Failure>(())
+        };
+        for stage in stages {
+            match stage {
+                Stage::Single => call().await?,
+                Stage::Join => _ = try_join(call(), call()).await?,
+                Stage::Race => future::select(pin!(call()), pin!(call())).await.factor_first().0?,
+            }
         }
         match timer {
             Some(Timer { name, due: Some(due) }) => {

@@ -3,8 +3,8 @@
 // It is controlled through files in the directory $DISK_CONTROL:
 //
 //   full   While it exists, calls that would grow a file fail with ENOSPC. Each failure appends a byte to it.
-//   trace  If it exists at startup, writes, truncations, syncs and `202` responses are appended to it, in the order in
-//          which they take effect. trace.rs reads it.
+//   trace  If it exists at startup, writes, truncations, syncs, `202` responses and `POST` requests are appended
+//          to it, in the order in which they take effect. trace.rs reads it.
 //   cut    "COUNT [NAME]": kills the process after COUNT more records. With NAME, counting begins when the start of
 //          that file is overwritten.
 
@@ -30,8 +30,9 @@
 #define SYNC_MICROS 2000
 #define CURRENT_OFFSET (-1)
 #define ACCEPTED "HTTP/1.1 202"
+#define POST "POST /"
 
-enum kind { INITIAL, WRITE, TRUNCATE, SYNC, RESPONSE };
+enum kind { INITIAL, WRITE, TRUNCATE, SYNC, RESPONSE, REQUEST };
 
 struct file {
     struct stat stat;
@@ -132,13 +133,16 @@ static ssize_t raw_write(int fd, const struct iovec *parts, int count, off_t off
     return syscall(SYS_pwritev, fd, parts, count, offset, 0L);
 }
 
+static bool starts_with(const struct iovec *part, const char *prefix) {
+    return part->iov_len >= strlen(prefix) && memcmp(part->iov_base, prefix, strlen(prefix)) == 0;
+}
+
 ssize_t pwritev(int fd, const struct iovec *parts, int count, off_t offset) {
     struct file file;
     if (!is_on_disk(fd, &file)) {
-        size_t prefix = strlen(ACCEPTED);
-        if (trace >= 0 && count > 0 && parts->iov_len >= prefix && memcmp(parts->iov_base, ACCEPTED, prefix) == 0) {
+        if (trace >= 0 && count > 0 && (starts_with(parts, ACCEPTED) || starts_with(parts, POST))) {
             pthread_mutex_lock(&mutex);
-            finish(RESPONSE, 0, 0, parts, count);
+            finish(starts_with(parts, POST) ? REQUEST : RESPONSE, 0, 0, parts, count);
         }
         return raw_write(fd, parts, count, offset);
     }

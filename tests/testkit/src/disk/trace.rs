@@ -24,6 +24,8 @@ pub enum Operation {
     Sync(usize),
     /// A `202` response that is about to be sent.
     Response(Bytes),
+    /// A `POST` request that is about to be sent.
+    Request(Bytes),
 }
 
 /// The recorded calls of one process.
@@ -51,6 +53,7 @@ impl Trace {
                 2 => Operation::Truncate(position),
                 3 => Operation::Sync(position),
                 4 => Operation::Response(data),
+                5 => Operation::Request(data),
                 _ => bail!("unknown record kind {kind}"),
             };
             trace.operations.push((inode, operation));

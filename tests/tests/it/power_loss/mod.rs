@@ -5,6 +5,8 @@
 //!
 //! `make power-loss` runs more rounds.
 
+mod steps;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::ExitStatusExt;
@@ -54,12 +56,16 @@ async fn acknowledged_events_survive_power_loss() -> anyhow::Result<()> {
     println!("FOREBAY_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let mut checked = BTreeMap::new();
-    for _ in 0..std::env::var("FOREBAY_POWER_ROUNDS").map_or(Ok(1), |rounds| rounds.parse())? {
+    for _ in 0..rounds()? {
         run_round(&mut rng, &mut checked).await?;
         println!("databases checked so far: {checked:?}");
     }
     assert_eq!(checked.len(), 4, "every kind of moment must be covered: {checked:?}");
     Ok(())
+}
+
+fn rounds() -> anyhow::Result<u32> {
+    Ok(std::env::var("FOREBAY_POWER_ROUNDS").map_or(Ok(1), |rounds| rounds.parse())?)
 }
 
 async fn run_round(rng: &mut StdRng, checked: &mut BTreeMap<Moment, usize>) -> anyhow::Result<()> {
@@ -88,7 +94,7 @@ async fn run_round(rng: &mut StdRng, checked: &mut BTreeMap<Moment, usize>) -> a
         for (moment, cuts) in cuts_by_moment(&trace, &data)? {
             for cut in cuts.into_iter().sample(rng, SAMPLES) {
                 let context = format!("cut after operation {cut} ({moment:?})");
-                let stored = stored_events(&trace, &data, cut, random_survival(rng)).await.context(context.clone())?;
+                let stored = stored_ids(&trace, &data, cut, random_survival(rng)).await.context(context.clone())?;
                 let lost = &(&acknowledged | &acknowledged_events(&trace, cut)?) - &stored;
                 assert!(lost.is_empty(), "{context} loses {lost:?}");
                 *checked.entry(moment).or_default() += 1;
@@ -100,7 +106,7 @@ async fn run_round(rng: &mut StdRng, checked: &mut BTreeMap<Moment, usize>) -> a
         // Negative control: a disk that ignores syncs must lose events.
         if trigger == Some(WAL) {
             trace.operations.retain(|(_, operation)| !matches!(operation, Operation::Sync(_)));
-            let lost = &acknowledged - &stored_events(&trace, &data, trace.operations.len(), || false).await?;
+            let lost = &acknowledged - &stored_ids(&trace, &data, trace.operations.len(), || false).await?;
             assert!(!lost.is_empty(), "no event is lost even without syncs");
         }
     }
@@ -156,8 +162,8 @@ fn acknowledged_events(trace: &Trace, cut: usize) -> anyhow::Result<BTreeSet<Str
     Ok(events)
 }
 
-/// Recovers the database that `cut` leaves, checks its integrity and returns the IDs of its events.
-async fn stored_events(
+/// Recovers the database that `cut` leaves, checks its integrity and returns the IDs of its events and messages.
+async fn stored_ids(
     trace: &Trace,
     data: &Path,
     cut: usize,
@@ -172,8 +178,8 @@ async fn stored_events(
     let mut connection = SqliteConnectOptions::new().filename(copy.path().join(DATABASE)).connect().await?;
     let integrity: String = sqlx::query_scalar("PRAGMA integrity_check").fetch_one(&mut connection).await?;
     ensure!(integrity == "ok", "the database is corrupt: {integrity}");
-    let events: Vec<String> =
-        sqlx::query_scalar("SELECT 'evt_' || lower(hex(id)) FROM event").fetch_all(&mut connection).await?;
+    let sql = "SELECT 'evt_' || lower(hex(id)) FROM event UNION ALL SELECT 'msg_' || lower(hex(id)) FROM message";
+    let ids: Vec<String> = sqlx::query_scalar(sql).fetch_all(&mut connection).await?;
     connection.close().await?;
-    Ok(events.into_iter().collect())
+    Ok(ids.into_iter().collect())
 }
