@@ -64,7 +64,8 @@ $(GUESTS:%=pack-%): pack-%: build
 
 .PHONY: guests
 guests: $(GUESTS:%=pack-%) ## Build the example and test packs
-	@.ci/js-guest $(FOREBAY) $(PACKS)/ts-hello.fpk
+	@.ci/js-guest $(FOREBAY) guest-examples/ts-hello $(PACKS)/ts-hello.fpk
+	@.ci/js-guest $(FOREBAY) tests/packs/ts-scripted $(PACKS)/ts-scripted.fpk
 
 .PHONY: demo
 demo: pack-github pack-pr-bot ## Send webhooks through a host, kill it and watch it recover (STAY=1 keeps it running)
@@ -182,6 +183,18 @@ drr-long: ## Check the fairness bounds on many random configurations (CONFIGURAT
 recovery-long: test-setup pack-hostile ## Search a million events, and replay 10,000 dead ones
 	FOREBAY_SEARCH_ROWS=1000000 FOREBAY_RECOVERY_EVENTS=10000 cargo test --locked --workspace -- \
 	  search_pages_read events_dead_from_pack_bug
+
+FLOW_SUITES := flows:: tooling:: examples:: batch_reads:: credentials:: gitea:: backup:: quotas:: tenants::
+
+.PHONY: test-residency
+test-residency: test-setup guests ## Run the flow suites with runs always resident, never resident and evicted at random
+	for mode in always never random; do \
+	  RESIDENCY=$$mode cargo test --locked --workspace --test it -- $(FLOW_SUITES); done
+
+.PHONY: flows-long
+flows-long: pack-scripted ## Kill a loop near its end (STEPS=30000), and let many runs await a hanging API (RUNS=5000)
+	FOREBAY_LOOP_STEPS=$(or $(STEPS),30000) FOREBAY_WAITING_RUNS=$(or $(RUNS),5000) \
+	  cargo test --locked --workspace --test it -- --test-threads 1 resident::long_loop resident::waiting_runs
 
 .PHONY: cutover-long
 cutover-long: test-setup pack-hostile ## Race two hosts and a legacy worker under faults (EVENTS=100000)

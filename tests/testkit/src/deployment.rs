@@ -10,6 +10,7 @@ use anyhow::Context;
 use tempfile::TempDir;
 
 use super::process::{HostCommand, free_address};
+use super::residency::Residency;
 
 /// Tenant of test webhooks.
 pub const TENANT: &str = "demo";
@@ -36,7 +37,7 @@ impl Deployment {
         write_secret(&secrets.join("github"), GITHUB_SECRET)?;
         write_secret(&secrets.join(DESTINATION_SECRET_NAME), DESTINATION_SECRET)?;
         std::fs::write(path("forebay.toml"), format!("tenants = [\"{TENANT}\"]\n{settings}"))?;
-        let host = HostCommand {
+        let mut host = HostCommand {
             binary,
             config: path("forebay.toml"),
             data: path("data"),
@@ -48,6 +49,7 @@ impl Deployment {
             limits: None,
             env: Vec::new(),
         };
+        Residency::from_env()?.apply(&mut host);
         Ok(Self { dir, host })
     }
 

@@ -14,6 +14,7 @@ pub mod process;
 pub mod providers;
 pub mod proxy;
 pub mod receiver;
+pub mod residency;
 pub mod sink;
 pub mod tenant;
 

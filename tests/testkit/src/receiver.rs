@@ -59,7 +59,28 @@ pub enum Reply {
     Delayed(Duration),
     /// Close the connection without responding.
     Hangup,
+    /// React in this way once the latch is open.
+    After(Latch, Box<Reply>),
 }
+
+/// Holds replies back until it is opened. Clones share state.
+#[derive(Debug, Clone, Default)]
+pub struct Latch(Arc<CancellationToken>);
+
+impl Latch {
+    /// Releases the replies that are held, and all later ones.
+    pub fn open(&self) {
+        self.0.cancel();
+    }
+}
+
+impl PartialEq for Latch {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for Latch {}
 
 impl Reply {
     /// An empty `200` response.
@@ -119,32 +140,35 @@ async fn handle_request(
             let (method, query) = (head.method, head.uri.query().map(str::to_owned));
             let path = head.uri.path().to_owned();
             let received_at = Env::system().now();
-            match handler(ReceivedRequest {
-                id,
-                method,
-                query,
-                path,
-                headers: head.headers,
-                body: body.to_bytes(),
-                received_at,
-            }) {
-                Reply::Status(status) => (status, HeaderMap::new(), Bytes::new()),
-                Reply::Custom { status, headers, body } => (status, headers, body),
-                Reply::Delayed(delay) => {
-                    env::sleep(delay).await;
-                    (StatusCode::OK, HeaderMap::new(), Bytes::new())
-                }
-                Reply::Hangup => {
-                    hangup.cancel();
-                    std::future::pending().await
-                }
-            }
+            let (headers, body) = (head.headers, body.to_bytes());
+            react(handler(ReceivedRequest { id, method, query, path, headers, body, received_at }), &hangup).await
         }
     };
     let mut response = Response::new(Full::new(body));
     *response.status_mut() = status;
     *response.headers_mut() = headers;
     Ok(response)
+}
+
+async fn react(mut reply: Reply, hangup: &CancellationToken) -> (StatusCode, HeaderMap, Bytes) {
+    loop {
+        reply = match reply {
+            Reply::Status(status) => return (status, HeaderMap::new(), Bytes::new()),
+            Reply::Custom { status, headers, body } => return (status, headers, body),
+            Reply::Delayed(delay) => {
+                env::sleep(delay).await;
+                Reply::OK
+            }
+            Reply::Hangup => {
+                hangup.cancel();
+                std::future::pending().await
+            }
+            Reply::After(latch, reply) => {
+                latch.0.cancelled().await;
+                *reply
+            }
+        };
+    }
 }
 
 impl ReceivedRequest {

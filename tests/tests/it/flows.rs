@@ -2,6 +2,8 @@
 //!
 //! The `scripted` pack performs the operations listed in each event, and notes their results.
 
+mod resident;
+
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -28,13 +30,16 @@ const API_SETTINGS: &str = "retry_initial_ms = 20\nretry_max_ms = 50\nattempts_m
 struct TestEnv {
     harness: Harness,
     requests: Arc<Mutex<Vec<ReceivedRequest>>>,
-    _api: Receiver,
+    /// Replies by path prefix, which replace those of [`reply`]. The last match applies.
+    overrides: Arc<Mutex<Vec<(String, Reply)>>>,
+    api: Receiver,
 }
 
 /// Responds according to the last path segment, which is also the default body. `A,B` means `A` for the first request
 /// to that path and `B` for all later ones.
-fn reply(request: &ReceivedRequest, earlier: usize) -> Reply {
-    let script = request.path.rsplit('/').next().unwrap_or_default();
+fn reply(path: &str, log: &[ReceivedRequest]) -> Reply {
+    let script = path.rsplit('/').next().unwrap_or_default();
+    let earlier = if script.contains(',') { log.iter().filter(|earlier| earlier.path == path).count() } else { 0 };
     let (status, body) = match script.split(',').take(earlier + 1).last().unwrap_or_default() {
         "hang" => return Reply::Delayed(Duration::from_secs(600)),
         "hangup" => return Reply::Hangup,
@@ -75,11 +80,19 @@ impl TestEnv {
     }
 
     async fn start_with(manifest: &str, settings: &str) -> anyhow::Result<Self> {
+        let mut env = Self::prepare(manifest, settings).await?;
+        env.harness.restart().await?;
+        Ok(env)
+    }
+
+    async fn prepare(manifest: &str, settings: &str) -> anyhow::Result<Self> {
         let requests = Arc::<Mutex<Vec<ReceivedRequest>>>::default();
-        let log = Arc::clone(&requests);
+        let overrides = Arc::<Mutex<Vec<(String, Reply)>>>::default();
+        let (log, replies) = (Arc::clone(&requests), Arc::clone(&overrides));
         let api = Receiver::start(move |request| {
             let mut log = log.lock();
-            let reply = reply(&request, log.iter().filter(|earlier| earlier.path == request.path).count());
+            let overridden = replies.lock().iter().rfind(|(prefix, _)| request.path.starts_with(prefix)).cloned();
+            let reply = overridden.map_or_else(|| reply(&request.path, &log), |(_, reply)| reply);
             log.push(request);
             reply
         })
@@ -88,8 +101,7 @@ impl TestEnv {
         harness.deployment.host.packs = vec![write_pack(&harness, manifest)?];
         let config = &harness.deployment.host.config;
         std::fs::write(config, std::fs::read_to_string(config)?.replace("tenants = [", "tenants = ['other', "))?;
-        harness.restart().await?;
-        Ok(Self { harness, requests, _api: api })
+        Ok(Self { harness, requests, overrides, api })
     }
 
     async fn send(&self, key: &str, ops: Value) -> anyhow::Result<String> {
@@ -295,8 +307,8 @@ async fn hostile_flows_fail_alone() -> anyhow::Result<()> {
     let env = TestEnv::start("journal_kib = 100").await?;
     let with_header = |name: &str| json!([{"call": {"path": "/forbidden", "headers": {name: "mine"}}}]);
     let cases = [
-        (json!([{"forever": {"path": "/endless"}}]), "`limits.steps` is 20"),
-        (json!([{"join": [{"path": "/large"}, {"path": "/large"}]}]), "`limits.journal_kib`"),
+        (json!([{"forever": {"path": "/endless"}}]), "more than 20 steps: raise `limits.steps`"),
+        (json!([{"join": [{"path": "/large"}, {"path": "/large"}]}]), "raise `limits.journal_kib`"),
         (json!([{"set_state": "x".repeat(2_000)}]), "max_kib"),
         (json!([call("/n/{attempt}"), {"retry_until": 2}]), "requests `GET /n/2`"),
         (json!([call("/../forbidden")]), "path"),
@@ -332,7 +344,8 @@ async fn steps_expire_at_the_maximum_age() -> anyhow::Result<()> {
     let late_retry =
         env.send("b", json!([{"call": {"path": "/busy", "retry_on": "busy", "retry_ms": 600_000}}])).await?;
     assert_eq!(env.run("c", json!([call_sink()])).await?, ["error expired"]);
-    assert_eq!(env.finished(&endless, 0).await?["failure"]["class"], "flow_limit");
+    let failure = env.finished(&endless, 0).await?["failure"].take();
+    assert!(failure["class"] == "flow_limit" && failure.to_string().contains("`limits.flow_age_seconds`"), "{failure}");
     env.finished(&late_retry, 0).await?;
     Ok(())
 }

@@ -33,6 +33,12 @@ enum Op {
         calls: Vec<Call>,
     },
     Forever(Call),
+    /// Makes the calls in turn until it has made `steps`, or one does not return 200. Appends `/INDEX/ok` to each
+    /// path, and keeps the number of calls that returned 200.
+    Loop {
+        steps: usize,
+        calls: Vec<Call>,
+    },
     GetState,
     SetState(String),
     /// Adds one to the number in the state.
@@ -52,7 +58,7 @@ enum Op {
     RetryUntil(u32),
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Call {
     to: Option<String>,
@@ -93,6 +99,17 @@ impl Connector for Scripted {
                 Op::Forever(call) => loop {
                     call.send(ctx, &results).await?;
                 },
+                Op::Loop { steps, calls } => {
+                    let mut succeeded = 0;
+                    for call in calls.iter().cycle().take(steps) {
+                        let call = Call { path: format!("{}/{succeeded}/ok", call.path), ..call.clone() };
+                        if !call.send(ctx, &results).await?.starts_with("200") {
+                            break;
+                        }
+                        succeeded += 1;
+                    }
+                    results.push(succeeded.to_string());
+                }
                 Op::GetState => results.push(state(ctx)?),
                 Op::SetState(text) => ctx.set_state(&text)?,
                 Op::Increment => {
