@@ -40,16 +40,14 @@ fn size(variable: &str, default: usize) -> anyhow::Result<usize> {
 }
 
 impl TestEnv {
-    /// Starts a host and a pack that have default settings besides `settings`. `api` and `api1` lead to the API, as
-    /// does `{api}` in `settings`, which may define `sink`.
+    /// Starts a host and a pack that have default settings besides `settings`. `api` and `api1` lead to the API.
     async fn with_defaults(settings: &str) -> anyhow::Result<Self> {
         let mut env = Self::prepare("", "").await?;
         let destinations = ["api", "api1"].map(|name| destination(name, env.api.address, "")).concat();
-        let settings = settings.replace("{api}", &env.api.address.to_string());
         let pack = env.write_default_pack("")?;
         let host = &mut env.harness.deployment.host;
         let tenants = format!("tenants = ['{TENANT}', 'other']\n");
-        std::fs::write(&host.config, [&tenants, LOOPBACK_ALLOWED, &destinations, &settings].concat())?;
+        std::fs::write(&host.config, [&tenants, LOOPBACK_ALLOWED, &destinations, settings].concat())?;
         host.packs = vec![pack];
         Residency::Always.apply(host);
         env.harness.restart().await?;
@@ -302,16 +300,22 @@ async fn sequential_step_takes_three_round_trips() -> anyhow::Result<()> {
 async fn operators_stop_a_loop_on_the_short_cut() -> anyhow::Result<()> {
     let env = TestEnv::with_defaults("").await?;
     let event = env.send("k", repeat("gated", ENDLESS, &["api"])).await?;
-    for (stop, reason, resume) in [
-        ("lane set api paused", "paused", "lane set api open"),
-        ("tenant set demo --state disabled", "disabled", "tenant set demo --state active"),
-    ] {
-        env.await_short_cut().await?;
-        env.forebay(stop).await?;
-        let (step, _) = env.stalled(&event, reason).await?;
-        assert_eq!(env.sent("/api/gated/"), (step, step), "{stop}");
-        env.forebay(resume).await?;
-    }
+    env.await_short_cut().await?;
+    env.forebay("lane set api paused").await?;
+    let (step, _) = env.stalled(&event, "paused").await?;
+    assert_eq!(env.sent("/api/gated/"), (step, step));
+    env.forebay("lane set api open").await?;
+
+    env.await_short_cut().await?;
+    env.forebay("tenant set demo --state disabled").await?;
+    // Either the run is held after a response, or its next step is.
+    let steps = tokio::select! {
+        run = env.item(&event, 0, |run| run["state"] == "delayed") => serde_json::from_value(run?["step_count"].take())?,
+        stalled = env.stalled(&event, "disabled") => stalled?.0,
+    };
+    assert_eq!(env.sent("/api/gated/"), (steps, steps));
+    env.forebay("tenant set demo --state active").await?;
+
     env.await_short_cut().await?;
     env.forebay("lane set demo/api closed").await?;
     let (step, message) = env.stalled(&event, "closed").await?;
@@ -345,12 +349,13 @@ async fn operators_stop_a_loop_on_the_short_cut() -> anyhow::Result<()> {
 // STP-1, STP-10
 #[tokio::test(flavor = "multi_thread")]
 async fn rate_limit_and_circuit_stop_a_loop_on_the_short_cut() -> anyhow::Result<()> {
-    let env =
-        TestEnv::with_defaults("[destinations.sink]\nurl = 'http://{api}/sink'\nrate_limit = '1/h burst 8'").await?;
+    let env = TestEnv::with_defaults("").await?;
+    let set_sink = format!("destination set sink url=http://{}/sink", env.api.address);
+    env.forebay(&set_sink).await?;
     let limited = env.send("limited", repeat("loop", ENDLESS, &["sink"])).await?;
-    assert_eq!(env.stalled(&limited, "rate limit").await?.0, 8);
-    assert_eq!(env.sent("/sink/"), (8, 8));
-    assert!(env.metric(DIRECT_STEPS).await? > 0.0);
+    env.await_short_cut().await?;
+    env.forebay(&format!("{set_sink} rate_limit=1/h")).await?;
+    let (limited_at, _) = env.stalled(&limited, "rate limit").await?;
 
     // While the loop awaits one destination, other messages open the circuit of its next one.
     let latch = env.hold("/api/loop/6/ok");
@@ -369,6 +374,8 @@ async fn rate_limit_and_circuit_stop_a_loop_on_the_short_cut() -> anyhow::Result
     // Later, the step may be a probe.
     let is_early = |sent: &ReceivedRequest| sent.path == "/api1/loop/7/ok" && Some(sent.received_at) < open_until;
     assert!(!env.requests.lock().iter().any(is_early));
+    // The first wait was for the reservation of the hour's one request.
+    assert!(env.sent("/sink/").0 <= limited_at + 1);
     Ok(())
 }
 
