@@ -156,6 +156,11 @@ bench-peers: test-setup pack-steps $(PEERS)/node_modules/.package-lock.json ## C
 	cargo build --locked --release --workspace --bin forebay --bin forebay-bench
 	@$(BENCH) peers --packs $(PACKS) $(if $(BASELINE),--baseline $(BASELINE)) $(FLAGS)
 
+.PHONY: bench-old-snapshot
+bench-old-snapshot: test-setup pack-github ## Load PostgreSQL for ten minutes while a session holds a snapshot
+	cargo build --locked --release --workspace --bin forebay --bin forebay-bench
+	@$(BENCH) flow --pack $(PACKS)/github.fpk --deliver --database postgres --old-snapshot --seconds 600
+
 .PHONY: chaos-driver
 chaos-driver: test-setup pack-ledger
 	cargo build --locked --workspace --bin forebay-chaos

@@ -19,6 +19,7 @@ use forebay_testkit::receiver::{Receiver, Reply};
 use futures_util::future::try_join_all;
 use serde::Serialize;
 use serde_json::Value;
+use sqlx::{Connection as _, PgConnection};
 use tokio::sync::watch;
 
 use super::LoadArguments;
@@ -60,6 +61,9 @@ pub(super) struct Arguments {
     /// Round-trip time that a proxy adds to the database server's connections
     #[arg(long, value_name = "MS")]
     round_trip_ms: Option<f64>,
+    /// Hold a snapshot in PostgreSQL during the load, which must last a minute, and fail unless the host reports it
+    #[arg(long)]
+    old_snapshot: bool,
     /// Cluster sizes to compare; each host is offered the same load
     #[arg(long, value_name = "N,..", value_delimiter = ',', default_value = "1", value_parser = value_parser!(u8).range(1..))]
     hosts: Vec<u8>,
@@ -108,6 +112,7 @@ pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
         args.database != Database::Sqlite || (args.hosts == [1] && args.round_trip_ms.is_none()),
         "--hosts and --round-trip-ms need a server: add --database"
     );
+    ensure!(args.database == Database::Postgres || !args.old_snapshot, "--old-snapshot needs --database postgres");
     let baseline = args.baseline.as_ref().map(|dir| Build {
         name: "baseline",
         binary: dir.join("forebay"),
@@ -178,9 +183,10 @@ async fn measure(args: &Arguments, build: &Build, host_count: u8, env: &Env) -> 
     let limit = format!("in_flight_messages = {limit}\ndeadline_ms = 300_000");
     let mut settings = format!("{LOOPBACK_ALLOWED}{}", destination("notifications", receiver.address, &limit));
     let server = start_server(args.database)?;
-    let mut proxy = None;
+    let (mut proxy, mut snapshot_url) = (None, None);
     if let Some(server) = &server {
         let mut url = server.create_database()?;
+        snapshot_url = args.old_snapshot.then(|| url.clone());
         if args.round_trip_ms.is_some() {
             (proxy, url) = Proxy::for_url(&url).map(|(proxy, url)| (Some(proxy), url))?;
         }
@@ -206,7 +212,11 @@ async fn measure(args: &Arguments, build: &Build, host_count: u8, env: &Env) -> 
     };
 
     let start = env.clock.monotonic();
-    let outcomes = try_join_all(hosts.iter().map(|host| load::run(host.load.clone(), env))).await?;
+    let load = try_join_all(hosts.iter().map(|host| load::run(host.load.clone(), env)));
+    let outcomes = match snapshot_url {
+        Some(url) => with_old_snapshot(&url, &first, load).await?,
+        None => load.await?,
+    };
     let events = outcomes.iter().map(load::Outcome::accepted).sum();
     total += events;
     wait_until_done(&first, total, args.deliver, env).await?;
@@ -230,6 +240,22 @@ async fn measure(args: &Arguments, build: &Build, host_count: u8, env: &Env) -> 
         }
     }
     Ok(run)
+}
+
+/// Runs `load` while a session holds a snapshot, and prints the host's report of it.
+async fn with_old_snapshot<T>(
+    url: &str,
+    host: &HostCommand,
+    load: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    let mut session = PgConnection::connect(url).await?;
+    sqlx::raw_sql("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").execute(&mut session).await?;
+    let result = load.await?;
+    session.close().await?;
+    let log = std::fs::read_to_string(&host.log)?;
+    let report = log.lines().find(|line| line.contains("database horizon"));
+    eprintln!("{}", report.context("the host did not report the old snapshot")?);
+    Ok(result)
 }
 
 /// Sends single webhooks, each after the previous one is fully processed, and adds their number to `total`.

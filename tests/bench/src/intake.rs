@@ -15,6 +15,7 @@ use tokio::process::{Child, Command};
 
 use super::LoadArguments;
 use super::load::{self, Load};
+use super::queue::{Database, start_server};
 use super::report::{IntakeStats, Machine};
 
 #[derive(Debug, Args)]
@@ -22,8 +23,11 @@ pub(super) struct Arguments {
     #[command(flatten)]
     load_args: LoadArguments,
     /// Also measure a minimal server (axum, HMAC and a group-committed insert) and print the ratio
-    #[arg(long)]
+    #[arg(long, conflicts_with = "database")]
     baseline: bool,
+    /// Database engine
+    #[arg(long, value_enum, default_value = "sqlite")]
+    database: Database,
 }
 
 #[derive(Debug, Serialize)]
@@ -37,7 +41,7 @@ struct Report {
     ratio: Option<f64>,
 }
 
-/// Durability guarantee of both the host and the baseline.
+/// Durability guarantee of both the host on SQLite and the baseline.
 const DURABILITY: &str = "SQLite WAL, group commit; every 202 after its fsync";
 
 pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
@@ -47,12 +51,12 @@ pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
         true => Some(measure_baseline(&load_args, deliveries.clone(), env).await?),
         false => None,
     };
-    let forebay = measure_host(&load_args, deliveries.clone(), env).await?;
+    let forebay = measure_host(&load_args, args.database, deliveries.clone(), env).await?;
     let report = Report {
         machine: Machine::detect(),
         connections: load_args.connections,
         body_bytes: deliveries[0].body.len(),
-        durability: DURABILITY,
+        durability: if args.database == Database::Sqlite { DURABILITY } else { args.database.durability() },
         ratio: baseline.as_ref().map(|baseline| forebay.rate / baseline.rate),
         forebay,
         baseline,
@@ -70,14 +74,17 @@ const NO_WORKERS_CONFIG: &str = "[inbound]\nworkers_per_pack = 0\n";
 
 async fn measure_host(
     load_args: &LoadArguments,
+    database: Database,
     deliveries: Arc<Vec<Webhook>>,
     env: &Env,
 ) -> anyhow::Result<IntakeStats> {
-    let deployment = Deployment::new(
-        std::env::current_exe()?.with_file_name("forebay"),
-        vec![load_args.pack.clone()],
-        NO_WORKERS_CONFIG,
-    )?;
+    let server = start_server(database)?;
+    let mut config = NO_WORKERS_CONFIG.to_owned();
+    if let Some(server) = &server {
+        config.push_str(&format!("[database]\nurl = {:?}\n", server.create_database()?));
+    }
+    let deployment =
+        Deployment::new(std::env::current_exe()?.with_file_name("forebay"), vec![load_args.pack.clone()], &config)?;
     let host = deployment.host.start(env).await?;
     let outcome = load::run(build_load(deployment.host.intake, load_args, deliveries), env).await?;
     host.kill().await?;
