@@ -222,11 +222,8 @@ impl Claims {
         for (epoch, key) in in_flight {
             match batch.entry(key.id)? {
                 Some(entry) if entry.claim_key() == key => {
-                    schedule.inherit(entry.lane);
                     batch.mark_dirty(entry.lane);
-                    let claim = Claim::new(entry, epoch, entry.eligible_at, ClaimState::Unresolved);
-                    self.claims.insert(key, claim);
-                    self.unresolved += 1;
+                    self.insert_unresolved(schedule, entry, epoch);
                 }
                 // A superseded claim was never admitted, so there is nothing to resolve.
                 Some(_) | None => batch.delete_claim(epoch, key),
@@ -245,15 +242,21 @@ impl Claims {
         entry: &Entry,
     ) -> Result<(), IndexError> {
         batch.adopt_admitted(entry)?;
-        schedule.inherit(entry.lane);
-        let (entry, epoch) = (Entry { state: values::EntryState::Queued, ..*entry }, batch.epoch());
-        let claim = Claim::new(entry, epoch, entry.eligible_at, ClaimState::Unresolved);
-        self.claims.insert(entry.claim_key(), claim);
-        self.unresolved += 1;
+        self.insert_unresolved(schedule, Entry { state: values::EntryState::Queued, ..*entry }, batch.epoch());
         Ok(())
     }
 
+    fn insert_unresolved(&mut self, schedule: &mut Schedule, entry: Entry, epoch: u64) {
+        schedule.inherit(entry.lane);
+        let claim = Claim::new(entry, epoch, entry.eligible_at, ClaimState::Unresolved);
+        self.claims.insert(entry.claim_key(), claim);
+        self.unresolved += 1;
+    }
+
     /// Applies a feed row idempotently. `lane` is `None` if the message does not belong in a queue.
+    ///
+    /// A row that is `publishing` without a claim becomes an unresolved one, because the feed will not deliver the
+    /// attempt's outcome. A host that has not noticed the loss of its lease reads such rows (TL-13).
     pub(super) fn apply(
         &mut self,
         batch: &mut IndexBatch<'_>,
@@ -289,7 +292,12 @@ impl Claims {
         if let Some(lane) = lane
             && let Some(entry) = Entry::from_row(row, lane, &batch.lane(lane).name)
         {
-            batch.schedule(&entry);
+            if row.state != MessageState::Publishing {
+                batch.schedule(&entry);
+            } else if !self.contains(&entry.claim_key()) {
+                batch.insert_claimed(&entry);
+                self.insert_unresolved(schedule, entry, batch.epoch());
+            }
         }
         Ok(())
     }

@@ -49,9 +49,10 @@ pub(super) enum EntryState {
 /// Returns `true` if a message in `state` belongs in its lane's queue.
 pub(super) fn belongs_in_queue(state: MessageState, is_ordered: bool) -> bool {
     match state {
-        MessageState::Scheduled | MessageState::RetryWait => true,
+        // An attempt may fail, and its outcome does not appear in the feed.
+        MessageState::Scheduled | MessageState::RetryWait | MessageState::Publishing => true,
         // In an ordered lane the message blocks its successors until the feed delivers its resolution.
-        MessageState::Publishing | MessageState::Uncertain => is_ordered,
+        MessageState::Uncertain => is_ordered,
         MessageState::Published
         | MessageState::Cancelled
         | MessageState::Expired
@@ -84,7 +85,7 @@ impl Entry {
         let entry = Self::new(message, lane, name);
         match message.state {
             _ if !belongs_in_queue(message.state, name.ordering.is_ordered()) => None,
-            MessageState::Publishing | MessageState::Uncertain => Some(entry.as_unresolved()),
+            MessageState::Uncertain => Some(entry.as_unresolved()),
             _ => Some(entry),
         }
     }

@@ -482,3 +482,29 @@ fn command_that_arrives_during_an_attempt_does_not_drop_its_retry() {
     harness.settle(1, 1, retry_at(NOW));
     assert_eq!(harness.pending(), 1);
 }
+
+// TL-13
+#[test]
+fn attempt_that_only_the_feed_shows_is_resolved_like_a_claim() {
+    for ordering in [Ordering::None, Ordering::Exact] {
+        for (outcome, next) in [(MessageState::RetryWait, 1), (MessageState::Published, 2)] {
+            let mut harness = Harness::with_destinations([Destination { ordering, ..destination("sink") }], CLAIMS_MAX);
+            let keyed = |number, state| MessageEntry {
+                ordering_key: Some("key".to_owned()),
+                ..row(number, number.into(), 1, state)
+            };
+            harness.apply(&[keyed(1, MessageState::Publishing)]);
+            assert_eq!((harness.claims.unresolved(), harness.index.in_flight().unwrap().len()), (1, 1));
+            harness.apply(&[keyed(1, MessageState::Publishing), keyed(2, MessageState::Scheduled)]);
+            if ordering == Ordering::Exact {
+                assert_eq!(harness.claim(), []);
+            }
+            let keys = harness.claims.next_unresolved(10);
+            let mut batch = harness.index.begin();
+            harness.claims.resolve(&mut batch, &mut harness.schedule, &keys, &[keyed(1, outcome)]);
+            harness.schedule.refresh(&mut batch, NOW).unwrap();
+            batch.commit().unwrap();
+            assert_eq!(harness.claim()[0], (MessageId::from_bytes([next; 16]), 1), "{ordering:?}, {outcome:?}");
+        }
+    }
+}

@@ -171,14 +171,16 @@ impl<'a> IndexBatch<'a> {
 
     /// Marks a queued or expiring message as in flight.
     pub(in crate::timeline) fn adopt_admitted(&mut self, entry: &Entry) -> Result<(), IndexError> {
-        match entry.state {
-            EntryState::Queued => self.dequeue(entry)?,
-            EntryState::Expiring => self.mark_dirty(entry.lane),
-        }
-        self.put_entry(&Entry { state: EntryState::Queued, ..*entry });
-        self.delete_expiry(entry);
-        self.put_claim(entry);
+        self.remove(entry)?;
+        self.insert_claimed(&Entry { state: EntryState::Queued, ..*entry });
         Ok(())
+    }
+
+    /// Adds a message that is in flight.
+    pub(in crate::timeline) fn insert_claimed(&mut self, entry: &Entry) {
+        self.put_entry(entry);
+        self.put_claim(entry);
+        self.mark_dirty(entry.lane);
     }
 
     /// Dequeues a message permanently, keeping its entry until it expires.

@@ -61,14 +61,17 @@ pub(super) fn verdict(
     {
         return Ok(Verdict::Unknown);
     }
-    if entry.state == EntryState::Expiring || blocked.or(queues.schedule().block_reason(entry.lane, now)).is_some() {
+    if entry.state == EntryState::Expiring {
         return Ok(Verdict::Blocked);
     }
+    let reason = blocked.or(queues.schedule().block_reason(entry.lane, now));
+    // A lane is reconciled only once its head is due, so until then it waits for that head and not for its recovery.
     if entry.order.is_some()
+        && matches!(reason, None | Some(BlockReason::Recovering))
         && let Some(head) = queues.head_id(&entry)?
         && queues.index().entry(head)?.is_some_and(|head| head.eligible_at > now)
     {
         return Ok(Verdict::Behind(head));
     }
-    Ok(Verdict::Ready)
+    Ok(if reason.is_some() { Verdict::Blocked } else { Verdict::Ready })
 }

@@ -1,5 +1,7 @@
 //! Tests for lease handover and fencing.
 
+use forebay_store::testing::RawConnection;
+
 use super::*;
 
 // TL-7
@@ -65,5 +67,30 @@ async fn clock_jump_does_not_cost_standalone_host_its_lease() {
     };
     assert_eq!((arrived, harness.store.shards().await.unwrap()[0].epoch), (id, epoch));
     harness.receiver.release();
+    host.stop().await;
+}
+
+// TL-13
+#[tokio::test(flavor = "multi_thread")]
+async fn owner_that_saw_the_attempt_of_its_successor_continues_the_lane() {
+    let mut harness = Harness::new().await;
+    harness.add_destination("ordered", "ok", |destination| destination.ordering = Ordering::Exact);
+    let keyed = |due_at| NewMessage { ordering_key: Some("key".to_owned()), ..harness.message("ordered", due_at) };
+    let ids = harness.emit(vec![keyed(START + 100 * LEASE), keyed(START)]).await;
+    // The clock stands still, so the host does not notice that it loses its lease.
+    let host = harness.start().await;
+    let (other, later) = (harness.fixture.host_id(), harness.now() + 2 * LEASE);
+    let lease = harness.store.acquire_shard(checkpoints::SHARD, other, SECOND, later).await.unwrap().unwrap();
+    let mut database = RawConnection::open(&harness.fixture).await;
+    database.execute("UPDATE message SET state = 1, attempt = 1, seq = 3, lane_seq = 1 WHERE seq = 1").await;
+    database.execute("UPDATE shard SET last_seq = 3").await;
+    // A renewal that was already due ends the session instead.
+    wait_until(async || host.timeline.inspect().await.first().is_none_or(|(view, _)| view.applied == 3)).await;
+    host.stop().await;
+
+    database.execute("UPDATE message SET state = 4, finished_at = 1 WHERE seq = 3").await;
+    harness.store.release_shard(lease).await.unwrap();
+    let host = harness.start().await;
+    harness.wait_for_state(ids[1], MessageState::Published).await;
     host.stop().await;
 }

@@ -1,7 +1,7 @@
 //! Tests that change SQL behind a host's back, and run the watchdog's rounds by hand.
 
 use forebay_core::model::destination_lane::Gate;
-use forebay_core::watchdog::Stage;
+use forebay_core::watchdog::{ROUND_INTERVAL, Stage};
 use forebay_store::testing::RawConnection;
 
 use super::*;
@@ -30,6 +30,17 @@ impl Watched {
     async fn wait_for_pending(&self, count: u64) {
         let pending = async || self.host.timeline.inspect().await.iter().map(|(view, _)| view.pending).sum::<u64>();
         wait_until(async || pending().await == count).await;
+    }
+
+    /// Runs rounds until one reports a stall, which must be for `stage`, and returns its age.
+    async fn wait_for_stall(&mut self, stage: Stage) -> Duration {
+        for _ in 0..20 {
+            if let Some(stall) = self.round().await.overdue.into_iter().find(|overdue| overdue.is_stall()) {
+                assert_eq!(stall.stage, stage);
+                return stall.age;
+            }
+        }
+        panic!("the watchdog reported no stall");
     }
 
     /// Runs rounds until a repair, which must be for `stage`, and waits until the repair has delivered `id`.
@@ -114,6 +125,56 @@ async fn message_that_lost_its_outbox_row_is_sequenced() {
     watched.wait_for_pending(1).await;
     watched.database.execute("UPDATE message SET seq = -ordinal, lane_seq = NULL, due_at = 0, eligible_at = 0").await;
     watched.assert_repaired(Stage::Messages, id).await;
+}
+
+// OBS-9
+#[tokio::test(flavor = "multi_thread")]
+async fn stale_head_is_found_in_a_lane_that_awaits_reconciliation() {
+    let mut watched = Watched::start(ordered_harness(Harness::new().await)).await;
+    let ids = watched.harness.emit([START + HOUR, START].map(|at| keyed(&watched.harness, at)).into()).await;
+    watched.wait_for_pending(2).await;
+    watched.host.stop().await;
+    watched.database.execute("UPDATE message SET state = 4, finished_at = 1 WHERE seq = 1").await;
+    watched.database.execute("UPDATE shard SET epoch = epoch + 1").await;
+    Watched::start(watched.harness).await.assert_repaired(Stage::Messages, ids[1]).await;
+}
+
+// OBS-9
+#[tokio::test(flavor = "multi_thread")]
+async fn shard_without_an_owner_is_a_stall() {
+    let mut watched = Watched::start(Harness::new().await).await;
+    watched.host.stop.cancel();
+    watched.host.timeline.stopped().await;
+    watched.wait_for_stall(Stage::Shards).await;
+}
+
+// OBS-9
+#[tokio::test(flavor = "multi_thread")]
+async fn outbox_that_cannot_be_drained_is_a_stall() {
+    let mut watched = Watched::start(Harness::with_fixture(Fixture::on_server().await).await).await;
+    watched.harness.emit_one("ok", START + HOUR).await;
+    watched.wait_for_pending(1).await;
+    watched.database.execute("ALTER TABLE shard ADD CONSTRAINT no_sequencing CHECK (last_seq <= 1)").await;
+    let requeue = "INSERT INTO message_outbox (shard, ordinal, generation) SELECT shard, ordinal, 1 FROM message";
+    watched.database.execute(requeue).await;
+    watched.wait_for_stall(Stage::Outbox).await;
+    watched.database.execute("ALTER TABLE shard DROP CONSTRAINT no_sequencing").await;
+    wait_until(async || watched.round().await.overdue.is_empty()).await;
+    watched.host.stop().await;
+}
+
+// OBS-9
+#[tokio::test(flavor = "multi_thread")]
+async fn stall_keeps_ageing_while_its_repair_waits_for_an_attempt() {
+    let mut watched = Watched::start(Harness::new().await).await;
+    watched.harness.emit_one("ok", START + HOUR).await;
+    watched.harness.emit_one("hold", START).await;
+    watched.harness.receiver.wait_for_hanging(1).await;
+    watched.database.execute("UPDATE message SET due_at = 0, eligible_at = 0 WHERE seq = 1").await;
+    let age = watched.wait_for_stall(Stage::Messages).await;
+    assert_eq!(watched.wait_for_stall(Stage::Messages).await, age + ROUND_INTERVAL);
+    watched.harness.receiver.release();
+    watched.host.stop().await;
 }
 
 // OBS-10
