@@ -1,5 +1,8 @@
 //! The task that erases deleted tenants. Every host runs it, and the store serializes their pages.
+//!
+//! Tenants that turn out to be large move to a loop of their own, so that small ones do not wait for them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +11,7 @@ use forebay_core::model::tenant::TenantState;
 use forebay_platform::env;
 use forebay_store::StoreError;
 use metrics::gauge;
+use parking_lot::Mutex;
 use strum::VariantArray;
 use tokio_util::sync::CancellationToken;
 
@@ -23,32 +27,48 @@ impl ResourceCache {
     ///
     /// An erasure starts after `grace`, which must outlast any transaction that began before the deletion.
     pub async fn run_erasure(self: Arc<Self>, grace: Duration, stop: CancellationToken) {
-        let work = async {
+        let large = Mutex::new(BTreeSet::new());
+        let small_loop = async {
             loop {
                 for &state in TenantState::VARIANTS {
                     let count = self.tenants().count_in(state);
                     gauge!("forebay_tenants", "state" => <&'static str>::from(state)).set(count as f64);
                 }
-                if let Err(error) = self.erase_deleted(grace).await {
-                    tracing::warn!(%error, "failed to erase deleted tenants; will retry");
+                let mut due = self.due_erasures(grace);
+                large.lock().retain(|tenant| due.remove(tenant));
+                for batch in Vec::from_iter(due).chunks(BATCH_MAX) {
+                    log_pass(self.store.erase_small(batch, &self.env).await.map(|(erased, found)| {
+                        large.lock().extend(found);
+                        erased
+                    }));
                 }
                 env::sleep(POLL_INTERVAL).await;
             }
         };
-        stop.run_until_cancelled(work).await;
+        let large_loop = async {
+            loop {
+                let due = Vec::from_iter(self.due_erasures(grace).intersection(&large.lock()).cloned());
+                for batch in due.chunks(BATCH_MAX) {
+                    log_pass(self.store.erase(batch, &self.env).await);
+                }
+                env::sleep(POLL_INTERVAL).await;
+            }
+        };
+        stop.run_until_cancelled(async { tokio::join!(small_loop, large_loop) }).await;
     }
 
-    async fn erase_deleted(&self, grace: Duration) -> Result<(), StoreError> {
+    /// Returns the tenants that were deleted at least `grace` ago.
+    fn due_erasures(&self, grace: Duration) -> BTreeSet<TenantName> {
         let is_due = |tenant: &TenantName| {
             self.get(&lifecycle::key(tenant)).is_some_and(|entry| self.unchanged_for(&entry) >= grace)
         };
-        let mut deleted = self.tenants().in_state(TenantState::Deleting);
-        deleted.retain(is_due);
-        for batch in deleted.chunks(BATCH_MAX) {
-            for tenant in self.store.erase(batch, &self.env).await? {
-                tracing::info!(%tenant, "tenant erased");
-            }
-        }
-        Ok(())
+        self.tenants().in_state(TenantState::Deleting).into_iter().filter(is_due).collect()
+    }
+}
+
+fn log_pass(result: Result<Vec<TenantName>, StoreError>) {
+    match result {
+        Ok(erased) => erased.iter().for_each(|tenant| tracing::info!(%tenant, "tenant erased")),
+        Err(error) => tracing::warn!(%error, "failed to erase deleted tenants; will retry"),
     }
 }

@@ -34,6 +34,8 @@ use crate::{Store, StoreError, resources};
 
 /// Maximum number of Events, messages, lanes, states or tenants per transaction.
 const PAGE_ROWS: usize = 128;
+/// Number of rows that [`Store::erase_small`] erases of one tenant.
+const SMALL_ROWS_MAX: usize = 8 * PAGE_ROWS;
 /// Messages per page of the scan. An index by tenant would slow down every message for the sake of a rare operation.
 const SCAN_ROWS: u32 = 4_096;
 /// Time that shard owners get to read a message's last change. One that takes longer has to rebuild its index.
@@ -71,6 +73,30 @@ from_row!(|row| Erasure {
 /// Tenants and the times of their deletion.
 type Deletions = BTreeMap<TenantName, Timestamp>;
 
+/// Limits the rows that one pass erases of each tenant.
+struct Allowance {
+    rows_max: usize,
+    spent: BTreeMap<TenantName, usize>,
+    /// The tenants that have more rows than that.
+    large: BTreeSet<TenantName>,
+}
+
+impl Allowance {
+    fn new(rows_max: usize) -> Self {
+        Self { rows_max, spent: BTreeMap::new(), large: BTreeSet::new() }
+    }
+
+    /// Counts rows of `tenant`. Returns `false` if they exceed its allowance.
+    fn spend(&mut self, tenant: &TenantName, rows: usize) -> bool {
+        let spent = self.spent.entry(tenant.clone()).or_default();
+        *spent += rows;
+        if *spent > self.rows_max {
+            self.large.insert(tenant.clone());
+        }
+        *spent <= self.rows_max
+    }
+}
+
 /// Rows that have an index by tenant.
 #[derive(Clone, Copy)]
 enum Stage {
@@ -99,16 +125,37 @@ impl Store {
     ///
     /// On a server, the caller must first let all transactions end that began before the deletion.
     pub async fn erase(&self, tenants: &[TenantName], env: &Env) -> Result<Vec<TenantName>, StoreError> {
+        self.erase_within(tenants, &mut Allowance::new(usize::MAX), env).await
+    }
+
+    /// Like [`Self::erase`], but gives up on each tenant that turns out to be large, so that the others do not wait for
+    /// it. Returns the tenants that are gone, and the large ones.
+    pub async fn erase_small(
+        &self,
+        tenants: &[TenantName],
+        env: &Env,
+    ) -> Result<(Vec<TenantName>, BTreeSet<TenantName>), StoreError> {
+        let mut allowance = Allowance::new(SMALL_ROWS_MAX);
+        Ok((self.erase_within(tenants, &mut allowance, env).await?, allowance.large))
+    }
+
+    async fn erase_within(
+        &self,
+        tenants: &[TenantName],
+        allowance: &mut Allowance,
+        env: &Env,
+    ) -> Result<Vec<TenantName>, StoreError> {
         let mut deletions = self.deletions(tenants).await?;
         for batch in batches(&deletions) {
-            self.erase_stage(batch, Stage::Events, env).await?;
+            self.erase_stage(batch, Stage::Events, allowance, env).await?;
         }
-        let unfinished = self.erase_messages(&deletions, env).await?;
-        deletions.retain(|name, _| !unfinished.contains(name));
+        let unfinished = self.erase_messages(&deletions, allowance, env).await?;
+        deletions.retain(|name, _| !unfinished.contains(name) && !allowance.large.contains(name));
         while !deletions.is_empty() && paced(env, self.purge_journals()).await? {}
         let mut erased = Vec::new();
-        for batch in batches(&deletions) {
-            self.erase_stage(batch.clone(), Stage::Sources, env).await?;
+        for mut batch in batches(&deletions) {
+            self.erase_stage(batch.clone(), Stage::Sources, allowance, env).await?;
+            batch.retain(|name, _| !allowance.large.contains(name));
             erased.extend(paced(env, self.write("erase_tenants", move |tx| Box::pin(finish(tx, batch)))).await?);
         }
         Ok(erased)
@@ -118,22 +165,35 @@ impl Store {
         Ok(self.erasures(tenants).await?.into_iter().map(|(name, erasure)| (name, erasure.started_at)).collect())
     }
 
-    async fn erase_stage(&self, mut batch: Deletions, stage: Stage, env: &Env) -> Result<(), StoreError> {
+    async fn erase_stage(
+        &self,
+        mut batch: Deletions,
+        stage: Stage,
+        allowance: &mut Allowance,
+        env: &Env,
+    ) -> Result<(), StoreError> {
         while !batch.is_empty() {
+            let rows = PAGE_ROWS / batch.len();
             let page = self.write("erase_page", move |tx| Box::pin(delete_page(tx, batch, stage)));
             batch = paced(env, page).await?;
+            batch.retain(|name, _| allowance.spend(name, rows));
         }
         Ok(())
     }
 
     /// Scans all messages once, and returns the tenants that may still have some.
-    async fn erase_messages(&self, deletions: &Deletions, env: &Env) -> Result<BTreeSet<TenantName>, StoreError> {
+    async fn erase_messages(
+        &self,
+        deletions: &Deletions,
+        allowance: &mut Allowance,
+        env: &Env,
+    ) -> Result<BTreeSet<TenantName>, StoreError> {
         let mut unfinished = BTreeSet::new();
-        let mut cursor = (!deletions.is_empty()).then_some(i64::MAX);
-        while let Some(before) = cursor {
+        let mut cursor = Some(i64::MAX);
+        while let Some(before) = cursor.filter(|_| allowance.large.len() < deletions.len()) {
             let (mut rows, now) = paced(env, self.scan_messages(before, env.now())).await?;
             cursor = rows.get(SCAN_ROWS as usize - 1).map(|row| row.ordinal);
-            rows.retain(|row| deletions.contains_key(&row.tenant));
+            rows.retain(|row| deletions.contains_key(&row.tenant) && allowance.spend(&row.tenant, 1));
             rows.reverse();
             let (settled, mut live): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| row.is_settled(now));
             unfinished.extend(live.iter().map(|row| row.tenant.clone()));

@@ -219,6 +219,31 @@ async fn small_tenants_share_the_transactions_of_their_erasure() {
     assert_eq!(row_counts(&fixture).await, before);
 }
 
+// TEN-6
+#[apply(all_engines)]
+#[tokio::test]
+async fn small_tenant_does_not_wait_for_large_ones() {
+    let fixture = start().await;
+    let store = &fixture.store;
+    let names: [TenantName; 3] = ["events", "messages", "small"].map(|name| name.parse().unwrap());
+    for (name, (events, messages)) in names.iter().zip([(1_200, 0), (1, 1_200), (1, 0)]) {
+        let key = crate::ResourceKey::new(crate::TENANT_KIND, Some(name), name.as_str());
+        let change = |op| crate::ResourceChange { key: key.clone(), op, expected: None, count_max: None, now: START };
+        store.change_resource(change(ResourceOp::Set("{}".to_owned()))).await.unwrap();
+        let events = (0..events).map(|number: u32| fixture.event(&number.to_string(), None, "")).collect();
+        store.enqueue(Webhook { tenant: name.clone(), ..fixture.webhook(events) }).await.unwrap();
+        if messages > 0 {
+            let messages = (0..messages).map(|_| fixture.message("api", START + DAY)).collect();
+            store.send(send_request(&fixture, name, messages)).await.unwrap();
+        }
+        store.change_resource(change(ResourceOp::Remove)).await.unwrap();
+    }
+    let (erased, large) = store.erase_small(&names, &fixture.env).await.unwrap();
+    assert_eq!((&erased[..], &Vec::from_iter(large)[..]), (&names[2..], &names[..2]));
+    assert!(store.erasures(&names).await.unwrap()[&names[0]].events < 1_200);
+    assert_eq!(store.erase(&names[..1], &fixture.env).await.unwrap(), names[..1]);
+}
+
 // TEN-5
 #[apply(all_engines)]
 #[tokio::test]
