@@ -1,6 +1,6 @@
 //! Store errors, classified by how the caller should react.
 
-use crate::engine::errors::{code, is_unstorable};
+use crate::engine::errors::{code, describe, is_unstorable};
 
 /// Error returned by store operations.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -41,7 +41,7 @@ impl From<sqlx::Error> for StoreError {
                 code(&error)
                     .map_or_else(|| error.to_string(), |code| format!("rejected by the database (error {code})")),
             ),
-            error => StoreError::Unavailable(error.to_string()),
+            error => StoreError::Unavailable(describe(&error)),
         }
     }
 }

@@ -156,6 +156,14 @@ pub(super) fn detected(class: Class, message: String) -> sqlx::Error {
     Classified { class, code: None, message, replacement: "" }.into()
 }
 
+/// Formats `error` without attributing to the database what the store detected itself.
+pub(crate) fn describe(error: &sqlx::Error) -> String {
+    match error.as_database_error().and_then(|error| error.try_downcast_ref::<Classified>()) {
+        Some(Classified { code: None, message, .. }) => message.clone(),
+        Some(_) | None => error.to_string(),
+    }
+}
+
 /// An error whose class is known.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
@@ -190,5 +198,17 @@ impl DatabaseError for Classified {
 
     fn into_error(self: Box<Self>) -> Box<dyn Error + Send + Sync + 'static> {
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::StoreError;
+
+    #[test]
+    fn detected_error_is_not_attributed_to_the_database() {
+        let error = StoreError::from(detected(Class::Disconnected, "the primary has changed".to_owned()));
+        assert_eq!(error.to_string(), "the store is not available: the primary has changed");
     }
 }

@@ -350,6 +350,10 @@ fn summarize(failures: &[(String, Failure)]) -> (Class, String) {
     if failures.iter().all(|(_, failure)| matches!(failure, Failure::Unreachable(_))) {
         return (Class::Unavailable, format!("the database server cannot be reached: {details}"));
     }
-    let remedy = "point `database.url` at the primary, or list all servers in it";
+    let remedy = if failures.iter().any(|(_, failure)| matches!(failure, Failure::Contested(_))) {
+        "if this lasts, give every host the same `database.url`, which lists all nodes of the cluster"
+    } else {
+        "point `database.url` at a server that accepts writes, or list all servers in it"
+    };
     (Class::NotPrimary, format!("found no writable server ({details}): {remedy}"))
 }

@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout};
 
 use super::connection::Connection;
 use super::dialect::Engine;
+use super::errors::{self, Class};
 use super::file_identity::FileIdentity;
 use super::primary::Primary;
 use super::quota::{Quota, QuotaPermit};
@@ -197,8 +198,14 @@ impl ReadPool {
     }
 
     async fn acquire_within(&self, quota: &Quota) -> Result<ReadConnection, sqlx::Error> {
-        let permit = quota.acquire(self.timeout).await?;
+        // If no server answers, the queue is full of reads that are trying to connect.
+        let cause = |full| self.connection_problem().unwrap_or(full);
+        let permit = quota.acquire(self.timeout).await.map_err(cause)?;
         Ok(ReadConnection { connection: self.acquire_inner().await?, _permit: permit, _turn: None })
+    }
+
+    fn connection_problem(&self) -> Option<sqlx::Error> {
+        Some(errors::detected(Class::Unavailable, self.primary()?.problem()?))
     }
 
     /// Returns and resets the wait statistics.
@@ -216,7 +223,9 @@ impl ReadPool {
                 Ok(PooledConnection::File(pool.acquire().await?))
             }
             Pool::Server(pool) => {
-                let session = timeout(self.timeout, pool.acquire()).await.map_err(|_| sqlx::Error::PoolTimedOut)??;
+                let timed_out = || errors::detected(Class::Unavailable, "connecting to the database timed out".into());
+                let session = timeout(self.timeout, pool.acquire()).await;
+                let session = session.map_err(|_| self.connection_problem().unwrap_or_else(timed_out))??;
                 Ok(PooledConnection::Server(session))
             }
         }

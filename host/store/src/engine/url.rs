@@ -58,6 +58,8 @@ const LIBPQ_UNSUPPORTED: [(&str, &str); 9] = [
 
 /// Time allowed for each address, unless the URL sets `connect_timeout`.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same if the URL lists several hosts. A transaction's attempt must outlast it, in order to reach the next host.
+const LISTED_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A URL of the form `postgres://user:password@host:port/database` or `mysql://user:password@host:port/database`, with
 /// one or more hosts separated by commas.
@@ -283,12 +285,14 @@ impl FromStr for DatabaseUrl {
         let tls = TlsMode::resolve(mode.as_deref(), ca.as_deref())?;
         let connect_timeout = match take(&["connect_timeout"]).map(|seconds| seconds.trim().parse::<i32>()) {
             // libpq waits forever in this case, which would never reach the next host.
-            None | Some(Ok(..=0)) => CONNECT_TIMEOUT,
-            Some(Ok(seconds)) => Duration::from_secs(seconds.unsigned_abs().into()),
+            None | Some(Ok(..=0)) => None,
+            Some(Ok(seconds)) => Some(Duration::from_secs(seconds.unsigned_abs().into())),
             Some(Err(_)) => return Err("invalid connect_timeout: expected a whole number of seconds".to_owned()),
         };
         let allowed_unsafe = take(&["allow_unsafe"]).map(|names| split(&names)).unwrap_or_default();
         let hosts = list_hosts(hosts, take(&["host"]), take(&["port"]), take(&["hostaddr"]))?;
+        let connect_timeout =
+            connect_timeout.unwrap_or(if hosts.len() > 1 { LISTED_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT });
         // As in libpq, `system` stands for the public authorities, which are always trusted.
         let ca = ca.filter(|ca| ca != "system").map(|ca| ("ssl-ca", ca));
         url.query_pairs_mut().clear().extend_pairs(parameters).extend_pairs(ca);

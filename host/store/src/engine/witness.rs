@@ -143,7 +143,8 @@ impl LiveWitness {
 }
 
 fn missing_commits() -> sqlx::Error {
-    errors::detected(Class::Unavailable, "it has gone back in time, and this host is rebuilding its state".to_owned())
+    let message = "the database has gone back in time, and this host is rebuilding its state";
+    errors::detected(Class::Unavailable, message.to_owned())
 }
 
 /// The part of a [`LiveWitness`] that one write connection advances.

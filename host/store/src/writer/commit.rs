@@ -24,7 +24,7 @@ use super::requests::RetryMode;
 use super::task::{Task, TaskDeps};
 use crate::LeaseClock;
 use crate::engine::connection::{CommitError, Connection};
-use crate::engine::errors::{is_conflict, is_request_error};
+use crate::engine::errors::{describe, is_conflict, is_request_error};
 use crate::error::StoreError;
 use crate::transaction::{Transaction, TxContext};
 
@@ -260,7 +260,7 @@ impl Task {
 async fn rollback(mut connection: Connection<'_>, error: sqlx::Error) -> AttemptError {
     match connection.rollback().await {
         Ok(()) => error.into(),
-        Err(_) => AttemptError::Store(StoreError::Unavailable(error.to_string())),
+        Err(_) => AttemptError::Store(StoreError::Unavailable(describe(&error))),
     }
 }
 
@@ -270,7 +270,7 @@ impl AttemptError {
         if is_conflict(&error) {
             AttemptError::Conflict(error)
         } else {
-            AttemptError::Store(StoreError::Unknown(error.to_string()))
+            AttemptError::Store(StoreError::Unknown(describe(&error)))
         }
     }
 
