@@ -197,6 +197,19 @@ mod tests {
         assert_eq!(error.to_string(), expected);
     }
 
+    // WRK-3
+    #[test]
+    fn warns_unless_the_limit_covers_the_overdraft() {
+        let config = config(&[]);
+        let budget = DescriptorBudget::with_limit(&config, Some(65_536));
+        let limits = ConnectionLimits::within(&config, budget.limit);
+        let channels = publish::channels_max(config.publish.in_flight_max, 0);
+        let peak = limits.required(&config) - reserved_channels(&config) + channels;
+        let warns = |limit: usize| DescriptorBudget { limit: Some(limit as u64), ..budget }.check(0).is_some();
+        assert!(warns(peak + config.publish.in_flight_max));
+        assert!(!warns(peak + config.publish.in_flight_max + 2 * limits.admin));
+    }
+
     // ADM-8
     #[test]
     fn intake_connections_fit_the_limit() {

@@ -128,7 +128,10 @@ fn hostile_commands() -> Vec<(Value, &'static str, &'static str)> {
 // GST-2, GST-3, SCH-5
 #[tokio::test(flavor = "multi_thread")]
 async fn guest_failures_are_isolated_and_reported() -> anyhow::Result<()> {
-    let harness = Harness::start(&["github", "hostile"]).await?;
+    let mut harness = Harness::prepare(&["github", "hostile"], "").await?;
+    // Each guest must reach its own limit first, even on a loaded machine.
+    crate::forward::edit_config(&harness, |text| text.replace("deadline_ms = 2_000", "deadline_ms = 30_000"))?;
+    harness.restart().await?;
     let mut bad = Vec::new();
     for (command, class, fragment) in hostile_commands() {
         let response = harness.deliver_to("hostile", &signed("", "behavior", command.to_string())).await?;

@@ -1,5 +1,7 @@
 //! Work that stalls without an error, and takeovers. The tests edit the database of a running host.
 
+use forebay_testkit::database::{self, Backend};
+use forebay_testkit::deployment::destination;
 use forebay_testkit::github::push_body;
 use forebay_testkit::http;
 use forebay_testkit::receiver::Reply;
@@ -10,6 +12,7 @@ use serde_json::{Value, json};
 use sqlx::{Connection as _, SqliteConnection};
 
 use crate::forward::edit_config;
+use crate::tenants::run;
 
 async fn execute(host: &Harness, sql: &'static str) -> anyhow::Result<()> {
     let path = host.deployment.host.data.join("forebay.sqlite");
@@ -65,6 +68,36 @@ async fn silent_stalls_are_reported() -> anyhow::Result<()> {
     host.admin().wait_for_metric(r#"forebay_overdue_seconds{stage="runs"}"#, 10.0).await?;
     assert!(log(&host)?.contains("reconnecting and reconciling"));
     Ok(())
+}
+
+// OBS-9
+#[tokio::test(flavor = "multi_thread")]
+async fn unrecorded_ticks_and_unreclaimed_leases_are_overdue() -> anyhow::Result<()> {
+    let mut host = Harness::prepare(&["github", "ledger"], "").await?;
+    let destinations = ["api", "ordered"].map(|name| destination(name, host.sink.address(), "")).concat();
+    edit_config(&host, |text| text.replace("[inbound]", "[inbound]\nworkers_per_pack = 0") + &destinations)?;
+    host.restart().await?;
+    host.deliver(&signed("abandoned", "push", push_body(1, 2_000))).await?;
+    // The counters still call the run ready.
+    execute(&host, "UPDATE work_item SET state = 3, sort_key = 1, lease_token = id WHERE pack = 'github'").await?;
+    let refuse = "CREATE TRIGGER refuse BEFORE UPDATE ON schedule_tick BEGIN SELECT RAISE(ABORT, 'refused'); END";
+    execute(&host, refuse).await?;
+    host.admin().wait_for_metric(r#"forebay_overdue_seconds{stage="leases"}"#, 2.0).await?;
+    host.admin().wait_for_metric(r#"forebay_overdue_seconds{stage="schedules"}"#, 2.0).await
+}
+
+// OBS-9
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_that_miss_a_commit_are_overdue() -> anyhow::Result<()> {
+    let url = Backend::Postgres.create_database();
+    let host = Harness::start_with(&[], &format!("[database]\nurl = '{url}'\n[store]\nshards = 1\n")).await?;
+    run(&host, "lane set sink paused")?;
+    // Only transactions that write see the version of the gates.
+    let hide = "DO $$ BEGIN ALTER TABLE mark RENAME TO all_marks; CREATE VIEW mark AS SELECT * FROM all_marks \
+                WHERE name <> 'gates' \
+                OR EXISTS (SELECT FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock'); END $$";
+    database::execute(&url, hide)?;
+    host.admin().wait_for_metric(r#"forebay_overdue_seconds{stage="reads"}"#, 2.0).await
 }
 
 // TL-12

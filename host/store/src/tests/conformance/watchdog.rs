@@ -46,6 +46,17 @@ async fn requeue_spares_a_message_that_has_changed() {
     }
 }
 
+// OBS-9
+#[apply(all_engines)]
+#[tokio::test]
+async fn run_is_found_although_its_counter_names_another_state() {
+    let fixture = start().await;
+    let (_, id) = fixture.deliver("a", None).await;
+    let drift = query!("UPDATE work_item_counter SET state = {processing}");
+    RawConnection::open(&fixture).await.connection().modify(drift).await.unwrap();
+    assert_eq!(queue_ends(&fixture).await, [(id, None)]);
+}
+
 // OBS-9, OBS-10
 #[apply(all_engines)]
 #[tokio::test]
