@@ -123,10 +123,14 @@ fn is_audited(operation: &Operation, caller: &Caller) -> bool {
 }
 
 /// Refuses a request whose entry would add to the usage of a tenant that is far over its quota (QUO-4). One that has
-/// only just reached it can still repair its destinations, rotate its secrets and cancel messages.
+/// only just reached it can still repair its destinations and rotate its secrets.
 pub(crate) fn check_quota(deps: &AdminDeps, operation: &Operation, caller: &Caller) -> Result<(), ApiError> {
-    let is_overrun = |tenant| deps.store.tenants().level(tenant) >= QuotaLevel::Overrun;
-    if is_audited(operation, caller) && caller.tenant.as_ref().is_some_and(is_overrun) {
+    // These stop whatever is filling the quota. Even they need a limit, because each request stores an entry.
+    let is_remedy =
+        matches!(operation.id, "revoke_token" | "cancel_message" | "cancel_messages" | "set_gate" | "skip_run");
+    let limit = if is_remedy { QuotaLevel::Runaway } else { QuotaLevel::Overrun };
+    let is_over = |tenant| deps.store.tenants().level(tenant) >= limit;
+    if is_audited(operation, caller) && caller.tenant.as_ref().is_some_and(is_over) {
         return Err(ApiError::QuotaExceeded);
     }
     Ok(())

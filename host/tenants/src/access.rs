@@ -7,6 +7,7 @@ use bytes::Bytes;
 use forebay_core::model::destination::Destination;
 use forebay_core::model::message::fold_header;
 use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::tenant::TenantState;
 use http::header::ACCEPT_ENCODING;
 use http::{HeaderMap, HeaderValue, Uri};
 use metrics::counter;
@@ -105,8 +106,11 @@ impl Tenants {
             return Err(Hold::unusable(format!("destination `{}` belongs to another tenant", destination.name)));
         }
         // Held reads would make their flows fail.
-        if traffic == Traffic::Messages && self.resources.tenants().is_held(tenant) {
-            return Err(Hold::unusable(format!("tenant `{tenant}` is suspended, disabled or being deleted")));
+        if traffic == Traffic::Messages
+            && let Some(state) = self.resources.tenants().get(tenant).map(|tenant| tenant.state)
+            && state != TenantState::Active
+        {
+            return Err(Hold::unusable(format!("tenant `{tenant}` is in the state `{state}`")));
         }
         let (policy, binding) = (&destination.access, self.resources.binding(tenant, &destination.name)?);
         let (url, bound_name, rate_limit) = match binding.as_deref() {

@@ -98,10 +98,7 @@ impl ResourceCache {
         for tenant in names {
             let level = tenants.quota(&tenant).level(usage.get(&tenant));
             if tenants.set_level(&tenant, level) {
-                match level {
-                    QuotaLevel::Ok => tracing::info!(%tenant, "the tenant is within its storage quota again"),
-                    _ => tracing::warn!(%tenant, %level, "the tenant is near its storage quota, or over it"),
-                }
+                log_level(&tenant, level);
             }
         }
         Ok(())
@@ -124,4 +121,15 @@ impl ResourceCache {
         }
         Ok(has_more)
     }
+}
+
+fn log_level(tenant: &TenantName, level: QuotaLevel) {
+    let message = match level {
+        QuotaLevel::Ok => return tracing::info!(%tenant, "the tenant is within its storage quota again"),
+        QuotaLevel::Near => "the tenant is near its storage quota",
+        QuotaLevel::Reached => "the tenant has reached its storage quota; new webhooks, sends and replays are refused",
+        QuotaLevel::Overrun => "the tenant stores twice its quota; input is refused, and its timers and schedules wait",
+        QuotaLevel::Runaway => "the tenant stores twenty times its quota; input is refused, and all of its runs wait",
+    };
+    tracing::warn!(%tenant, %level, "{message}");
 }

@@ -62,6 +62,9 @@ async fn suspended_tenant_cannot_store_more_than_its_quota() -> Result<()> {
         assert_eq!(send(key).await?.status, 202);
     }
     assert_overload(&send(4).await?, 429, "quota_exceeded");
+    let held = send(0).await?.json()?["items"][0]["messages"][0]["id"].take();
+    let why = host.admin().get(&format!("/api/v1/messages/{}?why=true", held.as_str().context("no ID")?)).await?;
+    assert_eq!(why["diagnosis"]["explanation"], "The tenant is suspended.");
     assert_overload(&script(&host, "acme", json!([])).await?, 503, "quota_exceeded");
     assert_eq!(send(0).await?.json()?["items"][0]["duplicate"], true);
     assert_eq!(script(&host, "demo", json!([])).await?.status, 202);
@@ -108,6 +111,22 @@ async fn timers_wait_while_a_tenant_is_far_over_its_quota() -> Result<()> {
     wait_for_held_run(&host).await?;
     run(&host, "tenant set acme --default-quota")?;
     assert_eq!(received(&host, 1).await?, ["/acme.hooks"]);
+    Ok(())
+}
+
+// QUO-4
+#[tokio::test(flavor = "multi_thread")]
+async fn tenant_far_over_its_quota_can_cancel_messages_and_revoke_tokens() -> Result<()> {
+    let (host, token) = start_with_tenant(Harness::prepare(&[], "").await?).await?;
+    let message = json!({"type": "x", "body": 1, "delay_ms": 3_600_000});
+    let sent = call(&host, &token, "POST messages", json!({"messages": vec![message; 3]})).await?.json()?;
+    let id = sent["items"][0]["messages"][0]["id"].as_str().context("no ID")?;
+    run(&host, "tenant set acme --quota-rows 1")?;
+    host.admin().wait_for_metric("forebay_tenant_quotas{level=\"overrun\"}", 1.0).await?;
+    for request in [&format!("POST messages/{id}/cancel"), "DELETE tokens/app"] {
+        let response = call(&host, &token, request, json!({})).await?;
+        assert!(response.status.is_success(), "{request}: {:?}", response.body);
+    }
     Ok(())
 }
 

@@ -7,8 +7,9 @@ use forebay_core::lanes::BlockReason;
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MessageEntry, MessageState, is_resolvable};
+use forebay_core::model::tenant::TenantState;
 use forebay_core::watchdog::CLOCK_TOLERANCE;
-use forebay_store::{MessageDetail, ShardId};
+use forebay_store::{MessageDetail, ShardId, UNSEQUENCED};
 
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
@@ -81,13 +82,18 @@ async fn diagnose_pending(deps: &AdminDeps, shard: ShardId, detail: &MessageDeta
     }
     let tenant = &entry.tenant;
     if let Ok(services) = deps.services()
-        && services.resources().tenants().is_held(tenant)
+        && let Some(state) = services.resources().tenants().get(tenant).map(|tenant| tenant.state)
+        && state != TenantState::Active
     {
-        return Ok(Diagnosis {
-            explanation: "The tenant is suspended, disabled or being deleted.".to_owned(),
-            advice: Some(format!("To resume it: forebay tenant set {tenant} --state active")),
-            ..diagnose_blocked(BlockReason::LanePaused, entry)
-        });
+        let (explanation, advice) = if state == TenantState::Deleting {
+            ("The tenant is being deleted, so the message will be erased.".to_owned(), None)
+        } else {
+            (
+                format!("The tenant is {state}."),
+                Some(format!("To resume it: forebay tenant set {tenant} --state active")),
+            )
+        };
+        return Ok(Diagnosis { reason: Some(BlockReason::LanePaused), explanation, advice });
     }
     if let Ok(services) = deps.services()
         && services.resources().tenants().holds_timers(tenant, &entry.destination)
@@ -139,7 +145,11 @@ async fn diagnose_pending(deps: &AdminDeps, shard: ShardId, detail: &MessageDeta
             ),
             advice: Some("Repeat the request on that host by passing its admin address with --admin.".to_owned()),
         },
-        None => diagnose_blocked(BlockReason::Recovering, entry),
+        None => Diagnosis {
+            reason: Some(BlockReason::Recovering),
+            explanation: "The shard has no owner.".to_owned(),
+            advice: Some("See forebay status shards".to_owned()),
+        },
     })
 }
 
@@ -240,8 +250,12 @@ fn diagnose_blocked(reason: BlockReason, entry: &MessageEntry) -> Diagnosis {
             "The clock is not trusted, so publishing is suspended to avoid early delivery.".to_owned(),
             "Check time synchronization on this machine and on the database server.".to_owned(),
         ),
+        BlockReason::Recovering if entry.seq == UNSEQUENCED => (
+            "The message is in the outbox, and the shard's owner has not moved it to the feed yet.".to_owned(),
+            "If this lasts, look for `failed to read shard feed` in this host's log.".to_owned(),
+        ),
         BlockReason::Recovering => (
-            "The shard has no owner, or its owner is still catching up.".to_owned(),
+            "The shard's owner is still catching up, or is renewing or handing over its lease.".to_owned(),
             "See forebay status shards".to_owned(),
         ),
         BlockReason::Capability => (
