@@ -10,6 +10,9 @@
 //!
 //! The columns of a batch are called `column1`, `column2` and so on. They cannot clash with those of a table, and
 //! SQLite streams a `VALUES` list only if it keeps these default names.
+//!
+//! A failed statement rolls back its whole transaction. `OR FAIL` tells SQLite so. It would otherwise copy each page that
+//! a batch changes, in order to undo that statement alone.
 
 use std::ops::Range;
 
@@ -174,12 +177,12 @@ impl Translator<'_> {
         let ["INSERT", "INTO", _, "(", columns @ .., ")", "VALUES"] = &self.tokens[..batch] else { return None };
         let parameter = |column: &&str| syntax::position(self.names, syntax::unquote(column));
         let row: Vec<_> = columns.iter().step_by(2).map(parameter).collect();
-        self.copy(0..batch - 1);
         if self.engine == Engine::Sqlite {
+            self.text("INSERT OR FAIL").copy(1..batch - 1);
             // Filter out the padding rows.
             self.text(" SELECT * FROM (").values(&row).text(") WHERE column1 IS NOT NULL");
         } else {
-            self.text(" ").values(&row);
+            self.copy(0..batch - 1).text(" ").values(&row);
         }
         self.copy(batch + 1..self.tokens.len());
         Some(())
@@ -200,7 +203,9 @@ impl Translator<'_> {
         let condition = batch + 2..self.tokens.len();
         self.joins_batch = true;
         match self.engine {
-            Engine::Sqlite => self.copy(0..batch).text(" (").batch().text(") AS batch WHERE").copy(condition),
+            Engine::Sqlite => {
+                self.text("UPDATE OR FAIL").copy(1..batch).text(" (").batch().text(") AS batch WHERE").copy(condition)
+            }
             Engine::MySql { .. } => {
                 self.text("UPDATE (").batch().text(") AS batch STRAIGHT_JOIN").copy(1..set);
                 self.text(" ON").copy(condition).copy(set..batch - 1)
@@ -446,12 +451,12 @@ mod tests {
     fn batched_insert() {
         let upsert = "INSERT INTO t (a, b) VALUES {batch} ON CONFLICT (a) DO UPDATE SET b = greatest(t.b, excluded.b)";
         expect![[r#"
-            INSERT INTO t (a, b) SELECT * FROM (VALUES ($a0, $b0), ($a1, $b1)) WHERE column1 IS NOT NULL ON CONFLICT (a) DO UPDATE SET b = max(t.b, excluded.b)
+            INSERT OR FAIL INTO t (a, b) SELECT * FROM (VALUES ($a0, $b0), ($a1, $b1)) WHERE column1 IS NOT NULL ON CONFLICT (a) DO UPDATE SET b = max(t.b, excluded.b)
             INSERT INTO t (a, b) VALUES ($a0, $b0), ($a1, $b1) ON DUPLICATE KEY UPDATE b = greatest(t.b, VALUES(b))
             INSERT INTO t (a, b) SELECT unnest($a[]) AS column1, unnest($b[]) AS column2 ON CONFLICT (a) DO UPDATE SET b = greatest(t.b, excluded.b)
         "#]].assert_eq(&rendered(upsert, &["b", "a"]));
         expect![[r#"
-            INSERT INTO t (a) SELECT * FROM (VALUES ($a0), ($a1)) WHERE column1 IS NOT NULL ON CONFLICT (a, b) DO NOTHING
+            INSERT OR FAIL INTO t (a) SELECT * FROM (VALUES ($a0), ($a1)) WHERE column1 IS NOT NULL ON CONFLICT (a, b) DO NOTHING
             INSERT INTO t (a) VALUES ($a0), ($a1) ON DUPLICATE KEY UPDATE a = a
             INSERT INTO t (a) SELECT unnest($a[]) AS column1 ON CONFLICT (a, b) DO NOTHING
         "#]].assert_eq(&rendered("INSERT INTO t (a) VALUES {batch} ON CONFLICT (a, b) DO NOTHING", &["a"]));
@@ -461,7 +466,7 @@ mod tests {
     fn batched_update() {
         let text = "UPDATE t {index:PRIMARY} SET b = :b FROM {batch} WHERE a = :a AND b < :b";
         expect![[r#"
-            UPDATE t SET b = batch.column2 FROM (VALUES ($a0, $b0), ($a1, $b1)) AS batch WHERE a = batch.column1 AND b < batch.column2
+            UPDATE OR FAIL t SET b = batch.column2 FROM (VALUES ($a0, $b0), ($a1, $b1)) AS batch WHERE a = batch.column1 AND b < batch.column2
             UPDATE (SELECT $a0 AS column1, $b0 AS column2 UNION ALL SELECT $a1, $b1) AS batch STRAIGHT_JOIN t FORCE INDEX (PRIMARY) ON a = batch.column1 AND b < batch.column2 SET b = batch.column2
             UPDATE t SET b = batch.column2 FROM (SELECT unnest($a[]) AS column1, unnest($b[]) AS column2) AS batch WHERE a = ANY (ARRAY[batch.column1]) AND ( a = batch.column1 AND b < batch.column2) IS TRUE
         "#]].assert_eq(&rendered(text, &["a", "b"]));

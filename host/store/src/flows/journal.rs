@@ -48,20 +48,13 @@ pub(crate) const HEADS: &str = "
     LEFT JOIN flow_input ON flow_input.work_item_id = work_item.id
     LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal";
 
-const SET_STEP: &str = "
+const INSERT_STEP: &str = "
     INSERT INTO step (work_item_id, number, retries, inherited, started_after, completion, request_digest, message_id,
         idempotency_key, destination, method, path, content_type, request_headers, request_body, report_uncertain,
         finished_at, outcome_bytes, error_kind, error, status, response_headers, response_body)
-    VALUES {batch}
-    ON CONFLICT (work_item_id, number) DO UPDATE
-    SET retries = excluded.retries, inherited = excluded.inherited, started_after = excluded.started_after,
-        completion = excluded.completion, request_digest = excluded.request_digest, message_id = excluded.message_id,
-        idempotency_key = excluded.idempotency_key, destination = excluded.destination, method = excluded.method,
-        path = excluded.path, content_type = excluded.content_type, request_headers = excluded.request_headers,
-        request_body = excluded.request_body, report_uncertain = excluded.report_uncertain,
-        finished_at = excluded.finished_at, outcome_bytes = excluded.outcome_bytes, error_kind = excluded.error_kind,
-        error = excluded.error, status = excluded.status, response_headers = excluded.response_headers,
-        response_body = excluded.response_body";
+    VALUES {batch}";
+
+const DELETE_STEP: &str = "DELETE FROM step WHERE work_item_id = :id AND number = :number";
 
 /// A position without an outcome would make every replay diverge, so the transaction fails instead.
 pub(crate) const SET_POSITION: &str = "
@@ -159,7 +152,10 @@ pub(super) fn write(
     let (mut steps, mut positions) = (Vec::new(), BTreeMap::new());
     for (id, update) in updates {
         tx.connection.buffer(update.truncate.map(|length| query!(TRUNCATE, id, length)));
-        steps.extend(update.steps.into_iter().map(|step| set_step(id, step)));
+        // Only a retry, or a step that takes the place of an inherited one, can have a row already.
+        let replacing = update.steps.iter().filter(|step| step.retries > 0 || update.truncate.is_some());
+        tx.connection.buffer(replacing.map(|step| query!(DELETE_STEP, id, number = step.number)));
+        steps.extend(update.steps.into_iter().map(|step| insert_step(id, step)));
         positions.extend(update.positions.into_iter().map(|(number, position)| ((id, number), position)));
     }
     tx.connection.buffer(inputs.into_iter().map(|(id, input)| insert_input(id, input)));
@@ -222,12 +218,12 @@ fn decode_head(row: &Row) -> Result<(WorkItemId, JournalHead), sqlx::Error> {
     Ok((row.get("id")?, JournalHead { input, readings, handled, steps: Vec::new() }))
 }
 
-fn set_step(work_item_id: WorkItemId, step: Step) -> Query {
+fn insert_step(work_item_id: WorkItemId, step: Step) -> Query {
     let request = step.request;
     let (outcome, finished_at) = step.finished.unzip();
     let outcome = outcome.map(OutcomeColumns::from).unwrap_or_default();
     query!(
-        SET_STEP,
+        INSERT_STEP,
         work_item_id,
         number = step.number,
         retries = step.retries,
