@@ -545,7 +545,7 @@ impl Shared {
     ) {
         let (residents, is_new) = (&self.deps.residents, row.item.journal_bytes == 0);
         let place = match self.expected_run_bytes.load(Ordering::Relaxed) {
-            bytes @ 1.. if is_new => residents.0.reserve(&row.item.tenant, bytes).await,
+            bytes @ 1.. if guard.is_none() => residents.0.reserve(&row.item.tenant, bytes).await,
             _ => None,
         };
         let started = self.monotonic();

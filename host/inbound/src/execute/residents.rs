@@ -7,7 +7,7 @@
 //!   that are resident therefore stay.
 //! - A run displaces one that has less than half as many steps. Replays thus get rarer as they get longer.
 //! - The tenant that holds the most gives way to those that hold less.
-//! - While a tenant's runs finish in quick succession, its new runs wait for their places instead of starting without.
+//! - While a tenant's resident runs make quick progress, its other runs wait for their places instead of starting without.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
@@ -29,9 +29,9 @@ const RUNS_MAX: u64 = 4_096;
 /// A run that has waited this long is evicted.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
-/// New runs wait for a place only if a resident run of their tenant has finished within this time.
-const TURNOVER_GAP_MAX: Duration = Duration::from_millis(250);
-/// A new run waits for a place for at most this long.
+/// Runs wait for a place only if a resident run of their tenant has advanced within this time.
+const PROGRESS_GAP_MAX: Duration = Duration::from_millis(250);
+/// A run waits for a place for at most this long.
 const PLACE_WAIT_MAX: Duration = Duration::from_secs(1);
 /// After such a wait was in vain, the tenant's runs do not wait for this long.
 const PLACE_WAIT_PAUSE: Duration = Duration::from_secs(10);
@@ -56,6 +56,11 @@ impl ResidencyOptions {
     /// Returns the maximum number of resident runs.
     pub fn runs_max(&self) -> u32 {
         u32::try_from(self.bytes_max / self.run_bytes_min()).expect("the number is at most `RUNS_MAX`")
+    }
+
+    /// Returns the part of the budget that is open to further runs. The rest lets the resident ones grow.
+    fn entry_bytes_max(&self) -> u64 {
+        self.bytes_max - self.bytes_max / 16 / RUN_BYTES_MIN * RUN_BYTES_MIN
     }
 
     fn run_bytes_min(&self) -> u64 {
@@ -103,7 +108,9 @@ struct Holding {
     /// Includes reserved places.
     bytes: u64,
     by_steps: BTreeSet<(u32, WorkItemId)>,
-    /// New runs may wait for a place during this range of monotonic time.
+    /// Makes the tenant's runs take their places in the order in which they asked.
+    turn: Arc<tokio::sync::Mutex<()>>,
+    /// Runs may wait for a place during this range of monotonic time.
     waits_from: Duration,
     waits_until: Duration,
 }
@@ -142,16 +149,18 @@ impl<R: Send + 'static> Cache<R> {
         self.state.lock().entries.get(&id).map(|entry| Arc::clone(&entry.resident))
     }
 
-    /// Reserves a place for a run that is about to start, and waits for one if that is likely to be brief.
+    /// Reserves a place for a guest that is about to start, and waits for one if that is likely to be brief.
     pub(super) async fn reserve(self: &Arc<Self>, tenant: &TenantName, bytes: u64) -> Option<Place<R>> {
         let bytes = bytes.max(self.options.run_bytes_min());
         let give_up_at = self.env.clock.monotonic() + PLACE_WAIT_MAX;
+        let turn = self.state.lock().holdings.get(tenant).map(|holding| Arc::clone(&holding.turn)).unwrap_or_default();
+        let _turn = turn.lock().await;
         loop {
             let freed = self.place_freed.notified();
             let (now, mut evicted) = (self.env.clock.monotonic(), Vec::new());
             let until = {
                 let mut state = self.state.lock();
-                if state.try_take(tenant, RunSize { bytes, steps: 0 }, self.options.bytes_max, &mut evicted) {
+                if state.try_take(tenant, RunSize { bytes, steps: 0 }, self.options.entry_bytes_max(), &mut evicted) {
                     return Some(Place { cache: Arc::clone(self), tenant: tenant.clone(), bytes });
                 }
                 let holding = state.holdings.get_mut(tenant)?;
@@ -193,11 +202,18 @@ impl<R: Send + 'static> Cache<R> {
             return false;
         }
         state.release(&resident.tenant, place.as_mut().map_or(0, |place| std::mem::take(&mut place.bytes)));
-        state.remove(resident);
-        let is_kept = state.try_take(&resident.tenant, size, self.options.bytes_max, &mut evicted);
+        let has_advanced = state.remove(resident);
+        let bytes_max =
+            if has_advanced || place.is_some() { self.options.bytes_max } else { self.options.entry_bytes_max() };
+        let is_kept = state.try_take(&resident.tenant, size, bytes_max, &mut evicted);
         if is_kept {
-            state.holdings.entry(resident.tenant.clone()).or_default().by_steps.insert((size.steps, resident.id));
-            let entry = Entry { resident: Arc::clone(resident), size, since: self.env.clock.monotonic() };
+            let (holding, now) =
+                (state.holdings.entry(resident.tenant.clone()).or_default(), self.env.clock.monotonic());
+            holding.by_steps.insert((size.steps, resident.id));
+            if has_advanced {
+                holding.waits_until = now + PROGRESS_GAP_MAX;
+            }
+            let entry = Entry { resident: Arc::clone(resident), size, since: now };
             state.entries.insert(resident.id, entry);
             if !std::mem::replace(&mut state.is_sweeping, true) {
                 env::spawn("resident sweep", Self::sweep(Arc::downgrade(self)));
@@ -222,21 +238,24 @@ impl<R: Send + 'static> Cache<R> {
         loop {
             env::sleep(SWEEP_INTERVAL).await;
             let Some(cache) = cache.upgrade() else { return };
-            let now = cache.env.clock.monotonic();
-            let idle: Vec<_> = {
-                let mut state = cache.state.lock();
-                state.is_sweeping = !state.entries.is_empty();
-                if !state.is_sweeping {
-                    return;
-                }
-                let idle = state.entries.values().filter(|entry| now >= entry.since + IDLE_MAX);
-                idle.map(|entry| Arc::clone(&entry.resident)).collect()
-            };
-            for resident in idle {
-                if let Ok(mut run) = Arc::clone(&resident.run).try_lock_owned() {
-                    *run = None;
-                    drop(ResidentGuard { resident, run });
-                }
+            cache.evict_idle();
+            let mut state = cache.state.lock();
+            state.is_sweeping = !state.entries.is_empty();
+            if !state.is_sweeping {
+                return;
+            }
+        }
+    }
+
+    fn evict_idle(&self) {
+        let (now, state) = (self.env.clock.monotonic(), self.state.lock());
+        let idle = state.entries.values().filter(|entry| now >= entry.since + IDLE_MAX);
+        let idle: Vec<_> = idle.map(|entry| Arc::clone(&entry.resident)).collect();
+        drop(state);
+        for resident in idle {
+            if let Ok(mut run) = Arc::clone(&resident.run).try_lock_owned() {
+                *run = None;
+                drop(ResidentGuard { resident, run });
             }
         }
     }
@@ -340,7 +359,7 @@ impl<R> Drop for ResidentGuard<R> {
         let (mut state, tenant) = (cache.state.lock(), &self.resident.tenant);
         if state.remove(&self.resident) {
             if let Some(holding) = state.holdings.get_mut(tenant) {
-                holding.waits_until = cache.env.clock.monotonic() + TURNOVER_GAP_MAX;
+                holding.waits_until = cache.env.clock.monotonic() + PROGRESS_GAP_MAX;
             }
             cache.conclude_change(&mut state, tenant);
             cache.place_freed.notify_one();

@@ -1,5 +1,7 @@
 use std::pin::pin;
 
+use forebay_core::model::time::Timestamp;
+use forebay_platform::env::ManualClock;
 use futures_util::FutureExt;
 
 use super::*;
@@ -7,7 +9,13 @@ use super::*;
 const UNIT: u64 = RUN_BYTES_MIN;
 
 fn cache(runs: u64) -> Arc<Cache<()>> {
-    Cache::new(ResidencyOptions { bytes_max: runs * UNIT, replay_percent: 0 }, Env::system())
+    cache_with_clock(runs).0
+}
+
+fn cache_with_clock(runs: u64) -> (Arc<Cache<()>>, Arc<ManualClock>) {
+    let clock = Arc::new(ManualClock::at(Timestamp::from_millis(0)));
+    let env = Env { clock: Arc::<ManualClock>::clone(&clock), ..Env::system() };
+    (Cache::new(ResidencyOptions { bytes_max: runs * UNIT, replay_percent: 0 }, env), clock)
 }
 
 fn id(run: u8) -> WorkItemId {
@@ -87,8 +95,8 @@ async fn executing_run_is_not_evicted() {
 }
 
 // STP-11
-#[tokio::test(start_paused = true)]
-async fn new_run_waits_only_while_residents_finish() {
+#[tokio::test]
+async fn runs_wait_in_order_and_only_while_residents_advance() {
     let (cache, acme) = (cache(2), tenant("acme"));
     suspend(&cache, "acme", 0, 1).await;
     suspend(&cache, "acme", 1, 1).await;
@@ -99,6 +107,7 @@ async fn new_run_waits_only_while_residents_finish() {
     let mut second = pin!(cache.reserve(&acme, UNIT));
     assert!(second.as_mut().now_or_never().is_none());
     finish(&cache, 1).await;
+    assert!(cache.reserve(&acme, UNIT).now_or_never().is_none());
     let second = second.await.unwrap();
 
     drop((first, second));
@@ -106,14 +115,15 @@ async fn new_run_waits_only_while_residents_finish() {
 }
 
 // STP-11
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn run_that_waits_long_is_evicted() {
-    let cache = cache(1);
-    suspend(&cache, "acme", 0, 1).await;
-    env::sleep(IDLE_MAX / 2).await;
-    assert_eq!(residents(&cache), [0]);
-    env::sleep(IDLE_MAX).await;
-    assert!(residents(&cache).is_empty());
+    let (cache, clock) = cache_with_clock(2);
+    for run in [0, 1] {
+        suspend(&cache, "acme", run, 1).await;
+        clock.advance(IDLE_MAX / 2);
+    }
+    cache.evict_idle();
+    assert_eq!(residents(&cache), [1]);
 }
 
 // STP-13
