@@ -253,14 +253,16 @@ impl Connection<'_> {
 /// Executes `commands` as a few scripts.
 ///
 /// The driver caches a script by its whole text. Batched statements therefore go one per script: their combinations of
-/// sizes would rarely repeat, and preparing one costs more than executing it.
+/// sizes would rarely repeat, and preparing one costs more than executing it. The exception is a request whose batches
+/// all have one row. It comes from an idle host, where each trip to the driver's thread adds to a step's latency.
 async fn run_sqlite(
     connection: &mut SqliteConnection,
     mut commands: Vec<Command<'_>>,
 ) -> Result<Vec<Output>, CommitError> {
     let mut outputs = Vec::with_capacity(commands.len());
+    let is_single = commands.iter().all(|command| !matches!(command, Command::Query { query, .. } if query.rows() > 1));
     let joins = |pair: &[Command<'_>]| {
-        matches!(pair, [Command::Begin, _] | [_, Command::Commit]) || !pair.iter().any(Command::is_batched)
+        is_single || matches!(pair, [Command::Begin, _] | [_, Command::Commit]) || !pair.iter().any(Command::is_batched)
     };
     while outputs.len() < commands.len() {
         let rest = &mut commands[outputs.len()..];
