@@ -20,7 +20,7 @@ use forebay_inbound::execute::{ExecuteOptions, ExecutorDeps, Flow, Generations, 
 use forebay_inbound::service::WorkItemService;
 use forebay_platform::env::{self, Env};
 use forebay_supervisor::Pool;
-use forebay_wasm::{FlowOutput, Invocation, RunOutcome};
+use forebay_wasm::{FlowOutput, Invocation, RunOutcome, Segment};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use serde::Serialize;
@@ -148,16 +148,11 @@ impl Flow for BusyFlow {
         ready(Ok(Vec::new())).boxed()
     }
 
-    fn run<'a>(
-        &'a self,
-        _: Invocation<'a>,
-        _: &'a [Reading],
-        _: Instant,
-    ) -> BoxFuture<'a, Result<RunOutcome, Failure>> {
+    fn run<'a>(&'a self, _: Invocation<'a>, _: &'a [Reading], _: Instant) -> BoxFuture<'a, Segment> {
         let end = self.env.clock.monotonic() + self.duration;
         while self.env.clock.monotonic() < end {
             std::hint::spin_loop();
         }
-        ready(Ok(RunOutcome::Completed(FlowOutput::EMPTY))).boxed()
+        ready(Ok(RunOutcome::Completed(FlowOutput::EMPTY)).into()).boxed()
     }
 }

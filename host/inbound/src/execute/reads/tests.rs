@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use forebay_api::{Run, hex};
 use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::journal::Completion;
 use forebay_core::model::pack::{FailedHeadPolicy, GuestLimits, Manifest, Reader};
 use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead};
 use forebay_core::model::step::StepRequest;
@@ -16,7 +17,9 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 use forebay_platform::env::deadline;
 use forebay_store::testing::pack;
-use forebay_wasm::{DecodedRecords, FlowOutput, Invocation, ReadRequest, ReadResponse, RunOutcome};
+use forebay_wasm::{
+    DecodedRecords, FlowOutput, Instance, Invocation, ReadRequest, ReadResponse, RunOutcome, Segment, SegmentEnd,
+};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::header::{HeaderMap, HeaderValue, RETRY_AFTER};
@@ -125,16 +128,17 @@ impl Flow for ReadingFlow {
         .boxed()
     }
 
-    fn run<'a>(
-        &'a self,
-        invocation: Invocation<'a>,
-        readings: &'a [Reading],
-        _: Instant,
-    ) -> BoxFuture<'a, Result<RunOutcome, Failure>> {
+    fn run<'a>(&'a self, invocation: Invocation<'a>, readings: &'a [Reading], _: Instant) -> BoxFuture<'a, Segment> {
         if invocation.event.body == "ignore" {
-            return async { Ok(RunOutcome::Ignored { reason: "of no interest".to_owned() }) }.boxed();
+            return async { Ok(RunOutcome::Ignored { reason: "of no interest".to_owned() }).into() }.boxed();
         }
-        if invocation.event.body == "step" && invocation.journal.is_empty() {
+        let format_reading = |reading: &Reading| match &reading.value {
+            Some(value) => format!("{}={}", reading.key, String::from_utf8_lossy(value)),
+            None => format!("{} not found", reading.key),
+        };
+        let note = readings.iter().map(format_reading).collect::<Vec<_>>().join(", ");
+        let outcome = RunOutcome::Completed(FlowOutput { note: Some(note), ..FlowOutput::EMPTY });
+        if invocation.event.body == "step" {
             let step = StepRequest {
                 destination: "sink".parse().unwrap(),
                 method: Method::GET,
@@ -144,14 +148,25 @@ impl Flow for ReadingFlow {
                 body: Bytes::new(),
                 report_uncertain: false,
             };
-            return async { Ok(RunOutcome::Suspended { first: 0, steps: vec![step] }) }.boxed();
+            let end = SegmentEnd::Awaits(Box::new(EndsWith(outcome)));
+            return async { Segment { started: vec![step], end, fuel: 0 } }.boxed();
         }
-        let format_reading = |reading: &Reading| match &reading.value {
-            Some(value) => format!("{}={}", reading.key, String::from_utf8_lossy(value)),
-            None => format!("{} not found", reading.key),
-        };
-        let note = readings.iter().map(format_reading).collect::<Vec<_>>().join(", ");
-        async move { Ok(RunOutcome::Completed(FlowOutput { note: Some(note), ..FlowOutput::EMPTY })) }.boxed()
+        async move { Ok(outcome).into() }.boxed()
+    }
+}
+
+/// A guest that ends after its first completion.
+struct EndsWith(RunOutcome);
+
+impl Instance for EndsWith {
+    fn resume(self: Box<Self>, _: Completion, _: bool, _: Instant) -> BoxFuture<'static, Segment> {
+        async move { Ok(self.0).into() }.boxed()
+    }
+
+    fn park(&mut self) {}
+
+    fn memory_bytes(&self) -> u64 {
+        0
     }
 }
 

@@ -164,7 +164,8 @@ async fn continuation_applies_only_with_all_of_its_outcomes() {
     let mut run = Resident::waiting(&fixture, 2).await;
     let finish = run.suspension(&fixture, &[1, 0], 1);
     let (_, other) = fixture.deliver("other", None).await;
-    let faults: [&dyn Fn(&mut Finish, &mut Continuation); 6] = [
+    type Fault<'a> = &'a dyn Fn(&mut Finish, &mut Continuation);
+    let faults: [Fault<'_>; 6] = [
         &|_, continuation| continuation.outcomes.clear(),
         &|_, continuation| continuation.outcomes[1].0.epoch += 1,
         &|_, continuation| continuation.outcomes[1].1.attempt += 1,
