@@ -45,7 +45,8 @@ const END_STALLED: &str = "
     SELECT pid FROM (
         SELECT pid FROM pg_stat_activity
         WHERE datname = current_database() AND usename = session_user
-            AND application_name IN (:application, 'forebay') AND state = 'active' AND wait_event = 'ClientRead'
+            AND (application_name = :application OR application_name LIKE 'forebay%')
+            AND state = 'active' AND wait_event = 'ClientRead'
             AND state_change < clock_timestamp() - make_interval(secs => :seconds)
         OFFSET 0) AS stalled
     WHERE pg_terminate_backend(pid)";
@@ -86,6 +87,7 @@ impl Monitor {
         }
         let mut check_at = env::deadline(Duration::ZERO);
         let mut notify_at = check_at;
+        let mut has_warned = false;
         loop {
             if env::has_passed(check_at) {
                 if listens {
@@ -95,7 +97,12 @@ impl Monitor {
                         connection.query(query!(NOTIFY, payload = "")).await?;
                     }
                 }
-                self.check(&mut connection, &application).await?;
+                // A role may lack the privileges for this. If the connection has failed, the next statement shows it.
+                if let Err(error) = self.check(&mut connection, &application).await
+                    && !std::mem::replace(&mut has_warned, true)
+                {
+                    tracing::warn!(%error, "failed to check the database for stalled sessions and old snapshots");
+                }
                 check_at = env::deadline(CHECK_INTERVAL);
             }
             if env::has_passed(notify_at)
