@@ -30,7 +30,7 @@ use super::span;
 
 /// How long outcomes are held back while their run commits something else.
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(250);
-/// How long they are held back while the guest runs. It runs without a slot, so this also bounds that.
+/// How long they are held back while the guest runs. A slower guest goes on, and its run is claimed meanwhile.
 const GUEST_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// The runs that a host keeps in memory while they wait for steps. Clones share state.

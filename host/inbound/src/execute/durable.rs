@@ -8,7 +8,7 @@ use std::sync::Arc;
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::{FlowChanges, SourceId, SourceState};
-use forebay_core::model::journal::{Cursor, JournalUpdate, Origin, RecordedInput, StepContext};
+use forebay_core::model::journal::{Cursor, JournalUpdate, Origin, PAGE_STEPS, RecordedInput, StepContext};
 use forebay_core::model::pack::{GuestLimits, Manifest};
 use forebay_core::model::reading::{Reading, RecordedReads, RunRecord};
 use forebay_core::model::time::Timestamp;
@@ -129,14 +129,18 @@ impl Execution {
             Some(Ok(outcome)) => self.complete(outcome, event, context),
             Some(Err(failure)) => Err(failure),
         };
-        match result {
-            // Otherwise the next event of its source could overtake those steps, and a replay would repeat them.
-            Err(failure) if failure.class != FailureClass::NotRun && self.run.cursor.has_outstanding() => {
-                let (messages, changes) = (Vec::new(), FlowChanges::default());
-                Ok(ExecutionOutcome::Suspended { messages, reads: RecordedReads::NONE, changes })
-            }
-            result => result,
+        if !result.as_ref().is_err_and(|failure| failure.class != FailureClass::NotRun) {
+            return result;
         }
+        // A failure waits for the outstanding steps. Otherwise the next event of its source could overtake them, and a
+        // replay would repeat them. One that ends a replay early has not come across all of them.
+        let (cursor, is_recorded) = (&self.run.cursor, self.unrecorded.is_none());
+        let (has_outstanding, unseen) = (cursor.has_outstanding(), cursor.started());
+        if has_outstanding || (is_recorded && has_unfinished(journal, unseen).await?) {
+            let (messages, changes) = (Vec::new(), FlowChanges::default());
+            return Ok(ExecutionOutcome::Suspended { messages, reads: RecordedReads::NONE, changes });
+        }
+        result
     }
 
     /// Returns `true` if the guest can go on from where it is.
@@ -198,6 +202,18 @@ impl Execution {
             "the flow requested a step after reaching its maximum age of {seconds} s: raise `limits.flow_age_seconds`"
         );
         Err(Failure::new(FailureClass::FlowLimit, message))
+    }
+}
+
+/// Returns `true` if a stored step from number `start` on has no outcome.
+async fn has_unfinished(journal: &dyn JournalSource, mut start: u32) -> Result<bool, Failure> {
+    loop {
+        let page = journal.page(start).await?;
+        let has_unfinished = page.iter().any(|entry| entry.finished.is_none());
+        if has_unfinished || page.len() < PAGE_STEPS as usize {
+            return Ok(has_unfinished);
+        }
+        start += PAGE_STEPS;
     }
 }
 

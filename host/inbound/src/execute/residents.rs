@@ -305,7 +305,8 @@ impl<R> State<R> {
         let own = self.holdings.get(tenant);
         let wanted = own.map_or(0, |holding| holding.bytes) + size.bytes;
         let largest = self.holdings.values().max_by_key(|holding| holding.bytes);
-        [largest, own].into_iter().flatten().find_map(|holding| {
+        // A long run does not take from a tenant that would be entitled to take the memory back.
+        [largest.filter(|holding| holding.bytes >= wanted), own].into_iter().flatten().find_map(|holding| {
             let gives_way = |(steps, _): &&(u32, WorkItemId)| holding.bytes > wanted || *steps < size.steps / 2;
             holding.by_steps.iter().take_while(gives_way).find_map(|(_, id)| {
                 let resident = &self.entries[id].resident;

@@ -332,7 +332,7 @@ impl Cursor {
     ///
     /// Returns `false` if the guest has seen something that contradicts it. The cursor is then unusable.
     pub fn refresh(&mut self, unsettled: Vec<StepEntry>, page: Vec<StepEntry>) -> bool {
-        if unsettled.len() != self.recent.len() + self.open.len() || !(page.is_empty() || self.unsent.is_empty()) {
+        if unsettled.len() != self.recent.len() + self.open.len() {
             return false;
         }
         let mut entries: BTreeMap<u32, StepEntry> = unsettled.into_iter().map(|entry| (entry.number, entry)).collect();
@@ -352,7 +352,19 @@ impl Cursor {
         }
         self.ahead.clear();
         self.add_page(page);
-        true
+        // Another execution may have stored the steps that this one has started in the meantime.
+        let count = self.unsent.len().min(self.ahead.len());
+        let pairs: Vec<_> = self.unsent.drain(..count).zip(self.ahead.drain(..count)).collect();
+        for (Unsent { request, .. }, entry) in pairs {
+            if entry.request_digest != request.digest()
+                || entry.position.is_some_and(|position| position < self.received)
+            {
+                return false;
+            }
+            self.unsent_bytes -= request_bytes(&request);
+            self.insert(entry);
+        }
+        self.unsent.is_empty() || !self.has_more
     }
 
     /// Returns `true` if the flow may have this step sent again, because no other step depends on its outcome.

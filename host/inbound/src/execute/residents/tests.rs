@@ -83,6 +83,16 @@ async fn tenant_with_the_most_gives_way() {
     assert_eq!(residents(&cache), [2, 3, 10, 11]);
 }
 
+// STP-11, SHR-5
+#[tokio::test]
+async fn long_run_takes_no_more_than_its_tenants_share() {
+    let cache = cache(2);
+    suspend(&cache, "quiet", 0, 1).await;
+    let guard = cache.new_entry(id(1), tenant("busy"), Arc::new(drop));
+    assert!(!cache.keep(&guard, RunSize { bytes: 2 * UNIT, steps: 1_000 }, None));
+    assert_eq!(residents(&cache), [0]);
+}
+
 // STP-11
 #[tokio::test]
 async fn executing_run_is_not_evicted() {

@@ -235,6 +235,36 @@ async fn failure_waits_for_outstanding_steps() {
     assert_eq!(env.progress().await, (WorkState::Dead, paths(&["/first", "/first"]), 1));
 }
 
+// STP-12
+#[tokio::test]
+async fn failed_replay_waits_for_steps_that_it_has_not_reached() {
+    let env = TestEnv::new("2").await;
+    let (a, b) = (env.host(), env.host());
+    env.claim(&a).await;
+    assert!(env.respond(&a, 0, "a").await);
+    assert!(!env.respond(&b, 1, "b").await);
+    env.harness.raw_connection().await.execute("UPDATE step SET request_digest = zeroblob(32) WHERE number = 0").await;
+    env.claim(&b).await;
+    assert_eq!(env.progress().await.0, WorkState::Waiting);
+    assert!(!env.respond(&b, 2, "c").await);
+    env.claim(&b).await;
+    assert_eq!(env.progress().await.0, WorkState::Dead);
+}
+
+// STP-11, STP-13
+#[tokio::test]
+async fn guest_that_ran_ahead_adopts_the_step_that_another_host_stored() {
+    let env = TestEnv::new("1").await;
+    let (a, b) = (env.host(), env.host());
+    env.claim(&a).await;
+    assert!(!env.respond(&a, 0, "slow").await);
+    env.probe.latch.add_permits(2);
+    env.claim(&b).await;
+    assert!(!env.respond(&a, 1, "x").await);
+    env.claim(&a).await;
+    assert_eq!(env.progress().await, (WorkState::Waiting, paths(&["/first", "/after-slow", "/after-x"]), 2));
+}
+
 // STP-10, PRS-1
 #[tokio::test]
 async fn limiter_stops_continuations() {
