@@ -79,7 +79,7 @@ pub enum Next {
     Failed(Failure),
 }
 
-/// See the [module documentation](self).
+/// An execution's place in its journal. It decides what the guest receives, and what has to be stored.
 #[derive(Debug)]
 pub struct Cursor {
     origin: Origin,
