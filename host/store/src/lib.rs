@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - A write method resolves only after its commit is durable (on SQLite, after the WAL is synced), or with an error
-//!   that tells the caller whether to retry.
+//!   that tells the caller whether to retry. Only a claim on SQLite resolves earlier, because losing it loses nothing.
 //! - Every transition of a leased row checks the lease token and epoch in its predicate. A caller that has lost its
 //!   lease changes nothing, and the result reports the loss.
 //! - The current time is always passed in as `now`.

@@ -9,6 +9,7 @@ use sqlx::sqlite::{SqliteArguments, SqliteConnection, SqliteQueryResult};
 use sqlx::{AssertSqlSafe, Executor as _};
 
 use super::dialect::Engine;
+use super::inline::InlineConnection;
 pub(crate) use super::request::CommitError;
 use super::request::{Command, Output, Response};
 use super::row::{FromRow, Row, Rows};
@@ -41,6 +42,7 @@ pub(crate) struct Connection<'c> {
 
 enum Target<'c> {
     Sqlite(&'c mut SqliteConnection),
+    Inline(&'c mut InlineConnection),
     Server(&'c mut Session),
 }
 
@@ -48,6 +50,11 @@ impl<'c> Connection<'c> {
     /// Wraps an SQLite connection.
     pub(crate) fn sqlite(connection: &'c mut SqliteConnection) -> Self {
         Self::new(Target::Sqlite(connection))
+    }
+
+    /// Wraps the connection of SQLite's writer.
+    pub(crate) fn inline(connection: &'c mut InlineConnection) -> Self {
+        Self::new(Target::Inline(connection))
     }
 
     pub(super) fn server(session: &'c mut Session) -> Self {
@@ -72,7 +79,7 @@ impl Connection<'_> {
     /// Returns the engine behind this connection.
     pub(crate) fn engine(&self) -> Engine {
         match &self.target {
-            Target::Sqlite(_) => Engine::Sqlite,
+            Target::Sqlite(_) | Target::Inline(_) => Engine::Sqlite,
             Target::Server(session) => session.engine(),
         }
     }
@@ -86,6 +93,7 @@ impl Connection<'_> {
         assert!(self.buffered.is_empty(), "cannot reborrow a connection with buffered writes");
         match &mut self.target {
             Target::Sqlite(connection) => Connection::sqlite(connection),
+            Target::Inline(connection) => Connection::inline(connection),
             Target::Server(session) => Connection::server(session),
         }
     }
@@ -93,7 +101,7 @@ impl Connection<'_> {
     /// Begins a transaction with the next request.
     pub(crate) fn begin(&mut self) {
         match &mut self.target {
-            Target::Sqlite(_) => {
+            Target::Sqlite(_) | Target::Inline(_) => {
                 self.buffered.insert(0, Command::Begin);
                 self.time_query = self.time_query.map(|position| position + 1);
             }
@@ -112,8 +120,8 @@ impl Connection<'_> {
         self.time_query = None;
         self.appended = None;
         match &mut self.target {
-            Target::Sqlite(_) if matches!(unsent.first(), Some(Command::Begin)) => Ok(()),
-            Target::Sqlite(_) => self.execute_raw("ROLLBACK").await,
+            Target::Sqlite(_) | Target::Inline(_) if matches!(unsent.first(), Some(Command::Begin)) => Ok(()),
+            Target::Sqlite(_) | Target::Inline(_) => self.execute_raw("ROLLBACK").await,
             Target::Server(session) => session.rollback().await,
         }
     }
@@ -210,6 +218,7 @@ impl Connection<'_> {
         self.flush().await?;
         match &mut self.target {
             Target::Sqlite(connection) => connection.execute(sqlx::raw_sql(sql)).await.map(drop),
+            Target::Inline(connection) => connection.execute_raw(sql),
             Target::Server(session) => session.execute_raw(sql.to_owned()).await,
         }
     }
@@ -217,7 +226,7 @@ impl Connection<'_> {
     /// On a cluster, renews the lease of the writer node, for callers that manage transactions by themselves.
     pub(super) async fn claim_writer_node(&mut self) -> Result<(), sqlx::Error> {
         match &mut self.target {
-            Target::Sqlite(_) => Ok(()),
+            Target::Sqlite(_) | Target::Inline(_) => Ok(()),
             Target::Server(session) => session.claim_writer_node().await,
         }
     }
@@ -236,6 +245,7 @@ impl Connection<'_> {
             self.sent.extend(all.iter().map(|command| command.text().to_owned()));
             let mut outputs = match &mut self.target {
                 Target::Sqlite(connection) => run_sqlite(connection, all).await?,
+                Target::Inline(connection) => connection.run(&all)?,
                 Target::Server(session) => session.run(all).await?,
             };
             if let Some(row) = clock.and_then(|index| outputs[index].rows.first()) {
@@ -253,16 +263,14 @@ impl Connection<'_> {
 /// Executes `commands` as a few scripts.
 ///
 /// The driver caches a script by its whole text. Batched statements therefore go one per script: their combinations of
-/// sizes would rarely repeat, and preparing one costs more than executing it. The exception is a request whose batches
-/// all have one row. It comes from an idle host, where each trip to the driver's thread adds to a step's latency.
+/// sizes would rarely repeat, and preparing one costs more than executing it.
 async fn run_sqlite(
     connection: &mut SqliteConnection,
     mut commands: Vec<Command<'_>>,
 ) -> Result<Vec<Output>, CommitError> {
     let mut outputs = Vec::with_capacity(commands.len());
-    let is_single = commands.iter().all(|command| !matches!(command, Command::Query { query, .. } if query.rows() > 1));
     let joins = |pair: &[Command<'_>]| {
-        is_single || matches!(pair, [Command::Begin, _] | [_, Command::Commit]) || !pair.iter().any(Command::is_batched)
+        matches!(pair, [Command::Begin, _] | [_, Command::Commit]) || !pair.iter().any(Command::is_batched)
     };
     while outputs.len() < commands.len() {
         let rest = &mut commands[outputs.len()..];

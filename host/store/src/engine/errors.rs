@@ -65,14 +65,12 @@ fn postgres_class(state: &str) -> (Class, &'static str) {
     }
 }
 
-fn sqlite_class(error: &dyn DatabaseError) -> Class {
+fn sqlite_class(code: Option<i32>, message: &str) -> Class {
     // The low byte of an extended result code is the primary code.
-    match error.code().and_then(|code| code.parse::<u32>().ok()).map(|code| code & 0xff) {
+    match code.map(|code| code & 0xff) {
         // Too big, constraint violation, type mismatch.
         Some(18..=20) => Class::Unstorable,
-        _ if ["no such table: ", "no such column: "].iter().any(|text| error.message().contains(text)) => {
-            Class::MissingObject
-        }
+        _ if ["no such table: ", "no such column: "].iter().any(|text| message.contains(text)) => Class::MissingObject,
         _ => Class::Other,
     }
 }
@@ -84,7 +82,7 @@ fn classify(error: &dyn DatabaseError) -> (Class, &'static str) {
     } else if let Some(error) = error.try_downcast_ref::<MySqlDatabaseError>() {
         mysql_class(error.number())
     } else {
-        (sqlite_class(error), "")
+        (sqlite_class(error.code().and_then(|code| code.parse().ok()), error.message()), "")
     }
 }
 
@@ -149,6 +147,12 @@ pub(super) fn redact(error: sqlx::Error, statement: &str) -> sqlx::Error {
 pub(super) fn from_postgres(state: String, message: String, ends_connection: bool) -> sqlx::Error {
     let (class, replacement) = if ends_connection { (Class::Disconnected, "") } else { postgres_class(&state) };
     Classified { class, code: Some(state), message, replacement }.into()
+}
+
+/// Creates an error from SQLite's extended result code and message, worded as sqlx words it.
+pub(super) fn from_sqlite(code: i32, message: &str) -> sqlx::Error {
+    let (class, message) = (sqlite_class(Some(code), message), format!("(code: {code}) {message}"));
+    Classified { class, code: Some(code.to_string()), message, replacement: "" }.into()
 }
 
 /// Creates an error that the store detected itself.

@@ -74,7 +74,7 @@ impl Command<'_> {
         matches!(self, Self::Query { query, .. } if query.is_batched())
     }
 
-    fn expected_rows(&self) -> Option<usize> {
+    pub(super) fn expected_rows(&self) -> Option<usize> {
         match self {
             Self::Query { expected_rows, .. } => *expected_rows,
             Self::Begin | Self::Commit | Self::Setup(_) | Self::Guard(_) => None,
@@ -141,17 +141,21 @@ impl Command<'_> {
         let in_check = completed == usize::from(self.has_separate_check(engine));
         let provoked = in_check && errors::code(&error).as_deref() == Some(engine.select("1", "1690", "22P02"));
         match self.expected_rows().filter(|_| provoked) {
-            Some(rows) => {
-                let message = format!("concurrent modification: expected {rows} rows in `{:.120}`", self.text());
-                match engine {
-                    // There is no other writer, so a retry would fail again.
-                    Engine::Sqlite => sqlx::Error::AnyDriverError(message.into()),
-                    Engine::MySql { .. } | Engine::Postgres => errors::detected(Class::Conflict, message),
-                }
-            }
+            Some(rows) if engine == Engine::Sqlite => self.row_count_error(rows),
+            Some(rows) => errors::detected(Class::Conflict, self.describe_mismatch(rows)),
             None if engine == Engine::Sqlite => error,
             None => errors::redact(error, self.text()),
         }
+    }
+
+    /// Returns SQLite's error for a statement that did not match `rows` rows. It has no other writer, so this is not a
+    /// conflict: a retry would fail again.
+    pub(super) fn row_count_error(&self, rows: usize) -> sqlx::Error {
+        sqlx::Error::AnyDriverError(self.describe_mismatch(rows).into())
+    }
+
+    fn describe_mismatch(&self, rows: usize) -> String {
+        format!("concurrent modification: expected {rows} rows in `{:.120}`", self.text())
     }
 }
 

@@ -20,7 +20,9 @@ use sqlx::sqlite::SqliteRow;
 use sqlx::{Column as _, ColumnIndex, Decode, Row as _, Sqlite, Type};
 
 use super::headers;
+use super::inline::InlineRow;
 use super::postgres::{self, Datum, PostgresRow};
+use super::values::Value;
 
 /// A stored value that Forebay never writes, which indicates corruption or a manual edit.
 #[derive(Debug, thiserror::Error)]
@@ -38,6 +40,8 @@ pub(crate) fn corrupt(kind: &'static str, found: impl ToString) -> sqlx::Error {
 pub(crate) enum Row {
     /// An SQLite row.
     Sqlite(SqliteRow),
+    /// A row of SQLite's writer.
+    Inline(InlineRow),
     /// A MySQL row.
     MySql(MySqlRow),
     /// A PostgreSQL row.
@@ -49,6 +53,7 @@ impl Row {
     pub(crate) fn get<T: Column>(&self, name: &str) -> Result<T, sqlx::Error> {
         self.at(match self {
             Row::Sqlite(row) => column_index(row, name),
+            Row::Inline(row) => row.column_index(name),
             Row::MySql(row) => column_index(row, name),
             Row::Postgres(row) => row.column_index(name),
         }?)
@@ -66,6 +71,7 @@ impl Row {
     fn len(&self) -> usize {
         match self {
             Row::Sqlite(row) => row.len(),
+            Row::Inline(row) => row.values.len(),
             Row::MySql(row) => row.len(),
             Row::Postgres(row) => row.len(),
         }
@@ -74,6 +80,12 @@ impl Row {
     fn try_get<'r, T: Stored<'r>>(&'r self, index: usize, buffer: &'r mut Vec<u8>) -> Result<Option<T>, sqlx::Error> {
         match self {
             Row::Sqlite(row) => row.try_get(index),
+            Row::Inline(row) => match &row.values[index] {
+                Value::Null(_) => Ok(None),
+                Value::Integer(number) => T::from_integer(*number, buffer).map(Some),
+                Value::Text(text) => T::from_text(text.as_bytes()).map(Some),
+                Value::Blob(bytes) => T::from_text(bytes).map(Some),
+            },
             Row::MySql(row) => row.try_get_unchecked::<Option<&[u8]>, _>(index)?.map(T::from_text).transpose(),
             Row::Postgres(row) => row.get(index)?.map(|datum| T::from_postgres(datum, buffer)).transpose(),
         }

@@ -9,6 +9,7 @@ use sqlx::sqlite::{SqliteConnectOptions, SqliteConnection, SqliteJournalMode, Sq
 use sqlx::{ConnectOptions, Connection as _};
 
 use super::connection::Connection;
+use super::inline::InlineConnection;
 use super::migrations::{self, MIGRATIONS, MigrationError, MigrationReport};
 use super::sql::query;
 use crate::StoreError;
@@ -189,21 +190,37 @@ pub(crate) fn options(path: &Path) -> SqliteConnectOptions {
         .disable_statement_logging()
 }
 
-/// Returns the options for the write connection.
-///
-/// The connection starts with `synchronous=FULL`, which migrations need. The writer relaxes this once `durability`
-/// takes over syncing. Automatic checkpoints are disabled in favour of `wal_checkpoint`.
+/// Returns the options for migrations and other writes that sync by themselves.
 pub(crate) fn writer_options(path: &Path) -> SqliteConnectOptions {
     options(path)
-        .thread_name(|_| "store-writer".to_owned())
+        .thread_name(|_| "store-setup".to_owned())
         .page_size(PAGE_BYTES)
         .journal_mode(SqliteJournalMode::Wal)
         .synchronous(SqliteSynchronous::Full)
         .busy_timeout(WRITER_BUSY_MAX)
-        .pragma("wal_autocheckpoint", "0")
         .pragma("journal_size_limit", WAL_BYTES_MAX.to_string())
-        // 32 MiB holds the upper levels and the rightmost pages of every index.
-        .pragma("cache_size", "-32768")
+}
+
+/// Replaces `connection`, which has checked the database at `path`, with a connection for the writer.
+///
+/// Its commits neither sync nor checkpoint, which `durability` and `wal_checkpoint` do instead. A cache of 32 MiB holds
+/// the upper levels and the rightmost pages of every index.
+pub(crate) async fn into_writer(connection: SqliteConnection, path: &Path) -> Result<InlineConnection, sqlx::Error> {
+    let mut writer = InlineConnection::open(path, STATEMENTS_MAX)?;
+    let busy_ms = WRITER_BUSY_MAX.as_millis();
+    writer.execute_raw(&format!(
+        "PRAGMA busy_timeout = {busy_ms};
+        PRAGMA synchronous = NORMAL;
+        PRAGMA wal_autocheckpoint = 0;
+        PRAGMA journal_size_limit = {WAL_BYTES_MAX};
+        PRAGMA cache_size = -32768;
+        PRAGMA temp_store = MEMORY;
+        PRAGMA automatic_index = OFF;
+        PRAGMA schema_version;"
+    ))?;
+    // The last statement has opened the WAL, so closing the other connection does not delete it.
+    connection.close().await?;
+    Ok(writer)
 }
 
 /// Returns the options for the WAL checkpoint connection.

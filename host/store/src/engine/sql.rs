@@ -8,7 +8,7 @@ use sqlx::sqlite::SqliteArguments;
 
 use super::dialect::{Engine, Lock};
 use super::postgres::Parameters;
-use super::translate::{Execution, Gap, Template, translate};
+use super::translate::{Execution, Gap, Template, translate, translate_single_row};
 use super::values::Value;
 use super::{literal, syntax};
 
@@ -41,6 +41,8 @@ pub(crate) struct Sql {
 
 struct Translations {
     sqlite: Template,
+    /// For one row of a batch.
+    sqlite_row: String,
     mysql: Template,
     postgres: Template,
     prepared: [OnceLock<Prepared>; SQLITE_SIZES],
@@ -69,7 +71,8 @@ impl Sql {
         self.translations.get_or_init(|| {
             let [sqlite, mysql, postgres] = [Engine::Sqlite, Engine::MYSQL_BASIC, Engine::Postgres]
                 .map(|engine| translate(engine, &self.text, &self.names));
-            Box::new(Translations { sqlite, mysql, postgres, prepared: Default::default() })
+            let sqlite_row = translate_single_row(&self.text, &self.names);
+            Box::new(Translations { sqlite, sqlite_row, mysql, postgres, prepared: Default::default() })
         })
     }
 
@@ -216,6 +219,17 @@ impl Query {
                 Gap::Array { .. } => parameters.push_array(sql, values, columns),
             }
         });
+    }
+
+    /// Returns the SQLite statement to execute with each of [`Query::row_values`].
+    pub(super) fn single_row_sql(&self) -> &str {
+        &self.sql.translations().sqlite_row
+    }
+
+    /// Returns the values of each row, in the order of the statement's parameters.
+    pub(super) fn row_values(&self) -> impl Iterator<Item = &[Value]> {
+        let columns = self.sql.names.len();
+        (0..self.rows).map(move |row| &self.values[row * columns..][..columns])
     }
 
     /// Appends the statement for SQLite, and moves the values to `arguments`. Padding rows are all NULL.

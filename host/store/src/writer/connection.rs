@@ -3,14 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use sqlx::Connection as _;
 use sqlx::sqlite::SqliteConnection;
 
 use super::class::WriteClass;
 use super::durability::WalFile;
-use super::wal_checkpoint;
 use crate::engine::connection::Connection;
 use crate::engine::file_identity::FileIdentity;
+use crate::engine::inline::InlineConnection;
 use crate::engine::read_pool::ReadPool;
 use crate::engine::schema;
 use crate::engine::sequences::{Reservation, Sequences};
@@ -79,29 +78,27 @@ pub(crate) struct WriterConnection {
 }
 
 enum Database {
-    File { connection: SqliteConnection, file: FileIdentity, wal: Arc<WalFile> },
+    File { connection: InlineConnection, file: FileIdentity, wal: Arc<WalFile> },
     Server(Session),
 }
 
 impl Database {
-    /// Wraps an SQLite connection and turns off syncing on commit, which `durability` takes over.
-    async fn file(mut connection: SqliteConnection, path: &Path) -> Result<Self, sqlx::Error> {
+    async fn file(connection: SqliteConnection, path: &Path) -> Result<Self, sqlx::Error> {
         let file = FileIdentity::from_path(path)?;
-        let wal = Arc::new(WalFile::open(path)?);
-        sqlx::raw_sql("PRAGMA synchronous = NORMAL").execute(&mut connection).await?;
-        Ok(Self::File { connection, file, wal })
+        let connection = schema::into_writer(connection, path).await?;
+        Ok(Self::File { connection, file, wal: Arc::new(WalFile::open(path)?) })
     }
 
     fn connection(&mut self) -> Connection<'_> {
         match self {
-            Database::File { connection, .. } => Connection::sqlite(connection),
+            Database::File { connection, .. } => Connection::inline(connection),
             Database::Server(session) => session.connection(),
         }
     }
 }
 
 impl WriterConnection {
-    /// Wraps a connection to a migrated SQLite database.
+    /// Takes over from a connection to a migrated SQLite database.
     pub(crate) async fn for_file(connection: SqliteConnection, path: &Path) -> Result<Self, sqlx::Error> {
         let mut database = Database::file(connection, path).await?;
         let sequences = Sequences::load(&mut database.connection()).await?;
@@ -132,10 +129,11 @@ impl WriterConnection {
         self.sequences.reserve(&mut self.database.connection(), rows, Some(witness)).await.map(Some)
     }
 
-    /// Checkpoints the rest of the WAL. No write can intervene, so the next transaction restarts the WAL.
-    pub(crate) async fn restart_wal(&mut self) -> Result<(), sqlx::Error> {
+    /// Checkpoints the rest of the WAL. No write can intervene, so the next transaction restarts the WAL
+    /// unless a read is still using it.
+    pub(crate) fn restart_wal(&mut self) -> Result<(), sqlx::Error> {
         match &mut self.database {
-            Database::File { connection, .. } => wal_checkpoint::finish(connection).await,
+            Database::File { connection, .. } => connection.execute_raw("PRAGMA wal_checkpoint(PASSIVE)"),
             Database::Server { .. } => Ok(()),
         }
     }
@@ -143,12 +141,7 @@ impl WriterConnection {
     /// Closes the connection. On SQLite, checkpoints and truncates the WAL first.
     pub(crate) async fn close(self) -> Result<(), sqlx::Error> {
         match self.database {
-            Database::File { mut connection, .. } => {
-                if let Err(error) = wal_checkpoint::truncate(&mut connection).await {
-                    tracing::warn!(%error, "failed to truncate the WAL on close");
-                }
-                connection.close().await
-            }
+            Database::File { mut connection, .. } => connection.execute_raw("PRAGMA wal_checkpoint(TRUNCATE)"),
             Database::Server(session) => {
                 session.close().await;
                 Ok(())

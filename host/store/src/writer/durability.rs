@@ -9,6 +9,8 @@
 //! Invariants:
 //! - No reply or notification is sent until the WAL is on disk up to and including its commit. Recovery replays a
 //!   prefix of the WAL, so all earlier commits are durable too.
+//! - The exception is the start of work. It is announced and claimed without waiting, so that a guest runs while its
+//!   Event is being synced. Whatever the guest causes needs a later commit, whose sync covers both.
 //! - After a failed sync, the page cache may differ from the disk. All writes then fail until the store is reopened.
 
 use std::fs::File;
@@ -117,6 +119,18 @@ pub(crate) struct Completion {
 }
 
 impl Completion {
+    /// Announces claimable work and answers the claims, ahead of the sync. Claims alone need no sync.
+    pub(crate) fn release_work(&mut self, notifiers: &Notifiers) {
+        let Ok(changes) = &mut self.outcome else { return };
+        if std::mem::take(&mut changes.work) {
+            notifiers.wake(Wakeup::Work);
+        }
+        self.group.reply_to_claims();
+        if self.group.len() == 0 && changes.commit.is_none() {
+            self.wal = None;
+        }
+    }
+
     pub(crate) fn reply(self, notifiers: &Notifiers) {
         if let Ok(changes) = &self.outcome {
             if let Some(commit) = &changes.commit {

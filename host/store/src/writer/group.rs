@@ -58,6 +58,11 @@ impl Group {
         groups
     }
 
+    /// Sends the claims their results, and removes them from the group. The transaction must have committed.
+    pub(crate) fn reply_to_claims(&mut self) {
+        self.batches.reply_to_claims();
+    }
+
     /// Sends each caller its result, or the error if the transaction failed.
     pub(crate) fn reply(self, outcome: &Result<(), StoreError>) {
         self.batches.reply(outcome);

@@ -260,6 +260,10 @@ impl Batches {
         Ok(())
     }
 
+    pub(super) fn reply_to_claims(&mut self) {
+        std::mem::take(&mut self.claims).reply(&Ok(()));
+    }
+
     async fn apply_to_shards(
         &mut self,
         tx: &mut Transaction<'_>,

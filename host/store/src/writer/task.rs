@@ -4,7 +4,7 @@
 //! once the commit is durable: immediately on a server, and after the WAL sync on SQLite (see `durability`).
 //!
 //! Invariants:
-//! - No reply is sent before its commit is durable.
+//! - No reply is sent before its commit is durable, except to a claim on SQLite.
 //! - A failed transaction changes nothing, and all its callers get an error. A failure during the commit is reported as
 //!   an unknown outcome (see `commit`).
 //! - The task survives database failures and reconnects on the next request. It also survives panics: the transaction
@@ -112,10 +112,12 @@ impl Task {
                 let rows = group.rows();
                 let body_bytes = group.body_bytes();
                 if checkpointer.take_restart() {
-                    self.restart_wal().await;
+                    self.restart_wal();
                 }
                 self.commit(group).await;
                 checkpointer.record_write(rows, body_bytes);
+                // The commit has blocked this thread, which also runs the checkpoint task.
+                tokio::task::yield_now().await;
                 continue;
             }
             let mut commit = std::pin::pin!(self.commit(group));
@@ -158,9 +160,12 @@ impl Task {
     pub(crate) async fn complete(&mut self, group: Group, outcome: Result<Changes, StoreError>) {
         self.in_flight = false;
         let wal = self.conn.as_ref().and_then(WriterConnection::wal);
-        let completion = Completion { group, outcome, wal };
+        let mut completion = Completion { group, outcome, wal };
         match &self.durability {
-            Some(durability) => durability.submit(completion).await,
+            Some(durability) => {
+                completion.release_work(&self.deps.notifiers);
+                durability.submit(completion).await;
+            }
             None => completion.reply(&self.deps.notifiers),
         }
     }
@@ -203,9 +208,9 @@ impl Task {
         }
     }
 
-    async fn restart_wal(&mut self) {
+    fn restart_wal(&mut self) {
         if let Some(conn) = &mut self.conn
-            && let Err(error) = conn.restart_wal().await
+            && let Err(error) = conn.restart_wal()
         {
             tracing::warn!(%error, "failed to restart the WAL");
         }

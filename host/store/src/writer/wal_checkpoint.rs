@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use forebay_core::health::Finding;
 use forebay_platform::env::{self, spawn};
-use sqlx::sqlite::SqliteConnection;
 use sqlx::{ConnectOptions, Row};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
@@ -126,9 +125,9 @@ async fn run(path: PathBuf, trigger: Arc<Notify>, restart: Arc<AtomicBool>, alar
 /// Runs a passive checkpoint on a new connection. Connecting is comparatively cheap and picks up a replaced file.
 async fn run_passive(path: &Path) -> Result<WalStatus, sqlx::Error> {
     let mut connection = schema::checkpoint_options(path).connect().await?;
-    let status = checkpoint(&mut connection, "PRAGMA wal_checkpoint(PASSIVE)").await?;
+    let row = sqlx::query("PRAGMA wal_checkpoint(PASSIVE)").fetch_one(&mut connection).await?;
     sqlx::Connection::close(connection).await?;
-    Ok(status)
+    Ok(WalStatus { frames: row.try_get(1)?, copied: row.try_get(2)? })
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -142,20 +141,4 @@ impl WalStatus {
         let nearly_copied = self.frames >= RESTART_FRAMES_MIN && self.frames - self.copied <= RESTART_REMAINING_MAX;
         nearly_copied || self.frames >= WAL_FRAMES_MAX
     }
-}
-
-async fn checkpoint(connection: &mut SqliteConnection, statement: &'static str) -> Result<WalStatus, sqlx::Error> {
-    let row = sqlx::query(statement).fetch_one(connection).await?;
-    Ok(WalStatus { frames: row.try_get(1)?, copied: row.try_get(2)? })
-}
-
-/// Copies the remaining frames on the writer's connection. The next transaction restarts the WAL unless a read is
-/// still using it.
-pub(crate) async fn finish(connection: &mut SqliteConnection) -> Result<(), sqlx::Error> {
-    checkpoint(connection, "PRAGMA wal_checkpoint(PASSIVE)").await.map(|_| ())
-}
-
-/// Checkpoints all frames and truncates the WAL.
-pub(crate) async fn truncate(connection: &mut SqliteConnection) -> Result<(), sqlx::Error> {
-    checkpoint(connection, "PRAGMA wal_checkpoint(TRUNCATE)").await.map(|_| ())
 }
