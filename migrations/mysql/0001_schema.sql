@@ -158,6 +158,15 @@ CREATE TABLE work_item (
     journal_bytes         BIGINT NOT NULL DEFAULT 0,
     input_bytes           BIGINT NOT NULL DEFAULT 0,
     woken                 BIGINT NOT NULL DEFAULT 0,
+    cancellation          BIGINT NOT NULL DEFAULT 0,
+    has_timers            BIGINT NOT NULL DEFAULT 0,
+    allows_repeats        BIGINT NOT NULL DEFAULT 0,
+    response_step         BIGINT,
+    parent_id             BINARY(16),
+    parent_step           BIGINT,
+    lineage               BLOB,
+    family_size           BIGINT NOT NULL DEFAULT 0,
+    result                LONGBLOB,
     ready_tenant          VARCHAR(63) AS (CASE WHEN state = 1 THEN tenant ELSE '' END) STORED,
     waiting_source        BIGINT AS (CASE WHEN state = 0 THEN source_lane_id END) VIRTUAL,
     waiting_route         BIGINT AS (CASE WHEN state = 0 THEN route_lane_id END) VIRTUAL,
@@ -194,14 +203,21 @@ CREATE TABLE step (
     number           BIGINT NOT NULL,
     started_after    BIGINT NOT NULL,
     completion       BIGINT,
-    request_digest   BINARY(32) NOT NULL,
+    digest           BINARY(32) NOT NULL,
     message_id       BINARY(16) NOT NULL,
     idempotency_key  BINARY(16) NOT NULL,
     retries          BIGINT NOT NULL,
     inherited        BIGINT NOT NULL,
-    destination      VARCHAR(63) NOT NULL,
-    method           TEXT NOT NULL,
-    path             TEXT NOT NULL,
+    kind             BIGINT NOT NULL,
+    is_write         BIGINT NOT NULL,
+    started_at       BIGINT NOT NULL,
+    target           VARCHAR(63) NOT NULL,
+    method           TEXT,
+    path             TEXT,
+    delay_ms         BIGINT,
+    due_at           BIGINT,
+    answer_status    BIGINT,
+    signal_id        BINARY(16),
     report_uncertain BIGINT NOT NULL,
     finished_at      BIGINT,
     outcome_bytes    BIGINT NOT NULL,
@@ -245,6 +261,45 @@ CREATE TABLE timer (
     message_id BINARY(16) NOT NULL,
     PRIMARY KEY (id),
     KEY timer_message (message_id)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE signal_event (
+    event_id    BINARY(16) NOT NULL,
+    ordinal     BIGINT NOT NULL,
+    name        VARCHAR(63) NOT NULL,
+    address     BINARY(32) NOT NULL,
+    expire_at   BIGINT NOT NULL,
+    is_consumed BIGINT NOT NULL,
+    consumed_by BINARY(16),
+    PRIMARY KEY (event_id),
+    KEY signal_event_queue (address, is_consumed, expire_at, ordinal)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE signal_wait (
+    work_item_id BINARY(16) NOT NULL,
+    number       BIGINT NOT NULL,
+    address      BINARY(32) NOT NULL,
+    started_at   BIGINT NOT NULL,
+    bytes_max    BIGINT NOT NULL,
+    PRIMARY KEY (work_item_id, number),
+    KEY signal_wait_queue (address, started_at, work_item_id, number)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE signal_lock (
+    stripe BIGINT NOT NULL,
+    uses   BIGINT NOT NULL,
+    PRIMARY KEY (stripe)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
+CREATE TABLE wind_down (
+    work_item_id BINARY(16) NOT NULL,
+    cause        BIGINT NOT NULL,
+    next_step    BIGINT NOT NULL,
+    end_step     BIGINT NOT NULL,
+    has_skipped  BIGINT NOT NULL,
+    due_at       BIGINT NOT NULL,
+    PRIMARY KEY (work_item_id, cause),
+    KEY wind_down_due (due_at)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE schedule_tick (

@@ -155,6 +155,15 @@ CREATE TABLE work_item (
     journal_bytes         BIGINT NOT NULL DEFAULT 0,
     input_bytes           BIGINT NOT NULL DEFAULT 0,
     woken                 BIGINT NOT NULL DEFAULT 0,
+    cancellation          BIGINT NOT NULL DEFAULT 0,
+    has_timers            BIGINT NOT NULL DEFAULT 0,
+    allows_repeats        BIGINT NOT NULL DEFAULT 0,
+    response_step         BIGINT,
+    parent_id             BYTEA,
+    parent_step           BIGINT,
+    lineage               BYTEA,
+    family_size           BIGINT NOT NULL DEFAULT 0,
+    result                BYTEA,
     ready_tenant          TEXT COLLATE "C" GENERATED ALWAYS AS (
         CASE WHEN state = 1 THEN tenant ELSE '' END
     ) STORED,
@@ -199,14 +208,21 @@ CREATE TABLE step (
     number           BIGINT NOT NULL,
     started_after    BIGINT NOT NULL,
     completion       BIGINT,
-    request_digest   BYTEA NOT NULL,
+    digest           BYTEA NOT NULL,
     message_id       BYTEA NOT NULL,
     idempotency_key  BYTEA NOT NULL,
     retries          BIGINT NOT NULL,
     inherited        BIGINT NOT NULL,
-    destination      TEXT COLLATE "C" NOT NULL,
-    method           TEXT NOT NULL,
-    path             TEXT NOT NULL,
+    kind             BIGINT NOT NULL,
+    is_write         BIGINT NOT NULL,
+    started_at       BIGINT NOT NULL,
+    target           TEXT COLLATE "C" NOT NULL,
+    method           TEXT,
+    path             TEXT,
+    delay_ms         BIGINT,
+    due_at           BIGINT,
+    answer_status    BIGINT,
+    signal_id        BYTEA,
     report_uncertain BIGINT NOT NULL,
     finished_at      BIGINT,
     outcome_bytes    BIGINT NOT NULL,
@@ -252,6 +268,48 @@ CREATE TABLE timer (
 );
 
 CREATE INDEX timer_message ON timer (message_id);
+
+CREATE TABLE signal_event (
+    event_id    BYTEA NOT NULL,
+    ordinal     BIGINT NOT NULL,
+    name        TEXT COLLATE "C" NOT NULL,
+    address     BYTEA NOT NULL,
+    expire_at   BIGINT NOT NULL,
+    is_consumed BIGINT NOT NULL,
+    consumed_by BYTEA,
+    PRIMARY KEY (event_id)
+);
+
+CREATE INDEX signal_event_queue ON signal_event (address, is_consumed, expire_at, ordinal);
+
+CREATE TABLE signal_wait (
+    work_item_id BYTEA NOT NULL,
+    number       BIGINT NOT NULL,
+    address      BYTEA NOT NULL,
+    started_at   BIGINT NOT NULL,
+    bytes_max    BIGINT NOT NULL,
+    PRIMARY KEY (work_item_id, number)
+);
+
+CREATE INDEX signal_wait_queue ON signal_wait (address, started_at, work_item_id, number);
+
+CREATE TABLE signal_lock (
+    stripe BIGINT NOT NULL,
+    uses   BIGINT NOT NULL,
+    PRIMARY KEY (stripe)
+);
+
+CREATE TABLE wind_down (
+    work_item_id BYTEA NOT NULL,
+    cause        BIGINT NOT NULL,
+    next_step    BIGINT NOT NULL,
+    end_step     BIGINT NOT NULL,
+    has_skipped  BIGINT NOT NULL,
+    due_at       BIGINT NOT NULL,
+    PRIMARY KEY (work_item_id, cause)
+);
+
+CREATE INDEX wind_down_due ON wind_down (due_at);
 
 CREATE TABLE schedule_tick (
     tenant  TEXT COLLATE "C" NOT NULL,

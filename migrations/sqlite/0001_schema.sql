@@ -205,6 +205,22 @@ CREATE TABLE work_item (
     input_bytes           INTEGER NOT NULL DEFAULT 0,
     -- 1 if a step finished while the item was processing, so that it must not start to wait.
     woken                 INTEGER NOT NULL DEFAULT 0,
+    -- 0 none, 1 requested, 2 delivered, 3 completed.
+    cancellation          INTEGER NOT NULL DEFAULT 0,
+    -- 1 once the flow has started a step that has a timer.
+    has_timers            INTEGER NOT NULL DEFAULT 0,
+    -- 1 if the item is a replay that may repeat successful writes.
+    allows_repeats        INTEGER NOT NULL DEFAULT 0,
+    -- The step that answers the Event's request.
+    response_step         INTEGER,
+    -- For a child: the run that started it, the step that awaits it, if any, and its encoded `Lineage`.
+    parent_id             BLOB,
+    parent_step           INTEGER,
+    lineage               BLOB,
+    -- Number of children that the item and its descendants have started, if it has no parent itself.
+    family_size           INTEGER NOT NULL DEFAULT 0,
+    -- The flow's result, as JSON.
+    result                BLOB,
     -- Groups ready rows by tenant in the claim index. Delayed and processing rows stay in time order.
     ready_tenant          TEXT AS (CASE WHEN state = 1 THEN tenant ELSE '' END) VIRTUAL,
     waiting_source        INTEGER AS (CASE WHEN state = 0 THEN source_lane_id END) VIRTUAL,
@@ -257,7 +273,7 @@ CREATE TABLE work_item_read (
     records BLOB NOT NULL
 ) STRICT;
 
--- The journal: the requests that a WorkItem's flow has started, and their outcomes.
+-- The journal: the operations that a WorkItem's flow has started, and their outcomes.
 CREATE TABLE step (
     work_item_id     BLOB NOT NULL,
     number           INTEGER NOT NULL,
@@ -265,14 +281,28 @@ CREATE TABLE step (
     started_after    INTEGER NOT NULL,
     -- Order in which the flow received the outcome. NULL until something that depends on it is stored.
     completion       INTEGER,
-    request_digest   BLOB NOT NULL,
+    digest           BLOB NOT NULL,
     message_id       BLOB NOT NULL,
     idempotency_key  BLOB NOT NULL,
     retries          INTEGER NOT NULL,
     inherited        INTEGER NOT NULL,
-    destination      TEXT NOT NULL,
-    method           TEXT NOT NULL,
-    path             TEXT NOT NULL,
+    -- 0 request, 1 sleep, 2 wait, 3 callback, 4 start, 5 call, 6 signal, 7 respond.
+    kind             INTEGER NOT NULL,
+    -- 1 if a replay must not repeat the step once it has succeeded.
+    is_write         INTEGER NOT NULL,
+    started_at       INTEGER NOT NULL,
+    -- Name of the destination, signal or flow, or empty.
+    target           TEXT NOT NULL,
+    method           TEXT,
+    -- Path and query of a request, key of a signal or source key of a child.
+    path             TEXT,
+    -- The end of a sleep or the timeout of a wait, as the flow gave it.
+    delay_ms         INTEGER,
+    due_at           INTEGER,
+    -- Status of the response that the step gives.
+    answer_status    INTEGER,
+    -- The signal that a wait has consumed.
+    signal_id        BLOB,
     report_uncertain INTEGER NOT NULL,
     -- NULL while the step is outstanding. Afterwards it has either an error or a response.
     finished_at      INTEGER,
@@ -323,6 +353,55 @@ CREATE TABLE timer (
 ) STRICT, WITHOUT ROWID;
 
 CREATE INDEX timer_message ON timer (message_id);
+
+-- The Events that are signals. `address` is a digest of the tenant, pack, name and key.
+CREATE TABLE signal_event (
+    event_id    BLOB NOT NULL,
+    ordinal     INTEGER NOT NULL,
+    name        TEXT NOT NULL,
+    address     BLOB NOT NULL,
+    expire_at   INTEGER NOT NULL,
+    is_consumed INTEGER NOT NULL,
+    -- The run that has consumed it.
+    consumed_by BLOB,
+    PRIMARY KEY (event_id)
+) STRICT, WITHOUT ROWID;
+
+CREATE INDEX signal_event_queue ON signal_event (address, is_consumed, expire_at, ordinal);
+
+-- The steps that wait for a signal.
+CREATE TABLE signal_wait (
+    work_item_id BLOB NOT NULL,
+    number       INTEGER NOT NULL,
+    address      BLOB NOT NULL,
+    started_at   INTEGER NOT NULL,
+    bytes_max    INTEGER NOT NULL,
+    PRIMARY KEY (work_item_id, number)
+) STRICT, WITHOUT ROWID;
+
+CREATE INDEX signal_wait_queue ON signal_wait (address, started_at, work_item_id, number);
+
+-- Rows that serialize the signals and waits of an address, by a hash of its name and key. Empty on SQLite.
+CREATE TABLE signal_lock (
+    stripe INTEGER NOT NULL,
+    uses   INTEGER NOT NULL,
+    PRIMARY KEY (stripe)
+) STRICT, WITHOUT ROWID;
+
+-- Runs whose outstanding steps are being ended, one page at a time. See host/store/src/runs/wind_down.rs.
+CREATE TABLE wind_down (
+    work_item_id BLOB NOT NULL,
+    -- 0 ended, 1 dead-lettered, 2 cancelled, 3 cancelled by force.
+    cause        INTEGER NOT NULL,
+    next_step    INTEGER NOT NULL,
+    end_step     INTEGER NOT NULL,
+    -- 1 if a step before `next_step` could not be ended yet.
+    has_skipped  INTEGER NOT NULL,
+    due_at       INTEGER NOT NULL,
+    PRIMARY KEY (work_item_id, cause)
+) STRICT, WITHOUT ROWID;
+
+CREATE INDEX wind_down_due ON wind_down (due_at);
 
 -- The last tick of each schedule.
 CREATE TABLE schedule_tick (
@@ -398,7 +477,7 @@ CREATE TABLE message (
     action_pack         TEXT,
     action_generation   INTEGER,
     queue_class         INTEGER,
-    -- For a step: its number * 4, plus 1 if it reports uncertainty, plus 2 if it throttles its lane.
+    -- For a step: its number * 8, plus 1 if it reports uncertainty, 2 if it throttles its lane and 4 if it is a timer.
     step                INTEGER,
     -- The store's time at emission, unless the sender chose the due time. A value in the future reveals a wrong clock.
     queued_at           INTEGER,

@@ -7,7 +7,7 @@ use forebay_core::model::ids::MessageId;
 use forebay_core::model::journal;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::names::{DestinationName, PackName, TenantName};
-use forebay_core::model::step::StepError;
+use forebay_core::model::step::{StepError, StepKind};
 use forebay_core::model::time::Timestamp;
 use macro_rules_attribute::apply;
 
@@ -71,12 +71,14 @@ pub struct JournalStep {
     pub number: u32,
     /// Order in which the flow received the outcome, from 0. Null until a later step or the result depends on it.
     pub position: Option<u32>,
-    /// Destination name.
-    pub destination: DestinationName,
-    /// HTTP method.
-    pub method: String,
-    /// Path and query, relative to the destination's URL.
-    pub path: String,
+    /// What the step does.
+    pub kind: StepKind,
+    /// Name of the destination, signal or flow. Empty if the step has none.
+    pub target: String,
+    /// HTTP method of a request.
+    pub method: Option<String>,
+    /// Path and query of a request, key of a signal or source key of a child.
+    pub path: Option<String>,
     /// Content type of the request, empty if it has none.
     pub content_type: String,
     /// Request headers set by the flow.
@@ -153,16 +155,18 @@ impl From<journal::Step> for JournalStep {
             headers: response.headers.iter().cloned().map(Into::into).collect(),
             body: Body::complete(&response.body),
         });
-        let (request, (outcome, finished_at)) = (step.request, step.finished.unzip());
+        let (operation, (outcome, finished_at)) = (step.operation, step.finished.unzip());
+        let request = operation.request();
         Self {
             number: step.number,
             position: step.position,
-            destination: request.destination,
-            method: request.method.to_string(),
-            path: request.path,
-            content_type: request.content_type,
-            headers: request.headers.into_iter().map(Into::into).collect(),
-            body: Body::complete(&request.body),
+            kind: operation.kind(),
+            target: operation.target().to_owned(),
+            method: request.map(|request| request.method.to_string()),
+            path: operation.key().map(str::to_owned),
+            content_type: request.map(|request| request.content_type.clone()).unwrap_or_default(),
+            headers: operation.headers().iter().cloned().map(Into::into).collect(),
+            body: Body::complete(operation.body()),
             response,
             error: outcome.and_then(Result::err),
             finished_at,

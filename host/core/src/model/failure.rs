@@ -48,6 +48,8 @@ pub enum FailureClass {
     BadOutput,
     /// A resumed flow did not repeat the requests in its journal. Permanent.
     NonDeterministic,
+    /// A replay might have repeated a write that had succeeded. Permanent.
+    RepeatedWrite,
     /// A batch read failed transiently: the provider timed out, was overloaded or returned an error.
     ReadFailed {
         /// Delay requested by the provider, capped by the retry policy.
@@ -96,6 +98,7 @@ impl FailureClass {
             | FailureClass::FlowLimit
             | FailureClass::InvalidInput
             | FailureClass::NonDeterministic
+            | FailureClass::RepeatedWrite
             | FailureClass::ReadRejected => true,
             FailureClass::Retry { .. }
             | FailureClass::Panic

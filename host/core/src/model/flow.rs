@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
+use super::cancellation::Cancellation;
 use super::event::Event;
 use super::ids::MessageId;
 use super::journal::{JournalUpdate, RecordedInput};
@@ -20,6 +21,10 @@ pub struct FlowChanges {
     pub state: Option<(SourceId, Option<SourceState>)>,
     /// The action that each timer now stands for. `None` cancels the timer.
     pub timers: Vec<(TimerKey, Option<MessageId>)>,
+    /// The result of a run that is done, as JSON.
+    pub result: Option<Bytes>,
+    /// Set to [`Cancellation::Completed`] if a run that is done has ended because it was cancelled.
+    pub cancellation: Option<Cancellation>,
 }
 
 impl FlowChanges {
@@ -30,10 +35,10 @@ impl FlowChanges {
 
     /// Returns the approximate number of bytes to write.
     pub fn bytes(&self) -> usize {
-        let steps = self.journal.iter().flat_map(|update| &update.steps).map(|step| step.request.body.len());
+        let steps = self.journal.iter().flat_map(|update| &update.steps).map(|step| step.operation.body().len());
         let old_state = self.input.iter().flat_map(|input| &input.state).map(Bytes::len);
         let new_state = self.state.iter().flat_map(|(_, state)| state).map(|state| state.value.len());
-        steps.chain(old_state).chain(new_state).sum()
+        steps.chain(old_state).chain(new_state).chain(self.result.as_ref().map(Bytes::len)).sum()
     }
 }
 

@@ -18,10 +18,17 @@ use sha2::{Digest, Sha256};
 pub use self::cursor::{Cursor, Next, Origin, StartError};
 use super::event::Header;
 use super::ids::{MessageId, WorkItemId};
+use super::lineage::FamilyLimits;
 use super::message::{Lifecycle, MessageState, NewMessage};
+use super::names::{DestinationName, PackName};
+use super::pack::GuestLimits;
 use super::reading::Reading;
-use super::step::{StepCall, StepError, StepErrorKind, StepRequest, StepResponse, StepTag};
-use super::time::Timestamp;
+use super::signal::{CallbackToken, SignalAddress};
+use super::step::{
+    ChildRun, Operation, StepCall, StepError, StepErrorKind, StepKind, StepRequest, StepResponse, StepTag,
+};
+use super::time::{Due, Timestamp};
+use super::trace::TraceContext;
 
 /// Maximum number of steps in one page of a journal.
 pub const PAGE_STEPS: u32 = 256;
@@ -41,6 +48,8 @@ pub struct JournalHead {
     pub readings: Vec<Reading>,
     /// The number of completions that preceded the last successful step. Only known while `input` is `None`.
     pub handled: u32,
+    /// The last step that a replay must not repeat, unless the operator allows it. Only known while `input` is `None`.
+    pub last_write: Option<u32>,
     /// The first page of steps.
     pub steps: Vec<StepEntry>,
 }
@@ -56,7 +65,7 @@ pub struct RecordedInput {
     pub settings: Option<Arc<BTreeMap<String, String>>>,
 }
 
-/// A request of a flow and, once it has finished, its outcome.
+/// An operation of a flow and, once it has finished, its outcome.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
     /// Order in which the flow started the step, from 0.
@@ -65,16 +74,19 @@ pub struct Step {
     pub started_after: u32,
     /// Order in which the flow received the outcome, from 0. `None` until something that depends on it is stored.
     pub position: Option<u32>,
-    /// The message that carries the request. A retry that the flow requests is a new message.
+    /// The message that carries the request or is the timer, if the step has one. A retry that the flow requests is a new
+    /// message.
     pub message: MessageId,
-    /// ID of the first message that carried the request.
+    /// ID of the first message for this operation. A child run has the same bytes in its ID.
     pub idempotency_key: MessageId,
     /// Number of retries that the flow has requested.
     pub retries: u32,
     /// Whether the step was copied from the WorkItem that this one replays.
     pub inherited: bool,
-    /// The request.
-    pub request: StepRequest,
+    /// What the step does.
+    pub operation: Operation,
+    /// Time at which the step was stored.
+    pub started_at: Timestamp,
     /// The outcome and the time at which it arrived.
     pub finished: Option<(StepOutcome, Timestamp)>,
 }
@@ -90,8 +102,12 @@ pub struct StepEntry {
     pub message: MessageId,
     /// See [`Step::idempotency_key`].
     pub idempotency_key: MessageId,
-    /// See [`StepRequest::digest`].
-    pub request_digest: [u8; 32],
+    /// See [`Operation::kind`].
+    pub kind: StepKind,
+    /// See [`Operation::is_write`].
+    pub is_write: bool,
+    /// See [`Operation::digest`].
+    pub digest: [u8; 32],
     /// `None` while the step is outstanding.
     pub finished: Option<Finished>,
 }
@@ -129,21 +145,76 @@ pub struct JournalUpdate {
     pub steps: Vec<Step>,
     /// New positions of other steps, by number.
     pub positions: Vec<(u32, Option<u32>)>,
+    /// What the new steps do besides sending messages, followed by the withdrawals.
+    pub effects: Vec<Effect>,
+    /// Whether this stores the position at which the flow learned that its run is cancelled.
+    pub delivers_cancellation: bool,
     /// Change of the journal's size, which includes its batch reads.
     pub bytes: i64,
     /// Whether a suspending flow can continue without another outcome.
     pub can_continue: bool,
 }
 
-/// The WorkItem whose steps are being sent, and its limits.
+/// Something that the store does for a step, in the transaction that changes its journal.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Effect {
+    /// Gives the step the next signal for an address.
+    Wait {
+        /// Number of the step.
+        number: u32,
+        /// Where the signal arrives.
+        address: SignalAddress,
+        /// A signal with a larger body ends the step with an error.
+        bytes_max: u64,
+    },
+    /// Starts a child, or continues the one that the replayed run has started. The step ends with an error if the family
+    /// cannot have it.
+    Child {
+        /// Number of the step.
+        number: u32,
+        /// ID of the child. See [`Step::child`].
+        id: WorkItemId,
+        /// ID for a replay of the child, if it exists and has failed.
+        replay_id: WorkItemId,
+        /// What to start.
+        child: ChildRun,
+        /// The bounds of the family.
+        limits: FamilyLimits,
+        /// The span that started it.
+        trace: Option<TraceContext>,
+    },
+    /// Stores a signal.
+    Signal {
+        /// Has the bytes of the IDs for the signal's Event and WorkItem.
+        id: MessageId,
+        /// Where the signal goes.
+        address: SignalAddress,
+        /// Its body, as JSON.
+        body: Bytes,
+        /// The span that sent it.
+        trace: Option<TraceContext>,
+    },
+    /// Makes the step with this number the run's response.
+    Respond(u32),
+    /// Ends the step with this number as [withdrawn](StepErrorKind::Withdrawn), and gives back its signal.
+    Withdraw(u32),
+}
+
+/// The WorkItem whose steps are being stored, and its limits.
 #[derive(Debug, Clone, Copy)]
-pub struct StepContext {
+pub struct StepContext<'a> {
     /// The suspending WorkItem.
     pub work_item: WorkItemId,
+    /// Its pack.
+    pub pack: &'a PackName,
+    /// The pack's limits.
+    pub limits: &'a GuestLimits,
     /// Time at which the flow reaches its maximum age.
     pub expire_at: Timestamp,
-    /// Maximum size of each response body.
-    pub response_bytes_max: u64,
+    /// The URL under which providers reach this host, if it is configured.
+    pub public_url: Option<&'a str>,
+    /// Fresh, unpredictable bytes for callback URLs. Only needed if [`Cursor::needs_entropy`].
+    pub entropy: [u8; 32],
     /// Current time.
     pub now: Timestamp,
 }
@@ -157,7 +228,7 @@ struct Pacing {
 }
 
 impl JournalUpdate {
-    /// Makes the changes that the store makes, to all steps of a journal.
+    /// Makes the changes that the store makes, to all steps of a journal. The effects are left to the caller.
     pub fn apply(&self, steps: &mut Vec<Step>) {
         if let Some(length) = self.truncate {
             steps.truncate(length as usize);
@@ -180,6 +251,11 @@ impl Step {
         self.finished.as_ref()?.0.as_ref().ok()
     }
 
+    /// Returns the ID of the run that the step starts, if it is of such a kind.
+    pub fn child(&self) -> Option<WorkItemId> {
+        self.operation.kind().is_child().then(|| child_id(self.idempotency_key))
+    }
+
     /// Returns the step's entry, with its outcome.
     pub fn entry(&self) -> StepEntry {
         StepEntry {
@@ -187,10 +263,31 @@ impl Step {
             position: self.position,
             message: self.message,
             idempotency_key: self.idempotency_key,
-            request_digest: self.request.digest(),
+            kind: self.operation.kind(),
+            is_write: self.operation.is_write(),
+            digest: self.operation.digest(),
             finished: self.finished.clone().map(|(outcome, at)| Finished::new(outcome, at)),
         }
     }
+}
+
+impl StepEntry {
+    /// Returns `true` if the step is a write that has taken effect. A child may have, even if it has failed.
+    pub fn has_written(&self) -> bool {
+        if self.kind.is_child() {
+            return self.error_kind() != Some(StepErrorKind::Refused);
+        }
+        self.is_write && self.finished.as_ref().is_some_and(Finished::succeeded)
+    }
+
+    fn error_kind(&self) -> Option<StepErrorKind> {
+        Some(self.finished.as_ref()?.outcome.as_ref()?.as_ref().err()?.kind)
+    }
+}
+
+/// Returns the ID of the child that the step with this idempotency key starts.
+pub fn child_id(idempotency_key: MessageId) -> WorkItemId {
+    WorkItemId::from_bytes(*idempotency_key.as_bytes())
 }
 
 impl Finished {
@@ -205,7 +302,7 @@ impl Finished {
     }
 }
 
-impl StepContext {
+impl StepContext<'_> {
     fn message_id(self, number: u32, retries: u32) -> MessageId {
         let digest = Sha256::new()
             .chain_update(self.work_item.as_bytes())
@@ -215,10 +312,59 @@ impl StepContext {
         MessageId::new(self.now, std::array::from_fn(|index| digest[index]))
     }
 
-    fn message(self, step: &Step, Pacing { delay, throttles_lane }: Pacing) -> NewMessage {
-        let StepRequest { destination, method, path, content_type, headers, body, report_uncertain } =
-            step.request.clone();
-        let tag = StepTag { number: step.number, report_uncertain, throttles_lane };
+    /// Returns the outcome of an operation that ends as soon as it is stored.
+    fn immediate_outcome(self, number: u32, operation: &Operation) -> Option<StepOutcome> {
+        match operation {
+            Operation::Callback => Some(match self.public_url {
+                Some(base) => Ok(StepResponse::ok(CallbackToken::new(self.work_item, number, &self.entropy).url(base))),
+                None => Err(StepError {
+                    kind: StepErrorKind::Refused,
+                    message: "a callback URL needs the host's address: set `intake.public_url`".to_owned(),
+                }),
+            }),
+            Operation::Signal { .. } | Operation::Respond(_) => Some(Ok(StepResponse::ok(Bytes::new()))),
+            Operation::Request(_) | Operation::Sleep(_) | Operation::Wait { .. } | Operation::Child(_) => None,
+        }
+    }
+
+    fn effect(self, step: &Step) -> Option<Effect> {
+        let number = step.number;
+        Some(match &step.operation {
+            Operation::Wait { address, .. } => {
+                Effect::Wait { number, address: address.clone(), bytes_max: self.limits.response_bytes }
+            }
+            Operation::Child(child) => Effect::Child {
+                number,
+                id: child_id(step.idempotency_key),
+                replay_id: child_id(step.message),
+                child: child.clone(),
+                limits: self.limits.into(),
+                trace: None,
+            },
+            Operation::Signal { address, body } => {
+                Effect::Signal { id: step.idempotency_key, address: address.clone(), body: body.clone(), trace: None }
+            }
+            Operation::Respond(_) => Effect::Respond(number),
+            Operation::Request(_) | Operation::Sleep(_) | Operation::Callback => return None,
+        })
+    }
+
+    /// Returns the message that carries the step's request, or is its timer.
+    fn message(self, step: &Step, pacing: Pacing) -> Option<NewMessage> {
+        match step.operation.request() {
+            Some(request) => Some(self.request_message(step, request.clone(), pacing)),
+            None => step.operation.kind().has_timer().then(|| self.timer_message(step)),
+        }
+    }
+
+    fn request_message(
+        self,
+        step: &Step,
+        request: StepRequest,
+        Pacing { delay, throttles_lane }: Pacing,
+    ) -> NewMessage {
+        let StepRequest { destination, method, path, content_type, headers, body, report_uncertain } = request;
+        let tag = StepTag { number: step.number, report_uncertain, throttles_lane, is_timer: false };
         NewMessage {
             id: step.message,
             destination,
@@ -231,9 +377,30 @@ impl StepContext {
             due_after: Some(delay),
             expire_at: Some(self.expire_at),
             action: None,
-            step: Some(StepCall { tag, method, path, response_bytes_max: self.response_bytes_max }),
+            step: Some(StepCall { tag, method, path, response_bytes_max: self.limits.response_bytes }),
             trace: None,
         }
+    }
+
+    fn timer_message(self, step: &Step) -> NewMessage {
+        let due = step.operation.due().unwrap_or(Due::At(self.expire_at));
+        let tag = StepTag { number: step.number, is_timer: true, ..StepTag::default() };
+        NewMessage {
+            due_at: due.at(self.now),
+            due_after: due.delay(),
+            step: Some(StepCall { tag, method: http::Method::GET, path: String::new(), response_bytes_max: 0 }),
+            ..NewMessage::new(step.message, DestinationName::for_timers(self.pack), "", Bytes::new(), self.now)
+        }
+    }
+}
+
+/// Returns the outcome of a step of this kind whose timer has fired.
+pub fn timer_outcome(kind: StepKind) -> StepOutcome {
+    let error = |kind, message: &str| Err(StepError { kind, message: message.to_owned() });
+    match kind {
+        StepKind::Wait => error(StepErrorKind::TimedOut, "no signal arrived in time"),
+        StepKind::Call => error(StepErrorKind::Expired, "the flow reached its maximum age before its child ended"),
+        _ => Ok(StepResponse::ok(Bytes::new())),
     }
 }
 
@@ -242,11 +409,12 @@ pub fn outcome_bytes(outcome: &StepOutcome) -> u64 {
     outcome.as_ref().map_or(0, |response| (header_bytes(&response.headers) + response.body.len()) as u64)
 }
 
-/// Returns the number of bytes that a request adds to the journal. It is never zero, so that the size of a journal
+/// Returns the number of bytes that an operation adds to the journal. It is never zero, so that the size of a journal
 /// tells whether it has steps.
-pub fn request_bytes(request: &StepRequest) -> u64 {
-    let StepRequest { method, path, headers, body, .. } = request;
-    (method.as_str().len() + path.len() + header_bytes(headers) + body.len()) as u64
+pub fn operation_bytes(operation: &Operation) -> u64 {
+    let verb = operation.request().map_or(operation.kind().as_str(), |request| request.method.as_str());
+    let key = operation.key().unwrap_or_default();
+    (verb.len() + key.len() + header_bytes(operation.headers()) + operation.body().len()) as u64
 }
 
 fn header_bytes(headers: &[Header]) -> usize {
@@ -262,7 +430,7 @@ pub fn step_error(message: &Lifecycle, last_error: Option<&str>) -> StepError {
             (StepErrorKind::Uncertain, "an operator confirmed delivery, but the response is lost")
         }
         _ if message.uncertain_attempts > 0 => (StepErrorKind::Uncertain, "the request may have taken effect"),
-        MessageState::Cancelled => (StepErrorKind::Cancelled, "an operator cancelled the step"),
+        MessageState::Cancelled => (StepErrorKind::Cancelled, "an operator cancelled the step or its run"),
         MessageState::Expired => (StepErrorKind::Expired, "the flow reached its maximum age"),
         _ => (StepErrorKind::Failed, "the request failed"),
     };

@@ -7,6 +7,7 @@
 //! here. Storage formats are defined at their own boundaries.
 
 pub mod anomaly;
+pub mod cancellation;
 pub mod change_log;
 pub mod destination;
 pub mod destination_lane;
@@ -20,6 +21,7 @@ pub mod headroom;
 pub mod ids;
 pub mod journal;
 pub mod lane;
+pub mod lineage;
 pub mod message;
 pub mod names;
 pub mod pack;
@@ -30,6 +32,7 @@ pub mod redact;
 pub mod retention;
 pub mod retry;
 pub mod role;
+pub mod signal;
 pub mod step;
 pub mod storage;
 pub mod tenant;

@@ -113,6 +113,10 @@ name!(
     RouteName, "route"
 );
 name!(
+    /// Name of a pack's signals, such as `decision`.
+    SignalName, "signal"
+);
+name!(
     /// Name of a pack's batch reader.
     ReaderName, "reader"
 );
@@ -137,6 +141,13 @@ name!(
     /// A type, or a prefix followed by `*`.
     TypePattern, "type pattern", check_type_pattern, "([*]|[!-)+-~]{1,128}[*]?)"
 );
+
+impl From<&SignalName> for RouteName {
+    /// Returns the route of the Events of signals that arrive on no route.
+    fn from(name: &SignalName) -> Self {
+        Self(Arc::clone(&name.0))
+    }
+}
 
 impl TypePattern {
     /// Returns `true` if the pattern covers the type `name`.

@@ -8,8 +8,9 @@ use http::HeaderName;
 use macro_rules_attribute::apply;
 
 use super::handshake::Handshake;
-use super::names::{DestinationName, PackName, ReaderName, RouteName, TypePattern};
+use super::names::{DestinationName, PackName, ReaderName, RouteName, SignalName, TypePattern};
 use super::queue::{QueueClass, QueueClasses};
+use super::step::StepResponse;
 use super::verification::Verification;
 use crate::named_enum;
 
@@ -48,6 +49,8 @@ pub struct Manifest {
     pub state: Option<StatePolicy>,
     /// Sources of periodic events.
     pub schedules: Vec<Schedule>,
+    /// Flows that the API and other runs can start. The names differ from those of routes and schedules.
+    pub flows: Vec<RouteName>,
     /// Set if the pack has no component, and runs the built-in forwarding flow instead.
     pub forward: Option<Forward>,
 }
@@ -101,10 +104,11 @@ impl std::fmt::Display for Cadence {
 }
 
 impl Manifest {
-    /// Returns all queue classes that the routes and schedules can assign.
+    /// Returns all queue classes that the routes, schedules and flows can assign.
     pub fn queue_classes(&self) -> QueueClasses {
-        let ticks = if self.schedules.is_empty() { QueueClasses::NONE } else { QueueClassRule::DEFAULT.classes() };
-        self.routes.iter().fold(ticks, |set, route| set.union(route.queue_class.classes()))
+        let has_only_routes = self.schedules.is_empty() && self.flows.is_empty();
+        let others = if has_only_routes { QueueClasses::NONE } else { QueueClassRule::DEFAULT.classes() };
+        self.routes.iter().fold(others, |set, route| set.union(route.queue_class.classes()))
     }
 }
 
@@ -170,12 +174,16 @@ pub struct GuestLimits {
     pub concurrency: u32,
     /// Maximum number of steps per flow.
     pub steps: u32,
-    /// Maximum size of a step's response body, in bytes.
+    /// Maximum size of a step's response body, of a signal and of a run's result, in bytes.
     pub response_bytes: u64,
     /// Maximum total size of a flow's requests and responses, in bytes.
     pub journal_bytes: u64,
     /// Age of a flow at which its unfinished steps expire.
     pub flow_age: Duration,
+    /// Maximum number of ancestors of a child run.
+    pub child_depth: u32,
+    /// Maximum number of children that a run and all of its descendants start together.
+    pub children: u32,
 }
 
 impl GuestLimits {
@@ -191,7 +199,9 @@ impl GuestLimits {
         steps: 100_000,
         response_bytes: 1024 * 1024,
         journal_bytes: 256 * 1024 * 1024,
-        flow_age: Duration::from_secs(7 * 86_400),
+        flow_age: Duration::from_secs(90 * 86_400),
+        child_depth: 16,
+        children: 100_000,
     };
 }
 
@@ -224,6 +234,8 @@ pub struct Route {
     pub queue_class: QueueClassRule,
     /// Request headers that are stored and passed to the guest.
     pub keep_headers: Vec<HeaderName>,
+    /// If set, each event is a signal with this name, whose key is the source key. It starts no flow.
+    pub signal: Option<SignalName>,
     /// Response sent once the webhook is durable.
     pub response: AckResponse,
     /// The provider's URL verification protocol, if any.
@@ -357,6 +369,13 @@ pub enum HeadPolicy {
 pub enum AckResponse {
     /// `202` with the receipt as JSON.
     Receipt,
-    /// The given status with an empty body.
-    Empty(http::StatusCode),
+    /// The same response for every request.
+    Constant(StepResponse),
+    /// The response that the flow gives.
+    Flow {
+        /// How long to wait for it.
+        deadline: Duration,
+        /// Sent if the deadline passes, or the run ends without a response.
+        fallback: StepResponse,
+    },
 }

@@ -1,4 +1,4 @@
-//! Steps: HTTP requests that a flow awaits, and their outcomes.
+//! Steps: the operations that a flow starts and awaits, and their outcomes.
 
 use bytes::Bytes;
 use http::Method;
@@ -6,8 +6,196 @@ use macro_rules_attribute::apply;
 use sha2::{Digest, Sha256};
 
 use super::event::Header;
-use super::names::DestinationName;
+use super::names::{DestinationName, RouteName};
+use super::signal::SignalAddress;
+use super::time::Due;
 use crate::named_enum;
+
+/// What a step does. It has been validated against the manifest.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Operation {
+    /// Sends an HTTP request.
+    Request(StepRequest),
+    /// Ends at a due time.
+    Sleep(Due),
+    /// Consumes a signal.
+    Wait {
+        /// Where the signal arrives.
+        address: SignalAddress,
+        /// Defaults to the flow's maximum age.
+        timeout: Option<Due>,
+    },
+    /// Creates a callback URL.
+    Callback,
+    /// Starts another run.
+    Child(ChildRun),
+    /// Sends a signal.
+    Signal {
+        /// Where the signal goes.
+        address: SignalAddress,
+        /// Its body, as JSON.
+        body: Bytes,
+    },
+    /// Answers the request that caused the run's Event.
+    Respond(StepResponse),
+}
+
+/// A run that another run starts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ChildRun {
+    /// One of the manifest's flows.
+    pub flow: RouteName,
+    /// The body of its Event, as JSON.
+    pub input: Bytes,
+    /// Its source, if it is ordered.
+    pub source_key: Option<String>,
+    /// Whether the step ends with the child's result, rather than at once with its ID.
+    pub is_awaited: bool,
+}
+
+/// What a step does.
+#[apply(named_enum!)]
+pub enum StepKind {
+    /// Sends an HTTP request.
+    Request,
+    /// Ends at a due time.
+    Sleep,
+    /// Waits for a signal, or for the request to a callback URL.
+    Wait,
+    /// Creates a callback URL.
+    Callback,
+    /// Starts a child run.
+    Start,
+    /// Starts a child run and waits for its result.
+    Call,
+    /// Sends a signal.
+    Signal,
+    /// Answers the request that caused the run.
+    Respond,
+}
+
+impl StepKind {
+    /// Returns `true` if the step's message is a timer, which ends it unless something else does so first. Such a step
+    /// can be withdrawn.
+    pub const fn has_timer(self) -> bool {
+        matches!(self, Self::Sleep | Self::Wait | Self::Call)
+    }
+
+    /// Returns `true` if the step starts a run.
+    pub const fn is_child(self) -> bool {
+        matches!(self, Self::Start | Self::Call)
+    }
+}
+
+impl Operation {
+    /// Returns the operation's kind.
+    pub fn kind(&self) -> StepKind {
+        match self {
+            Self::Request(_) => StepKind::Request,
+            Self::Sleep(_) => StepKind::Sleep,
+            Self::Wait { .. } => StepKind::Wait,
+            Self::Callback => StepKind::Callback,
+            Self::Child(ChildRun { is_awaited: false, .. }) => StepKind::Start,
+            Self::Child(ChildRun { is_awaited: true, .. }) => StepKind::Call,
+            Self::Signal { .. } => StepKind::Signal,
+            Self::Respond(_) => StepKind::Respond,
+        }
+    }
+
+    /// Returns the HTTP request, if the operation is one.
+    pub fn request(&self) -> Option<&StepRequest> {
+        if let Self::Request(request) = self { Some(request) } else { None }
+    }
+
+    /// Returns the end of a sleep, or the timeout of a wait.
+    pub fn due(&self) -> Option<Due> {
+        match self {
+            Self::Sleep(due) => Some(*due),
+            Self::Wait { timeout, .. } => *timeout,
+            Self::Request(_) | Self::Callback | Self::Child(_) | Self::Signal { .. } | Self::Respond(_) => None,
+        }
+    }
+
+    /// Returns the name of the destination, signal or flow. It is empty if the operation has none.
+    pub fn target(&self) -> &str {
+        match self {
+            Self::Request(request) => request.destination.as_str(),
+            Self::Wait { address, .. } | Self::Signal { address, .. } => address.name.as_str(),
+            Self::Child(child) => child.flow.as_str(),
+            Self::Sleep(_) | Self::Callback | Self::Respond(_) => "",
+        }
+    }
+
+    /// Returns the path of a request, the key of a signal or the source key of a child.
+    pub fn key(&self) -> Option<&str> {
+        match self {
+            Self::Request(request) => Some(&request.path),
+            Self::Wait { address, .. } | Self::Signal { address, .. } => Some(&address.key),
+            Self::Child(child) => child.source_key.as_deref(),
+            Self::Sleep(_) | Self::Callback | Self::Respond(_) => None,
+        }
+    }
+
+    /// Returns the headers that the operation sends.
+    pub fn headers(&self) -> &[Header] {
+        match self {
+            Self::Request(StepRequest { headers, .. }) | Self::Respond(StepResponse { headers, .. }) => headers,
+            Self::Sleep(_) | Self::Wait { .. } | Self::Callback | Self::Child(_) | Self::Signal { .. } => &[],
+        }
+    }
+
+    /// Returns the body that the operation sends.
+    pub fn body(&self) -> &[u8] {
+        match self {
+            Self::Request(StepRequest { body, .. })
+            | Self::Respond(StepResponse { body, .. })
+            | Self::Child(ChildRun { input: body, .. })
+            | Self::Signal { body, .. } => body,
+            Self::Sleep(_) | Self::Wait { .. } | Self::Callback => &[],
+        }
+    }
+
+    /// Returns `true` if carrying the operation out twice can differ from doing so once (RPL-6).
+    pub fn is_write(&self) -> bool {
+        match self {
+            Self::Request(request) => !matches!(request.method, Method::GET | Method::HEAD),
+            Self::Child(_) | Self::Signal { .. } => true,
+            Self::Sleep(_) | Self::Wait { .. } | Self::Callback | Self::Respond(_) => false,
+        }
+    }
+
+    /// Returns the digest by which a replay recognizes the operation. Journals store it, so it must never change.
+    pub fn digest(&self) -> [u8; 32] {
+        let mut digest = Sha256::new();
+        let mut add = |part: &[u8]| {
+            digest.update((part.len() as u64).to_be_bytes());
+            digest.update(part);
+        };
+        [self.kind().as_str(), self.target()].into_iter().chain(self.key()).for_each(|text| add(text.as_bytes()));
+        add(self.body());
+        if let Self::Request(StepRequest { method, content_type, report_uncertain, .. }) = self {
+            add(method.as_str().as_bytes());
+            add(content_type.as_bytes());
+            add(&[u8::from(*report_uncertain)]);
+        }
+        if let Self::Respond(response) = self {
+            add(&response.status.to_be_bytes());
+        }
+        match self.due() {
+            Some(Due::At(at)) => add(&at.as_millis().to_be_bytes()),
+            Some(relative) => add(&relative.delay().unwrap_or_default().as_millis().to_be_bytes()),
+            None => {}
+        }
+        self.headers().iter().flat_map(|header| [header.name.as_bytes(), &header.value]).for_each(add);
+        digest.finalize().into()
+    }
+}
+
+impl From<StepRequest> for Operation {
+    fn from(request: StepRequest) -> Self {
+        Self::Request(request)
+    }
+}
 
 /// A validated request of a flow. It contains no credentials.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,23 +216,8 @@ pub struct StepRequest {
     pub report_uncertain: bool,
 }
 
-impl StepRequest {
-    /// Returns the digest by which a replay recognizes the request. Journals store it, so it must never change.
-    pub fn digest(&self) -> [u8; 32] {
-        let Self { destination, method, path, content_type, headers, body, report_uncertain } = self;
-        let fixed = [destination.as_str(), method.as_str(), path, content_type].map(str::as_bytes);
-        let headers = headers.iter().flat_map(|header| [header.name.as_bytes(), &header.value]);
-        let mut digest = Sha256::new_with_prefix([u8::from(*report_uncertain)]);
-        for part in fixed.into_iter().chain([&body[..]]).chain(headers) {
-            digest.update((part.len() as u64).to_be_bytes());
-            digest.update(part);
-        }
-        digest.finalize().into()
-    }
-}
-
 /// Marks a message as a step. Holds what the timeline needs to know about it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct StepTag {
     /// Position in the journal of the message's WorkItem.
     pub number: u32,
@@ -52,9 +225,11 @@ pub struct StepTag {
     pub report_uncertain: bool,
     /// Whether the Destination Lane must back off until the message is due.
     pub throttles_lane: bool,
+    /// Whether the message is the step's [timer](StepKind::has_timer), rather than its request.
+    pub is_timer: bool,
 }
 
-/// The step-specific fields of a message's payload.
+/// The step-specific fields of a message's payload. A timer uses only the tag.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StepCall {
     /// Link to the journal, and delivery options.
@@ -67,7 +242,7 @@ pub struct StepCall {
     pub response_bytes_max: u64,
 }
 
-/// The response to a step.
+/// An HTTP response. It is also the form in which the other operations succeed, with the status 200.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StepResponse {
     /// HTTP status code.
@@ -76,6 +251,13 @@ pub struct StepResponse {
     pub headers: Vec<Header>,
     /// Response body.
     pub body: Bytes,
+}
+
+impl StepResponse {
+    /// Returns the outcome of an operation other than a request.
+    pub fn ok(body: impl Into<Bytes>) -> Self {
+        Self { status: 200, headers: Vec::new(), body: body.into() }
+    }
 }
 
 /// A step that ended without a response for the flow.
@@ -87,17 +269,35 @@ pub struct StepError {
     pub message: String,
 }
 
+impl StepError {
+    /// Returns the error of a step whose run was cancelled.
+    pub fn run_cancelled() -> Self {
+        Self { kind: StepErrorKind::Cancelled, message: "the run was cancelled".to_owned() }
+    }
+
+    /// Returns the error that marks a withdrawn step.
+    pub fn withdrawn() -> Self {
+        Self { kind: StepErrorKind::Withdrawn, message: "the flow stopped waiting".to_owned() }
+    }
+}
+
 /// Classification of a [`StepError`].
 #[apply(named_enum!)]
 pub enum StepErrorKind {
     /// The request may or may not have taken effect.
     Uncertain,
-    /// The attempts are exhausted, or the request cannot be sent.
+    /// The attempts are exhausted, the request cannot be sent, or the child has failed.
     Failed,
     /// The flow reached its maximum age.
     Expired,
-    /// An operator cancelled the step.
+    /// An operator cancelled the run, the step or the child.
     Cancelled,
-    /// The response exceeds the pack's limit.
+    /// The response or signal exceeds the pack's limit.
     TooLarge,
+    /// No signal arrived in time.
+    TimedOut,
+    /// The host does not allow the step, which had no effect.
+    Refused,
+    /// The flow stopped waiting for the step. It never receives this error.
+    Withdrawn,
 }

@@ -35,6 +35,37 @@ impl Timestamp {
     }
 }
 
+/// Due time of a message, timer, sleep or timeout.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Due {
+    /// As soon as it is stored.
+    Now,
+    /// This long after it is stored.
+    After(Duration),
+    /// At an absolute time.
+    At(Timestamp),
+}
+
+impl Due {
+    /// Returns the delay relative to the time of storage, or `None` for an absolute due time.
+    pub fn delay(self) -> Option<Duration> {
+        match self {
+            Due::Now => Some(Duration::ZERO),
+            Due::After(delay) => Some(delay),
+            Due::At(_) => None,
+        }
+    }
+
+    /// Returns the due time if the time of storage is `now`.
+    pub fn at(self, now: Timestamp) -> Timestamp {
+        match self {
+            Due::Now => now,
+            Due::After(delay) => now + delay,
+            Due::At(at) => at,
+        }
+    }
+}
+
 impl Add<Duration> for Timestamp {
     type Output = Timestamp;
 

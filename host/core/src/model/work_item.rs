@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use macro_rules_attribute::apply;
 
+use super::cancellation::Cancellation;
 use super::failure::{Failure, FailureClass};
 use super::ids::{EventId, LeaseToken, WorkItemId};
 use super::lane::LaneIds;
@@ -99,6 +100,8 @@ pub struct ClaimedWorkItem {
     pub replay: bool,
     /// Size of the item's journal, or 0 if it has no steps.
     pub journal_bytes: u64,
+    /// Whether the run is being cancelled.
+    pub cancellation: Cancellation,
     /// Set if items wait behind this one, and its executor may run them too.
     pub backlog: Option<Backlog>,
 }

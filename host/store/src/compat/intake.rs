@@ -12,7 +12,7 @@ use crate::engine::{Connection, Query, ReadBatch, ReadHandle, ReadResults, colum
 use crate::work::projection::lane_key;
 use crate::work::projection::projection;
 use crate::work::supersede::coalesces;
-use crate::{NewEvent, Webhook};
+use crate::{NewEvent, Webhook, WebhookKind};
 
 const LOCK_MODES: &str = "
     SELECT pack, mode FROM {batch} {join} cutover {index:PRIMARY} ON pack = :pack AND mode <> 'native'
@@ -45,7 +45,7 @@ impl Offers {
     }
 
     pub(crate) fn mode(&self, webhook: &Webhook) -> ExecutionMode {
-        self.modes.get(&webhook.pack).filter(|_| !webhook.is_tick).copied().unwrap_or_default()
+        self.modes.get(&webhook.pack).filter(|_| webhook.kind == WebhookKind::Provider).copied().unwrap_or_default()
     }
 
     /// Offers a new Event to legacy workers if its pack's mode calls for that.

@@ -2,9 +2,11 @@
 //!
 //! In a statement, `state = {ready}` stands for `state = 1`. An unknown name is a compile error.
 
+use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::lane::LaneKind;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::queue::QueueClass;
+use forebay_core::model::step::StepKind;
 use forebay_core::model::work_item::{WorkState, WorkType};
 
 use super::row::{Column, corrupt};
@@ -74,6 +76,22 @@ codes! {
         Default, "default" = 1;
         Bulk, "bulk" = 2;
     }
+    Cancellation, "cancellation" {
+        None, "cancellation_none" = 0;
+        Requested, "cancellation_requested" = 1;
+        Delivered, "cancellation_delivered" = 2;
+        Completed, "cancellation_completed" = 3;
+    }
+    StepKind, "step kind" {
+        Request, "step_request" = 0;
+        Sleep, "step_sleep" = 1;
+        Wait, "step_wait" = 2;
+        Callback, "step_callback" = 3;
+        Start, "step_start" = 4;
+        Call, "step_call" = 5;
+        Signal, "step_signal" = 6;
+        Respond, "step_respond" = 7;
+    }
     LaneKind, "lane kind" {
         Source, "source_lane" = 1;
         Route, "route_lane" = 2;
@@ -102,6 +120,8 @@ pub(crate) const CONSTANTS: &[(&str, &str)] = &[
     ("any_class", "0, 1, 2"),
     // Message states that need an operator's attention.
     ("message_needs_attention", "3, 7"),
+    // Whether a row of `step` is a write that has taken effect. Any child that was started may have.
+    ("has_written", "(is_write = 1 AND (status < 400 OR kind IN (4, 5) AND coalesce(error_kind, '') <> 'refused'))"),
     // The ordinal of an Event's original WorkItem, and the ordinal range across all work types. See `work::ordinal`.
     ("original_item", "event.ordinal * 16 + 1"),
     ("event_items", "event.ordinal * 16 AND event.ordinal * 16 + 15"),

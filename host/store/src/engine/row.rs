@@ -9,7 +9,7 @@ use forebay_core::model::event::Header;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::{AuditId, EventId, HostId, LeaseToken, MessageId, ReceiptId, ShardId, WorkItemId};
 use forebay_core::model::lane::Blockers;
-use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
+use forebay_core::model::names::{DestinationName, PackName, RouteName, SignalName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::step::StepErrorKind;
 use forebay_core::model::time::Timestamp;
@@ -324,6 +324,7 @@ impl_column! {
     TenantName as &'r str: |stored| name(stored);
     PackName as &'r str: |stored| name(stored);
     RouteName as &'r str: |stored| name(stored);
+    SignalName as &'r str: |stored| name(stored);
     DestinationName as &'r str: |stored| name(stored);
     StepErrorKind as &'r str: |stored| stored.parse().map_err(|_| corrupt("step error", stored));
     http::Method as &'r str: |stored| stored.parse().map_err(|_| corrupt("HTTP method", stored));

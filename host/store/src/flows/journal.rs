@@ -1,11 +1,12 @@
 //! Reads and writes journals: the tables `step` and `flow_input`.
 //!
-//! A step has its own copy of the request, because its message may be deleted before its WorkItem.
+//! A step has its own copy of its request, because its message may be deleted before its WorkItem.
 //! `work_item.journal_bytes` is nonzero exactly if the item has steps, so a claim reveals whether to load them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::model::event::Header;
@@ -16,42 +17,48 @@ use forebay_core::model::journal::{
 };
 use forebay_core::model::names::TenantName;
 use forebay_core::model::reading::RecordedReads;
-use forebay_core::model::step::{StepError, StepRequest, StepResponse};
+use forebay_core::model::signal::SignalAddress;
+use forebay_core::model::step::{ChildRun, Operation, StepError, StepKind, StepRequest, StepResponse};
 use forebay_core::model::storage::Usage;
-use forebay_core::model::time::Timestamp;
+use forebay_core::model::time::{Due, Timestamp};
 
 use super::resume::FinishedStep;
-use crate::engine::{Query, ReadBatch, ReadHandle, ReadResults, Row, columns, from_row, query};
+use crate::engine::{Query, ReadBatch, ReadHandle, ReadResults, Row, columns, corrupt, from_row, query};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
 const STEPS: &str = "
-    SELECT number, retries, inherited, started_after, completion, message_id, idempotency_key, destination, method,
-        path, content_type, request_headers, request_body, report_uncertain, finished_at, error_kind, error, status,
-        response_headers, response_body
+    SELECT number, retries, inherited, started_after, completion, message_id, idempotency_key, kind, started_at, target,
+        method, path, delay_ms, due_at, answer_status, content_type, request_headers, request_body, report_uncertain,
+        finished_at, error_kind, error, status, response_headers, response_body
     FROM step WHERE work_item_id = :id AND number >= :start AND number < :end ORDER BY number";
 
 pub(crate) const ENTRIES: &str = "
-    SELECT work_item_id, number, completion, message_id, idempotency_key, request_digest, finished_at, outcome_bytes,
-        error_kind, error, status,
+    SELECT work_item_id, number, completion, message_id, idempotency_key, kind, is_write, digest, finished_at,
+        outcome_bytes, error_kind, error, status,
         CASE WHEN outcome_bytes <= :bytes_max THEN response_headers END AS response_headers,
         CASE WHEN outcome_bytes <= :bytes_max THEN response_body END AS response_body
     FROM step WHERE work_item_id = :id AND number >= :start AND number < :end {union_all}";
 
+/// `last_write` follows [`StepEntry::has_written`].
 pub(crate) const HEADS: &str = "
     SELECT work_item.id, flow_input.started_at, flow_input.document, flow_input.settings, work_item_read.total,
         work_item_read.bytes, work_item_read.records,
         CASE WHEN flow_input.started_at IS NULL THEN (
             SELECT max(started_after) FROM step WHERE step.work_item_id = work_item.id AND step.status < 400)
-        END AS handled
+        END AS handled,
+        CASE WHEN flow_input.started_at IS NULL AND work_item.allows_repeats = 0 THEN (
+            SELECT max(number) FROM step WHERE step.work_item_id = work_item.id AND {has_written})
+        END AS last_write
     FROM {batch} {join} work_item ON work_item.id = :id
     LEFT JOIN flow_input ON flow_input.work_item_id = work_item.id
     LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal";
 
 const INSERT_STEP: &str = "
-    INSERT INTO step (work_item_id, number, retries, inherited, started_after, completion, request_digest, message_id,
-        idempotency_key, destination, method, path, content_type, request_headers, request_body, report_uncertain,
-        finished_at, outcome_bytes, error_kind, error, status, response_headers, response_body)
+    INSERT INTO step (work_item_id, number, retries, inherited, started_after, completion, digest, message_id,
+        idempotency_key, kind, is_write, started_at, target, method, path, delay_ms, due_at, answer_status, content_type,
+        request_headers, request_body, report_uncertain, finished_at, outcome_bytes, error_kind, error, status,
+        response_headers, response_body)
     VALUES {batch}";
 
 const DELETE_STEP: &str = "DELETE FROM step WHERE work_item_id = :id AND number = :number";
@@ -68,12 +75,14 @@ const SET_SIZE: &str = "UPDATE work_item {index:work_item_id} SET journal_bytes 
 const TRUNCATE: &str = "DELETE FROM step WHERE work_item_id = :id AND number >= :length";
 
 const INHERIT: &str = "
-    INSERT INTO step (work_item_id, number, retries, inherited, started_after, completion, request_digest, message_id,
-        idempotency_key, destination, method, path, content_type, request_headers, request_body, report_uncertain,
-        finished_at, outcome_bytes, error_kind, error, status, response_headers, response_body)
-    SELECT :child, number, 0, 1, started_after, completion, request_digest, message_id,
-        idempotency_key, destination, method, path, content_type, request_headers, request_body, report_uncertain,
-        finished_at, outcome_bytes, error_kind, error, status, response_headers, response_body
+    INSERT INTO step (work_item_id, number, retries, inherited, started_after, completion, digest, message_id,
+        idempotency_key, kind, is_write, started_at, target, method, path, delay_ms, due_at, answer_status, content_type,
+        request_headers, request_body, report_uncertain, finished_at, outcome_bytes, error_kind, error, status,
+        response_headers, response_body)
+    SELECT :child, number, 0, 1, started_after, completion, digest, message_id,
+        idempotency_key, kind, is_write, started_at, target, method, path, delay_ms, due_at, answer_status, content_type,
+        request_headers, request_body, report_uncertain, finished_at, outcome_bytes, error_kind, error, status,
+        response_headers, response_body
     FROM step AS parent WHERE parent.work_item_id = :parent";
 
 impl Store {
@@ -215,11 +224,16 @@ fn decode_head(row: &Row) -> Result<(WorkItemId, JournalHead), sqlx::Error> {
         RecordedReads::TooLarge { .. } => Vec::new(),
     };
     let handled = row.get::<Option<u32>>("handled")?.unwrap_or(0);
-    Ok((row.get("id")?, JournalHead { input, readings, handled, steps: Vec::new() }))
+    Ok((
+        row.get("id")?,
+        JournalHead { input, readings, handled, last_write: row.get("last_write")?, steps: Vec::new() },
+    ))
 }
 
 fn insert_step(work_item_id: WorkItemId, step: Step) -> Query {
-    let request = step.request;
+    let (operation, request) = (&step.operation, step.operation.request());
+    let due_at = if let Some(Due::At(at)) = operation.due() { Some(at) } else { None };
+    let answer_status = if let Operation::Respond(response) = operation { Some(response.status) } else { None };
     let (outcome, finished_at) = step.finished.unzip();
     let outcome = outcome.map(OutcomeColumns::from).unwrap_or_default();
     query!(
@@ -230,16 +244,23 @@ fn insert_step(work_item_id: WorkItemId, step: Step) -> Query {
         inherited = step.inherited,
         started_after = step.started_after,
         completion = step.position,
-        request_digest = request.digest(),
+        digest = operation.digest(),
         message_id = step.message,
         idempotency_key = step.idempotency_key,
-        destination = &request.destination,
-        method = request.method.as_str(),
-        path = request.path,
-        content_type = request.content_type,
-        request_headers = request.headers.as_slice(),
-        request_body = request.body,
-        report_uncertain = request.report_uncertain,
+        kind = operation.kind(),
+        is_write = operation.is_write(),
+        started_at = step.started_at,
+        target = operation.target(),
+        method = request.map(|request| request.method.as_str()),
+        path = operation.key(),
+        delay_ms =
+            operation.due().and_then(Due::delay).map(|delay| u64::try_from(delay.as_millis()).unwrap_or(u64::MAX)),
+        due_at,
+        answer_status,
+        content_type = request.map_or("", |request| &request.content_type),
+        request_headers = operation.headers(),
+        request_body = operation.body(),
+        report_uncertain = request.is_some_and(|request| request.report_uncertain),
         finished_at,
         outcome_bytes = outcome.bytes,
         error_kind = outcome.error_kind,
@@ -295,8 +316,32 @@ pub(super) fn decode_error(row: &Row) -> Result<Option<StepError>, sqlx::Error> 
 
 from_row!(|row| StepResponse { status, headers: row.get("response_headers")?, body: row.get("response_body")? });
 
+fn decode_operation(row: &Row) -> Result<Operation, sqlx::Error> {
+    let delay = row.get::<Option<u64>>("delay_ms")?.map(Duration::from_millis);
+    let due = delay.map(Due::After).or(row.get::<Option<Timestamp>>("due_at")?.map(Due::At));
+    let address = || Ok::<_, sqlx::Error>(SignalAddress { name: row.get("target")?, key: row.get("path")? });
+    Ok(match row.get("kind")? {
+        StepKind::Request => Operation::Request(row.read()?),
+        StepKind::Sleep => Operation::Sleep(due.ok_or_else(|| corrupt("sleep", "no due time"))?),
+        StepKind::Wait => Operation::Wait { address: address()?, timeout: due },
+        StepKind::Callback => Operation::Callback,
+        kind @ (StepKind::Start | StepKind::Call) => Operation::Child(ChildRun {
+            flow: row.get("target")?,
+            input: row.get("request_body")?,
+            source_key: row.get("path")?,
+            is_awaited: kind == StepKind::Call,
+        }),
+        StepKind::Signal => Operation::Signal { address: address()?, body: row.get("request_body")? },
+        StepKind::Respond => Operation::Respond(StepResponse {
+            status: row.get("answer_status")?,
+            headers: row.get("request_headers")?,
+            body: row.get("request_body")?,
+        }),
+    })
+}
+
 from_row!(|row| StepRequest {
-    destination,
+    destination: row.get("target")?,
     method,
     path,
     content_type,
@@ -313,7 +358,8 @@ from_row!(|row| Step {
     idempotency_key,
     retries,
     inherited,
-    request,
+    operation: decode_operation(row)?,
+    started_at,
     finished: decode_outcome(row)?,
 });
 
@@ -322,7 +368,9 @@ from_row!(|row| StepEntry {
     position: row.get("completion")?,
     message: row.get("message_id")?,
     idempotency_key,
-    request_digest,
+    kind,
+    is_write,
+    digest,
     finished: decode_finished(row)?,
 });
 

@@ -100,7 +100,13 @@ pub(crate) async fn write(
     let mut timers = BTreeMap::new();
     for RunChanges { work_item, changes, .. } in runs {
         inputs.extend(changes.input.map(|input| (work_item, input)));
-        journals.extend(changes.journal.map(|update| (work_item, update)));
+        if let Some(mut update) = changes.journal {
+            if !update.effects.is_empty() {
+                tx.effects.steps.extend(update.effects.drain(..).map(|effect| (work_item, effect)));
+                tx.effects.now = Some(now);
+            }
+            journals.push((work_item, update));
+        }
         states.extend(changes.state);
         timers.extend(changes.timers);
     }

@@ -1,25 +1,31 @@
-//! Records the outcomes of steps and wakes their runs, in the transaction that makes the steps' messages terminal.
+//! Records the outcomes of steps and wakes their runs, in the transaction that decides those outcomes.
 //!
 //! No outcome may go unnoticed. A waiting run becomes ready. A run that is executing may have read its journal already,
 //! so it is marked as `woken`, which makes it ready again if it suspends. In any other state it has yet to read it.
 //!
+//! Only its message can end a request. Several things can end any other step, and the first to lock its WorkItem wins.
+//!
 //! The WorkItem is locked after the message, against the usual order. This cannot deadlock, because a transaction that
 //! holds a WorkItem skips locked messages.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use forebay_core::model::ids::{MessageId, WorkItemId};
-use forebay_core::model::journal::{StepOutcome, outcome_bytes};
+use forebay_core::model::journal::{StepOutcome, outcome_bytes, timer_outcome};
 use forebay_core::model::names::TenantName;
+use forebay_core::model::step::StepKind;
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 
 use super::journal::OutcomeColumns;
-use crate::engine::{Query, columns, query};
+use crate::engine::{Query, ReadBatch, columns, query, row_struct};
 use crate::transaction::{Scope, Transaction};
 
-/// A step whose message has just become terminal.
+/// A run and the number of one of its steps.
+pub(crate) type StepKey = (WorkItemId, u32);
+
+/// A step that has just ended.
 pub(crate) struct FinishedStep {
     pub(crate) work_item: WorkItemId,
     pub(crate) number: u32,
@@ -28,9 +34,20 @@ pub(crate) struct FinishedStep {
     pub(crate) at: Timestamp,
 }
 
+/// The timer of a step, which has just become terminal.
+pub(crate) struct EndedTimer {
+    /// With the outcome that applies unless the timer has fired.
+    pub(crate) step: FinishedStep,
+    pub(crate) has_fired: bool,
+}
+
 const LOCK_ITEM: &str = "
     SELECT id, tenant, pack, work_type, generation, state
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
+
+const OUTSTANDING: &str = "
+    SELECT work_item_id, number, kind, message_id
+    FROM {batch} {join} step {index:PRIMARY} ON work_item_id = :run AND number = :number AND finished_at IS NULL";
 
 pub(crate) const RECORD: &str = "
     UPDATE step {index:PRIMARY}
@@ -44,29 +61,138 @@ pub(crate) const WAKE: &str = "
     SET state = :state, attempt = attempt - :refund, woken = :woken, journal_bytes = journal_bytes + :bytes
     FROM {batch} WHERE id = :id AND state = :old_state";
 
-/// Adds the outcomes to their journals, and wakes their runs.
-pub(crate) async fn finish_steps(tx: &mut Transaction<'_>, steps: Vec<FinishedStep>) -> Result<(), sqlx::Error> {
-    let mut totals: BTreeMap<WorkItemId, u64> = BTreeMap::new();
-    for step in &steps {
-        *totals.entry(step.work_item).or_default() += outcome_bytes(&step.outcome);
+const DELETE_WAIT: &str = "DELETE FROM signal_wait WHERE work_item_id = :run AND number = :number";
+
+row_struct! {
+    struct LockedRun {
+        tenant: TenantName,
+        scope: Scope,
+        state: WorkState,
     }
-    let rows = tx.connection.query(totals.keys().map(|&id| query!(LOCK_ITEM, id))).await?;
-    let items: Vec<(WorkItemId, TenantName, Scope, WorkState)> = rows.all(columns!(id, tenant, scope, state))?;
-    let mut wakes = Vec::new();
-    for (id, tenant, scope, old_state) in items {
-        let (bytes, is_waiting) = (totals[&id], old_state == WorkState::Waiting);
-        tx.usage.add(&tenant, Usage::bytes(bytes));
-        if is_waiting {
-            tx.count_work_items(&scope, Some(WorkState::Waiting), WorkState::Ready, 1);
-            tx.work_changed = true;
-        }
-        let state = if is_waiting { WorkState::Ready } else { old_state };
-        let woken = old_state == WorkState::Processing;
-        wakes.push(query!(WAKE, id, old_state, state, refund = u32::from(is_waiting), woken, bytes));
+}
+
+row_struct! {
+    struct OpenStep {
+        kind: StepKind,
+        message_id: MessageId,
     }
-    tx.connection.buffer(steps.into_iter().map(|step| step.record(None)));
-    tx.connection.buffer_exact(wakes);
+}
+
+/// Locked runs, and which of some of their steps are still outstanding.
+pub(crate) struct OpenSteps {
+    runs: HashMap<WorkItemId, LockedRun>,
+    steps: HashMap<StepKey, OpenStep>,
+}
+
+/// Ends the steps whose messages have become terminal, and wakes their runs.
+pub(crate) async fn finish_messages(
+    tx: &mut Transaction<'_>,
+    mut finished: Vec<FinishedStep>,
+    timers: Vec<EndedTimer>,
+) -> Result<(), sqlx::Error> {
+    let key = |timer: &EndedTimer| (timer.step.work_item, timer.step.number);
+    let runs = finished.iter().map(|step| step.work_item).collect();
+    let mut open = OpenSteps::lock_with(tx, runs, timers.iter().map(key).collect()).await?;
+    let mut waits = Vec::new();
+    for timer in timers {
+        let Some(OpenStep { kind, .. }) = open.steps.remove(&key(&timer)) else { continue };
+        waits.extend((kind == StepKind::Wait).then(|| key(&timer)));
+        finished.push(if timer.has_fired {
+            FinishedStep { outcome: timer_outcome(kind), ..timer.step }
+        } else {
+            timer.step
+        });
+    }
+    delete_waits(tx, waits);
+    open.record(tx, finished);
     Ok(())
+}
+
+impl OpenSteps {
+    /// Locks the runs of `steps`.
+    pub(crate) async fn lock(tx: &mut Transaction<'_>, steps: Vec<StepKey>) -> Result<Self, sqlx::Error> {
+        Self::lock_with(tx, BTreeSet::new(), steps).await
+    }
+
+    async fn lock_with(
+        tx: &mut Transaction<'_>,
+        mut runs: BTreeSet<WorkItemId>,
+        steps: Vec<StepKey>,
+    ) -> Result<Self, sqlx::Error> {
+        runs.extend(steps.iter().map(|(run, _)| *run));
+        let mut reads = ReadBatch::default();
+        let runs = reads.add(runs.into_iter().map(|id| query!(LOCK_ITEM, id)));
+        let steps = reads.add(steps.into_iter().map(|(run, number)| query!(OUTSTANDING, run, number)));
+        let results = reads.fetch(&mut tx.connection).await?;
+        let steps = results.read_with(steps, columns!(work_item_id, number, step))?;
+        Ok(Self {
+            runs: HashMap::from_iter(results.read_with(runs, columns!(id, run))?),
+            steps: steps.into_iter().map(|(run, number, step)| ((run, number), step)).collect(),
+        })
+    }
+
+    /// Returns `true` if the step is outstanding, and its run has not ended.
+    pub(crate) fn is_awaited(&self, step: StepKey) -> bool {
+        self.steps.contains_key(&step) && self.runs.get(&step.0).is_some_and(|run| !run.state.is_terminal())
+    }
+
+    /// Ends those of the steps that are outstanding, ahead of their timers. None of them may be a request.
+    pub(crate) async fn finish(
+        mut self,
+        tx: &mut Transaction<'_>,
+        outcomes: Vec<(StepKey, StepOutcome)>,
+        now: Timestamp,
+    ) -> Result<(), sqlx::Error> {
+        let (mut finished, mut waits, mut timers) = (Vec::new(), Vec::new(), Vec::new());
+        for (key @ (work_item, number), outcome) in outcomes {
+            let Some(OpenStep { kind, message_id }) = self.steps.remove(&key) else { continue };
+            waits.extend((kind == StepKind::Wait).then_some(key));
+            timers.extend(kind.has_timer().then_some(message_id));
+            finished.push(FinishedStep { work_item, number, message: message_id, outcome, at: now });
+        }
+        delete_waits(tx, waits);
+        self.record(tx, finished);
+        super::cancel_messages(tx, timers, now).await
+    }
+
+    /// Adds the outcomes to their journals, and wakes their runs.
+    fn record(mut self, tx: &mut Transaction<'_>, steps: Vec<FinishedStep>) {
+        let mut totals: BTreeMap<WorkItemId, u64> = BTreeMap::new();
+        for step in &steps {
+            *totals.entry(step.work_item).or_default() += outcome_bytes(&step.outcome);
+        }
+        let mut wakes = Vec::new();
+        for (id, bytes) in totals {
+            let Some(LockedRun { tenant, scope, state: old_state }) = self.runs.remove(&id) else { continue };
+            let is_waiting = old_state == WorkState::Waiting;
+            tx.usage.add(&tenant, Usage::bytes(bytes));
+            if is_waiting {
+                tx.count_work_items(&scope, Some(WorkState::Waiting), WorkState::Ready, 1);
+                tx.work_changed = true;
+            }
+            let state = if is_waiting { WorkState::Ready } else { old_state };
+            let woken = old_state == WorkState::Processing;
+            wakes.push(query!(WAKE, id, old_state, state, refund = u32::from(is_waiting), woken, bytes));
+        }
+        tx.connection.buffer(steps.into_iter().map(|step| step.record(None)));
+        tx.connection.buffer_exact(wakes);
+    }
+}
+
+/// Removes steps that have ended from the queues for signals, and cancels their timers.
+pub(crate) async fn stop_waiting(
+    tx: &mut Transaction<'_>,
+    steps: Vec<(StepKey, MessageId)>,
+    now: Timestamp,
+) -> Result<(), sqlx::Error> {
+    let (waits, timers) = steps.into_iter().unzip();
+    delete_waits(tx, waits);
+    super::cancel_messages(tx, timers, now).await
+}
+
+/// Removes steps of locked runs from the queues for signals.
+pub(crate) fn delete_waits(tx: &mut Transaction<'_>, steps: Vec<StepKey>) {
+    tx.connection.buffer(steps.into_iter().map(|(run, number)| query!(DELETE_WAIT, run, number)));
 }
 
 impl FinishedStep {

@@ -15,13 +15,14 @@ const PAGE_STEPS_MAX: u32 = 100;
 const PAGE_BYTES: u64 = 4 << 20;
 
 const SELECT: &str = "
-    SELECT step.work_item_id, step.number, step.message_id, step.destination, step.method, step.path, step.inherited,
+    SELECT step.work_item_id, step.number, step.message_id, step.target AS destination, step.method, step.path, step.inherited,
         step.retries, step.finished_at, step.status, step.error_kind, step.error, message.state AS message_state,
         message.eligible_at, message.error AS attempt_error
     FROM step LEFT JOIN message ON message.id = step.message_id AND step.finished_at IS NULL
     WHERE step.work_item_id = :id AND step.number >= :start AND step.number < :end {union_all}";
 
-const TOTALS: &str = "SELECT destination, count(*) AS steps FROM step WHERE work_item_id = :id GROUP BY destination";
+const TOTALS: &str =
+    "SELECT target AS destination, count(*) AS steps FROM step WHERE work_item_id = :id GROUP BY target";
 
 const UNFINISHED: &str =
     "SELECT number FROM step WHERE work_item_id = :id AND finished_at IS NULL ORDER BY number LIMIT :limit";

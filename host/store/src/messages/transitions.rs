@@ -12,6 +12,7 @@
 //! | `scheduled`, `retry_wait` | `expired` | expiry, from the current owner |
 //! | `scheduled`, `retry_wait` with no uncertain attempt | `cancelled`, or `scheduled` in a new generation | cancel, reschedule |
 //! | any that is not terminal | `cancelled` | erasure of the tenant |
+//! | `scheduled`, `retry_wait`, `uncertain` | `cancelled` | a step whose run is cancelled or dead-lettered |
 //! | `dead` | `scheduled` in a new generation | redrive |
 //! | `uncertain`; `scheduled`, `retry_wait` after an uncertain attempt | `retry_wait`, `published`, `dead` | operator resolution |
 //!
@@ -38,7 +39,7 @@ use super::{
     Admission, AdmissionRequest, CancelOutcome, OutcomeRecord, RedriveOutcome, RescheduleOutcome, ResolveOutcome,
 };
 use crate::engine::{FromRow, ReadBatch, ReadHandle, ReadResults, Row, columns, from_row, query};
-use crate::flows::resume::{self, FinishedStep};
+use crate::flows::resume::{self, EndedTimer, FinishedStep};
 use crate::sharding::ShardId;
 use crate::shards::{ShardLease, ShardSet};
 use crate::transaction::Transaction;
@@ -415,6 +416,16 @@ impl<'s> MessageSet<'s> {
         CancelOutcome::Cancelled
     }
 
+    /// Cancels a step even after an uncertain attempt, which its flow is then told about. One in flight is left alone.
+    pub(crate) fn abandon(&mut self, id: MessageId, now: Timestamp) {
+        if let Some(entry) = self.entries.get_mut(&id)
+            && (entry.lifecycle.state.is_pending() || entry.lifecycle.state == MessageState::Uncertain)
+        {
+            entry.lifecycle.finish(MessageState::Cancelled, now);
+            entry.change = Change::Resequenced;
+        }
+    }
+
     /// Cancels messages of a deleted tenant, given by ordinal and id, even if they have been admitted.
     pub(crate) fn discard(&mut self, messages: &[(i64, MessageId)], now: Timestamp) {
         let now = self.time(now);
@@ -513,9 +524,15 @@ impl<'s> MessageSet<'s> {
         let mut handoffs = BTreeMap::new();
         let mut drained_actions = Vec::new();
         let mut failed = HashMap::new();
-        let mut steps = Vec::new();
+        let (mut steps, mut timers) = (Vec::new(), Vec::new());
         for (id, mut entry) in self.entries {
-            steps.extend(entry.finish_step(id));
+            let has_fired = entry.lifecycle.state == MessageState::HandedOff;
+            match entry.finish_step(id) {
+                Some(step) if entry.step.is_some_and(|(tag, _)| tag.is_timer) => {
+                    timers.push(EndedTimer { step, has_fired })
+                }
+                step => steps.extend(step),
+            }
             failed.extend(entry.incident().map(|incident| (id, incident)));
             drained_actions.extend(
                 entry.drained_to.map(|generation| query!(SET_ACTION_GENERATION, ordinal = entry.ordinal, generation)),
@@ -539,7 +556,7 @@ impl<'s> MessageSet<'s> {
         write_resequenced(tx, self.shards, resequenced).await?;
         attempts::append(&mut tx.connection, self.failures);
         tx.connection.buffer(drained_actions);
-        resume::finish_steps(tx, steps).await?;
+        resume::finish_messages(tx, steps, timers).await?;
         actions::hand_off(tx, handoffs).await
     }
 }

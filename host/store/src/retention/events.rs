@@ -37,6 +37,8 @@ const LOCK_MESSAGES: &str = "SELECT event_id FROM {batch} {join} message ON even
 /// Selects the receipts that still have an Event.
 const RECEIPTS_IN_USE: &str = "SELECT receipt FROM {batch} {join} event ON receipt = :receipt FOR SHARE OF event";
 
+const DELETE_SIGNALS: &str = "DELETE FROM signal_event WHERE event_id IN {batch}";
+
 /// An Event and its WorkItems, which are deleted together.
 struct Candidate {
     ordinal: i64,
@@ -93,6 +95,7 @@ async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<
     let receipts: BTreeSet<i64> = candidates.iter().map(|event| event.receipt).collect();
     let bodies = candidates.iter().map(|event| (event.ordinal, event.body_bytes)).collect();
     BodyTable::Events.delete(&mut tx.connection, bodies);
+    tx.connection.buffer(candidates.iter().map(|event| query!(DELETE_SIGNALS, event_id = event.id)));
     let runs = items::remove(tx, candidates.into_iter().flat_map(|event| event.items).collect()).await?;
     let connection = &mut tx.connection;
     let each = || ordinals.iter().copied();

@@ -239,7 +239,7 @@ impl Fixture {
             ordering: pack::Ordering::Source,
             coalescing: pack::Coalescing::None,
             reused_key: pack::ReusedKey::NewEvent,
-            is_tick: false,
+            kind: crate::WebhookKind::Provider,
             events,
             trace: None,
         }

@@ -2,6 +2,7 @@
 
 pub(crate) mod authority;
 pub(crate) mod counter_stripes;
+pub(crate) mod effects;
 pub(crate) mod emitted;
 pub(crate) mod feeds;
 pub(crate) mod incidents;
@@ -18,6 +19,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{WorkState, WorkType};
 
 use self::authority::Authority;
+use self::effects::Effects;
 use self::emitted::EmittedMessage;
 use self::feeds::FeedUpdates;
 use self::incidents::IncidentDeltas;
@@ -71,6 +73,10 @@ pub(crate) struct Transaction<'c> {
     pub(crate) feeds: FeedUpdates,
     /// Locked messages that the transaction has yet to cancel, with the time of cancellation.
     pub(crate) obsolete_messages: Vec<(MessageId, Timestamp)>,
+    /// Locked requests of runs that no longer want them, with the time. They end even after an uncertain attempt.
+    pub(crate) abandoned_steps: Vec<(MessageId, Timestamp)>,
+    /// What the transaction has yet to do for runs that affect each other.
+    pub(crate) effects: Effects,
     /// Messages that `messages::send` has accepted, and that the transaction has yet to store.
     pub(crate) sent_messages: Vec<EmittedMessage>,
     /// Whether a shard's lease or its messages may have changed.
@@ -109,6 +115,8 @@ impl<'c> Transaction<'c> {
             work_changed: false,
             feeds: FeedUpdates::default(),
             obsolete_messages: Vec::new(),
+            abandoned_steps: Vec::new(),
+            effects: Effects::default(),
             sent_messages: Vec::new(),
             uses_shards: false,
             gates_changed: false,

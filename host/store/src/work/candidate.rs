@@ -3,6 +3,7 @@
 //! The statements repeat `state IN ({claimable})`, which lets the planner use the partial index `work_item_claim`. Their
 //! subquery reads the item's lane without locking it.
 
+use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::lane::LaneIds;
 use forebay_core::model::names::TenantName;
@@ -29,7 +30,8 @@ pub(crate) const BOUNDS: &str = "
 /// Locks the first ready rows of a range.
 pub(crate) const READY: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, state, sort_key, run_after,
-        created_at, epoch, attempt, failures, journal_bytes, mirror AS is_mirror, route_lane_id, source_lane_id,
+        created_at, epoch, attempt, failures, journal_bytes, cancellation, mirror AS is_mirror, route_lane_id,
+        source_lane_id,
         (SELECT lane.last_ordinal - lane_ordinal FROM lane WHERE lane.id = coalesce(route_lane_id, source_lane_id)
             AND lane.kind <> {projection_lane} AND coalesces IS NULL AND mirror = 0) AS distance_to_tail
     FROM work_item {index:work_item_claim}
@@ -42,7 +44,8 @@ pub(crate) const READY: &str = "
 /// the tenant's rows.
 pub(crate) const READY_OF_TENANT: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, state, sort_key, run_after,
-        created_at, epoch, attempt, failures, journal_bytes, mirror AS is_mirror, route_lane_id, source_lane_id,
+        created_at, epoch, attempt, failures, journal_bytes, cancellation, mirror AS is_mirror, route_lane_id,
+        source_lane_id,
         (SELECT lane.last_ordinal - lane_ordinal FROM lane WHERE lane.id = coalesce(route_lane_id, source_lane_id)
             AND lane.kind <> {projection_lane} AND coalesces IS NULL AND mirror = 0) AS distance_to_tail
     FROM work_item {index:work_item_claim}
@@ -54,7 +57,8 @@ pub(crate) const READY_OF_TENANT: &str = "
 /// Locks the first delayed or processing rows whose delay or lease ends no later than `until`.
 pub(crate) const EXPIRED: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, state, sort_key, run_after,
-        created_at, epoch, attempt, failures, journal_bytes, mirror AS is_mirror, route_lane_id, source_lane_id,
+        created_at, epoch, attempt, failures, journal_bytes, cancellation, mirror AS is_mirror, route_lane_id,
+        source_lane_id,
         (SELECT lane.last_ordinal - lane_ordinal FROM lane WHERE lane.id = coalesce(route_lane_id, source_lane_id)
             AND lane.kind <> {projection_lane} AND coalesces IS NULL AND mirror = 0) AS distance_to_tail
     FROM work_item {index:work_item_claim}
@@ -66,7 +70,8 @@ pub(crate) const EXPIRED: &str = "
 /// Locks one row in any state.
 pub(crate) const BY_ID: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, state, sort_key, run_after,
-        created_at, epoch, attempt, failures, journal_bytes, mirror AS is_mirror, route_lane_id, source_lane_id,
+        created_at, epoch, attempt, failures, journal_bytes, cancellation, mirror AS is_mirror, route_lane_id,
+        source_lane_id,
         (SELECT lane.last_ordinal - lane_ordinal FROM lane WHERE lane.id = coalesce(route_lane_id, source_lane_id)
             AND lane.kind <> {projection_lane} AND coalesces IS NULL AND mirror = 0) AS distance_to_tail
     FROM work_item
@@ -132,6 +137,7 @@ row_struct! {
         pub(crate) attempt: u32,
         pub(crate) failures: u32,
         pub(crate) journal_bytes: u64,
+        pub(crate) cancellation: Cancellation,
         /// Whether its Event was offered to legacy workers (see `compat`).
         pub(crate) is_mirror: bool,
         pub(crate) lanes: LaneIds,

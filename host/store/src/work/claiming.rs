@@ -235,6 +235,7 @@ impl Candidate {
             replay: is_replay(self.ordinal),
             backlog: starts_streak.then_some(Backlog { lanes: self.lanes, class: self.class }),
             journal_bytes: self.journal_bytes,
+            cancellation: self.cancellation,
         }
     }
 }

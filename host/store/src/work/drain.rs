@@ -4,7 +4,7 @@
 //! - Rows with a valid lease are skipped and finish on their current generation. Rows with an expired lease are
 //!   drained. The previous owner then loses its lease immediately if the row is dead, or at the next claim if it moved.
 //! - A moved row keeps its lane position, attempt count and failure count. The Event is not modified.
-//! - A waiting row moves with its journal. If it is marked dead, its outstanding steps are cancelled where possible.
+//! - A waiting row moves with its journal. If it is marked dead, its outstanding steps are ended (`runs::wind_down`).
 //! - Each transaction and each call processes a bounded number of rows.
 //!
 //! Lock order: WorkItem, lane, shard, message.
@@ -22,7 +22,7 @@ use super::lane::LaneIds;
 use super::promotion;
 use crate::compat::ownership;
 use crate::engine::{Sum, columns, query, row_struct};
-use crate::flows::disposal::Abandoned;
+use crate::transaction::effects::Ending;
 use crate::transaction::{Scope, Transaction};
 use crate::{Store, StoreError};
 
@@ -68,9 +68,7 @@ impl Store {
             let Some(last) = rows.last() else { break };
             after = *last;
             let drain = Drain { pack: pack.clone(), from, target, rows, now };
-            let (rows, abandoned) = self.write("drain", move |tx| Box::pin(apply(tx, drain))).await?;
-            self.cancel_abandoned(abandoned, now).await?;
-            progress.rows += rows;
+            progress.rows += self.write("drain", move |tx| Box::pin(apply(tx, drain))).await?;
         }
         self.drain_actions(pack, from, target, now, &mut progress).await?;
         let Sum(unfinished) = self.query_one(query!(UNFINISHED, pack, generation = from)).await?;
@@ -137,7 +135,7 @@ const PENDING_ACTIONS: &str = "
 
 pub(crate) const LOAD: &str = "
     SELECT ordinal, id, pack, work_type, generation, state, sort_key, route_lane_id, source_lane_id, epoch,
-        journal_bytes, mirror AS is_mirror
+        mirror AS is_mirror
     FROM {batch} {join} work_item ON ordinal = :ordinal FOR UPDATE OF work_item";
 
 pub(crate) const MOVE: &str = "
@@ -161,22 +159,19 @@ row_struct! {
         sort_key: i64,
         lanes: LaneIds,
         epoch: u32,
-        journal_bytes: u64,
         is_mirror: bool,
     }
 }
 
-/// Drains a batch and returns the number of rows that were still drainable, and the steps that remain to be cancelled.
-async fn apply(tx: &mut Transaction<'_>, drain: Drain) -> Result<(u64, Abandoned), sqlx::Error> {
+/// Drains a batch and returns the number of rows that were still drainable.
+async fn apply(tx: &mut Transaction<'_>, drain: Drain) -> Result<u64, sqlx::Error> {
     let rows = load(tx, &drain).await?;
     let count = rows.len() as u64;
     match drain.target {
-        DrainTarget::Generation(to) => {
-            move_to(tx, rows, to);
-            Ok((count, Abandoned::default()))
-        }
-        DrainTarget::DeadLetter => Ok((count, mark_dead(tx, rows, drain.now).await?)),
+        DrainTarget::Generation(to) => move_to(tx, rows, to),
+        DrainTarget::DeadLetter => mark_dead(tx, rows, drain.now).await?,
     }
+    Ok(count)
 }
 
 /// Locks the batch and returns the rows that are still drainable.
@@ -216,12 +211,11 @@ fn move_to(tx: &mut Transaction<'_>, rows: Vec<DrainedItem>, to: GenerationNumbe
     }));
 }
 
-async fn mark_dead(tx: &mut Transaction<'_>, rows: Vec<DrainedItem>, now: Timestamp) -> Result<Abandoned, sqlx::Error> {
+async fn mark_dead(tx: &mut Transaction<'_>, rows: Vec<DrainedItem>, now: Timestamp) -> Result<(), sqlx::Error> {
     for row in &rows {
         tx.count_work_items(&row.scope, Some(row.state), WorkState::Dead, 1);
+        tx.effects.end(row.id, Ending::DeadLettered, now);
     }
-    let started = rows.iter().filter(|row| row.journal_bytes > 0).map(|row| row.id);
-    let abandoned = Abandoned::new(started).cancel_page(tx, now).await?;
     let removed = rows.iter().map(|row| (row.ordinal, row.lanes)).collect();
     tx.connection.buffer_exact(rows.into_iter().map(|DrainedItem { ordinal, scope, state, epoch, .. }| {
         let message = format!("dead-lettered when an operator drained generation {}", scope.generation);
@@ -236,6 +230,5 @@ async fn mark_dead(tx: &mut Transaction<'_>, rows: Vec<DrainedItem>, now: Timest
             message
         )
     }));
-    promotion::leave(tx, removed).await?;
-    Ok(abandoned)
+    promotion::leave(tx, removed).await
 }

@@ -4,9 +4,10 @@ use bytes::Bytes;
 use forebay_core::model::anomaly::{Anomalies, Anomaly};
 use forebay_core::model::event::Header;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
-use forebay_core::model::names::{PackName, RouteName, TenantName};
+use forebay_core::model::names::{PackName, RouteName, SignalName, TenantName};
 use forebay_core::model::pack::{Coalescing, GenerationNumber, Ordering, ReusedKey};
 use forebay_core::model::queue::QueueClass;
+use forebay_core::model::signal::SignalAddress;
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
@@ -44,12 +45,25 @@ pub struct Webhook {
     pub coalescing: Coalescing,
     /// Policy for an event that has a known key but a different payload.
     pub reused_key: ReusedKey,
-    /// Whether the pack's own schedule created it. Ticks are never offered to legacy workers, or refused by a quota.
-    pub is_tick: bool,
+    /// What its events are.
+    pub kind: WebhookKind,
     /// Span that admitted the request.
     pub trace: Option<TraceContext>,
     /// Events in payload order. Must not be empty.
     pub events: Vec<NewEvent>,
+}
+
+/// What the events of a [`Webhook`] are. Only those of a provider are offered to legacy workers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum WebhookKind {
+    /// A provider's events, which the pack's flow handles.
+    Provider,
+    /// A tick of the pack's own schedule. No quota refuses it.
+    Tick,
+    /// The input of the flow that the route names.
+    Start,
+    /// Signals with this name, whose keys are the source keys. They start no flow and join no lane.
+    Signal(SignalName),
 }
 
 /// An event of a [`Webhook`], and the WorkItem to create for it.
@@ -115,6 +129,12 @@ impl Webhook {
         self.events.iter().map(|event| event.body.len()).sum()
     }
 
+    /// Returns the address of `event`, if it is a signal.
+    pub(crate) fn signal_address(&self, event: &NewEvent) -> Option<SignalAddress> {
+        let WebhookKind::Signal(name) = &self.kind else { return None };
+        Some(SignalAddress { name: name.clone(), key: event.source_key.clone().unwrap_or_default() })
+    }
+
     /// Returns the size of the retained headers.
     pub(super) fn header_bytes(&self) -> usize {
         self.headers.iter().map(|header| header.name.len() + header.value.len()).sum()
@@ -133,13 +153,21 @@ pub(crate) struct EncodedWebhook {
     pub(super) headers: Bytes,
     /// One per event.
     pub(super) bodies: Vec<EncodedBody>,
+    /// Whether it is a consequence of work that was already accepted, so that no quota refuses it (QUO-3).
+    pub(super) is_accepted: bool,
 }
 
 impl EncodedWebhook {
     /// Compresses `webhook` on the current thread.
     pub(crate) fn new(webhook: Webhook) -> Self {
         let bodies = webhook.events.iter().map(|event| EncodedBody::new(&event.body)).collect();
-        Self { headers: headers::encode_compressed(&webhook.headers).into(), bodies, webhook }
+        let is_accepted = webhook.kind == WebhookKind::Tick;
+        Self { headers: headers::encode_compressed(&webhook.headers).into(), bodies, is_accepted, webhook }
+    }
+
+    /// Like [`Self::new`], for a child or a signal that a run creates.
+    pub(crate) fn from_run(webhook: Webhook) -> Self {
+        Self { is_accepted: true, ..Self::new(webhook) }
     }
 
     /// Compresses `webhook`, on the blocking pool if it is large.

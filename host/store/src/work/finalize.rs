@@ -11,9 +11,11 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
+use bytes::Bytes;
+use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::failure::Failure;
 use forebay_core::model::ids::{EventId, LeaseToken, MessageId, WorkItemId};
-use forebay_core::model::journal::outcome_bytes;
+use forebay_core::model::journal::{JournalUpdate, outcome_bytes};
 use forebay_core::model::lane::releases_lanes;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::TenantName;
@@ -37,6 +39,7 @@ use crate::flows::state::LockedStates;
 use crate::flows::{self, RunChanges, journal};
 use crate::messages::transitions::{MessageSet, OwnerRequest};
 use crate::shards::{ShardLease, ShardSet};
+use crate::transaction::effects::Ending;
 use crate::transaction::emitted::EmittedMessage;
 use crate::transaction::incidents::{IncidentKey, IncidentKind};
 use crate::transaction::{Results, Scope, Transaction};
@@ -44,7 +47,7 @@ use crate::transaction::{Results, Scope, Transaction};
 pub(crate) const LOAD: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id,
         lane_ordinal, run_after, lease_token AS lease, epoch, attempt, failures, queue_class, coalesces, journal_bytes,
-        woken AS is_woken,
+        woken AS is_woken, has_timers, parent_step IS NOT NULL AS is_awaited,
         coalesce((SELECT kind FROM lane WHERE lane.id = source_lane_id), 0) = {projection_lane} AS is_projected
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
@@ -66,6 +69,12 @@ pub(crate) const FINALIZE: &str = "
 /// For a locked item that goes on waiting. Unlike [`FINALIZE`], this touches no index.
 pub(crate) const RESIZE_JOURNAL: &str =
     "UPDATE work_item {index:PRIMARY} SET journal_bytes = :journal_bytes FROM {batch} WHERE ordinal = :ordinal";
+
+/// The columns that most runs never set.
+const SET_RARE_COLUMNS: &str = "
+    UPDATE work_item {index:PRIMARY}
+    SET has_timers = :has_timers, cancellation = coalesce(:cancellation, cancellation), result = :result
+    FROM {batch} WHERE ordinal = :ordinal";
 
 pub(crate) const RENEW: &str = "
     UPDATE work_item {index:work_item_id} SET sort_key = :until
@@ -100,6 +109,10 @@ row_struct! {
         journal_bytes: u64,
         /// Whether a step has finished that the execution may not have seen.
         is_woken: bool,
+        /// Whether it has ever started a step that has a timer.
+        has_timers: bool,
+        /// Whether it is a child whose parent waits for it.
+        is_awaited: bool,
         /// Whether the item is in a projection lane, as a generation or a replay.
         is_projected: bool,
     }
@@ -357,7 +370,11 @@ async fn write(
             tx.incidents.count(key, update.row.id, at);
         }
         tx.work_changed |= matches!(update.state, WorkState::Ready | WorkState::Delayed);
+        if let Some(at) = update.finished_at.filter(|_| update.row.is_awaited || update.has_timers()) {
+            tx.effects.end(update.row.id, Ending::Finished, at);
+        }
     }
+    tx.connection.buffer(updates.iter().filter_map(ItemUpdate::set_rare_columns));
     flows::write(tx, updates.iter_mut().filter_map(|update| update.changes.take()).collect(), finished, &states)
         .await?;
     let records: Vec<_> = updates.iter_mut().filter_map(ItemUpdate::take_reads).collect();
@@ -433,6 +450,7 @@ impl ItemUpdate {
             Disposition::Done { note, ignored, messages, record, changes } => {
                 update.output_digest = (record != RunRecord::empty()).then_some(record.output_digest);
                 update.input_bytes += records::bytes(&record.reads);
+                update.input_bytes += changes.iter().flat_map(|changes| &changes.result).map(Bytes::len).sum::<usize>();
                 update.reads = record.reads;
                 update.changes = changes.map(|changes| RunChanges { work_item: update.row.id, changes, now });
                 update.state = WorkState::Done;
@@ -470,6 +488,30 @@ impl ItemUpdate {
             Disposition::Release => update.attempt = update.attempt.saturating_sub(1),
         }
         (update, Vec::new())
+    }
+
+    fn journal(&self) -> Option<&JournalUpdate> {
+        self.changes.as_ref()?.changes.journal.as_ref()
+    }
+
+    fn has_timers(&self) -> bool {
+        let mut steps = self.journal().into_iter().flat_map(|journal| &journal.steps);
+        self.row.has_timers || steps.any(|step| step.operation.kind().has_timer())
+    }
+
+    fn set_rare_columns(&self) -> Option<Query> {
+        let changes = &self.changes.as_ref()?.changes;
+        let delivered = self.journal().filter(|journal| journal.delivers_cancellation).map(|_| Cancellation::Delivered);
+        let (has_timers, cancellation) = (self.has_timers(), changes.cancellation.or(delivered));
+        (has_timers != self.row.has_timers || cancellation.is_some() || changes.result.is_some()).then(|| {
+            query!(
+                SET_RARE_COLUMNS,
+                ordinal = self.row.ordinal,
+                has_timers,
+                cancellation,
+                result = changes.result.clone()
+            )
+        })
     }
 
     fn usage_change(&self) -> Usage {

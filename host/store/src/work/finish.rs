@@ -148,9 +148,10 @@ impl Finish {
         self.shortcut.continuation.iter().flat_map(|continuation| &continuation.outcomes).map(|(_, record)| record)
     }
 
-    /// Returns the number of items and messages.
+    /// Returns the number of items, messages and effects.
     pub(crate) fn rows(&self) -> usize {
-        1 + self.followers.len() + self.messages().count() + self.outcomes().count()
+        let effects = self.changes().flat_map(|changes| &changes.journal).map(|journal| journal.effects.len());
+        1 + self.followers.len() + self.messages().count() + self.outcomes().count() + effects.sum::<usize>()
     }
 
     /// Returns the total body size of the emitted messages, steps and state.

@@ -6,6 +6,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::lane::{Blockers, LaneIds};
 use forebay_core::model::pack::GenerationNumber;
@@ -99,6 +100,7 @@ fn select(head: &ClaimedWorkItem, queues: &mut HashMap<i64, Vec<WaitingItem>>) -
             replay: is_replay(row.ordinal),
             backlog: None,
             journal_bytes: 0,
+            cancellation: Cancellation::None,
             ..head.clone()
         };
         (is_next && row.is_eligible).then_some(Follower { item, body_bytes: row.body_bytes? })

@@ -15,13 +15,14 @@ use forebay_core::model::lane::LaneKind;
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::{Coalescing, Ordering};
 use forebay_core::model::queue::QueueClass;
+use forebay_core::model::signal::SignalAddress;
 use forebay_core::model::storage::{StorageQuota, Usage};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 
 use super::contention::{Attempt, Attempted, OnBusy};
 use super::duplicates::{Difference, Duplicates};
-use super::enqueue::{EncodedWebhook, EnqueueCounts, EnqueueOutcome, Webhook};
+use super::enqueue::{EncodedWebhook, EnqueueCounts, EnqueueOutcome, Webhook, WebhookKind};
 use super::keys::{Arrival, EventKey, Owner, Owners};
 use super::lane::{LaneKey, LanePosition, Lanes};
 use super::ordinal::{WORK_TYPE, item_ordinal};
@@ -30,6 +31,7 @@ use super::supersede::coalesces;
 use crate::body::{BodyTable, EncodedBody};
 use crate::compat::intake::Offers;
 use crate::engine::{Query, ReadBatch, query};
+use crate::transaction::effects::NewSignal;
 use crate::transaction::usage::UsageByTenant;
 use crate::transaction::{Results, Scope, Transaction};
 
@@ -41,6 +43,11 @@ const INSERT_WORK_ITEM: &str = "
     INSERT INTO work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, source_lane_id,
         route_lane_id, blockers, lane_ordinal, run_after, created_at, replay_of, replay_event, queue_class, coalesces,
         action, projection_key, projection_active_key, mirror)
+    VALUES {batch}";
+
+const INSERT_SIGNAL_ITEM: &str = "
+    INSERT INTO work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, lane_ordinal,
+        run_after, created_at, finished_at)
     VALUES {batch}";
 
 /// Links a `workflow_action_apply` WorkItem to its action.
@@ -84,6 +91,8 @@ struct Plan<'a> {
     duplicates: Duplicates,
     offers: Offers,
     work_items: Vec<PlannedWorkItem>,
+    /// The inserts of the WorkItems of signals.
+    signals: Vec<Query>,
 }
 
 /// Applies webhooks in order, deferring those whose lanes are busy.
@@ -113,7 +122,7 @@ pub(crate) async fn apply(
     // If all webhooks need the same lanes, none could proceed without the others.
     let on_busy = if lane_keys.windows(2).all(|pair| pair[0] == pair[1]) { OnBusy::Wait } else { on_busy };
     let (mut owners, mut lanes, offers, usage) = look_up(tx, &webhooks, lane_keys.concat(), on_busy).await?;
-    let refused = over_quota(tx, &webhooks, &owners, usage).await?;
+    let refused = over_quota(tx, group, &owners, usage).await?;
 
     let (mut results, mut admitted, mut arrivals, mut needed) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for (webhook, keys) in webhooks.into_iter().zip(lane_keys) {
@@ -148,14 +157,14 @@ pub(crate) async fn apply(
 /// Returns the positions of the webhooks that their tenants' quotas refuse. A duplicate is never among them (QUO-3).
 async fn over_quota(
     tx: &mut Transaction<'_>,
-    webhooks: &[&Webhook],
+    group: &[&EncodedWebhook],
     owners: &Owners,
     mut usage: UsageByTenant,
 ) -> Result<HashSet<usize>, sqlx::Error> {
     let (mut positions, mut late) = (Vec::new(), Vec::new());
-    for (position, &webhook) in webhooks.iter().enumerate() {
+    for (position, EncodedWebhook { webhook, is_accepted, .. }) in group.iter().enumerate() {
         let (tenant, quota) = (&webhook.tenant, tx.tenants.quota(&webhook.tenant));
-        if webhook.is_tick || quota.admits(usage.get(tenant) + tx.usage.get(tenant)) {
+        if *is_accepted || quota.admits(usage.get(tenant) + tx.usage.get(tenant)) {
             // Assumes that each event is new, and gets a WorkItem.
             webhook.events.iter().for_each(|event| usage.add(tenant, webhook.usage_of(event) + Usage::rows(1)));
         } else {
@@ -226,7 +235,11 @@ impl<'a> Plan<'a> {
                 self.duplicates.add(owner.ordinal, arrival.webhook, arrival.event, body, difference);
             }
             if mode.creates_work_items() && !std::mem::replace(&mut owner.has_work_item, true) {
-                self.work_items.push(PlannedWorkItem::original(owner, arrival, mode.offers_to_legacy()));
+                let item = PlannedWorkItem::original(owner, arrival, mode.offers_to_legacy());
+                match encoded.webhook.signal_address(arrival.event) {
+                    Some(address) => self.signals.push(item.insert_signal(tx, owner.ordinal, address)),
+                    None => self.work_items.push(item),
+                }
             }
         }
         if let Some(arrival) = arrivals.iter().find(|arrival| arrival.inserted.is_some()) {
@@ -254,6 +267,7 @@ impl<'a> Plan<'a> {
         }));
         BodyTable::Events.insert(&mut tx.connection, self.bodies);
         self.offers.store(&mut tx.connection);
+        tx.connection.buffer(self.signals);
         self.duplicates.store(tx).await?;
         store_work_items(tx, lanes, self.work_items).await
     }
@@ -336,6 +350,32 @@ impl PlannedWorkItem {
         )
     }
 
+    /// Returns the insert of a signal's item, which is done from the start, and leaves the signal to `runs`.
+    fn insert_signal(self, tx: &mut Transaction<'_>, event: i64, address: SignalAddress) -> Query {
+        let Self { ordinal, id, event_id, tenant, scope, created_at, .. } = self;
+        tx.count_work_items(&scope, None, WorkState::Done, 1);
+        tx.usage.add(&tenant, Usage::rows(1));
+        let digest = address.digest(&tenant, &scope.pack);
+        tx.effects.signals.push(NewSignal { event_id, ordinal: event, name: address.name, address: digest });
+        tx.effects.now = Some(created_at);
+        query!(
+            INSERT_SIGNAL_ITEM,
+            ordinal,
+            id,
+            event_id,
+            work_type = scope.work_type,
+            tenant = &tenant,
+            pack = &scope.pack,
+            generation = scope.generation,
+            state = WorkState::Done,
+            sort_key = 0_i64,
+            lane_ordinal = 0_i64,
+            run_after = created_at,
+            created_at,
+            finished_at = created_at,
+        )
+    }
+
     /// Returns the item's lanes, at most one of each kind.
     fn lanes(&self) -> impl Iterator<Item = LaneKey> + '_ {
         let projection = self.projection.as_ref().map(|projection| &projection.route);
@@ -375,6 +415,9 @@ fn lanes<'a>(
 
 /// Returns the lanes of all events of a webhook.
 fn lane_keys(webhook: &Webhook) -> Vec<LaneKey> {
+    if matches!(webhook.kind, WebhookKind::Signal(_)) {
+        return Vec::new();
+    }
     let route = (webhook.ordering == Ordering::Route).then_some(&webhook.route);
     let projection = (webhook.coalescing == Coalescing::SourceProjection).then_some(&webhook.route);
     let sources = webhook.events.iter().map(|event| event.source_key.as_deref());

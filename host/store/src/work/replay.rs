@@ -44,6 +44,10 @@ pub enum ReplayOutcome {
     NoGeneration,
     /// The tenant has reached its quota.
     OverQuota,
+    /// The replay would start over, and so repeat the write that the step with this number has made (RPL-6).
+    WouldRepeat(u32),
+    /// The Event is a signal, which has no flow to run.
+    Signal,
     /// The WorkItem does not exist.
     NotFound,
 }
@@ -59,6 +63,8 @@ pub struct Replay {
     pub generation: Option<GenerationNumber>,
     /// Whether to discard the steps of a dead parent. A parent that is done always runs from the start (STP-7).
     pub from_start: bool,
+    /// Whether the child may repeat writes that have succeeded (RPL-6).
+    pub allows_repeats: bool,
     /// Current time.
     pub now: Timestamp,
 }
@@ -88,7 +94,8 @@ const SELECT_EVENTS: &str = "
     LEFT JOIN work_item AS original ON original.ordinal = {original_item}";
 
 const LOCK_EVENTS: &str = "
-    SELECT event.id, event.ordinal, source_key, route, in_route_lane, replayed_at, :is_projected AS is_projected
+    SELECT event.id, event.ordinal, source_key, route, in_route_lane, replayed_at, :is_projected AS is_projected,
+        EXISTS (SELECT 1 FROM signal_event WHERE signal_event.event_id = event.id) AS is_signal
     FROM {batch} {join} event ON event.id = :id {join} receipt ON receipt.ordinal = event.receipt
     FOR SHARE OF event";
 
@@ -96,6 +103,11 @@ const LOCK_PARENTS: &str = "
     SELECT id, ordinal, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id,
         queue_class, action, journal_bytes
     FROM {batch} {join} work_item ON id = :id FOR UPDATE OF work_item";
+
+const FIRST_WRITES: &str = "
+    SELECT work_item_id, number FROM step WHERE work_item_id = :id AND {has_written} ORDER BY number LIMIT 1 {union_all}";
+
+const ALLOW_REPEATS: &str = "UPDATE work_item {index:work_item_id} SET allows_repeats = 1 FROM {batch} WHERE id = :id";
 
 const CHILDREN: &str = "SELECT replay_of, id FROM {batch} {join} work_item ON replay_of = :id FOR SHARE OF work_item";
 
@@ -118,6 +130,7 @@ row_struct! {
         replayed_at: Option<Timestamp>,
         /// Whether the original WorkItem is a generation of a projection.
         is_projected: bool,
+        is_signal: bool,
     }
 }
 
@@ -142,6 +155,8 @@ struct LockedRows {
     events: HashMap<EventId, EventRow>,
     parents: HashMap<WorkItemId, Parent>,
     children: HashMap<WorkItemId, WorkItemId>,
+    /// The first step of each parent that has written.
+    first_writes: HashMap<WorkItemId, u32>,
     /// The generation to run, by pack and requested generation.
     generations: HashMap<(PackName, Option<GenerationNumber>), GenerationNumber>,
     /// The usage of the parents' tenants, including the replays that were accepted so far.
@@ -154,6 +169,8 @@ struct Plan {
     reserved: Vec<(i64, Timestamp)>,
     children: Vec<PlannedWorkItem>,
     inherited: Vec<Inheritance>,
+    /// The children that may repeat writes.
+    unguarded: Vec<WorkItemId>,
     /// Ordinals and lanes of dead parents that block their lanes.
     dead_heads: Vec<(i64, LaneIds)>,
 }
@@ -199,7 +216,7 @@ impl Store {
     }
 }
 
-async fn apply(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Result<Vec<ReplayOutcome>, sqlx::Error> {
+pub(crate) async fn apply(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Result<Vec<ReplayOutcome>, sqlx::Error> {
     let mut locked = LockedRows::load(tx, batch.iter().map(|request| request.parent).collect()).await?;
     locked.resolve_generations(tx, &batch).await?;
     let mut plan = Plan::default();
@@ -220,6 +237,7 @@ impl LockedRows {
         let events = reads.add(events);
         let locked = reads.add(parents.iter().map(|&id| query!(LOCK_PARENTS, id)));
         let children = reads.add(parents.iter().map(|&id| query!(CHILDREN, id)));
+        let first_writes = reads.add(parents.iter().map(|&id| query!(FIRST_WRITES, id)));
         let results = reads.fetch(connection).await?;
         let parents: HashMap<WorkItemId, Parent> = HashMap::from_iter(results.read_with(locked, columns!(id, parent))?);
         let tenants: Vec<_> = parents.values().map(|parent| &parent.tenant).collect();
@@ -228,6 +246,7 @@ impl LockedRows {
             events: HashMap::from_iter(results.read_with(events, columns!(id, event))?),
             parents,
             children: HashMap::from_iter(results.read_with(children, columns!(replay_of, id))?),
+            first_writes: HashMap::from_iter(results.read_with(first_writes, columns!(work_item_id, number))?),
             generations: HashMap::new(),
         })
     }
@@ -257,6 +276,13 @@ impl LockedRows {
         if !parent.state.is_terminal() {
             return ReplayOutcome::NotFinished(parent.state);
         }
+        if event.is_signal {
+            return ReplayOutcome::Signal;
+        }
+        let is_guarded = !request.allows_repeats && !parent.passes_on_steps(request);
+        if let Some(&step) = self.first_writes.get(&request.parent).filter(|_| is_guarded) {
+            return ReplayOutcome::WouldRepeat(step);
+        }
         let Some(generation) = self.generations.get(&(parent.scope.pack.clone(), request.generation)) else {
             return ReplayOutcome::NoGeneration;
         };
@@ -270,6 +296,12 @@ impl LockedRows {
     }
 }
 
+impl Parent {
+    fn passes_on_steps(&self, request: &Replay) -> bool {
+        self.state == WorkState::Dead && self.journal_bytes > 0 && !request.from_start
+    }
+}
+
 impl Plan {
     fn add(
         &mut self,
@@ -280,7 +312,8 @@ impl Plan {
         generation: GenerationNumber,
     ) {
         self.reserved.push((parent.ordinal, request.now));
-        if parent.state == WorkState::Dead && parent.journal_bytes > 0 && !request.from_start {
+        self.unguarded.extend(request.allows_repeats.then_some(request.child));
+        if parent.passes_on_steps(request) {
             self.inherited.push(Inheritance {
                 tenant: parent.tenant.clone(),
                 parent: request.parent,
@@ -317,6 +350,7 @@ impl Plan {
         tx.connection.buffer_exact(self.reserved.into_iter().map(|(ordinal, now)| query!(RESERVE, ordinal, now)));
         store_work_items(tx, Lanes::default(), self.children).await?;
         journal::inherit(tx, self.inherited);
+        tx.connection.buffer(self.unguarded.into_iter().map(|id| query!(ALLOW_REPEATS, id)));
         finalize::leave_lanes(tx, self.dead_heads).await
     }
 }

@@ -197,7 +197,8 @@ impl Writer {
         let permit = permit.map_err(|_| StoreError::Busy { queue: "bytes" })?;
         let (reply, response) = Reply::channel(Some(permit));
         let _queued = self.queued_bytes.raise(bytes);
-        self.queue(WriteClass::Intake).try_send(Request::Enqueue(attempt, reply))?;
+        let request = Request::Enqueue(attempt, reply);
+        self.queue(request.class()).try_send(request)?;
         let result = response.await.unwrap_or_else(|_| Err(no_reply_error()));
         // A sender must not be able to make the host unready with the content of its requests.
         if !matches!(result, Err(StoreError::Unstorable(_) | StoreError::InvalidState(_))) {

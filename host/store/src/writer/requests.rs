@@ -15,6 +15,7 @@ use crate::messages::sequencer::{self, Sequence};
 use crate::messages::transitions::{MessageSet, OwnerRequest};
 use crate::messages::{Admission, AdmissionRequest, OutcomeRecord};
 use crate::rate_limits::{self, RateReservation};
+use crate::runs;
 use crate::shards::checkpoints::{self, CheckpointRequest, CheckpointRow};
 use crate::shards::hosts::{self, Heartbeat, Membership};
 use crate::shards::{ShardLease, ShardRequest, ShardSet, layout};
@@ -22,7 +23,7 @@ use crate::transaction::Transaction;
 use crate::transaction::feeds::FeedSegment;
 use crate::work::claim::{ClaimRequest, Renewal};
 use crate::work::contention::{Attempt, Attempted};
-use crate::work::enqueue::{EncodedWebhook, EnqueueOutcome};
+use crate::work::enqueue::{EncodedWebhook, EnqueueOutcome, WebhookKind};
 use crate::work::finish::{Finish, FinishOutcome};
 use crate::work::{claiming, finalize, materialize};
 
@@ -197,6 +198,10 @@ impl Request {
             Self::Finish(..) => WriteClass::Finish,
             Self::Claim(..) => WriteClass::Claim,
             Self::Checkpoint(..) | Self::Command(..) => WriteClass::Maintenance,
+            // A signal continues existing work. It must also see the latest waits, which intake's snapshot may not have.
+            Self::Enqueue(attempt, _) if matches!(attempt.request.webhook.kind, WebhookKind::Signal(_)) => {
+                WriteClass::Finish
+            }
             Self::Enqueue(..) | Self::Send(..) => WriteClass::Intake,
             Self::Operation(operation, _) => operation.class,
         }
@@ -242,8 +247,10 @@ impl Batches {
         self.finishes.results = finish_results;
         self.renewals.results = finalize::renew(tx, self.renewals.requests(retry)).await?;
         outbox::emit(tx, &mut shards, emitted).await?;
-        // Operations precede the messages, which they may make obsolete.
+        // These precede the messages, which they may make obsolete.
         self.operations.results = operation::apply(tx, self.operations.requests(retry)).await?;
+        self.webhooks.results = materialize::enqueue(tx, self.webhooks.requests(retry)).await?;
+        runs::apply(tx).await?;
         self.apply_to_shards(tx, &mut shards, retry).await?;
         self.apply_to_messages(tx, &mut shards, retry).await?;
         self.heartbeats.results = hosts::apply(tx, self.heartbeats.requests(retry)).await?;
@@ -251,7 +258,6 @@ impl Batches {
         self.sends.results = send::apply(tx, self.sends.requests(retry), Sender::Tenant).await?;
         let sent = std::mem::take(&mut tx.sent_messages);
         outbox::emit(tx, &mut shards, sent).await?;
-        self.webhooks.results = materialize::enqueue(tx, self.webhooks.requests(retry)).await?;
         self.claims.results = claiming::apply(tx, self.claims.requests(retry)).await?;
         tx.uses_shards = shards.is_loaded();
         // No query may follow. It would send these writes ahead of the commit, and a stalled host would hold the rows.
@@ -288,13 +294,16 @@ impl Batches {
         retry: RetryMode,
     ) -> Result<(), sqlx::Error> {
         let mut ids = self.message_ids();
-        ids.extend(tx.obsolete_messages.iter().map(|(id, _)| *id));
+        ids.extend(tx.obsolete_messages.iter().chain(&tx.abandoned_steps).map(|(id, _)| *id));
         let mut messages = MessageSet::load(tx, shards, ids).await?;
         // Outcomes run first because they can make a message reschedulable. Commands run before admissions, so that a
         // cancel wins over an admission in the same group.
         self.outcomes.decide(retry, |request| Ok(messages.record(request)));
         for (id, now) in tx.obsolete_messages.drain(..) {
             messages.cancel(id, now);
+        }
+        for (id, now) in tx.abandoned_steps.drain(..) {
+            messages.abandon(id, now);
         }
         self.commands.decide(retry, |command| Ok((command.apply)(&mut messages)));
         self.expiries.decide(retry, |request| Ok(messages.expire(request)));

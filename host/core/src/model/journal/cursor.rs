@@ -5,22 +5,24 @@
 //! whether it has stayed in memory.
 //!
 //! Invariants:
-//! - The stored positions are `0..n` without gaps. They include every completion that preceded a stored step.
+//! - The stored positions are `0..n` without gaps. They include every completion that preceded a stored step or
+//!   withdrawal.
 //! - Memory and the cost of each call do not depend on the number of steps that have completed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::{
-    Completion, Finished, JournalUpdate, PAGE_STEPS, Pacing, Step, StepContext, StepEntry, StepOutcome, outcome_bytes,
-    request_bytes,
+    Completion, Effect, Finished, JournalUpdate, PAGE_STEPS, Pacing, Step, StepContext, StepEntry, StepOutcome,
+    operation_bytes, outcome_bytes,
 };
+use crate::model::cancellation::Cancellation;
 use crate::model::failure::{Failure, FailureClass};
 use crate::model::ids::MessageId;
 use crate::model::message::NewMessage;
 use crate::model::pack::GuestLimits;
 use crate::model::retry::RetryPolicy;
-use crate::model::step::{StepError, StepErrorKind, StepRequest};
+use crate::model::step::{Operation, StepError, StepErrorKind, StepKind};
 use crate::model::time::Timestamp;
 
 /// Paces the retries that a flow requests. Without a requested delay they span one to two hours.
@@ -50,6 +52,8 @@ pub enum Origin {
         /// The number of completions that preceded the last successful step. An unsuccessful step among them is not
         /// sent again, because the flow has handled it, as with a 404 followed by a request that creates the resource.
         handled: u32,
+        /// The last step that [has written](StepEntry::has_written), unless the operator allows repeating such steps.
+        last_write: Option<u32>,
         /// The stored size of the journal.
         bytes: u64,
     },
@@ -60,7 +64,7 @@ pub enum Origin {
 pub enum StartError {
     /// The journal has another request under this number.
     Diverged(u32),
-    /// The step exceeds a limit.
+    /// The step exceeds a limit, or is a second response.
     Limit(Failure),
 }
 
@@ -108,10 +112,29 @@ pub struct Cursor {
     total_bytes: u64,
     /// The change of the stored size that is not due to `unsent`.
     size_change: i64,
+    /// Steps that it has withdrawn, and that are not stored as such.
+    withdrawn: BTreeSet<u32>,
+    /// Whether it has started its response.
+    has_responded: bool,
+    /// The first inherited write in whose place it has started something else.
+    replaced_write: Option<u32>,
+    /// As the store has it.
+    cancellation: Cancellation,
+    /// The position at which the guest has learned of the cancellation, until that is stored.
+    cancelled_at: Option<u32>,
 }
 
-/// A stored position comes first. Other outcomes follow in the order of their arrival.
-type CompletionOrder = (u32, Timestamp, u32);
+/// A stored position comes first. Other outcomes follow in the order of their arrival, but cancellations last.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct CompletionOrder {
+    position: u32,
+    is_cancelled: bool,
+    at: Timestamp,
+    number: u32,
+}
+
+/// The position of an outcome that has no stored one.
+const UNPLACED: u32 = u32::MAX;
 
 #[derive(Debug)]
 struct Received {
@@ -128,7 +151,7 @@ type Arrival = (MessageId, Timestamp, Option<u16>, u64);
 struct Unsent {
     number: u32,
     started_after: u32,
-    request: StepRequest,
+    operation: Operation,
     /// Set if an earlier message carried the same request.
     idempotency_key: Option<MessageId>,
     retries: u32,
@@ -158,9 +181,29 @@ impl Cursor {
                 Origin::Own => 0,
                 Origin::Inherited { bytes, .. } => -bytes.cast_signed(),
             },
+            withdrawn: BTreeSet::new(),
+            has_responded: false,
+            replaced_write: None,
+            cancellation: Cancellation::None,
+            cancelled_at: None,
         };
         cursor.add_page(page);
         cursor
+    }
+
+    /// Sets how far the run's cancellation has come. This must precede the first step.
+    pub fn with_cancellation(self, cancellation: Cancellation) -> Self {
+        Self { cancellation, ..self }
+    }
+
+    /// Returns the stored progress of the cancellation. A cursor is outdated if a claim reports another.
+    pub fn stored_cancellation(&self) -> Cancellation {
+        self.cancellation
+    }
+
+    /// Returns the progress of the cancellation as far as the guest has come.
+    pub fn cancellation(&self) -> Cancellation {
+        if self.cancelled_at.is_some() { Cancellation::Delivered } else { self.cancellation }
     }
 
     /// Returns the first step of a page that must be passed to [`Self::add_page`] before the guest goes on.
@@ -184,9 +227,9 @@ impl Cursor {
         self.ahead.front().filter(|_| self.origin == Origin::Own).map(|entry| entry.number)
     }
 
-    /// Returns `true` if a stored step that the guest has started has no outcome.
-    pub fn has_outstanding(&self) -> bool {
-        self.open.len() > self.available.len()
+    /// Returns the kinds of the stored steps that the guest has started, and that have no outcome.
+    pub fn outstanding(&self) -> impl Iterator<Item = StepKind> {
+        self.open.values().filter(|entry| entry.finished.is_none()).map(|entry| entry.kind)
     }
 
     /// Returns the memory in use, in bytes.
@@ -196,11 +239,12 @@ impl Cursor {
     }
 
     /// Records that the guest has started a step.
-    pub fn start(&mut self, request: &StepRequest, limits: &GuestLimits) -> Result<(), StartError> {
-        let (number, bytes) = (self.started, request_bytes(request));
+    pub fn start(&mut self, operation: &Operation, limits: &GuestLimits) -> Result<(), StartError> {
+        let (number, bytes) = (self.started, operation_bytes(operation));
         self.total_bytes += bytes;
-        self.check_step(request, limits).map_err(StartError::Limit)?;
-        let stored = self.ahead.pop_front().map(|entry| (entry.request_digest == request.digest(), entry));
+        self.check_step(operation, limits).map_err(StartError::Limit)?;
+        self.has_responded |= operation.kind() == StepKind::Respond;
+        let stored = self.ahead.pop_front().map(|entry| (entry.digest == operation.digest(), entry));
         let mut idempotency_key = None;
         let reused = match (self.origin, stored) {
             (Origin::Own, Some((true, entry))) => Some(entry),
@@ -218,7 +262,11 @@ impl Cursor {
                     None
                 }
             },
-            (Origin::Inherited { .. }, Some((false, _))) | (_, None) => None,
+            (Origin::Inherited { .. }, Some((false, entry))) => {
+                self.replaced_write = self.replaced_write.or(entry.has_written().then_some(number));
+                None
+            }
+            (_, None) => None,
         };
         match reused {
             Some(entry) => self.insert(entry),
@@ -227,11 +275,11 @@ impl Cursor {
                 self.unsent.push_back(Unsent {
                     number,
                     started_after: self.received,
-                    request: request.clone(),
+                    operation: operation.clone(),
                     idempotency_key,
                     retries: 0,
                     pacing: Pacing::default(),
-                    error: None,
+                    error: (self.cancellation() == Cancellation::Requested).then(StepError::run_cancelled),
                 });
             }
         }
@@ -241,6 +289,22 @@ impl Cursor {
         Ok(())
     }
 
+    /// Records that the guest no longer waits for a step. Returns `false` and does nothing if the step has completed, or
+    /// is of a kind that cannot be withdrawn.
+    pub fn withdraw(&mut self, number: u32) -> bool {
+        let unsent = self.unsent.binary_search_by_key(&number, |unsent| unsent.number).ok();
+        let unsent_kind = unsent.map(|index| self.unsent[index].operation.kind());
+        if !self.open.get(&number).map(|entry| entry.kind).or(unsent_kind).is_some_and(StepKind::has_timer) {
+            return false;
+        }
+        if self.remove(number).is_none_or(|entry| entry.error_kind() != Some(StepErrorKind::Withdrawn)) {
+            self.withdrawn.insert(number);
+        }
+        self.settled = self.received;
+        self.forget_settled();
+        true
+    }
+
     /// Drops the completions whose positions are stored and cannot change.
     fn forget_settled(&mut self) {
         while self.recent.front().is_some_and(|received| received.is_stored() && received.position < self.settled) {
@@ -248,13 +312,16 @@ impl Cursor {
         }
     }
 
-    fn check_step(&self, request: &StepRequest, limits: &GuestLimits) -> Result<(), Failure> {
+    fn check_step(&self, operation: &Operation, limits: &GuestLimits) -> Result<(), Failure> {
         let number = self.started;
         if number >= limits.steps {
             return Err(limit(format!("the flow started more than {} steps: raise `limits.steps`", limits.steps)));
         }
+        if self.has_responded && operation.kind() == StepKind::Respond {
+            return Err(Failure::new(FailureClass::BadOutput, "the flow has already responded"));
+        }
         let body_max = STEP_BYTES_MAX.saturating_sub(limits.response_bytes);
-        if request.body.len() as u64 > body_max {
+        if operation.body().len() as u64 > body_max {
             return Err(limit(format!(
                 "the body of step {number} exceeds {body_max} bytes: 5 MiB less `limits.response_kib`"
             )));
@@ -274,12 +341,19 @@ impl Cursor {
     pub fn next(&mut self, limits: &GuestLimits) -> Next {
         let first = self.available.first().copied();
         if let Some(number) = self.replaying()
-            && first.is_none_or(|(position, ..)| position != self.received)
+            && first.is_none_or(|first| first.position != self.received)
         {
             return Next::Diverged(number);
         }
-        let Some((_, at, number)) = first.filter(|_| self.commit_len() == self.unsent.len()) else {
-            if self.open.is_empty() && self.unsent.is_empty() {
+        // The flow learns of its cancellation only after the real outcomes of everything that was under way. What it starts
+        // from then on is therefore its compensation.
+        let reveals_cancellation = self.cancellation() == Cancellation::Requested
+            && first.is_some_and(|first| first.is_cancelled && first.position == UNPLACED);
+        let must_wait = reveals_cancellation && self.open.len() > self.available.len();
+        let Some(CompletionOrder { at, number, .. }) =
+            first.filter(|_| !must_wait && self.commit_len() == self.unsent.len())
+        else {
+            if self.open.is_empty() && self.unsent.iter().all(|unsent| self.withdrawn.contains(&unsent.number)) {
                 return Next::Failed(Failure::new(FailureClass::BadOutput, "the flow waits, but has started no step"));
             }
             return Next::Suspend;
@@ -295,6 +369,7 @@ impl Cursor {
             return Next::Failed(failure);
         }
         self.recent.push_back(Received { number, position: self.received, stored_position: entry.position, arrival });
+        self.cancelled_at = self.cancelled_at.or(reveals_cancellation.then_some(self.received));
         self.received += 1;
         Next::Completion(Completion { number, outcome, at })
     }
@@ -332,7 +407,8 @@ impl Cursor {
     ///
     /// Returns `false` if the guest has seen something that contradicts it. The cursor is then unusable.
     pub fn refresh(&mut self, unsettled: Vec<StepEntry>, page: Vec<StepEntry>) -> bool {
-        if unsettled.len() != self.recent.len() + self.open.len() {
+        // Another execution may have received a step that this one has withdrawn.
+        if unsettled.len() != self.recent.len() + self.open.len() || !self.withdrawn.is_empty() {
             return false;
         }
         let mut entries: BTreeMap<u32, StepEntry> = unsettled.into_iter().map(|entry| (entry.number, entry)).collect();
@@ -355,13 +431,11 @@ impl Cursor {
         // Another execution may have stored the steps that this one has started in the meantime.
         let count = self.unsent.len().min(self.ahead.len());
         let pairs: Vec<_> = self.unsent.drain(..count).zip(self.ahead.drain(..count)).collect();
-        for (Unsent { request, .. }, entry) in pairs {
-            if entry.request_digest != request.digest()
-                || entry.position.is_some_and(|position| position < self.received)
-            {
+        for (Unsent { operation, .. }, entry) in pairs {
+            if entry.digest != operation.digest() || entry.position.is_some_and(|position| position < self.received) {
                 return false;
             }
-            self.unsent_bytes -= request_bytes(&request);
+            self.unsent_bytes -= operation_bytes(&operation);
             self.insert(entry);
         }
         self.unsent.is_empty() || !self.has_more
@@ -381,11 +455,12 @@ impl Cursor {
         let backoff = FLOW_RETRY.delay_after(retries, step.idempotency_key.as_bytes());
         let throttle = delay.filter(|delay| !delay.is_zero());
         let delay = throttle.or(backoff).unwrap_or_default().min(FLOW_RETRY_DELAY_MAX);
-        let error = backoff.is_none().then(|| StepError {
+        let exhausted = backoff.is_none().then(|| StepError {
             kind: StepErrorKind::Failed,
             message: format!("the flow found {retries} responses retryable: {reason}"),
         });
-        let bytes = request_bytes(&step.request);
+        let error = (self.cancellation() == Cancellation::Requested).then(StepError::run_cancelled).or(exhausted);
+        let bytes = operation_bytes(&step.operation);
         let outcome = step.finished.as_ref().map_or(0, |(outcome, _)| outcome_bytes(outcome));
         self.size_change -= (bytes + outcome).cast_signed();
         self.recent.retain(|received| received.number != step.number);
@@ -393,7 +468,7 @@ impl Cursor {
         self.unsent.push_front(Unsent {
             number: step.number,
             started_after: step.started_after,
-            request: step.request,
+            operation: step.operation,
             idempotency_key: Some(step.idempotency_key),
             retries,
             pacing: Pacing { delay, throttles_lane: throttle.is_some() },
@@ -401,32 +476,74 @@ impl Cursor {
         });
     }
 
-    /// Returns `true` if the guest has started steps that are not stored.
-    pub fn has_unsent(&self) -> bool {
-        !self.unsent.is_empty()
+    /// Returns the steps that the guest has started and that are not stored, with their numbers.
+    pub fn unsent(&self) -> impl Iterator<Item = (u32, &Operation)> {
+        self.unsent.iter().map(|unsent| (unsent.number, &unsent.operation))
+    }
+
+    /// Returns `true` if storing the new steps uses [`StepContext::entropy`].
+    pub fn needs_entropy(&self) -> bool {
+        self.unsent().any(|(_, operation)| *operation == Operation::Callback)
+    }
+
+    /// Fails if a new step would begin or end after the flow's maximum age.
+    pub fn check_age(&self, context: StepContext<'_>) -> Result<(), Failure> {
+        let mut effective = self.unsent.iter().filter(|unsent| unsent.error.is_none());
+        let is_late = |unsent: &&Unsent| {
+            let end = unsent.operation.due().map(|due| due.at(context.now));
+            context.now >= context.expire_at || end.is_some_and(|end| end > context.expire_at)
+        };
+        let Some(Unsent { number, .. }) = effective.find(is_late) else { return Ok(()) };
+        let seconds = context.limits.flow_age.as_secs();
+        Err(limit(format!(
+            "step {number} would end after the flow's maximum age of {seconds} s: raise `limits.flow_age_seconds`"
+        )))
+    }
+
+    /// Returns an inherited write that the flow has changed or not come to, and that suspending would therefore forget.
+    /// Whatever the flow does later could repeat it (RPL-6).
+    pub fn forgotten_write(&self) -> Option<u32> {
+        let Origin::Inherited { last_write: Some(last), .. } = self.origin else { return None };
+        let unreached = self.ahead.iter().find(|entry| entry.has_written()).map(|entry| entry.number);
+        self.replaced_write.or(unreached).or((last >= self.started).then_some(last))
     }
 
     /// Returns what to store when the run suspends, and the messages to send. Call [`Self::confirm`] once it is stored.
-    pub fn suspension(&self, context: StepContext) -> (JournalUpdate, Vec<NewMessage>) {
+    pub fn suspension(&self, context: StepContext<'_>) -> (JournalUpdate, Vec<NewMessage>) {
         let count = self.commit_len();
         let is_partial = count < self.unsent.len();
         let settled = if is_partial { self.unsent[count - 1].started_after } else { self.settled };
         let (mut update, messages) = self.update(context, count, settled);
-        update.can_continue = is_partial || messages.len() < count;
+        if !is_partial {
+            update.effects.extend(self.withdrawn.iter().copied().map(Effect::Withdraw));
+        }
+        update.can_continue = is_partial || update.steps.iter().any(|step| step.finished.is_some());
         (update, messages)
     }
 
     /// Returns what to store when the run completes, or `None` if it must first suspend to store some of its steps.
-    pub fn completion(&self, context: StepContext) -> Option<(JournalUpdate, Vec<NewMessage>)> {
+    ///
+    /// The end of the run withdraws the steps that it has not received.
+    pub fn completion(&self, context: StepContext<'_>) -> Option<(JournalUpdate, Vec<NewMessage>)> {
         (self.commit_len() == self.unsent.len()).then(|| self.update(context, self.unsent.len(), self.received))
     }
 
+    /// Returns what to store when a cancelled run ends with an error. Its unsent steps are dropped.
+    pub fn abandonment(&self, context: StepContext<'_>) -> JournalUpdate {
+        self.update(context, 0, self.received).0
+    }
+
     /// Builds the update for the first `count` unsent steps and the first `settled` completions.
-    fn update(&self, context: StepContext, count: usize, settled: u32) -> (JournalUpdate, Vec<NewMessage>) {
-        let mut update = JournalUpdate { bytes: self.size_change, ..JournalUpdate::default() };
+    fn update(&self, context: StepContext<'_>, count: usize, settled: u32) -> (JournalUpdate, Vec<NewMessage>) {
+        let delivers_cancellation = self.cancelled_at.is_some_and(|position| position < settled);
+        let mut update = JournalUpdate { bytes: self.size_change, delivers_cancellation, ..JournalUpdate::default() };
         let mut messages = Vec::with_capacity(count);
         for unsent in self.unsent.iter().take(count) {
             let message = context.message_id(unsent.number, unsent.retries);
+            let outcome =
+                unsent.error.clone().map(Err).or_else(|| context.immediate_outcome(unsent.number, &unsent.operation));
+            update.bytes +=
+                (operation_bytes(&unsent.operation) + outcome.as_ref().map_or(0, outcome_bytes)).cast_signed();
             let step = Step {
                 number: unsent.number,
                 started_after: unsent.started_after,
@@ -435,11 +552,14 @@ impl Cursor {
                 idempotency_key: unsent.idempotency_key.unwrap_or(message),
                 retries: unsent.retries,
                 inherited: false,
-                request: unsent.request.clone(),
-                finished: unsent.error.clone().map(|error| (Err(error), context.now)),
+                operation: unsent.operation.clone(),
+                started_at: context.now,
+                finished: outcome.map(|outcome| (outcome, context.now)),
             };
-            messages.extend(step.finished.is_none().then(|| context.message(&step, unsent.pacing)));
-            update.bytes += request_bytes(&step.request).cast_signed();
+            if unsent.error.is_none() {
+                messages.extend(context.message(&step, unsent.pacing));
+                update.effects.extend(context.effect(&step));
+            }
             update.steps.push(step);
         }
         // Only inherited steps can have a stored position that is not settled. A large join has many such completions.
@@ -461,8 +581,18 @@ impl Cursor {
     pub fn confirm(&mut self, update: &JournalUpdate) {
         for step in &update.steps {
             self.unsent.pop_front();
-            self.unsent_bytes -= request_bytes(&step.request);
-            self.insert(step.entry());
+            self.unsent_bytes -= operation_bytes(&step.operation);
+            if !self.withdrawn.contains(&step.number) {
+                self.insert(step.entry());
+            }
+        }
+        for effect in &update.effects {
+            if let Effect::Withdraw(number) = effect {
+                self.withdrawn.remove(number);
+            }
+        }
+        if update.delivers_cancellation {
+            (self.cancellation, self.cancelled_at) = (Cancellation::Delivered, None);
         }
         // The positions are in the order of `recent`.
         let mut recent = self.recent.iter_mut();
@@ -486,7 +616,7 @@ impl Cursor {
         let mut bytes = 0;
         let has_room = |unsent: &&Unsent| {
             let before = bytes;
-            bytes += request_bytes(&unsent.request);
+            bytes += operation_bytes(&unsent.operation);
             before < COMMIT_BYTES_MAX
         };
         self.unsent.iter().take(COMMIT_STEPS_MAX).take_while(has_room).count()
@@ -522,7 +652,12 @@ impl Received {
 }
 
 fn completion_order(entry: &StepEntry) -> Option<CompletionOrder> {
-    Some((entry.position.unwrap_or(u32::MAX), entry.finished.as_ref()?.at, entry.number))
+    Some(CompletionOrder {
+        position: entry.position.unwrap_or(UNPLACED),
+        is_cancelled: entry.error_kind() == Some(StepErrorKind::Cancelled),
+        at: entry.finished.as_ref()?.at,
+        number: entry.number,
+    })
 }
 
 fn arrival(entry: &StepEntry) -> Option<Arrival> {

@@ -1,0 +1,148 @@
+//! A child run's place in its family, and the rules for starting further children (CHD-2, CHD-3).
+
+use sha2::{Digest, Sha256};
+
+use super::ids::WorkItemId;
+use super::pack::GuestLimits;
+use super::step::{ChildRun, StepError, StepErrorKind};
+
+/// What a run needs to know about its ancestors.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Lineage {
+    /// The ancestor that has no parent. It counts the runs of the whole family.
+    pub root: WorkItemId,
+    /// Number of ancestors.
+    depth: u32,
+    /// Digests of the source keys of the ancestors that wait for this run, directly or through others.
+    blocked_sources: Vec<SourceDigest>,
+}
+
+type SourceDigest = [u8; 16];
+
+/// The bounds of a family of runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FamilyLimits {
+    /// See [`GuestLimits::child_depth`].
+    pub depth: u32,
+    /// See [`GuestLimits::children`].
+    pub children: u32,
+}
+
+impl From<&GuestLimits> for FamilyLimits {
+    fn from(limits: &GuestLimits) -> Self {
+        Self { depth: limits.child_depth, children: limits.children }
+    }
+}
+
+impl Lineage {
+    /// Returns the lineage of a run that has no parent.
+    pub fn root(run: WorkItemId) -> Self {
+        Self { root: run, depth: 0, blocked_sources: Vec::new() }
+    }
+
+    /// Returns the lineage of a new child of this run.
+    ///
+    /// `source_key` is that of the lane which this run heads, and `family_size` is the number of children that the whole
+    /// family has started so far.
+    pub fn child(
+        &self,
+        source_key: Option<&str>,
+        child: &ChildRun,
+        family_size: u32,
+        limits: FamilyLimits,
+    ) -> Result<Self, StepError> {
+        let refuse = |message| Err(StepError { kind: StepErrorKind::Refused, message });
+        if self.depth >= limits.depth {
+            let depth = limits.depth;
+            return refuse(format!(
+                "children are nested more than {depth} deep: end the recursion, or raise `limits.child_depth`"
+            ));
+        }
+        if family_size >= limits.children {
+            let children = limits.children;
+            return refuse(format!(
+                "a run and its descendants started more than {children} children: raise `limits.children`"
+            ));
+        }
+        let mut blocked_sources = Vec::new();
+        if child.is_awaited {
+            blocked_sources.extend(self.blocked_sources.iter().copied().chain(source_key.map(digest)));
+        }
+        if child.source_key.as_deref().is_some_and(|key| blocked_sources.contains(&digest(key))) {
+            return refuse(
+                "the child has the source key of a run that waits for it, so it could never start: give it another key, or \
+                 start it without waiting"
+                    .to_owned(),
+            );
+        }
+        Ok(Self { root: self.root, depth: self.depth + 1, blocked_sources })
+    }
+
+    /// Returns the form that [`Self::decode`] reads.
+    pub fn encode(&self) -> Vec<u8> {
+        [self.root.as_bytes().as_slice(), &self.depth.to_be_bytes(), self.blocked_sources.as_flattened()].concat()
+    }
+
+    /// Returns `None` if `bytes` is malformed.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (root, rest) = bytes.split_first_chunk()?;
+        let (depth, rest) = rest.split_first_chunk()?;
+        let (sources, []) = rest.as_chunks() else { return None };
+        Some(Self {
+            root: WorkItemId::from_bytes(*root),
+            depth: u32::from_be_bytes(*depth),
+            blocked_sources: sources.to_vec(),
+        })
+    }
+}
+
+fn digest(source_key: &str) -> SourceDigest {
+    let digest = Sha256::digest(source_key);
+    std::array::from_fn(|index| digest[index])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMITS: FamilyLimits = FamilyLimits { depth: 3, children: 10 };
+
+    fn root() -> Lineage {
+        Lineage::root(WorkItemId::from_bytes([1; 16]))
+    }
+
+    fn awaited(key: &str) -> ChildRun {
+        ChildRun {
+            flow: "job".parse().unwrap(),
+            input: "null".into(),
+            source_key: Some(key.to_owned()),
+            is_awaited: true,
+        }
+    }
+
+    fn detached(key: &str) -> ChildRun {
+        ChildRun { is_awaited: false, ..awaited(key) }
+    }
+
+    // CHD-3
+    #[test]
+    fn child_cannot_queue_behind_a_run_that_waits_for_it() {
+        assert!(root().child(Some("a"), &awaited("a"), 0, LIMITS).is_err());
+        assert!(root().child(Some("a"), &detached("a"), 0, LIMITS).is_ok());
+        let child = root().child(Some("a"), &awaited("b"), 0, LIMITS).unwrap();
+        assert_eq!(Lineage::decode(&child.encode()).as_ref(), Some(&child));
+        assert!(child.child(Some("b"), &awaited("a"), 0, LIMITS).is_err());
+        let unawaited = root().child(Some("a"), &detached("b"), 0, LIMITS).unwrap();
+        assert!(unawaited.child(Some("b"), &awaited("a"), 0, LIMITS).is_ok());
+    }
+
+    // CHD-2
+    #[test]
+    fn depth_and_size_are_bounded() {
+        let descend = |parent: &Lineage| parent.child(None, &detached("a"), 0, LIMITS).ok();
+        let deepest = std::iter::successors(Some(root()), descend).last().unwrap();
+        assert_eq!(deepest.depth, 3);
+        assert!(deepest.child(None, &detached("a"), 0, LIMITS).unwrap_err().message.contains("limits.child_depth"));
+        assert!(root().child(None, &detached("a"), 10, LIMITS).unwrap_err().message.contains("limits.children"));
+    }
+}

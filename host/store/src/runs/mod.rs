@@ -1,0 +1,177 @@
+//! What runs do to each other: signals, children and cancellation.
+//!
+//! A request only records such work in [`Effects`](crate::transaction::effects::Effects). It is carried out here, once per
+//! transaction and after the requests, so a signal can meet a wait of the same group, and a child its parent. A transaction
+//! without effects executes no statement here (STP-9).
+//!
+//! Invariant: a step that has a timer is ended by whoever first finds it outstanding while holding the lock on its
+//! WorkItem. That may be the timer, a signal, the child, a withdrawal or a cancellation.
+//!
+//! A transaction locks its own runs and their lanes first, and then parents, signal stripes and waiting runs. Two that need
+//! each other's runs deadlock, and are retried.
+
+pub(crate) mod cancel;
+mod children;
+pub(crate) mod signals;
+mod wind_down;
+
+use std::mem::take;
+
+use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
+use forebay_core::model::journal::Effect;
+use forebay_core::model::names::{RouteName, TenantName};
+use forebay_core::model::pack::{Coalescing, Ordering, ReusedKey};
+use forebay_core::model::queue::QueueClass;
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::trace::TraceContext;
+use sha2::{Digest, Sha256};
+
+use self::children::NewChild;
+use self::signals::{NewWait, Rendezvous};
+use crate::engine::{columns, query, row_struct};
+use crate::transaction::{Scope, Transaction};
+use crate::work::contention::OnBusy;
+use crate::work::enqueue::EncodedWebhook;
+use crate::work::materialize;
+use crate::{NewEvent, Webhook, WebhookKind};
+
+/// A source in a projection lane is not held up by a child in its source lane.
+const SOURCES: &str = "
+    SELECT work_item.id, work_item.tenant, work_item.pack, work_type, generation, queue_class, lane.`key` AS source_key
+    FROM {batch} {join} work_item {index:work_item_id} ON work_item.id = :id
+    LEFT JOIN lane ON lane.id = source_lane_id AND lane.kind = {source_lane}";
+
+const SET_RESPONSE: &str = "
+    UPDATE work_item {index:work_item_id} SET response_step = :number FROM {batch} WHERE id = :id";
+
+row_struct! {
+    /// A run whose steps have effects.
+    struct Source {
+        tenant: TenantName,
+        scope: Scope,
+        queue_class: QueueClass,
+        /// The key of the source lane that it heads.
+        source_key: Option<String>,
+    }
+}
+
+/// An Event that a run creates.
+struct RunEvent<'a> {
+    /// The bytes of the IDs of its receipt, itself and its WorkItem.
+    id: [u8; 16],
+    kind: WebhookKind,
+    route: RouteName,
+    source_key: Option<String>,
+    body: bytes::Bytes,
+    trace: Option<TraceContext>,
+    source: &'a Source,
+}
+
+/// Carries out the effects that the transaction's requests have recorded.
+pub(crate) async fn apply(tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
+    let Some(now) = tx.effects.now else { return Ok(()) };
+    tx.load_time().await?;
+    let now = tx.time(now);
+    let mut rendezvous = Rendezvous::default();
+    apply_steps(tx, &mut rendezvous, now).await?;
+    end_runs(tx, now).await?;
+    wind_down::advance(tx, &mut rendezvous, now).await?;
+    // Children that were just cancelled have their steps ended by later transactions, which keeps this one bounded.
+    end_runs(tx, now).await?;
+    wind_down::postpone(tx, now);
+    rendezvous.add_signals(tx, now);
+    rendezvous.complete(tx, now).await
+}
+
+async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now: Timestamp) -> Result<(), sqlx::Error> {
+    let effects = take(&mut tx.effects.steps);
+    let needs_source = |effect: &Effect| !matches!(effect, Effect::Respond(_) | Effect::Withdraw(_));
+    let mut runs = Vec::from_iter(effects.iter().filter(|(_, effect)| needs_source(effect)).map(|(run, _)| *run));
+    runs.dedup();
+    let sources = tx.connection.query(runs.into_iter().map(|id| query!(SOURCES, id))).await?;
+    let sources = std::collections::HashMap::<WorkItemId, Source>::from_iter(sources.all(columns!(id, source))?);
+
+    let (mut waits, mut children, mut events) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut responses, mut withdrawn) = (Vec::new(), Vec::new());
+    for (run, effect) in effects {
+        match effect {
+            Effect::Wait { number, address, bytes_max } => {
+                let Source { tenant, scope, .. } = &sources[&run];
+                waits.push(NewWait { step: (run, number), address: address.digest(tenant, &scope.pack), bytes_max });
+            }
+            Effect::Child { number, id, replay_id, child, limits, trace } => {
+                children.push(NewChild {
+                    step: (run, number),
+                    id,
+                    replay_id,
+                    child,
+                    limits,
+                    trace,
+                    source: &sources[&run],
+                });
+            }
+            Effect::Signal { id, address, body, trace } => events.push(RunEvent {
+                id: *id.as_bytes(),
+                route: RouteName::from(&address.name),
+                kind: WebhookKind::Signal(address.name),
+                source_key: Some(address.key),
+                body,
+                trace,
+                source: &sources[&run],
+            }),
+            Effect::Respond(number) => responses.push(query!(SET_RESPONSE, id = run, number)),
+            Effect::Withdraw(number) => withdrawn.push((run, number)),
+        }
+    }
+    tx.connection.buffer(responses);
+    rendezvous.add_waits(tx, waits, now);
+    store_events(tx, events, now).await?;
+    children::start(tx, children, now).await?;
+    rendezvous.withdraw(tx, withdrawn, now).await
+}
+
+/// Tells the parents of the runs that have ended, and prepares to end their outstanding steps.
+async fn end_runs(tx: &mut Transaction<'_>, now: Timestamp) -> Result<(), sqlx::Error> {
+    let ended = take(&mut tx.effects.ended);
+    children::report(tx, ended.iter().map(|(run, _)| *run).collect(), now).await?;
+    wind_down::begin(tx, ended).await
+}
+
+/// Stores Events with their WorkItems. Those of a tenant that is being erased are dropped.
+async fn store_events(tx: &mut Transaction<'_>, events: Vec<RunEvent<'_>>, now: Timestamp) -> Result<(), sqlx::Error> {
+    let webhooks = Vec::from_iter(events.into_iter().map(|event| EncodedWebhook::from_run(event.into_webhook(now))));
+    materialize::apply(tx, &Vec::from_iter(&webhooks), OnBusy::Wait).await.map(drop)
+}
+
+impl RunEvent<'_> {
+    fn into_webhook(self, now: Timestamp) -> Webhook {
+        let work_item_id = WorkItemId::from_bytes(self.id);
+        let is_ordered = self.kind == WebhookKind::Start && self.source_key.is_some();
+        Webhook {
+            receipt_id: ReceiptId::from_bytes(self.id),
+            tenant: self.source.tenant.clone(),
+            pack: self.source.scope.pack.clone(),
+            generation: self.source.scope.generation,
+            route: self.route,
+            content_type: "application/json".to_owned(),
+            headers: Vec::new(),
+            received_at: now,
+            ordering: if is_ordered { Ordering::Source } else { Ordering::None },
+            coalescing: Coalescing::None,
+            reused_key: ReusedKey::Variant,
+            kind: self.kind,
+            trace: self.trace,
+            events: vec![NewEvent {
+                id: EventId::from_bytes(self.id),
+                work_item_id,
+                dedup_key: work_item_id.to_string(),
+                source_key: self.source_key,
+                event_type: None,
+                anomalies: Default::default(),
+                queue_class: self.source.queue_class,
+                payload_digest: Sha256::digest(&self.body).into(),
+                body: self.body,
+            }],
+        }
+    }
+}

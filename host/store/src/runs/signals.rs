@@ -1,0 +1,239 @@
+//! Gives signals to the steps that wait for them (SIG-1).
+//!
+//! A signal is an Event whose WorkItem is done from the start, so it is deduplicated, counted, retained and erased like any
+//! other, and never waits in a lane. `signal_event` queues the signals of each address, and `signal_wait` its waits.
+//!
+//! Invariants:
+//! - After a commit, no address has both an available signal and a live wait. Whoever adds either matches them in the same
+//!   transaction, and holds the address's stripe of `signal_lock` while doing so.
+//! - A signal is marked as consumed by the transaction that copies it into a journal.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use forebay_core::model::event::{Event, Header};
+use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
+use forebay_core::model::journal::StepOutcome;
+use forebay_core::model::signal::SIGNAL_LIFETIME;
+use forebay_core::model::step::{StepError, StepErrorKind, StepResponse};
+use forebay_core::model::time::Timestamp;
+
+use crate::engine::{ReadBatch, columns, query, row_struct};
+use crate::flows::resume::{self, OpenSteps, StepKey};
+use crate::transaction::Transaction;
+use crate::transaction::effects::NewSignal;
+use crate::work::events;
+
+/// See [`SignalAddress::digest`](forebay_core::model::signal::SignalAddress::digest).
+type Address = [u8; 32];
+
+const LOCK_STRIPE: &str = "
+    INSERT INTO signal_lock (stripe, uses) VALUES {batch}
+    ON CONFLICT (stripe) DO UPDATE SET uses = signal_lock.uses + 1";
+
+const INSERT_SIGNAL: &str = "
+    INSERT INTO signal_event (event_id, ordinal, name, address, expire_at, is_consumed) VALUES {batch}";
+
+const INSERT_WAIT: &str =
+    "INSERT INTO signal_wait (work_item_id, number, address, started_at, bytes_max) VALUES {batch}";
+
+pub(crate) const FIRST_SIGNALS: &str = "
+    SELECT address, expire_at, ordinal, event_id FROM signal_event {index:signal_event_queue}
+    WHERE address = :address AND is_consumed = 0 AND expire_at > :now
+    ORDER BY expire_at, ordinal LIMIT :limit {union_all}";
+
+pub(crate) const FIRST_WAITS: &str = "
+    SELECT address, started_at, work_item_id, number, bytes_max FROM signal_wait {index:signal_wait_queue}
+    WHERE address = :address ORDER BY started_at, work_item_id, number LIMIT :limit {union_all}";
+
+const CONSUME: &str = "
+    UPDATE signal_event {index:PRIMARY} SET is_consumed = 1, consumed_by = :run
+    FROM {batch} WHERE event_id = :event_id AND is_consumed = 0";
+
+const LINK: &str = "
+    UPDATE step {index:PRIMARY} SET signal_id = :event_id FROM {batch} WHERE (work_item_id = :run AND number = :number)";
+
+const CONSUMED: &str = "
+    SELECT step.work_item_id, step.number, step.finished_at, step.message_id, signal_event.event_id, signal_event.address
+    FROM {batch} {join} step {index:PRIMARY} ON step.work_item_id = :run AND step.number = :number
+    LEFT JOIN signal_event ON signal_event.event_id = step.signal_id";
+
+const RELEASE: &str = "
+    UPDATE signal_event {index:PRIMARY} SET is_consumed = 0, consumed_by = NULL FROM {batch} WHERE event_id = :event_id";
+
+/// The body of a released signal stays in the row, where it is counted.
+const WITHDRAW: &str = "
+    UPDATE step {index:PRIMARY}
+    SET finished_at = :now, error_kind = :error_kind, error = :error, status = NULL, signal_id = NULL
+    FROM {batch} WHERE (work_item_id = :run AND number = :number)";
+
+/// A step that has just begun to wait.
+pub(super) struct NewWait {
+    pub(super) step: StepKey,
+    pub(super) address: Address,
+    pub(super) bytes_max: u64,
+}
+
+row_struct! {
+    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+    struct QueuedSignal {
+        expire_at: Timestamp,
+        ordinal: i64,
+        event_id: EventId,
+    }
+}
+
+row_struct! {
+    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+    struct QueuedWait {
+        started_at: Timestamp,
+        work_item_id: WorkItemId,
+        number: u32,
+        bytes_max: u64,
+    }
+}
+
+/// The addresses to which a transaction has added signals or waits, with their number. No more pairs than that can form.
+#[derive(Default)]
+pub(super) struct Rendezvous(BTreeMap<Address, u32>);
+
+impl Rendezvous {
+    fn add(&mut self, address: Address) {
+        *self.0.entry(address).or_default() += 1;
+    }
+
+    pub(super) fn add_waits(&mut self, tx: &mut Transaction<'_>, waits: Vec<NewWait>, now: Timestamp) {
+        tx.connection.buffer(waits.into_iter().map(|NewWait { step: (work_item_id, number), address, bytes_max }| {
+            self.add(address);
+            query!(INSERT_WAIT, work_item_id, number, address, started_at = now, bytes_max)
+        }));
+    }
+
+    /// Queues the signals whose Events the transaction has inserted.
+    pub(super) fn add_signals(&mut self, tx: &mut Transaction<'_>, now: Timestamp) {
+        let (signals, expire_at) = (std::mem::take(&mut tx.effects.signals), now + SIGNAL_LIFETIME);
+        tx.connection.buffer(signals.into_iter().map(|NewSignal { event_id, ordinal, name, address }| {
+            self.add(address);
+            query!(INSERT_SIGNAL, event_id, ordinal, name = name.as_str(), address, expire_at, is_consumed = false)
+        }));
+    }
+
+    /// Ends steps of locked runs that will never receive them. The signals that they have consumed become available again,
+    /// in their old places.
+    pub(super) async fn withdraw(
+        &mut self,
+        tx: &mut Transaction<'_>,
+        steps: Vec<StepKey>,
+        now: Timestamp,
+    ) -> Result<(), sqlx::Error> {
+        let rows = tx.connection.query(steps.iter().map(|&(run, number)| query!(CONSUMED, run, number))).await?;
+        let rows: Vec<(WorkItemId, u32, Option<Timestamp>, MessageId, Option<EventId>, Option<Address>)> =
+            rows.all(columns!(work_item_id, number, finished_at, message_id, event_id, address))?;
+        let (mut outstanding, mut released) = (Vec::new(), Vec::new());
+        for (run, number, finished_at, timer, event_id, address) in rows {
+            outstanding.extend(finished_at.is_none().then_some(((run, number), timer)));
+            released.extend(event_id.map(|event_id| query!(RELEASE, event_id)));
+            address.into_iter().for_each(|address| self.add(address));
+        }
+        let StepError { kind, message } = StepError::withdrawn();
+        tx.connection.buffer(released);
+        tx.connection.buffer(steps.into_iter().map(|(run, number)| {
+            query!(WITHDRAW, run, number, now, error_kind = kind.as_str(), error = message.as_str())
+        }));
+        resume::stop_waiting(tx, outstanding, now).await
+    }
+
+    /// Pairs the first signals of each address with its first waits, and ends those steps.
+    pub(super) async fn complete(mut self, tx: &mut Transaction<'_>, now: Timestamp) -> Result<(), sqlx::Error> {
+        lock(tx, self.0.keys().copied());
+        // A further round is needed only after one that has deleted dead waits.
+        while !self.0.is_empty() {
+            let queues = self.read_queues(tx, now).await?;
+            let keys = queues.values().flat_map(|(_, waits)| waits).map(QueuedWait::step);
+            let open = OpenSteps::lock(tx, keys.collect()).await?;
+            let (mut pairs, mut dead) = (Vec::new(), Vec::new());
+            let mut unfinished = BTreeMap::new();
+            for (address, (signals, waits)) in queues {
+                let (live, ended): (Vec<_>, Vec<_>) = waits.into_iter().partition(|wait| open.is_awaited(wait.step()));
+                if !ended.is_empty() && live.len() < signals.len() {
+                    unfinished.insert(address, self.0[&address]);
+                }
+                dead.extend(ended.iter().map(QueuedWait::step));
+                pairs.extend(signals.into_iter().zip(live));
+            }
+            resume::delete_waits(tx, dead);
+            consume(tx, open, pairs, now).await?;
+            self.0 = unfinished;
+        }
+        Ok(())
+    }
+
+    /// Returns the first signals and waits of those addresses that have both.
+    async fn read_queues(
+        &self,
+        tx: &mut Transaction<'_>,
+        now: Timestamp,
+    ) -> Result<BTreeMap<Address, (Vec<QueuedSignal>, Vec<QueuedWait>)>, sqlx::Error> {
+        let mut reads = ReadBatch::default();
+        let signals = reads.add(self.0.iter().map(|(&address, &limit)| query!(FIRST_SIGNALS, address, now, limit)));
+        let waits = reads.add(self.0.iter().map(|(&address, &limit)| query!(FIRST_WAITS, address, limit)));
+        let results = reads.fetch(&mut tx.connection).await?;
+        let mut queues: BTreeMap<Address, (Vec<_>, Vec<_>)> = BTreeMap::new();
+        for (address, signal) in results.read_with(signals, columns!(address, signal))? {
+            queues.entry(address).or_default().0.push(signal);
+        }
+        for (address, wait) in results.read_with(waits, columns!(address, wait))? {
+            queues.entry(address).or_default().1.push(wait);
+        }
+        queues.retain(|_, (signals, waits)| {
+            signals.sort_unstable();
+            waits.sort_unstable();
+            !signals.is_empty() && !waits.is_empty()
+        });
+        Ok(queues)
+    }
+}
+
+impl QueuedWait {
+    fn step(&self) -> StepKey {
+        (self.work_item_id, self.number)
+    }
+}
+
+/// Locks the stripes of `addresses` with the transaction's next request. SQLite's only writer needs no lock.
+fn lock(tx: &mut Transaction<'_>, addresses: impl Iterator<Item = Address>) {
+    if tx.connection.engine().is_server() {
+        let stripes = BTreeSet::from_iter(addresses.map(|[high, low, ..]| u16::from_be_bytes([high, low])));
+        tx.connection.buffer(stripes.into_iter().map(|stripe| query!(LOCK_STRIPE, stripe, uses = 1_u32)));
+    }
+}
+
+async fn consume(
+    tx: &mut Transaction<'_>,
+    open: OpenSteps,
+    pairs: Vec<(QueuedSignal, QueuedWait)>,
+    now: Timestamp,
+) -> Result<(), sqlx::Error> {
+    let Some(bytes_max) = pairs.iter().map(|(_, wait)| wait.bytes_max).max() else { return Ok(()) };
+    let ids = Vec::from_iter(pairs.iter().map(|(signal, _)| signal.event_id));
+    let events = events::load(&mut tx.connection, &ids, u32::try_from(bytes_max).unwrap_or(u32::MAX)).await?;
+    let mut events: HashMap<EventId, Event> = events.into_iter().map(|event| (event.id, event)).collect();
+    let each = || pairs.iter().map(|(signal, wait)| (signal.event_id, wait.work_item_id, wait.number));
+    tx.connection.buffer_exact(each().map(|(event_id, run, _)| query!(CONSUME, event_id, run)));
+    tx.connection.buffer(each().map(|(event_id, run, number)| query!(LINK, event_id, run, number)));
+    let outcome =
+        |(signal, wait): &(QueuedSignal, QueuedWait)| (wait.step(), outcome(events.remove(&signal.event_id), wait));
+    open.finish(tx, pairs.iter().map(outcome).collect(), now).await
+}
+
+/// `event` is `None` if its body was too large to be read.
+fn outcome(event: Option<Event>, wait: &QueuedWait) -> StepOutcome {
+    let Some(event) = event.filter(|event| event.body.len() as u64 <= wait.bytes_max) else {
+        let message = format!("the signal exceeds `limits.response_kib` ({} bytes)", wait.bytes_max);
+        return Err(StepError { kind: StepErrorKind::TooLarge, message });
+    };
+    let mut headers = event.headers;
+    if !event.content_type.is_empty() && headers.iter().all(|header| header.name != "content-type") {
+        headers.push(Header { name: "content-type".to_owned(), value: event.content_type.into() });
+    }
+    Ok(StepResponse { headers, ..StepResponse::ok(event.body) })
+}

@@ -1,0 +1,222 @@
+//! Ends the outstanding steps of runs that have ended or are being cancelled.
+//!
+//! | step | [`Ending::Finished`] | `DeadLettered` | `Cancelled` | `Forced` |
+//! |---|---|---|---|---|
+//! | request | sent | cancelled | cancelled | cancelled |
+//! | sleep, wait | withdrawn | withdrawn | fails as cancelled | withdrawn |
+//! | call | withdrawn | withdrawn | ends with its child | withdrawn |
+//! | child | goes on | goes on | cancelled | cancelled by force |
+//!
+//! A run can have 100,000 steps and as many descendants, so this works in pages. The transaction that ends a run does the
+//! first, which is usually all. The rest is recorded in the table `wind_down`, from which any host continues. So is a request
+//! that is in flight: its outcome is awaited, and it is cancelled only if it would be retried.
+//!
+//! A run that is done also gives back the signals that it has not received (SIG-3). A dead one keeps them for its replay.
+
+use std::collections::{BTreeSet, HashMap};
+use std::mem::take;
+use std::time::Duration;
+
+use forebay_core::model::ids::{MessageId, WorkItemId};
+use forebay_core::model::journal::child_id;
+use forebay_core::model::message::MessageState;
+use forebay_core::model::step::{StepError, StepKind};
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::WorkState;
+
+use super::cancel::{self, CancelMode};
+use super::children;
+use super::signals::Rendezvous;
+use crate::engine::{ReadBatch, columns, from_row, query, row_struct};
+use crate::flows::resume::{OpenSteps, StepKey};
+use crate::transaction::Transaction;
+use crate::transaction::effects::{Ending, WindDown};
+use crate::{Store, StoreError};
+
+/// Number of steps that one transaction visits.
+pub(super) const PAGE_STEPS: usize = 1_024;
+/// Number of runs that one transaction takes from the table.
+const PAGE_RUNS: usize = 256;
+/// Time after which steps that could not be ended are visited again.
+const REVISIT_AFTER: Duration = Duration::from_millis(250);
+
+const LAST_STEPS: &str = "
+    SELECT :id AS id, (SELECT {max}(number) FROM step WHERE work_item_id = :id) AS last_step FROM {batch}";
+
+const LOCK_RUN: &str = "
+    SELECT id, state FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
+
+/// Inherited steps belong to the run that was replayed.
+pub(crate) const STEPS: &str = "
+    SELECT work_item_id, number, kind, message_id, idempotency_key, finished_at IS NULL AS is_outstanding,
+        signal_id IS NOT NULL AND completion IS NULL AS holds_signal
+    FROM step WHERE work_item_id = :id AND number >= :start AND number < :end
+        AND (inherited = 0 OR kind = {step_start})
+        AND (finished_at IS NULL OR kind IN ({step_wait}, {step_start}, {step_call})) {union_all}";
+
+const TRY_LOCK_MESSAGE: &str = "
+    SELECT id, state FROM {batch} {join} message {index:message_id} ON id = :id FOR UPDATE OF message SKIP LOCKED";
+
+const ANY: &str = "SELECT work_item_id FROM wind_down ORDER BY work_item_id LIMIT 1";
+
+const LOCK_DUE: &str = "
+    SELECT work_item_id, cause, next_step, end_step, has_skipped FROM wind_down {index:wind_down_due}
+    WHERE due_at <= :now ORDER BY due_at LIMIT :limit FOR UPDATE SKIP LOCKED";
+
+const DELETE: &str = "DELETE FROM wind_down WHERE work_item_id = :run AND cause = :cause";
+
+const INSERT: &str = "
+    INSERT INTO wind_down (work_item_id, cause, next_step, end_step, has_skipped, due_at) VALUES {batch}
+    ON CONFLICT (work_item_id, cause) DO NOTHING";
+
+from_row!(|row| WindDown { run: row.get("work_item_id")?, cause, next_step, end_step, has_skipped });
+
+row_struct! {
+    struct VisitedStep {
+        work_item_id: WorkItemId,
+        number: u32,
+        kind: StepKind,
+        message_id: MessageId,
+        idempotency_key: MessageId,
+        is_outstanding: bool,
+        /// Whether it has consumed a signal that the flow is not known to have received.
+        holds_signal: bool,
+    }
+}
+
+/// What to do with the steps of one page.
+#[derive(Default)]
+struct Plan {
+    requests: Vec<(WorkItemId, MessageId)>,
+    withdrawn: BTreeSet<StepKey>,
+    failed: Vec<StepKey>,
+    cancelled_children: Vec<WorkItemId>,
+    forced_children: Vec<WorkItemId>,
+}
+
+impl Store {
+    /// Ends a page of the steps that ended and cancelled runs have left behind. Returns `false` if none were due.
+    pub async fn wind_down(&self, now: Timestamp) -> Result<bool, StoreError> {
+        if self.query_optional::<WorkItemId>(query!(ANY)).await?.is_none() {
+            return Ok(false);
+        }
+        self.write_rows("wind_down", PAGE_STEPS, move |tx| Box::pin(take_due(tx, now))).await
+    }
+}
+
+async fn take_due(tx: &mut Transaction<'_>, now: Timestamp) -> Result<bool, sqlx::Error> {
+    let due = query!(LOCK_DUE, now = tx.time(now), limit = PAGE_RUNS);
+    let due: Vec<WindDown> = tx.connection.query_all(due).await?;
+    tx.connection.buffer(due.iter().map(|&WindDown { run, cause, .. }| query!(DELETE, run, cause)));
+    tx.effects.wind_downs.extend(&due);
+    tx.effects.now = Some(now);
+    Ok(!due.is_empty())
+}
+
+/// Makes the transaction end the steps that these locked runs have started so far.
+pub(super) async fn begin(tx: &mut Transaction<'_>, runs: Vec<(WorkItemId, Ending)>) -> Result<(), sqlx::Error> {
+    let rows = tx.connection.query(runs.iter().map(|&(id, _)| query!(LAST_STEPS, id))).await?;
+    let last_steps = HashMap::<Option<WorkItemId>, Option<u32>>::from_iter(rows.all(columns!(id, last_step))?);
+    tx.effects.wind_downs.extend(runs.into_iter().filter_map(|(run, cause)| {
+        let end_step = last_steps.get(&Some(run)).copied()?? + 1;
+        Some(WindDown { run, cause, next_step: 0, end_step, has_skipped: false })
+    }));
+    Ok(())
+}
+
+/// Visits a page of steps. Unfinished wind-downs, and those of the children that it cancels, remain in the transaction.
+pub(super) async fn advance(
+    tx: &mut Transaction<'_>,
+    rendezvous: &mut Rendezvous,
+    now: Timestamp,
+) -> Result<(), sqlx::Error> {
+    let mut wind_downs = take(&mut tx.effects.wind_downs);
+    wind_downs.sort_unstable_by_key(|wind_down| (wind_down.run, wind_down.cause));
+    let mut reads = ReadBatch::default();
+    let runs = reads.add(wind_downs.iter().map(|wind_down| query!(LOCK_RUN, id = wind_down.run)));
+    // Each run gets a few steps even if others have used up the page, so short journals never reach the table.
+    let (mut budget, share) = (PAGE_STEPS as u32, PAGE_STEPS.div_ceil(wind_downs.len().max(1)) as u32);
+    let mut ranges = Vec::new();
+    for wind_down in &mut wind_downs {
+        let (start, count) = (wind_down.next_step, budget.max(share).min(wind_down.end_step - wind_down.next_step));
+        (wind_down.next_step, budget) = (start + count, budget.saturating_sub(count));
+        ranges.push((*wind_down, start..start + count));
+    }
+    let steps = reads.add(
+        ranges.iter().map(|(wind_down, range)| query!(STEPS, id = wind_down.run, start = range.start, end = range.end)),
+    );
+    let results = reads.fetch(&mut tx.connection).await?;
+    let states = HashMap::<WorkItemId, WorkState>::from_iter(results.read_with(runs, columns!(id, state))?);
+    let mut plan = Plan::default();
+    for step in results.read::<VisitedStep>(steps)? {
+        let run = step.work_item_id;
+        let first = ranges.partition_point(|(wind_down, _)| wind_down.run < run);
+        let of_run = ranges[first..].iter().take_while(|(wind_down, _)| wind_down.run == run);
+        for (wind_down, _) in of_run.filter(|(_, range)| range.contains(&step.number)) {
+            plan.add(&step, wind_down.cause, states.get(&run).copied());
+        }
+    }
+    let skipped = plan.carry_out(tx, rendezvous, now).await?;
+    wind_downs.iter_mut().for_each(|wind_down| wind_down.has_skipped |= skipped.contains(&wind_down.run));
+    wind_downs.retain(|wind_down| wind_down.next_step < wind_down.end_step || wind_down.has_skipped);
+    tx.effects.wind_downs.extend(wind_downs);
+    Ok(())
+}
+
+/// Stores the wind-downs that the transaction has not finished.
+pub(super) fn postpone(tx: &mut Transaction<'_>, now: Timestamp) {
+    tx.connection.buffer(take(&mut tx.effects.wind_downs).into_iter().map(|wind_down| {
+        let WindDown { run: work_item_id, cause, next_step, end_step, has_skipped } = wind_down;
+        let (next_step, has_skipped, due_at) =
+            if next_step < end_step { (next_step, has_skipped, now) } else { (0, false, now + REVISIT_AFTER) };
+        query!(INSERT, work_item_id, cause, next_step, end_step, has_skipped, due_at)
+    }));
+}
+
+impl Plan {
+    /// `state` is that of the step's run, unless it has been deleted.
+    fn add(&mut self, step: &VisitedStep, cause: Ending, state: Option<WorkState>) {
+        let key = (step.work_item_id, step.number);
+        if step.kind.is_child() && cause >= Ending::Cancelled {
+            let children =
+                if cause == Ending::Forced { &mut self.forced_children } else { &mut self.cancelled_children };
+            children.push(child_id(step.idempotency_key));
+        }
+        if step.holds_signal && cause != Ending::Cancelled && state == Some(WorkState::Done) {
+            self.withdrawn.insert(key);
+        }
+        match (step.kind, cause) {
+            _ if !step.is_outstanding => {}
+            (StepKind::Request, Ending::Finished) | (StepKind::Call, Ending::Cancelled) => {}
+            (StepKind::Request, _) => self.requests.push((step.work_item_id, step.message_id)),
+            (_, Ending::Cancelled) => self.failed.push(key),
+            _ => _ = self.withdrawn.insert(key),
+        }
+    }
+
+    /// Returns the runs with a request that is in flight, or that another transaction has locked.
+    async fn carry_out(
+        self,
+        tx: &mut Transaction<'_>,
+        rendezvous: &mut Rendezvous,
+        now: Timestamp,
+    ) -> Result<BTreeSet<WorkItemId>, sqlx::Error> {
+        rendezvous.withdraw(tx, Vec::from_iter(self.withdrawn), now).await?;
+        let errors = self.failed.iter().map(|step| (*step, Err(StepError::run_cancelled()))).collect();
+        OpenSteps::lock(tx, self.failed).await?.finish(tx, errors, now).await?;
+        for (children, mode) in
+            [(self.cancelled_children, CancelMode::Compensate), (self.forced_children, CancelMode::Force)]
+        {
+            let children = children::latest_replays(tx, children).await?;
+            cancel::apply(tx, children, mode, now).await?;
+        }
+        let locked = tx.connection.query(self.requests.iter().map(|&(_, id)| query!(TRY_LOCK_MESSAGE, id))).await?;
+        let states = HashMap::<MessageId, MessageState>::from_iter(locked.all(columns!(id, state))?);
+        let (idle, busy): (Vec<_>, Vec<_>) = self
+            .requests
+            .into_iter()
+            .partition(|(_, id)| states.get(id).is_some_and(|state| *state != MessageState::Publishing));
+        tx.abandoned_steps.extend(idle.into_iter().map(|(_, id)| (id, now)));
+        Ok(busy.into_iter().map(|(run, _)| run).collect())
+    }
+}

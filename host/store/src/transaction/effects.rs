@@ -1,0 +1,81 @@
+//! What a transaction has yet to do for runs that affect each other. `runs` does it, after the transaction's own requests.
+
+use forebay_core::model::ids::{EventId, WorkItemId};
+use forebay_core::model::journal::Effect;
+use forebay_core::model::names::SignalName;
+use forebay_core::model::time::Timestamp;
+use strum::FromRepr;
+
+use crate::engine::row::Column;
+use crate::engine::{Value, corrupt};
+
+/// The work that a transaction's requests leave to `runs`.
+#[derive(Default)]
+pub(crate) struct Effects {
+    /// The effects of steps, each with its locked run.
+    pub(crate) steps: Vec<(WorkItemId, Effect)>,
+    /// Signals whose Events have been inserted.
+    pub(crate) signals: Vec<NewSignal>,
+    /// Locked runs that have just ended, and that may have a parent or outstanding steps.
+    pub(crate) ended: Vec<(WorkItemId, Ending)>,
+    /// Runs whose outstanding steps must be ended.
+    pub(crate) wind_downs: Vec<WindDown>,
+    /// The time of the latest request that added to this. `None` if there is nothing to do.
+    pub(crate) now: Option<Timestamp>,
+}
+
+/// A signal that no run can consume yet.
+pub(crate) struct NewSignal {
+    pub(crate) event_id: EventId,
+    pub(crate) ordinal: i64,
+    pub(crate) name: SignalName,
+    pub(crate) address: [u8; 32],
+}
+
+/// Why a run no longer needs its outstanding steps. The order of the variants is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, FromRepr)]
+pub(crate) enum Ending {
+    /// Its flow has returned or failed. Its requests are still sent, and its children go on.
+    Finished,
+    /// An operator has marked it dead. Its requests are cancelled.
+    DeadLettered,
+    /// It is being cancelled, and goes on to compensate. So do its children.
+    Cancelled,
+    /// It was cancelled by force. So are its children.
+    Forced,
+}
+
+/// The progress of ending the outstanding steps of one run.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct WindDown {
+    pub(crate) run: WorkItemId,
+    pub(crate) cause: Ending,
+    /// The first step that has not been visited.
+    pub(crate) next_step: u32,
+    /// The number of steps that the run had. Later ones are its compensation.
+    pub(crate) end_step: u32,
+    /// Whether a visited step could not be ended yet.
+    pub(crate) has_skipped: bool,
+}
+
+impl Effects {
+    /// Records that a locked run has ended.
+    pub(crate) fn end(&mut self, run: WorkItemId, ending: Ending, now: Timestamp) {
+        self.ended.push((run, ending));
+        self.now = Some(now);
+    }
+}
+
+impl From<Ending> for Value {
+    fn from(ending: Ending) -> Self {
+        Self::from(ending as usize)
+    }
+}
+
+impl Column for Ending {
+    type Stored<'r> = i64;
+
+    fn from_stored(code: i64) -> Result<Self, sqlx::Error> {
+        usize::try_from(code).ok().and_then(Self::from_repr).ok_or_else(|| corrupt("ending", code))
+    }
+}
