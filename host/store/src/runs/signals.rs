@@ -92,6 +92,18 @@ row_struct! {
     }
 }
 
+row_struct! {
+    /// A step, and the signal that it has consumed, if any.
+    struct WithdrawnStep {
+        work_item_id: WorkItemId,
+        number: u32,
+        finished_at: Option<Timestamp>,
+        message_id: MessageId,
+        event_id: Option<EventId>,
+        address: Option<Address>,
+    }
+}
+
 /// The addresses to which a transaction has added signals or waits, with their number. No more pairs than that can form.
 #[derive(Default)]
 pub(super) struct Rendezvous(BTreeMap<Address, u32>);
@@ -125,12 +137,10 @@ impl Rendezvous {
         steps: Vec<StepKey>,
         now: Timestamp,
     ) -> Result<(), sqlx::Error> {
-        let rows = tx.connection.query(steps.iter().map(|&(run, number)| query!(CONSUMED, run, number))).await?;
-        let rows: Vec<(WorkItemId, u32, Option<Timestamp>, MessageId, Option<EventId>, Option<Address>)> =
-            rows.all(columns!(work_item_id, number, finished_at, message_id, event_id, address))?;
+        let rows = tx.connection.query_all(steps.iter().map(|&(run, number)| query!(CONSUMED, run, number))).await?;
         let (mut outstanding, mut released) = (Vec::new(), Vec::new());
-        for (run, number, finished_at, timer, event_id, address) in rows {
-            outstanding.extend(finished_at.is_none().then_some(((run, number), timer)));
+        for WithdrawnStep { work_item_id, number, finished_at, message_id, event_id, address } in rows {
+            outstanding.extend(finished_at.is_none().then_some(((work_item_id, number), message_id)));
             released.extend(event_id.map(|event_id| query!(RELEASE, event_id)));
             address.into_iter().for_each(|address| self.add(address));
         }
