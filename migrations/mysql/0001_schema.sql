@@ -245,6 +245,15 @@ CREATE TABLE flow_input (
     PRIMARY KEY (work_item_id) /*T![clustered_index] NONCLUSTERED */
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
 
+CREATE TABLE run_log (
+    work_item_id BINARY(16) NOT NULL,
+    segment      BIGINT NOT NULL,
+    logged_at    BIGINT NOT NULL,
+    bytes        BIGINT NOT NULL,
+    entries      BLOB NOT NULL,
+    PRIMARY KEY (work_item_id, segment) /*T![clustered_index] NONCLUSTERED */
+) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
+
 CREATE TABLE source_state (
     tenant     VARCHAR(63) NOT NULL,
     pack       VARCHAR(63) NOT NULL,

@@ -249,6 +249,15 @@ CREATE TABLE flow_input (
     PRIMARY KEY (work_item_id)
 );
 
+CREATE TABLE run_log (
+    work_item_id BYTEA NOT NULL,
+    segment      BIGINT NOT NULL,
+    logged_at    BIGINT NOT NULL,
+    bytes        BIGINT NOT NULL,
+    entries      BYTEA NOT NULL,
+    PRIMARY KEY (work_item_id, segment)
+);
+
 CREATE TABLE source_state (
     tenant     TEXT COLLATE "C" NOT NULL,
     pack       TEXT COLLATE "C" NOT NULL,

@@ -201,7 +201,7 @@ CREATE TABLE work_item (
     action                INTEGER,
     -- Size of the item's steps, or 0 if it has none.
     journal_bytes         INTEGER NOT NULL DEFAULT 0,
-    -- Size of its `flow_input`, and of the reads that `journal_bytes` does not include.
+    -- Size of its `flow_input`, result and log, and of the reads that `journal_bytes` does not include.
     input_bytes           INTEGER NOT NULL DEFAULT 0,
     -- 1 if a step finished while the item was processing, so that it must not start to wait.
     woken                 INTEGER NOT NULL DEFAULT 0,
@@ -330,6 +330,18 @@ CREATE TABLE flow_input (
     settings     BLOB,
     document     BLOB,
     PRIMARY KEY (work_item_id)
+) STRICT;
+
+-- What a WorkItem's flow has logged. Only its latest segments are kept.
+CREATE TABLE run_log (
+    work_item_id BLOB NOT NULL,
+    -- Number of completions that the flow had received.
+    segment      INTEGER NOT NULL,
+    logged_at    INTEGER NOT NULL,
+    -- The size that `work_item.input_bytes` includes.
+    bytes        INTEGER NOT NULL,
+    entries      BLOB NOT NULL,
+    PRIMARY KEY (work_item_id, segment)
 ) STRICT;
 
 -- What a pack remembers about a source.

@@ -3,13 +3,14 @@
 use forebay_core::model::anomaly::Anomaly;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
-use forebay_core::model::names::{PackName, RouteName, TenantName};
+use forebay_core::model::names::{PackName, RouteName, SignalName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
+use forebay_core::named_enum;
 use macro_rules_attribute::apply;
 
-use crate::{Body, HeaderValue, MessageSummary, Run};
+use crate::{Body, HeaderValue, MessageSummary, Progress, Run, RunStatus};
 
 /// Summary of an event in a list response.
 #[apply(response!)]
@@ -35,7 +36,13 @@ pub struct EventSummary {
     pub received_at: Timestamp,
     /// Body size in bytes.
     pub body_bytes: u64,
-    /// State of the event's latest run.
+    /// Status of the event's latest run, or null if the event is a signal.
+    pub status: Option<RunStatus>,
+    /// Progress of that run, or null if it has no steps.
+    pub progress: Option<Progress>,
+    /// Set if the event is a signal, which starts no flow.
+    pub signal: Option<Signal>,
+    /// State of that run in the queue.
     pub state: WorkState,
     /// Number of times that run has been claimed.
     pub attempt: u32,
@@ -43,7 +50,7 @@ pub struct EventSummary {
     pub replayed_at: Option<Timestamp>,
     /// Class of the run's most recent failure.
     pub failure_class: Option<FailureClass>,
-    /// The latest run or, with `state=dead`, all matching dead runs, including those of actions.
+    /// The latest run or, with `state=dead`, all matching dead runs, including those of actions. A signal has none.
     pub run_ids: Vec<WorkItemId>,
     /// Sort key that gives the order in which the events of a source were first queued.
     pub position: u64,
@@ -87,9 +94,11 @@ pub struct EventDetail {
     pub duplicates: u64,
     /// Up to 16 duplicates that differ from the event, oldest first. They are not processed.
     pub variants: Vec<EventVariant>,
+    /// Set if the event is a signal. Its only run is then a placeholder, which is done from the start.
+    pub signal: Option<Signal>,
     /// The original run and the newest 1,000 others, oldest first.
     pub runs: Vec<Run>,
-    /// Number of messages emitted for the event, including those that carry steps.
+    /// Number of messages emitted for the event, including the requests of steps but not their timers.
     pub message_count: u64,
     /// Up to 1,000 of them, oldest first. If there are more, those that carry steps are left out.
     pub messages: Vec<MessageSummary>,
@@ -107,4 +116,37 @@ pub struct EventVariant {
     pub event_type: Option<String>,
     /// The variant's body.
     pub body: Body,
+}
+
+/// What has become of an event that is a signal. Its key is the event's source key.
+#[apply(response!)]
+pub struct Signal {
+    /// Name of the signal.
+    pub name: SignalName,
+    /// Whether a run has consumed it.
+    pub state: SignalState,
+    /// ID of the run that has consumed it.
+    pub consumed_by: Option<WorkItemId>,
+    /// When it expires, unless it is consumed first.
+    pub expire_at: Timestamp,
+}
+
+/// State of a signal.
+#[apply(named_enum!)]
+pub enum SignalState {
+    /// The next run that waits for it will receive it.
+    Kept,
+    /// A run has received it.
+    Consumed,
+    /// No run has waited for it in time.
+    Expired,
+}
+
+impl Signal {
+    /// Marks a kept signal as expired if its time is up. The store has no clock, and never reports that state itself.
+    pub fn check_expiry(&mut self, now: Timestamp) {
+        if self.state == SignalState::Kept && self.expire_at <= now {
+            self.state = SignalState::Expired;
+        }
+    }
 }

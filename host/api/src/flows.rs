@@ -3,52 +3,115 @@
 use std::collections::BTreeMap;
 
 use forebay_core::model::flow::{SourceId, SourceState};
-use forebay_core::model::ids::MessageId;
+use forebay_core::model::ids::{EventId, MessageId};
 use forebay_core::model::journal;
 use forebay_core::model::message::MessageState;
-use forebay_core::model::names::{DestinationName, PackName, TenantName};
-use forebay_core::model::step::{StepError, StepKind};
+use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::step::{self, StepError, StepKind};
 use forebay_core::model::time::Timestamp;
+use forebay_core::named_enum;
 use macro_rules_attribute::apply;
 
-use crate::{Body, HeaderValue};
+use crate::{Attempt, Body, Child, HeaderValue};
 
-/// A request that a flow has awaited.
+/// An operation that a flow has started.
 #[apply(response!)]
 pub struct Step {
     /// Order in which the flow started the step, from 0.
     pub number: u32,
-    /// Destination name.
-    pub destination: DestinationName,
-    /// HTTP method.
-    pub method: String,
-    /// Path and query, relative to the destination's URL.
-    pub path: String,
+    /// What the step does.
+    pub kind: StepKind,
+    /// How the step has ended, if it has.
+    pub state: StepState,
+    /// Name of the destination, signal or flow. Empty if the step has none.
+    pub target: String,
+    /// HTTP method of a request.
+    pub method: Option<String>,
+    /// Path and query of a request, key of a signal or source key of a child.
+    pub path: Option<String>,
     /// ID of the latest message that carried the request. Cancelling it resumes the flow with an error.
-    pub message_id: MessageId,
+    pub message_id: Option<MessageId>,
     /// Whether the step was taken over from the run that this one replays.
     pub reused: bool,
+    /// Number of attempts to send the request. Null for other steps, and once retention has deleted the message.
+    pub attempts: Option<u32>,
+    /// The first five attempts of the latest message that failed. The message lists more.
+    pub failed_attempts: Vec<Attempt>,
     /// Number of responses that the flow has declared retryable.
     pub retries: u32,
-    /// HTTP status of the response, or null if there is none.
+    /// HTTP status that a request has received, or that a `respond` step gives.
     pub status: Option<u16>,
-    /// The error that the flow received instead of a response.
+    /// Size of the response, signal or result that ended the step.
+    pub response_bytes: u64,
+    /// The error that the flow received if the step has failed or was cancelled.
     pub error: Option<StepError>,
+    /// When the step was stored.
+    pub started_at: Timestamp,
     /// When the outcome was recorded.
     pub finished_at: Option<Timestamp>,
-    /// Delivery progress, or null if the step has finished.
+    /// Progress of the request or timer, or null if the step has finished.
     pub waiting: Option<StepProgress>,
+    /// The run that the step has started, while that is retained.
+    pub child: Option<Child>,
+    /// ID of the event whose signal ended the wait.
+    pub signal_id: Option<EventId>,
 }
 
-/// Delivery progress of an unfinished step.
+/// State of a step.
+#[apply(named_enum!)]
+pub enum StepState {
+    /// It has no outcome yet.
+    Pending,
+    /// It has its outcome. For a request, that is a response with any status.
+    Completed,
+    /// The wait ended without a signal.
+    TimedOut,
+    /// The flow stopped waiting for it, for example because it lost a race.
+    Withdrawn,
+    /// It, its run or its child was cancelled.
+    Cancelled,
+    /// It ended with any other error.
+    Failed,
+}
+
+/// Progress of an unfinished step.
 #[apply(response!)]
 pub struct StepProgress {
     /// State of the step's message.
     pub state: MessageState,
-    /// Earliest time of the next attempt.
+    /// Earliest time of a request's next attempt, the end of a sleep, or the timeout of a wait or call.
     pub eligible_at: Timestamp,
     /// Error of the last attempt.
     pub last_error: Option<String>,
+}
+
+/// Something that a run waits for.
+#[apply(response!)]
+pub struct Wait {
+    /// Number of the step.
+    pub step: u32,
+    /// What the step does.
+    pub kind: StepKind,
+    /// Name of the destination, signal or flow. Empty for a sleep.
+    pub target: String,
+    /// Key of the signal, or null for other steps.
+    pub key: Option<String>,
+    /// The end of a sleep, the timeout of a wait or call, or the time at which a request is sent again.
+    pub until: Option<Timestamp>,
+}
+
+impl Wait {
+    /// Describes `step`, unless it has finished.
+    pub fn of(step: &Step) -> Option<Self> {
+        let has_time = |waiting: &&StepProgress| step.kind.has_timer() || waiting.state == MessageState::RetryWait;
+        (step.state == StepState::Pending).then(|| Self {
+            step: step.number,
+            kind: step.kind,
+            target: step.target.clone(),
+            key: step.path.clone().filter(|_| step.kind == StepKind::Wait),
+            until: step.waiting.as_ref().filter(has_time).map(|waiting| waiting.eligible_at),
+        })
+    }
 }
 
 /// The recorded inputs of a run. Bodies are not truncated.
@@ -93,7 +156,7 @@ pub struct JournalStep {
     pub finished_at: Option<Timestamp>,
 }
 
-/// The response to a step. Of a shared destination, a tenant's token gets only the status and the size.
+/// An HTTP response, or the outcome of another step. Of a shared destination, a tenant's token gets only the status and the size.
 #[apply(response!)]
 pub struct StepResponse {
     /// HTTP status.
@@ -150,11 +213,7 @@ impl Journal {
 
 impl From<journal::Step> for JournalStep {
     fn from(step: journal::Step) -> Self {
-        let response = step.response().map(|response| StepResponse {
-            status: response.status,
-            headers: response.headers.iter().cloned().map(Into::into).collect(),
-            body: Body::complete(&response.body),
-        });
+        let response = step.response().map(StepResponse::from);
         let (operation, (outcome, finished_at)) = (step.operation, step.finished.unzip());
         let request = operation.request();
         Self {
@@ -170,6 +229,16 @@ impl From<journal::Step> for JournalStep {
             response,
             error: outcome.and_then(Result::err),
             finished_at,
+        }
+    }
+}
+
+impl From<&step::StepResponse> for StepResponse {
+    fn from(response: &step::StepResponse) -> Self {
+        Self {
+            status: response.status,
+            headers: response.headers.iter().cloned().map(Into::into).collect(),
+            body: Body::complete(&response.body),
         }
     }
 }

@@ -2,9 +2,10 @@
 
 use forebay_core::model::failure::Failure;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
-use forebay_core::model::names::{DestinationName, PackName, TenantName};
+use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
+use forebay_core::model::run_log::LogLevel;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{WorkState, WorkType};
 use forebay_core::named_enum;
@@ -12,7 +13,7 @@ use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::{BatchResult, Journal, Reads, Step};
+use crate::{BatchResult, Journal, Reads, Step, StepResponse, Wait};
 
 /// One execution of a flow for an event or a timer.
 #[apply(response!)]
@@ -21,6 +22,20 @@ pub struct Run {
     pub id: WorkItemId,
     /// Event ID.
     pub event_id: EventId,
+    /// What the run is doing, or how it has ended.
+    pub status: RunStatus,
+    /// The first 10 steps that the run waits for.
+    pub waiting_for: Vec<Wait>,
+    /// The value that the flow has returned. Within an event, it is null if it exceeds 4 KiB.
+    pub result: Option<serde_json::Value>,
+    /// Size of the result, or 0 if there is none.
+    pub result_bytes: u64,
+    /// Number of the step that answers the event's request.
+    pub response_step: Option<u32>,
+    /// ID of the run that started this one.
+    pub parent_id: Option<WorkItemId>,
+    /// Name of the flow, or the route on which the event arrived.
+    pub route: RouteName,
     /// Work type.
     pub work_type: WorkType,
     /// Tenant name.
@@ -35,7 +50,7 @@ pub struct Run {
     pub queue_class: QueueClass,
     /// Status in a projection, or null if the run is not part of one.
     pub projection: Option<ProjectionStatus>,
-    /// Current state.
+    /// State in the queue, from which `status` is derived.
     pub state: WorkState,
     /// Number of times the run has been claimed.
     pub attempt: u32,
@@ -67,10 +82,96 @@ pub struct Run {
     pub action: Option<MessageId>,
     /// Number of steps in the journal.
     pub step_count: u32,
-    /// The destinations of all steps.
+    /// Number of those that have not finished.
+    pub pending_step_count: u32,
+    /// Number of those that start a child.
+    pub child_count: u32,
+    /// Number of children whose failure has ended a step.
+    pub failed_child_count: u32,
+    /// The destinations of all requests.
     pub step_destinations: Vec<DestinationName>,
     /// The last 100 steps and the first 100 unfinished ones, in the order in which the flow started them.
     pub steps: Vec<Step>,
+}
+
+/// What a run is doing, or how it has ended.
+#[apply(named_enum!)]
+pub enum RunStatus {
+    /// It waits for an executor, or behind an earlier run of its source.
+    Queued,
+    /// Its flow is executing.
+    Running,
+    /// It sleeps, or waits for a request, a signal or a child.
+    Waiting,
+    /// It has failed, and will be tried again.
+    Retrying,
+    /// It has been cancelled, and may still compensate.
+    Cancelling,
+    /// Its flow has returned.
+    Succeeded,
+    /// Its pack has ignored the event, or a later event has superseded it.
+    Ignored,
+    /// It has failed permanently. Its state is `dead`.
+    Failed,
+    /// It has ended because it was cancelled.
+    Cancelled,
+}
+
+impl RunStatus {
+    /// Returns `true` if the run has ended.
+    pub const fn is_terminal(self) -> bool {
+        matches!(self, Self::Succeeded | Self::Ignored | Self::Failed | Self::Cancelled)
+    }
+}
+
+/// How far a run has come.
+#[apply(response!)]
+pub struct Progress {
+    /// Number of steps that it has started.
+    pub step_count: u32,
+    /// Number of those that have not finished. Null if the run has ended, or has too many steps to count in a list.
+    pub pending_step_count: Option<u32>,
+    /// One of the steps that it waits for.
+    pub waiting_for: Option<Wait>,
+}
+
+/// A run that another run has started.
+#[apply(response!)]
+pub struct Child {
+    /// ID of the child or, if it has been replayed, of its latest replay.
+    pub id: WorkItemId,
+    /// Status of that run.
+    pub status: RunStatus,
+    /// Number of the parent's step that started it.
+    pub step: u32,
+    /// Name of its flow.
+    pub flow: String,
+    /// Its source key, if it has one.
+    pub source_key: Option<String>,
+}
+
+/// What a flow has logged.
+#[apply(response!)]
+pub struct Logs {
+    /// The latest lines, oldest first.
+    pub lines: Vec<LogLine>,
+    /// Whether earlier lines have been dropped.
+    pub truncated: bool,
+    /// Whether the lines are hidden from this token, because they may quote a shared destination.
+    pub withheld: bool,
+}
+
+/// A line that a flow has logged.
+#[apply(response!)]
+pub struct LogLine {
+    /// The flow's clock, which advances only when it receives the outcome of a step.
+    pub at: Timestamp,
+    /// Number of outcomes that the flow had received.
+    pub completed_steps: u32,
+    /// Severity.
+    pub level: LogLevel,
+    /// The text, at most 2 KiB.
+    pub message: String,
 }
 
 /// Response to `GET /api/v1/runs/{id}`.
@@ -79,6 +180,16 @@ pub struct RunDetail {
     /// The run.
     #[serde(flatten)]
     pub run: Run,
+    /// The response that the flow has given to its event's request.
+    #[schema(required = true)]
+    pub response: Option<StepResponse>,
+    /// Up to 100 children, in the order in which the flow started them.
+    pub children: Vec<Child>,
+    /// The `from_child` of the next page, or null on the last page.
+    #[schema(required = true)]
+    pub next_child: Option<u32>,
+    /// What the flow has logged.
+    pub logs: Logs,
     /// Present only with `journal=true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub journal: Option<Journal>,

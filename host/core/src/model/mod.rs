@@ -32,6 +32,7 @@ pub mod redact;
 pub mod retention;
 pub mod retry;
 pub mod role;
+pub mod run_log;
 pub mod signal;
 pub mod step;
 pub mod storage;

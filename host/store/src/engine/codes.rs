@@ -122,6 +122,19 @@ pub(crate) const CONSTANTS: &[(&str, &str)] = &[
     ("message_needs_attention", "3, 7"),
     // Whether a row of `step` is a write that has taken effect. Any child that was started may have.
     ("has_written", "(is_write = 1 AND (status < 400 OR kind IN (4, 5) AND coalesce(error_kind, '') <> 'refused'))"),
+    // The name of the `RunStatus` of a row of `work_item`, which may be missing. A delay that never ends is a hold.
+    (
+        "run_status",
+        "(CASE WHEN work_item.state = 5 THEN 'failed' \
+            WHEN work_item.state = 4 AND work_item.cancellation = 3 THEN 'cancelled' \
+            WHEN work_item.state = 4 AND work_item.ignored = 1 THEN 'ignored' \
+            WHEN work_item.state = 4 THEN 'succeeded' \
+            WHEN work_item.cancellation > 0 THEN 'cancelling' \
+            WHEN work_item.state = 3 THEN 'running' \
+            WHEN work_item.state = -1 THEN 'waiting' \
+            WHEN work_item.state = 2 AND work_item.sort_key < 250000000000000 THEN 'retrying' \
+            ELSE 'queued' END)",
+    ),
     // The ordinal of an Event's original WorkItem, and the ordinal range across all work types. See `work::ordinal`.
     ("original_item", "event.ordinal * 16 + 1"),
     ("event_items", "event.ordinal * 16 AND event.ordinal * 16 + 15"),
@@ -163,6 +176,7 @@ mod tests {
     fn lists_match_their_enums() {
         assert_eq!(constant("claimable"), join_codes([WorkState::Ready, WorkState::Delayed, WorkState::Processing]));
         assert_eq!(constant("any_work_type"), join_codes([WorkType::ConnectorEvent, WorkType::WorkflowActionApply]));
+        assert!(constant("run_status").contains(&format!("sort_key < {} ", crate::work::holds::HELD_FROM)));
         assert_eq!(constant("any_class"), join_codes(QueueClass::ALL));
         assert_eq!(constant("message_needs_attention"), join_codes([MessageState::Uncertain, MessageState::Dead]));
     }

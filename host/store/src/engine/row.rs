@@ -5,6 +5,7 @@
 use std::str::FromStr;
 
 use bytes::Bytes;
+use forebay_api::RunStatus;
 use forebay_core::model::event::Header;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::{AuditId, EventId, HostId, LeaseToken, MessageId, ReceiptId, ShardId, WorkItemId};
@@ -327,6 +328,7 @@ impl_column! {
     SignalName as &'r str: |stored| name(stored);
     DestinationName as &'r str: |stored| name(stored);
     StepErrorKind as &'r str: |stored| stored.parse().map_err(|_| corrupt("step error", stored));
+    RunStatus as &'r str: |stored| stored.parse().map_err(|_| corrupt("run status", stored));
     http::Method as &'r str: |stored| stored.parse().map_err(|_| corrupt("HTTP method", stored));
     FailureClass as &'r str: |stored| failure_class(stored).ok_or_else(|| corrupt("failure class", stored));
     TraceContext as &'r str: |stored| Self::parse(stored).ok_or_else(|| corrupt("trace context", stored));

@@ -25,6 +25,8 @@ const HAS_STEP: &str = "SELECT work_item_id FROM {batch} {join} step ON work_ite
 
 const DELETE_WAITS: &str = "DELETE FROM signal_wait WHERE work_item_id IN {batch}";
 
+const DELETE_LOGS: &str = "DELETE FROM run_log WHERE work_item_id IN {batch}";
+
 const NEXT_DELETED: &str = "SELECT work_item_id FROM deleted_journal ORDER BY work_item_id LIMIT 1";
 
 const LOCK_DELETED: &str = "SELECT work_item_id FROM deleted_journal WHERE work_item_id = :id FOR UPDATE";
@@ -44,7 +46,7 @@ impl Store {
     }
 }
 
-/// Deletes the journals of locked WorkItems, which are given with their sizes.
+/// Deletes the journals and logs of locked WorkItems, which are given with their sizes.
 pub(crate) async fn delete(tx: &mut Transaction<'_>, items: Vec<(WorkItemId, u64)>) -> Result<(), sqlx::Error> {
     let connection = &mut tx.connection;
     let with_steps = items.iter().filter(|(_, bytes)| *bytes > 0);
@@ -58,6 +60,8 @@ pub(crate) async fn delete(tx: &mut Transaction<'_>, items: Vec<(WorkItemId, u64
         .buffer(ids().map(|work_item_id| query!("DELETE FROM flow_input WHERE work_item_id IN {batch}", work_item_id)));
     let with_steps = items.iter().filter(|(_, bytes)| *bytes > 0);
     connection.buffer(with_steps.map(|&(work_item_id, _)| query!(DELETE_WAITS, work_item_id)));
+    let with_logs = items.iter().filter(|(_, bytes)| *bytes > 0);
+    connection.buffer(with_logs.map(|&(work_item_id, _)| query!(DELETE_LOGS, work_item_id)));
     let list = |work_item_id| query!("INSERT INTO deleted_journal (work_item_id) VALUES {batch}", work_item_id);
     connection.buffer(long.into_iter().map(list));
     Ok(())

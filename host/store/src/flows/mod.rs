@@ -6,6 +6,7 @@
 pub(crate) mod columns;
 pub(crate) mod disposal;
 pub(crate) mod journal;
+pub(crate) mod logs;
 pub(crate) mod resume;
 mod schedules;
 pub(crate) mod shortcut;

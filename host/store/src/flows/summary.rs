@@ -1,43 +1,118 @@
-//! The operator's view of steps. A run can have 100,000 of them, so every result is bounded.
+//! The operator's view of steps (RUN-3). A run can have 100,000 of them, so every result is bounded.
 
-use forebay_api::{Run, Step, StepProgress};
-use forebay_core::model::ids::WorkItemId;
+use std::collections::HashMap;
+
+use forebay_api::{self as api, Child, Progress, Run, RunStatus, Step, StepProgress, StepState, Wait};
+use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::journal;
+use forebay_core::model::message::MessageState;
 use forebay_core::model::names::DestinationName;
+use forebay_core::model::step::{StepErrorKind, StepKind};
 
 use super::journal::decode_error;
-use crate::engine::{Connection, Query, ReadBatch, Row, columns, from_row, query};
-use crate::{Store, StoreError};
+use crate::engine::{Connection, Query, ReadBatch, Row, columns, from_row, query, row_struct};
+use crate::{LoggedAttempt, SCAN_ROWS_MAX, Store, StoreError};
 
 /// Maximum number of steps in a page.
 const PAGE_STEPS_MAX: u32 = 100;
 /// A page of complete steps ends with the step that makes it reach this size.
 const PAGE_BYTES: u64 = 4 << 20;
+/// Maximum length of [`Run::waiting_for`].
+const WAITS_MAX: usize = 10;
+/// Maximum length of [`Step::failed_attempts`].
+const STEP_ATTEMPTS_MAX: u32 = 5;
+/// Maximum number of steps in one response whose failed attempts are listed.
+const STEPS_WITH_ATTEMPTS_MAX: usize = 2 * PAGE_STEPS_MAX as usize;
 
 const SELECT: &str = "
-    SELECT step.work_item_id, step.number, step.message_id, step.target AS destination, step.method, step.path, step.inherited,
-        step.retries, step.finished_at, step.status, step.error_kind, step.error, message.state AS message_state,
-        message.eligible_at, message.error AS attempt_error
-    FROM step LEFT JOIN message ON message.id = step.message_id AND step.finished_at IS NULL
-    WHERE step.work_item_id = :id AND step.number >= :start AND step.number < :end {union_all}";
+    SELECT step.work_item_id, step.number, step.kind, step.message_id, step.idempotency_key, step.target, step.method,
+        step.path, step.inherited, step.retries, step.started_at, step.finished_at, step.status, step.answer_status,
+        step.outcome_bytes, step.error_kind, step.error, step.signal_id, message.state AS message_state,
+        message.eligible_at, message.error AS attempt_error, message.failed_attempts, message.success_duration_ms
+    FROM step LEFT JOIN message ON message.id = step.message_id
+    WHERE step.work_item_id = :id AND step.number >= :start AND step.number < :end
+        AND (:only_pending = 0 OR step.finished_at IS NULL)
+        AND (:only_children = 0 OR step.kind IN ({step_start}, {step_call}))
+    ORDER BY step.number LIMIT :limit {union_all}";
 
-const TOTALS: &str =
-    "SELECT target AS destination, count(*) AS steps FROM step WHERE work_item_id = :id GROUP BY target";
+/// Has a row for each destination, and one for all steps that are not requests.
+const TOTALS: &str = "
+    SELECT work_item_id, CASE WHEN kind = {step_request} THEN target END AS destination,
+        count(*) AS steps, count(finished_at) AS finished,
+        count(CASE WHEN kind IN ({step_start}, {step_call}) AND coalesce(error_kind, '') <> 'refused' THEN 1 END)
+            AS children,
+        count(CASE WHEN kind = {step_call} AND error_kind = 'failed' THEN 1 END) AS failed_children
+    FROM step WHERE work_item_id = :id GROUP BY work_item_id, destination {union_all}";
 
-const UNFINISHED: &str =
-    "SELECT number FROM step WHERE work_item_id = :id AND finished_at IS NULL ORDER BY number LIMIT :limit";
+const LAST_STEP: &str = "
+    SELECT work_item_id, number FROM step WHERE work_item_id = :id ORDER BY number DESC LIMIT 1 {union_all}";
+
+const PENDING: &str = "
+    SELECT work_item_id, count(*) AS pending, min(number) AS first_pending
+    FROM step WHERE work_item_id = :id AND number >= :start AND finished_at IS NULL GROUP BY work_item_id {union_all}";
+
+const FAILED_ATTEMPTS: &str = "
+    SELECT message.id, logged.number, logged.started_at, logged.status, logged.error, logged.duration_ms, logged.response
+    FROM message {join} message_attempt AS logged ON logged.ordinal = message.ordinal
+    WHERE message.id = :id AND logged.slot < :limit {union_all}";
+
+/// Selects the latest run of a child's Event.
+const CHILD: &str = "
+    SELECT event.id AS event_id, work_item.id, {run_status} AS status
+    FROM event {join} work_item AS original ON original.ordinal = {original_item}
+    LEFT JOIN work_item AS replay {indexed_by:work_item_replays} ON original.replayed_at IS NOT NULL
+        AND replay.replay_event = event.ordinal AND replay.work_type = {connector_event} AND replay.replayed_at IS NULL
+    {join} work_item ON work_item.ordinal = coalesce(replay.ordinal, original.ordinal)
+    WHERE event.id = :id {union_all}";
 
 const SIZES: &str = "
     SELECT outcome_bytes + length(request_headers) + length(request_body) AS bytes
     FROM step WHERE work_item_id = :id AND number >= :start AND number < :end ORDER BY number";
 
+/// The steps that a [`select`] returns.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Only {
+    All,
+    Pending,
+    Children,
+}
+
+row_struct! {
+    /// A step that still lacks its child and its failed attempts.
+    struct StepRow {
+        work_item_id: WorkItemId,
+        idempotency_key: MessageId,
+        failed_attempts: Option<u32>,
+        step: Step,
+    }
+}
+
+row_struct! {
+    struct Totals {
+        work_item_id: WorkItemId,
+        destination: Option<DestinationName>,
+        steps: u32,
+        finished: u32,
+        children: u32,
+        failed_children: u32,
+    }
+}
+
 impl Store {
     /// Returns up to 100 steps of a WorkItem from step `start` on, without their bodies.
     pub async fn step_summaries(&self, id: WorkItemId, start: u32) -> Result<Vec<Step>, StoreError> {
         let mut pooled = self.read_connection().await?;
-        let mut steps: Vec<Step> = pooled.connection().query_all(select(id, start, PAGE_STEPS_MAX)).await?;
-        steps.sort_unstable_by_key(|step| step.number);
-        Ok(steps)
+        let steps = load(&mut pooled.connection(), vec![select(id, start, u32::MAX, Only::All)]).await?;
+        Ok(steps.into_iter().map(|(_, step)| step).collect())
+    }
+
+    /// Returns up to 100 children of a WorkItem from step `start` on, and the `start` of the next page if there may be one.
+    pub async fn children(&self, id: WorkItemId, start: u32) -> Result<(Vec<Child>, Option<u32>), StoreError> {
+        let mut pooled = self.read_connection().await?;
+        let mut connection = pooled.connection();
+        let steps = load(&mut connection, vec![select(id, start, u32::MAX, Only::Children)]).await?;
+        let next = steps.get(PAGE_STEPS_MAX as usize - 1).map(|(_, step)| step.number + 1);
+        Ok((steps.into_iter().filter_map(|(_, step)| step.child).collect(), next))
     }
 
     /// Returns up to 100 complete steps of a WorkItem from step `start` on, and fewer if they exceed 4 MiB. The result
@@ -57,65 +132,171 @@ impl Store {
     }
 }
 
-fn select(id: WorkItemId, start: u32, count: u32) -> Query {
-    query!(SELECT, id, start, end = start.saturating_add(count))
+/// Selects a page of the steps `start..end`.
+fn select(id: WorkItemId, start: u32, end: u32, only: Only) -> Query {
+    let (only_pending, only_children) = (only == Only::Pending, only == Only::Children);
+    query!(SELECT, id, start, end, only_pending, only_children, limit = PAGE_STEPS_MAX)
 }
 
-/// Fills in the steps of `items`. Takes one round trip, and two more for each run that has more than a page of them.
-pub(crate) async fn attach(connection: &mut Connection<'_>, items: &mut [Run]) -> Result<(), sqlx::Error> {
-    let first_pages = items.iter().map(|item| select(item.id, 0, PAGE_STEPS_MAX + 1));
-    let rows = connection.query(Vec::from_iter(first_pages)).await?;
-    let mut steps: Vec<(WorkItemId, Step)> = rows.all(columns!(work_item_id, step))?;
-    steps.sort_unstable_by_key(|(id, step)| (*id, step.number));
-    for item in items {
-        let start = steps.partition_point(|(id, _)| *id < item.id);
-        item.steps = steps[start..].iter().take_while(|(id, _)| *id == item.id).map(|(_, step)| step.clone()).collect();
-        item.step_count = item.steps.len() as u32;
-        item.step_destinations = item.steps.iter().map(|step| step.destination.clone()).collect();
-        if item.step_count > PAGE_STEPS_MAX {
-            attach_long(connection, item).await?;
+/// Returns the selected steps with their runs, sorted by both. Takes a second round trip if any has a child or has failed.
+async fn load(connection: &mut Connection<'_>, selects: Vec<Query>) -> Result<Vec<(WorkItemId, Step)>, sqlx::Error> {
+    let mut rows: Vec<StepRow> = connection.query_all(selects).await?;
+    rows.sort_unstable_by_key(|row| (row.work_item_id, row.step.number));
+
+    let mut reads = ReadBatch::default();
+    let children = reads.add(rows.iter().filter_map(StepRow::child_event).map(|id| query!(CHILD, id)));
+    let retried = rows.iter().filter(|row| row.failed_attempts > Some(0)).take(STEPS_WITH_ATTEMPTS_MAX);
+    let mut retried = Vec::from_iter(retried.filter_map(|row| row.step.message_id));
+    // A replay shares the messages of the steps that it has taken over.
+    retried.sort_unstable();
+    retried.dedup();
+    let attempts = reads.add(retried.into_iter().map(|id| query!(FAILED_ATTEMPTS, id, limit = STEP_ATTEMPTS_MAX)));
+    let results = reads.fetch(connection).await?;
+    let children: Vec<(EventId, WorkItemId, RunStatus)> =
+        results.read_with(children, columns!(event_id, id, status))?;
+    let children: HashMap<_, _> = children.into_iter().map(|(event, id, status)| (event, (id, status))).collect();
+    let mut attempts: Vec<(MessageId, LoggedAttempt)> = results.read_with(attempts, columns!(id, attempt))?;
+    attempts.sort_unstable_by_key(|(_, attempt)| attempt.number);
+
+    let complete = |row: StepRow| {
+        let child = row.child_event().and_then(|event| children.get(&event));
+        let mut step = row.step;
+        step.child = child.map(|&(id, status)| Child {
+            id,
+            status,
+            step: step.number,
+            flow: step.target.clone(),
+            source_key: step.path.clone(),
+        });
+        let own = attempts.iter().filter(|(id, _)| Some(*id) == step.message_id);
+        step.failed_attempts = own.map(|(_, attempt)| api::Attempt::from(attempt.clone())).collect();
+        (row.work_item_id, step)
+    };
+    Ok(rows.into_iter().map(complete).collect())
+}
+
+impl StepRow {
+    /// A child's Event has the ID of its first run.
+    fn child_event(&self) -> Option<EventId> {
+        self.step.kind.is_child().then(|| EventId::from_bytes(*journal::child_id(self.idempotency_key).as_bytes()))
+    }
+}
+
+/// Fills in what `runs` say about their steps. The listed ones show where a long run is: its last steps, and the first
+/// that it still waits for.
+pub(crate) async fn attach(connection: &mut Connection<'_>, runs: &mut [Run]) -> Result<(), sqlx::Error> {
+    let totals = Vec::from_iter(runs.iter().map(|run| query!(TOTALS, id = run.id)));
+    let mut runs: HashMap<WorkItemId, &mut Run> = runs.iter_mut().map(|run| (run.id, run)).collect();
+    for totals in connection.query_all::<Totals>(totals).await? {
+        let Some(run) = runs.get_mut(&totals.work_item_id) else { continue };
+        run.step_count += totals.steps;
+        run.pending_step_count += totals.steps - totals.finished;
+        run.child_count += totals.children;
+        run.failed_child_count += totals.failed_children;
+        run.step_destinations.extend(totals.destination);
+    }
+    let mut selects = Vec::new();
+    for run in runs.values_mut().filter(|run| run.step_count > 0) {
+        run.step_destinations.sort_unstable();
+        let last_page = run.step_count.saturating_sub(PAGE_STEPS_MAX);
+        if last_page > 0 && run.pending_step_count > 0 {
+            selects.push(select(run.id, 0, last_page, Only::Pending));
         }
-        item.step_destinations.sort_unstable();
-        item.step_destinations.dedup();
+        selects.push(select(run.id, last_page, run.step_count, Only::All));
+    }
+    for (id, step) in load(connection, selects).await? {
+        let Some(run) = runs.get_mut(&id) else { continue };
+        if !run.state.is_terminal() && run.waiting_for.len() < WAITS_MAX {
+            run.waiting_for.extend(Wait::of(&step));
+        }
+        run.steps.push(step);
     }
     Ok(())
 }
 
-/// Selects the steps that show where a long run is: its last ones, and the first that it still waits for.
-async fn attach_long(connection: &mut Connection<'_>, item: &mut Run) -> Result<(), sqlx::Error> {
-    let id = item.id;
-    let mut reads = ReadBatch::default();
-    let totals = reads.add(query!(TOTALS, id));
-    let unfinished = reads.add(query!(UNFINISHED, id, limit = PAGE_STEPS_MAX));
-    let results = reads.fetch(connection).await?;
-    let totals: Vec<(DestinationName, u32)> = results.read_with(totals, columns!(destination, steps))?;
-    item.step_count = totals.iter().map(|(_, steps)| steps).sum();
-    item.step_destinations = totals.into_iter().map(|(destination, _)| destination).collect();
-
-    let last_page = item.step_count.saturating_sub(PAGE_STEPS_MAX);
-    let earlier = results.read::<u32>(unfinished)?.into_iter().filter(|number| *number < last_page);
-    let queries = earlier.map(|number| select(id, number, 1)).chain([select(id, last_page, PAGE_STEPS_MAX)]);
-    item.steps = connection.query_all(Vec::from_iter(queries)).await?;
-    item.steps.sort_unstable_by_key(|step| step.number);
-    Ok(())
+/// Returns the progress of those runs that have steps. Each run is given with whether it has ended.
+///
+/// The unfinished runs share a budget of [`SCAN_ROWS_MAX`] steps. Of one that exceeds its share, only the last are read.
+pub(crate) async fn progress(
+    connection: &mut Connection<'_>,
+    runs: HashMap<WorkItemId, bool>,
+) -> Result<HashMap<WorkItemId, Progress>, sqlx::Error> {
+    let last_steps = connection.query(Vec::from_iter(runs.keys().map(|&id| query!(LAST_STEP, id)))).await?;
+    let mut last_steps: Vec<(WorkItemId, u32)> = last_steps.all(columns!(work_item_id, number))?;
+    // What short runs leave of their share goes to the long ones.
+    last_steps.sort_unstable_by_key(|&(id, last)| (last, id));
+    let mut unfinished = last_steps.iter().filter(|(id, _)| !runs[id]).count() as u32;
+    let (mut progress, mut scans, mut budget) = (HashMap::new(), Vec::new(), SCAN_ROWS_MAX as u32);
+    for (id, last) in last_steps {
+        let step_count = last + 1;
+        let mut pending_step_count = None;
+        if !runs[&id] {
+            let scanned = step_count.min(budget / unfinished);
+            (budget, unfinished) = (budget - scanned, unfinished - 1);
+            pending_step_count = (scanned == step_count).then_some(0);
+            scans.push(query!(PENDING, id, start = step_count - scanned));
+        }
+        progress.insert(id, Progress { step_count, pending_step_count, waiting_for: None });
+    }
+    let pending: Vec<(WorkItemId, u32, u32)> =
+        connection.query(scans).await?.all(columns!(work_item_id, pending, first_pending))?;
+    let mut selects = Vec::new();
+    for (id, pending, first) in pending {
+        progress.entry(id).and_modify(|run| run.pending_step_count = run.pending_step_count.and(Some(pending)));
+        selects.push(select(id, first, first + 1, Only::All));
+    }
+    for row in connection.query_all::<StepRow>(selects).await? {
+        progress.entry(row.work_item_id).and_modify(|run| run.waiting_for = Wait::of(&row.step));
+    }
+    Ok(progress)
 }
 
 from_row!(|row| Step {
     number,
-    message_id,
-    destination,
+    kind,
+    state: state(row)?,
+    target,
     method,
     path,
+    message_id: if is_request(row)? { row.get("message_id")? } else { None },
     reused: row.get("inherited")?,
+    attempts: attempts(row)?,
+    failed_attempts: Vec::new(),
     retries,
+    status: if is_request(row)? { row.get("status")? } else { row.get("answer_status")? },
+    response_bytes: row.get("outcome_bytes")?,
+    error: if matches!(state(row)?, StepState::Failed | StepState::Cancelled) { decode_error(row)? } else { None },
+    started_at,
     finished_at,
-    status,
-    error: decode_error(row)?,
-    waiting: progress(row)?,
+    waiting: waiting(row)?,
+    child: None,
+    signal_id,
 });
 
-/// Decodes the columns of the step's message, which are null once the step has finished.
-fn progress(row: &Row) -> Result<Option<StepProgress>, sqlx::Error> {
-    let Some(state) = row.get("message_state")? else { return Ok(None) };
+fn is_request(row: &Row) -> Result<bool, sqlx::Error> {
+    Ok(row.get::<StepKind>("kind")? == StepKind::Request)
+}
+
+fn state(row: &Row) -> Result<StepState, sqlx::Error> {
+    Ok(match row.get("error_kind")? {
+        None if row.get::<Option<i64>>("finished_at")?.is_none() => StepState::Pending,
+        None => StepState::Completed,
+        Some(StepErrorKind::TimedOut) => StepState::TimedOut,
+        Some(StepErrorKind::Withdrawn) => StepState::Withdrawn,
+        Some(StepErrorKind::Cancelled) => StepState::Cancelled,
+        Some(_) => StepState::Failed,
+    })
+}
+
+/// Each retry that the flow has requested is a message of its own, which counts as one attempt.
+fn attempts(row: &Row) -> Result<Option<u32>, sqlx::Error> {
+    let (true, Some(failed)) = (is_request(row)?, row.get::<Option<u32>>("failed_attempts")?) else { return Ok(None) };
+    let is_in_flight = row.get::<MessageState>("message_state")? == MessageState::Publishing;
+    let has_succeeded = row.get::<Option<u64>>("success_duration_ms")?.is_some();
+    Ok(Some(row.get::<u32>("retries")? + failed + u32::from(is_in_flight || has_succeeded)))
+}
+
+fn waiting(row: &Row) -> Result<Option<StepProgress>, sqlx::Error> {
+    let (StepState::Pending, Some(state)) = (state(row)?, row.get("message_state")?) else { return Ok(None) };
     Ok(Some(StepProgress { state, eligible_at: row.get("eligible_at")?, last_error: row.get("attempt_error")? }))
 }

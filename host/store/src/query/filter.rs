@@ -2,6 +2,7 @@
 
 use std::str::FromStr;
 
+use forebay_api::{RunStatus, SignalState};
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::message::MessageState;
@@ -28,8 +29,19 @@ pub struct EventFilter {
     pub key: Option<String>,
     /// Matches the state of the event's latest WorkItem. `Dead` also matches a dead action that has not been replayed.
     pub state: Option<WorkState>,
+    /// Matches the status of that WorkItem, and no signals. `Failed` is the same as the state `Dead`.
+    pub status: Option<RunStatus>,
     /// Matches the most recent failure of that WorkItem.
     pub failure: Option<FailureClass>,
+    /// Matches signals that are in this state at this time.
+    pub signal: Option<(SignalState, Timestamp)>,
+}
+
+impl EventFilter {
+    /// Returns `true` if only dead WorkItems match, which have an index of their own.
+    pub(super) fn selects_dead(&self) -> bool {
+        self.state == Some(WorkState::Dead) || self.status == Some(RunStatus::Failed)
+    }
 }
 
 /// Filter for [`Store::list_messages`](crate::Store::list_messages).

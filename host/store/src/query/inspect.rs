@@ -1,7 +1,9 @@
 //! Operator views of events, WorkItems and messages. The paginated queries are in `listing`.
 
-use forebay_api::{self as api, Action, Body, EventVariant, ProjectionStatus, Reads, Run};
+use std::collections::HashMap;
 
+use bytes::Bytes;
+use forebay_api::{self as api, Action, Body, EventVariant, ProjectionStatus, Reads, Run, Signal, SignalState};
 use forebay_core::model::anomaly::Anomalies;
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
@@ -11,7 +13,7 @@ use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 
-use crate::engine::{Row, columns, from_row, query};
+use crate::engine::{Connection, Query, Row, columns, from_row, query};
 use crate::flows::summary;
 use crate::messages::{attempts, bodies};
 use crate::work::{duplicates, events};
@@ -25,6 +27,9 @@ const EVENT_MESSAGES_MAX: u32 = PAGE_ROWS_MAX;
 
 /// Maximum number of replays in an [`EventDetail`].
 const EVENT_REPLAYS_MAX: u32 = PAGE_ROWS_MAX;
+
+/// Maximum size of the results that an [`EventDetail`] includes.
+const EVENT_RESULT_BYTES_MAX: u32 = 4 * 1_024;
 
 /// Pagination parameters of a newest-first listing.
 #[derive(Debug, Clone)]
@@ -55,9 +60,11 @@ pub struct EventDetail {
     pub duplicates: u64,
     /// Up to 16 variants, oldest first.
     pub variants: Vec<EventVariant>,
+    /// Set if the Event is a signal.
+    pub signal: Option<Signal>,
     /// WorkItems, oldest first. Includes the newest 1,000 replays and actions.
     pub work_items: Vec<Run>,
-    /// Number of emitted messages, including those that carry steps.
+    /// Number of emitted messages, including the requests of steps but not their timers.
     pub message_count: u64,
     /// Up to 1,000 of them, oldest first. If there are more, those that carry steps are left out.
     pub messages: Vec<MessageSummary>,
@@ -106,8 +113,9 @@ impl Store {
             return Ok(None);
         };
         // Read messages last. They commit with their WorkItem's finish, so a finished item never appears without them.
-        let mut work_items: Vec<Run> = connection.query_all(query!(WORK_ITEMS_BY_EVENT, id)).await?;
-        let replays = query!(REPLAYS_BY_EVENT, id, limit = EVENT_REPLAYS_MAX);
+        let mut work_items: Vec<Run> =
+            connection.query_all(runs(EVENT_RESULT_BYTES_MAX, query!(WORK_ITEMS_BY_EVENT, id))).await?;
+        let replays = runs(EVENT_RESULT_BYTES_MAX, query!(REPLAYS_BY_EVENT, id, limit = EVENT_REPLAYS_MAX));
         work_items.extend(connection.query_all::<Run>(replays).await?);
         summary::attach(&mut connection, &mut work_items).await?;
         let limit = EVENT_MESSAGES_MAX;
@@ -128,14 +136,15 @@ impl Store {
         };
         let variants = duplicates::variants(&mut connection, id).await?;
         let anomalies = Anomalies(anomalies);
-        Ok(Some(EventDetail { event, anomalies, duplicates, variants, work_items, message_count, messages }))
+        let signal = signals(&mut connection, vec![id]).await?.remove(&id);
+        Ok(Some(EventDetail { event, anomalies, duplicates, variants, signal, work_items, message_count, messages }))
     }
 
     /// Looks up a WorkItem by id.
     pub async fn work_item(&self, id: WorkItemId) -> Result<Option<Run>, StoreError> {
         let mut pooled = self.read_connection().await?;
         let mut connection = pooled.connection();
-        let mut item = connection.query_optional(query!(WORK_ITEM, id)).await?;
+        let mut item = connection.query_optional(runs(u32::MAX, query!(WORK_ITEM, id))).await?;
         summary::attach(&mut connection, item.as_mut_slice()).await?;
         Ok(item)
     }
@@ -163,28 +172,45 @@ const EVENT_INTAKE: &str = "
         (SELECT coalesce(sum(count), 0) FROM event_duplicate WHERE event_duplicate.ordinal = event.ordinal) AS duplicates
     FROM event WHERE id = :id";
 
-const WORK_ITEM: &str = "
-    SELECT work_item.*, event.source_key, total, bytes, records,
+/// Returns those of the Events that are signals.
+pub(super) async fn signals(
+    connection: &mut Connection<'_>,
+    events: Vec<EventId>,
+) -> Result<HashMap<EventId, Signal>, sqlx::Error> {
+    let rows = connection.query(events.into_iter().map(|id| query!(SIGNAL, id))).await?;
+    Ok(HashMap::from_iter(rows.all(columns!(event_id, signal))?))
+}
+
+const SIGNAL: &str = "
+    SELECT event_id, name, expire_at, is_consumed, consumed_by FROM {batch} {join} signal_event ON event_id = :id";
+
+/// Selects [`Run`]s from `source`, which joins `work_item`, `event` and `work_item_read`.
+fn runs(result_bytes_max: u32, source: Query) -> Query {
+    query!(RUN_COLUMNS, result_bytes_max).then(source)
+}
+
+const RUN_COLUMNS: &str = "
+    SELECT work_item.id, work_item.event_id, work_type, work_item.tenant, pack, generation, state, attempt, failures,
+        run_after, sort_key, note, ignored, failure_class, failure_message, created_at, finished_at, queue_class,
+        replay_of, work_item.replayed_at, output_digest, response_step, parent_id, {run_status} AS status,
+        event.route, event.source_key, total, bytes, records, coalesce(length(result), 0) AS result_bytes,
+        CASE WHEN length(result) <= :result_bytes_max THEN result END AS result,
         projection_key IS NOT NULL AS is_projected, projection_active_key IS NOT NULL AS is_active,
-        (SELECT id FROM message WHERE message.ordinal = work_item.action) AS action_id
+        (SELECT id FROM message WHERE message.ordinal = work_item.action) AS action_id";
+
+const WORK_ITEM: &str = "
     FROM work_item {join} event ON event.id = work_item.event_id
     LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal
     WHERE work_item.id = :id";
 
 /// An Event's original WorkItems occupy a contiguous ordinal range.
 const WORK_ITEMS_BY_EVENT: &str = "
-    SELECT work_item.*, event.source_key, total, bytes, records,
-        projection_key IS NOT NULL AS is_projected, projection_active_key IS NOT NULL AS is_active,
-        (SELECT id FROM message WHERE message.ordinal = work_item.action) AS action_id
     FROM event {join} work_item ON work_item.ordinal BETWEEN {event_items}
     LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal
     WHERE event.id = :id";
 
 /// Newest first. Replay ordinals are negative and count down.
 const REPLAYS_BY_EVENT: &str = "
-    SELECT work_item.*, event.source_key, total, bytes, records,
-        projection_key IS NOT NULL AS is_projected, projection_active_key IS NOT NULL AS is_active,
-        (SELECT id FROM message WHERE message.ordinal = work_item.action) AS action_id
     FROM event {join} work_item ON work_item.replay_event = event.ordinal
     LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal
     WHERE event.id = :id
@@ -194,14 +220,16 @@ const RECORDED_READS: &str = "
     SELECT total, bytes, records FROM work_item {join} work_item_read ON work_item_read.ordinal = work_item.ordinal
     WHERE work_item.id = :id";
 
+/// Leaves out the timers of steps. See `flows::columns` for the bits of `step`.
 const MESSAGES_BY_EVENT: &str = "
     SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
         expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step, created_at, finished_at,
         coalesce(message.event_type, (SELECT event.event_type FROM event WHERE event.id = message.event_id))
             AS event_type
-    FROM message WHERE event_id = :id AND (step IS NULL OR :with_steps = 1) ORDER BY ordinal LIMIT :limit";
+    FROM message WHERE event_id = :id AND (step IS NULL OR :with_steps = 1 AND (step & 4) = 0)
+    ORDER BY ordinal LIMIT :limit";
 
-const MESSAGE_COUNT: &str = "SELECT count(*) FROM message WHERE event_id = :id";
+const MESSAGE_COUNT: &str = "SELECT count(*) FROM message WHERE event_id = :id AND (coalesce(step, 0) & 4) = 0";
 
 const MESSAGE: &str = "
     SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
@@ -217,6 +245,13 @@ const MESSAGE: &str = "
 from_row!(|row| Run {
     id,
     event_id,
+    status,
+    waiting_for: Vec::new(),
+    result: row.get::<Option<Bytes>>("result")?.as_deref().map(parse_result),
+    result_bytes,
+    response_step,
+    parent_id,
+    route,
     work_type,
     tenant,
     pack,
@@ -240,8 +275,23 @@ from_row!(|row| Run {
     output_sha256: row.get::<Option<_>>("output_digest")?.map(api::hex),
     reads: Reads::from_recorded(&row.read()?),
     step_count: 0,
+    pending_step_count: 0,
+    child_count: 0,
+    failed_child_count: 0,
     step_destinations: Vec::new(),
     steps: Vec::new(),
+});
+
+/// A result that is nested too deeply to parse is returned as a string.
+fn parse_result(json: &[u8]) -> serde_json::Value {
+    serde_json::from_slice(json).unwrap_or_else(|_| String::from_utf8_lossy(json).into())
+}
+
+from_row!(|row| Signal {
+    name,
+    state: if row.get("is_consumed")? { SignalState::Consumed } else { SignalState::Kept },
+    consumed_by,
+    expire_at,
 });
 
 /// The guest's requested retry delay is not stored here; it is reflected in `run_after`.
@@ -312,6 +362,7 @@ impl From<EventDetail> for api::EventDetail {
             anomalies: detail.anomalies.iter().collect(),
             duplicates: detail.duplicates,
             variants: detail.variants,
+            signal: detail.signal,
             runs: detail.work_items,
             message_count: detail.message_count,
             messages: detail.messages.into_iter().map(Into::into).collect(),

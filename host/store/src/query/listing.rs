@@ -3,16 +3,19 @@
 //! Each page scans one window of the most selective index for the filter (see [`super::scan`]), so a page can be short
 //! or empty without being the last.
 
-use forebay_api::EventSummary;
+use std::collections::HashMap;
+
+use forebay_api::{EventSummary, RunStatus};
 use forebay_core::model::anomaly::Anomalies;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::message::MessageState;
 use forebay_core::model::work_item::WorkState;
 
 use super::filter::{AttemptFailure, EventFilter, MessageFilter};
-use super::inspect::{MessageSummary, PAGE_ROWS_MAX, Page, PageRequest};
+use super::inspect::{MessageSummary, PAGE_ROWS_MAX, Page, PageRequest, signals};
 use super::scan::{Index, KeyKind, SCAN_ROWS_MAX, Scan};
 use crate::engine::{Connection, Engine, Query, from_row, query};
+use crate::flows::summary;
 use crate::{Store, StoreError};
 
 impl Store {
@@ -27,7 +30,10 @@ impl Store {
         page: PageRequest<EventId>,
     ) -> Result<Page<EventSummary, EventId>, StoreError> {
         let mut pooled = self.read_connection().await?;
-        events(&mut pooled.connection(), filter, page).await
+        let mut connection = pooled.connection();
+        let mut page = events(&mut connection, filter, page).await?;
+        describe(&mut connection, &mut page.items).await?;
+        Ok(page)
     }
 
     /// Like [`Store::list_events`], for messages.
@@ -67,7 +73,7 @@ static DEAD_EVENTS: Index = Index {
 const EVENT_COLUMNS: &str = "
     event.id, event.tenant, receipt.pack, event.route, event.dedup_key, event.source_key, event.event_type,
     event.anomalies, receipt.received_at, event.body_bytes, coalesce(work_item.state, {blocked}) AS state,
-    coalesce(work_item.attempt, 0) AS attempt, original.replayed_at, work_item.failure_class,
+    coalesce(work_item.attempt, 0) AS attempt, {run_status} AS status, original.replayed_at, work_item.failure_class,
     work_item.id AS work_item_id, coalesce(original.lane_ordinal, 0) AS lane_ordinal";
 
 /// Joins an Event to its latest WorkItem: the end of its chain of replays, or else the original.
@@ -102,7 +108,7 @@ pub(crate) async fn events(
     let mut items: Vec<EventSummary> = scan.fetch(connection, EVENT_COLUMNS, joins, &conditions, limit.into()).await?;
     if let Some(last) = items.get(limit as usize - 1).map(|item| item.id) {
         next = Some(last);
-        if filter.state == Some(WorkState::Dead) {
+        if filter.selects_dead() {
             // The limit may have cut off some of the last event's dead WorkItems.
             let ordinal = scan.ordinal(connection, last.into()).await?;
             let scan = Scan::between(&DEAD_EVENTS, ordinal, ordinal + 1);
@@ -120,9 +126,26 @@ pub(crate) async fn events(
     Ok(Page { items, next })
 }
 
+/// Adds the progress of runs and the states of signals to a page.
+async fn describe(connection: &mut Connection<'_>, events: &mut [EventSummary]) -> Result<(), sqlx::Error> {
+    // The WorkItem of a signal is done from the start.
+    let done = events.iter().filter(|event| event.state == WorkState::Done).map(|event| event.id);
+    let mut signals = signals(connection, done.collect()).await?;
+    let run = |event: &EventSummary| Some((*event.run_ids.first()?, event.state.is_terminal()));
+    let mut progress = summary::progress(connection, HashMap::from_iter(events.iter().filter_map(run))).await?;
+    for event in events {
+        event.progress = event.run_ids.first().and_then(|id| progress.remove(id));
+        event.signal = signals.remove(&event.id);
+        if event.signal.is_some() {
+            (event.status, event.run_ids) = (None, Vec::new());
+        }
+    }
+    Ok(())
+}
+
 /// Chooses the index for `filter`, and the joins that start from it.
 fn event_scan(engine: Engine, filter: &EventFilter) -> (Scan, &'static str) {
-    if filter.state == Some(WorkState::Dead) {
+    if filter.selects_dead() {
         return (
             Scan::new(&DEAD_EVENTS),
             if engine == Engine::Postgres { DEAD_ITEM_JOINS_POSTGRES } else { DEAD_ITEM_JOINS },
@@ -141,9 +164,17 @@ fn event_scan(engine: Engine, filter: &EventFilter) -> (Scan, &'static str) {
     (scan, LATEST_ITEM_JOINS)
 }
 
+/// The conditions on signals are scalar subqueries, which a planner cannot move ahead of the scan.
+const IS_NO_SIGNAL: &str = "AND (SELECT is_consumed FROM signal_event WHERE signal_event.event_id = event.id) IS NULL";
+
+const SIGNAL_STATE: &str = "
+    AND (SELECT CASE WHEN is_consumed = 1 THEN 'consumed' WHEN expire_at > :now THEN 'kept' ELSE 'expired' END
+        FROM signal_event WHERE signal_event.event_id = event.id) = :signal";
+
 fn event_conditions(filter: &EventFilter) -> Vec<Query> {
-    let EventFilter { tenant, pack, route, since, until, event_type, key, state, failure } = filter;
+    let EventFilter { tenant, pack, route, since, until, event_type, key, state, status, failure, signal } = filter;
     // The index selects dead events.
+    let status = status.filter(|status| *status != RunStatus::Failed);
     let state = state.filter(|state| *state != WorkState::Dead);
     let conditions = [
         tenant.as_ref().map(|tenant| query!("AND event.tenant = :tenant", tenant)),
@@ -155,6 +186,9 @@ fn event_conditions(filter: &EventFilter) -> Vec<Query> {
         key.as_deref().map(|key| query!("AND (event.dedup_key = :key OR event.source_key = :key)", key)),
         // `coalesce` keeps the join an outer one, which the planner cannot move ahead of the scan.
         state.map(|state| query!("AND coalesce(work_item.state, {blocked}) = :state", state)),
+        status.map(|status| query!("AND {run_status} = :status", status = status.as_str())),
+        (status == Some(RunStatus::Succeeded)).then(|| query!(IS_NO_SIGNAL)),
+        signal.map(|(state, now)| query!(SIGNAL_STATE, signal = state.as_str(), now)),
         failure.map(|class| query!("AND coalesce(work_item.failure_class, '') = :class", class)),
     ];
     conditions.into_iter().flatten().collect()
@@ -171,6 +205,9 @@ from_row!(|row| EventSummary {
     anomalies: Anomalies(row.get("anomalies")?).iter().collect(),
     received_at,
     body_bytes,
+    status,
+    progress: None,
+    signal: None,
     state,
     attempt,
     replayed_at,
