@@ -31,6 +31,7 @@ use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::extract::read_json;
 use crate::operation::{Class, Content, Operation};
+use crate::redact;
 use crate::responses::ResponseBudget;
 use crate::scope::{self, Caller};
 
@@ -163,7 +164,7 @@ impl Endpoint {
             audit.begin(tenant, &json).await?;
         }
         let response = match reauthenticate(deps, caller, &parts.headers).and_then(|()| self.check_query(&parts)) {
-            Ok(()) => next.run(Request::from_parts(parts, body)).await,
+            Ok(()) => redact::callback_urls(caller, next.run(Request::from_parts(parts, body)).await).await,
             Err(error) => error.into_response(),
         };
         if let Some(audit) = audit {

@@ -3,16 +3,26 @@
 //! A shared destination belongs to the operator, and its responses can echo a secret of its URL or carry data of other
 //! tenants. A tenant gets their statuses, but neither their content nor the diagnostics of a flow that has seen it.
 //! Masking would not do: it finds only verbatim copies, and confirms guesses at what it masks.
+//!
+//! A result and a response are what a flow has chosen to give to the tenant, so they are not hidden.
+//!
+//! A callback URL is a credential for sending a signal. It is masked for every token that may only read (ACC-14).
 
+use std::ops::Range;
+
+use axum::body::{Body, to_bytes};
+use axum::response::Response;
 use forebay_api as api;
 use forebay_api::fixture::Scenario;
 use forebay_core::model::reading::RecordedReads;
+use forebay_core::model::signal::CallbackToken;
+use forebay_core::model::step::{StepError, StepErrorKind, StepKind};
 use forebay_store::MessageDetail;
 use forebay_supervisor::Recording;
 
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
-use crate::scope::Caller;
+use crate::scope::{Caller, Role};
 
 const WITHHELD: &str = "(hidden from the tokens of a tenant, because it may quote a shared destination)";
 /// Prefix of the types of operational events, which describe all tenants.
@@ -35,33 +45,95 @@ pub(crate) fn run(deps: &AdminDeps, caller: &Caller, run: &mut api::Run) {
     if caller.tenant.is_none() {
         return;
     }
-    // A run that has failed does not record its reads.
-    let may_have_read = || {
-        let manifest = deps.services().ok().and_then(|services| services.supervisor.active_manifest(&run.pack));
-        manifest.is_none_or(|manifest| !manifest.readers.is_empty())
-    };
-    let has_shared_steps = run.step_destinations.iter().any(|destination| !caller.manages(destination));
-    if has_shared_steps || run.reads.is_some() || (run.failure.is_some() && may_have_read()) {
+    if may_quote_shared(deps, caller, run, run.failure.is_some()) {
         let failure = run.failure.as_mut().map(|failure| &mut failure.message);
         run.note.iter_mut().chain(failure).for_each(|text| WITHHELD.clone_into(text));
     }
     if let Some(reads) = &mut run.reads {
         (reads.recorded, reads.records) = (false, Vec::new());
     }
-    // If the flow has asked for retries, the error ends with its reason.
-    for step in run.steps.iter_mut().filter(|step| step.retries > 0 && !caller.manages(&step.destination)) {
-        step.error.iter_mut().for_each(|error| WITHHELD.clone_into(&mut error.message));
+    for step in &mut run.steps {
+        let is_shared = is_shared_request(caller, step.kind, &step.target);
+        if is_shared {
+            step.failed_attempts.iter_mut().for_each(|attempt| attempt.response.clear());
+        }
+        // If the flow has asked for retries, the error ends with its reason.
+        let hides = |error: &&mut StepError| (is_shared && step.retries > 0) || is_child_failure(step.kind, error);
+        step.error.iter_mut().filter(hides).for_each(|error| WITHHELD.clone_into(&mut error.message));
     }
 }
 
-pub(crate) fn journal(caller: &Caller, journal: &mut api::Journal) {
-    for step in journal.steps.iter_mut().filter(|step| !caller.manages(&step.destination)) {
-        step.error.iter_mut().for_each(|error| WITHHELD.clone_into(&mut error.message));
-        if let Some(response) = &mut step.response {
+pub(crate) fn run_detail(deps: &AdminDeps, caller: &Caller, detail: &mut api::RunDetail) {
+    if caller.tenant.is_none() {
+        return;
+    }
+    // The log is read after the run. Newer lines may quote a step that is not among those that are checked here.
+    let finished_steps = detail.run.step_count - detail.run.pending_step_count;
+    detail.logs.lines.retain(|line| line.completed_steps <= finished_steps);
+    let lacks_reads = detail.run.status != api::RunStatus::Succeeded || detail.run.failure.is_some();
+    if !detail.logs.lines.is_empty() && may_quote_shared(deps, caller, &detail.run, lacks_reads) {
+        detail.logs = api::Logs { lines: Vec::new(), truncated: false, withheld: true };
+    }
+    run(deps, caller, &mut detail.run);
+    for step in detail.journal.iter_mut().flat_map(|journal| &mut journal.steps) {
+        let is_shared = is_shared_request(caller, step.kind, &step.target);
+        let hides = |error: &&mut StepError| is_shared || is_child_failure(step.kind, error);
+        step.error.iter_mut().filter(hides).for_each(|error| WITHHELD.clone_into(&mut error.message));
+        if let Some(response) = step.response.as_mut().filter(|_| is_shared) {
             response.headers.clear();
             response.body.withhold();
         }
     }
+}
+
+/// Returns `true` if the diagnostics of a run's flow may contain what the caller must not see. `lacks_reads` says that the
+/// run may have read records without recording them, as it does when it fails.
+fn may_quote_shared(deps: &AdminDeps, caller: &Caller, run: &api::Run, lacks_reads: bool) -> bool {
+    let may_have_read = || {
+        let manifest = deps.services().ok().and_then(|services| services.supervisor.active_manifest(&run.pack));
+        manifest.is_none_or(|manifest| !manifest.readers.is_empty())
+    };
+    let has_shared_steps = run.step_destinations.iter().any(|destination| !caller.manages(destination));
+    has_shared_steps || run.failed_child_count > 0 || run.reads.is_some() || (lacks_reads && may_have_read())
+}
+
+fn is_shared_request(caller: &Caller, kind: StepKind, target: &str) -> bool {
+    kind == StepKind::Request && !target.parse().is_ok_and(|destination| caller.manages(&destination))
+}
+
+/// Such an error quotes the failure of the child, which may have seen a shared destination.
+fn is_child_failure(kind: StepKind, error: &StepError) -> bool {
+    kind == StepKind::Call && error.kind == StepErrorKind::Failed
+}
+
+/// Masks the callback URLs in a response, unless the caller may send signals anyway.
+///
+/// A flow hands such a URL on, so it can be in any request, message, Event, state, result or log line.
+pub(crate) async fn callback_urls(caller: &Caller, response: Response) -> Response {
+    if caller.has_role(Role::Send) {
+        return response;
+    }
+    let (parts, body) = response.into_parts();
+    let bytes = to_bytes(body, usize::MAX).await.expect("handlers respond from memory");
+    let masked = std::str::from_utf8(&bytes).ok().and_then(mask_callback_tokens);
+    Response::from_parts(parts, masked.map_or(Body::from(bytes), Body::from))
+}
+
+/// Returns `None` if `text` contains no callback URL. The slash may be escaped for JSON or for a URL, even repeatedly.
+fn mask_callback_tokens(text: &str) -> Option<String> {
+    const SEPARATOR_BYTES_MAX: usize = 8;
+    let mut masked = None;
+    for (start, word) in text.match_indices("callbacks") {
+        let end = start + word.len();
+        let candidates = (end + 1..=end + SEPARATOR_BYTES_MAX).map(|start| start..start + CallbackToken::LENGTH);
+        let is_token =
+            |range: &Range<usize>| text.get(range.clone()).is_some_and(|text| text.parse::<CallbackToken>().is_ok());
+        // An escape such as `%2f` ends in digits that could begin a token, so the last match is the real one.
+        if let Some(range) = candidates.rev().find(is_token) {
+            masked.get_or_insert_with(|| text.to_owned()).replace_range(range, &"*".repeat(CallbackToken::LENGTH));
+        }
+    }
+    masked
 }
 
 /// Fails if the fixture of a run needs responses that the caller may not see. Without them, it would test another run.
@@ -72,4 +144,22 @@ pub(crate) fn check_fixture(caller: &Caller, recording: &Recording, fixture: &Sc
         caller.require_host("export a run that contains responses of a shared destination")?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::model::ids::WorkItemId;
+
+    use super::*;
+
+    // ACC-14
+    #[test]
+    fn callback_urls_are_masked_however_they_are_escaped() {
+        let token = CallbackToken::new(WorkItemId::from_bytes([1; 16]), 3, b"entropy");
+        for slash in ["/", r"\\/", "%2F", "%2f", "%252F"] {
+            let text = |token: &str| format!(r#"ä callbacks "https://example.com/callbacks{slash}{token}"&next"#);
+            assert_eq!(mask_callback_tokens(&text(&token.to_string())), Some(text(&"*".repeat(72))), "{slash}");
+        }
+        assert_eq!(mask_callback_tokens("/callbacks/0123 and callbacksä"), None);
+    }
 }

@@ -86,7 +86,11 @@ impl Bulk {
         options: ReplayOptions,
         resume: Option<WorkItemId>,
     ) -> Result<(), CliError> {
-        check_state(filter.state.get_or_insert_with(|| "dead".to_owned()), &["dead", "done"])?;
+        match &filter.status {
+            Some(status) if status.parse().is_ok_and(api::RunStatus::is_terminal) => {}
+            Some(_) => return Err(CliError::Usage("--status must be that of a run that has ended".to_owned())),
+            None => check_state(filter.state.get_or_insert_with(|| "dead".to_owned()), &["dead", "done"])?,
+        }
         if options.generation.is_some() && filter.pack.is_none() {
             return Err(CliError::Usage("generations are numbered per pack: add --pack".to_owned()));
         }

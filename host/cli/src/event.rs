@@ -18,7 +18,7 @@ use super::message::message_table;
 use super::output::{
     NONE, Table, display_or, format_fields, format_generation, format_headers_and_body, join, optional, print_as,
 };
-use super::run::format_run;
+use super::run::{format_progress, format_run, format_signal};
 use super::search::{self, EventFilter};
 
 pub(super) const HELP: &str = "\
@@ -52,7 +52,9 @@ const SHOW_HELP: &str = "\
 Event IDs appear in the webhook response, in the list and in the host's log.
 
 Examples:
-  forebay event show --state dead
+  forebay event show --status failed
+  forebay event show --status waiting --route approval
+  forebay event show --signal kept
   forebay event show --pack github --limit 10 --json
   forebay event show evt_019a…
 
@@ -188,7 +190,8 @@ fn event_table(events: &[api::EventSummary]) -> String {
         "TENANT",
         "ROUTE",
         "TYPE",
-        "STATE",
+        "STATUS",
+        "PROGRESS",
         "FAILURE",
         "REPLAYED",
         "ATTEMPT",
@@ -197,13 +200,15 @@ fn event_table(events: &[api::EventSummary]) -> String {
         "ANOMALIES",
     ]);
     for event in events {
+        let signal = event.signal.as_ref().map(|signal| format!("signal {}", signal.state));
         table.row([
             &event.id,
             &event.received_at,
             &event.tenant,
             &event.route,
             &display_or(&event.event_type, NONE),
-            &event.state,
+            &signal.unwrap_or_else(|| display_or(&event.status, NONE)),
+            &display_or(&event.progress.as_ref().map(format_progress), NONE),
             &display_or(&event.failure_class, NONE),
             &if event.replayed_at.is_some() { "yes" } else { NONE },
             &event.attempt,
@@ -228,6 +233,7 @@ fn format_event(event: &api::EventDetail) -> String {
         ("pack", Some(&format_generation(&event.pack, event.generation))),
         ("route", Some(&event.route)),
         ("type", optional(&event.event_type)),
+        ("signal", optional(&event.signal.as_ref().map(format_signal))),
         ("dedup key", Some(&event.dedup_key)),
         ("duplicates", Some(&event.duplicates)),
         ("anomalies", optional(&format_anomalies(&event.anomalies))),
@@ -235,7 +241,7 @@ fn format_event(event: &api::EventDetail) -> String {
         ("content-type", Some(&event.content_type)),
         ("sha256", Some(&event.payload_sha256)),
     ]);
-    for item in &event.runs {
+    for item in event.runs.iter().filter(|_| event.signal.is_none()) {
         let _ = write!(text, "\n{}", format_run(item));
     }
     if !event.messages.is_empty() {

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
-use forebay_api::List;
+use forebay_api::{List, RunStatus, SignalState};
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::message::MessageState;
@@ -42,7 +42,10 @@ impl Scope {
 
 // Clap does not fill the group of a struct that flattens another, so both filters list their arguments.
 #[derive(Debug, Args)]
-#[group(id = "filter", args = ["tenant", "since", "until", "pack", "route", "event_type", "key", "state", "failure"])]
+#[group(
+    id = "filter",
+    args = ["tenant", "since", "until", "pack", "route", "event_type", "key", "status", "state", "failure", "signal"]
+)]
 pub(super) struct EventFilter {
     #[command(flatten)]
     scope: Scope,
@@ -58,12 +61,18 @@ pub(super) struct EventFilter {
     /// Filter by dedup key or source key
     #[arg(long, value_name = "KEY")]
     key: Option<String>,
-    /// Filter by the state of the latest run
+    /// Filter by the status of the latest run
+    #[arg(long, value_name = "STATUS", value_parser = PossibleValuesParser::new(RunStatus::ALL.map(RunStatus::as_str)))]
+    pub(super) status: Option<String>,
+    /// Filter by that run's state in the queue
     #[arg(long, value_name = "STATE", value_parser = PossibleValuesParser::new(WorkState::ALL.map(WorkState::as_str)))]
     pub(super) state: Option<String>,
     /// Filter by the class of its most recent failure
     #[arg(long, value_name = "CLASS", value_parser = failure_classes())]
     failure: Option<String>,
+    /// Select signals in this state
+    #[arg(long, value_name = "STATE", value_parser = PossibleValuesParser::new(SignalState::ALL.map(SignalState::as_str)))]
+    signal: Option<String>,
 }
 
 fn failure_classes() -> PossibleValuesParser {
@@ -76,6 +85,8 @@ impl EventFilter {
             .into_query("/api/v1/events")
             .param("pack", self.pack)
             .param("route", self.route)
+            .param("status", self.status)
+            .param("signal", self.signal)
             .param("type", self.event_type)
             .param("key", self.key)
             .param("state", self.state)

@@ -63,26 +63,35 @@ struct Filter {
     event_type: Option<String>,
     /// Filter by dedup key or source key.
     key: Option<String>,
-    /// Filter by the state of the event's latest run. `dead` excludes events whose dead run was replayed.
+    /// Filter by the status of the event's latest run. `failed` excludes events whose failed run was replayed.
+    status: Option<api::RunStatus>,
+    /// Filter by that run's state in the queue. `dead` is the same as the status `failed`.
     state: Option<WorkState>,
     /// Filter by the class of the run's most recent failure.
     failure: Option<FailureClass>,
+    /// Select signals in this state.
+    signal: Option<api::SignalState>,
 }
 
 async fn list(
     State(deps): Deps,
-    Query(Filter { tenant, pack, route, event_type, key, state, failure }): Query<Filter>,
+    Query(Filter { tenant, pack, route, event_type, key, status, state, failure, signal }): Query<Filter>,
     Query(period): Query<Period>,
     Query(page): Query<Page<EventId>>,
 ) -> Result<Paged<api::EventSummary>, ApiError> {
     let (since, until) = period.bounds()?;
-    let filter = EventFilter { tenant, pack, route, since, until, event_type, key, state, failure };
-    Ok(Paged(deps.store.list_events(&filter, page.into()).await?.into()))
+    let now = deps.env.now();
+    let signal = signal.map(|state| (state, now));
+    let filter = EventFilter { tenant, pack, route, since, until, event_type, key, state, status, failure, signal };
+    let mut page = deps.store.list_events(&filter, page.into()).await?;
+    page.items.iter_mut().flat_map(|event| &mut event.signal).for_each(|signal| signal.check_expiry(now));
+    Ok(Paged(page.into()))
 }
 
 async fn show(State(deps): Deps, caller: Caller, Path(id): Path<EventId>) -> Reply<api::EventDetail> {
     let mut detail = find(&deps, id).await?;
     detail.work_items.iter_mut().for_each(|run| redact::run(&deps, &caller, run));
+    detail.signal.iter_mut().for_each(|signal| signal.check_expiry(deps.env.now()));
     Ok(Json(detail.into()))
 }
 

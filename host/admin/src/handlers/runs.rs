@@ -5,6 +5,7 @@ use axum::extract::State;
 use forebay_api as api;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::step;
 use forebay_store::{Replay, ReplayOutcome, RowId};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -41,7 +42,7 @@ pub(super) fn operations() -> Vec<Operation> {
     ]
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 struct ShowOptions {
     /// Include the state that the run saw, and the complete requests and responses of a page of its steps.
@@ -49,6 +50,8 @@ struct ShowOptions {
     journal: bool,
     /// Return the page that begins at this step, in `steps` and in the journal.
     from_step: Option<u32>,
+    /// Return the page of `children` that begins at this step.
+    from_child: Option<u32>,
 }
 
 async fn show(
@@ -57,18 +60,42 @@ async fn show(
     Path(id): Path<WorkItemId>,
     Query(options): Query<ShowOptions>,
 ) -> Reply<api::RunDetail> {
-    let mut run = find(&deps, id).await?;
+    Ok(Json(detail(&deps, &caller, id, &options).await?))
+}
+
+/// Returns the run resource as `caller` may see it (RUN-3).
+async fn detail(
+    deps: &AdminDeps,
+    caller: &Caller,
+    id: WorkItemId,
+    options: &ShowOptions,
+) -> Result<api::RunDetail, ApiError> {
+    let store = &deps.store;
+    let mut run = find(deps, id).await?;
+    // Read after the run, so that one that has ended is never shown without its last lines.
+    let logs = store.logs(id).await?;
     if let Some(start) = options.from_step {
-        run.steps = deps.store.step_summaries(id, start).await?;
+        run.steps = store.step_summaries(id, start).await?;
+    }
+    let (children, next_child) = match run.child_count {
+        0 => Default::default(),
+        _ => store.children(id, options.from_child.unwrap_or(0)).await?,
+    };
+    let mut response = None;
+    if let Some(number) = run.response_step
+        && let Some(step) = store.steps(id, number..number + 1).await?.pop()
+        && let step::Operation::Respond(given) = &step.operation
+    {
+        response = Some(given.into());
     }
     let mut journal = None;
     if options.journal {
-        let steps = deps.store.step_page(id, options.from_step.unwrap_or(0)).await?;
-        journal = Some(api::Journal::new(deps.store.journal_head(id).await?.input, steps, run.step_count));
+        let steps = store.step_page(id, options.from_step.unwrap_or(0)).await?;
+        journal = Some(api::Journal::new(store.journal_head(id).await?.input, steps, run.step_count));
     }
-    redact::run(&deps, &caller, &mut run);
-    journal.iter_mut().for_each(|journal| redact::journal(&caller, journal));
-    Ok(Json(api::RunDetail { run, journal }))
+    let mut detail = api::RunDetail { run, response, children, next_child, logs, journal };
+    redact::run_detail(deps, caller, &mut detail);
+    Ok(detail)
 }
 
 async fn skip(State(deps): Deps, caller: Caller, Path(id): Path<WorkItemId>) -> Reply<api::Run> {

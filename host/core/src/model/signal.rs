@@ -59,6 +59,9 @@ pub struct CallbackToken {
 pub struct ParseCallbackError;
 
 impl CallbackToken {
+    /// Length of the text form, in hexadecimal digits.
+    pub const LENGTH: usize = 72;
+
     /// Creates the token of a step from unpredictable `entropy`, which other steps may share.
     pub fn new(run: WorkItemId, step: u32, entropy: &[u8]) -> Self {
         let digest = Sha256::new_with_prefix(entropy).chain_update(step.to_be_bytes()).finalize();
@@ -97,7 +100,7 @@ impl FromStr for CallbackToken {
     type Err = ParseCallbackError;
 
     fn from_str(text: &str) -> Result<Self, ParseCallbackError> {
-        if text.len() != 72 || !text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) {
+        if text.len() != Self::LENGTH || !text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) {
             return Err(ParseCallbackError);
         }
         let wide = |digits| u128::from_str_radix(digits, 16).map_err(|_| ParseCallbackError);
