@@ -7,6 +7,7 @@ use serde::de::DeserializeOwned;
 
 use crate::event::read_json;
 use crate::step::StepQueue;
+use crate::wait::UnreadSignals;
 use crate::{Destination, Due, Event, Failure, Message, Output, Reading, StateChange, Timer, Trigger};
 
 /// The inputs and effects of a flow. Messages, timers and state take effect together, when the flow returns `Ok`.
@@ -16,11 +17,19 @@ pub struct Context {
     readings: Vec<Reading>,
     pub(crate) output: RefCell<Output>,
     pub(crate) steps: StepQueue,
+    pub(crate) unread_signals: UnreadSignals,
 }
 
 impl Context {
     pub(crate) fn new(event: Event, state: Option<Vec<u8>>, readings: Vec<Reading>) -> Self {
-        Self { event, state, readings, output: RefCell::default(), steps: StepQueue::default() }
+        Self {
+            event,
+            state,
+            readings,
+            output: RefCell::default(),
+            steps: StepQueue::default(),
+            unread_signals: UnreadSignals::default(),
+        }
     }
 
     /// Returns the event.
@@ -32,7 +41,7 @@ impl Context {
     pub fn timer(&self) -> Option<&str> {
         match &self.event.trigger {
             Trigger::Timer(name) => Some(name),
-            Trigger::Webhook | Trigger::Schedule => None,
+            Trigger::Webhook | Trigger::Schedule | Trigger::Start => None,
         }
     }
 
@@ -95,6 +104,14 @@ impl Context {
         found.and_then(|reading| reading.value.as_ref()).map(|value| read_json("record", value)).transpose()
     }
 
+    /// Sets the run's result, which the API and a [calling](Self::call) parent receive: `return ctx.set_result(&total)`.
+    ///
+    /// Its JSON must fit in `limits.response_kib`.
+    pub fn set_result(&self, result: &impl Serialize) -> Result<(), Failure> {
+        self.output.borrow_mut().value = Some(serde_json::to_vec(result)?);
+        Ok(())
+    }
+
     /// Sets a short note for operators.
     pub fn note(&self, note: impl Into<String>) {
         self.output.borrow_mut().note = Some(note.into());
@@ -102,7 +119,7 @@ impl Context {
 
     /// Marks the event as being of no interest: `return ctx.ignore("..")`.
     ///
-    /// The flow must not also send messages or change timers or state.
+    /// The flow must not also set a result, send messages or change timers or state.
     pub fn ignore(&self, reason: impl Into<String>) -> Result<(), Failure> {
         self.note(reason);
         self.output.borrow_mut().ignored = true;

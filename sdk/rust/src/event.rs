@@ -1,5 +1,8 @@
 //! Incoming events.
 
+use std::collections::BTreeMap;
+
+use percent_encoding::percent_decode_str;
 use serde::de::DeserializeOwned;
 
 use crate::{Failure, Timestamp};
@@ -11,7 +14,7 @@ pub struct Event {
     pub id: String,
     /// Tenant of the event.
     pub tenant: String,
-    /// Manifest route that received the event.
+    /// Manifest route that received the event, or the name of its schedule or flow.
     pub route: String,
     /// Pack generation that admitted the event, starting at 1.
     pub route_version: u32,
@@ -42,6 +45,8 @@ pub enum Trigger {
     Timer(String),
     /// A tick of the schedule that the event's route names.
     Schedule,
+    /// The API or another run has started the flow that the event's route names. The body is its input.
+    Start,
 }
 
 /// An HTTP header.
@@ -74,6 +79,34 @@ impl Event {
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Failure> {
         read_json("body", &self.body)
     }
+
+    /// Returns the body as text.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Failure::InvalidInput`] if it is not UTF-8.
+    pub fn text(&self) -> Result<&str, Failure> {
+        read_text("body", &self.body)
+    }
+
+    /// Parses the body as a URL-encoded form. A repeated field keeps its first value.
+    pub fn form(&self) -> BTreeMap<String, String> {
+        read_form(&self.body)
+    }
+}
+
+pub(crate) fn read_text<'a>(label: &str, bytes: &'a [u8]) -> Result<&'a str, Failure> {
+    std::str::from_utf8(bytes).map_err(|_| Failure::InvalidInput(format!("invalid UTF-8 in {label}")))
+}
+
+pub(crate) fn read_form(bytes: &[u8]) -> BTreeMap<String, String> {
+    let decode = |text: &str| percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned();
+    let mut fields = BTreeMap::new();
+    for field in String::from_utf8_lossy(bytes).split('&').filter(|field| !field.is_empty()) {
+        let (name, value) = field.split_once('=').unwrap_or((field, ""));
+        fields.entry(decode(name)).or_insert_with(|| decode(value));
+    }
+    fields
 }
 
 pub(crate) fn find_header<'a>(headers: &'a [Header], name: &str) -> Option<&'a str> {
@@ -128,6 +161,13 @@ mod tests {
         assert!(wrong_type.ends_with("unexpected type or value at line 1 column 19"), "{wrong_type}");
         assert!(parse_error("{").contains("unexpected end of input"));
         assert!(parse_error("?").contains("syntax error"));
+    }
+
+    #[test]
+    fn form_is_decoded() {
+        let form = event(&[], "From=%2B1+555&&flag&From=other&sum=1=1").form();
+        let fields = Vec::from_iter(form.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+        assert_eq!(fields, [("From", "+1 555"), ("flag", ""), ("sum", "1=1")]);
     }
 
     #[test]

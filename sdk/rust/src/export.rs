@@ -66,7 +66,11 @@ struct ImportedSteps;
 
 impl StepHost for ImportedSteps {
     fn start(&mut self, step: Step) -> u32 {
-        steps::start(&step.into())
+        steps::start(&step)
+    }
+
+    fn withdraw(&mut self, handle: u32) {
+        steps::withdraw(handle);
     }
 
     fn next(&mut self) -> (u32, StepResult) {
@@ -102,6 +106,7 @@ impl From<wire::Event> for Event {
                 wire::Trigger::Webhook => Trigger::Webhook,
                 wire::Trigger::Timer(name) => Trigger::Timer(name),
                 wire::Trigger::Schedule => Trigger::Schedule,
+                wire::Trigger::Start => Trigger::Start,
             },
         }
     }
@@ -138,9 +143,23 @@ impl From<HttpRequest> for wire::HttpRequest {
     }
 }
 
+impl From<wire::HttpRequest> for HttpRequest {
+    fn from(request: wire::HttpRequest) -> Self {
+        let headers = request.headers.into_iter().map(Header::from).collect();
+        Self { method: request.method, path: request.path, headers, body: request.body }
+    }
+}
+
 impl From<wire::HttpResponse> for HttpResponse {
     fn from(response: wire::HttpResponse) -> Self {
         let headers = response.headers.into_iter().map(Header::from).collect();
+        Self { status: response.status, headers, body: response.body }
+    }
+}
+
+impl From<HttpResponse> for wire::HttpResponse {
+    fn from(response: HttpResponse) -> Self {
+        let headers = response.headers.into_iter().map(wire::Header::from).collect();
         Self { status: response.status, headers, body: response.body }
     }
 }
@@ -153,6 +172,7 @@ impl From<Output> for wire::Output {
         });
         Self {
             note: output.note,
+            value: output.value,
             messages: output.messages.into_iter().map(wire::Message::from).collect(),
             timers: timers.collect(),
             state: match output.state {
@@ -180,12 +200,6 @@ impl From<Message> for wire::Message {
     }
 }
 
-impl From<Step> for steps::Step {
-    fn from(step: Step) -> Self {
-        Self { destination: step.destination, request: step.request.into(), report_uncertain: step.report_uncertain }
-    }
-}
-
 impl From<steps::ErrorKind> for StepErrorKind {
     fn from(kind: steps::ErrorKind) -> Self {
         match kind {
@@ -194,6 +208,8 @@ impl From<steps::ErrorKind> for StepErrorKind {
             steps::ErrorKind::Expired => Self::Expired,
             steps::ErrorKind::Cancelled => Self::Cancelled,
             steps::ErrorKind::TooLarge => Self::TooLarge,
+            steps::ErrorKind::TimedOut => Self::TimedOut,
+            steps::ErrorKind::Refused => Self::Refused,
         }
     }
 }
@@ -208,6 +224,16 @@ impl From<Due> for wire::Due {
     }
 }
 
+impl From<wire::Due> for Due {
+    fn from(due: wire::Due) -> Self {
+        match due {
+            wire::Due::Now => Due::Now,
+            wire::Due::After(millis) => Due::After(Duration::from_millis(millis)),
+            wire::Due::At(millis) => Due::At(Timestamp::from_millis(millis)),
+        }
+    }
+}
+
 impl From<Failure> for wire::Failure {
     fn from(failure: Failure) -> Self {
         match failure {
@@ -215,6 +241,7 @@ impl From<Failure> for wire::Failure {
             Failure::RetryStep { index, delay, reason } => {
                 wire::Failure::RetryStep((index, wire::Retry { delay: Some(millis(delay)), reason }))
             }
+            Failure::Step { kind: StepErrorKind::Cancelled, reason } => wire::Failure::Cancelled(reason),
             Failure::Reject(reason) | Failure::Step { reason, .. } => wire::Failure::Reject(reason),
             Failure::InvalidInput(reason) => wire::Failure::InvalidInput(reason),
             Failure::Other(reason) => wire::Failure::Other(reason),
@@ -222,6 +249,8 @@ impl From<Failure> for wire::Failure {
     }
 }
 
+/// Rounds up, so that a sleep never ends early.
 fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+    let millis = u64::from(duration.subsec_nanos().div_ceil(1_000_000));
+    duration.as_secs().saturating_mul(1_000).saturating_add(millis)
 }

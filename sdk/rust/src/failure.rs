@@ -23,7 +23,8 @@ pub enum Failure {
     InvalidInput(String),
     /// Any other failure. It is retried.
     Other(String),
-    /// A step did not succeed. If the flow returns this, the event fails and can be replayed.
+    /// A step did not succeed. If the flow returns this, the event fails and can be replayed. A run that was
+    /// [cancelled](Self::is_cancelled) ends as such instead.
     Step {
         /// Classification.
         kind: StepErrorKind,
@@ -46,6 +47,27 @@ impl Failure {
     /// Returns whether this is a step that may or may not have taken effect.
     pub fn is_uncertain(&self) -> bool {
         matches!(self, Self::Step { kind: StepErrorKind::Uncertain, .. })
+    }
+
+    /// Returns whether this is a step that was cancelled, on its own or with its run.
+    ///
+    /// The steps that the flow starts afterwards are carried out, so it can compensate. It should then return this failure.
+    ///
+    /// ```
+    /// # use forebay_sdk::{Context, Failure};
+    /// # async fn flow(ctx: &Context) -> Result<(), Failure> {
+    /// let hotel = ctx.destination("hotel");
+    /// hotel.put("/holds/7").await?;
+    /// let payment = ctx.wait_for("payment", "7").await;
+    /// if payment.as_ref().is_err_and(Failure::is_cancelled) {
+    ///     hotel.delete("/holds/7").await?;
+    /// }
+    /// payment?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn is_cancelled(&self) -> bool {
+        matches!(self, Self::Step { kind: StepErrorKind::Cancelled, .. })
     }
 
     /// Creates a failure that is retried with the host's backoff.

@@ -30,17 +30,39 @@
 //!
 //! # Execution model
 //!
-//! - Awaiting a [`Request`] is a *step*. The host sends the request and records the response. After a restart or a long
+//! - Each of the operations below is a *step*. The host carries it out and records its outcome. After a restart or a long
 //!   wait, it may run the flow again from the start, answering finished steps from the record.
-//! - Steps complete one by one, in a recorded order. Use [`join`] and its relatives to await several,
-//!   [`future::select`] for a race, and [`stream`] for a pool.
+//! - Steps are ordinary futures: they start when they are first awaited, and complete one by one, in a recorded order. Use
+//!   [`join`] and [`try_join_all`] to await several, [`race`] for the first of two, and
+//!   [`buffer_unordered`](stream::StreamExt::buffer_unordered) to bound the number in flight. They implement
+//!   [`FusedFuture`](future::FusedFuture), so `futures::select_biased!` works too.
+//! - Dropping a sleep, wait or call withdraws it. A request or child that has started goes on.
+//! - When a run is cancelled, its pending steps fail. Propagate that with `?`, or [compensate](Failure::is_cancelled) first.
 //! - The limits on fuel and time apply between two awaits, so a loop can make thousands of steps.
 //! - Messages, timers and state take effect together, when the flow returns `Ok`.
 //! - Each call has a fresh instance. Statics are reset, and a panic affects no other run.
 //! - [`clock`], [`random`] and [`config`] return the same values on every call.
 //! - Declare the imports that you use in `pack.toml`, for example `imports = ["config"]`.
 //! - A panic fails the event with its message. Prefer returning a [`Failure`], which controls whether it is retried.
+//!
+//! # Steps
+//!
+//! | To | Await | It returns |
+//! |---|---|---|
+//! | Call an API | [`ctx.destination(name).get(path)`](Context::destination) | [`Response`] |
+//! | Sleep | [`ctx.sleep(duration)`](Context::sleep), [`ctx.sleep_until(time)`](Context::sleep_until) | `()` |
+//! | Wait for a signal | [`ctx.wait_for(name, key)`](Context::wait_for) | [`Signal`] |
+//! | Wait with a timeout | [`ctx.wait_for(name, key).timeout(duration)`](Wait::timeout) | `Option<Signal>` |
+//! | Create a one-time URL | [`ctx.callback()`](Context::callback) | [`Callback`] |
+//! | Send a signal | [`ctx.signal(name, key, &body)`](Context::signal) | `()` |
+//! | Start a child | [`ctx.start(flow, &input)`](Context::start) | Its run ID |
+//! | Wait for a child | [`ctx.call::<T>(flow, &input)`](Context::call) | Its [result](Context::set_result) |
+//! | Answer the request | [`ctx.respond(response)`](Context::respond) | `()` |
+//!
+//! [`Context::flow`] and [`Context::handle`] dispatch the runs that the API or a parent has started.
 
+mod child;
+mod combinators;
 mod context;
 mod event;
 #[doc(hidden)]
@@ -49,27 +71,35 @@ mod failure;
 mod host;
 mod output;
 mod reads;
+mod request;
+mod respond;
 mod step;
 #[cfg(not(target_arch = "wasm32"))]
 pub mod testing;
 mod time;
+mod wait;
 
-pub use futures_util::future::{join, join_all, try_join};
+pub use futures_util::future::{Either, join, join_all, try_join};
 #[doc(no_inline)]
 pub use futures_util::{future, stream};
 
+pub use self::child::{Call, Start};
+pub use self::combinators::{race, try_join_all};
 pub use self::context::Context;
 pub use self::event::{Event, Header, Trigger};
 pub use self::failure::Failure;
 pub use self::host::{clock, config, log, random};
 pub use self::output::{Due, Message, Output, StateChange, Timer};
 pub use self::reads::{HttpRequest, HttpResponse, Read, Reading};
-pub use self::step::{Destination, Request, Response, StepErrorKind, escape, try_join_all};
+pub use self::request::{Destination, Request, Response, escape};
+pub use self::respond::Respond;
+pub use self::step::StepErrorKind;
 pub use self::time::Timestamp;
+pub use self::wait::{Callback, SendSignal, Signal, Sleep, Timeout, Wait};
 
 /// The event-handling logic of a pack. The implementing type is never instantiated.
 pub trait Connector {
-    /// Handles a webhook, a timer or a tick of a schedule. Implement it as an `async fn`.
+    /// Handles a webhook, a timer, a tick of a schedule or a started flow. Implement it as an `async fn`.
     fn run(ctx: &Context) -> impl Future<Output = Result<(), Failure>>;
 
     /// Returns the records to fetch in a batch with those of other events. `run` gets them from [`Context::record`].

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
+use crate::event::read_json;
 use crate::{Failure, Header, Timestamp};
 
 /// The effects of a flow. The host stores them atomically with the event's completion.
@@ -12,6 +14,8 @@ use crate::{Failure, Header, Timestamp};
 pub struct Output {
     /// A short note for operators.
     pub note: Option<String>,
+    /// The run's result, as JSON.
+    pub value: Option<Vec<u8>>,
     /// Messages to send.
     pub messages: Vec<Message>,
     /// Timers by name. `None` cancels a timer.
@@ -20,6 +24,13 @@ pub struct Output {
     pub state: StateChange,
     /// Whether the event was ignored, with the note as the reason.
     pub ignored: bool,
+}
+
+impl Output {
+    /// Deserializes the run's result, which is `null` if the flow has set none.
+    pub fn result<T: DeserializeOwned>(&self) -> Result<T, Failure> {
+        read_json("the result", self.value.as_deref().unwrap_or(b"null"))
+    }
 }
 
 /// A timer that a flow has set.
@@ -43,7 +54,7 @@ pub enum StateChange {
     Delete,
 }
 
-/// The time at which a message or a timer is due.
+/// The time at which a message, a timer or a timeout is due.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Due {
     /// As soon as it is stored.

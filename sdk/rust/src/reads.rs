@@ -77,7 +77,7 @@ impl HttpRequest {
     }
 }
 
-/// A provider's response to an [`HttpRequest`].
+/// A provider's response to an [`HttpRequest`], or a flow's [answer](crate::Context::respond) to its event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpResponse {
     /// HTTP status code.
@@ -89,10 +89,25 @@ pub struct HttpResponse {
 }
 
 impl HttpResponse {
-    /// Creates a response with a JSON body, for tests.
+    /// Creates a response with a body.
+    pub fn new(status: u16, content_type: &str, body: impl Into<Vec<u8>>) -> Self {
+        Self { status, headers: vec![Header::new("content-type", content_type)], body: body.into() }
+    }
+
+    /// Creates a response without a body.
+    pub fn empty(status: u16) -> Self {
+        Self { status, headers: Vec::new(), body: Vec::new() }
+    }
+
+    /// Creates a response with a JSON body.
     pub fn json_body(status: u16, value: &impl Serialize) -> Result<Self, Failure> {
-        let headers = vec![Header::new("content-type", "application/json")];
-        Ok(Self { status, headers, body: serde_json::to_vec(value)? })
+        Ok(Self::new(status, "application/json", serde_json::to_vec(value)?))
+    }
+
+    /// Adds a header.
+    pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        self.headers.push(Header::new(name, value));
+        self
     }
 
     /// Deserializes the body as JSON. Errors are retryable and never quote the body.

@@ -1,17 +1,44 @@
 //! Helpers for testing a connector natively: build an [`event`] and run it with a [`TestHost`] in a plain `#[test]`.
+//!
+//! A flow runs to its end in one call, on a virtual clock. Say beforehand what will happen to it, and when:
+//!
+//! ```
+//! # use std::time::Duration;
+//! # use forebay_sdk::testing::{TestHost, event};
+//! # use forebay_sdk::{Connector, Context, Failure};
+//! const HOUR: Duration = Duration::from_secs(3_600);
+//!
+//! struct Approval;
+//!
+//! impl Connector for Approval {
+//!     async fn run(ctx: &Context) -> Result<(), Failure> {
+//!         while ctx.wait_for("decision", "7").timeout(HOUR * 24).await?.is_none() {
+//!             ctx.destination("chat").post("/reminders").await?;
+//!         }
+//!         Ok(())
+//!     }
+//! }
+//!
+//! let mut host = TestHost::new().respond("chat", 200, &()).signal("decision", "7", &true).after(HOUR * 30);
+//! host.flow::<Approval>(&event(&[], "")).unwrap();
+//! assert_eq!((host.requests().len(), host.elapsed()), (1, HOUR * 30));
+//! ```
+
+mod journal;
 
 use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use self::journal::{Journal, Occurrence, Timeline};
 use crate::log::Level;
-use crate::step::{Step, StepHost, StepResult, drive};
+use crate::step::{StepResult, drive};
 use crate::{
-    Connector, Context, Due, Event, Failure, Header, HttpRequest, HttpResponse, Output, Read, Reading, StateChange,
-    StepErrorKind, Timestamp, Trigger,
+    Connector, Context, Due, Event, Failure, Header, HttpRequest, HttpResponse, Output, Read, Reading, Signal,
+    StateChange, StepErrorKind, Timestamp, Trigger,
 };
 
 const START: Timestamp = Timestamp::from_millis(1_700_000_000_000);
@@ -34,35 +61,68 @@ pub fn event(headers: &[(&str, &str)], body: impl Into<Vec<u8>>) -> Event {
     }
 }
 
-/// A mock host for the events of one source. It keeps state and timers between flows, and enforces no limits.
+/// Creates the event of a flow that the API or a parent has started.
+pub fn start_event(flow: &str, input: &impl Serialize) -> Event {
+    Event { route: flow.to_owned(), trigger: Trigger::Start, ..event(&[], json(input).body) }
+}
+
+/// A mock host for the events of one source. It keeps state, timers and signals between flows, and enforces no limits.
 #[derive(Debug, Clone, Default)]
 pub struct TestHost {
     imports: Imports,
     records: HashMap<(String, String), Vec<u8>>,
     provider: Option<Provider>,
-    responses: VecDeque<QueuedResponse>,
+    queued: VecDeque<Queued>,
+    /// Signals and cancellations, with their delays from the start of the next flow.
+    scheduled: Vec<(Duration, Occurrence)>,
+    /// Whether the latest addition was to `scheduled`, rather than to `queued`.
+    has_just_scheduled: bool,
+    timeline: Timeline,
+    /// The number of callback URLs so far.
+    callbacks: u32,
     requests: Vec<(String, HttpRequest)>,
+    children: Vec<StartedChild>,
+    signals: Vec<SentSignal>,
+    answer: Option<HttpResponse>,
     state: Option<Vec<u8>>,
     timers: BTreeMap<String, (Timestamp, Event)>,
 }
 
+/// A child that a flow has started or called.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StartedChild {
+    /// Name of its flow.
+    pub flow: String,
+    /// Its input, as JSON.
+    pub input: Vec<u8>,
+    /// Its source key.
+    pub source_key: Option<String>,
+}
+
+/// A signal that a flow has sent.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SentSignal {
+    /// Its name.
+    pub name: String,
+    /// Its key.
+    pub key: String,
+    /// Its body, as JSON.
+    pub body: Vec<u8>,
+}
+
+/// What the next step to a target leads to.
 #[derive(Debug, Clone)]
-struct QueuedResponse {
-    destination: String,
+struct Queued {
+    target: Target,
     result: StepResult,
     latency: Duration,
 }
 
-/// The steps of one flow, which is replayed whenever it retries one.
-struct Journal<'a> {
-    host: &'a mut TestHost,
-    /// Results and their times of arrival, by handle.
-    finished: HashMap<u32, (StepResult, Timestamp)>,
-    /// The time of the latest retry. Nothing is sent earlier.
-    retried_at: Timestamp,
-    started: u32,
-    /// Times of arrival and handles of the steps that have not completed.
-    outstanding: BTreeSet<(Timestamp, u32)>,
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Target {
+    Destination(String),
+    Flow(String),
+    Callback,
 }
 
 /// The state behind [`crate::config`], [`crate::clock`], [`crate::random`] and [`crate::log`].
@@ -107,33 +167,112 @@ impl TestHost {
 
     /// Queues a JSON response for the next step to `destination`.
     pub fn respond(self, destination: &str, status: u16, body: &impl Serialize) -> Self {
-        self.respond_with(destination, Ok(HttpResponse::json_body(status, body).expect("the body should serialize")))
+        self.respond_with(destination, Ok(HttpResponse { status, ..json(body) }))
     }
 
     /// Queues any result for the next step to `destination`.
-    pub fn respond_with(mut self, destination: &str, result: Result<HttpResponse, StepErrorKind>) -> Self {
-        let result = result.map_err(|kind| (kind, format!("{kind:?}")));
-        self.responses.push_back(QueuedResponse {
-            destination: destination.to_owned(),
-            result,
-            latency: Duration::ZERO,
-        });
-        self
+    pub fn respond_with(self, destination: &str, result: Result<HttpResponse, StepErrorKind>) -> Self {
+        self.queue(Target::Destination(destination.to_owned()), result)
     }
 
-    /// Makes the result that was queued last arrive `latency` after its request, and advances the clock accordingly.
+    /// Queues the result of the next [call](Context::call) to `flow`.
     ///
-    /// This decides races. Steps whose results arrive at the same time complete in the order in which they started.
+    /// Children do not run. Test their flows separately, with [`start_event`].
+    pub fn child(self, flow: &str, result: &impl Serialize) -> Self {
+        self.queue(Target::Flow(flow.to_owned()), Ok(json(result)))
+    }
+
+    /// Queues a failure of the next [call](Context::call) to `flow`.
+    pub fn child_error(self, flow: &str, kind: StepErrorKind) -> Self {
+        self.queue(Target::Flow(flow.to_owned()), Err(kind))
+    }
+
+    /// Queues a JSON request to the next [callback URL](Context::callback) that a flow creates.
+    pub fn callback(self, body: &impl Serialize) -> Self {
+        self.queue(Target::Callback, Ok(json(body)))
+    }
+
+    /// Queues any request to the next callback URL that a flow creates.
+    pub fn callback_with(self, Signal { headers, body }: Signal) -> Self {
+        self.queue(Target::Callback, Ok(HttpResponse { status: 200, headers, body }))
+    }
+
+    /// Sends a JSON signal when the next flow starts.
+    pub fn signal(self, name: &str, key: &str, body: &impl Serialize) -> Self {
+        self.schedule(Occurrence::Signal((name.to_owned(), key.to_owned()), json(body)))
+    }
+
+    /// Sends any signal when the next flow starts.
+    pub fn signal_with(self, name: &str, key: &str, Signal { headers, body }: Signal) -> Self {
+        self.schedule(Occurrence::Signal(
+            (name.to_owned(), key.to_owned()),
+            HttpResponse { status: 200, headers, body },
+        ))
+    }
+
+    /// Cancels the next flow when it first waits. Requests in flight still get their responses.
+    pub fn cancel(self) -> Self {
+        self.schedule(Occurrence::Cancellation)
+    }
+
+    /// Delays what was added last. The clock advances accordingly, which decides races.
+    ///
+    /// The delay of a response, a child's result or a callback counts from its step. That of a signal or a cancellation
+    /// counts from the start of the next flow. Steps that end at the same time complete in the order in which they started.
     ///
     /// # Panics
     ///
-    /// Panics if no result is queued.
-    pub fn after(mut self, latency: Duration) -> Self {
-        self.responses.back_mut().expect("`after` should follow `respond`").latency = latency;
+    /// Panics if there is nothing to delay.
+    pub fn after(mut self, delay: Duration) -> Self {
+        let last = if self.has_just_scheduled {
+            self.scheduled.last_mut().map(|(delay, _)| delay)
+        } else {
+            self.queued.back_mut().map(|queued| &mut queued.latency)
+        };
+        *last.expect("`after` should follow what it delays") = delay;
         self
     }
 
-    /// Returns the destination and request of every step so far.
+    fn queue(mut self, target: Target, result: Result<HttpResponse, StepErrorKind>) -> Self {
+        let result = result.map_err(|kind| (kind, format!("{kind:?}")));
+        self.queued.push_back(Queued { target, result, latency: Duration::ZERO });
+        self.has_just_scheduled = false;
+        self
+    }
+
+    fn schedule(mut self, occurrence: Occurrence) -> Self {
+        self.scheduled.push((Duration::ZERO, occurrence));
+        self.has_just_scheduled = true;
+        self
+    }
+
+    /// Returns the children that flows have started or called so far.
+    pub fn children(&self) -> &[StartedChild] {
+        &self.children
+    }
+
+    /// Returns the signals that flows have sent so far.
+    pub fn sent_signals(&self) -> &[SentSignal] {
+        &self.signals
+    }
+
+    /// Returns the number of signals and callback requests that no flow has consumed, including those yet to arrive.
+    pub fn unconsumed_signals(&self) -> usize {
+        self.timeline.unconsumed_signals()
+    }
+
+    /// Returns what the latest flow has [responded](Context::respond).
+    pub fn answer(&self) -> Option<&HttpResponse> {
+        self.answer.as_ref()
+    }
+
+    /// Returns how far the clock is past the `received_at` that [`event`] sets.
+    pub fn elapsed(&self) -> Duration {
+        let millis = self.imports.now.unwrap_or(START).as_millis() - START.as_millis();
+        Duration::from_millis(millis.try_into().unwrap_or(0))
+    }
+
+    /// Returns the destination and request of every HTTP step so far.
     pub fn requests(&self) -> &[(String, HttpRequest)] {
         &self.requests
     }
@@ -152,7 +291,7 @@ impl TestHost {
     ///
     /// # Panics
     ///
-    /// Panics if a step has no queued response.
+    /// Panics if a request has no queued response, a call has no queued result, or the flow responds twice.
     pub fn flow<C: Connector>(&mut self, event: &Event) -> Result<Option<Output>, Failure> {
         let now = self.imports.now.map_or(event.received_at, |now| now.max(event.received_at));
         self.imports.now = Some(now);
@@ -168,11 +307,7 @@ impl TestHost {
         for (name, timer) in &output.timers {
             self.timers.remove(name);
             let Some(timer) = timer else { continue };
-            let due = match timer.due {
-                Due::Now => now,
-                Due::After(delay) => now + delay,
-                Due::At(time) => time.max(now),
-            };
+            let due = due_time(timer.due, now);
             let event = Event { trigger: Trigger::Timer(name.clone()), body: timer.body.clone(), ..event.clone() };
             self.timers.insert(name.clone(), (due, event));
         }
@@ -198,53 +333,36 @@ impl TestHost {
         HOST.set(self.imports.clone());
         let reads = C::prepare(&Context::new(event.clone(), self.state.clone(), Vec::new()))?;
         let readings = resolve_reads::<C>(reads, self.records.clone(), self.provider)?;
-        let (state, retried_at) = (self.state.clone(), now());
+        let (state, started_at) = (self.state.clone(), now());
         let imports = HOST.take();
-        let mut journal =
-            Journal { host: self, finished: HashMap::new(), retried_at, started: 0, outstanding: BTreeSet::new() };
+        let mut journal = Journal::new(self, started_at);
         loop {
             HOST.set(imports.clone());
-            let result = drive::<C>(&Context::new(event.clone(), state.clone(), readings.clone()), &mut journal);
-            let Err(Failure::RetryStep { index, .. }) = result else { return result };
-            journal.retry(index);
+            match drive::<C>(&Context::new(event.clone(), state.clone(), readings.clone()), &mut journal) {
+                Err(Failure::RetryStep { index, .. }) => journal.retry(index),
+                result => {
+                    journal.close();
+                    return result;
+                }
+            }
         }
     }
 
-    fn answer(&mut self, Step { destination, request, .. }: Step) -> QueuedResponse {
-        let Some(index) = self.responses.iter().position(|response| response.destination == destination) else {
-            panic!("no response is queued for {} {} to `{destination}`", request.method, request.path)
-        };
-        self.requests.push((destination, request));
-        self.responses.remove(index).expect("the index was just found")
+    fn take(&mut self, target: &Target) -> Option<Queued> {
+        let index = self.queued.iter().position(|queued| queued.target == *target)?;
+        self.queued.remove(index)
     }
 }
 
-impl Journal<'_> {
-    /// Forgets the result of a step, and prepares a replay.
-    fn retry(&mut self, handle: u32) {
-        self.finished.remove(&handle);
-        self.retried_at = now();
-        self.started = 0;
-        self.outstanding.clear();
-    }
+fn json(body: &impl Serialize) -> HttpResponse {
+    HttpResponse::json_body(200, body).expect("the body should serialize")
 }
 
-impl StepHost for Journal<'_> {
-    fn start(&mut self, step: Step) -> u32 {
-        let handle = self.started;
-        self.started += 1;
-        let (_, at) = self.finished.entry(handle).or_insert_with(|| {
-            let QueuedResponse { result, latency, .. } = self.host.answer(step);
-            (result, now().max(self.retried_at) + latency)
-        });
-        self.outstanding.insert((*at, handle));
-        handle
-    }
-
-    fn next(&mut self) -> (u32, StepResult) {
-        let (at, handle) = self.outstanding.pop_first().expect("a flow waits only if a step is outstanding");
-        HOST.with_borrow_mut(|host| host.now = host.now.max(Some(at)));
-        (handle, self.finished[&handle].0.clone())
+fn due_time(due: Due, now: Timestamp) -> Timestamp {
+    match due {
+        Due::Now => now,
+        Due::After(delay) => now + delay,
+        Due::At(time) => time.max(now),
     }
 }
 

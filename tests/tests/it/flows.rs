@@ -432,7 +432,8 @@ fn schedule(cadence: &str, ops: &Value) -> String {
 /// Waits for `count` ticks of another pack, which shows that the host has checked all schedules meanwhile.
 async fn await_clock(env: &TestEnv, count: usize) -> anyhow::Result<()> {
     let pack = PackFile::parse(&std::fs::read(paths::pack("scripted"))?)?;
-    let header = "name = 'clock'\nversion = '1'\nimports = ['config', 'clock', 'random']\ndestinations = ['api']\n";
+    let header =
+        "name = 'clock'\nversion = '1'\nimports = ['config', 'clock', 'random', 'log']\ndestinations = ['api']\n";
     let manifest = header.to_owned() + &schedule("every_seconds = 1", &json!([])).replace("poll", "clock");
     let path = env.harness.deployment.path().join("clock.fpk");
     std::fs::write(&path, PackFile::encode(&manifest, &pack.component)?)?;

@@ -71,6 +71,7 @@ impl Connector for Ledger {
             Trigger::Webhook => "request",
             Trigger::Timer(_) => "timer",
             Trigger::Schedule => "tick",
+            Trigger::Start => "start",
         };
         let report = json!({"stream": stream, "seq": seq, "cause": cause, "count": count, "answers": answers});
         ctx.send(Message::json("ordered", &report)?.ordering_key(stream));

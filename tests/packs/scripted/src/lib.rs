@@ -1,11 +1,49 @@
 //! A test guest that performs the operations listed in the event. Its note is the JSON array of their results.
+//!
+//! A script is `{"ops": [OP, ..]}`. It is the body of an event, the payload of a timer, the input of the flow `child`, or the
+//! `on_tick` setting. A step that fails adds `error KIND` to the results and the script goes on, except within `try`.
+//!
+//! | Step | Result |
+//! |---|---|
+//! | `{"call": {"path": "/a", ..}}`, an HTTP request (see [`Call`]) | `STATUS BODY` |
+//! | `{"sleep": MS}`, `{"sleep_until": UNIX_MS}` | `slept` |
+//! | `{"wait": {"name": "n", "key": "k", "timeout_ms"?: MS, "header"?: NAME}}` | `signal BODY`, or `timeout` |
+//! | `"callback"` | `url URL` |
+//! | `{"wait_callback": {"timeout_ms"?: MS, "header"?: NAME}}`, for the latest URL | `signal BODY`, or `timeout` |
+//! | `{"signal": {"name": "n", "key": "k", "body"?: JSON}}` | `sent` |
+//! | `{"start": {"ops"?: [OP, ..], "source_key"?: KEY, "flow"?: "child"}}` | `started RUN_ID` |
+//! | `{"child": ..}`, which is like `start` but waits | `result JSON` |
+//! | `{"respond": {"status"?: 200, "headers"?: {..}, "body"?: TEXT, "detached"?: false}}` | `responded` |
+//!
+//! With `header`, a wait's result has that header's value in place of the body. A child without `ops` gets its parent's whole
+//! script, and so recurses. A `detached` response is not awaited.
+//!
+//! A `BRANCH` is an `OP`, or the bare object of a `call`.
+//!
+//! | Combination | Results |
+//! |---|---|
+//! | `{"seq": [OP, ..]}` | All |
+//! | `{"join": [BRANCH, ..]}` | All, in the order of the branches |
+//! | `{"race": [BRANCH, ..]}` | Those of the first branch to finish. The others are dropped, and so withdrawn |
+//! | `{"pool": {"width": N, "calls": [BRANCH, ..]}}` | All, in the order of completion |
+//! | `{"repeat": {"times": N, "width"?: 1, "op": BRANCH}}` | The number of repetitions without an error |
+//! | `{"try": {"ops": [OP, ..], "catch"?: [OP, ..], "recover"?: false}}` | See below |
+//!
+//! `repeat` replaces `{index}` anywhere in its branch. Within `try`, the first step that fails ends `ops` and adds
+//! `error KIND`. Then `catch` runs, and unless `recover` is set, the flow returns the step's failure as `?` would.
+//!
+//! `{"result": JSON}` sets the run's result, and `"return_results"` sets it to the results so far. [`Op`] describes the
+//! remaining operations, which are not steps or only make requests.
 
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use forebay_sdk::future::{self, FutureExt, LocalBoxFuture};
 use forebay_sdk::stream::{self, StreamExt, TryStreamExt};
 use forebay_sdk::{
-    Connector, Context, Failure, Message, StepErrorKind, Trigger, clock, config, future, random, try_join_all,
+    Callback, Connector, Context, Failure, Header, HttpResponse, Message, StepErrorKind, Timestamp, Trigger, Wait,
+    clock, config, log, random, try_join_all,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -14,24 +52,58 @@ struct Scripted;
 
 forebay_sdk::export!(Scripted);
 
-/// The body of an event, the payload of a timer, or the `on_tick` setting.
 #[derive(Deserialize)]
 struct Script {
     ops: Vec<Op>,
 }
 
 #[derive(Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
 enum Op {
-    Call(Call),
-    Join(Vec<Call>),
-    /// Keeps the first result.
-    Race(Vec<Call>),
-    /// Makes `width` calls at a time, and keeps the results in the order of their completion.
+    Seq(Vec<Op>),
+    Join(Vec<Branch>),
+    Race(Vec<Branch>),
     Pool {
         width: usize,
-        calls: Vec<Call>,
+        calls: Vec<Branch>,
     },
+    Repeat {
+        times: usize,
+        width: Option<usize>,
+        op: Value,
+    },
+    Try {
+        ops: Vec<Op>,
+        #[serde(default)]
+        catch: Vec<Op>,
+        #[serde(default)]
+        recover: bool,
+    },
+    Call(Call),
+    Sleep(u64),
+    SleepUntil(i64),
+    Wait {
+        name: String,
+        key: String,
+        timeout_ms: Option<u64>,
+        header: Option<String>,
+    },
+    Callback,
+    WaitCallback {
+        timeout_ms: Option<u64>,
+        header: Option<String>,
+    },
+    Signal {
+        name: String,
+        key: String,
+        #[serde(default)]
+        body: Value,
+    },
+    Start(Child),
+    Child(Child),
+    Respond(Answer),
+    Result(Value),
+    ReturnResults,
     Forever(Call),
     /// Makes the calls in turn until it has made `steps`, or one does not return 200. Appends `/INDEX/ok` to each
     /// path, and keeps the number of calls that returned 200.
@@ -52,10 +124,37 @@ enum Op {
     CancelTimer(String),
     /// Sends the results so far to this destination.
     Emit(String),
+    /// Logs this line at level `Info`.
+    Log(String),
     /// Fails permanently unless the `value` setting is this.
     RejectUnless(String),
     /// Fails until this attempt.
     RetryUntil(u32),
+}
+
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Branch {
+    Call(Call),
+    Op(Op),
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Child {
+    flow: Option<String>,
+    ops: Option<Value>,
+    source_key: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Answer {
+    status: Option<u16>,
+    headers: BTreeMap<String, String>,
+    /// May contain `{last}`.
+    body: String,
+    detached: bool,
 }
 
 #[derive(Clone, Default, Deserialize)]
@@ -63,9 +162,11 @@ enum Op {
 struct Call {
     to: Option<String>,
     method: Option<String>,
-    /// May contain the placeholders of [`Call::send`].
+    /// May contain `{attempt}`, `{random}`, `{now}`, `{state}`, `{setting}`, and `{last}`: the previous result after its
+    /// first word.
     path: String,
     headers: BTreeMap<String, String>,
+    /// May contain `{callback}`, the latest callback URL.
     body: Option<String>,
     report_uncertain: bool,
     /// Responses that contain this text are retried after `retry_ms`.
@@ -77,100 +178,300 @@ impl Connector for Scripted {
     async fn run(ctx: &Context) -> Result<(), Failure> {
         let script: Script = match ctx.event().trigger {
             Trigger::Schedule => serde_json::from_str(&config::get("on_tick").unwrap_or_default())?,
-            Trigger::Webhook | Trigger::Timer(_) => ctx.event().json()?,
+            Trigger::Webhook | Trigger::Timer(_) | Trigger::Start => ctx.event().json()?,
         };
+        let callback = RefCell::default();
         let mut results = Vec::new();
-        for op in script.ops {
-            match op {
-                Op::Call(call) => results.push(call.send(ctx, &results).await?),
-                Op::Join(calls) => {
-                    let joined = try_join_all(calls.iter().map(|call| call.send(ctx, &results))).await?;
-                    results.extend(joined);
-                }
-                Op::Race(calls) => {
-                    let first = future::select_all(calls.iter().map(|call| Box::pin(call.send(ctx, &results)))).await.0;
-                    results.push(first?);
-                }
-                Op::Pool { width, calls } => {
-                    let pool = stream::iter(&calls).map(|call| call.send(ctx, &results)).buffer_unordered(width);
-                    let completed: Vec<_> = pool.try_collect().await?;
-                    results.extend(completed);
-                }
-                Op::Forever(call) => loop {
-                    call.send(ctx, &results).await?;
-                },
-                Op::Loop { steps, calls } => {
-                    let mut succeeded = 0;
-                    for call in calls.iter().cycle().take(steps) {
-                        let call = Call { path: format!("{}/{succeeded}/ok", call.path), ..call.clone() };
-                        if !call.send(ctx, &results).await?.starts_with("200") {
-                            break;
-                        }
-                        succeeded += 1;
-                    }
-                    results.push(succeeded.to_string());
-                }
-                Op::GetState => results.push(state(ctx)?),
-                Op::SetState(text) => ctx.set_state(&text)?,
-                Op::Increment => {
-                    ctx.set_state(&(state(ctx)?.parse().unwrap_or(0) + 1).to_string())?;
-                    results.push(state(ctx)?);
-                }
-                Op::DeleteState => ctx.delete_state(),
-                Op::SetTimer { name, ms, ops } => {
-                    ctx.set_timer(&name, Duration::from_millis(ms), &json!({ "ops": ops }))?
-                }
-                Op::CancelTimer(name) => ctx.cancel_timer(&name),
-                Op::Emit(destination) => ctx.send(Message::json(destination, &results)?),
-                Op::RejectUnless(value) if config::get("value").as_ref() != Some(&value) => {
-                    return Err(Failure::reject("scripted rejection"));
-                }
-                Op::RetryUntil(attempt) if ctx.event().attempt < attempt => {
-                    return Err(Failure::retry("scripted retry"));
-                }
-                Op::RejectUnless(_) | Op::RetryUntil(_) => {}
-            }
-        }
+        let scope = Scope { ctx, callback: &callback, is_failing: &Cell::new(false), is_within_try: false };
+        scope.sequence(&script.ops, &mut results).await?;
         ctx.note(serde_json::to_string(&results)?);
         Ok(())
     }
+}
+
+#[derive(Clone, Copy)]
+struct Scope<'a, 'ctx> {
+    ctx: &'ctx Context,
+    /// The latest one.
+    callback: &'a RefCell<Option<Callback<'ctx>>>,
+    /// Set while a failure propagates from a `try`.
+    is_failing: &'a Cell<bool>,
+    is_within_try: bool,
+}
+
+impl Scope<'_, '_> {
+    /// Boxed, because operations nest.
+    fn sequence<'a>(&'a self, ops: &'a [Op], results: &'a mut Vec<String>) -> LocalBoxFuture<'a, Result<(), Failure>> {
+        Box::pin(async move {
+            for op in ops {
+                let outcome = self.perform(op, results).await;
+                self.record_error(outcome, results)?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Turns the failure of a step into a result, unless it is to propagate.
+    fn record_error(&self, outcome: Result<(), Failure>, results: &mut Vec<String>) -> Result<(), Failure> {
+        match outcome {
+            Err(Failure::Step { kind, .. }) if !self.is_within_try && !self.is_failing.get() => {
+                results.push(describe_error(kind));
+                Ok(())
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Returns the results of a branch that follows `previous`.
+    async fn branch(&self, branch: &Branch, previous: &[String]) -> Result<Vec<String>, Failure> {
+        let mut results = vec![previous.last().cloned().unwrap_or_default()];
+        match branch {
+            Branch::Call(call) => {
+                let outcome = self.send(call, previous).await.map(|result| results.push(result));
+                self.record_error(outcome, &mut results)?;
+            }
+            Branch::Op(op) => self.sequence(std::slice::from_ref(op), &mut results).await?,
+        }
+        Ok(results.split_off(1))
+    }
+
+    async fn perform(&self, op: &Op, results: &mut Vec<String>) -> Result<(), Failure> {
+        let ctx = self.ctx;
+        match op {
+            Op::Seq(ops) => self.sequence(ops, results).await?,
+            Op::Join(branches) => {
+                let joined = try_join_all(branches.iter().map(|branch| self.branch(branch, results))).await?;
+                results.extend(joined.into_iter().flatten());
+            }
+            Op::Race(branches) => {
+                let branches = branches.iter().map(|branch| self.branch(branch, results).boxed_local());
+                let first = future::select_all(branches).await.0;
+                results.extend(first?);
+            }
+            Op::Pool { width, calls } => {
+                let pool = stream::iter(calls).map(|branch| self.branch(branch, results)).buffer_unordered(*width);
+                let completed = pool.try_concat().await?;
+                results.extend(completed);
+            }
+            Op::Repeat { times, width, op } => {
+                let template = op.to_string();
+                let repetition = async |index: usize| {
+                    let branch = serde_json::from_str(&template.replace("{index}", &index.to_string()))?;
+                    self.branch(&branch, results).await
+                };
+                let mut pool = stream::iter(0..*times).map(repetition).buffer_unordered(width.unwrap_or(1));
+                let mut succeeded = 0;
+                while let Some(own) = pool.try_next().await? {
+                    succeeded += usize::from(!own.iter().any(|result| result.starts_with("error")));
+                }
+                drop(pool);
+                results.push(succeeded.to_string());
+            }
+            Op::Try { ops, catch, recover } => {
+                let outcome = Scope { is_within_try: true, ..*self }.sequence(ops, results).await;
+                let Err(Failure::Step { kind, .. }) = outcome else { return outcome };
+                results.push(describe_error(kind));
+                self.is_failing.set(false);
+                self.sequence(catch, results).await?;
+                if !recover {
+                    self.is_failing.set(true);
+                    return outcome;
+                }
+            }
+            Op::Call(call) => results.push(self.send(call, results).await?),
+            Op::Sleep(ms) => {
+                ctx.sleep(Duration::from_millis(*ms)).await?;
+                results.push("slept".to_owned());
+            }
+            Op::SleepUntil(ms) => {
+                ctx.sleep_until(Timestamp::from_millis(*ms)).await?;
+                results.push("slept".to_owned());
+            }
+            Op::Wait { name, key, timeout_ms, header } => {
+                results.push(receive(ctx.wait_for(name, key), *timeout_ms, header.as_deref()).await?);
+            }
+            Op::Callback => {
+                let callback = ctx.callback().await?;
+                results.push(format!("url {}", callback.url()));
+                self.callback.replace(Some(callback));
+            }
+            Op::WaitCallback { timeout_ms, header } => {
+                let wait = self.callback.borrow().as_ref().map(Callback::wait);
+                let wait = wait.ok_or_else(|| Failure::invalid_input("`wait_callback` must follow `callback`"))?;
+                results.push(receive(wait, *timeout_ms, header.as_deref()).await?);
+            }
+            Op::Signal { name, key, body } => {
+                ctx.signal(name, key, body).await?;
+                results.push("sent".to_owned());
+            }
+            Op::Start(child) => {
+                let start = ctx.start(child.flow(), &child.input(ctx)?);
+                let id = child.source_key.iter().fold(start, |start, key| start.source_key(key)).await?;
+                results.push(format!("started {id}"));
+            }
+            Op::Child(child) => {
+                let call = ctx.call::<Value>(child.flow(), &child.input(ctx)?);
+                let result = child.source_key.iter().fold(call, |call, key| call.source_key(key)).await?;
+                results.push(format!("result {result}"));
+            }
+            Op::Respond(Answer { status, headers, body, detached }) => {
+                let headers = headers.iter().map(|(name, value)| Header::new(name, value)).collect();
+                let body = body.replace("{last}", last_body(results)).into();
+                let stored = ctx.respond(HttpResponse { status: status.unwrap_or(200), headers, body });
+                if !detached {
+                    stored.await?;
+                }
+                results.push("responded".to_owned());
+            }
+            Op::Result(value) => ctx.set_result(value)?,
+            Op::ReturnResults => ctx.set_result(results)?,
+            Op::Forever(call) => loop {
+                let outcome = self.send(call, results).await.map(drop);
+                self.record_error(outcome, &mut Vec::new())?;
+            },
+            Op::Loop { steps, calls } => {
+                let mut succeeded = 0;
+                for call in calls.iter().cycle().take(*steps) {
+                    let call = Call { path: format!("{}/{succeeded}/ok", call.path), ..call.clone() };
+                    match self.send(&call, results).await {
+                        Ok(result) if result.starts_with("200") => succeeded += 1,
+                        outcome => {
+                            self.record_error(outcome.map(drop), &mut Vec::new())?;
+                            break;
+                        }
+                    }
+                }
+                results.push(succeeded.to_string());
+            }
+            Op::GetState => results.push(state(ctx)?),
+            Op::SetState(text) => ctx.set_state(text)?,
+            Op::Increment => {
+                ctx.set_state(&(state(ctx)?.parse().unwrap_or(0) + 1).to_string())?;
+                results.push(state(ctx)?);
+            }
+            Op::DeleteState => ctx.delete_state(),
+            Op::SetTimer { name, ms, ops } => {
+                ctx.set_timer(name, Duration::from_millis(*ms), &json!({ "ops": ops }))?
+            }
+            Op::CancelTimer(name) => ctx.cancel_timer(name),
+            Op::Emit(destination) => ctx.send(Message::json(destination, results)?),
+            Op::Log(line) => log::info(line),
+            Op::RejectUnless(value) if config::get("value").as_ref() != Some(value) => {
+                return Err(Failure::reject("scripted rejection"));
+            }
+            Op::RetryUntil(attempt) if ctx.event().attempt < *attempt => {
+                return Err(Failure::retry("scripted retry"));
+            }
+            Op::RejectUnless(_) | Op::RetryUntil(_) => {}
+        }
+        Ok(())
+    }
+
+    /// Returns `STATUS BODY`.
+    async fn send(&self, call: &Call, results: &[String]) -> Result<String, Failure> {
+        let ctx = self.ctx;
+        let path = call
+            .path
+            .replace("{attempt}", &ctx.event().attempt.to_string())
+            .replace("{random}", &random::next().to_string())
+            .replace("{now}", &clock::now().as_millis().to_string())
+            .replace("{last}", last_body(results))
+            .replace("{state}", &state(ctx)?)
+            .replace("{setting}", &config::get("value").unwrap_or_default());
+        let destination = ctx.destination(call.to.as_deref().unwrap_or("api"));
+        let mut request = destination.request(call.method.as_deref().unwrap_or("GET"), path);
+        request = (300..600).fold(request, |request, status| request.allow(status));
+        request = call.headers.iter().fold(request, |request, (name, value)| request.header(name, value));
+        if let Some(body) = &call.body {
+            let body = body.replace("{callback}", self.callback.borrow().as_ref().map_or("", Callback::url));
+            request = request.body("text/plain", body);
+        }
+        if call.report_uncertain {
+            request = request.report_uncertain();
+        }
+        let response = request.await?;
+        let body = String::from_utf8_lossy(&response.body);
+        if call.retry_on.as_ref().is_some_and(|text| body.contains(text)) {
+            return Err(response.retry_after(Duration::from_millis(call.retry_ms), "scripted step retry"));
+        }
+        Ok(format!("{} {body}", response.status))
+    }
+}
+
+impl Child {
+    fn flow(&self) -> &str {
+        self.flow.as_deref().unwrap_or("child")
+    }
+
+    fn input(&self, ctx: &Context) -> Result<Value, Failure> {
+        self.ops.as_ref().map_or_else(|| ctx.event().json(), |ops| Ok(json!({ "ops": ops })))
+    }
+}
+
+async fn receive(wait: Wait<'_>, timeout_ms: Option<u64>, header: Option<&str>) -> Result<String, Failure> {
+    let signal = match timeout_ms {
+        Some(ms) => wait.timeout(Duration::from_millis(ms)).await?,
+        None => Some(wait.await?),
+    };
+    Ok(match (signal, header) {
+        (Some(signal), Some(name)) => format!("signal {}", signal.header(name).unwrap_or_default()),
+        (Some(signal), None) => format!("signal {}", String::from_utf8_lossy(&signal.body)),
+        (None, _) => "timeout".to_owned(),
+    })
+}
+
+fn describe_error(kind: StepErrorKind) -> String {
+    match kind {
+        StepErrorKind::TooLarge => "error too_large".to_owned(),
+        StepErrorKind::TimedOut => "error timed_out".to_owned(),
+        kind => format!("error {kind:?}").to_lowercase(),
+    }
+}
+
+fn last_body(results: &[String]) -> &str {
+    results.last().and_then(|result| result.split_once(' ')).map_or("", |(_, body)| body)
 }
 
 fn state(ctx: &Context) -> Result<String, Failure> {
     Ok(ctx.state()?.unwrap_or_default())
 }
 
-impl Call {
-    /// Returns `STATUS BODY` or `error KIND`.
-    async fn send(&self, ctx: &Context, results: &[String]) -> Result<String, Failure> {
-        let last_body = results.last().and_then(|result| result.split_once(' ')).map_or("", |(_, body)| body);
-        let path = self
-            .path
-            .replace("{attempt}", &ctx.event().attempt.to_string())
-            .replace("{random}", &random::next().to_string())
-            .replace("{now}", &clock::now().as_millis().to_string())
-            .replace("{last}", last_body)
-            .replace("{state}", &state(ctx)?)
-            .replace("{setting}", &config::get("value").unwrap_or_default());
-        let destination = ctx.destination(self.to.as_deref().unwrap_or("api"));
-        let mut request = destination.request(self.method.as_deref().unwrap_or("GET"), path);
-        request = (300..600).fold(request, |request, status| request.allow(status));
-        request = self.headers.iter().fold(request, |request, (name, value)| request.header(name, value));
-        if let Some(body) = &self.body {
-            request = request.body("text/plain", body.as_str());
-        }
-        if self.report_uncertain {
-            request = request.report_uncertain();
-        }
-        let response = match request.await {
-            Err(Failure::Step { kind: StepErrorKind::TooLarge, .. }) => return Ok("error too_large".to_owned()),
-            Err(Failure::Step { kind, .. }) => return Ok(format!("error {kind:?}").to_lowercase()),
-            result => result?,
-        };
-        let body = String::from_utf8_lossy(&response.body);
-        if self.retry_on.as_ref().is_some_and(|text| body.contains(text)) {
-            return Err(response.retry_after(Duration::from_millis(self.retry_ms), "scripted step retry"));
-        }
-        Ok(format!("{} {body}", response.status))
+#[cfg(test)]
+mod tests {
+    use forebay_sdk::testing::{TestHost, event};
+
+    use super::*;
+
+    fn run(host: &mut TestHost, ops: Value) -> Result<Value, Failure> {
+        let output = host.flow::<Scripted>(&event(&[], json!({ "ops": ops }).to_string()))?.unwrap();
+        Ok(serde_json::from_str(&output.note.unwrap())?)
+    }
+
+    #[test]
+    fn script_uses_every_kind_of_step() {
+        let mut host = TestHost::new().respond("api", 200, &1).callback(&2).child("child", &3).child("child", &4);
+        let ops = json!([
+            "callback",
+            {"race": [{"wait": {"name": "n", "key": "k"}}, {"seq": [{"sleep": 5}, {"call": {"body": "{callback}"}}]}]},
+            {"wait_callback": {}},
+            {"signal": {"name": "n", "key": "k", "body": true}},
+            {"join": [{"wait": {"name": "n", "key": "k"}}, {"wait": {"name": "n", "key": "k", "timeout_ms": 1}}]},
+            {"repeat": {"times": 2, "width": 2, "op": {"child": {"ops": [], "source_key": "{index}"}}}},
+            {"respond": {"detached": true}},
+        ]);
+        let url = "url https://forebay.test/callbacks/1";
+        let expected = json!([url, "slept", "200 1", "signal 2", "sent", "signal true", "timeout", "2", "responded"]);
+        assert_eq!(run(&mut host, ops), Ok(expected));
+    }
+
+    #[test]
+    fn failure_propagates_only_from_try() {
+        let sleep = json!({"sleep": 5});
+        assert_eq!(run(&mut TestHost::new().cancel(), json!([sleep, sleep])), Ok(json!(["error cancelled", "slept"])));
+
+        let mut host = TestHost::new().respond("api", 200, &1).cancel();
+        let failure = run(&mut host, json!([{"try": {"ops": [sleep], "catch": [{"call": {"path": "/undo"}}]}}]));
+        assert!(failure.unwrap_err().is_cancelled());
+        assert_eq!(host.requests()[0].1.path, "/undo");
     }
 }

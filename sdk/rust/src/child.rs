@@ -1,0 +1,143 @@
+//! Child runs, and the flows that they run.
+
+use std::marker::PhantomData;
+use std::pin::Pin;
+use std::task::{self, Poll, ready};
+
+use futures_util::future::FusedFuture;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::event::{read_json, read_text};
+use crate::export::bindings::forebay::connector::steps::Child;
+use crate::step::{Step, StepFuture};
+use crate::{Context, Failure, Trigger};
+
+impl Context {
+    /// Starts one of the `flows` in `pack.toml` as a child, and returns its run ID without waiting for its end.
+    pub fn start(&self, flow: &str, input: &impl Serialize) -> Start<'_> {
+        Start(self.child(flow, input))
+    }
+
+    /// Starts one of the `flows` in `pack.toml` as a child, and returns its [result](Self::set_result).
+    ///
+    /// A child without a result gives `null`, which matches `()` and `Option`. If the child fails or the host refuses to
+    /// start it, the error is a [`Failure::Step`], which is not retried.
+    ///
+    /// ```
+    /// # use forebay_sdk::stream::{self, StreamExt, TryStreamExt};
+    /// # use forebay_sdk::{Context, Failure};
+    /// # async fn flow(ctx: &Context, images: Vec<String>) -> Result<(), Failure> {
+    /// let calls = stream::iter(&images).map(|image| ctx.call::<u64>("resize", image));
+    /// let sizes: Vec<u64> = calls.buffer_unordered(100).try_collect().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn call<T: DeserializeOwned>(&self, flow: &str, input: &impl Serialize) -> Call<'_, T> {
+        Call(self.child(flow, input), PhantomData)
+    }
+
+    fn child(&self, flow: &str, input: &impl Serialize) -> StepFuture<'_, Child> {
+        let child = Child { flow: flow.to_owned(), input: Vec::new(), source_key: None };
+        let mut step = StepFuture::new(&self.steps, child);
+        step.draft().input = step.serialize(input);
+        step
+    }
+
+    /// Returns the name of the flow, if the API or another run has started this one. Its input is the event's body.
+    pub fn flow(&self) -> Option<&str> {
+        let event = self.event();
+        matches!(event.trigger, Trigger::Start).then_some(&event.route)
+    }
+
+    /// Calls `flow` with the event's body as JSON, and makes the value that it returns the run's result.
+    ///
+    /// ```
+    /// # use forebay_sdk::{Connector, Context, Failure};
+    /// # struct Images;
+    /// impl Connector for Images {
+    ///     async fn run(ctx: &Context) -> Result<(), Failure> {
+    ///         match ctx.flow() {
+    ///             Some("resize") => ctx.handle(resize).await,
+    ///             _ => ctx.handle(upload).await,
+    ///         }
+    ///     }
+    /// }
+    ///
+    /// async fn upload(ctx: &Context, image: String) -> Result<u64, Failure> {
+    ///     ctx.call("resize", &image).await
+    /// }
+    ///
+    /// async fn resize(ctx: &Context, image: String) -> Result<u64, Failure> {
+    ///     ctx.destination("images").post("/resize").json(&image).await?.json()
+    /// }
+    /// ```
+    pub async fn handle<I: DeserializeOwned, O: Serialize>(
+        &self,
+        flow: impl AsyncFnOnce(&Self, I) -> Result<O, Failure>,
+    ) -> Result<(), Failure> {
+        self.set_result(&flow(self, self.event().json()?).await?)
+    }
+}
+
+/// The future of [`Context::start`].
+#[must_use = "a child is not started unless it is awaited"]
+pub struct Start<'a>(StepFuture<'a, Child>);
+
+impl Start<'_> {
+    /// Orders the child with the other runs of this source, whose state it shares.
+    pub fn source_key(mut self, key: impl Into<String>) -> Self {
+        self.0.draft().source_key = Some(key.into());
+        self
+    }
+}
+
+impl Future for Start<'_> {
+    type Output = Result<String, Failure>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Self::Output> {
+        let (_, response) = ready!(self.0.poll(cx, |child| labelled(Step::Start, child)))?;
+        Poll::Ready(read_text("the run ID", &response.body).map(str::to_owned))
+    }
+}
+
+impl FusedFuture for Start<'_> {
+    fn is_terminated(&self) -> bool {
+        self.0.is_terminated()
+    }
+}
+
+/// The future of [`Context::call`]. Dropping it stops the waiting, but a child that has started goes on.
+#[must_use = "a child is not started unless it is awaited"]
+pub struct Call<'a, T>(StepFuture<'a, Child>, PhantomData<fn() -> T>);
+
+impl<T> Call<'_, T> {
+    /// Orders the child with the other runs of this source, whose state it shares.
+    ///
+    /// The host refuses the key of a run that waits for the child, because the child could never start.
+    pub fn source_key(mut self, key: impl Into<String>) -> Self {
+        self.0.draft().source_key = Some(key.into());
+        self
+    }
+}
+
+impl<T: DeserializeOwned> Future for Call<'_, T> {
+    type Output = Result<T, Failure>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Self::Output> {
+        let (handle, response) = ready!(self.0.poll(cx, |child| labelled(Step::Call, child)))?;
+        let json = if response.body.is_empty() { b"null".as_slice() } else { &response.body };
+        Poll::Ready(read_json(&format!("the result of step {handle}"), json))
+    }
+}
+
+impl<T: DeserializeOwned> FusedFuture for Call<'_, T> {
+    fn is_terminated(&self) -> bool {
+        self.0.is_terminated()
+    }
+}
+
+fn labelled(step: fn(Child) -> Step, child: Child) -> (Step, String) {
+    let label = format!("child `{}`", child.flow);
+    (step(child), label)
+}

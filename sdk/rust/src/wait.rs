@@ -1,0 +1,272 @@
+//! Sleeps, signals and callback URLs.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{self, Poll};
+use std::time::Duration;
+
+use futures_util::future::FusedFuture;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::event::{find_header, read_form, read_json, read_text};
+use crate::export::bindings::forebay::connector::steps::Address;
+use crate::step::{Step, StepFuture};
+use crate::{Context, Due, Failure, Header, HttpResponse, StepErrorKind, Timestamp};
+
+impl Context {
+    /// Waits for `duration`, counted from when the future is first awaited. The run needs no memory meanwhile.
+    pub fn sleep(&self, duration: Duration) -> Sleep<'_> {
+        Sleep(StepFuture::new(&self.steps, duration.into()))
+    }
+
+    /// Waits until `time`. It never ends early.
+    pub fn sleep_until(&self, time: Timestamp) -> Sleep<'_> {
+        Sleep(StepFuture::new(&self.steps, time.into()))
+    }
+
+    /// Waits for a signal with this name and key, and consumes it. The signal may have arrived earlier.
+    ///
+    /// Signals come from a route with `signal = "NAME"`, from the API, or from [`Self::signal`].
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use forebay_sdk::{Context, Failure};
+    /// # async fn flow(ctx: &Context) -> Result<(), Failure> {
+    /// match ctx.wait_for("decision", "expense-7").timeout(Duration::from_secs(86_400)).await? {
+    ///     Some(signal) => ctx.set_result(&signal.json::<bool>()?),
+    ///     None => Err(Failure::reject("nobody decided within a day")),
+    /// }
+    /// # }
+    /// ```
+    pub fn wait_for(&self, name: &str, key: impl Into<String>) -> Wait<'_> {
+        Wait::new(self, Origin::Signal { name: name.to_owned(), key: key.into() })
+    }
+
+    /// Creates an unguessable URL that accepts one request. The host needs `intake.public_url`.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use forebay_sdk::{Context, Failure};
+    /// # use serde_json::json;
+    /// # async fn flow(ctx: &Context) -> Result<(), Failure> {
+    /// let callback = ctx.callback().await?;
+    /// ctx.destination("video").post("/renders").json(&json!({ "notify": callback.url() })).await?;
+    /// let rendered = callback.wait().timeout(Duration::from_secs(3_600)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn callback(&self) -> Result<Callback<'_>, Failure> {
+        let mut step = StepFuture::new(&self.steps, ());
+        let (_, response) = poll_fn(|cx| step.poll(cx, |()| (Step::CreateCallback, "callback".to_owned()))).await?;
+        Ok(Callback { ctx: self, url: read_text("the callback URL", &response.body)?.to_owned() })
+    }
+
+    /// Sends a signal with a JSON body to whichever run of this tenant and pack waits for it, now or within seven days.
+    pub fn signal(&self, name: &str, key: impl Into<String>, body: &impl Serialize) -> SendSignal<'_> {
+        let mut step = StepFuture::new(&self.steps, (Address { name: name.to_owned(), key: key.into() }, Vec::new()));
+        step.draft().1 = step.serialize(body);
+        SendSignal(step)
+    }
+}
+
+/// A signal, or the request to a callback URL.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Signal {
+    /// The `content-type`, and the headers that the route's `keep_headers` retains.
+    pub headers: Vec<Header>,
+    /// Raw body.
+    pub body: Vec<u8>,
+}
+
+impl Signal {
+    /// Returns the first header with the given name, or `None` if it is missing or not UTF-8.
+    pub fn header(&self, name: &str) -> Option<&str> {
+        find_header(&self.headers, name)
+    }
+
+    /// Deserializes the body, like [`Event::json`](crate::Event::json).
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T, Failure> {
+        read_json("the signal", &self.body)
+    }
+
+    /// Returns the body as text, like [`Event::text`](crate::Event::text).
+    pub fn text(&self) -> Result<&str, Failure> {
+        read_text("the signal", &self.body)
+    }
+
+    /// Parses the body as a form, like [`Event::form`](crate::Event::form).
+    pub fn form(&self) -> BTreeMap<String, String> {
+        read_form(&self.body)
+    }
+
+    fn from_step((_, HttpResponse { headers, body, .. }): (u32, HttpResponse)) -> Self {
+        Self { headers, body }
+    }
+}
+
+/// A URL that accepts one request. Created by [`Context::callback`].
+pub struct Callback<'a> {
+    ctx: &'a Context,
+    url: String,
+}
+
+impl<'a> Callback<'a> {
+    /// Returns the URL. Anyone who knows it can answer, so do not log it.
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
+    /// Waits for the request, which may have arrived earlier. After a timeout, it can be awaited again.
+    pub fn wait(&self) -> Wait<'a> {
+        Wait::new(self.ctx, Origin::Callback { url: self.url.clone() })
+    }
+}
+
+/// The future of [`Context::sleep`] and [`Context::sleep_until`]. Dropping it withdraws the sleep.
+#[must_use = "a sleep does nothing unless it is awaited"]
+pub struct Sleep<'a>(StepFuture<'a, Due>);
+
+impl Future for Sleep<'_> {
+    type Output = Result<(), Failure>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Self::Output> {
+        self.0.poll(cx, |due| (Step::Sleep(due.into()), "sleep".to_owned())).map_ok(drop)
+    }
+}
+
+impl FusedFuture for Sleep<'_> {
+    fn is_terminated(&self) -> bool {
+        self.0.is_terminated()
+    }
+}
+
+/// Where a wait's signal comes from.
+#[derive(Clone, PartialEq, Eq)]
+enum Origin {
+    Signal { name: String, key: String },
+    Callback { url: String },
+}
+
+/// Signals that the host has delivered to waits which were dropped before they returned them, in that order.
+///
+/// This happens if the flow holds a wait while it awaits something else. It is then too late to withdraw the wait.
+#[derive(Default)]
+pub(crate) struct UnreadSignals(RefCell<Vec<(Origin, Signal)>>);
+
+impl UnreadSignals {
+    fn take(&self, origin: &Origin) -> Option<Signal> {
+        let mut signals = self.0.borrow_mut();
+        let index = signals.iter().position(|(other, _)| other == origin)?;
+        Some(signals.remove(index).1)
+    }
+}
+
+/// The future of [`Context::wait_for`] and [`Callback::wait`].
+///
+/// Without a [timeout](Self::timeout), it fails with [`StepErrorKind::TimedOut`] at the flow's maximum age.
+///
+/// Dropping it withdraws the wait, so one that loses a race leaves its signal available. If the flow keeps the future while
+/// it awaits something else, a signal that arrives meanwhile belongs to this run. Should the future then be dropped, the
+/// run's next wait for that name and key returns the signal.
+#[must_use = "a wait does nothing unless it is awaited"]
+pub struct Wait<'a> {
+    unread: &'a UnreadSignals,
+    origin: Origin,
+    step: StepFuture<'a, Option<Due>>,
+}
+
+impl<'a> Wait<'a> {
+    fn new(ctx: &'a Context, origin: Origin) -> Self {
+        Self { unread: &ctx.unread_signals, origin, step: StepFuture::new(&ctx.steps, None) }
+    }
+
+    /// Gives up after a [`Duration`] or at a [`Timestamp`], and then returns `None`. A later signal stays available.
+    pub fn timeout(mut self, due: impl Into<Due>) -> Timeout<'a> {
+        *self.step.draft() = Some(due.into());
+        Timeout(self)
+    }
+}
+
+impl Future for Wait<'_> {
+    type Output = Result<Signal, Failure>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Self::Output> {
+        let Self { unread, origin, step } = self.get_mut();
+        if step.is_draft()
+            && let Some(signal) = unread.take(origin)
+        {
+            step.discard();
+            return Poll::Ready(Ok(signal));
+        }
+        let build = |timeout: Option<Due>| match origin.clone() {
+            Origin::Signal { name, key } => {
+                let label = format!("wait for `{name}`");
+                (Step::Wait((Address { name, key }, timeout.map(Into::into))), label)
+            }
+            Origin::Callback { url } => {
+                (Step::WaitCallback((url, timeout.map(Into::into))), "wait for a callback".to_owned())
+            }
+        };
+        step.poll(cx, build).map_ok(Signal::from_step)
+    }
+}
+
+impl FusedFuture for Wait<'_> {
+    fn is_terminated(&self) -> bool {
+        self.step.is_terminated()
+    }
+}
+
+impl Drop for Wait<'_> {
+    fn drop(&mut self) {
+        if let Some(Ok(completion)) = self.step.take_result() {
+            self.unread.0.borrow_mut().push((self.origin.clone(), Signal::from_step(completion)));
+        }
+    }
+}
+
+/// A [`Wait`] that returns `None` if no signal arrives in time.
+#[must_use = "a wait does nothing unless it is awaited"]
+pub struct Timeout<'a>(Wait<'a>);
+
+impl Future for Timeout<'_> {
+    type Output = Result<Option<Signal>, Failure>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.0).poll(cx).map(|result| match result {
+            Err(Failure::Step { kind: StepErrorKind::TimedOut, .. }) => Ok(None),
+            result => result.map(Some),
+        })
+    }
+}
+
+impl FusedFuture for Timeout<'_> {
+    fn is_terminated(&self) -> bool {
+        self.0.is_terminated()
+    }
+}
+
+/// The future of [`Context::signal`].
+#[must_use = "a signal is not sent unless it is awaited"]
+pub struct SendSignal<'a>(StepFuture<'a, (Address, Vec<u8>)>);
+
+impl Future for SendSignal<'_> {
+    type Output = Result<(), Failure>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Self::Output> {
+        let build = |(address, body): (Address, Vec<u8>)| {
+            let label = format!("signal `{}`", address.name);
+            (Step::Signal((address, body)), label)
+        };
+        self.0.poll(cx, build).map_ok(drop)
+    }
+}
+
+impl FusedFuture for SendSignal<'_> {
+    fn is_terminated(&self) -> bool {
+        self.0.is_terminated()
+    }
+}
