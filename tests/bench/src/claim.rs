@@ -121,7 +121,8 @@ impl Shape {
                 queue.fill(&name, rows, QueueClass::Default, |_| None).await?;
                 let failure = Failure::new(FailureClass::Trap, "delayed by the benchmark");
                 let run_after = queue.env.now() + DELAY;
-                finish_all(queue, rows, Disposition::Retry { failure, run_after, leaves_lane: false }).await
+                finish_all(queue, rows, Disposition::Retry { failure, run_after, leaves_lane: false, changes: None })
+                    .await
             }
         }
     }

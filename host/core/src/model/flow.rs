@@ -8,6 +8,7 @@ use super::event::Event;
 use super::ids::MessageId;
 use super::journal::{JournalUpdate, RecordedInput};
 use super::names::{PackName, RouteName, TenantName};
+use super::run_log::RunLog;
 use super::time::Timestamp;
 
 /// Everything that a run commits besides its messages.
@@ -25,6 +26,8 @@ pub struct FlowChanges {
     pub result: Option<Bytes>,
     /// Set to [`Cancellation::Completed`] if a run that is done has ended because it was cancelled.
     pub cancellation: Option<Cancellation>,
+    /// What the flow has logged since its last commit.
+    pub log: RunLog,
 }
 
 impl FlowChanges {
@@ -38,7 +41,8 @@ impl FlowChanges {
         let steps = self.journal.iter().flat_map(|update| &update.steps).map(|step| step.operation.body().len());
         let old_state = self.input.iter().flat_map(|input| &input.state).map(Bytes::len);
         let new_state = self.state.iter().flat_map(|(_, state)| state).map(|state| state.value.len());
-        steps.chain(old_state).chain(new_state).chain(self.result.as_ref().map(Bytes::len)).sum()
+        steps.chain(old_state).chain(new_state).chain(self.result.as_ref().map(Bytes::len)).sum::<usize>()
+            + self.log.bytes()
     }
 }
 

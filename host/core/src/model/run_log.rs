@@ -84,15 +84,6 @@ impl RunLog {
         self.segment(number, at).push(level, line);
     }
 
-    /// Adds the lines of `later`, whose first segment may continue the last one.
-    pub fn append(&mut self, later: Self) {
-        for LogSegment { number, at, lines, dropped, .. } in later.0 {
-            let segment = self.segment(number, at);
-            segment.dropped += dropped;
-            lines.into_iter().for_each(|(level, line)| segment.push(level, line));
-        }
-    }
-
     fn segment(&mut self, number: u32, at: Timestamp) -> &mut LogSegment {
         if self.0.back().is_none_or(|last| last.number != number) {
             // One more than is shown, which reveals that earlier ones are missing.
@@ -142,9 +133,7 @@ mod tests {
     fn lines_and_segments_are_bounded() {
         let mut log = RunLog::default();
         for number in 0..1_000 {
-            let mut later = RunLog::default();
-            later.push(number / 2, AT, LogLevel::Info, &"ä".repeat(LINE_BYTES_MAX));
-            log.append(later);
+            log.push(number / 2, AT, LogLevel::Info, &"ä".repeat(LINE_BYTES_MAX));
         }
         let segments = Vec::from_iter(log.into_segments());
         assert_eq!((segments.len(), segments[0].number), (SEGMENTS_MAX + 1, 299));

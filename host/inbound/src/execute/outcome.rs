@@ -115,7 +115,9 @@ pub(super) fn failure_disposition(
     now: Timestamp,
 ) -> Disposition {
     match after_failure(item.id, item.attempt, item.failures, &failure, retry, failed_head, now) {
-        AfterFailure::Retry { run_after, leaves_lane } => Disposition::Retry { failure, run_after, leaves_lane },
+        AfterFailure::Retry { run_after, leaves_lane } => {
+            Disposition::Retry { failure, run_after, leaves_lane, changes: None }
+        }
         AfterFailure::Dead { leaves_lane } => Disposition::Dead { failure, leaves_lane, changes: None },
     }
 }

@@ -143,7 +143,7 @@ impl Worker {
         let leaves_lane = self.rng.random();
         let disposition = match self.rng.random_range(0..10) {
             0 => Disposition::Release,
-            1 => Disposition::Retry { failure: failure(), run_after: START, leaves_lane },
+            1 => Disposition::Retry { failure: failure(), run_after: START, leaves_lane, changes: None },
             2 => Disposition::Dead { failure: failure(), leaves_lane, changes: None },
             sink => done(vec![self.host.message(&format!("sink-{}", sink % 3), START)]),
         };

@@ -33,6 +33,7 @@ use super::lane::LaneIds;
 use super::promotion::{self, Departure, LockedLanes};
 use super::records;
 use crate::engine::{Query, ReadBatch, ReadHandle, columns, query, row_struct};
+use crate::flows::logs::StoredLogs;
 use crate::flows::resume::FinishedStep;
 use crate::flows::shortcut::Continuation;
 use crate::flows::state::LockedStates;
@@ -67,8 +68,9 @@ pub(crate) const FINALIZE: &str = "
         AND (:old_state <> {processing} OR lease_token = :lease)";
 
 /// For a locked item that goes on waiting. Unlike [`FINALIZE`], this touches no index.
-pub(crate) const RESIZE_JOURNAL: &str =
-    "UPDATE work_item {index:PRIMARY} SET journal_bytes = :journal_bytes FROM {batch} WHERE ordinal = :ordinal";
+pub(crate) const RESIZE_JOURNAL: &str = "
+    UPDATE work_item {index:PRIMARY} SET journal_bytes = :journal_bytes, input_bytes = input_bytes + :input_bytes
+    FROM {batch} WHERE ordinal = :ordinal";
 
 /// The columns that most runs never set.
 const SET_RARE_COLUMNS: &str = "
@@ -135,6 +137,8 @@ struct ItemUpdate {
     journal_bytes: u64,
     /// The size of the input and reads that this execution records outside the journal.
     input_bytes: usize,
+    /// The change of the size of the log.
+    log_bytes: i64,
     reads: RecordedReads,
     changes: Option<RunChanges>,
 }
@@ -170,11 +174,12 @@ pub(crate) async fn finish(
         let messages = MessageSet::lock(reads, finishes().flat_map(Finish::outcomes).map(|record| record.id).collect());
         let rows = lock(reads, finishes().flat_map(item_ids).collect());
         let states = finishes().flat_map(Finish::changes).filter_map(|changes| Some(&changes.state.as_ref()?.0));
-        (messages, rows, LockedStates::lock(reads, states))
+        let logs = StoredLogs::read(reads, finishes().flat_map(Finish::logging_items).collect());
+        (messages, rows, LockedStates::lock(reads, states), logs)
     };
     let needs_shards =
         |finish: &Finish| finish.shortcut.continuation.is_some() || !finish.shortcut.admissions.is_empty();
-    let (locked, (messages, rows, states)) = if finishes().any(needs_shards) {
+    let (locked, (messages, rows, states, logs)) = if finishes().any(needs_shards) {
         shards.load_with(tx, lock_all).await?
     } else {
         let mut reads = ReadBatch::default();
@@ -183,6 +188,7 @@ pub(crate) async fn finish(
     };
     let messages = MessageSet::receive(tx, shards, &locked, messages)?;
     let states = LockedStates::receive(&locked, states)?;
+    let logs = StoredLogs::receive(&locked, logs)?;
     let rows: HashMap<_, _> = locked.read::<LockedItem>(rows)?.into_iter().map(|row| (row.id, row)).collect();
     let leaving = finishes().filter(|finish| may_leave_lanes(&finish.disposition));
     let departures: Vec<_> =
@@ -207,6 +213,7 @@ pub(crate) async fn finish(
             if is_busy { attempt.defer() } else { Attempted::Done(plan.add(tx, results.len(), attempt.request)?) };
         results.push(Ok(result));
     }
+    write_logs(tx, logs, &mut plan.updates);
     for (finish, item) in write(tx, plan.updates, plan.finished, plan.lanes, states, plan.handoffs).await? {
         results[finish] = Ok(Attempted::Done(FinishOutcome::Continued(Box::new(item))));
     }
@@ -353,6 +360,16 @@ impl Plan<'_> {
     }
 }
 
+/// Stores the logs of `updates`, and tells each by how much its log has grown.
+fn write_logs(tx: &mut Transaction<'_>, mut logs: StoredLogs, updates: &mut [ItemUpdate]) {
+    for update in updates {
+        if let Some(RunChanges { work_item, changes, .. }) = &mut update.changes {
+            update.log_bytes = logs.add(*work_item, std::mem::take(&mut changes.log));
+        }
+    }
+    logs.write(tx);
+}
+
 /// Writes the updates and the lanes. Returns each claimed successor with the index of its finish request.
 async fn write(
     tx: &mut Transaction<'_>,
@@ -380,11 +397,14 @@ async fn write(
     let records: Vec<_> = updates.iter_mut().filter_map(ItemUpdate::take_reads).collect();
     let (waiting, updates): (Vec<_>, Vec<_>) =
         updates.into_iter().partition(|update| [update.row.state, update.state] == [WorkState::Waiting; 2]);
-    tx.connection.buffer_exact(
-        waiting
-            .iter()
-            .map(|update| query!(RESIZE_JOURNAL, ordinal = update.row.ordinal, journal_bytes = update.journal_bytes)),
-    );
+    tx.connection.buffer_exact(waiting.iter().map(|update| {
+        query!(
+            RESIZE_JOURNAL,
+            ordinal = update.row.ordinal,
+            journal_bytes = update.journal_bytes,
+            input_bytes = update.log_bytes
+        )
+    }));
     tx.connection.buffer_exact(updates.into_iter().map(ItemUpdate::into_query));
     tx.connection.buffer(records.into_iter().map(|(ordinal, reads)| records::insert(ordinal, reads)));
     let successors = handoff::supersede(tx, &mut lanes, handoffs).await?;
@@ -442,6 +462,7 @@ impl ItemUpdate {
                 .changes()
                 .and_then(|changes| changes.input.as_ref())
                 .map_or(0, journal::input_bytes),
+            log_bytes: 0,
             reads: RecordedReads::NONE,
             changes: None,
             row,
@@ -468,7 +489,8 @@ impl ItemUpdate {
                 }
                 return (update, messages);
             }
-            Disposition::Retry { failure, run_after, leaves_lane } => {
+            Disposition::Retry { failure, run_after, leaves_lane, changes } => {
+                update.changes = changes.map(|changes| RunChanges { work_item: update.row.id, changes, now });
                 update.state = WorkState::Delayed;
                 update.sort_key = run_after.as_millis();
                 update.run_after = run_after;
@@ -515,7 +537,9 @@ impl ItemUpdate {
     }
 
     fn usage_change(&self) -> Usage {
-        Usage::bytes(self.journal_bytes + self.input_bytes as u64) + -Usage::bytes(self.row.journal_bytes)
+        let log = Usage::bytes(self.log_bytes.unsigned_abs());
+        let log = if self.log_bytes < 0 { -log } else { log };
+        Usage::bytes(self.journal_bytes + self.input_bytes as u64) + -Usage::bytes(self.row.journal_bytes) + log
     }
 
     /// Takes the reads recorded by a successful run, if any.
@@ -550,7 +574,7 @@ impl ItemUpdate {
             note = self.note,
             output_digest = self.output_digest,
             journal_bytes = self.journal_bytes,
-            input_bytes = self.input_bytes,
+            input_bytes = (self.input_bytes as u64).cast_signed() + self.log_bytes,
             failure_class,
             failure_message
         )

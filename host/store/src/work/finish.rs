@@ -7,6 +7,7 @@ use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::{LeaseToken, MessageId, WorkItemId};
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::reading::{RecordedReads, RunRecord};
+use forebay_core::model::run_log::RunLog;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
 
@@ -79,6 +80,8 @@ pub enum Disposition {
         run_after: Timestamp,
         /// Whether later items in the lane may overtake this one.
         leaves_lane: bool,
+        /// Only the log.
+        changes: Option<Box<FlowChanges>>,
     },
     /// The execution failed permanently.
     Dead {
@@ -86,7 +89,7 @@ pub enum Disposition {
         failure: Failure,
         /// Whether the lane continues without this item.
         leaves_lane: bool,
-        /// Only the input that the flow saw, for reproducing the failure.
+        /// Only the log, and the input that the flow saw, for reproducing the failure.
         changes: Option<Box<FlowChanges>>,
     },
     /// The item was not executed. Reverts the claim, except for the epoch increment.
@@ -115,9 +118,23 @@ impl Disposition {
     /// Returns the changes to state, timers and the journal.
     pub fn changes(&self) -> Option<&FlowChanges> {
         match self {
-            Disposition::Done { changes, .. } | Disposition::Dead { changes, .. } => changes.as_deref(),
+            Disposition::Done { changes, .. }
+            | Disposition::Retry { changes, .. }
+            | Disposition::Dead { changes, .. } => changes.as_deref(),
             Disposition::Wait { changes, .. } => Some(changes),
-            Disposition::Retry { .. } | Disposition::Release => None,
+            Disposition::Release => None,
+        }
+    }
+
+    /// Adds what the flow has logged. An item that is released stores nothing.
+    pub fn set_log(&mut self, log: RunLog) {
+        match self {
+            _ if log.is_empty() => {}
+            Disposition::Done { changes, .. }
+            | Disposition::Retry { changes, .. }
+            | Disposition::Dead { changes, .. } => changes.get_or_insert_default().log = log,
+            Disposition::Wait { changes, .. } => changes.log = log,
+            Disposition::Release => {}
         }
     }
 
@@ -141,6 +158,16 @@ impl Finish {
     pub(crate) fn changes(&self) -> impl Iterator<Item = &FlowChanges> {
         let dispositions = self.followers.iter().map(|(_, disposition)| disposition).chain([&self.disposition]);
         dispositions.filter_map(Disposition::changes)
+    }
+
+    /// Returns those of the item and its followers that have logged something.
+    pub(crate) fn logging_items(&self) -> impl Iterator<Item = WorkItemId> {
+        let followers = self.followers.iter().map(|(id, disposition)| (*id, disposition));
+        let has_log = |disposition: &Disposition| disposition.changes().is_some_and(|changes| !changes.log.is_empty());
+        followers
+            .chain([(self.work_item_id, &self.disposition)])
+            .filter(move |(_, item)| has_log(item))
+            .map(|(id, _)| id)
     }
 
     /// Returns the outcomes with which the run continued.

@@ -90,7 +90,9 @@ async fn claim_by_id_applies_normal_eligibility_rules() {
     assert_eq!((item.id, item.attempt), (head, 1));
     assert!(claim(only(head)).await.is_empty(), "already leased");
     let run_after = fixture.now() + Duration::from_secs(5);
-    fixture.finish(&item, Disposition::Retry { failure: failure(), run_after, leaves_lane: false }).await;
+    fixture
+        .finish(&item, Disposition::Retry { failure: failure(), run_after, leaves_lane: false, changes: None })
+        .await;
     assert!(claim(only(head)).await.is_empty(), "not due yet");
     fixture.advance(Duration::from_secs(5));
     assert_eq!(ids(&claim(only(head)).await), [head]);
@@ -167,7 +169,9 @@ async fn delayed_item_keeps_its_position_once_due() {
     let (_, delayed) = fixture.deliver("d-1", None).await;
     let item = fixture.claim(1).await.pop().unwrap();
     let run_after = fixture.now() + Duration::from_secs(5);
-    fixture.finish(&item, Disposition::Retry { failure: failure(), run_after, leaves_lane: false }).await;
+    fixture
+        .finish(&item, Disposition::Retry { failure: failure(), run_after, leaves_lane: false, changes: None })
+        .await;
     fixture.advance(Duration::from_millis(4_999));
     assert!(fixture.claim(10).await.is_empty(), "not due yet");
     let (_, later) = fixture.deliver("d-2", None).await;
@@ -196,7 +200,7 @@ async fn reclaim_fences_previous_owner() {
     let run_after = fixture.now();
     for disposition in [
         done(vec![fixture.message("sink", START)]),
-        Disposition::Retry { failure: failure(), run_after, leaves_lane: true },
+        Disposition::Retry { failure: failure(), run_after, leaves_lane: true, changes: None },
         Disposition::Dead { failure: failure(), leaves_lane: true, changes: None },
         Disposition::Release,
     ] {
@@ -269,7 +273,12 @@ async fn claim_statements_do_not_read_events() {
     // An expired lease, a due retry and the backlogs of two tenants make a claim take every path.
     fixture.enqueue_for("acme", QueueClass::Default, 2).await;
     let claimed = fixture.claim(2).await;
-    fixture.finish(&claimed[0], Disposition::Retry { failure: failure(), run_after: START, leaves_lane: false }).await;
+    fixture
+        .finish(
+            &claimed[0],
+            Disposition::Retry { failure: failure(), run_after: START, leaves_lane: false, changes: None },
+        )
+        .await;
     fixture.enqueue_for("acme", QueueClass::Default, 8).await;
     let backlog = fixture.enqueue_for("globex", QueueClass::Default, 8).await;
     let next = ClaimRequest { budget: Some(100), now: START + LEASE + LEASE, ..fixture.claim_request(4) };

@@ -39,7 +39,9 @@ async fn class_filter_covers_fresh_delayed_and_stale_rows() {
     assert_eq!(ids(&leased), [bulk]);
 
     let run_after = fixture.now() + Duration::from_secs(1);
-    fixture.finish(&leased[0], Disposition::Retry { failure: failure(), run_after, leaves_lane: false }).await;
+    fixture
+        .finish(&leased[0], Disposition::Retry { failure: failure(), run_after, leaves_lane: false, changes: None })
+        .await;
     fixture.advance(Duration::from_secs(1));
     assert!(claim(&fixture, 10, LATENCY, &[]).await.is_empty());
     assert_eq!(ids(&claim(&fixture, 10, BULK, &[]).await), [bulk]);

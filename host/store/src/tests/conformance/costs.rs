@@ -117,7 +117,7 @@ async fn claim_cost_ignores_backlog_of_other_classes() {
     let due = start_measured().await;
     fill_class(&due, QueueClass::Bulk, BACKLOG).await;
     let run_after = due.now() + Duration::from_secs(1);
-    finish_all(&due, Disposition::Retry { failure: failure(), run_after, leaves_lane: false }).await;
+    finish_all(&due, Disposition::Retry { failure: failure(), run_after, leaves_lane: false, changes: None }).await;
     due.advance(Duration::from_secs(2));
     fill_class(&due, QueueClass::Interactive, 32).await;
 
@@ -171,7 +171,14 @@ async fn retention_cost_is_independent_of_store_size() {
 async fn cheap_stats_do_not_read_the_backlog() {
     let fixture = start_measured().await;
     fill(&fixture, "head", 2, |_| None).await;
-    fixture.finish_next(Disposition::Retry { failure: failure(), run_after: START + DAY, leaves_lane: false }).await;
+    fixture
+        .finish_next(Disposition::Retry {
+            failure: failure(),
+            run_after: START + DAY,
+            leaves_lane: false,
+            changes: None,
+        })
+        .await;
     fixture.claim(1).await;
     let idle = fixture.cheap_stats_cost().await;
     let mut raw = RawConnection::open(&fixture).await;

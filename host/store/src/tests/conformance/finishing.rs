@@ -85,7 +85,9 @@ async fn only_failures_consume_retry_budget() {
     let item = fixture.claim(1).await.pop().unwrap();
     assert_eq!((item.attempt, item.epoch), (1, 2), "release must not reset the epoch");
     let run_after = fixture.now() + Duration::from_secs(5);
-    fixture.finish(&item, Disposition::Retry { failure: failure(), run_after, leaves_lane: false }).await;
+    fixture
+        .finish(&item, Disposition::Retry { failure: failure(), run_after, leaves_lane: false, changes: None })
+        .await;
     let retrying = fixture.store.work_item(id).await.unwrap().unwrap();
     assert_eq!((retrying.state, retrying.attempt, retrying.failures), (WorkState::Delayed, 1, 1));
     assert_eq!((retrying.run_after, retrying.failure), (run_after, Some(failure())));
@@ -109,7 +111,7 @@ async fn retrying_head_blocks_lane_unless_it_leaves() {
         let (_, last) = fixture.deliver("d-3", Some("repo")).await;
         let item = fixture.claim(1).await.pop().unwrap();
         let run_after = fixture.now() + Duration::from_secs(5);
-        fixture.finish(&item, Disposition::Retry { failure: failure(), run_after, leaves_lane }).await;
+        fixture.finish(&item, Disposition::Retry { failure: failure(), run_after, leaves_lane, changes: None }).await;
         let claimed = fixture.claim(10).await;
         assert_eq!(ids(&claimed), if leaves_lane { vec![next] } else { vec![] });
 

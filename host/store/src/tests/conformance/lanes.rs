@@ -78,7 +78,7 @@ async fn failed_head_blocks_both_lanes_or_neither() {
         let (_, source_item) = fixture.deliver("d-3", Some("repo")).await;
         let item = fixture.claim(1).await.pop().unwrap();
         let run_after = fixture.now() + Duration::from_secs(5);
-        fixture.finish(&item, Disposition::Retry { failure: failure(), run_after, leaves_lane }).await;
+        fixture.finish(&item, Disposition::Retry { failure: failure(), run_after, leaves_lane, changes: None }).await;
         let claimed = fixture.claim(10).await;
         assert_eq!(ids(&claimed), if leaves_lane { vec![route_item, source_item] } else { vec![] });
         for item in &claimed {

@@ -14,7 +14,9 @@ async fn peek_shows_claim_order_and_status() {
     for (key, seconds) in [("due", 1), ("delayed", 3_600)] {
         fixture.deliver(key, None).await;
         let run_after = fixture.now() + Duration::from_secs(seconds);
-        fixture.finish_next(Disposition::Retry { failure: failure(), run_after, leaves_lane: false }).await;
+        fixture
+            .finish_next(Disposition::Retry { failure: failure(), run_after, leaves_lane: false, changes: None })
+            .await;
     }
     fixture.deliver("stale", None).await;
     fixture.claim(1).await;

@@ -44,7 +44,8 @@ async fn queued_generation_waits_for_active_one() {
     assert_eq!(item.id, active);
     assert!(fixture.claim(10).await.is_empty());
     // A generation stays active while it is retried.
-    let retry = Disposition::Retry { failure: failure(), run_after: fixture.now() + LEASE, leaves_lane: true };
+    let retry =
+        Disposition::Retry { failure: failure(), run_after: fixture.now() + LEASE, leaves_lane: true, changes: None };
     fixture.finish(&item, retry).await;
     assert_eq!(projection_state(&fixture, active).await, (WorkState::Delayed, ProjectionStatus::Active));
     assert_eq!(projection_state(&fixture, queued).await, QUEUED);
@@ -274,7 +275,10 @@ async fn retrying_replay_stays_in_lane() {
     let queued = deliver(&fixture, "d-2").await;
     let run_after = fixture.now() + LEASE;
     assert_eq!(
-        fixture.finish_next(Disposition::Retry { failure: failure(), run_after, leaves_lane: true }).await.id,
+        fixture
+            .finish_next(Disposition::Retry { failure: failure(), run_after, leaves_lane: true, changes: None })
+            .await
+            .id,
         child
     );
     assert_eq!(projection_state(&fixture, queued).await, QUEUED);

@@ -68,7 +68,9 @@ async fn unfinished_item_cannot_be_replayed() {
     let item = fixture.claim(1).await.pop().unwrap();
     assert_eq!(fixture.replay(head).await, ReplayOutcome::NotFinished(WorkState::Processing));
     let run_after = fixture.now() + Duration::from_secs(5);
-    fixture.finish(&item, Disposition::Retry { failure: failure(), run_after, leaves_lane: false }).await;
+    fixture
+        .finish(&item, Disposition::Retry { failure: failure(), run_after, leaves_lane: false, changes: None })
+        .await;
     assert_eq!(fixture.replay(head).await, ReplayOutcome::NotFinished(WorkState::Delayed));
     assert_eq!(fixture.replay(WorkItemId::from_bytes([9; 16])).await, ReplayOutcome::NotFound);
     assert_eq!(fixture.store.count_rows().await.unwrap().work_items.values().sum::<u64>(), 2);

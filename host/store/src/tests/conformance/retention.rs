@@ -124,7 +124,7 @@ async fn live_rows_are_never_deleted() {
     let (_, delayed) = fixture.deliver("delayed", None).await;
     let claimed = fixture.claim(2).await;
     let item = claimed.iter().find(|item| item.id == delayed).unwrap();
-    let retry = Disposition::Retry { failure: failure(), run_after: later, leaves_lane: false };
+    let retry = Disposition::Retry { failure: failure(), run_after: later, leaves_lane: false, changes: None };
     assert_eq!(fixture.finish(item, retry).await, FinishOutcome::Applied);
     for key in ["head", "behind"] {
         fixture.deliver(key, Some("source")).await;

@@ -227,7 +227,7 @@ async fn overtaken_continuation_records_only_its_outcome() {
     assert_overtaken(&mut run, WorkState::Ready).await;
     store.drain_generation(&pack(), second, DrainTarget::Generation(GENERATION), START).await.unwrap();
 
-    let retry = Disposition::Retry { failure: failure(), run_after: START + LEASE, leaves_lane: false };
+    let retry = Disposition::Retry { failure: failure(), run_after: START + LEASE, leaves_lane: false, changes: None };
     run.item = fixture.finish_next(retry).await;
     assert_overtaken(&mut run, WorkState::Delayed).await;
     store.drain_generation(&pack(), GENERATION, DrainTarget::DeadLetter, START).await.unwrap();

@@ -98,7 +98,7 @@ impl Workload {
         let leaves_lane = self.rng.random();
         let disposition = match self.rng.random_range(0..8) {
             0 => Disposition::Release,
-            1 => Disposition::Retry { failure: failure(), run_after, leaves_lane },
+            1 => Disposition::Retry { failure: failure(), run_after, leaves_lane, changes: None },
             2 => Disposition::Dead { failure: failure(), leaves_lane, changes: None },
             3 => {
                 let (wait, step) = super::flows::next_step(&self.fixture, &item).await;
@@ -494,7 +494,14 @@ async fn oldest_uncertain_tracks_unresolved_messages() {
 async fn stats_apply_pack_due_time_and_lease_expiry() {
     let fixture = start().await;
     fixture.enqueue_for("acme", QueueClass::Bulk, 3).await;
-    fixture.finish_next(Disposition::Retry { failure: failure(), run_after: START + LEASE, leaves_lane: false }).await;
+    fixture
+        .finish_next(Disposition::Retry {
+            failure: failure(),
+            run_after: START + LEASE,
+            leaves_lane: false,
+            changes: None,
+        })
+        .await;
     fixture.claim(1).await;
     let expired = LEASE + Duration::from_millis(1);
     for (pack, after, [ready, due, stale, total]) in [

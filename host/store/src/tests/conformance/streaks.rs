@@ -35,7 +35,7 @@ async fn failing_follower_ends_the_streak_and_blocks_the_lane() {
     assert_eq!(fixture.claim(10).await, [], "followers are not claimable");
 
     let [kept, discarded] = [(); 2].map(|()| fixture.message("sink", START));
-    let retry = Disposition::Retry { failure: failure(), run_after: START + LEASE, leaves_lane: false };
+    let retry = Disposition::Retry { failure: failure(), run_after: START + LEASE, leaves_lane: false, changes: None };
     let results = vec![(second, done(vec![kept.clone()])), (failing, retry), (last, done(vec![discarded.clone()]))];
     assert_eq!(finish_streak(&fixture, &head, results).await, FinishOutcome::Truncated(2));
     for (id, expected) in

@@ -37,8 +37,8 @@ async fn sweep_leaves_healthy_lanes_unchanged() {
     for (n, item) in items.iter().enumerate() {
         let disposition = match n % 5 {
             0 => Disposition::Dead { failure: failure(), leaves_lane: false, changes: None },
-            1 => Disposition::Retry { failure: failure(), run_after, leaves_lane: false },
-            2 => Disposition::Retry { failure: failure(), run_after, leaves_lane: true },
+            1 => Disposition::Retry { failure: failure(), run_after, leaves_lane: false, changes: None },
+            2 => Disposition::Retry { failure: failure(), run_after, leaves_lane: true, changes: None },
             3 => done(vec![]),
             _ => continue,
         };

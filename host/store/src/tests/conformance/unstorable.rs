@@ -154,7 +154,7 @@ async fn unstorable_finish_does_not_fail_its_group() {
     if raw.connection().engine() != Engine::Sqlite {
         assert_eq!(retries, 0, "other requests should not need a retry");
     }
-    let retry = Disposition::Retry { failure: failure(), run_after: START, leaves_lane: false };
+    let retry = Disposition::Retry { failure: failure(), run_after: START, leaves_lane: false, changes: None };
     assert_eq!(fixture.finish(&items[7], retry).await, FinishOutcome::Applied);
     raw.close().await;
     fixture.assert_counters_match().await;

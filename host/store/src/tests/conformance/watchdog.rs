@@ -87,7 +87,7 @@ async fn only_a_run_without_open_steps_is_resumed() {
 async fn waits_from_a_clock_that_was_ahead_are_shortened() {
     let fixture = start().await;
     let ids = fixture.enqueue_for("acme", QueueClass::Default, 3).await;
-    let retry = |run_after| Disposition::Retry { failure: failure(), run_after, leaves_lane: false };
+    let retry = |run_after| Disposition::Retry { failure: failure(), run_after, leaves_lane: false, changes: None };
     fixture.finish_next(retry(START + HOUR)).await;
     let (ahead, host) = (START + 2 * HOUR, fixture.host_id());
     fixture.finish_next(retry(ahead)).await;
@@ -114,7 +114,14 @@ async fn retry_of_a_host_whose_clock_is_ahead_is_measured_on_the_database_clock(
     let now = fixture.store.database_time(&*fixture.env.clock).await.unwrap().now;
     fixture.clock.jump_to(now + 2 * HOUR);
     let (_, id) = fixture.deliver("a", None).await;
-    fixture.finish_next(Disposition::Retry { failure: failure(), run_after: fixture.now(), leaves_lane: false }).await;
+    fixture
+        .finish_next(Disposition::Retry {
+            failure: failure(),
+            run_after: fixture.now(),
+            leaves_lane: false,
+            changes: None,
+        })
+        .await;
     assert_eq!(ids(&fixture.claim(1).await), [id]);
 }
 

@@ -218,6 +218,7 @@ impl Runner {
                 failure: failure(),
                 run_after: now + Duration::from_millis(*after_ms),
                 leaves_lane: *leaves_lane,
+                changes: None,
             },
             FinishSpec::Dead { leaves_lane } => {
                 Disposition::Dead { failure: failure(), leaves_lane: *leaves_lane, changes: None }
