@@ -76,6 +76,8 @@ mod respond;
 mod step;
 #[cfg(not(target_arch = "wasm32"))]
 pub mod testing;
+#[cfg(test)]
+mod tests;
 mod time;
 mod wait;
 
