@@ -214,6 +214,7 @@ pub(super) fn supervise(
                 max: config.inbound.retry_max,
                 failures_max: config.inbound.failures_max,
             },
+            public_url: config.intake.public_url.clone(),
             stage_timing: config.inbound.stage_timing,
         },
         claim,

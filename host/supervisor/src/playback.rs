@@ -12,8 +12,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use forebay_api as api;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::journal::{Step, StepContext, StepOutcome, outcome_bytes, request_bytes};
-use forebay_core::model::names::DestinationName;
+use forebay_core::model::journal::{Step, StepContext, StepOutcome, operation_bytes, outcome_bytes};
+use forebay_core::model::pack::GuestLimits;
 use forebay_core::model::step::StepRequest;
 use forebay_core::model::time::Timestamp;
 use forebay_inbound::execute::simulation::{FlowTrace, StepResult};
@@ -65,7 +65,13 @@ impl<'a> Playback<'a> {
             if page.is_empty() {
                 break;
             }
-            endpoints.extend(page.iter().map(|step| endpoint(&step.destination, &step.method, &step.path)));
+            endpoints.extend(page.iter().map(|step| {
+                endpoint(
+                    &step.target,
+                    step.method.as_deref().unwrap_or_default(),
+                    step.path.as_deref().unwrap_or_default(),
+                )
+            }));
         }
         let (mut steps, mut held_bytes) = (Vec::with_capacity(endpoints.len()), 0);
         while steps.len() < endpoints.len() {
@@ -81,7 +87,7 @@ impl<'a> Playback<'a> {
                 let outcome = entry.finished.and_then(|finished| finished.outcome);
                 held_bytes += outcome.as_ref().map_or(0, memory_bytes);
                 let outcome = outcome.filter(|_| held_bytes <= HELD_BYTES_MAX).map(Box::new);
-                let (request_digest, position) = (entry.request_digest, entry.position);
+                let (request_digest, position) = (entry.digest, entry.position);
                 steps.push(RecordedStep { request_digest, endpoint, position, finished, outcome });
             }
         }
@@ -95,20 +101,23 @@ impl<'a> Playback<'a> {
         let mut outstanding = BTreeSet::new();
         // Nothing is sent, so only the messages that are discarded depend on these values.
         let now = Timestamp::from_millis(0);
-        let context = StepContext { work_item: self.run, expire_at: now, response_bytes_max: 0, now };
+        let (pack, limits) = (&"preview".parse().expect("the name is valid"), &GuestLimits::DEFAULT);
+        let context =
+            StepContext { work_item: self.run, pack, limits, expire_at: now, public_url: None, entropy: [0; 32], now };
         loop {
             run.advance(&Vec::<Step>::new()).await;
-            while run.cursor.has_unsent() && !matches!(run.outcome(), Some(Err(_))) {
+            while run.cursor.unsent().next().is_some() && !matches!(run.outcome(), Some(Err(_))) {
                 let (update, _) = run.cursor.suspension(context);
                 run.cursor.confirm(&update);
                 for step in update.steps {
-                    let digest = step.request.digest();
-                    let index = unused.take(&step.request, digest);
+                    let digest = step.operation.digest();
+                    let Some(request) = step.operation.request().cloned() else { continue };
+                    let index = unused.take(&request, digest);
                     let finished = index.and_then(|index| self.steps[index].finished);
                     if let (Some(index), Some((_, at))) = (index, finished) {
                         outstanding.insert((self.steps[index].position.unwrap_or(u32::MAX), at, step.number, index));
                     }
-                    played.push(step.request, digest, finished.map(|(result, _)| result));
+                    played.push(request, digest, finished.map(|(result, _)| result));
                 }
             }
             if let Some(outcome) = run.outcome() {
@@ -150,7 +159,7 @@ impl<'a> Unused<'a> {
 
     /// Removes the first step with the same request or else with the same endpoint, and returns its index.
     fn take(&mut self, request: &StepRequest, digest: [u8; 32]) -> Option<usize> {
-        let key = endpoint(&request.destination, request.method.as_str(), &request.path);
+        let key = endpoint(request.destination.as_str(), request.method.as_str(), &request.path);
         let index = first(&self.by_request, digest).or_else(|| first(&self.by_endpoint, key))?;
         self.by_request.remove(&(self.steps[index].request_digest, index));
         self.by_endpoint.remove(&(self.steps[index].endpoint, index));
@@ -162,7 +171,7 @@ impl Played {
     fn push(&mut self, request: StepRequest, digest: [u8; 32], result: Option<StepResult>) {
         let has_room = self.reported.len() < REPORTED_STEPS_MAX && self.reported_bytes < REPORTED_BYTES_MAX;
         if has_room && self.requests.len() >= self.start {
-            self.reported_bytes += request_bytes(&request);
+            self.reported_bytes += operation_bytes(&request.clone().into());
             self.reported.push((request, result));
         }
         self.requests.push(digest);
@@ -200,9 +209,9 @@ fn first<K: Ord + Copy>(index: &BTreeSet<(K, usize)>, key: K) -> Option<usize> {
     index.range((key, 0)..=(key, usize::MAX)).next().map(|(_, index)| *index)
 }
 
-fn endpoint(destination: &DestinationName, method: &str, path: &str) -> u64 {
+fn endpoint(destination: &str, method: &str, path: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
-    (destination.as_str(), method, path.split('?').next()).hash(&mut hasher);
+    (destination, method, path.split('?').next()).hash(&mut hasher);
     hasher.finish()
 }
 

@@ -106,7 +106,7 @@ impl Recording {
             for step in page {
                 bytes +=
                     RESPONSE_OVERHEAD_BYTES + step.finished.as_ref().map_or(0, |(outcome, _)| outcome_bytes(outcome));
-                responses.entry(step.request.destination.to_string()).or_default().push(step.into());
+                responses.entry(step.operation.target().to_owned()).or_default().push(step.into());
             }
             if bytes > Self::FIXTURE_BYTES_MAX {
                 return Ok(None);

@@ -211,7 +211,7 @@ impl ScheduleRunner {
             ordering: Ordering::Source,
             coalescing: Coalescing::LatestBySource,
             reused_key: ReusedKey::NewEvent,
-            is_tick: true,
+            kind: forebay_store::WebhookKind::Tick,
             trace: span.context(),
             events: vec![event],
         }

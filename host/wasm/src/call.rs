@@ -27,7 +27,8 @@ use super::long_calls::{LongCallLimiter, Turn};
 use super::ticker::{TICK, Ticker, TickerGuard};
 use super::waiting::WaitingCalls;
 
-/// Lifting budget on top of the output limit. Records and lists take more space in the host than in guest memory.
+/// Lifting budget on top of the output and the result. Records and lists take more space in the host than in guest
+/// memory.
 const LIFT_OVERHEAD_BYTES: usize = 1024 * 1024;
 
 /// The engine and the host-wide limits that every call shares.
@@ -98,9 +99,8 @@ impl Call {
         state.preemption = Some(Preemption { deadline, turn: source.pool.long_calls.turn(source.tenant.as_ref()) });
         let mut store = Store::new(&source.pool.engine, state);
         store.limiter(|state| &mut state.memory);
-        store.set_hostcall_fuel(
-            usize::try_from(limits.output_bytes).unwrap_or(usize::MAX).saturating_add(LIFT_OVERHEAD_BYTES),
-        );
+        let lifted_bytes_max = usize::try_from(limits.output_bytes + limits.response_bytes).unwrap_or(usize::MAX);
+        store.set_hostcall_fuel(lifted_bytes_max.saturating_add(LIFT_OVERHEAD_BYTES));
         store.epoch_deadline_callback(|store| {
             Ok(match &store.data().preemption {
                 Some(Preemption { deadline, turn }) if !env::has_passed(*deadline) => {

@@ -1,7 +1,7 @@
 //! The bindings of the guest contract in `wit/`, and conversions of the host's types to them.
 //!
-//! Whatever a guest returns is unvalidated: names may be invalid, timestamps out of range and lists too long. `output`
-//! and `reads` validate it and convert it to the host's types.
+//! Whatever a guest returns is unvalidated: names may be invalid, timestamps out of range and lists too long. `output`,
+//! `operation` and `reads` validate it and convert it to the host's types.
 
 use bytes::Bytes;
 use forebay_core::model::event::Header;
@@ -52,6 +52,7 @@ pub(super) fn lower_event(invocation: Invocation<'_>, manifest: &Manifest) -> ty
     let (trigger, body) = match timer {
         Some(timer) => (types::Trigger::Timer(timer.name.clone()), &timer.body),
         None if manifest.schedule(&event.route).is_some() => (types::Trigger::Schedule, &event.body),
+        None if manifest.flows.contains(&event.route) => (types::Trigger::Start, &event.body),
         None => (types::Trigger::Webhook, &event.body),
     };
     types::Event {
@@ -107,8 +108,10 @@ pub(super) fn lower_completion(completion: Completion) -> steps::Completion {
                 StepErrorKind::Uncertain => steps::ErrorKind::Uncertain,
                 StepErrorKind::Failed => steps::ErrorKind::Failed,
                 StepErrorKind::Expired => steps::ErrorKind::Expired,
-                StepErrorKind::Cancelled => steps::ErrorKind::Cancelled,
+                StepErrorKind::Cancelled | StepErrorKind::Withdrawn => steps::ErrorKind::Cancelled,
                 StepErrorKind::TooLarge => steps::ErrorKind::TooLarge,
+                StepErrorKind::TimedOut => steps::ErrorKind::TimedOut,
+                StepErrorKind::Refused => steps::ErrorKind::Refused,
             },
             message: error.message,
         }),

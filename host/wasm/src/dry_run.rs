@@ -1,9 +1,10 @@
 //! Dry runs, which execute a flow without side effects or logging and measure its fuel, and output digests.
 
 use forebay_core::model::failure::Failure;
+use forebay_core::model::time::Due;
 use sha2::{Digest, Sha256};
 
-use super::{Due, EmittedMessage, FlowOutput, RunOutcome, StateChange, TimerChange};
+use super::{EmittedMessage, FlowOutput, RunOutcome, StateChange, TimerChange};
 
 /// Outcome of one execution of a flow.
 pub type Outcome = Result<RunOutcome, Failure>;
@@ -18,12 +19,12 @@ pub struct DryRunResult {
 }
 
 impl RunOutcome {
-    /// Returns the digest of the output, or `None` if the flow has not finished.
+    /// Returns the digest of the output, or `None` if the flow has no output.
     pub fn digest(&self) -> Option<[u8; 32]> {
         match self {
             Self::Ignored { reason } => Some(ignored_digest(reason)),
             Self::Completed(output) => Some(output.digest()),
-            Self::Unanswered | Self::RetryStep { .. } => None,
+            Self::Cancelled { .. } | Self::Unanswered | Self::RetryStep { .. } => None,
         }
     }
 }
@@ -38,7 +39,7 @@ pub fn ignored_digest(reason: &str) -> [u8; 32] {
 impl FlowOutput {
     /// Returns a digest of the output that is stable across machines and host versions.
     pub fn digest(&self) -> [u8; 32] {
-        let Self { note, messages, timers, state, steps } = self;
+        let Self { note, result, messages, timers, state, steps } = self;
         let mut digest = OutputDigest::new("ran");
         digest.optional(note.as_deref().map(str::as_bytes));
         digest.number(messages.len() as u64);
@@ -54,6 +55,11 @@ impl FlowOutput {
             StateChange::Keep => {}
             StateChange::Set(state) => digest.optional(Some(state)),
             StateChange::Delete => digest.optional(None),
+        }
+        if let Some(result) = result {
+            // The tag differs from those of a state change.
+            digest.0.update([2]);
+            digest.bytes(result);
         }
         digest.finish()
     }

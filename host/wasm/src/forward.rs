@@ -8,9 +8,10 @@ use forebay_core::model::failure::Failure;
 use forebay_core::model::message::limits::{HEADERS_MAX, check_header};
 use forebay_core::model::message::{MESSAGE_BYTES_MAX, TYPE_HEADER, type_header};
 use forebay_core::model::pack::{Forward, Manifest, Ordering};
+use forebay_core::model::time::Due;
 
 use super::output::bad_output;
-use super::{Due, EmittedMessage, FlowOutput, RunOutcome};
+use super::{EmittedMessage, FlowOutput, RunOutcome};
 
 /// Largest body that can be forwarded. The rest of the message size limit is left for headers.
 pub const FORWARD_BYTES_MAX: usize = MESSAGE_BYTES_MAX as usize - (1 << 20);

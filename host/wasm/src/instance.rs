@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use forebay_core::model::failure::{Failure, FailureClass};
-use forebay_core::model::journal::{Completion, request_bytes};
+use forebay_core::model::journal::{Completion, operation_bytes};
 use forebay_core::model::pack::{GuestLimits, Manifest};
 use forebay_core::model::reading::Reading;
-use forebay_core::model::step::StepRequest;
+use forebay_core::model::time::Timestamp;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -25,12 +25,13 @@ use crate::call::{Call, PermitSource, Permits, begin_segment, end_segment, with_
 use crate::contract::{PACKAGE, VERSION, lower_completion, lower_event, lower_readings, steps};
 use crate::failure::{Stop, classify, deadline as deadline_failure};
 use crate::imports::CallState;
-use crate::output::{bad_output, validate_result, validate_step};
-use crate::run::{Instance, Segment, SegmentEnd};
+use crate::operation::validate_step;
+use crate::output::{bad_output, validate_result};
+use crate::run::{Command, Instance, Segment, SegmentEnd};
 
-/// What a step and each of its headers count against `limits.output_kib` besides their contents, so that the limit also
-/// bounds the host's memory for many empty ones.
-const STEP_OVERHEAD_BYTES: u64 = 64;
+/// What a command and each header of a step count against `limits.output_kib` besides their contents, so that the limit
+/// also bounds the host's memory for many empty ones.
+const COMMAND_OVERHEAD_BYTES: u64 = 64;
 const HEADER_OVERHEAD_BYTES: u64 = 32;
 /// Resident memory of an instance besides its linear memory: the used part of its stack, its tables, wasmtime's
 /// metadata and the kernel's page tables.
@@ -41,9 +42,11 @@ pub(super) struct StepState {
     mailbox: Arc<Mutex<Mailbox>>,
     /// Number of steps that the guest has started.
     count: u32,
-    /// Those of the current segment.
-    started: Vec<StepRequest>,
-    started_bytes: u64,
+    /// The commands of the current segment.
+    commands: Vec<Command>,
+    command_bytes: u64,
+    /// The time on the guest's clock when the flow began.
+    started_at: Timestamp,
     /// Attached to the error that unwinds a dropped instance. Wasmtime walks and symbolicates the stack for any error
     /// that has no backtrace.
     empty_backtrace: Option<WasmBacktrace>,
@@ -57,7 +60,7 @@ struct Mailbox {
 
 /// The end of a segment in `steps.next`.
 struct Pause {
-    started: Vec<StepRequest>,
+    commands: Vec<Command>,
     fuel: u64,
     linear_memory_bytes: u64,
 }
@@ -97,11 +100,13 @@ pub(super) async fn run(
     let manifest = Arc::clone(&store.data().manifest);
     let limits = manifest.limits;
     let mailbox = Arc::<Mutex<Mailbox>>::default();
+    let started_at = invocation.started_at();
     store.data_mut().steps = Some(StepState {
         mailbox: Arc::clone(&mailbox),
         count: 0,
-        started: Vec::new(),
-        started_bytes: 0,
+        commands: Vec::new(),
+        command_bytes: 0,
+        started_at,
         empty_backtrace: Some(WasmBacktrace::capture(&store)),
     });
     let event = lower_event(invocation, &manifest);
@@ -109,16 +114,15 @@ pub(super) async fn run(
     let readings = lower_readings(readings);
     let values = readings.iter().map(|reading| &reading.value).chain([&state]).flatten();
     let argument_bytes = (event.body.len() + values.map(Vec::len).sum::<usize>()) as u64;
-    let started_at = invocation.started_at();
     let call = async move {
         let result = connector.forebay_connector_flow().call_run(&mut store, &event, state.as_deref(), &readings).await;
         let fuel = end_segment(store.as_context_mut());
-        let StepState { count, started, .. } = store.data_mut().steps.take().expect("set before the call");
+        let StepState { count, commands, .. } = store.data_mut().steps.take().expect("set before the call");
         let outcome = match result {
             Ok(result) => validate_result(result, count, &manifest, started_at),
             Err(error) => Err(classify(&error, store.data(), &manifest.limits)),
         };
-        Segment { started, end: SegmentEnd::Ended(outcome), fuel }
+        Segment { commands, end: SegmentEnd::Ended(outcome), fuel }
     };
     let guest = Guest {
         call: call.boxed(),
@@ -143,10 +147,10 @@ impl Guest {
             Poll::Pending => self.mailbox.lock().pause.take().map_or(Poll::Pending, |pause| Poll::Ready(Ok(pause))),
         });
         match with_deadline(deadline, stopped).await {
-            Some(Ok(Pause { started, fuel, linear_memory_bytes })) => {
+            Some(Ok(Pause { commands, fuel, linear_memory_bytes })) => {
                 self.is_paused = true;
                 self.linear_memory_bytes = linear_memory_bytes;
-                Segment { started, end: SegmentEnd::Awaits(self), fuel }
+                Segment { commands, end: SegmentEnd::Awaits(self), fuel }
             }
             Some(Err(last)) => last,
             None => Err(deadline_failure(&self.limits, "")).into(),
@@ -199,25 +203,43 @@ pub(super) fn add_steps_to_linker(linker: &mut Linker<CallState>) -> wasmtime::R
         let CallState { steps, manifest, .. } = store.data_mut();
         Ok((steps.as_mut().ok_or_else(outside_run)?.start(step, manifest).map_err(Stop)?,))
     })?;
+    interface.func_wrap("withdraw", |mut store, (handle,): (steps::Handle,)| {
+        let CallState { steps, manifest, .. } = store.data_mut();
+        Ok(steps.as_mut().ok_or_else(outside_run)?.withdraw(handle, manifest).map_err(Stop)?)
+    })?;
     interface.func_wrap_async("next", |store, (): ()| Box::new(next(store)))
 }
 
 impl StepState {
     fn start(&mut self, step: steps::Step, manifest: &Manifest) -> Result<steps::Handle, Failure> {
-        let request = validate_step(step, manifest)?;
-        let overhead = STEP_OVERHEAD_BYTES + HEADER_OVERHEAD_BYTES * request.headers.len() as u64;
-        self.started_bytes += request_bytes(&request) + request.content_type.len() as u64 + overhead;
-        let (bytes, bytes_max) = (self.started_bytes, manifest.limits.output_bytes);
-        if bytes > bytes_max {
-            return Err(bad_output(format!(
-                "the {} steps started since the last await total {bytes} bytes, which exceeds {bytes_max}: start fewer \
-                 at once, or raise `limits.output_kib`",
-                self.started.len() + 1
-            )));
-        }
-        self.started.push(request);
+        let operation = validate_step(step, manifest, self.started_at)?;
+        let content_type = operation.request().map_or(0, |request| request.content_type.len() as u64);
+        let overhead = HEADER_OVERHEAD_BYTES * operation.headers().len() as u64;
+        let bytes = operation_bytes(&operation) + content_type + overhead;
+        self.push(Command::Start(operation), bytes, manifest)?;
         self.count += 1;
         Ok(self.count - 1)
+    }
+
+    fn withdraw(&mut self, handle: steps::Handle, manifest: &Manifest) -> Result<(), Failure> {
+        if handle >= self.count {
+            return Err(bad_output(format!("cannot withdraw step {handle}: pass a handle that `start` has returned")));
+        }
+        self.push(Command::Withdraw(handle), 0, manifest)
+    }
+
+    fn push(&mut self, command: Command, content_bytes: u64, manifest: &Manifest) -> Result<(), Failure> {
+        self.command_bytes += content_bytes + COMMAND_OVERHEAD_BYTES;
+        let (bytes, bytes_max) = (self.command_bytes, manifest.limits.output_bytes);
+        if bytes > bytes_max {
+            return Err(bad_output(format!(
+                "the {} steps started or withdrawn since the last await total {bytes} bytes, which exceeds {bytes_max}: \
+                 start fewer at once, or raise `limits.output_kib`",
+                self.commands.len() + 1
+            )));
+        }
+        self.commands.push(command);
+        Ok(())
     }
 }
 
@@ -226,8 +248,9 @@ async fn next(mut store: StoreContextMut<'_, CallState>) -> wasmtime::Result<(st
     let mut steps = store.data_mut().steps.take().ok_or_else(outside_run)?;
     let fuel = end_segment(store.as_context_mut());
     let linear_memory_bytes = store.data().memory.bytes();
-    steps.started_bytes = 0;
-    steps.mailbox.lock().pause = Some(Pause { started: std::mem::take(&mut steps.started), fuel, linear_memory_bytes });
+    steps.command_bytes = 0;
+    steps.mailbox.lock().pause =
+        Some(Pause { commands: std::mem::take(&mut steps.commands), fuel, linear_memory_bytes });
 
     let mut is_first_poll = true;
     let pause = poll_fn(|_| if std::mem::take(&mut is_first_poll) { Poll::Pending } else { Poll::Ready(()) });

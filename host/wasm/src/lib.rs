@@ -22,9 +22,11 @@ mod instance;
 mod limits;
 mod long_calls;
 mod manifest;
+mod operation;
 mod output;
 mod package;
 mod reads;
+mod response;
 mod run;
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;
@@ -43,7 +45,7 @@ use forebay_core::model::event::{Event, Header};
 use forebay_core::model::message::DueAction;
 use forebay_core::model::names::{DestinationName, PackName};
 use forebay_core::model::pack::{GenerationNumber, Manifest};
-use forebay_core::model::time::Timestamp;
+use forebay_core::model::time::{Due, Timestamp};
 
 pub use self::build::{
     BuiltPack, InstantiationCheck, PackBuildOptions, PackReport, TYPESCRIPT_SDK, build_pack, check_pack_file,
@@ -56,9 +58,10 @@ pub use self::forward::FORWARD_BYTES_MAX;
 pub use self::generation::{GuestHost, GuestUsage, LoadedGeneration};
 pub use self::long_calls::long_calls_max;
 pub use self::manifest::{MANIFEST_SCHEMA, PRESETS, latest_tick, next_tick, parse_manifest, verify_names};
+pub use self::operation::describe_operation;
 pub use self::package::PACK_BYTES_MAX;
 pub use self::reads::{DecodedRecords, ReadContext, ReadRequest, replay_reads};
-pub use self::run::{Instance, JournalSource, Run, Segment, SegmentEnd};
+pub use self::run::{Command, Instance, JournalSource, Run, Segment, SegmentEnd};
 pub use self::waiting::{WaitingCalls, WaitingGuard};
 
 /// Configuration of a [`GuestHost`].
@@ -122,6 +125,11 @@ pub enum RunOutcome {
     },
     /// The flow finished.
     Completed(FlowOutput),
+    /// The flow gave up after a step had ended as cancelled. This is a rejection unless the run itself was cancelled.
+    Cancelled {
+        /// Human-readable reason.
+        reason: String,
+    },
     /// A dry run or a simulation has no response for the steps that the flow awaits. A guest never returns this.
     Unanswered,
     /// The flow declared one of the responses that it received last to be retryable.
@@ -140,6 +148,8 @@ pub enum RunOutcome {
 pub struct FlowOutput {
     /// Short note for operators.
     pub note: Option<String>,
+    /// The run's result, as JSON.
+    pub result: Option<Bytes>,
     /// Messages to deliver. Every destination is declared in the manifest.
     pub messages: Vec<EmittedMessage>,
     /// Timer changes, at most one per name.
@@ -152,8 +162,14 @@ pub struct FlowOutput {
 
 impl FlowOutput {
     /// An output with no effects.
-    pub const EMPTY: FlowOutput =
-        FlowOutput { note: None, messages: Vec::new(), timers: Vec::new(), state: StateChange::Keep, steps: 0 };
+    pub const EMPTY: FlowOutput = FlowOutput {
+        note: None,
+        result: None,
+        messages: Vec::new(),
+        timers: Vec::new(),
+        state: StateChange::Keep,
+        steps: 0,
+    };
 }
 
 /// A change to one of a source's timers.
@@ -205,17 +221,6 @@ pub struct EmittedMessage {
     pub due: Due,
     /// Time from which the message is no longer sent.
     pub expire_at: Option<Timestamp>,
-}
-
-/// Due time of an emitted message or timer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Due {
-    /// As soon as it is stored.
-    Now,
-    /// This long after it is stored.
-    After(Duration),
-    /// At an absolute time.
-    At(Timestamp),
 }
 
 /// A parsed `.fpk` file, as written by `forebay pack build` and installed by `forebay serve --pack`.

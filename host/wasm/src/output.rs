@@ -3,6 +3,7 @@
 //! Output that passes validation can always be stored and sent.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,14 +14,12 @@ use forebay_core::model::message::limits::{
 };
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::pack::{Manifest, Reader};
-use forebay_core::model::step::StepRequest;
-use forebay_core::model::time::Timestamp;
-use forebay_core::model::url::check_path;
+use forebay_core::model::reading::RequestedRead;
+use forebay_core::model::time::{Due, Timestamp};
 use http::Method;
 
-use super::contract::{GuestResult, steps, types};
-use super::{Due, EmittedMessage, FlowOutput, Outcome, RunOutcome, StateChange, TimerChange};
-use forebay_core::model::reading::RequestedRead;
+use super::contract::{GuestResult, types};
+use super::{EmittedMessage, FlowOutput, Outcome, RunOutcome, StateChange, TimerChange};
 
 /// Notes and ignore reasons are truncated to this length.
 const NOTE_BYTES_MAX: usize = 1_024;
@@ -51,12 +50,13 @@ pub(super) fn validate_result(
             let delay = retry.delay.map(|millis| Duration::from_millis(millis).min(RETRY_DELAY_MAX));
             Ok(RunOutcome::RetryStep { index, delay, reason: truncate_message(retry.reason) })
         }
+        Err(types::Failure::Cancelled(reason)) => Ok(RunOutcome::Cancelled { reason: truncate_note(reason) }),
         Err(failure) => Err(convert_failure(failure)),
     }
 }
 
 fn validate_output(output: types::Output, steps: u32, manifest: &Manifest, since: Timestamp) -> Outcome {
-    let types::Output { note, messages, timers, state, ignored } = output;
+    let types::Output { note, value, messages, timers, state, ignored } = output;
     let note = note.map(truncate_note);
     let state = match state {
         types::StateChange::Keep => StateChange::Keep,
@@ -68,6 +68,9 @@ fn validate_output(output: types::Output, steps: u32, manifest: &Manifest, since
         if count > 0 || state != StateChange::Keep {
             return Err(bad_output("an ignored event cannot send messages or change timers or state"));
         }
+        if value.is_some() {
+            return Err(bad_output("an ignored event cannot have a result"));
+        }
         return Ok(RunOutcome::Ignored { reason: note.unwrap_or_default() });
     }
     if count > limit as usize {
@@ -76,11 +79,12 @@ fn validate_output(output: types::Output, steps: u32, manifest: &Manifest, since
     let timer_bytes: usize = timers.iter().map(|timer| timer.name.len() + timer.body.len()).sum();
     check_output_size(messages.iter().map(message_size).sum::<usize>() + timer_bytes, manifest)?;
     check_state(&state, manifest)?;
+    let result = value.map(|value| validate_json(value, format_args!("the result"), manifest)).transpose()?;
     let messages =
         messages.into_iter().map(|message| validate_message(message, manifest, since)).collect::<Result<_, _>>()?;
     let last_by_name: BTreeMap<_, _> = timers.into_iter().map(|timer| (timer.name.clone(), timer)).collect();
     let timers = last_by_name.into_values().map(|timer| validate_timer(timer, since)).collect::<Result<_, _>>()?;
-    Ok(RunOutcome::Completed(FlowOutput { note, messages, timers, state, steps }))
+    Ok(RunOutcome::Completed(FlowOutput { note, result, messages, timers, state, steps }))
 }
 
 fn check_state(change: &StateChange, manifest: &Manifest) -> Result<(), Failure> {
@@ -95,27 +99,19 @@ fn check_state(change: &StateChange, manifest: &Manifest) -> Result<(), Failure>
     }
 }
 
-/// Validates an argument of `steps.start`.
-pub(super) fn validate_step(step: steps::Step, manifest: &Manifest) -> Result<StepRequest, Failure> {
-    let types::HttpRequest { method, path, mut headers, body } = step.request;
-    let destination = validate_destination(&step.destination, manifest)?;
-    let invalid = |problem: &str| bad_output(format!("the request to `{destination}` {problem}"));
-    let method = METHODS.into_iter().find(|allowed| allowed.as_str() == method);
-    let method = method.ok_or_else(|| invalid("must use GET, HEAD, OPTIONS, POST, PUT, PATCH or DELETE"))?;
-    if path.len() > PATH_BYTES_MAX {
-        return Err(invalid(&format!("has a path of {} bytes (maximum {PATH_BYTES_MAX})", path.len())));
+/// Checks that `bytes` is JSON within `limits.response_kib`. `what` names it in the error, which does not quote it.
+pub(super) fn validate_json(bytes: Vec<u8>, what: fmt::Arguments<'_>, manifest: &Manifest) -> Result<Bytes, Failure> {
+    let (size, limit) = (bytes.len(), manifest.limits.response_bytes);
+    if size as u64 > limit {
+        return Err(bad_output(format!(
+            "{what} is {size} bytes, which exceeds {limit}: pass a reference to the data, or raise `limits.response_kib`"
+        )));
     }
-    check_path(&path).map_err(|error| invalid(&format!("is invalid: {error}")))?;
-    let content_type = match headers.extract_if(.., |header| header.name.eq_ignore_ascii_case("content-type")).last() {
-        Some(header) => check_content_type(String::from_utf8(header.value).unwrap_or_default()).map_err(bad_output)?,
-        None => String::new(),
-    };
-    let headers = validate_headers(headers)?;
-    if headers.iter().any(|header| header.name == "authorization") {
-        return Err(invalid("sets the reserved header `authorization`: give the destination a credential instead"));
+    // Merely skipping over the value would accept text that its readers cannot parse, such as very deep nesting.
+    match serde_json::from_slice::<serde_json::Value>(&bytes) {
+        Ok(_) => Ok(bytes.into()),
+        Err(error) => Err(bad_output(format!("{what} is not valid JSON: {error}"))),
     }
-    let report_uncertain = step.report_uncertain;
-    Ok(StepRequest { destination, method, path, content_type, headers, body: body.into(), report_uncertain })
 }
 
 pub(super) fn convert_failure(failure: types::Failure) -> Failure {
@@ -123,7 +119,7 @@ pub(super) fn convert_failure(failure: types::Failure) -> Failure {
         types::Failure::Retry(retry) | types::Failure::RetryStep((_, retry)) => {
             (FailureClass::Retry { delay: retry.delay.map(Duration::from_millis) }, retry.reason)
         }
-        types::Failure::Reject(reason) => (FailureClass::Rejected, reason),
+        types::Failure::Reject(reason) | types::Failure::Cancelled(reason) => (FailureClass::Rejected, reason),
         types::Failure::InvalidInput(reason) => (FailureClass::InvalidInput, reason),
         types::Failure::Other(reason) => (FailureClass::Retry { delay: None }, reason),
     };
@@ -156,7 +152,7 @@ fn validate_timer(timer: types::Timer, since: Timestamp) -> Result<TimerChange, 
     })
 }
 
-fn validate_due(due: types::Due, since: Timestamp) -> Result<Due, Failure> {
+pub(super) fn validate_due(due: types::Due, since: Timestamp) -> Result<Due, Failure> {
     match due {
         types::Due::Now => Ok(Due::Now),
         types::Due::After(millis) if u128::from(millis) <= FUTURE_MAX.as_millis() => {
@@ -167,7 +163,7 @@ fn validate_due(due: types::Due, since: Timestamp) -> Result<Due, Failure> {
     }
 }
 
-fn validate_headers(headers: Vec<types::Header>) -> Result<Vec<Header>, Failure> {
+pub(super) fn validate_headers(headers: Vec<types::Header>) -> Result<Vec<Header>, Failure> {
     if headers.len() > HEADERS_MAX {
         return Err(bad_output(format!("message has {} headers (maximum {HEADERS_MAX})", headers.len())));
     }
@@ -191,7 +187,7 @@ fn validate_message(message: types::Message, manifest: &Manifest, since: Timesta
     })
 }
 
-fn validate_destination(name: &str, manifest: &Manifest) -> Result<DestinationName, Failure> {
+pub(super) fn validate_destination(name: &str, manifest: &Manifest) -> Result<DestinationName, Failure> {
     match manifest.destinations.iter().find(|declared| declared.as_str() == name) {
         Some(declared) => Ok(declared.clone()),
         None => {

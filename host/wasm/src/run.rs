@@ -6,28 +6,36 @@
 
 use std::time::Duration;
 
-use data_encoding::HEXLOWER;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::journal::{Completion, Cursor, Next, PAGE_STEPS, StartError, Step, StepEntry, StepOutcome};
 use forebay_core::model::pack::GuestLimits;
-use forebay_core::model::step::StepRequest;
+use forebay_core::model::step::{Operation, StepKind};
 use forebay_platform::env;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
-use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
+use crate::operation::describe_operation;
 use crate::output::bad_output;
 use crate::{Outcome, RunOutcome};
 
 /// What a guest did between two awaits.
 pub struct Segment {
-    /// The steps that it started, in order.
-    pub started: Vec<StepRequest>,
+    /// What it asked of the host, in order.
+    pub commands: Vec<Command>,
     /// Why it stopped.
     pub end: SegmentEnd,
     /// The fuel that it consumed.
     pub fuel: u64,
+}
+
+/// A call to the `steps` interface that does not wait.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Command {
+    /// Starts the step with the next number.
+    Start(Operation),
+    /// Gives up the step with this number.
+    Withdraw(u32),
 }
 
 /// The reason why a [`Segment`] ended.
@@ -40,7 +48,7 @@ pub enum SegmentEnd {
 
 impl From<Outcome> for Segment {
     fn from(outcome: Outcome) -> Self {
-        Self { started: Vec::new(), end: SegmentEnd::Ended(outcome), fuel: 0 }
+        Self { commands: Vec::new(), end: SegmentEnd::Ended(outcome), fuel: 0 }
     }
 }
 
@@ -89,8 +97,8 @@ pub struct Run {
     pub cursor: Cursor,
     /// The fuel that the guest has consumed so far.
     pub fuel: u64,
-    /// Steps of the latest segment that the cursor has not seen.
-    started: Vec<StepRequest>,
+    /// Commands of the latest segment that the cursor has not seen.
+    commands: Vec<Command>,
     /// `None` only while a segment is executing.
     guest: Option<SegmentEnd>,
     limits: GuestLimits,
@@ -99,7 +107,7 @@ pub struct Run {
 impl Run {
     /// Creates a run from its guest's first segment. `limits.deadline` applies to each later one.
     pub fn new(cursor: Cursor, first: Segment, limits: GuestLimits) -> Self {
-        Self { cursor, fuel: first.fuel, started: first.started, guest: Some(first.end), limits }
+        Self { cursor, fuel: first.fuel, commands: first.commands, guest: Some(first.end), limits }
     }
 
     /// Returns how the flow ended, or `None` if it waits. Only final after [`Self::advance`].
@@ -137,18 +145,14 @@ impl Run {
 
     async fn try_advance(&mut self, journal: &dyn JournalSource) -> Result<(), Failure> {
         loop {
-            let started = std::mem::take(&mut self.started);
+            let commands = std::mem::take(&mut self.commands);
             if let Some(Err(failure)) = self.outcome() {
                 return Err(failure.clone());
             }
-            for request in started {
-                self.read_ahead(journal).await?;
-                match self.cursor.start(&request, &self.limits) {
-                    Ok(()) => {}
-                    Err(StartError::Limit(failure)) => return Err(failure),
-                    Err(StartError::Diverged(number)) => {
-                        return Err(divergence(journal, number, &format!("requests {}", describe(&request))).await);
-                    }
+            for command in commands {
+                match command {
+                    Command::Start(operation) => self.start(&operation, journal).await?,
+                    Command::Withdraw(number) => _ = self.cursor.withdraw(number),
                 }
             }
             self.read_ahead(journal).await?;
@@ -161,6 +165,17 @@ impl Run {
                 Next::Suspend => return Ok(()),
                 Next::Diverged(number) => return Err(divergence(journal, number, "waits without it").await),
                 Next::Failed(failure) => return Err(failure),
+            }
+        }
+    }
+
+    async fn start(&mut self, operation: &Operation, journal: &dyn JournalSource) -> Result<(), Failure> {
+        self.read_ahead(journal).await?;
+        match self.cursor.start(operation, &self.limits) {
+            Ok(()) => Ok(()),
+            Err(StartError::Limit(failure)) => Err(failure),
+            Err(StartError::Diverged(number)) => {
+                Err(divergence(journal, number, &format!("requests {}", describe_operation(operation))).await)
             }
         }
     }
@@ -179,10 +194,10 @@ impl Run {
         let deadline = env::deadline(self.limits.deadline);
         let segment = instance.resume(completion, self.cursor.replaying().is_some(), deadline).await;
         self.fuel += segment.fuel;
-        (self.started, self.guest) = (segment.started, Some(segment.end));
+        (self.commands, self.guest) = (segment.commands, Some(segment.end));
     }
 
-    /// Checks that a guest that has returned made all of its recorded requests, and may retry the step that it names.
+    /// Checks that a guest that has returned started all of its recorded steps, and may retry the step that it names.
     async fn check_end(&mut self, journal: &dyn JournalSource) -> Result<(), Failure> {
         if let Some(number) = self.cursor.replaying() {
             return Err(divergence(journal, number, "finishes without it").await);
@@ -204,6 +219,9 @@ impl Run {
         reason: &str,
     ) -> Result<(), Failure> {
         let (step, outcome) = finished_step(journal, number).await?;
+        if step.operation.kind() != StepKind::Request {
+            return Err(bad_output(format!("cannot retry step {number}: only a request can be sent again")));
+        }
         if outcome.is_err() {
             return Err(bad_output(format!("cannot retry step {number}: it has no response")));
         }
@@ -224,7 +242,7 @@ fn incomplete() -> Failure {
 
 async fn divergence(journal: &dyn JournalSource, number: u32, actual: &str) -> Failure {
     let recorded = match journal.step(number).await {
-        Ok(Some(step)) => describe(&step.request),
+        Ok(Some(step)) => describe_operation(&step.operation),
         Ok(None) => return incomplete(),
         Err(failure) => return failure,
     };
@@ -232,14 +250,4 @@ async fn divergence(journal: &dyn JournalSource, number: u32, actual: &str) -> F
         "step {number} was {recorded}, but the resumed flow {actual}. Steps must not depend on the attempt number"
     );
     Failure::new(FailureClass::NonDeterministic, message)
-}
-
-/// Formats a request for an error message. The parts that carry payload data appear only as digests.
-fn describe(request: &StepRequest) -> String {
-    let StepRequest { destination, method, path, content_type, headers, body, report_uncertain } = request;
-    let digest = |bytes: &[u8]| HEXLOWER.encode(&Sha256::digest(bytes)[..4]);
-    let (path, query) = path.split_once('?').unwrap_or((path, ""));
-    let options = format!("{content_type}{headers:?}{report_uncertain}");
-    let (query, options, body) = (digest(query.as_bytes()), digest(options.as_bytes()), digest(body));
-    format!("`{method} {path:.200}` to `{destination}` (query {query}, headers {options}, body {body})")
 }

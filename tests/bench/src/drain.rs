@@ -140,6 +140,7 @@ pub(super) fn manifest(queue: &Queue) -> Manifest {
         failed_head: FailedHeadPolicy::DEFAULT,
         queue_class: QueueClassRule::DEFAULT,
         keep_headers: Vec::new(),
+        signal: None,
         response: AckResponse::Receipt,
         handshake: None,
     };
@@ -155,6 +156,7 @@ pub(super) fn manifest(queue: &Queue) -> Manifest {
         state: None,
         forward: None,
         schedules: Vec::new(),
+        flows: Vec::new(),
     }
 }
 

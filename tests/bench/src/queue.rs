@@ -171,7 +171,7 @@ impl Queue {
             ordering: Ordering::Source,
             coalescing: Coalescing::None,
             reused_key: ReusedKey::NewEvent,
-            is_tick: false,
+            kind: forebay_store::WebhookKind::Provider,
             events,
             trace: None,
         }

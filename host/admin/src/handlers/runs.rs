@@ -163,6 +163,7 @@ async fn submit_replays(
         child: WorkItemId::new(now, deps.env.id_entropy()),
         generation,
         from_start,
+        allows_repeats: false,
         now,
     };
     let outcomes = deps.store.replay(parents.iter().map(request).collect()).await?;

@@ -162,7 +162,9 @@ fn last_error(step: &api::Step) -> Option<&str> {
 fn format_step(step: &api::Step) -> String {
     let error = step.error.as_ref().map(|error| error.message.as_str()).or(last_error(step)).unwrap_or("waiting");
     let result = step.status.map_or_else(|| error.to_owned(), |status| status.to_string());
-    format!("  step {} to {}: {} {}: {result}\n", step.number, step.destination, step.method, step.path)
+    let (method, path) =
+        (step.method.as_deref().unwrap_or(step.kind.as_str()), step.path.as_deref().unwrap_or_default());
+    format!("  step {} to {}: {method} {path}: {result}\n", step.number, step.target)
 }
 
 fn format_outcome(item: &api::Run) -> String {

@@ -153,7 +153,7 @@ mod tests {
         status.set_step_sender(StepSender::new(requests));
         let shards = Arc::new([ShardHandle { status, done: watch::channel(()).1 }]);
         let lanes = HostLanes { shards, store: fixture.store.clone(), reply_wait: REPLY_WAIT_MAX };
-        let tag = StepTag { number: 0, report_uncertain: false, throttles_lane: false };
+        let tag = StepTag::default();
         let step = Some(StepCall { tag, method: http::Method::GET, path: String::new(), response_bytes_max: 1 });
         let steps = [NewMessage { due_after: Some(Duration::ZERO), step, ..fixture.message("ok", START) }];
         let tenant = tenant();

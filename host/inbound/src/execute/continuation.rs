@@ -142,7 +142,7 @@ impl Continuer<'_> {
         if matches!(execution.run.outcome(), Some(Ok(RunOutcome::RetryStep { .. }))) {
             return None;
         }
-        let outcome = execution.conclude(item, &input.event, journal, self.runner.deps.env.now()).await.ok()?;
+        let outcome = execution.conclude(item, &input.event, journal, self.runner.host()).await.ok()?;
         match self.runner.disposition(outcome, item, &input.event, *policy).await? {
             // A successor is coalesced by a handoff, which needs a slot.
             Disposition::Done { .. } if policy.coalescing == Coalescing::LatestBySource => None,

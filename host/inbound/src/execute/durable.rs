@@ -5,16 +5,22 @@
 
 use std::sync::Arc;
 
+use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::{FlowChanges, SourceId, SourceState};
-use forebay_core::model::journal::{Cursor, JournalUpdate, Origin, PAGE_STEPS, RecordedInput, StepContext};
+use forebay_core::model::journal::{
+    Cursor, JournalHead, JournalUpdate, Origin, PAGE_STEPS, RecordedInput, StepContext,
+};
+use forebay_core::model::message::NewMessage;
 use forebay_core::model::pack::{GuestLimits, Manifest};
 use forebay_core::model::reading::{Reading, RecordedReads, RunRecord};
+use forebay_core::model::step::StepKind;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
+use forebay_platform::env::Entropy;
 use forebay_tenants::Settings;
-use forebay_wasm::{Invocation, JournalSource, Run, RunOutcome, Segment, StateChange};
+use forebay_wasm::{Invocation, JournalSource, Run, RunOutcome, Segment, StateChange, describe_operation};
 
 use super::input::Input;
 use super::outcome::ExecutionOutcome;
@@ -36,6 +42,16 @@ pub(super) struct Execution {
     unrecorded: Option<Vec<Reading>>,
     /// Set once the flow has asked for a step to be sent again. Only a replay can give it the new response.
     needs_replay: bool,
+}
+
+/// What the host contributes to the steps that an execution stores.
+#[derive(Clone, Copy)]
+pub(super) struct HostContext<'a> {
+    pub(super) now: Timestamp,
+    /// Base of callback URLs.
+    pub(super) public_url: Option<&'a str>,
+    /// Source of their secrets.
+    pub(super) entropy: &'a dyn Entropy,
 }
 
 /// Returns the state and settings that the flow of `input` sees.
@@ -74,10 +90,12 @@ impl Start {
         let origin = if is_resumed || page.is_empty() {
             Origin::Own
         } else {
-            Origin::Inherited { handled: input.journal.handled, bytes: item.journal_bytes }
+            let JournalHead { handled, last_write, .. } = input.journal;
+            Origin::Inherited { handled, last_write, bytes: item.journal_bytes }
         };
         let seen = seen_input(input, manifest, settings, now);
-        Ok(Self { manifest: Arc::clone(manifest), seen, is_resumed, cursor: Cursor::new(origin, page) })
+        let cursor = Cursor::new(origin, page).with_cancellation(item.cancellation);
+        Ok(Self { manifest: Arc::clone(manifest), seen, is_resumed, cursor })
     }
 
     /// Returns the arguments for the guest.
@@ -115,32 +133,45 @@ impl Execution {
         item: &ClaimedWorkItem,
         event: &Event,
         journal: &dyn JournalSource,
-        now: Timestamp,
+        host: HostContext<'_>,
     ) -> Result<ExecutionOutcome, Failure> {
-        let limits = &self.manifest.limits;
-        let expire_at = self.seen.started_at + limits.flow_age;
-        let context = StepContext { work_item: item.id, expire_at, response_bytes_max: limits.response_bytes, now };
-        let result = match self.run.outcome().cloned() {
-            None | Some(Ok(RunOutcome::Unanswered)) => self.suspend(context),
-            Some(Ok(RunOutcome::RetryStep { index, delay, reason })) => {
-                self.needs_replay = true;
-                self.run.retry_step(journal, index, delay, &reason).await.and_then(|()| self.suspend(context))
-            }
-            Some(Ok(outcome)) => self.complete(outcome, event, context),
-            Some(Err(failure)) => Err(failure),
+        let limits = self.manifest.limits;
+        let mut context = StepContext {
+            work_item: item.id,
+            pack: &event.pack,
+            limits: &limits,
+            expire_at: self.seen.started_at + limits.flow_age,
+            public_url: host.public_url,
+            entropy: [0; 32],
+            now: host.now,
         };
-        if !result.as_ref().is_err_and(|failure| failure.class != FailureClass::NotRun) {
-            return result;
+        if self.run.cursor.needs_entropy() {
+            host.entropy.fill(&mut context.entropy);
         }
-        // A failure waits for the outstanding steps. Otherwise the next event of its source could overtake them, and a
-        // replay would repeat them. One that ends a replay early has not come across all of them.
+        let failure = match self.progress(event, journal, context).await {
+            Err(failure) if failure.class != FailureClass::NotRun => failure,
+            result => return result,
+        };
+        // A failure waits for the outstanding requests. Otherwise the next event of its source could overtake them, and
+        // a replay would repeat them. One that ends a replay early has not come across all of them.
         let (cursor, is_recorded) = (&self.run.cursor, self.unrecorded.is_none());
-        let (has_outstanding, unseen) = (cursor.has_outstanding(), cursor.started());
-        if has_outstanding || (is_recorded && has_unfinished(journal, unseen).await?) {
+        let (has_outstanding, unseen) = (cursor.outstanding().any(|kind| kind == StepKind::Request), cursor.started());
+        if has_outstanding || (is_recorded && has_unfinished_request(journal, unseen).await?) {
             let (messages, changes) = (Vec::new(), FlowChanges::default());
             return Ok(ExecutionOutcome::Suspended { messages, reads: RecordedReads::NONE, changes });
         }
-        result
+        // Once the flow knows of its cancellation, any other failure is one of its compensation, and must be seen.
+        let is_cancelled = match self.run.cursor.cancellation() {
+            Cancellation::None => false,
+            Cancellation::Requested | Cancellation::Completed => true,
+            Cancellation::Delivered => matches!(self.run.outcome(), Some(Ok(RunOutcome::Cancelled { .. }))),
+        };
+        if !is_cancelled {
+            return Err(failure);
+        }
+        // Steps that are only inherited stay as they are, so that another replay still knows their writes.
+        let journal = is_recorded.then(|| self.run.cursor.abandonment(context));
+        Ok(ExecutionOutcome::Cancelled { reason: failure.message, journal })
     }
 
     /// Returns `true` if the guest can go on from where it is.
@@ -161,12 +192,51 @@ impl Execution {
         &self.seen
     }
 
-    fn complete(&self, outcome: RunOutcome, event: &Event, context: StepContext) -> Result<ExecutionOutcome, Failure> {
-        self.check_age(context)?;
-        let Some((update, steps)) = self.run.cursor.completion(context) else { return self.suspend(context) };
+    /// Returns the suspension or completion that the guest asks for.
+    async fn progress(
+        &mut self,
+        event: &Event,
+        journal: &dyn JournalSource,
+        context: StepContext<'_>,
+    ) -> Result<ExecutionOutcome, Failure> {
+        let output = match self.run.outcome().cloned().transpose()? {
+            None | Some(RunOutcome::Unanswered) => None,
+            Some(RunOutcome::Cancelled { reason }) => return Err(Failure::new(FailureClass::Rejected, reason)),
+            Some(RunOutcome::RetryStep { index, delay, reason }) => {
+                self.needs_replay = true;
+                self.run.retry_step(journal, index, delay, &reason).await?;
+                None
+            }
+            Some(output @ (RunOutcome::Ignored { .. } | RunOutcome::Completed(_))) => Some(output),
+        };
+        let cursor = &self.run.cursor;
+        cursor.check_age(context)?;
+        if let Some(number) = cursor.forgotten_write()
+            && (output.is_none() || cursor.unsent().any(|(_, operation)| operation.is_write()))
+        {
+            let instead = replacement(cursor, number);
+            return Err(repeated_write(journal, number, &instead).await);
+        }
+        match output.and_then(|output| Some((output, cursor.completion(context)?))) {
+            Some((output, (update, steps))) => self.complete(output, update, steps, event, context.now),
+            None => Ok(self.suspend(context)),
+        }
+    }
+
+    fn complete(
+        &self,
+        outcome: RunOutcome,
+        update: JournalUpdate,
+        steps: Vec<NewMessage>,
+        event: &Event,
+        now: Timestamp,
+    ) -> Result<ExecutionOutcome, Failure> {
+        // A flow that has finished without learning of its cancellation has succeeded.
+        let is_cancelled = self.run.cursor.cancellation() == Cancellation::Delivered;
         let mut changes = FlowChanges {
             input: self.unrecorded.as_ref().and_then(|_| final_input(&self.seen)),
             journal: (update != JournalUpdate::default()).then_some(update),
+            cancellation: is_cancelled.then_some(Cancellation::Completed),
             ..FlowChanges::default()
         };
         let reads = self.unrecorded.clone().map_or(RecordedReads::NONE, RecordedReads::new);
@@ -174,42 +244,56 @@ impl Execution {
             RunOutcome::Ignored { reason } => Ok(ExecutionOutcome::Ignored { reason, steps, reads, changes }),
             RunOutcome::Completed(output) => {
                 let record = Box::new(RunRecord { output_digest: output.digest(), reads });
-                changes.state = state_change(output.state, event, &self.manifest, context.now)?;
+                changes.state = state_change(output.state, event, &self.manifest, now)?;
+                changes.result = output.result;
                 let (note, messages, timers) = (output.note, output.messages, output.timers);
                 Ok(ExecutionOutcome::Completed { note, messages, timers, steps, record, changes })
             }
-            RunOutcome::Unanswered | RunOutcome::RetryStep { .. } => unreachable!("the flow has finished"),
+            RunOutcome::Cancelled { .. } | RunOutcome::Unanswered | RunOutcome::RetryStep { .. } => {
+                unreachable!("the flow has an output")
+            }
         }
     }
 
-    fn suspend(&self, context: StepContext) -> Result<ExecutionOutcome, Failure> {
-        self.check_age(context)?;
+    fn suspend(&self, context: StepContext<'_>) -> ExecutionOutcome {
         let (mut update, messages) = self.run.cursor.suspension(context);
         let records = self.unrecorded.iter().flatten().flat_map(|reading| &reading.value);
         update.bytes += records.map(|value| value.len() as u64).sum::<u64>().cast_signed();
         let input = self.unrecorded.as_ref().map(|_| self.seen.clone());
         let reads = self.unrecorded.clone().map_or(RecordedReads::NONE, RecordedReads::Retained);
         let changes = FlowChanges { input, journal: Some(update), ..FlowChanges::default() };
-        Ok(ExecutionOutcome::Suspended { messages, reads, changes })
-    }
-
-    fn check_age(&self, context: StepContext) -> Result<(), Failure> {
-        if context.now < context.expire_at || !self.run.cursor.has_unsent() {
-            return Ok(());
-        }
-        let seconds = self.manifest.limits.flow_age.as_secs();
-        let message = format!(
-            "the flow requested a step after reaching its maximum age of {seconds} s: raise `limits.flow_age_seconds`"
-        );
-        Err(Failure::new(FailureClass::FlowLimit, message))
+        ExecutionOutcome::Suspended { messages, reads, changes }
     }
 }
 
-/// Returns `true` if a stored step from number `start` on has no outcome.
-async fn has_unfinished(journal: &dyn JournalSource, mut start: u32) -> Result<bool, Failure> {
+/// Describes what a replay does in place of the inherited step `number`.
+fn replacement(cursor: &Cursor, number: u32) -> String {
+    match (cursor.unsent().find(|(unsent, _)| *unsent == number), cursor.unsent().next()) {
+        (Some((_, operation)), _) => format!("changes it to {}", describe_operation(operation)),
+        (None, Some((first, operation))) => format!("first makes step {first} {}", describe_operation(operation)),
+        (None, None) => "waits before it comes to that step".to_owned(),
+    }
+}
+
+/// Returns the failure of a replay that could repeat the inherited step `number` (RPL-6).
+async fn repeated_write(journal: &dyn JournalSource, number: u32, instead: &str) -> Failure {
+    let recorded = match journal.step(number).await {
+        Ok(Some(step)) => describe_operation(&step.operation),
+        Ok(None) => return Failure::new(FailureClass::Host, "the journal is incomplete"),
+        Err(failure) => return failure,
+    };
+    let message = format!(
+        "step {number} was {recorded}, and has taken effect. The replay {instead}, so it could repeat that write. If \
+         that is safe, replay with `--allow-repeats`"
+    );
+    Failure::new(FailureClass::RepeatedWrite, message)
+}
+
+/// Returns `true` if a stored request from number `start` on has no outcome.
+async fn has_unfinished_request(journal: &dyn JournalSource, mut start: u32) -> Result<bool, Failure> {
     loop {
         let page = journal.page(start).await?;
-        let has_unfinished = page.iter().any(|entry| entry.finished.is_none());
+        let has_unfinished = page.iter().any(|entry| entry.kind == StepKind::Request && entry.finished.is_none());
         if has_unfinished || page.len() < PAGE_STEPS as usize {
             return Ok(has_unfinished);
         }

@@ -354,9 +354,11 @@ impl Shared {
             guard = resident.lock() => guard,
         };
         let journal = StoredJournal::new(self.deps.service.repository.clone(), row.item.id);
-        let is_same_attempt =
-            |run: &LiveRun| (run.item.generation, run.item.attempt) == (row.item.generation, row.item.attempt);
-        if let Some(LiveRun { input, mut execution, .. }) = guard.run.take().filter(is_same_attempt)
+        let is_current = |run: &LiveRun| {
+            (run.item.generation, run.item.attempt, run.execution.run.cursor.stored_cancellation())
+                == (row.item.generation, row.item.attempt, row.item.cancellation)
+        };
+        if let Some(LiveRun { input, mut execution, .. }) = guard.run.take().filter(is_current)
             && journal.refresh(&mut execution.run.cursor).await
         {
             self.metrics.resumed_by_claim.increment(1);

@@ -106,6 +106,8 @@ pub struct ExecuteOptions {
     pub lease: Duration,
     /// Backoff and failure limit for failed executions.
     pub retry: RetryPolicy,
+    /// Base of callback URLs (`intake.public_url`). Without it, a flow cannot create one.
+    pub public_url: Option<String>,
     /// Whether to log each event's stage durations at debug level (`inbound.stage_timing`).
     pub stage_timing: bool,
 }
@@ -120,6 +122,7 @@ impl Default for ExecuteOptions {
             deadline_max: Duration::from_secs(10),
             lease: Duration::from_secs(30),
             retry: RetryPolicy { initial: Duration::from_secs(1), max: Duration::from_secs(600), failures_max: 8 },
+            public_url: None,
             stage_timing: false,
         }
     }

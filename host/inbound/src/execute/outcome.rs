@@ -2,12 +2,12 @@
 //!
 //! Flow output becomes messages. A failure becomes a retry or a dead work item.
 
-use std::time::Duration;
-
+use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, truncate_message};
 use forebay_core::model::flow::{FlowChanges, TimerKey};
 use forebay_core::model::ids::{MessageId, WorkItemId};
+use forebay_core::model::journal::JournalUpdate;
 use forebay_core::model::message::{NewAction, NewMessage, TYPE_HEADER, type_header};
 use forebay_core::model::names::{DestinationName, MessageType};
 use forebay_core::model::pack::{Coalescing, FailedHeadPolicy, GenerationNumber, Manifest};
@@ -16,7 +16,7 @@ use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{AfterFailure, ClaimedWorkItem, after_failure};
 use forebay_store::Disposition;
-use forebay_wasm::{Due, EmittedMessage, TimerChange, ignored_digest};
+use forebay_wasm::{EmittedMessage, TimerChange, ignored_digest};
 use sha2::{Digest, Sha256};
 
 /// Outcome of one execution.
@@ -36,6 +36,8 @@ pub(super) enum ExecutionOutcome {
     },
     /// The flow awaits a step. `messages` are those that it has newly started.
     Suspended { messages: Vec<NewMessage>, reads: RecordedReads, changes: FlowChanges },
+    /// The run was cancelled, and its flow has ended without an output.
+    Cancelled { reason: String, journal: Option<JournalUpdate> },
     /// The item's timer was cancelled or replaced, so the flow did not run.
     ObsoleteTimer,
     /// The execution failed.
@@ -60,6 +62,12 @@ pub(super) fn disposition(
             let record = RunRecord { output_digest: ignored_digest(&reason), reads };
             let (note, changes) = (Some(truncate_message(reason)), changes.boxed());
             Disposition::Done { note, ignored: true, messages: steps, record, changes }
+        }
+        ExecutionOutcome::Cancelled { reason, journal } => {
+            let changes =
+                FlowChanges { journal, cancellation: Some(Cancellation::Completed), ..FlowChanges::default() };
+            let (note, changes) = (Some(reason), changes.boxed());
+            Disposition::Done { note, ignored: false, messages: Vec::new(), record: RunRecord::empty(), changes }
         }
         ExecutionOutcome::ObsoleteTimer => {
             let note = Some("the timer was cancelled or replaced".to_owned());
@@ -139,6 +147,9 @@ impl RouteLanePolicy {
         if manifest.schedules.iter().any(|schedule| schedule.name == event.route) {
             return Some(Self { coalescing: Coalescing::LatestBySource, ..Self::DEFAULT });
         }
+        if manifest.flows.contains(&event.route) {
+            return Some(Self::DEFAULT);
+        }
         let route = manifest.routes.iter().find(|route| route.path == event.route)?;
         Some(Self { failed_head: route.failed_head, coalescing: route.coalescing })
     }
@@ -172,8 +183,8 @@ impl Emitter<'_> {
                 headers: message.headers,
                 ordering_key: message.ordering_key,
                 idempotency_key: message.idempotency_key,
-                due_at: due_at(message.due, now),
-                due_after: due_after(message.due),
+                due_at: message.due.at(now),
+                due_after: message.due.delay(),
                 expire_at: message.expire_at,
                 action: None,
                 step: None,
@@ -195,8 +206,8 @@ impl Emitter<'_> {
             headers: Vec::new(),
             ordering_key: None,
             idempotency_key: None,
-            due_at: due_at(due, now),
-            due_after: due_after(due),
+            due_at: due.at(now),
+            due_after: due.delay(),
             expire_at: None,
             action: Some(NewAction { name, pack: pack.clone(), generation: self.generation }),
             step: None,
@@ -227,30 +238,13 @@ impl Emitter<'_> {
     }
 }
 
-/// Returns the delay relative to the time of storage, or `None` for an absolute due time.
-fn due_after(due: Due) -> Option<Duration> {
-    match due {
-        Due::Now => Some(Duration::ZERO),
-        Due::After(delay) => Some(delay),
-        Due::At(_) => None,
-    }
-}
-
-/// Returns the due time according to this host's clock.
-fn due_at(due: Due, now: Timestamp) -> Timestamp {
-    match due {
-        Due::Now => now,
-        Due::After(delay) => now + delay,
-        Due::At(at) => at,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
     use forebay_core::model::event::Header;
     use forebay_core::model::ids::EventId;
     use forebay_core::model::pack::GenerationNumber;
+    use forebay_core::model::time::Due;
 
     use super::*;
 

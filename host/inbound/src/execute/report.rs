@@ -3,7 +3,8 @@
 use forebay_api::{self as api, BODY_DISPLAY_BYTES_MAX, Body, Encoding, HeaderValue};
 use forebay_core::model::event::Header;
 use forebay_core::model::step::StepRequest;
-use forebay_wasm::{Due, EmittedMessage, Outcome, RunOutcome, StateChange, TimerChange};
+use forebay_core::model::time::Due;
+use forebay_wasm::{EmittedMessage, Outcome, RunOutcome, StateChange, TimerChange};
 
 use super::simulation::{FlowTrace, StepResult};
 
@@ -33,6 +34,7 @@ fn outcome(outcome: &Outcome) -> api::Outcome {
     match outcome {
         Ok(RunOutcome::Ignored { reason }) => api::Outcome { ignored: Some(reason.clone()), ..empty },
         Err(failure) => api::Outcome { failure: Some(failure.to_string()), ..empty },
+        Ok(RunOutcome::Cancelled { reason }) => api::Outcome { failure: Some(format!("cancelled: {reason}")), ..empty },
         Ok(RunOutcome::Unanswered) => api::Outcome { waiting: Some("a step has no response".to_owned()), ..empty },
         Ok(RunOutcome::RetryStep { index, reason, .. }) => {
             api::Outcome { waiting: Some(format!("step {index} is retried: {reason}")), ..empty }

@@ -4,6 +4,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::FlowChanges;
@@ -18,7 +19,7 @@ use futures_util::FutureExt;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::durable::{Execution, Start, final_input, seen_input};
+use super::durable::{Execution, HostContext, Start, final_input, seen_input};
 use super::flow::Flow;
 use super::input::Input;
 use super::journal::StoredJournal;
@@ -117,6 +118,12 @@ impl FlowRunner {
         Some(disposition)
     }
 
+    /// Returns what this host contributes to new steps at this moment.
+    pub(super) fn host(&self) -> HostContext<'_> {
+        let ExecutorDeps { env, options, .. } = &*self.deps;
+        HostContext { now: env.now(), public_url: options.public_url.as_deref(), entropy: &*env.entropy }
+    }
+
     /// Returns the state and settings that a failed flow saw, unless they are already recorded.
     fn unrecorded_input(&self, item: &ClaimedWorkItem, input: &Input) -> Option<Box<FlowChanges>> {
         let flow = self.deps.generations.get(&self.deps.pack, item.generation)?;
@@ -165,6 +172,10 @@ impl FlowRunner {
             Ok(Ok(concluded)) => return concluded,
             // Host overload is not the event's fault, so it does not consume an attempt.
             Ok(Err(failure)) if failure.class == FailureClass::NotRun => return (ExecutionOutcome::Released, None),
+            // The run was cancelled while it executed, and has failed before its guest could start a step.
+            Ok(Err(failure)) if item.cancellation == Cancellation::Requested && item.journal_bytes == 0 => {
+                return (ExecutionOutcome::Cancelled { reason: failure.message, journal: None }, None);
+            }
             Ok(Err(failure)) => failure,
             Err(_) => {
                 // The panic message may contain payload data, so it is left to the panic hook and not stored.
@@ -193,7 +204,7 @@ impl FlowRunner {
         let journal = StoredJournal::new(self.deps.service.repository.clone(), item.id);
         execution.run.advance(&journal).await;
         times.run += self.monotonic().saturating_sub(run_start);
-        let outcome = execution.conclude(item, &input.event, &journal, self.deps.env.now()).await?;
+        let outcome = execution.conclude(item, &input.event, &journal, self.host()).await?;
         let is_suspended = matches!(outcome, ExecutionOutcome::Suspended { .. });
         Ok((outcome, is_suspended.then_some(execution)))
     }

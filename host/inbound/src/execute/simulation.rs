@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::{FlowChanges, SourceState, TimerKey};
@@ -21,13 +22,13 @@ use forebay_core::model::reading::{Reading, RecordedReads};
 use forebay_core::model::step::{StepErrorKind, StepRequest};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
-use forebay_platform::env::{self, Env};
+use forebay_platform::env::{self, Env, SystemEntropy};
 use forebay_store::Disposition;
 use forebay_tenants::Settings;
 use forebay_wasm::{Invocation, JournalSource, LoadedGeneration, Outcome, RunOutcome, replay_reads};
 use tokio::time::Instant;
 
-use super::durable::{Execution, Start};
+use super::durable::{Execution, HostContext, Start};
 use super::input::Input;
 use super::outcome::disposition;
 use super::{ExecuteOptions, Flow, ReadTransport, read_all};
@@ -102,7 +103,7 @@ impl Steps {
         update.apply(&mut self.journal);
         for message in messages {
             let Some(number) = message.step.as_ref().map(|step| step.tag.number) else { continue };
-            let request = &self.journal[number as usize].request;
+            let Some(request) = self.journal[number as usize].operation.request() else { continue };
             let answer = respond(request, message.due_at);
             let result = answer.as_ref().map(|answer| match &answer.outcome {
                 Ok(response) => Ok(response.status),
@@ -214,8 +215,9 @@ impl Simulation {
         let mut execution = self.start(&item, &mut input, &readings).await?;
         let outcome = loop {
             execution.run.advance(&steps.journal).await;
-            if execution.run.outcome().is_some() || execution.run.cursor.has_unsent() {
-                let concluded = match execution.conclude(&item, event, &steps.journal, self.now).await {
+            if execution.run.outcome().is_some() || execution.run.cursor.unsent().next().is_some() {
+                let host = HostContext { now: self.now, public_url: None, entropy: &SystemEntropy };
+                let concluded = match execution.conclude(&item, event, &steps.journal, host).await {
                     Ok(concluded) => concluded,
                     Err(failure) => break Err(failure),
                 };
@@ -274,7 +276,15 @@ impl Simulation {
         let original = execution.run.outcome().filter(|_| !journal.is_empty())?.clone();
         // A flow that has failed has not stored the order of its last completions.
         let work_item = WorkItemId::from_bytes(*event.id.as_bytes());
-        let context = StepContext { work_item, expire_at: self.now, response_bytes_max: 0, now: self.now };
+        let context = StepContext {
+            work_item,
+            pack: &event.pack,
+            limits: &self.flow.manifest().limits,
+            expire_at: self.now,
+            public_url: None,
+            entropy: [0; 32],
+            now: self.now,
+        };
         let (JournalUpdate { positions, .. }, _) = execution.run.cursor.completion(context).unwrap_or_default();
         JournalUpdate { positions, ..JournalUpdate::default() }.apply(&mut journal);
 
@@ -338,6 +348,7 @@ fn work_item(Trigger { event, timer, attempt, .. }: &Trigger) -> ClaimedWorkItem
         reclaimed: false,
         replay: timer.is_some(),
         journal_bytes: 0,
+        cancellation: Cancellation::None,
         backlog: None,
     }
 }

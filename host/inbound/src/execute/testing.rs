@@ -89,6 +89,7 @@ pub fn manifest(failed_head: FailedHeadPolicy) -> Manifest {
             failed_head,
             queue_class: QueueClassRule::DEFAULT,
             keep_headers: Vec::new(),
+            signal: None,
             response: AckResponse::Receipt,
             handshake: None,
         }],
@@ -98,6 +99,7 @@ pub fn manifest(failed_head: FailedHeadPolicy) -> Manifest {
         state: None,
         forward: None,
         schedules: Vec::new(),
+        flows: Vec::new(),
     }
 }
 

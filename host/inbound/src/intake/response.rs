@@ -160,9 +160,9 @@ pub(super) enum DedupStatus {
 pub(super) fn accepted(accepted: &Accepted, ack: &AckResponse) -> Response<Full<Bytes>> {
     match ack {
         AckResponse::Receipt => json(StatusCode::ACCEPTED, receipt(accepted)),
-        AckResponse::Empty(status) => {
+        AckResponse::Constant(_) | AckResponse::Flow { .. } => {
             let mut response = Response::new(Full::default());
-            *response.status_mut() = *status;
+            *response.status_mut() = accepted_status(ack);
             response
         }
     }
@@ -172,7 +172,9 @@ pub(super) fn accepted(accepted: &Accepted, ack: &AckResponse) -> Response<Full<
 pub(super) fn accepted_status(ack: &AckResponse) -> StatusCode {
     match ack {
         AckResponse::Receipt => StatusCode::ACCEPTED,
-        AckResponse::Empty(status) => *status,
+        AckResponse::Constant(response) | AckResponse::Flow { fallback: response, .. } => {
+            StatusCode::from_u16(response.status).expect("the manifest is valid")
+        }
     }
 }
 

@@ -131,7 +131,7 @@ impl Submission {
             ordering: route.ordering,
             coalescing: route.coalescing,
             reused_key: route.reused_key,
-            is_tick: false,
+            kind: forebay_store::WebhookKind::Provider,
             events,
             trace: None,
         }

@@ -1,7 +1,7 @@
 //! `[forward]`: selects the built-in forwarding flow.
 
 use forebay_core::model::names::TypePattern;
-use forebay_core::model::pack::{Forward, Manifest, Route};
+use forebay_core::model::pack::{AckResponse, Forward, Manifest, Route};
 use http::header::CONTENT_ENCODING;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -26,6 +26,7 @@ impl RawForward {
     pub(super) fn check_manifest(manifest: &RawManifest) -> Result<(), Invalid> {
         let code_keys = [
             ("build", manifest.build.is_some()),
+            ("flows", !manifest.flows.is_empty()),
             ("imports", !manifest.imports.is_empty()),
             ("limits", manifest.limits != RawLimits::default()),
             ("readers", !manifest.readers.is_empty()),
@@ -53,12 +54,18 @@ pub(super) fn check_types(manifest: &Manifest) -> Result<(), Invalid> {
     }
 }
 
-/// Makes the route keep what a receiver needs to decode its events.
-pub(super) fn keep_encoding(mut route: Route) -> Route {
+/// Checks that a route needs no code, and makes it keep what a receiver needs to decode its events.
+pub(super) fn check_route(mut route: Route) -> Result<Route, Invalid> {
+    if route.signal.is_some() {
+        return invalid("signal", "has no effect with `[forward]`, which never waits for a signal: remove it");
+    }
+    if matches!(route.response, AckResponse::Flow { .. }) {
+        return invalid("response", "cannot come from the flow with `[forward]`, which runs no code: use a constant");
+    }
     if !route.keep_headers.contains(&CONTENT_ENCODING) {
         route.keep_headers.push(CONTENT_ENCODING);
     }
-    route
+    Ok(route)
 }
 
 impl From<RawForward> for Forward {

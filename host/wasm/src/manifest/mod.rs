@@ -10,6 +10,7 @@
 mod forward;
 mod presets;
 mod reader;
+mod response;
 mod route;
 mod schedule;
 #[cfg(test)]
@@ -22,7 +23,7 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use forebay_core::model::names::{DestinationName, PackName};
+use forebay_core::model::names::{DestinationName, PackName, RouteName};
 use forebay_core::model::pack::{GuestLimits, HeadPolicy, ImportName, Manifest, Ordering, Route, StatePolicy};
 use forebay_settings::units::{Kib, Mib, Millis, Seconds};
 use forebay_settings::{Report, schema, section, validate};
@@ -68,7 +69,7 @@ struct RawManifest {
     imports: Vec<ImportName>,
     #[serde(default)]
     limits: RawLimits,
-    /// Webhook endpoints. Required unless there is a schedule.
+    /// Webhook endpoints. Required unless there is a schedule or a flow.
     #[serde(default)]
     #[schemars(length(max = 64))]
     routes: Vec<RawRoute>,
@@ -76,7 +77,11 @@ struct RawManifest {
     #[serde(default)]
     #[schemars(length(max = 16))]
     schedules: Vec<RawSchedule>,
-    /// Lets flows keep one document per source. Every route must have `ordering = "source"`.
+    /// Names of the flows that the API and other runs can start.
+    #[serde(default)]
+    #[schemars(length(max = 64))]
+    flows: Vec<Parsed<RouteName>>,
+    /// Lets flows keep one document per source. Every route that starts a flow must have `ordering = "source"`.
     state: Option<RawState>,
     /// APIs that the pack may read.
     #[serde(default)]
@@ -155,7 +160,7 @@ section! {
         /// Steps per flow.
         #[schemars(range(min = 0, max = 1_000_000))]
         steps: u32 = GuestLimits::DEFAULT.steps,
-        /// Size of a step's response body.
+        /// Size of a step's response body, a signal, a child's input, and a run's response and result.
         #[serde(rename = "response_kib", with = "Kib")]
         #[schemars(range(min = 1, max = 4_096))]
         response_bytes: usize = GuestLimits::DEFAULT.response_bytes as usize,
@@ -167,6 +172,12 @@ section! {
         #[serde(rename = "flow_age_seconds", with = "Seconds")]
         #[schemars(range(min = 1, max = 31_536_000))]
         flow_age: Duration = GuestLimits::DEFAULT.flow_age,
+        /// Number of ancestors that a child run may have.
+        #[schemars(range(min = 0, max = 256))]
+        child_depth: u32 = GuestLimits::DEFAULT.child_depth,
+        /// Children that a run and all of its descendants may start together.
+        #[schemars(range(min = 0, max = 10_000_000))]
+        children: u32 = GuestLimits::DEFAULT.children,
     }
 }
 
@@ -241,7 +252,7 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
         ttl: state.ttl_seconds.map(Duration::from_secs),
     });
     let check_route = |route: RawRoute| match &raw.forward {
-        Some(_) => route.check().map(forward::keep_encoding),
+        Some(_) => forward::check_route(route.check()?),
         None if state.is_some() => require_serial(route.check()?),
         None => route.check(),
     };
@@ -261,6 +272,8 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
             response_bytes: raw.limits.response_bytes as u64,
             journal_bytes: raw.limits.journal_bytes as u64,
             flow_age: raw.limits.flow_age,
+            child_depth: raw.limits.child_depth,
+            children: raw.limits.children,
         },
         routes: collect("routes", raw.routes.into_iter().map(check_route), report),
         readers: collect("readers", raw.readers.into_iter().map(RawReader::check), report),
@@ -268,6 +281,7 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
         settings: raw.settings,
         state,
         schedules: collect("schedules", raw.schedules.into_iter().map(RawSchedule::check), report),
+        flows: raw.flows.into_iter().map(|name| name.0).collect(),
         forward: raw.forward.map(Into::into),
     };
     if let Err(Invalid { key, reason }) = forward::check_types(&manifest) {
@@ -278,6 +292,9 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
 
 /// Checks that the flows of one source never overlap, which is what protects its state.
 fn require_serial(route: Route) -> Result<Route, Invalid> {
+    if route.signal.is_some() {
+        return Ok(route);
+    }
     if route.ordering != Ordering::Source {
         return invalid("ordering", "must be `source`, with a `source_key`, because the pack has `[state]`");
     }
@@ -305,11 +322,15 @@ impl RawManifest {
         unique("imports", &self.imports)?;
         let routes = unique("routes", self.routes.iter().map(|route| &route.path.0))?;
         let schedules = unique("schedules", self.schedules.iter().map(|schedule| &schedule.name.0))?;
-        if routes.is_empty() && schedules.is_empty() {
+        let flows = unique("flows", self.flows.iter().map(|name| &name.0))?;
+        if routes.is_empty() && schedules.is_empty() && flows.is_empty() {
             return invalid("routes", r#"is missing: add e.g. `routes = [{ path = "hooks", verify = "plain" }]`"#);
         }
         if let Some(name) = schedules.iter().find(|name| routes.contains(name)) {
             return invalid("schedules", format!("must not contain `{name}`, which is the path of a route"));
+        }
+        if let Some(name) = flows.iter().find(|name| routes.contains(name) || schedules.contains(name)) {
+            return invalid("flows", format!("must not contain `{name}`, which names a route or a schedule"));
         }
         unique("readers", self.readers.iter().map(|reader| &reader.name.0))?;
         let destinations = unique("destinations", self.destinations.iter().map(|name| &name.0))?;

@@ -4,7 +4,7 @@
 //! manifest can express anything that a preset can. The rest of the file holds sources and test cases.
 
 use forebay_settings::Report;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 macro_rules! presets {
     ($($name:literal)+) => {
@@ -27,9 +27,22 @@ pub(super) fn expand(manifest: &mut Value) {
         if route.get("dedup_key").is_some_and(|key| Some(key) != merged.get("dedup_key")) {
             merged.remove("reused_key");
         }
+        if let Some((response, constant)) = route.get_mut("response").zip(merged.get("response")) {
+            add_fallback(response, constant);
+        }
         route.remove("verify");
         merged.append(route);
         *route = merged;
+    }
+}
+
+/// Makes a flow's response fall back to the constant that the provider expects, unless it has a fallback of its own.
+fn add_fallback(response: &mut Value, constant: &Value) {
+    if response == "flow" {
+        *response = json!({ "flow": {} });
+    }
+    if let Some(flow) = response.get_mut("flow").and_then(Value::as_object_mut) {
+        flow.entry("fallback").or_insert_with(|| constant.clone());
     }
 }
 

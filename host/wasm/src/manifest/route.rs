@@ -2,18 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use forebay_core::model::names::{RouteName, SecretName};
+use forebay_core::model::names::{RouteName, SecretName, SignalName};
 use forebay_core::model::pack::{
     AckResponse, Coalescing, EventList, FailedHeadPolicy, HeadPolicy, KeyRule, Ordering, QueueClassRule, ReusedKey,
     Route,
 };
 use forebay_core::model::queue::QueueClass;
+use forebay_core::model::signal::CALLBACK_SIGNAL;
 use forebay_core::model::verification::Verification;
 use forebay_settings::section;
-use http::{HeaderName, StatusCode, header};
+use http::{HeaderName, header};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
+use super::response::RawResponse;
 use super::values::{Invalid, NameOr, Parsed, Pointer, default, invalid, unique};
 use super::verification::{RawHandshake, RawVerify, check_handshake, check_verify};
 
@@ -57,7 +59,9 @@ pub(super) struct RawRoute {
     /// Request headers to store with the event.
     #[schemars(length(max = 64))]
     keep_headers: Option<Vec<Parsed<HeaderName>>>,
-    /// Response to an accepted request: the `202` receipt, or a status without a body.
+    /// Makes each event a signal with this name, which starts no flow. Its key is the `source_key`, or else empty.
+    signal: Option<Parsed<SignalName>>,
+    /// Response to an accepted request: the `202` receipt, a constant, or the flow's.
     response: Option<RawResponse>,
 }
 
@@ -121,15 +125,9 @@ struct RawClassRule {
     otherwise: Option<QueueClass>,
 }
 
-#[derive(Deserialize, JsonSchema)]
-#[serde(rename_all = "kebab-case")]
-enum RawResponse {
-    Receipt,
-    Status(#[schemars(range(min = 200, max = 299))] u16),
-}
-
 impl RawRoute {
     pub(super) fn check(self) -> Result<Route, Invalid> {
+        self.check_signal()?;
         let (ordering, coalescing, failed_head) = self.check_ordering()?;
         let verification = check_verify(self.verify, self.secret.map(|secret| secret.0))?;
         if self.reused_key.is_some() && self.dedup_key.is_none() {
@@ -137,7 +135,7 @@ impl RawRoute {
         }
         let event_list = self.event_list.map(RawEventList::check).transpose()?;
         let handshake = self.handshake.map(|raw| check_handshake(raw, &self.path.0, &verification)).transpose()?;
-        Ok(Route {
+        let route = Route {
             path: self.path.0,
             event_list,
             handshake,
@@ -156,17 +154,34 @@ impl RawRoute {
                 None => QueueClassRule::DEFAULT,
             },
             keep_headers: check_keep_headers(self.keep_headers.unwrap_or_default(), &verification)?,
-            response: match self.response {
-                Some(RawResponse::Receipt) | None => AckResponse::Receipt,
-                Some(RawResponse::Status(code)) => {
-                    AckResponse::Empty(StatusCode::from_u16(code).expect("schema should only allow 2xx"))
-                }
-            },
+            signal: self.signal.map(|name| name.0),
+            response: self.response.map_or(Ok(AckResponse::Receipt), RawResponse::check)?,
             verification,
             ordering,
             coalescing,
             failed_head,
-        })
+        };
+        check_flow_response(&route)?;
+        Ok(route)
+    }
+
+    fn check_signal(&self) -> Result<(), Invalid> {
+        let Some(Parsed(name)) = &self.signal else { return Ok(()) };
+        if name.as_str() == CALLBACK_SIGNAL {
+            return invalid("signal", format!("cannot be `{name}`, which is reserved for callback URLs"));
+        }
+        let queue_keys = [
+            ("ordering", self.ordering.is_some_and(|ordering| ordering != Ordering::None)),
+            ("coalescing", self.coalescing.is_some_and(|coalescing| coalescing != Coalescing::None)),
+            ("failed_head", self.failed_head.is_some()),
+            ("queue_class", self.queue_class.is_some()),
+        ];
+        match queue_keys.into_iter().find(|(_, is_set)| *is_set) {
+            Some((key, _)) => {
+                invalid(key, "has no effect on a signal, which starts no flow and is not queued: remove it")
+            }
+            None => Ok(()),
+        }
     }
 
     fn check_ordering(&self) -> Result<(Ordering, Coalescing, FailedHeadPolicy), Invalid> {
@@ -181,7 +196,9 @@ impl RawRoute {
             (Ordering::None, Coalescing::LatestBySource) => {
                 invalid("coalescing", "requires `ordering = \"source\"` or `\"route\"`")
             }
-            (Ordering::None, Coalescing::None) if self.source_key.is_some() => invalid("source_key", UNORDERED),
+            (Ordering::None, Coalescing::None) if self.source_key.is_some() && self.signal.is_none() => {
+                invalid("source_key", UNORDERED)
+            }
             (Ordering::None, Coalescing::None) if self.failed_head.is_some() => invalid("failed_head", UNORDERED),
             (Ordering::Source, _) | (_, Coalescing::LatestBySource | Coalescing::SourceProjection)
                 if self.source_key.is_none() =>
@@ -195,6 +212,18 @@ impl RawRoute {
             _ => Ok((ordering, coalescing, FailedHeadPolicy { retrying, dead })),
         }
     }
+}
+
+/// Checks that each request has exactly one run, if the route answers with that run's response.
+fn check_flow_response(route: &Route) -> Result<(), Invalid> {
+    let obstacle = match route {
+        Route { response: AckResponse::Receipt | AckResponse::Constant(_), .. } => return Ok(()),
+        Route { signal: Some(_), .. } => "a `signal` starts no flow",
+        Route { event_list: Some(_), .. } => "an `event_list` starts several flows for one request",
+        Route { coalescing: Coalescing::None, .. } => return Ok(()),
+        Route { .. } => "`coalescing` can skip the flow of a request",
+    };
+    invalid("response", format!("cannot come from the flow, because {obstacle}: use a constant"))
 }
 
 impl RawEventList {

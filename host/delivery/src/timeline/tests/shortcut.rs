@@ -33,7 +33,7 @@ impl Harness {
     }
 
     fn step(&self, destination: &str) -> NewMessage {
-        let tag = StepTag { number: 0, report_uncertain: false, throttles_lane: false };
+        let tag = StepTag::default();
         let call = StepCall { tag, method: http::Method::POST, path: String::new(), response_bytes_max: 1_024 };
         NewMessage { due_after: Some(Duration::ZERO), step: Some(call), ..self.message(destination, self.now()) }
     }

@@ -118,6 +118,7 @@ impl ReadCallError {
             | FailureClass::OutOfFuel
             | FailureClass::Memory
             | FailureClass::NonDeterministic
+            | FailureClass::RepeatedWrite
             | FailureClass::FlowLimit
             | FailureClass::BadOutput => SuspectedCause::Key,
             FailureClass::Retry { delay: Some(_) }

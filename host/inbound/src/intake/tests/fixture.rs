@@ -53,6 +53,7 @@ pub(in crate::intake) fn plain_route(path: &str) -> Route {
         failed_head: FailedHeadPolicy::DEFAULT,
         queue_class: QueueClassRule::DEFAULT,
         keep_headers: Vec::new(),
+        signal: None,
         response: AckResponse::Receipt,
         handshake: None,
     }
@@ -84,6 +85,7 @@ pub(in crate::intake) fn manifest(pack: &str, routes: Vec<Route>) -> Manifest {
         state: None,
         forward: None,
         schedules: Vec::new(),
+        flows: Vec::new(),
     }
 }
 

@@ -1,0 +1,140 @@
+//! Validates the steps that a guest starts, and describes them in error messages.
+
+use data_encoding::HEXLOWER;
+use forebay_core::model::event::KEY_BYTES_MAX;
+use forebay_core::model::failure::Failure;
+use forebay_core::model::message::limits::check_content_type;
+use forebay_core::model::names::{RouteName, SignalName};
+use forebay_core::model::pack::Manifest;
+use forebay_core::model::signal::{CALLBACK_SIGNAL, CallbackToken, SignalAddress};
+use forebay_core::model::step::{ChildRun, Operation, StepRequest, StepResponse};
+use forebay_core::model::time::{Due, Timestamp};
+use forebay_core::model::url::check_path;
+use sha2::{Digest, Sha256};
+
+use crate::contract::{steps, types};
+use crate::output::{
+    METHODS, PATH_BYTES_MAX, bad_output, validate_destination, validate_due, validate_headers, validate_json,
+};
+use crate::response::check_response;
+
+/// Validates an argument of `steps.start`, in a flow that began at `since`.
+pub(super) fn validate_step(step: steps::Step, manifest: &Manifest, since: Timestamp) -> Result<Operation, Failure> {
+    let validate_timeout = |due: Option<types::Due>| due.map(|due| validate_due(due, since)).transpose();
+    Ok(match step {
+        steps::Step::Request(request) => Operation::Request(validate_request(request, manifest)?),
+        steps::Step::Sleep(due) => Operation::Sleep(validate_due(due, since)?),
+        steps::Step::Wait((address, due)) => {
+            Operation::Wait { address: validate_address(address)?, timeout: validate_timeout(due)? }
+        }
+        steps::Step::CreateCallback => Operation::Callback,
+        steps::Step::WaitCallback((url, due)) => {
+            let token = CallbackToken::from_url(&url)
+                .map_err(|_| bad_output("cannot wait for this URL: pass the unchanged URL of a callback"))?;
+            Operation::Wait { address: SignalAddress::for_callback(&token), timeout: validate_timeout(due)? }
+        }
+        steps::Step::Start(child) => Operation::Child(validate_child(child, manifest)?),
+        steps::Step::Call(child) => Operation::Child(ChildRun { is_awaited: true, ..validate_child(child, manifest)? }),
+        steps::Step::Signal((address, body)) => {
+            let address = validate_address(address)?;
+            let body = validate_json(body, format_args!("the body of the signal `{}`", address.name), manifest)?;
+            Operation::Signal { address, body }
+        }
+        steps::Step::Respond(response) => Operation::Respond(validate_response(response, manifest)?),
+    })
+}
+
+fn validate_request(step: steps::Request, manifest: &Manifest) -> Result<StepRequest, Failure> {
+    let types::HttpRequest { method, path, mut headers, body } = step.request;
+    let destination = validate_destination(&step.destination, manifest)?;
+    let invalid = |problem: &str| bad_output(format!("the request to `{destination}` {problem}"));
+    let method = METHODS.into_iter().find(|allowed| allowed.as_str() == method);
+    let method = method.ok_or_else(|| invalid("must use GET, HEAD, OPTIONS, POST, PUT, PATCH or DELETE"))?;
+    if path.len() > PATH_BYTES_MAX {
+        return Err(invalid(&format!("has a path of {} bytes (maximum {PATH_BYTES_MAX})", path.len())));
+    }
+    check_path(&path).map_err(|error| invalid(&format!("is invalid: {error}")))?;
+    let content_type = match headers.extract_if(.., |header| header.name.eq_ignore_ascii_case("content-type")).last() {
+        Some(header) => check_content_type(String::from_utf8(header.value).unwrap_or_default()).map_err(bad_output)?,
+        None => String::new(),
+    };
+    let headers = validate_headers(headers)?;
+    if headers.iter().any(|header| header.name == "authorization") {
+        return Err(invalid("sets the reserved header `authorization`: give the destination a credential instead"));
+    }
+    let report_uncertain = step.report_uncertain;
+    Ok(StepRequest { destination, method, path, content_type, headers, body: body.into(), report_uncertain })
+}
+
+fn validate_address(steps::Address { name, key }: steps::Address) -> Result<SignalAddress, Failure> {
+    let name = name.parse::<SignalName>().map_err(|error| bad_output(error.to_string()))?;
+    if name.as_str() == CALLBACK_SIGNAL {
+        return Err(bad_output(format!("the signal name `{name}` is reserved for callback URLs: choose another")));
+    }
+    if key.len() > KEY_BYTES_MAX {
+        let bytes = key.len();
+        return Err(bad_output(format!(
+            "the key of the signal `{name}` is {bytes} bytes long (maximum {KEY_BYTES_MAX}): use an ID or a digest"
+        )));
+    }
+    Ok(SignalAddress { name, key })
+}
+
+/// Returns a child that is not awaited.
+fn validate_child(child: steps::Child, manifest: &Manifest) -> Result<ChildRun, Failure> {
+    let steps::Child { flow, input, source_key } = child;
+    let Some(flow) = manifest.flows.iter().find(|declared| declared.as_str() == flow).cloned() else {
+        let declared = Vec::from_iter(manifest.flows.iter().map(RouteName::as_str)).join(", ");
+        return Err(bad_output(format!("cannot start `{flow:.80}`: add it to the manifest's `flows` [{declared}]")));
+    };
+    if let Some(bytes) = source_key.as_ref().map(String::len).filter(|bytes| !(1..=KEY_BYTES_MAX).contains(bytes)) {
+        return Err(bad_output(format!(
+            "the source key for `{flow}` is {bytes} bytes long (expected 1 to {KEY_BYTES_MAX})"
+        )));
+    }
+    let input = validate_json(input, format_args!("the input for `{flow}`"), manifest)?;
+    Ok(ChildRun { flow, input, source_key, is_awaited: false })
+}
+
+fn validate_response(response: types::HttpResponse, manifest: &Manifest) -> Result<StepResponse, Failure> {
+    let types::HttpResponse { status, headers, body } = response;
+    let (bytes, limit) = (body.len(), manifest.limits.response_bytes);
+    if bytes as u64 > limit {
+        return Err(bad_output(format!(
+            "the response has a body of {bytes} bytes, which exceeds {limit}: raise `limits.response_kib`"
+        )));
+    }
+    let headers = headers.into_iter().map(|header| (header.name, header.value)).collect();
+    check_response(status, headers, body).map_err(|problem| bad_output(format!("the response {problem}")))
+}
+
+/// Formats an operation for an error message. The parts that carry payload data appear only as digests.
+pub fn describe_operation(operation: &Operation) -> String {
+    let digest = |bytes: &[u8]| HEXLOWER.encode(&Sha256::digest(bytes)[..4]);
+    let (target, body) = (operation.target(), digest(operation.body()));
+    let key = operation.key().map_or("none".to_owned(), |key| digest(key.as_bytes()));
+    let end = match operation.due() {
+        Some(Due::At(at)) => format!(" until {at}"),
+        Some(relative) => format!(" of {} ms", relative.delay().unwrap_or_default().as_millis()),
+        None => String::new(),
+    };
+    match operation {
+        Operation::Request(StepRequest { method, path, content_type, headers, report_uncertain, .. }) => {
+            let (path, query) = path.split_once('?').unwrap_or((path, ""));
+            let options = format!("{content_type}{headers:?}{report_uncertain}");
+            let (query, options) = (digest(query.as_bytes()), digest(options.as_bytes()));
+            format!("`{method} {path:.200}` to `{target}` (query {query}, headers {options}, body {body})")
+        }
+        Operation::Sleep(_) => format!("a sleep{end}"),
+        Operation::Wait { .. } => format!("a wait{end} for `{target}` (key {key})"),
+        Operation::Callback => "a new callback URL".to_owned(),
+        Operation::Child(ChildRun { is_awaited, .. }) => {
+            let verb = if *is_awaited { "call" } else { "start" };
+            format!("a {verb} of `{target}` (source key {key}, input {body})")
+        }
+        Operation::Signal { .. } => format!("the signal `{target}` (key {key}, body {body})"),
+        Operation::Respond(StepResponse { status, headers, .. }) => {
+            format!("a {status} response (headers {}, body {body})", digest(format!("{headers:?}").as_bytes()))
+        }
+    }
+}
