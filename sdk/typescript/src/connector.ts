@@ -1,10 +1,17 @@
 import type { Context } from "./context.js";
+import { Failure } from "./failure.js";
 import type { HttpResponse, RequestOptions } from "./http.js";
+
+/** Handles an event. Its return value is the run's result, and must be serializable as JSON. */
+export type Flow<State = unknown> = (ctx: Context<State>) => unknown;
 
 /** The event-handling logic of a pack. `State` is the JSON document that it keeps per source. */
 export interface Connector<State = unknown> {
-  /** Handles a webhook, a timer or a tick of a schedule. */
-  run(ctx: Context<State>): void | Promise<void>;
+  /** The {@link Flow} of the routes and schedules, and of the timers that it sets. */
+  run?(ctx: Context<State>): unknown;
+
+  /** The `flows` of `pack.toml`, which the API and other runs start. Each also handles the timers that it sets. */
+  flows?: Record<string, Flow<State>>;
 
   /**
    * Returns the keys, by reader, to fetch in a batch with those of other events. `run` gets the results from
@@ -28,4 +35,17 @@ export interface ReadRequest extends RequestOptions {
 /** Defines a connector, which must be the default export of the pack's module. */
 export function connector<State = unknown>(definition: Connector<State>): Connector<State> {
   return definition;
+}
+
+/**
+ * Calls the flow for an event. The names of flows differ from those of routes and schedules.
+ *
+ * @internal
+ */
+export function dispatch<State>(connector: Connector<State>, ctx: Context<State>): unknown {
+  const { route, trigger } = ctx.event;
+  if (connector.flows && Object.hasOwn(connector.flows, route)) return connector.flows[route](ctx);
+  if (trigger === "start") throw Failure.reject(`the connector has no flow \`${route}\`: add it to \`flows\``);
+  if (!connector.run) throw Failure.reject(`the connector has no \`run\` to handle the events of \`${route}\``);
+  return connector.run(ctx);
 }

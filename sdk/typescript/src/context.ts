@@ -1,8 +1,11 @@
-import { type Content, type Payload, decodeJson, encodeJson, toPayload } from "./http.js";
-import { Destination, type Steps } from "./step.js";
+import { Destination } from "./destination.js";
+import { type Due, checkDue } from "./duration.js";
+import { Failure, StepError } from "./failure.js";
+import { type Content, Payload, decode, decodeJson, encode, encodeJson, toPayload, toText } from "./http.js";
+import type { Child, HostResponse, Outcome, Steps } from "./steps.js";
 
-/** The cause of a flow. */
-export type Trigger = "webhook" | "timer" | "schedule";
+/** The cause of a flow. `start` means that the API or another run has started it. */
+export type Trigger = "webhook" | "timer" | "schedule" | "start";
 
 /** The input of a flow. For a timer, the body is its payload and the other fields describe the originating event. */
 export interface Event extends Payload {
@@ -10,7 +13,7 @@ export interface Event extends Payload {
   readonly id: string;
   /** Tenant of the event. */
   readonly tenant: string;
-  /** The route that received the event, or the schedule that created it. */
+  /** The route that received the event, or the name of its schedule or flow. */
   readonly route: string;
   /** Pack generation that admitted the event, starting at 1. */
   readonly routeVersion: number;
@@ -27,8 +30,34 @@ export interface Event extends Payload {
   readonly trigger: Trigger;
 }
 
-/** A time, or a delay in milliseconds from the end of the flow. */
-export type Due = Date | number;
+/** The body of a signal, its `content-type` and the headers that its route keeps. */
+export type Signal = Payload;
+
+/** The options of a wait. */
+export interface WaitOptions {
+  /** When to stop waiting and return `undefined`. Without it, the wait fails at the flow's maximum age. */
+  timeout?: Due;
+}
+
+/** An unguessable URL that accepts one request. */
+export interface Callback {
+  readonly url: string;
+  /** Waits for the request, which may have arrived already. */
+  wait(): Promise<Signal>;
+  wait(options: WaitOptions): Promise<Signal | undefined>;
+}
+
+/** The options of a child run. */
+export interface ChildOptions {
+  /** Orders the child with the other runs of this source, whose state it shares. */
+  sourceKey?: string;
+}
+
+/** The answer to the request that caused a run. */
+export interface RespondOptions extends Content {
+  /** Defaults to 200. */
+  status?: number;
+}
 
 /** The content and delivery options of a message. */
 export interface MessageOptions extends Content {
@@ -36,7 +65,7 @@ export interface MessageOptions extends Content {
   orderingKey?: string;
   /** Key that the receiver uses to detect duplicates. Defaults to the message ID. */
   idempotencyKey?: string;
-  /** Defaults to immediately. */
+  /** Defaults to immediately. A delay counts from the end of the flow. */
   due?: Due;
   /** The message is not sent at or after this time. */
   expireAt?: Date;
@@ -47,6 +76,8 @@ export type Message = Payload & Omit<MessageOptions, keyof Content> & { destinat
 
 /** The effects of a flow. */
 export interface Output {
+  /** The flow's return value, as the API or a parent receives it. */
+  result?: unknown;
   note?: string;
   /** Whether the event was ignored, with the note as the reason. */
   ignored: boolean;
@@ -89,11 +120,70 @@ export class Context<State = unknown> {
     return new Destination(String(name), this.#steps);
   }
 
+  /** Waits for a number of milliseconds or until a time. The run survives restarts, and holds no memory for long. */
+  sleep(due: Due): Promise<void> {
+    return this.#steps.wait(due ?? NaN, (due) => ({ tag: "sleep", val: due! }), readNothing, "sleep");
+  }
+
+  /** Waits for a signal with this name and key, and consumes it. One that arrived in the last seven days counts too. */
+  waitFor(name: string, key: string | number): Promise<Signal>;
+  waitFor(name: string, key: string | number, options: WaitOptions): Promise<Signal | undefined>;
+  waitFor(name: string, key: string | number, { timeout }: WaitOptions = {}): Promise<Signal | undefined> {
+    const address = { name: toText(name), key: toKey(key) };
+    const read = timeout === undefined ? readSignal : readSignalOrTimeout;
+    return this.#steps.wait(timeout, (due) => ({ tag: "wait", val: [address, due] }), read, `wait for \`${name}\``);
+  }
+
+  /** Sends a signal with a JSON body to a run of this pack and tenant that waits for it, now or later. */
+  signal(name: string, key: string | number, body?: unknown): Promise<void> {
+    const address = { name: toText(name), key: toKey(key) };
+    return this.#steps.start({ tag: "signal", val: [address, encodeJson(body)] }, readNothing, `signal \`${name}\``);
+  }
+
+  /** Creates a URL to hand to an API that reports back. Requires the host's `intake.public_url`. */
+  async callback(): Promise<Callback> {
+    const url = await this.#steps.start({ tag: "create-callback" }, readText, "callback URL");
+    const wait = ({ timeout }: WaitOptions = {}) => {
+      const read = timeout === undefined ? readSignal : readSignalOrTimeout;
+      return this.#steps.wait(timeout, (due) => ({ tag: "wait-callback", val: [url, due] }), read, "wait for callback");
+    };
+    return { url, wait } as Callback;
+  }
+
+  /** Starts one of the pack's `flows` with a JSON input, and returns the ID of its run without waiting for it. */
+  start(flow: string, input?: unknown, options?: ChildOptions): Promise<string> {
+    return this.#steps.start({ tag: "start", val: toChild(flow, input, options) }, readRunId, flow);
+  }
+
+  /** Starts one of the pack's `flows` with a JSON input, and waits for its result. `T` is not checked. */
+  call<T = unknown>(flow: string, input?: unknown, options?: ChildOptions): Promise<T> {
+    return this.#steps.start({ tag: "call", val: toChild(flow, input, options) }, readResult<T>, flow);
+  }
+
+  /**
+   * Answers the request that caused the run, if its route waits for that. The flow can go on, but responds only once.
+   *
+   * Awaiting is optional. A flow that returns without doing so stores its response and its output in one commit.
+   */
+  respond(options: RespondOptions = {}): Promise<void> {
+    const { status = 200 } = options;
+    if (!Number.isInteger(status) || status < 200 || status > 599) {
+      throw Failure.reject("the status of a response must be an integer from 200 to 599");
+    }
+    const { headers, body } = toPayload(options);
+    return this.#steps.start({ tag: "respond", val: { status, headers, body } }, readNothing, "response");
+  }
+
+  /** Whether a step of this flow has failed with `cancelled`. Use it in `finally`, and `isCancelled` in `catch`. */
+  get cancelled(): boolean {
+    return this.#steps.isCancelled;
+  }
+
   /** Posts a message to a destination's URL after the flow has finished. */
   send(destination: string, options: MessageOptions): void {
     const { orderingKey, idempotencyKey, due, expireAt } = options;
-    checkTime(due ?? 0);
-    checkTime(expireAt ?? 0);
+    checkDue(due ?? 0);
+    checkDue(expireAt ?? 0);
     const delivery = { destination, orderingKey, idempotencyKey, due, expireAt };
     this.output.messages.push(Object.assign(toPayload(options), delivery));
   }
@@ -115,7 +205,7 @@ export class Context<State = unknown> {
 
   /** Runs a flow for this source after a delay or at a time, replacing its pending timer of the same name. */
   setTimer(name: string, due: Due, payload?: unknown): void {
-    checkTime(due);
+    checkDue(due);
     this.output.timers.set(name, { due, body: encodeJson(payload) });
   }
 
@@ -140,8 +230,62 @@ export class Context<State = unknown> {
     this.note(reason);
     this.output.ignored = true;
   }
+
+  /**
+   * Returns the flow's return value as JSON. An ignored event has no result.
+   *
+   * @internal
+   */
+  encodeResult(value: unknown): Uint8Array | null {
+    if (value === undefined || this.output.ignored) return null;
+    try {
+      const json = JSON.stringify(value);
+      return json === undefined ? null : encode(json);
+    } catch (error) {
+      if (!(error instanceof TypeError)) throw error;
+      throw Failure.reject("the flow's return value is its result, but has a cycle or a BigInt, which JSON cannot hold");
+    }
+  }
 }
 
-function checkTime(time: Due): void {
-  if (!Number.isSafeInteger(Math.round(Number(time)))) throw new RangeError("expected a valid Date or milliseconds");
+/** A missing field of the event must not become the key `undefined`, which unrelated runs would share. */
+function toKey(key: string | number): string {
+  if (typeof key === "string" || Number.isFinite(key)) return toText(key);
+  throw Failure.reject(`a key must be a string or a finite number, but has the type ${typeof key}`);
+}
+
+function toChild(flow: string, input: unknown, options: ChildOptions | undefined): Child {
+  const sourceKey = options?.sourceKey;
+  return { flow: toText(flow), input: encodeJson(input), sourceKey: sourceKey === undefined ? null : toKey(sourceKey) };
+}
+
+function responseOf(outcome: Outcome, handle: number, label: string): HostResponse {
+  if (outcome.tag === "response") return outcome.val;
+  throw new StepError(outcome.val.kind, `step ${handle} (${label}) failed: ${outcome.val.message}`);
+}
+
+function readNothing(outcome: Outcome, handle: number, label: string): void {
+  responseOf(outcome, handle, label);
+}
+
+function readText(outcome: Outcome, handle: number, label: string): string {
+  return decode(responseOf(outcome, handle, label).body);
+}
+
+function readSignal(outcome: Outcome, handle: number, label: string): Signal {
+  const { headers, body } = responseOf(outcome, handle, label);
+  return new Payload(headers, body);
+}
+
+function readSignalOrTimeout(outcome: Outcome, handle: number, label: string): Signal | undefined {
+  return outcome.tag === "error" && outcome.val.kind === "timed-out" ? undefined : readSignal(outcome, handle, label);
+}
+
+function readRunId(outcome: Outcome, handle: number, flow: string): string {
+  return readText(outcome, handle, `start of \`${flow}\``);
+}
+
+function readResult<T>(outcome: Outcome, handle: number, flow: string): T {
+  const { body } = responseOf(outcome, handle, `call of \`${flow}\``);
+  return body.length > 0 ? decodeJson(body, "result") : (undefined as T);
 }

@@ -1,5 +1,5 @@
 /** How the host treats a {@link Failure}. */
-export type FailureKind = "retry" | "retry-step" | "reject" | "invalid-input";
+export type FailureKind = "retry" | "retry-step" | "reject" | "invalid-input" | "cancelled";
 
 /**
  * An error that tells the host whether to retry. Any other exception is reported as a panic and retried.
@@ -42,19 +42,47 @@ export class Failure extends Error {
  *
  * - A number: the response has this status, which is neither 2xx nor allowed.
  * - `uncertain`: the request may or may not have taken effect.
- * - `failed`: the attempts are exhausted, or the request cannot be sent.
+ * - `failed`: the attempts are exhausted, the request cannot be sent, or the child has failed.
  * - `expired`: the flow is older than `limits.flow_age_seconds`.
- * - `cancelled`: an operator cancelled the step.
- * - `too-large`: the response exceeds `limits.response_kib`.
+ * - `cancelled`: an operator cancelled the run, the step or the child.
+ * - `too-large`: the response or signal exceeds `limits.response_kib`.
+ * - `timed-out`: a wait without a timeout has lasted until the flow's maximum age.
+ * - `refused`: the host does not allow the step, such as a child that is nested too deeply. It had no effect.
  */
-export type StepErrorKind = number | "uncertain" | "failed" | "expired" | "cancelled" | "too-large";
+export type StepErrorKind =
+  | number
+  | "uncertain"
+  | "failed"
+  | "expired"
+  | "cancelled"
+  | "too-large"
+  | "timed-out"
+  | "refused";
 
-/** A step that did not succeed. Unless it is caught, the event fails and can be replayed. */
+/**
+ * A step that did not succeed. Unless it is caught, the event fails and can be replayed, or a run that was cancelled ends
+ * as such.
+ */
 export class StepError extends Failure {
   constructor(
     readonly code: StepErrorKind,
     reason: string,
   ) {
-    super("reject", reason);
+    super(code === "cancelled" ? "cancelled" : "reject", reason);
   }
+}
+
+/** Returns `true` if `error` comes from a step that was cancelled. Compensate, and then throw it again. */
+export function isCancelled(error: unknown): boolean {
+  return findCancellation(error) !== undefined;
+}
+
+/**
+ * Also looks into the errors of `Promise.any`.
+ *
+ * @internal
+ */
+export function findCancellation(error: unknown): Failure | undefined {
+  if (error instanceof AggregateError) return error.errors.map(findCancellation).find(Boolean);
+  return error instanceof Failure && error.kind === "cancelled" ? error : undefined;
 }

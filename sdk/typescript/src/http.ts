@@ -1,15 +1,31 @@
 import { Failure } from "./failure.js";
 
-// In a pack, these classes do not exist yet when this module is evaluated.
-let encoder: TextEncoder | undefined;
-let decoder: TextDecoder | undefined;
+/**
+ * Converts UTF-8. A pack replaces these functions with the host's, which saves the detour through the standard classes.
+ *
+ * @internal
+ */
+export const codec = {
+  encode: (text: string): Uint8Array => new TextEncoder().encode(text),
+  decode: (bytes: Uint8Array): string => new TextDecoder("utf-8", { ignoreBOM: true }).decode(bytes),
+};
+
+/**
+ * Converts a value to a string that can cross the component boundary.
+ *
+ * @internal
+ */
+export const toText = (value: unknown): string => String(value).toWellFormed();
+/** @internal */
+export const encode = (text: string): Uint8Array => codec.encode(toText(text));
+/** @internal */
+export const encodeJson = (value: unknown): Uint8Array => codec.encode(JSON.stringify(value) ?? "null");
 
 /** @internal */
-export const encode = (text: string): Uint8Array => (encoder ??= new TextEncoder()).encode(text);
-/** @internal */
-export const decode = (bytes: Uint8Array): string => (decoder ??= new TextDecoder()).decode(bytes);
-/** @internal */
-export const encodeJson = (value: unknown): Uint8Array => encode(JSON.stringify(value) ?? "null");
+export function decode(bytes: Uint8Array): string {
+  const text = codec.decode(bytes);
+  return text[0] === "\ufeff" ? text.slice(1) : text;
+}
 
 /** @internal */
 export function decodeJson<T>(bytes: Uint8Array, label: string): T {
@@ -27,7 +43,7 @@ export interface Header {
   value: Uint8Array;
 }
 
-/** The headers and body of an event, request or response. */
+/** The headers and body of an event, signal, request or response. */
 export class Payload {
   declare readonly headers: Header[];
   declare readonly body: Uint8Array;
@@ -51,6 +67,19 @@ export class Payload {
   /** Parses the body as JSON, or throws a permanent failure. `T` is not checked. */
   json<T = unknown>(): T {
     return decodeJson(this.body, "body");
+  }
+
+  /**
+   * Parses the body as a URL-encoded form, or throws a permanent failure. A repeated field has its last value. `T` is not
+   * checked.
+   */
+  form<T = Record<string, string | undefined>>(): T {
+    return Object.fromEntries(this.text().split("&").filter(Boolean).map(decodeField)) as T;
+  }
+
+  /** Leaves out the headers and the body, so that a flow that happens to return a response does not store it again. */
+  toJSON(): object {
+    return { ...this, headers: undefined, body: undefined };
   }
 }
 
@@ -85,6 +114,7 @@ function contentType(value: string): Header {
   return { name: "content-type", value: Uint8Array.from(value, (character) => character.charCodeAt(0)) };
 }
 
+const EMPTY = new Uint8Array();
 const JSON_TYPE = contentType("application/json");
 const FORM_TYPE = contentType("application/x-www-form-urlencoded");
 
@@ -98,7 +128,7 @@ export function toPayload({ headers, json, form, body = "" }: Content): Payload 
     all = [FORM_TYPE];
     body = urlEncode(form);
   }
-  if (typeof body === "string") body = body ? encode(body) : new Uint8Array();
+  if (typeof body === "string") body = body ? encode(body) : EMPTY;
   if (!(body instanceof Uint8Array)) throw new TypeError("`body` must be a string or bytes: use `json` for objects");
   if (headers !== undefined) {
     for (const key of Object.keys(headers)) {
@@ -133,4 +163,13 @@ function urlEncode(fields: Fields): string {
     [values ?? []].flat().map((value) => `${encodeURIComponent(name)}=${encodeURIComponent(value)}`),
   );
   return pairs.join("&");
+}
+
+function decodeField(field: string): [string, string] {
+  const [name, ...value] = field.replaceAll("+", " ").split("=");
+  try {
+    return [decodeURIComponent(name), decodeURIComponent(value.join("="))];
+  } catch (error) {
+    throw error instanceof URIError ? Failure.invalidInput("the body is not a URL-encoded form") : error;
+  }
 }

@@ -4,18 +4,20 @@
  * @module
  */
 
-import { provideSettings } from "./config.js";
 import type { Connector } from "./connector.js";
-import { Context, type Event, type Output, type Reading } from "./context.js";
-import { Failure, type StepErrorKind } from "./failure.js";
-import { type Content, type HttpRequest, Payload } from "./http.js";
-import { decodeJson, encodeJson, toPayload, toRequest, toResponse } from "./http.js";
-import { type Outcome, type StepHost, Steps, observedRaces } from "./step.js";
-import { virtualDate, virtualRandom } from "./virtual.js";
+import type { Event, Output } from "./context.js";
+import type { StepErrorKind } from "./failure.js";
+import { type Content, type HttpRequest, type Payload, decodeJson, toPayload } from "./http.js";
+import type { Outcome } from "./steps.js";
+import { TestRun } from "./test-run.js";
+import { START, World, callbackAddress } from "./test-world.js";
 
-const START = 1_700_000_000_000;
+export type { RunStatus, TestRun } from "./test-run.js";
 
-/** Creates a first-attempt webhook event. */
+/** A body and headers, and the time until they arrive on the mock clock. */
+export type Delayed = Content & { delayMs?: number };
+
+/** Creates a first-attempt webhook event. For one of the `flows`, set `trigger` to `start` and `route` to its name. */
 export function event(content: Content, fields: Partial<Omit<Event, keyof Payload>> = {}): Event {
   const payload = toPayload(content);
   return Object.assign(payload, {
@@ -34,160 +36,102 @@ export function event(content: Content, fields: Partial<Omit<Event, keyof Payloa
 }
 
 /**
- * A mock host for the events of one source. It keeps state and timers between flows, and enforces no limits.
+ * A mock host with a mock clock. It keeps state, timers and signals between flows, and runs their children. It retries no
+ * failed flow, and enforces no limits on size or fuel.
  *
- * It replaces `Date`, `Math.random`, `Promise.race` and `Promise.any` while a flow runs, so run one flow at a time.
+ * While a flow executes, it replaces `Date`, `Math.random`, the combinators of `Promise` and the handlers of unhandled
+ * rejections. Await each call before making the next.
  */
 export class TestHost<State = unknown> {
-  /** Every step and batch read so far. `to` names the destination or reader. */
-  readonly requests: (HttpRequest & { to: string })[] = [];
-  readonly #responses: { to: string; outcome: Outcome; delayMs: number }[] = [];
-  readonly #timers = new Map<string, { due: number; event: Event }>();
-  #state: Uint8Array | null = null;
-  #now = START;
-  #steps?: Steps;
+  readonly #world: World;
+  #sourceKey: string | undefined;
 
-  constructor(
-    private readonly connector: Connector<State>,
-    private readonly settings: Record<string, string> = {},
-  ) {}
+  constructor(connector: Connector<State>, settings: Record<string, string> = {}) {
+    this.#world = new World(connector, settings);
+  }
+
+  /** Every request and batch read so far. `to` names the destination or reader. */
+  get requests(): (HttpRequest & { to: string })[] {
+    return this.#world.requests;
+  }
+
+  /** Every run so far, including children and those of timers. */
+  get runs(): TestRun[] {
+    return this.#world.runs;
+  }
+
+  /** The signals that no wait has consumed. */
+  get signals(): (Payload & { name: string; key: string })[] {
+    return this.#world.availableSignals();
+  }
 
   /**
    * Queues a status, or an error such as `uncertain`, for the next request to a destination or reader.
    *
    * A step completes `delayMs` after its start on the mock clock, so delays choose the order of completions. Steps that
-   * end at the same time complete in the order in which they started.
+   * end at the same time complete in the order in which they started. A request that finds no response never completes.
    */
-  respond(to: string, status: StepErrorKind, options: Content & { delayMs?: number } = {}): this {
+  respond(to: string, status: StepErrorKind, options: Delayed = {}): this {
     const outcome: Outcome =
       typeof status === "number"
         ? { tag: "response", val: { ...toPayload(options), status } }
         : { tag: "error", val: { kind: status, message: status } };
-    this.#responses.push({ to, outcome, delayMs: options.delayMs ?? 0 });
+    this.#world.responses.push({ to, outcome, delayMs: options.delayMs ?? 0 });
     return this;
   }
 
-  /** Returns the source's state. */
-  state(): State | undefined {
-    return this.#state ? decodeJson(this.#state, "state") : undefined;
+  /** Sends a signal, now or after `delayMs`. A run that it wakes continues when the host next runs anything. */
+  signal(name: string, key: string | number, options: Delayed = {}): this {
+    const send = () => this.#world.signal({ name, key: String(key) }, toPayload(options));
+    if (options.delayMs) this.#world.schedule(this.#world.now + options.delayMs, send);
+    else send();
+    return this;
   }
 
-  /** Runs a flow to its end and commits its state and timers. Rejects if it fails or awaits a missing response. */
+  /** Makes the request to a URL from `ctx.callback`, now or after `delayMs`. Throws if the URL is unknown or used. */
+  callback(url: string, options: Delayed = {}): this {
+    if (!this.#world.callbacks.delete(url)) throw new Error(`${url} is not an unused callback URL`);
+    const { name, key } = callbackAddress(url);
+    return this.signal(name, key, options);
+  }
+
+  /** Returns the state of a source, which defaults to that of the latest event passed to this host. */
+  state(sourceKey = this.#sourceKey): State | undefined {
+    const state = this.#world.source(sourceKey).state;
+    return state ? decodeJson(state, "state") : undefined;
+  }
+
+  /** Runs a flow to its end, and advances the clock as far as that takes. Rejects if it fails or cannot continue. */
   flow(event: Event): Promise<Output> {
-    this.#now = Math.max(this.#now, event.receivedAt);
-    return this.#commit(event);
+    return this.#admit(event).finish();
   }
 
-  /** Advances the clock, runs the timers that become due, and returns their outputs. */
+  /** Runs a flow as far as it gets without advancing the clock. */
+  async begin(event: Event): Promise<TestRun> {
+    const run = this.#admit(event);
+    await this.advance(0);
+    return run;
+  }
+
+  /**
+   * Advances the clock and runs whatever becomes due. Returns the outputs of the timers that fire, and rejects if one of
+   * their flows fails.
+   */
   async advance(milliseconds: number): Promise<Output[]> {
-    const end = this.#now + milliseconds;
-    const outputs = [];
-    for (;;) {
-      const [next] = [...this.#timers].sort(([, left], [, right]) => left.due - right.due);
-      if (!next || next[1].due > end) break;
-      const [name, { due, event }] = next;
-      this.#timers.delete(name);
-      this.#now = Math.max(this.#now, due);
-      outputs.push(await this.#commit(event, name));
-    }
-    this.#now = Math.max(this.#now, end);
-    return outputs;
+    const end = this.#world.now + milliseconds;
+    const isOpenTimer = (run: TestRun) => run.event.trigger === "timer" && !run.hasEnded;
+    const [earlier, count] = [this.runs.filter(isOpenTimer), this.runs.length];
+    while (await this.#world.runNext(end));
+    this.#world.now = end;
+    const timers = [...earlier, ...this.runs.slice(count).filter((run) => run.event.trigger === "timer")];
+    const stuck = timers.find((run) => run.lacksResponse());
+    if (stuck) throw stuck.obstacle();
+    return Promise.all(timers.filter((run) => run.hasEnded).map((run) => run.finish()));
   }
 
-  async #commit(event: Event, timer?: string): Promise<Output> {
-    const real = [Date, Math.random, Promise.race, Promise.any] as const;
-    globalThis.Date = virtualDate(() => this.#now);
-    Object.assign(Promise, observedRaces(() => this.#steps?.raceDecided()));
-    provideSettings((name) => this.settings[name]);
-    const restore = () => ([globalThis.Date, Math.random, Promise.race, Promise.any] = real);
-    const output = await this.#execute(event, timer).finally(restore);
-    if (output.state !== undefined) this.#state = output.state;
-    for (const [name, change] of output.timers) {
-      this.#timers.delete(name);
-      if (!change) continue;
-      const { due, body } = change;
-      const fired = Object.assign(new Payload([], body), { ...event, body, trigger: "timer" as const });
-      this.#timers.set(name, { due: due instanceof Date ? due.getTime() : this.#now + due, event: fired });
-    }
-    return output;
+  #admit(event: Event): TestRun {
+    this.#sourceKey = event.sourceKey;
+    this.#world.now = Math.max(this.#world.now, event.receivedAt);
+    return new TestRun(this.#world, event, this.#world.source(event.sourceKey));
   }
-
-  async #execute(event: Event, timer?: string): Promise<Output> {
-    const startedAt = this.#now;
-    const journal: JournalEntry[] = [];
-    const inFlight = new Set<number>();
-    let started = 0;
-    const host: StepHost = {
-      start: ({ destination, request }) => {
-        journal[started] ??= this.#send(destination, request);
-        inFlight.add(started);
-        return started++;
-      },
-      next: () => {
-        const handle = [...inFlight].reduce((first, other) =>
-          journal[other].endsAt < journal[first].endsAt ? other : first,
-        );
-        const outcome = outcomeOf(journal[handle]);
-        inFlight.delete(handle);
-        journal[handle].startedBefore = started;
-        this.#now = Math.max(this.#now, journal[handle].endsAt);
-        return { handle, outcome };
-      },
-    };
-    const reads = this.connector.prepare?.(new Context<State>(event, timer, this.#state, [], new Steps(host))) ?? {};
-    const readings = Object.entries(reads).flatMap(([reader, keys]) => (keys.length ? this.#read(reader, keys) : []));
-    for (;;) {
-      Math.random = virtualRandom();
-      const steps = (this.#steps = new Steps(host));
-      const ctx = new Context<State>(event, timer, this.#state, readings, steps);
-      try {
-        steps.follow(this.connector.run(ctx));
-        do await new Promise((idle) => setTimeout(idle));
-        while (steps.advance());
-        return ctx.output;
-      } catch (error) {
-        if (!(error instanceof Failure) || error.step === undefined) throw error;
-        const { request, startedBefore } = journal[error.step];
-        if (startedBefore !== started) {
-          throw new Error(`cannot retry step ${error.step}: check a response before starting another step`);
-        }
-        this.#now += error.delayMs ?? 0;
-        journal[error.step] = this.#send(request.to, request);
-        inFlight.clear();
-        started = 0;
-        this.#now = startedAt;
-      }
-    }
-  }
-
-  #read(reader: string, keys: string[]): Reading[] {
-    const request = this.connector.encodeRead!(reader, keys);
-    const outcome = outcomeOf(this.#send(reader, toRequest(request.method, request.path, request)));
-    if (outcome.tag === "error") throw Failure.retry(outcome.val.message);
-    const records = this.connector.decodeRead!(reader, keys, toResponse(outcome.val));
-    return records.map(([key, value]) => ({ reader, key, value: encodeJson(value) }));
-  }
-
-  #send(to: string, content: HttpRequest): JournalEntry {
-    const request = Object.assign(content, { to });
-    this.requests.push(request);
-    const position = this.#responses.findIndex((response) => response.to === to);
-    if (position < 0) return { request, endsAt: Infinity };
-    const [{ outcome, delayMs }] = this.#responses.splice(position, 1);
-    return { request, outcome, endsAt: this.#now + delayMs };
-  }
-}
-
-/** A request that was sent. Without a queued response, it never ends. */
-interface JournalEntry {
-  request: HttpRequest & { to: string };
-  outcome?: Outcome;
-  endsAt: number;
-  /** The number of steps that the flow had started when it received the outcome. */
-  startedBefore?: number;
-}
-
-function outcomeOf({ request, outcome }: JournalEntry): Outcome {
-  if (!outcome) throw new Error(`no response is queued for ${request.method} ${request.path} to ${request.to}`);
-  return outcome;
 }

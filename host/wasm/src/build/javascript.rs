@@ -31,7 +31,8 @@ const SCRIPTS: &[(&str, &str)] = embed!("javascript/": "build.js" "exports.js" "
 
 /// Names and contents of the TypeScript SDK's source files.
 pub const TYPESCRIPT_SDK: &[(&str, &str)] = embed!("../../../../sdk/typescript/src/":
-    "config.ts" "connector.ts" "context.ts" "failure.ts" "http.ts" "index.ts" "step.ts" "testing.ts" "virtual.ts"
+    "config.ts" "connector.ts" "context.ts" "destination.ts" "duration.ts" "failure.ts" "http.ts" "index.ts" "race.ts"
+    "steps.ts" "test-execution.ts" "test-run.ts" "test-world.ts" "testing.ts" "virtual.ts"
 );
 
 /// Relative to the target directory.
@@ -66,6 +67,7 @@ pub(super) fn compile(
     for (directory, files) in [("", SCRIPTS), ("sdk", TYPESCRIPT_SDK), ("wit", &wit[..])] {
         write_files(&work_dir.path().join(directory), files).map_err(io_error)?;
     }
+    std::fs::write(work_dir.path().join("manifest.json"), required_flows(manifest).to_string()).map_err(io_error)?;
     progress("bundling the module and creating the engine snapshot");
     let mut command = Command::new("node");
     command.arg(work_dir.path().join("build.js")).arg(&entry).arg(contract::VERSION).args(imports);
@@ -76,6 +78,13 @@ pub(super) fn compile(
         return Err(LoadError(format!("failed to build {}; see the output above", entry.display())));
     }
     std::fs::read(work_dir.path().join("component.wasm")).map_err(io_error)
+}
+
+/// Describes the flows that the module must export. `exports.js` checks them while the snapshot is taken.
+fn required_flows(manifest: &Manifest) -> serde_json::Value {
+    let needs_run = !manifest.schedules.is_empty() || manifest.routes.iter().any(|route| route.signal.is_none());
+    let flows = Vec::from_iter(manifest.flows.iter().map(|flow| flow.as_str()));
+    serde_json::json!({ "needsRun": needs_run, "flows": flows })
 }
 
 fn write_files(directory: &Path, files: &[(&str, &str)]) -> io::Result<()> {

@@ -247,6 +247,11 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
         Language::Typescript => BuildRule::JavaScript { path: path.unwrap_or_else(|| "src/pack.ts".into()) },
         Language::Javascript => BuildRule::JavaScript { path: path.unwrap_or_else(|| "src/pack.js".into()) },
     };
+    let mut imports = raw.imports;
+    // The TypeScript SDK reads the clock to keep the deadline of a sleep or wait that has lost a race.
+    if matches!(build, BuildRule::JavaScript { .. }) && !imports.contains(&ImportName::Clock) {
+        imports.push(ImportName::Clock);
+    }
     let state = raw.state.map(|state| StatePolicy {
         bytes_max: u64::from(state.max_kib) * 1024,
         ttl: state.ttl_seconds.map(Duration::from_secs),
@@ -259,7 +264,7 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
     let manifest = Manifest {
         name: raw.name.0,
         version: raw.version,
-        imports: raw.imports,
+        imports,
         limits: GuestLimits {
             fuel: raw.limits.fuel,
             memory_bytes: raw.limits.memory_bytes as u64,

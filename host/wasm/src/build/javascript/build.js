@@ -1,9 +1,9 @@
 // Bundles a TypeScript or JavaScript module with the SDK, and snapshots it in QuickJS as a component.
 //
 // Usage, in the pack's directory: node build.js ENTRY CONTRACT_VERSION IMPORT...
-// Reads `wit/` and `sdk/` next to this file, and writes `component.wasm` there.
+// Reads `wit/`, `sdk/` and `manifest.json` next to this file, and writes `component.wasm` there.
 
-import { writeFile } from "node:fs/promises";
+import { readFile, writeFile } from "node:fs/promises";
 import { SourceMap } from "node:module";
 import { resolve } from "node:path";
 import { fileURLToPath } from "node:url";
@@ -26,6 +26,11 @@ const modules = {
       return imports.includes(name)
         ? { path: `forebay:connector/${name}@${version}`, external: true }
         : { path: name, namespace: "undeclared" };
+    });
+    // The engine keeps the source of every function in its memory, which the host resets after each call.
+    onLoad({ filter: /\.[jt]s$/, namespace: "file" }, async ({ path }) => {
+      if (!path.startsWith(here)) return undefined;
+      return { contents: (await readFile(path, "utf8")).replace(/^ *\/\*\*.*?\*\/$/gms, ""), loader: "ts" };
     });
     onLoad({ filter: /./, namespace: "undeclared" }, ({ path }) => {
       const message = JSON.stringify(`add "${path}" to \`imports\` in pack.toml`);

@@ -1,22 +1,25 @@
 // The component's entry point: converts between the contract's types and the SDK's.
 
-import { finishBuilding, steps, toText } from "./globals.js";
+import { finishBuilding, steps } from "./globals.js";
 
 import diagnostics from "host:diagnostics";
+import stepHost from "host:steps";
 import * as pack from "pack:entry";
 
-import { runJobs, throwUnhandled } from "./promise.js";
+import manifest from "./manifest.json";
+import { runJobs, unhandledRejections } from "./promise.js";
+import { dispatch } from "./sdk/connector.js";
 import { Context } from "./sdk/context.js";
+import { toHostDue, toMillis } from "./sdk/duration.js";
 import { Failure } from "./sdk/failure.js";
-import { Payload, encodeJson, toRequest, toResponse } from "./sdk/http.js";
+import { Payload, encodeJson, toRequest, toResponse, toText } from "./sdk/http.js";
 import { mapStack } from "./stack.js";
 
 const connector = Reflect.get(pack, "default");
-if (typeof connector?.run !== "function") {
-  throw new Error("the module must have `export default connector({ async run(ctx) { .. } })`");
-}
+checkConnector();
+const run = (ctx) => dispatch(connector, ctx);
 runJobs();
-throwUnhandled();
+for (const error of unhandledRejections()) throw error;
 finishBuilding();
 
 export const flow = {
@@ -38,13 +41,26 @@ export const flow = {
 
   run: guarded((event, state, readings) => {
     const ctx = createContext(event, state, readings);
-    steps.follow(connector.run(ctx));
-    do runJobs();
-    while (steps.advance());
-    throwUnhandled();
-    return lowerOutput(ctx.output);
+    steps.follow(run, ctx);
+    for (runJobs(); steps.mustWait(); runJobs()) steps.complete(stepHost.next());
+    return lowerOutput(ctx.output, ctx.encodeResult(steps.finish(unhandledRejections())));
   }),
 };
+
+/** Fails the build unless the module has the flows that the manifest needs, and no others. */
+function checkConnector() {
+  if (!connector || (manifest.needsRun && typeof connector.run !== "function")) {
+    throw new Error("the module must have `export default connector({ async run(ctx) { .. } })`");
+  }
+  const names = Object.keys(connector.flows ?? {});
+  for (const name of manifest.flows) {
+    if (names.includes(name) && typeof connector.flows[name] === "function") continue;
+    throw new Error(`pack.toml declares the flow \`${name}\`: add a function of that name to the connector's \`flows\``);
+  }
+  for (const name of names) {
+    if (!manifest.flows.includes(name)) throw new Error(`add "${name}" to \`flows\` in pack.toml`);
+  }
+}
 
 function createContext(event, state, readings) {
   const { tag, val: timer } = event.trigger;
@@ -75,9 +91,10 @@ function lowerFailure({ kind, message, delayMs, step }, location) {
   return { tag: kind, val: { retry, "retry-step": [step, retry] }[kind] ?? reason };
 }
 
-function lowerOutput({ note, messages, timers, state, ignored }) {
+function lowerOutput({ note, messages, timers, state, ignored }, value) {
   return {
     note: optional(note, toText),
+    value,
     messages: messages.map(lowerMessage),
     timers: timers.size > 0 ? Array.from(timers, lowerTimer) : [],
     state: state ? { tag: "set", val: state } : { tag: state === null ? "delete" : "keep" },
@@ -93,15 +110,13 @@ function lowerMessage(message) {
     headers: message.headers.filter(({ name }) => name !== "content-type"),
     orderingKey: optional(message.orderingKey, toText),
     idempotencyKey: optional(message.idempotencyKey, toText),
-    due: optional(message.due, lowerDue) ?? { tag: "now" },
+    due: optional(message.due, toHostDue) ?? { tag: "now" },
     expireAt: optional(message.expireAt, toMillis),
   };
 }
 
 function lowerTimer([name, timer]) {
-  return { name: toText(name), body: timer?.body ?? [], due: timer && lowerDue(timer.due) };
+  return { name: toText(name), body: timer?.body ?? [], due: timer && toHostDue(timer.due) };
 }
 
-const lowerDue = (due) => ({ tag: due instanceof Date ? "at" : "after", val: toMillis(due) });
-const toMillis = (value) => BigInt(Math.max(0, Math.round(Number(value))));
 const optional = (value, convert) => (value === undefined || value === null ? null : convert(value));

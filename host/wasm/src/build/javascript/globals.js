@@ -7,10 +7,16 @@ import random from "host:random";
 import stepHost from "host:steps";
 import utf8 from "host:utf8";
 
-import { QueuedPromise, queueMicrotask, runAsync } from "./promise.js";
+import { QueuedPromise, createPromise, queueMicrotask, runAsync, settle } from "./promise.js";
 import { provideSettings } from "./sdk/config.js";
-import { Steps, observedRaces } from "./sdk/step.js";
+import { StepError } from "./sdk/failure.js";
+import { codec, toText } from "./sdk/http.js";
+import { watchedCombinators } from "./sdk/race.js";
+import { Steps } from "./sdk/steps.js";
 import { virtualDate, virtualRandom } from "./sdk/virtual.js";
+
+/** Roughly what a short call allocates. */
+const CALL_HEAP_BYTES = 64 * 1024;
 
 // Top-level code runs at build time, where the host's imports do not exist.
 let building = true;
@@ -18,15 +24,29 @@ let building = true;
 /** Connects the globals to the host. Called last before the snapshot is taken. */
 export function finishBuilding() {
   building = false;
+  Object.assign(codec, { encode: utf8.encode, decode: utf8.decode });
   provideSettings((name) => config.get(toText(name)) ?? undefined);
+  // If a garbage collection is nearly due, it happens now. Otherwise it could double the cost of every call.
+  void [new ArrayBuffer(CALL_HEAP_BYTES), {}];
 }
 
 /** The steps of the flow. An instance runs only one. */
-export const steps = new Steps(stepHost);
-Object.assign(QueuedPromise, observedRaces(() => steps.raceDecided()));
-
-/** Converts a value to a string that can cross the component boundary. */
-export const toText = (value) => String(value).toWellFormed();
+export const steps = new Steps({
+  start: stepHost.start,
+  withdraw: stepHost.withdraw,
+  createPromise,
+  fulfill: (promise, value) => settle(promise, false, value),
+  reject(promise, error) {
+    // The engine gives an error without a stack that of the `await` which throws it. Capturing the caller's stack instead
+    // would make every step a sixth slower.
+    const { prepareStackTrace } = Error;
+    Error.prepareStackTrace = () => undefined;
+    const unlocated = error instanceof StepError ? new StepError(error.code, error.message) : error;
+    Error.prepareStackTrace = prepareStackTrace;
+    settle(promise, true, unlocated);
+  },
+});
+Object.assign(QueuedPromise, watchedCombinators(QueuedPromise, (losers) => steps.dismiss(losers)));
 
 const now = () => (building ? 0 : Number(clock.now()));
 const buildRandom = virtualRandom();
@@ -94,7 +114,7 @@ Object.assign(globalThis, {
   performance: { now, timeOrigin: 0 },
   queueMicrotask,
   self: globalThis,
-  setTimeout: unavailable("setTimeout", "ctx.setTimer"),
+  setTimeout: unavailable("setTimeout", "ctx.sleep"),
 });
 
 // The built-in version returns one of the engine's promises, which would never settle.

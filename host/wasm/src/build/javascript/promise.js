@@ -23,20 +23,32 @@ export function runJobs() {
   }
 }
 
-/** Throws the reason of the first rejected promise that has no handler. */
-export function throwUnhandled() {
-  if (unhandled.size > 0) throw unhandled.values().next().value;
-}
+/** Returns the reasons of the rejected promises that have no handler. */
+export const unhandledRejections = () => (unhandled.size > 0 ? unhandled.values() : []);
 
 /** Runs an `async` function's generator and returns its promise. `build.js` puts this in place of esbuild's helper. */
 export let runAsync;
 
-let follow, resolve, subscribe, settle;
+/** Returns a promise for `settle`. */
+export const createPromise = () => new QueuedPromise(SETTLED_HERE);
+
+/** Gives a pending promise its result, which must not be a thenable. */
+export let settle;
+
+let follow, resolve, subscribe;
+
+/** Returns `value` if it is a promise that can be subscribed to. A subclass may override `then`. */
+function toPromise(value) {
+  if (value?.constructor === QueuedPromise) return value;
+  const promise = new QueuedPromise(SETTLED_HERE);
+  resolve(promise, value);
+  return promise;
+}
 
 export class QueuedPromise {
-  /** Callbacks that wait for the result, or `null` once there is one. */
-  #waiting = [];
-  #rejected = false;
+  /** Undefined until there is a result. */
+  #rejected;
+  /** The result. Until there is one, the callback that waits for it, or an array of several. */
   #result;
 
   constructor(executor) {
@@ -59,6 +71,22 @@ export class QueuedPromise {
 
   static resolve(value) {
     return value instanceof this ? value : new this((fulfill) => fulfill(value));
+  }
+
+  /** Unlike the built-in version, this allocates nothing per promise, which a large fan-out depends on. */
+  static all(values) {
+    if (this !== QueuedPromise) return super.all(values);
+    const all = new QueuedPromise(SETTLED_HERE);
+    const sources = [...values].map(toPromise);
+    let remaining = sources.length;
+    const onSettled = (source) => {
+      if (all.#rejected) return;
+      if (source.#rejected) settle(all, true, source.#result);
+      else if (--remaining === 0) settle(all, false, sources.map((source) => source.#result));
+    };
+    for (const source of sources) subscribe(source, onSettled);
+    if (remaining === 0) settle(all, false, []);
+    return all;
   }
 
   static {
@@ -86,16 +114,21 @@ export class QueuedPromise {
 
     /** Calls `callback` with the promise once it has a result. */
     subscribe = (promise, callback) => {
-      if (promise.#waiting) return promise.#waiting.push(callback);
+      if (promise.#rejected === undefined) {
+        const waiting = promise.#result;
+        if (typeof waiting === "object") waiting.push(callback);
+        else promise.#result = waiting ? [waiting, callback] : callback;
+        return;
+      }
       if (promise.#rejected) unhandled.delete(promise);
       jobs.push(callback, promise);
     };
 
     settle = (promise, rejected, result) => {
-      const waiting = promise.#waiting;
-      if (rejected && waiting.length === 0) unhandled.set(promise, result);
-      for (let index = 0; index < waiting.length; index++) jobs.push(waiting[index], promise);
-      promise.#waiting = null;
+      const waiting = promise.#result;
+      if (typeof waiting === "function") jobs.push(waiting, promise);
+      else if (waiting) for (const callback of waiting) jobs.push(callback, promise);
+      else if (rejected) unhandled.set(promise, result);
       promise.#rejected = rejected;
       promise.#result = result;
     };
@@ -106,12 +139,8 @@ export class QueuedPromise {
       const resume = (source) => {
         try {
           const { done, value } = source?.#rejected ? generator.throw(source.#result) : generator.next(source?.#result);
-          if (done) return resolve(promise, value);
-          // A subclass may override `then`.
-          if (value instanceof QueuedPromise && value.constructor === QueuedPromise) return subscribe(value, resume);
-          const awaited = new QueuedPromise(SETTLED_HERE);
-          subscribe(awaited, resume);
-          resolve(awaited, value);
+          if (done) resolve(promise, value);
+          else subscribe(toPromise(value), resume);
         } catch (error) {
           settle(promise, true, error);
         }
@@ -122,6 +151,6 @@ export class QueuedPromise {
   }
 }
 
-// `all`, `race`, `catch`, `finally` and the others are specified in terms of the constructor and `then`.
+// `race`, `catch`, `finally` and the others are specified in terms of the constructor and `then`.
 Object.setPrototypeOf(QueuedPromise, Promise);
 Object.setPrototypeOf(QueuedPromise.prototype, Promise.prototype);

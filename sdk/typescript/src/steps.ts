@@ -1,0 +1,252 @@
+// Connects a flow's promises to the contract's `steps` interface, and decides when the flow has ended.
+
+import { type Due, type HostDue, checkDue, toHostDue } from "./duration.js";
+import { Failure, type StepErrorKind, findCancellation } from "./failure.js";
+import type { HttpRequest, HttpResponse } from "./http.js";
+import { Watched } from "./race.js";
+
+/** @internal */
+export type HostResponse = Pick<HttpResponse, "status" | "headers" | "body">;
+
+/** @internal */
+export interface Address {
+  name: string;
+  key: string;
+}
+
+/** @internal */
+export interface Child {
+  flow: string;
+  input: Uint8Array;
+  sourceKey: string | null;
+}
+
+/** @internal */
+export type Step =
+  | { tag: "request"; val: { destination: string; request: HttpRequest; reportUncertain: boolean } }
+  | { tag: "sleep"; val: HostDue }
+  | { tag: "wait"; val: [Address, HostDue | null] }
+  | { tag: "create-callback" }
+  | { tag: "wait-callback"; val: [string, HostDue | null] }
+  | { tag: "start" | "call"; val: Child }
+  | { tag: "signal"; val: [Address, Uint8Array] }
+  | { tag: "respond"; val: HostResponse };
+
+/** @internal */
+export type Outcome =
+  | { tag: "response"; val: HostResponse }
+  | { tag: "error"; val: { kind: Exclude<StepErrorKind, number>; message: string } };
+
+/** @internal */
+export interface Completion {
+  handle: number;
+  outcome: Outcome;
+}
+
+/**
+ * The contract's `steps` interface, without `next`, which whoever drives the flow calls.
+ *
+ * It also supplies the promises of steps. A pack has cheaper ones than the standard constructor creates.
+ *
+ * @internal
+ */
+export interface StepHost {
+  start(step: Step): number;
+  withdraw(handle: number): void;
+  createPromise(): Promise<unknown>;
+  fulfill(promise: Promise<unknown>, value: unknown): void;
+  /** Also points the error's stack at the author's code. */
+  reject(promise: Promise<unknown>, error: unknown): void;
+}
+
+/**
+ * Converts a step's outcome to the value of its promise, or throws. `context` is an argument so that steps can share one
+ * function, because closures are expensive in a pack.
+ */
+type Reader<T, C> = (outcome: Outcome, handle: number, context: C) => T;
+
+const HANDLE = Symbol("handle");
+const READER = Symbol("reader");
+const CONTEXT = Symbol("context");
+
+/** The promise of a step. It is also the step's record, which saves an object. */
+type StepPromise<T = unknown> = Promise<T> & {
+  /** Set if the step was required when it started, until it loses a race. */
+  [HANDLE]?: number;
+  [READER]: Reader<T, any>;
+  [CONTEXT]: unknown;
+};
+
+/** A sleep or wait, which has a step only while the flow wants its result. */
+interface Wait {
+  promise: StepPromise;
+  handle: number | undefined;
+  restart(): Step;
+}
+
+/**
+ * The steps of one flow.
+ *
+ * A flow ends when its promise has settled and no *required* step is in flight. Sleeps, waits and calls are not required,
+ * and neither is a response, which the host stores with the output. Other steps are, unless they lose a race.
+ *
+ * @internal
+ */
+export class Steps {
+  readonly #host: StepHost;
+  /** By handle. A `Map` would take linear time, because the engine of packs hashes small integers badly. */
+  readonly #inFlight: Record<number, StepPromise> = {};
+  #inFlightCount = 0;
+  /** The number of required steps in flight. */
+  #required = 0;
+  #latestRequired = -1;
+  /** No step up to this one is required any more. */
+  #latestDismissed = -1;
+  /** The waits that have gained or lost their listeners since the flow last waited, and whether they are wanted now. */
+  #changed?: Map<Wait, boolean>;
+  /** The handle of the response, while it is in flight. */
+  #response?: number;
+  #result?: { value: unknown } | { error: unknown };
+  /** Whether a step ended with `cancelled` before the flow's promise had settled. */
+  isCancelled = false;
+
+  constructor(host: StepHost) {
+    this.#host = host;
+  }
+
+  /** Starts a step that is never withdrawn. */
+  start<T, C>(step: Step, read: Reader<T, C>, context: C): Promise<T> {
+    const promise = this.#createPromise(read, context);
+    const handle = this.#begin(step, promise);
+    if (step.tag === "respond") {
+      this.#response = handle;
+    } else if (step.tag !== "call") {
+      this.#latestRequired = promise[HANDLE] = handle;
+      this.#required++;
+    }
+    return promise;
+  }
+
+  /** Starts a sleep or wait. It is withdrawn while nothing listens to it after a race, and keeps its deadline. */
+  wait<T, C>(due: Due | undefined, toStep: (due: HostDue | null) => Step, read: Reader<T, C>, context: C): Promise<T> {
+    if (due !== undefined) checkDue(due);
+    const deadline = due === undefined ? null : toHostDue(due instanceof Date ? due : new Date(Date.now() + +due));
+    const promise = this.#createPromise(read, context);
+    const handle = this.#begin(toStep(due === undefined ? null : toHostDue(due)), promise);
+    const wait = { promise, handle, restart: () => toStep(deadline) };
+    return new Watched(promise, (isWanted) => (this.#changed ??= new Map()).set(wait, isWanted));
+  }
+
+  /**
+   * Lets the flow end without the losers of a race. Nothing tells which steps are behind a promise that is not a step's
+   * own, such as that of an `async` function, so it stands for all that are in flight.
+   */
+  dismiss(losers: Iterable<Promise<unknown>>): void {
+    for (const loser of losers) {
+      if (READER in loser) {
+        this.#release(loser as StepPromise);
+      } else {
+        this.#latestDismissed = this.#latestRequired;
+        this.#required = 0;
+      }
+    }
+  }
+
+  /** Calls the flow's function and observes its result. */
+  follow<C>(flow: (ctx: C) => unknown, ctx: C): void {
+    try {
+      Promise.resolve(flow(ctx)).then(this.#succeed, this.#fail);
+    } catch (error) {
+      this.#fail(error);
+    }
+  }
+
+  readonly #succeed = (value: unknown) => void (this.#result = { value });
+  readonly #fail = (error: unknown) => void (this.#result = { error: findCancellation(error) ?? error });
+
+  /**
+   * Returns `true` if the flow needs another completion, and `false` if it has ended.
+   *
+   * All promise callbacks must have run before each call.
+   */
+  mustWait(): boolean {
+    if (this.#result && !this.#outlives(this.#result)) return false;
+    if (this.#changed) this.#updateWaits(this.#changed);
+    if (this.#inFlightCount === 0) {
+      throw Failure.reject("the flow awaits something other than a step; use `ctx.sleep` or `ctx.waitFor` to wait");
+    }
+    return true;
+  }
+
+  /** Settles the promise of a step. */
+  complete({ handle, outcome }: Completion): void {
+    const promise = this.#inFlight[handle];
+    this.#end(handle);
+    this.#release(promise);
+    if (handle === this.#response) this.#response = undefined;
+    if (outcome.tag === "error" && outcome.val.kind === "cancelled" && !this.#result) this.isCancelled = true;
+    try {
+      this.#host.fulfill(promise, promise[READER](outcome, handle, promise[CONTEXT]));
+    } catch (error) {
+      this.#host.reject(promise, error);
+    }
+  }
+
+  /** Returns the value of a flow that has ended, or throws its error or the first of its `unhandled` rejections. */
+  finish(unhandled: Iterable<unknown>): unknown {
+    const result = this.#result!;
+    if ("error" in result) throw result.error;
+    for (const error of unhandled) {
+      // A cancellation fails all pending steps, and the flow has already decided what to do about it.
+      if (!this.isCancelled || !findCancellation(error)) throw error;
+    }
+    return result.value;
+  }
+
+  /** Returns `true` if steps keep the flow going although its promise has settled. */
+  #outlives(result: { value: unknown } | { error: unknown }): boolean {
+    if (!("error" in result)) return this.#required > 0;
+    const kind = result.error instanceof Failure && result.error.kind;
+    // The host drops the steps that a failing flow has not waited for. Other branches may still be compensating.
+    return (kind !== "retry-step" && this.#response !== undefined) || (kind === "cancelled" && this.#required > 0);
+  }
+
+  #updateWaits(changed: Map<Wait, boolean>): void {
+    this.#changed = undefined;
+    for (const [wait, isWanted] of changed) {
+      if (wait.handle === undefined) {
+        if (isWanted) wait.handle = this.#begin(wait.restart(), wait.promise);
+      } else if (!isWanted && wait.handle in this.#inFlight) {
+        this.#host.withdraw(wait.handle);
+        this.#end(wait.handle);
+        wait.handle = undefined;
+      }
+    }
+  }
+
+  #createPromise<T, C>(read: Reader<T, C>, context: C): StepPromise<T> {
+    const promise = this.#host.createPromise() as StepPromise<T>;
+    promise[READER] = read;
+    promise[CONTEXT] = context;
+    return promise;
+  }
+
+  #begin(step: Step, promise: StepPromise): number {
+    const handle = this.#host.start(step);
+    this.#inFlight[handle] = promise;
+    this.#inFlightCount++;
+    return handle;
+  }
+
+  #end(handle: number): void {
+    delete this.#inFlight[handle];
+    this.#inFlightCount--;
+  }
+
+  /** Stops requiring a step. */
+  #release(promise: StepPromise): void {
+    if ((promise[HANDLE] ?? -1) <= this.#latestDismissed) return;
+    promise[HANDLE] = undefined;
+    this.#required--;
+  }
+}

@@ -1,0 +1,125 @@
+// What the runs of a test host share: the clock, the sources, the signals and the mock destinations.
+
+import type { Connector } from "./connector.js";
+import { days } from "./duration.js";
+import { type HttpRequest, Payload } from "./http.js";
+import type { Address, Outcome } from "./steps.js";
+import type { TestRun } from "./test-run.js";
+
+/** @internal */
+export const START = 1_700_000_000_000;
+const SIGNAL_LIFETIME_MS = days(7);
+
+/** @internal */
+export const callbackAddress = (url: string): Address => ({ name: "callback", key: url });
+
+/** @internal */
+export interface Scheduled {
+  at: number;
+  action(): void | Promise<void>;
+  isCancelled: boolean;
+}
+
+/** @internal */
+export class Source {
+  state: Uint8Array | null = null;
+  readonly timers = new Map<string, Scheduled>();
+  /** The runs that have not ended, if the source has a key. Only the first one executes. */
+  readonly lane: TestRun[] = [];
+}
+
+/** @internal */
+export interface StoredSignal extends Address {
+  payload: Payload;
+  expiresAt: number;
+  isConsumed: boolean;
+}
+
+/**
+ * The signals of one address, and the waits for them. Both are served in order.
+ *
+ * @internal
+ */
+export class Mailbox {
+  readonly signals: StoredSignal[] = [];
+  readonly waits = new Set<(signal: StoredSignal) => void>();
+
+  available(now: number): StoredSignal[] {
+    return this.signals.filter((signal) => !signal.isConsumed && signal.expiresAt > now);
+  }
+
+  match(now: number): void {
+    for (const signal of this.available(now)) {
+      const [receive] = this.waits;
+      if (!receive) return;
+      this.waits.delete(receive);
+      signal.isConsumed = true;
+      receive(signal);
+    }
+  }
+}
+
+/** @internal */
+export class World {
+  now = START;
+  readonly runs: TestRun[] = [];
+  readonly requests: (HttpRequest & { to: string })[] = [];
+  readonly responses: { to: string; outcome: Outcome; delayMs: number }[] = [];
+  /** The callback URLs that have not been used. */
+  readonly callbacks = new Set<string>();
+  /** Ordered by time, and then by the order of scheduling. */
+  readonly #agenda: Scheduled[] = [];
+  readonly #sources = new Map<string | undefined, Source>();
+  readonly #mailboxes = new Map<string, Mailbox>();
+
+  constructor(
+    readonly connector: Connector<any>,
+    readonly settings: Record<string, string>,
+  ) {}
+
+  schedule(time: number, action: Scheduled["action"]): Scheduled {
+    const scheduled = { at: Math.max(time, this.now), action, isCancelled: false };
+    this.#agenda.splice(this.#agenda.findLastIndex(({ at }) => at <= scheduled.at) + 1, 0, scheduled);
+    return scheduled;
+  }
+
+  /** Advances to the next action and runs it. Returns `false` if none is due by `end`. */
+  async runNext(end: number): Promise<boolean> {
+    while (this.#agenda[0]?.isCancelled) this.#agenda.shift();
+    if (this.#agenda.length === 0 || this.#agenda[0].at > end) return false;
+    const { at, action } = this.#agenda.shift()!;
+    this.now = Math.max(this.now, at);
+    await action();
+    return true;
+  }
+
+  source(key: string | undefined): Source {
+    if (!this.#sources.has(key)) this.#sources.set(key, new Source());
+    return this.#sources.get(key)!;
+  }
+
+  mailbox({ name, key }: Address): Mailbox {
+    const id = `${name}/${key}`;
+    if (!this.#mailboxes.has(id)) this.#mailboxes.set(id, new Mailbox());
+    return this.#mailboxes.get(id)!;
+  }
+
+  signal(address: Address, payload: Payload): void {
+    const mailbox = this.mailbox(address);
+    mailbox.signals.push({ ...address, payload, expiresAt: this.now + SIGNAL_LIFETIME_MS, isConsumed: false });
+    mailbox.match(this.now);
+  }
+
+  availableSignals(): (Payload & Address)[] {
+    return [...this.#mailboxes.values()]
+      .flatMap((mailbox) => mailbox.available(this.now))
+      .map(({ name, key, payload }) => Object.assign(new Payload(payload.headers, payload.body), { name, key }));
+  }
+
+  /** Records a request, and takes the response that is queued for it. */
+  send(to: string, request: HttpRequest): { outcome: Outcome; delayMs: number } | undefined {
+    this.requests.push(Object.assign(request, { to }));
+    const position = this.responses.findIndex((response) => response.to === to);
+    return position < 0 ? undefined : this.responses.splice(position, 1)[0];
+  }
+}

@@ -1,0 +1,252 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { Failure, days, hours, isCancelled, minutes } from "forebay-sdk";
+import { TestHost, event } from "forebay-sdk/testing";
+
+const paths = (host) => host.requests.map((request) => request.path);
+const elapsedHours = (ctx) => (Date.now() - ctx.event.receivedAt) / hours(1);
+const resultOf = async (host) => (await host.flow(event({}))).result;
+
+/** Queues successful responses for the destination `api`. */
+function withResponses(host, ...delays) {
+  for (const delayMs of delays) host.respond("api", 200, { delayMs });
+  return host;
+}
+
+// SLP-1
+test("a sleep lasts for a duration or until a time", async () => {
+  const host = new TestHost({
+    async run(ctx) {
+      await ctx.sleep(hours(1));
+      await ctx.sleep(new Date(ctx.event.receivedAt + days(1)));
+      return elapsedHours(ctx);
+    },
+  });
+  const run = await host.begin(event({}));
+  await host.advance(days(1) - 1);
+  assert.equal(run.status, "waiting");
+  await host.advance(1);
+  assert.equal(run.output.result, 24);
+  await assert.rejects(resultOf(new TestHost({ run: (ctx) => ctx.sleep() })), /valid Date or milliseconds/);
+});
+
+// SIG-2, SIG-3
+test("a wait gets an early signal, a late one or its timeout", async () => {
+  const host = new TestHost({
+    async run(ctx) {
+      const wait = () => ctx.waitFor("x", 7, { timeout: hours(2) });
+      const [early, late] = [await wait(), await wait()];
+      return [early.json(), late.form(), late.header("X-Id"), (await wait()) === undefined, elapsedHours(ctx)];
+    },
+  });
+  host.signal("x", "7", { json: 1 }).signal("x", "other");
+  host.signal("x", 7, { body: "a=b+%C3%A9&c=d=e&f", headers: { "x-id": "9" }, delayMs: hours(1) });
+  assert.deepEqual(await resultOf(host), [1, { a: "b é", c: "d=e", f: "" }, "9", true, 3]);
+  assert.deepEqual(host.signals.map((signal) => signal.key), ["other"]);
+});
+
+test("a missing key or signal is an error", async () => {
+  await assert.rejects(resultOf(new TestHost({ run: (ctx) => ctx.waitFor("x") })), { kind: "reject" });
+  await assert.rejects(resultOf(new TestHost({ run: (ctx) => ctx.waitFor("x", "k") })), /no signal `x` has the key k/);
+});
+
+// SIG-3
+test("the waits of earlier rounds do not swallow a signal", async () => {
+  const shapes = [
+    (wait) => wait,
+    (wait) => wait.then((signal) => signal).finally(() => {}),
+    (wait) => Promise.race([wait]),
+    (wait) => Promise.all([wait]).then(([signal]) => signal),
+  ];
+  for (const shape of shapes) {
+    const host = new TestHost({
+      async run(ctx) {
+        for (;;) {
+          const signal = await Promise.race([shape(ctx.waitFor("x", "k")), ctx.sleep(hours(1))]);
+          if (signal) return elapsedHours(ctx);
+          await ctx.destination("api").post("/remind");
+        }
+      },
+    });
+    // The signal arrives during the second reminder.
+    withResponses(host, hours(1), hours(1)).signal("x", "k", { delayMs: hours(3.5) });
+    assert.equal(await resultOf(host), 4);
+  }
+});
+
+// SLP-1, SIG-3
+test("a loser that is used again keeps its deadline", async () => {
+  for (const create of [(ctx) => ctx.sleep(hours(5)), (ctx) => ctx.waitFor("never", "", { timeout: hours(5) })]) {
+    const host = new TestHost({
+      async run(ctx) {
+        const deadline = create(ctx);
+        while (await Promise.race([deadline, ctx.waitFor("x", "k")])) await ctx.sleep(minutes(1));
+        return elapsedHours(ctx);
+      },
+    });
+    host.signal("x", "k", { delayMs: hours(1) }).signal("x", "k", { delayMs: hours(2) });
+    assert.equal(await resultOf(host), 5);
+  }
+});
+
+// SIG-3
+test("a loser keeps waiting if it has another listener, and otherwise leaves its signal", async () => {
+  const host = new TestHost({
+    async run(ctx) {
+      const [heard, unheard] = [ctx.waitFor("x", "heard"), ctx.waitFor("x", "unheard")];
+      heard.then((signal) => ctx.note(signal.text()));
+      await Promise.race([heard, unheard, ctx.sleep(1)]);
+      await ctx.sleep(hours(2));
+    },
+  });
+  for (const key of ["heard", "unheard"]) host.signal("x", key, { body: key, delayMs: hours(1) });
+  assert.equal((await host.flow(event({}))).note, "heard");
+  assert.deepEqual(host.signals.map((signal) => signal.key), ["unheard"]);
+});
+
+// SIG-3
+test("a wait that loses with a signal in hand gives it back", async () => {
+  const host = new TestHost({ run: (ctx) => Promise.race([ctx.waitFor("x", 1), ctx.waitFor("x", 2)]) });
+  await host.signal("x", 1).signal("x", 2).flow(event({}));
+  assert.deepEqual(host.signals.map((signal) => signal.key), ["2"]);
+});
+
+test("sleeps, waits, calls and losers do not hold a run open", async () => {
+  const host = new TestHost({
+    async run(ctx) {
+      const mute = ctx.destination("mute");
+      void [ctx.sleep(days(1)), ctx.waitFor("x", "k"), ctx.call("slow")];
+      await Promise.race([mute.get(""), ctx.sleep(1)]);
+      await Promise.race([(async () => mute.get(""))(), ctx.sleep(1)]);
+    },
+    flows: { slow: (ctx) => ctx.sleep(days(1)) },
+  });
+  await host.flow(event({}));
+  assert.deepEqual(host.runs.map((run) => run.status), ["done", "waiting"]);
+});
+
+test("a race of steps does not cut other chains short", async () => {
+  const host = new TestHost({
+    async run(ctx) {
+      const api = ctx.destination("api");
+      api.get("/first").then(() => api.get("/second"));
+      await Promise.race([ctx.destination("mute").get("/loser"), ctx.waitFor("x", "k"), ctx.sleep(1)]);
+    },
+  });
+  await withResponses(host, 10, 10).flow(event({}));
+  assert.deepEqual(paths(host), ["/first", "/loser", "/second"]);
+});
+
+// SIG-4
+test("a callback URL accepts one request", async () => {
+  const host = new TestHost({ run: async (ctx) => (await (await ctx.callback()).wait()).text() });
+  const run = await host.begin(event({}));
+  host.callback(run.callbacks[0], { body: "ready" });
+  assert.throws(() => host.callback(run.callbacks[0]), /not an unused callback URL/);
+  assert.equal((await run.finish()).result, "ready");
+});
+
+// CHD-1
+test("children return results and exchange signals with their parent", async () => {
+  const host = new TestHost({
+    async run(ctx) {
+      const id = await ctx.start("greet", "Ada", { sourceKey: "ada" });
+      const squares = await Promise.all([2, 3].map((n) => ctx.call("square", n)));
+      return [id, squares, (await ctx.waitFor("greeting", "")).json()];
+    },
+    flows: {
+      square: (ctx) => ctx.event.json() ** 2,
+      greet: (ctx) => (ctx.timer ? ctx.signal("greeting", "", ctx.event.json()) : ctx.setTimer("t", 5, "hello")),
+    },
+  });
+  assert.deepEqual(await resultOf(host), [host.runs[1].id, [4, 9], "hello"]);
+});
+
+// CHD-2, CHD-3
+test("a failed or refused child is a permanent failure", async () => {
+  const flows = {
+    fail: () => Promise.reject(Failure.reject("no")),
+    recurse: (ctx) => ctx.call("recurse"),
+    deadlock: (ctx) => ctx.call("fail", null, { sourceKey: ctx.event.sourceKey }),
+    parent: (ctx) => ctx.call("fail"),
+  };
+  const start = (route) => new TestHost({ flows }).flow(event({}, { trigger: "start", route, sourceKey: "k" }));
+  await assert.rejects(start("parent"), { kind: "reject", code: "failed", message: /call of `fail`/ });
+  await assert.rejects(start("recurse"), { kind: "reject", message: /more than 16 deep/ });
+  await assert.rejects(start("deadlock"), { kind: "reject", code: "refused" });
+  await assert.rejects(start("missing"), /no flow `missing`/);
+});
+
+// RUN-2
+test("the result is JSON, without the bodies of responses", async () => {
+  const result = (run) => resultOf(withResponses(new TestHost({ run }), 0));
+  assert.equal(await result(() => new Date(0)), "1970-01-01T00:00:00.000Z");
+  assert.deepEqual(await result((ctx) => Promise.all([ctx.destination("api").get("")])), [{ status: 200 }]);
+  assert.equal(await result((ctx) => (ctx.ignore("no"), 1)), undefined);
+  await assert.rejects(result(() => 1n), { kind: "reject" });
+});
+
+// ANS-1
+test("a response need not be awaited, even by a flow that fails", async () => {
+  for (const status of ["done", "failed"]) {
+    const host = new TestHost({
+      run(ctx) {
+        ctx.respond({ status: 400, json: "no" });
+        if (status === "failed") throw Failure.reject("no");
+      },
+    });
+    const run = await host.begin(event({}));
+    assert.deepEqual([run.status, run.response.status, run.response.json()], [status, 400, "no"]);
+  }
+});
+
+// CAN-1, CAN-3
+test("a cancelled run and its child compensate", async () => {
+  const book = async (ctx, path) => {
+    try {
+      await ctx.destination("api").post(path);
+      await ctx.sleep(days(1));
+    } finally {
+      if (ctx.cancelled) await ctx.destination("api").post(`${path}/undo`);
+    }
+  };
+  const host = new TestHost({
+    run: (ctx) => Promise.all([book(ctx, "/a"), book(ctx, "/b"), ctx.call("child")]),
+    flows: { child: (ctx) => book(ctx, "/c") },
+  });
+  // `/b` is in flight when the run is cancelled, and is the last to be undone.
+  const run = await withResponses(host, 0, 10, 0, 0, 0, 10).begin(event({}));
+  await assert.rejects(run.cancel().finish(), isCancelled);
+  assert.deepEqual(paths(host), ["/a", "/b", "/c", "/c/undo", "/a/undo", "/b/undo"]);
+  assert.deepEqual(host.runs.map((run) => run.status), ["cancelled", "cancelled"]);
+});
+
+// CAN-1, CAN-2
+test("a cancellation ends a run as its flow decides", async () => {
+  const end = async (run, options) => {
+    const host = new TestHost({ run });
+    (await host.begin(event({}))).cancel(options);
+    await host.advance(0);
+    return host.runs[0].status;
+  };
+  const handles = (ctx) => {
+    void [ctx.sleep(5), ctx.destination("mute").get("")];
+    return ctx.waitFor("x", "k").catch(isCancelled);
+  };
+  assert.equal(await end(handles), "done");
+  assert.equal(await end(handles, { force: true }), "cancelled");
+  assert.equal(await end((ctx) => void ctx.destination("mute").get("")), "cancelled");
+  assert.equal(await end((ctx) => Promise.any([ctx.sleep(5), ctx.sleep(6)])), "cancelled");
+});
+
+test("a rejection fails the flow unless it is handled by the end", async () => {
+  const run = async (ctx) => {
+    const request = ctx.destination("api").get("");
+    await ctx.sleep(5);
+    if (ctx.event.json()) await request.catch(() => {});
+  };
+  const host = new TestHost({ run }).respond("api", 404).respond("api", 404);
+  await host.flow(event({ json: true }));
+  await assert.rejects(host.flow(event({ json: false })), { code: 404 });
+});
