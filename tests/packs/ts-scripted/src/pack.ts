@@ -1,46 +1,213 @@
 // A test guest that performs the operations listed in the event. Its note is the JSON array of their results.
-import { type Context, Failure, config, connector } from "forebay-sdk";
+//
+// `tests/packs/scripted/src/lib.rs` describes the format. There is one difference: a branch that loses a race is withdrawn
+// only if it is a single sleep or wait. Any other goes on, as promises do.
+import { type Callback, type Context, Failure, type Signal, StepError, config, connector } from "forebay-sdk";
 
 interface Call {
-  path: string;
+  to?: string;
+  method?: string;
+  path?: string;
+  headers?: Record<string, string>;
+  body?: string;
+  report_uncertain?: boolean;
   retry_on?: string;
   retry_ms?: number;
 }
 
-type Op =
-  | { call: Call }
-  | { join: Call[] }
-  | { race: Call[] }
-  | { pool: { width: number; calls: Call[] } }
-  | { reject_unless: string };
+interface Wait {
+  timeout_ms?: number;
+  header?: string;
+}
 
-export default connector({
-  async run(ctx) {
-    const results: string[] = [];
-    for (const op of ctx.event.json<{ ops: Op[] }>().ops) {
-      const last = results.at(-1)?.split(" ")[1] ?? "";
-      const send = (call: Call) => sendCall(ctx, call, last);
-      if ("call" in op) results.push(await send(op.call));
-      else if ("join" in op) results.push(...(await Promise.all(op.join.map(send))));
-      else if ("race" in op) results.push(await Promise.race(op.race.map(send)));
-      else if ("pool" in op) {
-        const calls = op.pool.calls.values();
-        const work = async () => {
-          for (const call of calls) results.push(await send(call));
-        };
-        await Promise.all(Array.from({ length: op.pool.width }, work));
-      } else if (config.get("value") !== op.reject_unless) throw Failure.reject("scripted rejection");
-    }
-    ctx.note(JSON.stringify(results));
+interface Child {
+  flow?: string;
+  ops?: Op[];
+  source_key?: string;
+}
+
+/** The name of an operation, or an object with the name as its only key. A branch may also be a bare `Call`. */
+type Op = string | object;
+
+/** The state of one run. */
+interface Run {
+  ctx: Context;
+  result?: unknown;
+  callback?: Callback;
+  /** Set while a failure propagates from a `try`. */
+  isFailing?: boolean;
+}
+
+interface Scope {
+  run: Run;
+  ctx: Context;
+  results: string[];
+  isWithinTry: boolean;
+}
+
+const ALL_STATUSES = Array.from({ length: 300 }, (_, index) => 300 + index);
+
+/** Each operation adds its results to the scope. A step does so with `then`, so that a race can withdraw it. */
+const operations: Record<string, (scope: Scope, argument: any) => unknown> = {
+  seq: sequence,
+  async join(scope, branches: Op[]) {
+    scope.results.push(...(await Promise.all(branches.map((op) => branch(scope, op)))).flat());
   },
-});
+  async race(scope, branches: Op[]) {
+    scope.results.push(...(await Promise.race(branches.map((op) => branch(scope, op)))));
+  },
+  async pool(scope, { width, calls }: { width: number; calls: Op[] }) {
+    const completed: string[] = [];
+    await pool(width, calls.length, (index) => branch(scope, calls[index]).then((own) => completed.push(...own)));
+    scope.results.push(...completed);
+  },
+  async repeat(scope, { times, width = 1, op }: { times: number; width?: number; op: Op }) {
+    const template = JSON.stringify(op);
+    let succeeded = 0;
+    const count = (own: string[]) => own.some((result) => result.startsWith("error")) || succeeded++;
+    await pool(width, times, (index) => branch(scope, JSON.parse(template.replaceAll("{index}", `${index}`))).then(count));
+    scope.results.push(`${succeeded}`);
+  },
+  async try(scope, { ops, catch: handler = [], recover }: { ops: Op[]; catch?: Op[]; recover?: boolean }) {
+    try {
+      await sequence({ ...scope, isWithinTry: true }, ops);
+    } catch (error) {
+      if (!(error instanceof StepError)) throw error;
+      scope.results.push(describeError(error));
+      scope.run.isFailing = false;
+      await sequence(scope, handler);
+      if (recover) return;
+      scope.run.isFailing = true;
+      throw error;
+    }
+  },
+  call: (scope, call: Call) => send(scope, call).then((result) => scope.results.push(result)),
+  sleep: ({ ctx, results }, ms: number) => ctx.sleep(ms).then(() => results.push("slept")),
+  sleep_until: ({ ctx, results }, ms: number) => ctx.sleep(new Date(ms)).then(() => results.push("slept")),
+  wait: (scope, wait: Wait & { name: string; key: string }) =>
+    receive(scope, scope.ctx.waitFor(wait.name, wait.key, { timeout: wait.timeout_ms }), wait),
+  callback: ({ ctx, run, results }) => ctx.callback().then((created) => results.push(`url ${(run.callback = created).url}`)),
+  wait_callback(scope, wait: Wait) {
+    if (!scope.run.callback) throw Failure.invalidInput("`wait_callback` must follow `callback`");
+    return receive(scope, scope.run.callback.wait({ timeout: wait.timeout_ms }), wait);
+  },
+  signal: ({ ctx, results }, { name, key, body }) => ctx.signal(name, key, body).then(() => results.push("sent")),
+  start: ({ ctx, results }, child: Child) =>
+    ctx.start(...childArguments(ctx, child)).then((id) => results.push(`started ${id}`)),
+  child: ({ ctx, results }, child: Child) =>
+    ctx.call(...childArguments(ctx, child)).then((result = null) => results.push(`result ${JSON.stringify(result)}`)),
+  respond({ ctx, results }, { status, headers, body = "", detached }) {
+    const stored = ctx.respond({ status, headers, body: body.replaceAll("{last}", () => lastBody(results)) });
+    return detached ? results.push("responded") : stored.then(() => results.push("responded"));
+  },
+  result: ({ run }, value) => void (run.result = value),
+  return_results: ({ run, results }) => void (run.result = [...results]),
+  async forever(scope, call: Call) {
+    for (;;) await perform({ ...scope, results: scope.results.slice(-1) }, { call });
+  },
+  async loop(scope, { steps, calls }: { steps: number; calls: Call[] }) {
+    let succeeded = 0;
+    for (; succeeded < steps; succeeded++) {
+      const call = calls[succeeded % calls.length];
+      const [result] = await branch(scope, { ...call, path: `${call.path}/${succeeded}/ok` });
+      if (!result.startsWith("200")) break;
+    }
+    scope.results.push(`${succeeded}`);
+  },
+  get_state: ({ ctx, results }) => results.push(state(ctx)),
+  set_state: ({ ctx }, text: string) => ctx.setState(text),
+  increment({ ctx, results }) {
+    ctx.setState(`${(Number(state(ctx)) || 0) + 1}`);
+    results.push(state(ctx));
+  },
+  delete_state: ({ ctx }) => ctx.deleteState(),
+  set_timer: ({ ctx }, { name, ms, ops }) => ctx.setTimer(name, ms, { ops }),
+  cancel_timer: ({ ctx }, name: string) => ctx.cancelTimer(name),
+  emit: ({ ctx, results }, destination: string) => ctx.send(destination, { json: results }),
+  log: (_, line: string) => console.info(line),
+  reject_unless(_, value: string) {
+    if (config.get("value") !== value) throw Failure.reject("scripted rejection");
+  },
+  retry_until({ ctx }, attempt: number) {
+    if (ctx.event.attempt < attempt) throw Failure.retry("scripted retry");
+  },
+};
+
+async function runScript(ctx: Context): Promise<unknown> {
+  const script = ctx.event.trigger === "schedule" ? JSON.parse(config.get("on_tick") ?? "") : ctx.event.json();
+  const scope: Scope = { run: { ctx }, ctx, results: [], isWithinTry: false };
+  await sequence(scope, script.ops);
+  ctx.note(JSON.stringify(scope.results));
+  return scope.run.result;
+}
+
+export default connector({ run: runScript, flows: { child: runScript } });
+
+async function sequence(scope: Scope, ops: Op[]): Promise<void> {
+  // Awaiting an operation that is not a step would let other branches go first, unlike in Rust.
+  for (const op of ops) {
+    const pending = perform(scope, op);
+    if (pending) await pending;
+  }
+}
+
+/** Turns the failure of a step into a result, unless it is to propagate. */
+function perform(scope: Scope, op: Op): Promise<unknown> | undefined {
+  const [name, argument] = typeof op === "string" ? [op] : (Object.entries(op)[0] ?? []);
+  const outcome = name! in operations ? operations[name!](scope, argument) : operations.call(scope, op);
+  return (outcome as Promise<unknown> | undefined)?.catch?.((error) => {
+    if (!(error instanceof StepError) || scope.isWithinTry || scope.run.isFailing) throw error;
+    scope.results.push(describeError(error));
+  });
+}
+
+/** Returns the results of a branch. */
+function branch(scope: Scope, op: Op): Promise<string[]> {
+  const results = [scope.results.at(-1) ?? ""];
+  return (perform({ ...scope, results }, op) ?? Promise.resolve()).then(() => results.slice(1));
+}
+
+function pool(width: number, count: number, task: (index: number) => Promise<unknown>): Promise<unknown> {
+  let next = 0;
+  const work = async () => {
+    while (next < count) await task(next++);
+  };
+  return Promise.all(Array.from({ length: width }, work));
+}
 
 /** Returns `STATUS BODY`. */
-async function sendCall(ctx: Context, call: Call, last: string): Promise<string> {
-  const response = await ctx.destination("api").get(call.path.replace("{last}", last));
+async function send({ ctx, run, results }: Scope, call: Call): Promise<string> {
+  const placeholders: Record<string, () => unknown> = {
+    attempt: () => ctx.event.attempt,
+    random: Math.random,
+    now: Date.now,
+    last: () => lastBody(results),
+    state: () => state(ctx),
+    setting: () => config.get("value") ?? "",
+  };
+  const path = (call.path ?? "").replace(/\{(\w+)\}/g, (text, name) => `${placeholders[name]?.() ?? text}`);
+  const response = await ctx.destination(call.to ?? "api").request(call.method ?? "GET", path, {
+    headers: call.body === undefined ? call.headers : { ...call.headers, "content-type": "text/plain" },
+    body: call.body?.replaceAll("{callback}", run.callback?.url ?? ""),
+    allow: ALL_STATUSES,
+    reportUncertain: call.report_uncertain,
+  });
   const body = response.text();
   if (call.retry_on && body.includes(call.retry_on)) {
     throw response.retryAfter(call.retry_ms ?? 0, "scripted step retry");
   }
   return `${response.status} ${body}`;
 }
+
+function receive({ results }: Scope, wait: Promise<Signal | undefined>, { header }: Wait): Promise<unknown> {
+  const describe = (signal: Signal) => `signal ${header ? (signal.header(header) ?? "") : signal.text()}`;
+  return wait.then((signal) => results.push(signal ? describe(signal) : "timeout"));
+}
+
+function childArguments(ctx: Context, { flow = "child", ops, source_key }: Child) {
+  return [flow, ops ? { ops } : ctx.event.json(), { sourceKey: source_key }] as const;
+}
+
+const describeError = ({ code }: StepError) => `error ${String(code).replace("-", "_")}`;
+const lastBody = (results: string[]) => / (.*)/s.exec(results.at(-1) ?? "")?.[1] ?? "";
+const state = (ctx: Context) => (ctx.state() as string | undefined) ?? "";
