@@ -64,7 +64,7 @@ $(GUESTS:%=pack-%): pack-%: build
 
 .PHONY: guests
 guests: $(GUESTS:%=pack-%) ## Build the example and test packs
-	@.ci/js-guest $(FOREBAY) guest-examples/ts-hello $(PACKS)/ts-hello.fpk
+	@for name in ts-hello approval twilio-call; do .ci/js-guest $(FOREBAY) guest-examples/$$name $(PACKS)/$$name.fpk; done
 	@.ci/js-guest $(FOREBAY) tests/packs/ts-scripted $(PACKS)/ts-scripted.fpk
 
 .PHONY: demo

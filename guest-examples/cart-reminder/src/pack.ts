@@ -1,7 +1,5 @@
 // Sends one reminder when a Shopify checkout has been idle for a day, unless it becomes an order first.
-import { config, connector } from "forebay-sdk";
-
-const HOUR = 3_600_000;
+import { config, connector, hours } from "forebay-sdk";
 
 interface Checkout {
   email: string | null;
@@ -37,7 +35,7 @@ export default connector<Cart>({
 
     if (checkout.completed_at || !checkout.email || !checkout.buyer_accepts_marketing) return ctx.cancelTimer("remind");
     // Every update replaces the timer, which restarts the wait.
-    ctx.setTimer("remind", config.number("idle_hours", 24) * HOUR, {
+    ctx.setTimer("remind", hours(config.number("idle_hours", 24)), {
       to: checkout.email,
       template: "cart-reminder",
       items: checkout.line_items.map((item) => item.title),

@@ -61,7 +61,7 @@ async fn typescript_pack_has_the_whole_guest_interface() {
         ("throws", "{}", "panic: TypeError: cannot read property 'b' of undefined\n  at pack.ts:10"),
         ("throws", "{", "invalid_input: the body is not JSON (at pack.ts:10)"),
         ("unawaited", "", "rejected: lost"),
-        ("stuck", "", "use a timer"),
+        ("stuck", "", "use `ctx.sleep`"),
         ("fetch", "", "use ctx.destination"),
         ("loop", "", "`limits.fuel`"),
         ("allocate", "", "`limits.memory_mib`"),
