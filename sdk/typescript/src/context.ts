@@ -243,7 +243,7 @@ export class Context<State = unknown> {
       return json === undefined ? null : encode(json);
     } catch (error) {
       if (!(error instanceof TypeError)) throw error;
-      throw Failure.reject("the flow's return value is its result, but has a cycle or a BigInt, which JSON cannot hold");
+      throw Failure.reject("the flow's return value is its result and must be JSON: remove cycles and BigInts");
     }
   }
 }

@@ -7,8 +7,8 @@ export interface StepOptions extends RequestOptions {
   /** Statuses outside 2xx to return to the flow instead of throwing. */
   allow?: number[];
   /**
-   * Throw a `StepError` with the code `uncertain` instead of repeating an attempt that may have taken effect. Use it for
-   * writes to APIs without idempotency keys, and look for the result before trying again.
+   * Throw a `StepError` with the code `uncertain` instead of repeating an attempt that may have taken effect. Use it
+   * for writes to APIs without idempotency keys, and look for the result before trying again.
    */
   reportUncertain?: boolean;
 }

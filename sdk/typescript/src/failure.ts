@@ -60,8 +60,8 @@ export type StepErrorKind =
   | "refused";
 
 /**
- * A step that did not succeed. Unless it is caught, the event fails and can be replayed, or a run that was cancelled ends
- * as such.
+ * A step that did not succeed. Unless it is caught, the event fails and can be replayed, or a run that was cancelled
+ * ends as such.
  */
 export class StepError extends Failure {
   constructor(

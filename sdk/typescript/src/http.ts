@@ -70,8 +70,8 @@ export class Payload {
   }
 
   /**
-   * Parses the body as a URL-encoded form, or throws a permanent failure. A repeated field has its last value. `T` is not
-   * checked.
+   * Parses the body as a URL-encoded form, or throws a permanent failure. A repeated field has its last value. `T` is
+   * not checked.
    */
   form<T = Record<string, string | undefined>>(): T {
     return Object.fromEntries(this.text().split("&").filter(Boolean).map(decodeField)) as T;

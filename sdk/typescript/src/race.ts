@@ -1,8 +1,8 @@
 // Finds out which steps a race has left behind.
 //
-// A sleep or wait that has lost a race must be withdrawn, or it would wake the run and consume a signal that is meant for a
-// later wait. That is sound only if no code depends on it, so its promise counts its listeners. Neither Node.js nor the
-// language tells what an `async` function is waiting for, so an `await` is a listener that never leaves.
+// A sleep or wait that has lost a race must be withdrawn, or it would wake the run and consume a signal that is meant
+// for a later wait. That is sound only if no code depends on it, so its promise counts its listeners. Neither Node.js
+// nor the language tells what an `async` function is waiting for, so an `await` is a listener that never leaves.
 
 /**
  * A promise that depends on a sleep or wait, and reports when its last listener leaves and when another one arrives.

@@ -60,8 +60,8 @@ export interface StepHost {
 }
 
 /**
- * Converts a step's outcome to the value of its promise, or throws. `context` is an argument so that steps can share one
- * function, because closures are expensive in a pack.
+ * Converts a step's outcome to the value of its promise, or throws. `context` is an argument so that steps can share
+ * one function, because closures are expensive in a pack.
  */
 type Reader<T, C> = (outcome: Outcome, handle: number, context: C) => T;
 
@@ -87,8 +87,8 @@ interface Wait {
 /**
  * The steps of one flow.
  *
- * A flow ends when its promise has settled and no *required* step is in flight. Sleeps, waits and calls are not required,
- * and neither is a response, which the host stores with the output. Other steps are, unless they lose a race.
+ * A flow ends when its promise has settled and no *required* step is in flight. Sleeps, waits and calls are not
+ * required, and neither is a response, which the host stores with the output. Other steps are, unless they lose a race.
  *
  * @internal
  */
@@ -107,8 +107,10 @@ export class Steps {
   /** The handle of the response, while it is in flight. */
   #response?: number;
   #result?: { value: unknown } | { error: unknown };
-  /** Whether a step ended with `cancelled` before the flow's promise had settled. */
+  /** Whether a step has ended with `cancelled`. */
   isCancelled = false;
+  /** Whether that happened before the flow's promise had settled. */
+  #wasCancelledInTime = false;
 
   constructor(host: StepHost) {
     this.#host = host;
@@ -184,7 +186,10 @@ export class Steps {
     this.#end(handle);
     this.#release(promise);
     if (handle === this.#response) this.#response = undefined;
-    if (outcome.tag === "error" && outcome.val.kind === "cancelled" && !this.#result) this.isCancelled = true;
+    if (outcome.tag === "error" && outcome.val.kind === "cancelled") {
+      this.isCancelled = true;
+      this.#wasCancelledInTime ||= !this.#result;
+    }
     try {
       this.#host.fulfill(promise, promise[READER](outcome, handle, promise[CONTEXT]));
     } catch (error) {
@@ -198,7 +203,7 @@ export class Steps {
     if ("error" in result) throw result.error;
     for (const error of unhandled) {
       // A cancellation fails all pending steps, and the flow has already decided what to do about it.
-      if (!this.isCancelled || !findCancellation(error)) throw error;
+      if (!this.#wasCancelledInTime || !findCancellation(error)) throw error;
     }
     return result.value;
   }

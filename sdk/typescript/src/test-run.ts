@@ -110,7 +110,9 @@ export class TestRun {
   cancel({ force = false } = {}): this {
     if (this.hasEnded || (this.#cancellation && !force)) return this;
     this.#cancellation = "requested";
-    if (force || this.#journal.length === 0) this.#end("cancelled", new StepError("cancelled", "the run was cancelled"));
+    if (force || this.#journal.length === 0) {
+      this.#end("cancelled", new StepError("cancelled", "the run was cancelled"));
+    }
     for (const entry of [...this.#outstanding]) {
       if (entry.isInFlight || entry.step.tag === "call") continue;
       entry.undo?.();

@@ -36,8 +36,8 @@ export function event(content: Content, fields: Partial<Omit<Event, keyof Payloa
 }
 
 /**
- * A mock host with a mock clock. It keeps state, timers and signals between flows, and runs their children. It retries no
- * failed flow, and enforces no limits on size or fuel.
+ * A mock host with a mock clock. It keeps state, timers and signals between flows, and runs their children. It retries
+ * no failed flow, and enforces no limits on size or fuel.
  *
  * While a flow executes, it replaces `Date`, `Math.random`, the combinators of `Promise` and the handlers of unhandled
  * rejections. Await each call before making the next.
@@ -114,8 +114,8 @@ export class TestHost<State = unknown> {
   }
 
   /**
-   * Advances the clock and runs whatever becomes due. Returns the outputs of the timers that fire, and rejects if one of
-   * their flows fails.
+   * Advances the clock and runs whatever becomes due. Returns the outputs of the timers that fire, and rejects if one
+   * of their flows fails.
    */
   async advance(milliseconds: number): Promise<Output[]> {
     const end = this.#world.now + milliseconds;

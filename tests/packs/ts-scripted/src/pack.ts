@@ -1,7 +1,7 @@
 // A test guest that performs the operations listed in the event. Its note is the JSON array of their results.
 //
-// `tests/packs/scripted/src/lib.rs` describes the format. There is one difference: a branch that loses a race is withdrawn
-// only if it is a single sleep or wait. Any other goes on, as promises do.
+// `tests/packs/scripted/src/lib.rs` describes the format. There is one difference: a branch that loses a race is
+// withdrawn only if it is a single sleep or wait. Any other goes on, as promises do.
 import { type Callback, type Context, Failure, type Signal, StepError, config, connector } from "forebay-sdk";
 
 interface Call {
@@ -65,7 +65,8 @@ const operations: Record<string, (scope: Scope, argument: any) => unknown> = {
     const template = JSON.stringify(op);
     let succeeded = 0;
     const count = (own: string[]) => own.some((result) => result.startsWith("error")) || succeeded++;
-    await pool(width, times, (index) => branch(scope, JSON.parse(template.replaceAll("{index}", `${index}`))).then(count));
+    const repetition = (index: number): Op => JSON.parse(template.replaceAll("{index}", `${index}`));
+    await pool(width, times, (index) => branch(scope, repetition(index)).then(count));
     scope.results.push(`${succeeded}`);
   },
   async try(scope, { ops, catch: handler = [], recover }: { ops: Op[]; catch?: Op[]; recover?: boolean }) {
@@ -86,7 +87,8 @@ const operations: Record<string, (scope: Scope, argument: any) => unknown> = {
   sleep_until: ({ ctx, results }, ms: number) => ctx.sleep(new Date(ms)).then(() => results.push("slept")),
   wait: (scope, wait: Wait & { name: string; key: string }) =>
     receive(scope, scope.ctx.waitFor(wait.name, wait.key, { timeout: wait.timeout_ms }), wait),
-  callback: ({ ctx, run, results }) => ctx.callback().then((created) => results.push(`url ${(run.callback = created).url}`)),
+  callback: ({ ctx, run, results }) =>
+    ctx.callback().then((created) => results.push(`url ${(run.callback = created).url}`)),
   wait_callback(scope, wait: Wait) {
     if (!scope.run.callback) throw Failure.invalidInput("`wait_callback` must follow `callback`");
     return receive(scope, scope.run.callback.wait({ timeout: wait.timeout_ms }), wait);

@@ -55,7 +55,7 @@ function checkConnector() {
   const names = Object.keys(connector.flows ?? {});
   for (const name of manifest.flows) {
     if (names.includes(name) && typeof connector.flows[name] === "function") continue;
-    throw new Error(`pack.toml declares the flow \`${name}\`: add a function of that name to the connector's \`flows\``);
+    throw new Error(`pack.toml declares the flow \`${name}\`: add that function to the connector's \`flows\``);
   }
   for (const name of names) {
     if (!manifest.flows.includes(name)) throw new Error(`add "${name}" to \`flows\` in pack.toml`);

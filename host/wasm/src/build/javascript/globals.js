@@ -37,8 +37,8 @@ export const steps = new Steps({
   createPromise,
   fulfill: (promise, value) => settle(promise, false, value),
   reject(promise, error) {
-    // The engine gives an error without a stack that of the `await` which throws it. Capturing the caller's stack instead
-    // would make every step a sixth slower.
+    // The engine gives an error without a stack that of the `await` which throws it. Capturing the caller's stack
+    // instead would make every step a sixth slower.
     const { prepareStackTrace } = Error;
     Error.prepareStackTrace = () => undefined;
     const unlocated = error instanceof StepError ? new StepError(error.code, error.message) : error;
