@@ -86,6 +86,6 @@ try {
   });
   await writeFile(`${here}component.wasm`, component);
 } catch (error) {
-  console.error(mapStack(error.message, sourceLines));
+  console.error(mapStack(error.message.replace(/^.*module evaluation: /, ""), sourceLines));
   process.exit(1);
 }
