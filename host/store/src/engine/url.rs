@@ -125,6 +125,10 @@ impl TlsMode {
         let invalid = |_| "invalid sslmode: expected disable, prefer, require, verify-ca or verify-full".to_owned();
         Ok(match (mode.map(Self::from_str).transpose().map_err(invalid)?, ca) {
             (None | Some(Self::Prefer), Some(_)) => Some(Self::VerifyFull),
+            // Anybody can get a certificate from a public authority, so only its name proves anything. libpq agrees.
+            (Some(Self::Disable | Self::Require | Self::VerifyCa), Some("system")) => {
+                return Err("sslrootcert=system needs sslmode=verify-full".to_owned());
+            }
             (Some(Self::Require), Some(_)) => Some(Self::VerifyCa),
             (mode, _) => mode,
         })

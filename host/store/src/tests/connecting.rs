@@ -49,6 +49,8 @@ async fn login_verifies_password_and_certificate() {
             (result, expected) => assert_eq!(result, expected.map_err(str::to_owned), "{url}"),
         }
     }
+    let weak = format!("{by_name}?sslmode=require&sslrootcert=system").parse::<crate::DatabaseUrl>();
+    assert!(weak.unwrap_err().contains("needs sslmode=verify-full"));
     let url = format!("{by_name}?sslrootcert={ca}").parse().unwrap();
     let fixture = Fixture::with(|options| options.database_url = Some(url)).await;
     assert_eq!(fixture.emit(vec![fixture.message("sink", START)]).await.len(), 1);

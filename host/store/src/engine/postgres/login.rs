@@ -134,8 +134,10 @@ impl Login {
         if let Some(connector) = self.connector.get() {
             return Ok(connector);
         }
+        // As in libpq, `require` verifies the certificate if there is an authority, even one from `PGSSLROOTCERT`.
+        let has_authority = matches!(mode, PgSslMode::Require) && self.root_certificate.is_some();
         let config = TlsConfig {
-            accept_invalid_certs: !matches!(mode, PgSslMode::VerifyCa | PgSslMode::VerifyFull),
+            accept_invalid_certs: !has_authority && !matches!(mode, PgSslMode::VerifyCa | PgSslMode::VerifyFull),
             accept_invalid_hostnames: !matches!(mode, PgSslMode::VerifyFull),
             root_cert_path: self.root_certificate.as_ref(),
             client_cert_path: self.client_certificate.as_ref(),
