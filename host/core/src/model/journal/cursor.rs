@@ -84,7 +84,7 @@ pub enum Next {
 }
 
 /// An execution's place in its journal. It decides what the guest receives, and what has to be stored.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Cursor {
     origin: Origin,
     /// Stored steps that the guest has not started yet.
@@ -95,7 +95,7 @@ pub struct Cursor {
     started: u32,
     /// Number of completions that it has received.
     received: u32,
-    /// The value of `received` when it last started a step.
+    /// The value of `received` when it last started a step, or made a withdrawal that is stored.
     settled: u32,
     /// Stored steps that it has started and not received.
     open: BTreeMap<u32, StepEntry>,
@@ -112,8 +112,8 @@ pub struct Cursor {
     total_bytes: u64,
     /// The change of the stored size that is not due to `unsent`.
     size_change: i64,
-    /// Steps that it has withdrawn, and that are not stored as such.
-    withdrawn: BTreeSet<u32>,
+    /// Steps that it has withdrawn, and that are not stored as such, each with the value of `received` at the time.
+    withdrawn: BTreeMap<u32, u32>,
     /// Whether it has started its response.
     has_responded: bool,
     /// The first inherited write in whose place it has started something else.
@@ -136,7 +136,7 @@ struct CompletionOrder {
 /// The position of an outcome that has no stored one.
 const UNPLACED: u32 = u32::MAX;
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Received {
     number: u32,
     position: u32,
@@ -147,7 +147,7 @@ struct Received {
 /// Tells an outcome from another one of the same step: its message, time, status and size.
 type Arrival = (MessageId, Timestamp, Option<u16>, u64);
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Unsent {
     number: u32,
     started_after: u32,
@@ -181,7 +181,7 @@ impl Cursor {
                 Origin::Own => 0,
                 Origin::Inherited { bytes, .. } => -bytes.cast_signed(),
             },
-            withdrawn: BTreeSet::new(),
+            withdrawn: BTreeMap::new(),
             has_responded: false,
             replaced_write: None,
             cancellation: Cancellation::None,
@@ -297,11 +297,12 @@ impl Cursor {
         if !self.open.get(&number).map(|entry| entry.kind).or(unsent_kind).is_some_and(StepKind::has_timer) {
             return false;
         }
-        if self.remove(number).is_none_or(|entry| entry.error_kind() != Some(StepErrorKind::Withdrawn)) {
-            self.withdrawn.insert(number);
+        if self.remove(number).is_some_and(|entry| entry.error_kind() == Some(StepErrorKind::Withdrawn)) {
+            self.settled = self.received;
+            self.forget_settled();
+        } else {
+            self.withdrawn.entry(number).or_insert(self.received);
         }
-        self.settled = self.received;
-        self.forget_settled();
         true
     }
 
@@ -353,7 +354,7 @@ impl Cursor {
         let Some(CompletionOrder { at, number, .. }) =
             first.filter(|_| !must_wait && self.commit_len() == self.unsent.len())
         else {
-            if self.open.is_empty() && self.unsent.iter().all(|unsent| self.withdrawn.contains(&unsent.number)) {
+            if self.open.is_empty() && self.unsent.iter().all(|unsent| self.withdrawn.contains_key(&unsent.number)) {
                 return Next::Failed(Failure::new(FailureClass::BadOutput, "the flow waits, but has started no step"));
             }
             return Next::Suspend;
@@ -447,7 +448,7 @@ impl Cursor {
     }
 
     /// Sends a stored step again because the flow found its response retryable. A `delay` throttles the whole lane. If
-    /// the retries are exhausted, the step fails instead.
+    /// the retries are exhausted, the step fails instead. Withdrawals that followed the response are undone.
     ///
     /// The guest has ended, so the cursor can only [suspend](Self::suspension) afterwards.
     pub fn retry(&mut self, step: Step, delay: Option<Duration>, reason: &str) {
@@ -459,10 +460,14 @@ impl Cursor {
             kind: StepErrorKind::Failed,
             message: format!("the flow found {retries} responses retryable: {reason}"),
         });
-        let error = (self.cancellation() == Cancellation::Requested).then(StepError::run_cancelled).or(exhausted);
+        // The next execution receives this step again, so it does not know of a cancellation that is not stored.
+        let error = (self.cancellation == Cancellation::Requested).then(StepError::run_cancelled).or(exhausted);
         let bytes = operation_bytes(&step.operation);
         let outcome = step.finished.as_ref().map_or(0, |(outcome, _)| outcome_bytes(outcome));
         self.size_change -= (bytes + outcome).cast_signed();
+        if let Some(retried) = self.recent.iter().find(|received| received.number == step.number) {
+            self.withdrawn.retain(|_, received| *received <= retried.position);
+        }
         self.recent.retain(|received| received.number != step.number);
         self.unsent_bytes += bytes;
         self.unsent.push_front(Unsent {
@@ -512,10 +517,14 @@ impl Cursor {
     pub fn suspension(&self, context: StepContext<'_>) -> (JournalUpdate, Vec<NewMessage>) {
         let count = self.commit_len();
         let is_partial = count < self.unsent.len();
-        let settled = if is_partial { self.unsent[count - 1].started_after } else { self.settled };
+        let settled = if is_partial {
+            self.unsent[count - 1].started_after
+        } else {
+            self.withdrawn.values().copied().fold(self.settled, u32::max)
+        };
         let (mut update, messages) = self.update(context, count, settled);
         if !is_partial {
-            update.effects.extend(self.withdrawn.iter().copied().map(Effect::Withdraw));
+            update.effects.extend(self.withdrawn.keys().copied().map(Effect::Withdraw));
         }
         update.can_continue = is_partial || update.steps.iter().any(|step| step.finished.is_some());
         (update, messages)
@@ -582,13 +591,13 @@ impl Cursor {
         for step in &update.steps {
             self.unsent.pop_front();
             self.unsent_bytes -= operation_bytes(&step.operation);
-            if !self.withdrawn.contains(&step.number) {
+            if !self.withdrawn.contains_key(&step.number) {
                 self.insert(step.entry());
             }
         }
         for effect in &update.effects {
             if let Effect::Withdraw(number) = effect {
-                self.withdrawn.remove(number);
+                self.settled = self.settled.max(self.withdrawn.remove(number).unwrap_or(0));
             }
         }
         if update.delivers_cancellation {
@@ -625,7 +634,8 @@ impl Cursor {
     fn insert(&mut self, mut entry: StepEntry) {
         self.available.extend(completion_order(&entry));
         if let Some(finished) = entry.finished.as_mut().filter(|finished| finished.outcome.is_some()) {
-            if self.held_bytes + finished.bytes > HELD_BYTES_MAX {
+            // An error always stays, because its kind determines its place in `available`.
+            if finished.status.is_some() && self.held_bytes + finished.bytes > HELD_BYTES_MAX {
                 finished.outcome = None;
             } else {
                 self.held_bytes += finished.bytes;
