@@ -70,7 +70,8 @@ pub(crate) const SET_POSITION: &str = "
 
 const INSERT_INPUT: &str = "INSERT INTO flow_input (work_item_id, started_at, document, settings) VALUES {batch}";
 
-const SET_SIZE: &str = "UPDATE work_item {index:work_item_id} SET journal_bytes = :bytes FROM {batch} WHERE id = :id";
+const SET_INHERITED: &str = "
+    UPDATE work_item {index:work_item_id} SET journal_bytes = :bytes, has_timers = :has_timers FROM {batch} WHERE id = :id";
 
 const TRUNCATE: &str = "DELETE FROM step WHERE work_item_id = :id AND number >= :length";
 
@@ -78,11 +79,11 @@ const INHERIT: &str = "
     INSERT INTO step (work_item_id, number, retries, inherited, started_after, completion, digest, message_id,
         idempotency_key, kind, is_write, started_at, target, method, path, delay_ms, due_at, answer_status, content_type,
         request_headers, request_body, report_uncertain, finished_at, outcome_bytes, error_kind, error, status,
-        response_headers, response_body)
+        response_headers, response_body, signal_id)
     SELECT :child, number, 0, 1, started_after, completion, digest, message_id,
         idempotency_key, kind, is_write, started_at, target, method, path, delay_ms, due_at, answer_status, content_type,
         request_headers, request_body, report_uncertain, finished_at, outcome_bytes, error_kind, error, status,
-        response_headers, response_body
+        response_headers, response_body, signal_id
     FROM step AS parent WHERE parent.work_item_id = :parent";
 
 impl Store {
@@ -184,13 +185,18 @@ pub(crate) struct Inheritance {
     pub(crate) parent: WorkItemId,
     pub(crate) child: WorkItemId,
     pub(crate) bytes: u64,
+    pub(crate) has_timers: bool,
 }
 
 /// Copies the steps of parents to their children, which must already be inserted.
 pub(crate) fn inherit(tx: &mut Transaction<'_>, replays: Vec<Inheritance>) {
     replays.iter().for_each(|replay| tx.usage.add(&replay.tenant, Usage::bytes(replay.bytes)));
     tx.connection.buffer(replays.iter().map(|replay| query!(INHERIT, parent = replay.parent, child = replay.child)));
-    tx.connection.buffer(replays.iter().map(|replay| query!(SET_SIZE, id = replay.child, bytes = replay.bytes)));
+    tx.connection.buffer(
+        replays
+            .iter()
+            .map(|&Inheritance { child, bytes, has_timers, .. }| query!(SET_INHERITED, id = child, bytes, has_timers)),
+    );
 }
 
 /// Returns the size of the state and settings that a flow saw.

@@ -104,7 +104,7 @@ pub(crate) async fn write(
         if let Some(mut update) = changes.journal {
             if !update.effects.is_empty() {
                 tx.effects.steps.extend(update.effects.drain(..).map(|effect| (work_item, effect)));
-                tx.effects.now = Some(now);
+                tx.effects.touch(now);
             }
             journals.push((work_item, update));
         }

@@ -45,7 +45,7 @@ const LOCK_ITEM: &str = "
     SELECT id, tenant, pack, work_type, generation, state
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
-const OUTSTANDING: &str = "
+pub(crate) const OUTSTANDING: &str = "
     SELECT work_item_id, number, kind, message_id
     FROM {batch} {join} step {index:PRIMARY} ON work_item_id = :run AND number = :number AND finished_at IS NULL";
 

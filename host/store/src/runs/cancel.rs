@@ -125,7 +125,7 @@ pub(super) async fn apply(
         }
     }
     request(tx, requested, now).await?;
-    end(tx, ended, now).await?;
+    end(tx, ended, mode, now).await?;
     Ok(ids.iter().map(|id| outcomes.get(id).copied().unwrap_or(CancelRunOutcome::NotFound)).collect())
 }
 
@@ -133,7 +133,7 @@ async fn request(tx: &mut Transaction<'_>, runs: Vec<LockedRun>, now: Timestamp)
     for run in &runs {
         tx.count_work_items(&run.scope, Some(run.state), WorkState::Ready, 1);
         tx.work_changed = true;
-        tx.effects.now = Some(now);
+        tx.effects.touch(now);
     }
     tx.connection.buffer_exact(runs.iter().map(|&LockedRun { ordinal, state, .. }| {
         query!(REQUEST, ordinal, state, refund = matches!(state, WorkState::Waiting | WorkState::Processing))
@@ -141,10 +141,20 @@ async fn request(tx: &mut Transaction<'_>, runs: Vec<LockedRun>, now: Timestamp)
     wind_down::begin(tx, runs.iter().map(|run| (run.id, Ending::Cancelled)).collect()).await
 }
 
-async fn end(tx: &mut Transaction<'_>, runs: Vec<LockedRun>, now: Timestamp) -> Result<(), sqlx::Error> {
+async fn end(
+    tx: &mut Transaction<'_>,
+    runs: Vec<LockedRun>,
+    mode: CancelMode,
+    now: Timestamp,
+) -> Result<(), sqlx::Error> {
+    // A replay that has not run yet ends in either mode, but may have inherited children.
+    let ending = match mode {
+        CancelMode::Compensate => Ending::Cancelled,
+        CancelMode::Force => Ending::Forced,
+    };
     for run in &runs {
         tx.count_work_items(&run.scope, Some(run.state), WorkState::Done, 1);
-        tx.effects.end(run.id, Ending::Forced, now);
+        tx.effects.end(run.id, ending, now);
     }
     tx.connection.buffer_exact(runs.iter().map(|&LockedRun { ordinal, state, .. }| query!(END, ordinal, state, now)));
     promotion::leave(tx, runs.iter().map(|run| (run.ordinal, run.lanes)).collect()).await

@@ -7,13 +7,13 @@
 //! Invariant: a step that has a timer is ended by whoever first finds it outstanding while holding the lock on its
 //! WorkItem. That may be the timer, a signal, the child, a withdrawal or a cancellation.
 //!
-//! A transaction locks its own runs and their lanes first, and then parents, signal stripes and waiting runs. Two that need
-//! each other's runs deadlock, and are retried.
+//! A transaction locks its own runs, their parents and their lanes first, and then signal stripes and waiting runs. One that
+//! holds a parent skips its locked children, because they may be waiting for it.
 
 pub(crate) mod cancel;
 mod children;
 pub(crate) mod signals;
-mod wind_down;
+pub(crate) mod wind_down;
 
 use std::mem::take;
 
@@ -69,7 +69,7 @@ struct RunEvent<'a> {
 
 /// Carries out the effects that the transaction's requests have recorded.
 pub(crate) async fn apply(tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
-    let Some(now) = tx.effects.now else { return Ok(()) };
+    let Some(now) = tx.effects.now() else { return Ok(()) };
     tx.load_time().await?;
     let now = tx.time(now);
     let mut rendezvous = Rendezvous::default();

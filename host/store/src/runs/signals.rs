@@ -26,6 +26,9 @@ use crate::work::events;
 /// See [`SignalAddress::digest`](forebay_core::model::signal::SignalAddress::digest).
 type Address = [u8; 32];
 
+/// Number of waits to read at once behind one whose run has ended.
+const DEAD_WAITS_PAGE: u32 = 256;
+
 const LOCK_STRIPE: &str = "
     INSERT INTO signal_lock (stripe, uses) VALUES {batch}
     ON CONFLICT (stripe) DO UPDATE SET uses = signal_lock.uses + 1";
@@ -52,7 +55,7 @@ const CONSUME: &str = "
 const LINK: &str = "
     UPDATE step {index:PRIMARY} SET signal_id = :event_id FROM {batch} WHERE (work_item_id = :run AND number = :number)";
 
-const CONSUMED: &str = "
+pub(crate) const CONSUMED: &str = "
     SELECT step.work_item_id, step.number, step.finished_at, step.message_id, signal_event.event_id, signal_event.address
     FROM {batch} {join} step {index:PRIMARY} ON step.work_item_id = :run AND step.number = :number
     LEFT JOIN signal_event ON signal_event.event_id = step.signal_id";
@@ -165,7 +168,7 @@ impl Rendezvous {
             for (address, (signals, waits)) in queues {
                 let (live, ended): (Vec<_>, Vec<_>) = waits.into_iter().partition(|wait| open.is_awaited(wait.step()));
                 if !ended.is_empty() && live.len() < signals.len() {
-                    unfinished.insert(address, self.0[&address]);
+                    unfinished.insert(address, self.0[&address].max(DEAD_WAITS_PAGE));
                 }
                 dead.extend(ended.iter().map(QueuedWait::step));
                 pairs.extend(signals.into_iter().zip(live));

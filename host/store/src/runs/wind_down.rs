@@ -9,7 +9,8 @@
 //!
 //! A run can have 100,000 steps and as many descendants, so this works in pages. The transaction that ends a run does the
 //! first, which is usually all. The rest is recorded in the table `wind_down`, from which any host continues. So is a request
-//! that is in flight: its outcome is awaited, and it is cancelled only if it would be retried.
+//! that is in flight: its outcome is awaited, and it is cancelled only if it would be retried. A message or a child that
+//! another transaction has locked is also left for later.
 //!
 //! A run that is done also gives back the signals that it has not received (SIG-3). A dead one keeps them for its replay.
 
@@ -27,7 +28,7 @@ use forebay_core::model::work_item::WorkState;
 use super::cancel::{self, CancelMode};
 use super::children;
 use super::signals::Rendezvous;
-use crate::engine::{ReadBatch, columns, from_row, query, row_struct};
+use crate::engine::{Lock, ReadBatch, columns, from_row, query, row_struct};
 use crate::flows::resume::{OpenSteps, StepKey};
 use crate::transaction::Transaction;
 use crate::transaction::effects::{Ending, WindDown};
@@ -46,20 +47,21 @@ const LAST_STEPS: &str = "
 const LOCK_RUN: &str = "
     SELECT id, state FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
-/// Inherited steps belong to the run that was replayed.
+/// The message of an inherited request belongs to the run that was replayed.
 pub(crate) const STEPS: &str = "
     SELECT work_item_id, number, kind, message_id, idempotency_key, finished_at IS NULL AS is_outstanding,
-        signal_id IS NOT NULL AND completion IS NULL AS holds_signal
+        signal_id IS NOT NULL AND completion IS NULL AS holds_signal,
+        (SELECT message.state FROM message WHERE message.id = step.message_id) AS message_state
     FROM step WHERE work_item_id = :id AND number >= :start AND number < :end
-        AND (inherited = 0 OR kind = {step_start})
-        AND (finished_at IS NULL OR kind IN ({step_wait}, {step_start}, {step_call})) {union_all}";
+        AND (kind IN ({step_sleep}, {step_wait}, {step_start}, {step_call}) OR finished_at IS NULL AND inherited = 0)
+    {union_all}";
 
 const TRY_LOCK_MESSAGE: &str = "
     SELECT id, state FROM {batch} {join} message {index:message_id} ON id = :id FOR UPDATE OF message SKIP LOCKED";
 
 const ANY: &str = "SELECT work_item_id FROM wind_down ORDER BY work_item_id LIMIT 1";
 
-const LOCK_DUE: &str = "
+pub(crate) const LOCK_DUE: &str = "
     SELECT work_item_id, cause, next_step, end_step, has_skipped FROM wind_down {index:wind_down_due}
     WHERE due_at <= :now ORDER BY due_at LIMIT :limit FOR UPDATE SKIP LOCKED";
 
@@ -81,17 +83,21 @@ row_struct! {
         is_outstanding: bool,
         /// Whether it has consumed a signal that the flow is not known to have received.
         holds_signal: bool,
+        /// `None` if it has no message, or retention has deleted it.
+        message_state: Option<MessageState>,
     }
 }
 
 /// What to do with the steps of one page.
 #[derive(Default)]
 struct Plan {
-    requests: Vec<(WorkItemId, MessageId)>,
+    /// The requests and timers to cancel.
+    messages: Vec<(WorkItemId, MessageId)>,
     withdrawn: BTreeSet<StepKey>,
     failed: Vec<StepKey>,
-    cancelled_children: Vec<WorkItemId>,
-    forced_children: Vec<WorkItemId>,
+    /// Parents, and the children that they have started.
+    cancelled_children: Vec<(WorkItemId, WorkItemId)>,
+    forced_children: Vec<(WorkItemId, WorkItemId)>,
 }
 
 impl Store {
@@ -109,7 +115,7 @@ async fn take_due(tx: &mut Transaction<'_>, now: Timestamp) -> Result<bool, sqlx
     let due: Vec<WindDown> = tx.connection.query_all(due).await?;
     tx.connection.buffer(due.iter().map(|&WindDown { run, cause, .. }| query!(DELETE, run, cause)));
     tx.effects.wind_downs.extend(&due);
-    tx.effects.now = Some(now);
+    tx.effects.touch(now);
     Ok(!due.is_empty())
 }
 
@@ -180,21 +186,25 @@ impl Plan {
         if step.kind.is_child() && cause >= Ending::Cancelled {
             let children =
                 if cause == Ending::Forced { &mut self.forced_children } else { &mut self.cancelled_children };
-            children.push(child_id(step.idempotency_key));
+            children.push((step.work_item_id, child_id(step.idempotency_key)));
         }
-        if step.holds_signal && cause != Ending::Cancelled && state == Some(WorkState::Done) {
+        if step.holds_signal && state == Some(WorkState::Done) {
             self.withdrawn.insert(key);
         }
         match (step.kind, cause) {
             _ if !step.is_outstanding => {}
-            (StepKind::Request, Ending::Finished) | (StepKind::Call, Ending::Cancelled) => {}
-            (StepKind::Request, _) => self.requests.push((step.work_item_id, step.message_id)),
+            (StepKind::Request, Ending::Finished) | (StepKind::Call, Ending::Cancelled) => return,
+            (StepKind::Request, _) => {}
             (_, Ending::Cancelled) => self.failed.push(key),
             _ => _ = self.withdrawn.insert(key),
         }
+        // This includes a timer that was locked when its step ended, and would otherwise stay until it is due.
+        if step.message_state.is_some_and(|state| !state.is_terminal()) {
+            self.messages.push((step.work_item_id, step.message_id));
+        }
     }
 
-    /// Returns the runs with a request that is in flight, or that another transaction has locked.
+    /// Returns the runs with a message that is in flight, or with a message or child that another transaction has locked.
     async fn carry_out(
         self,
         tx: &mut Transaction<'_>,
@@ -204,19 +214,44 @@ impl Plan {
         rendezvous.withdraw(tx, Vec::from_iter(self.withdrawn), now).await?;
         let errors = self.failed.iter().map(|step| (*step, Err(StepError::run_cancelled()))).collect();
         OpenSteps::lock(tx, self.failed).await?.finish(tx, errors, now).await?;
+        let mut skipped = BTreeSet::new();
         for (children, mode) in
             [(self.cancelled_children, CancelMode::Compensate), (self.forced_children, CancelMode::Force)]
         {
-            let children = children::latest_replays(tx, children).await?;
-            cancel::apply(tx, children, mode, now).await?;
+            let (locked, busy_parents) = try_lock_children(tx, children).await?;
+            skipped.extend(busy_parents);
+            cancel::apply(tx, locked, mode, now).await?;
         }
-        let locked = tx.connection.query(self.requests.iter().map(|&(_, id)| query!(TRY_LOCK_MESSAGE, id))).await?;
+        let locked = tx.connection.query(self.messages.iter().map(|&(_, id)| query!(TRY_LOCK_MESSAGE, id))).await?;
         let states = HashMap::<MessageId, MessageState>::from_iter(locked.all(columns!(id, state))?);
         let (idle, busy): (Vec<_>, Vec<_>) = self
-            .requests
+            .messages
             .into_iter()
             .partition(|(_, id)| states.get(id).is_some_and(|state| *state != MessageState::Publishing));
         tx.abandoned_steps.extend(idle.into_iter().map(|(_, id)| (id, now)));
-        Ok(busy.into_iter().map(|(run, _)| run).collect())
+        skipped.extend(busy.into_iter().map(|(run, _)| run));
+        Ok(skipped)
     }
+}
+
+/// Locks the unfinished children, or their latest replays. Returns them, and the parents of those that another transaction
+/// holds. That transaction may be ending the child, and waiting for its parent.
+async fn try_lock_children(
+    tx: &mut Transaction<'_>,
+    families: Vec<(WorkItemId, WorkItemId)>,
+) -> Result<(Vec<WorkItemId>, Vec<WorkItemId>), sqlx::Error> {
+    let (parents, children): (Vec<_>, Vec<_>) = families.into_iter().unzip();
+    let children = children::latest_replays(tx, children).await?;
+    let mut reads = ReadBatch::default();
+    let [locked, all] = [Lock::SkipLocked, Lock::None]
+        .map(|lock| reads.add(children.iter().map(|&id| query!(LOCK_RUN, id).with_lock(lock))));
+    let results = reads.fetch(&mut tx.connection).await?;
+    let unfinished = |handle| -> Result<BTreeSet<WorkItemId>, sqlx::Error> {
+        let runs: Vec<(WorkItemId, WorkState)> = results.read_with(handle, columns!(id, state))?;
+        Ok(runs.into_iter().filter(|(_, state)| !state.is_terminal()).map(|(id, _)| id).collect())
+    };
+    let (locked, all) = (unfinished(locked)?, unfinished(all)?);
+    let busy = parents.into_iter().zip(children).filter(|(_, child)| all.contains(child) && !locked.contains(child));
+    let busy_parents = busy.map(|(parent, _)| parent).collect();
+    Ok((Vec::from_iter(locked), busy_parents))
 }

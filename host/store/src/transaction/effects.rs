@@ -20,8 +20,8 @@ pub(crate) struct Effects {
     pub(crate) ended: Vec<(WorkItemId, Ending)>,
     /// Runs whose outstanding steps must be ended.
     pub(crate) wind_downs: Vec<WindDown>,
-    /// The time of the latest request that added to this. `None` if there is nothing to do.
-    pub(crate) now: Option<Timestamp>,
+    /// The latest time of the requests that added to this. `None` if there is nothing to do.
+    now: Option<Timestamp>,
 }
 
 /// A signal that no run can consume yet.
@@ -62,7 +62,19 @@ impl Effects {
     /// Records that a locked run has ended.
     pub(crate) fn end(&mut self, run: WorkItemId, ending: Ending, now: Timestamp) {
         self.ended.push((run, ending));
-        self.now = Some(now);
+        self.touch(now);
+    }
+
+    /// Records that a request made at `now` has left something to do.
+    ///
+    /// The latest time counts. Otherwise a slow request could date a signal before one that an earlier transaction stored.
+    pub(crate) fn touch(&mut self, now: Timestamp) {
+        self.now = self.now.max(Some(now));
+    }
+
+    /// Returns the time at which the effects happen, or `None` if there are none.
+    pub(crate) fn now(&self) -> Option<Timestamp> {
+        self.now
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! A group of webhooks or finishes touches dozens of lanes, so almost any two groups overlap. If they waited for each
 //! other's locks, the whole cluster would commit one group at a time. A group therefore skips locked lanes. It
-//! *defers* the requests that need them, commits the rest, and the deferred requests are submitted again.
+//! *defers* the requests that need them, commits the rest, and the deferred requests are submitted again. The same applies to
+//! the parents of children that end.
 
 use crate::StoreError;
 use crate::engine::Engine;

@@ -6,9 +6,10 @@
 //! item, and its outcomes can be recorded only once.
 //!
 //! A group takes three round trips: lock the items, the states that they change and the steps that they continued
-//! with; lock their lanes and read the successors; then write and commit. Runs that only suspend skip the second.
+//! with; lock their lanes and read the successors; then write and commit. Runs that only suspend skip the second. On
+//! a server, children that end take one more to lock their parents.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,7 +33,7 @@ use super::handoff::{self, Handoff};
 use super::lane::LaneIds;
 use super::promotion::{self, Departure, LockedLanes};
 use super::records;
-use crate::engine::{Query, ReadBatch, ReadHandle, columns, query, row_struct};
+use crate::engine::{Lock, Query, ReadBatch, ReadHandle, columns, query, row_struct};
 use crate::flows::logs::StoredLogs;
 use crate::flows::resume::FinishedStep;
 use crate::flows::shortcut::Continuation;
@@ -48,9 +49,12 @@ use crate::transaction::{Results, Scope, Transaction};
 pub(crate) const LOAD: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id,
         lane_ordinal, run_after, lease_token AS lease, epoch, attempt, failures, queue_class, coalesces, journal_bytes,
-        woken AS is_woken, has_timers, parent_step IS NOT NULL AS is_awaited,
+        woken AS is_woken, has_timers, CASE WHEN parent_step IS NOT NULL THEN parent_id END AS awaited_by,
         coalesce((SELECT kind FROM lane WHERE lane.id = source_lane_id), 0) = {projection_lane} AS is_projected
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
+
+const LOCK_PARENT: &str = "
+    SELECT id FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
 /// A follower is still blocked and has no lease. Its epoch advances as if it had been claimed.
 pub(crate) const FINALIZE: &str = "
@@ -113,8 +117,8 @@ row_struct! {
         is_woken: bool,
         /// Whether it has ever started a step that has a timer.
         has_timers: bool,
-        /// Whether it is a child whose parent waits for it.
-        is_awaited: bool,
+        /// Its parent, if that waits for it.
+        awaited_by: Option<WorkItemId>,
         /// Whether the item is in a projection lane, as a generation or a replay.
         is_projected: bool,
     }
@@ -193,7 +197,12 @@ pub(crate) async fn finish(
     let leaving = finishes().filter(|finish| may_leave_lanes(&finish.disposition));
     let departures: Vec<_> =
         leaving.flat_map(item_ids).filter_map(|id| rows.get(&id)).map(LockedItem::departure).collect();
-    let lanes = LockedLanes::lock(tx, &departures, OnBusy::for_group(tx.connection.engine(), &attempts)).await?;
+    let on_busy = OnBusy::for_group(tx.connection.engine(), &attempts);
+    let parents = finishes().flat_map(|finish| parents_to_wake(finish, &rows)).collect();
+    let busy_parents = lock_parents(tx, parents, &rows, on_busy).await?;
+    let is_waking_busy_parent =
+        Vec::from_iter(finishes().map(|finish| parents_to_wake(finish, &rows).any(|id| busy_parents.contains(&id))));
+    let lanes = LockedLanes::lock(tx, &departures, on_busy).await?;
     let database_now = tx.connection.time();
     let mut plan = Plan {
         rows,
@@ -207,8 +216,8 @@ pub(crate) async fn finish(
     };
     let mut results = Vec::with_capacity(attempts.len());
     for attempt in attempts {
-        let is_busy =
-            item_ids(&attempt.request).filter_map(|id| plan.rows.get(&id)).any(|row| plan.lanes.is_busy(row.lanes));
+        let is_busy = is_waking_busy_parent[results.len()]
+            || item_ids(&attempt.request).filter_map(|id| plan.rows.get(&id)).any(|row| plan.lanes.is_busy(row.lanes));
         let result =
             if is_busy { attempt.defer() } else { Attempted::Done(plan.add(tx, results.len(), attempt.request)?) };
         results.push(Ok(result));
@@ -219,6 +228,34 @@ pub(crate) async fn finish(
     }
     plan.messages.save(tx).await?;
     Ok((results, plan.emitted))
+}
+
+/// Returns the parents that wait for the items that `finish` may end.
+fn parents_to_wake(finish: &Finish, rows: &HashMap<WorkItemId, LockedItem>) -> impl Iterator<Item = WorkItemId> {
+    let ends = matches!(finish.disposition, Disposition::Done { .. } | Disposition::Dead { .. });
+    item_ids(finish).filter(move |_| ends).filter_map(|id| rows.get(&id)?.awaited_by)
+}
+
+/// Locks `parents`, and returns those that were skipped. Waiting for them would often deadlock, because their group may
+/// need a parent that is among the `rows` of this one.
+async fn lock_parents(
+    tx: &mut Transaction<'_>,
+    parents: BTreeSet<WorkItemId>,
+    rows: &HashMap<WorkItemId, LockedItem>,
+    on_busy: OnBusy,
+) -> Result<BTreeSet<WorkItemId>, sqlx::Error> {
+    if !tx.connection.engine().is_server() {
+        return Ok(BTreeSet::new());
+    }
+    // Siblings could not proceed without each other.
+    let are_siblings = parents.len() == 1 && rows.values().all(|row| row.awaited_by.as_ref() == parents.first());
+    let lock = if on_busy == OnBusy::Wait || are_siblings { Lock::Update } else { Lock::SkipLocked };
+    let mut reads = ReadBatch::default();
+    let locked = reads.add(parents.iter().map(|&id| query!(LOCK_PARENT, id).with_lock(lock)));
+    let existing = reads.add(parents.iter().map(|&id| query!(LOCK_PARENT, id).with_lock(Lock::None)));
+    let results = reads.fetch(&mut tx.connection).await?;
+    let (locked, existing) = (BTreeSet::from_iter(results.read(locked)?), BTreeSet::from_iter(results.read(existing)?));
+    Ok(&existing - &locked)
 }
 
 /// An item that stays in its lanes does not lock them.
@@ -387,7 +424,7 @@ async fn write(
             tx.incidents.count(key, update.row.id, at);
         }
         tx.work_changed |= matches!(update.state, WorkState::Ready | WorkState::Delayed);
-        if let Some(at) = update.finished_at.filter(|_| update.row.is_awaited || update.has_timers()) {
+        if let Some(at) = update.finished_at.filter(|_| update.row.awaited_by.is_some() || update.has_timers()) {
             tx.effects.end(update.row.id, Ending::Finished, at);
         }
     }

@@ -357,7 +357,7 @@ impl PlannedWorkItem {
         tx.usage.add(&tenant, Usage::rows(1));
         let digest = address.digest(&tenant, &scope.pack);
         tx.effects.signals.push(NewSignal { event_id, ordinal: event, name: address.name, address: digest });
-        tx.effects.now = Some(created_at);
+        tx.effects.touch(created_at);
         query!(
             INSERT_SIGNAL_ITEM,
             ordinal,

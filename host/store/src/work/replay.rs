@@ -101,7 +101,7 @@ const LOCK_EVENTS: &str = "
 
 const LOCK_PARENTS: &str = "
     SELECT id, ordinal, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id,
-        queue_class, action, journal_bytes
+        queue_class, action, journal_bytes, has_timers
     FROM {batch} {join} work_item ON id = :id FOR UPDATE OF work_item";
 
 const FIRST_WRITES: &str = "
@@ -147,6 +147,7 @@ row_struct! {
         /// Ordinal of the action message that the item applies.
         action: Option<i64>,
         journal_bytes: u64,
+        has_timers: bool,
     }
 }
 
@@ -319,6 +320,7 @@ impl Plan {
                 parent: request.parent,
                 child: request.child,
                 bytes: parent.journal_bytes,
+                has_timers: parent.has_timers,
             });
         }
         self.children.push(PlannedWorkItem {
