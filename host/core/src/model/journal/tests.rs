@@ -1,4 +1,8 @@
+mod interleavings;
 mod model;
+mod operations;
+
+use std::sync::LazyLock;
 
 use http::Method;
 
@@ -11,12 +15,22 @@ const LIMITS: GuestLimits = GuestLimits::DEFAULT;
 /// Stands for a step that ended without a response.
 const ERROR: u16 = 0;
 
-fn context(item: u8) -> StepContext {
-    StepContext { work_item: WorkItemId::from_bytes([item; 16]), expire_at: NOW, response_bytes_max: 1, now: NOW }
+static PACK: LazyLock<PackName> = LazyLock::new(|| "pack".parse().unwrap());
+
+fn context(item: u8) -> StepContext<'static> {
+    StepContext {
+        work_item: WorkItemId::from_bytes([item; 16]),
+        pack: &PACK,
+        limits: &LIMITS,
+        expire_at: NOW + LIMITS.flow_age,
+        public_url: Some("https://hooks.example"),
+        entropy: [item; 32],
+        now: NOW,
+    }
 }
 
-fn request(name: impl std::fmt::Display) -> StepRequest {
-    StepRequest {
+fn request(name: impl std::fmt::Display) -> Operation {
+    Operation::Request(StepRequest {
         destination: "api".parse().unwrap(),
         method: Method::POST,
         path: format!("/{name}"),
@@ -24,7 +38,11 @@ fn request(name: impl std::fmt::Display) -> StepRequest {
         headers: Vec::new(),
         body: Bytes::new(),
         report_uncertain: false,
-    }
+    })
+}
+
+fn address(key: impl std::fmt::Display) -> SignalAddress {
+    SignalAddress { name: "decision".parse().unwrap(), key: key.to_string() }
 }
 
 fn outcome(status: u16) -> StepOutcome {
@@ -36,17 +54,25 @@ fn outcome(status: u16) -> StepOutcome {
 
 fn size(steps: &[Step]) -> u64 {
     let outcome = |step: &Step| step.finished.as_ref().map_or(0, |(outcome, _)| outcome_bytes(outcome));
-    steps.iter().map(|step| request_bytes(&step.request) + outcome(step)).sum()
+    steps.iter().map(|step| operation_bytes(&step.operation) + outcome(step)).sum()
 }
 
 /// Returns the origin of a copy of `steps`, as the store computes it.
 fn inheritance(steps: &[Step]) -> Origin {
     let successes = steps.iter().filter(|step| step.response().is_some_and(|response| response.status < 400));
-    Origin::Inherited { handled: successes.map(|step| step.started_after).max().unwrap_or(0), bytes: size(steps) }
+    Origin::Inherited {
+        handled: successes.map(|step| step.started_after).max().unwrap_or(0),
+        last_write: steps.iter().rfind(|step| step.entry().has_written()).map(|step| step.number),
+        bytes: size(steps),
+    }
 }
 
 fn open(origin: Origin, steps: &[Step]) -> Cursor {
     Cursor::new(origin, steps.iter().map(Step::entry).collect())
+}
+
+fn has_unsent(cursor: &Cursor) -> bool {
+    cursor.unsent().next().is_some()
 }
 
 fn start(cursor: &mut Cursor, count: usize) {
@@ -89,7 +115,7 @@ fn replay_reuses_successes_and_handled_failures() {
         let steps = journal(joins);
         let (mut cursor, mut reused) = (open(inheritance(&steps), &steps), Vec::new());
         for statuses in joins {
-            if !cursor.has_unsent() {
+            if !has_unsent(&cursor) {
                 start(&mut cursor, statuses.len());
                 reused.extend(receive(&mut cursor));
             }

@@ -202,7 +202,9 @@ impl World {
                     return;
                 }
             }
-            Some(End::Failed) if !run.cursor.has_outstanding() && !run.cursor.has_unsent() => return self.inherit(),
+            Some(End::Failed) if run.cursor.outstanding().count() == 0 && !has_unsent(&run.cursor) => {
+                return self.inherit();
+            }
             Some(End::Retry(number)) => {
                 assert!(run.cursor.can_retry(number));
                 run.cursor.retry(self.steps[number as usize].clone(), None, "busy");
@@ -221,7 +223,7 @@ impl World {
         if run.epoch.is_some() {
             run.cursor.confirm(&update);
             let (tracked, needed) = (run.cursor.unsettled().0.len(), run.outstanding + run.unsettled);
-            assert!(run.cursor.has_unsent() || tracked == needed as usize, "{tracked} steps instead of {needed}");
+            assert!(has_unsent(&run.cursor) || tracked == needed as usize, "{tracked} steps instead of {needed}");
             assert!(run.cursor.memory_bytes() <= (6 << 20) + u64::from(needed) * 1_024);
         }
         self.residents[host] = (run.epoch.is_some() || update.truncate.is_none()).then_some(run);
@@ -233,7 +235,7 @@ impl World {
         for message in messages {
             let step = &self.steps[message.step.as_ref().unwrap().tag.number as usize];
             assert!(self.sent.insert((step.number, step.retries)), "step {} is sent twice", step.number);
-            assert!(!self.succeeded.contains(&step.request.path), "step {} succeeded before", step.number);
+            assert!(!self.succeeded.contains(step.operation.key().unwrap()), "step {} succeeded before", step.number);
             self.in_flight.push(step.number);
         }
         assert_eq!(self.bytes, size(&self.steps).cast_signed());
@@ -248,7 +250,7 @@ impl World {
     /// Marks the run dead, and replays it.
     fn inherit(&mut self) {
         let successes = self.steps.iter().filter(|step| step.response().is_some_and(|response| response.status == 200));
-        self.succeeded = successes.map(|step| step.request.path.clone()).collect();
+        self.succeeded = successes.map(|step| step.operation.key().unwrap().to_owned()).collect();
         self.steps.iter_mut().for_each(|step| (step.retries, step.inherited) = (0, true));
         (self.origin, self.replays, self.is_ready) = (inheritance(&self.steps), self.replays + 1, true);
         (self.sent, self.in_flight, self.residents) = Default::default();
@@ -275,7 +277,7 @@ impl World {
             if let Some(result) = world.result {
                 let mut run = world.replay();
                 world.advance(&mut run);
-                return assert_eq!((run.end, run.seen, run.cursor.has_unsent()), (Some(End::Done), result, false));
+                return assert_eq!((run.end, run.seen, has_unsent(&run.cursor)), (Some(End::Done), result, false));
             }
             world.tick();
         }

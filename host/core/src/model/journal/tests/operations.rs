@@ -1,0 +1,226 @@
+//! Steps other than requests, withdrawals, cancellation and the guard against repeated writes.
+
+use super::*;
+use crate::model::cancellation::Cancellation;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+const SLEEP: Operation = Operation::Sleep(Due::After(HOUR));
+
+fn wait() -> Operation {
+    Operation::Wait { address: address("a"), timeout: None }
+}
+
+fn call() -> Operation {
+    Operation::Child(ChildRun { flow: "job".parse().unwrap(), input: "1".into(), source_key: None, is_awaited: true })
+}
+
+fn start_all(cursor: &mut Cursor, operations: &[Operation]) {
+    operations.iter().for_each(|operation| cursor.start(operation, &LIMITS).unwrap());
+}
+
+/// Returns the journal of a flow that has started `operations`, which have ended in this order unless they are `None`.
+fn stored(operations: &[Operation], outcomes: &[Option<StepOutcome>]) -> Vec<Step> {
+    let (mut cursor, mut steps) = (open(Origin::Own, &[]), Vec::new());
+    start_all(&mut cursor, operations);
+    suspend(&mut cursor, &mut steps);
+    for (step, outcome) in steps.iter_mut().zip(outcomes) {
+        step.finished = outcome.clone().map(|outcome| (outcome, NOW));
+    }
+    steps
+}
+
+/// Returns a cursor whose guest has started all of `steps` again.
+fn resumed(origin: Origin, steps: &[Step], cancellation: Cancellation) -> Cursor {
+    let mut cursor = open(origin, steps).with_cancellation(cancellation);
+    steps.iter().for_each(|step| cursor.start(&step.operation, &LIMITS).unwrap());
+    cursor
+}
+
+fn cancelled() -> Option<StepOutcome> {
+    Some(Err(StepError::run_cancelled()))
+}
+
+fn error_kinds(update: &JournalUpdate) -> Vec<Option<StepErrorKind>> {
+    update.steps.iter().map(|step| step.finished.as_ref()?.0.as_ref().err().map(|error| error.kind)).collect()
+}
+
+// SLP-1, SIG-3, CHD-1
+#[test]
+fn sleeps_waits_and_calls_have_timers() {
+    let mut cursor = open(Origin::Own, &[]);
+    let timed = Operation::Wait { address: address("a"), timeout: Some(Due::At(NOW + 2 * HOUR)) };
+    start_all(&mut cursor, &[SLEEP, timed, wait(), call()]);
+    let (update, messages) = cursor.suspension(context(1));
+    let due = Vec::from_iter(messages.iter().map(|message| message.due_at.since(NOW)));
+    assert_eq!(due, [HOUR, 2 * HOUR, LIMITS.flow_age, LIMITS.flow_age]);
+    assert!(messages.iter().all(|message| message.expire_at.is_none() && message.step.as_ref().unwrap().tag.is_timer));
+    assert!(matches!(update.effects[..], [Effect::Wait { .. }, Effect::Wait { .. }, Effect::Child { number: 3, .. }]));
+    assert!(!update.can_continue);
+}
+
+// SIG-1, SIG-4, ANS-1
+#[test]
+fn signals_responses_and_callbacks_end_as_they_are_stored() {
+    let respond = Operation::Respond(StepResponse::ok("hello"));
+    let signal = Operation::Signal { address: address("a"), body: "1".into() };
+    let (mut cursor, mut steps) = (open(Origin::Own, &[]), Vec::new());
+    start_all(&mut cursor, &[signal, respond.clone(), Operation::Callback, Operation::Callback]);
+    assert!(cursor.needs_entropy() && cursor.next(&LIMITS) == Next::Suspend);
+    let (refused, messages) = cursor.suspension(StepContext { public_url: None, ..context(1) });
+    assert_eq!((error_kinds(&refused)[2], messages), (Some(StepErrorKind::Refused), Vec::new()));
+
+    let update = suspend(&mut cursor, &mut steps);
+    assert!(update.can_continue && matches!(update.effects[..], [Effect::Signal { .. }, Effect::Respond(1)]));
+    assert_eq!((update.bytes, receive(&mut cursor)), (size(&steps).cast_signed(), vec![0, 1, 2, 3]));
+    assert_ne!(steps[2].response(), steps[3].response());
+    let replay = resumed(Origin::Own, &steps, Cancellation::None);
+    assert!(!replay.needs_entropy());
+    for mut cursor in [cursor, replay] {
+        assert!(matches!(cursor.start(&respond, &LIMITS), Err(StartError::Limit(_))));
+    }
+}
+
+// SIG-3, STP-12
+#[test]
+fn withdrawal_is_stored_with_the_completions_before_it() {
+    let mut steps = stored(&[SLEEP, wait(), request(2)], &[Some(outcome(200)), Some(outcome(200))]);
+    let mut cursor = resumed(Origin::Own, &steps, Cancellation::None);
+    assert!(matches!(cursor.next(&LIMITS), Next::Completion(Completion { number: 0, .. })));
+    assert_eq!([0, 1, 2, 3].map(|number| cursor.withdraw(number)), [false, true, false, false]);
+    assert_eq!(cursor.next(&LIMITS), Next::Suspend);
+    let update = suspend(&mut cursor, &mut steps);
+    assert_eq!((update.positions, update.effects), (vec![(0, Some(0))], vec![Effect::Withdraw(1)]));
+    assert_eq!(cursor.suspension(context(1)).0, JournalUpdate::default());
+
+    steps[1].finished = Some((Err(StepError::withdrawn()), NOW));
+    let mut replay = resumed(Origin::Own, &steps, Cancellation::None);
+    assert!(matches!(replay.next(&LIMITS), Next::Completion(Completion { number: 0, .. })) && replay.withdraw(1));
+    assert_eq!(replay.suspension(context(1)).0, JournalUpdate::default());
+    assert!(!cursor.can_retry(0) && !replay.can_retry(0));
+}
+
+#[test]
+fn step_can_be_withdrawn_before_it_is_stored() {
+    let mut cursor = open(Origin::Own, &[]);
+    start_all(&mut cursor, &[call()]);
+    assert!(cursor.withdraw(0) && matches!(cursor.next(&LIMITS), Next::Failed(_)));
+    let update = suspend(&mut cursor, &mut Vec::new());
+    assert!(matches!(update.effects[..], [Effect::Child { .. }, Effect::Withdraw(0)]));
+    assert_eq!(cursor.outstanding().count(), 0);
+}
+
+// STP-5: a flow that gives up on a response drops the sleep that it was racing.
+#[test]
+fn retry_undoes_the_withdrawals_that_followed_the_response() {
+    let steps = stored(&[request(0), SLEEP, wait()], &[Some(outcome(429))]);
+    let mut cursor = resumed(Origin::Own, &steps, Cancellation::None);
+    assert!(cursor.withdraw(2) && receive(&mut cursor) == [0] && cursor.withdraw(1) && cursor.can_retry(0));
+    cursor.retry(steps[0].clone(), None, "busy");
+    let (update, messages) = cursor.suspension(context(1));
+    assert_eq!((update.positions, update.effects, messages.len()), (vec![], vec![Effect::Withdraw(2)], 1));
+}
+
+// STP-13
+#[test]
+fn cancelled_step_can_be_withdrawn_while_memory_is_full() {
+    let mut steps = stored(&[request(0), SLEEP], &[Some(Ok(StepResponse::ok(vec![0; 5 << 20])))]);
+    steps[1].finished = cancelled().map(|outcome| (outcome, NOW));
+    let mut cursor = open(Origin::Own, &steps);
+    start_all(&mut cursor, &[request(0)]);
+    cursor.load(0, steps[0].finished.clone().unwrap().0);
+    start_all(&mut cursor, &[SLEEP]);
+    assert!(cursor.withdraw(1));
+    assert_eq!(receive(&mut cursor), [0]);
+}
+
+// CAN-1
+#[test]
+fn cancellation_follows_the_real_outcomes() {
+    let mut steps = stored(&[SLEEP, request(1)], &[cancelled()]);
+    let mut cursor = resumed(Origin::Own, &steps, Cancellation::Requested);
+    assert_eq!(cursor.next(&LIMITS), Next::Suspend);
+    steps[1].finished = Some((outcome(201), NOW + HOUR));
+    cursor.finish(1, outcome(201), NOW + HOUR);
+    assert!(matches!(cursor.next(&LIMITS), Next::Completion(Completion { number: 1, .. })));
+    start_all(&mut cursor, &[request("unaware"), call()]);
+    assert_eq!((receive(&mut cursor), cursor.cancellation()), (vec![0], Cancellation::Delivered));
+    start_all(&mut cursor, &[request("compensation")]);
+
+    let (update, messages) = cursor.suspension(context(1));
+    assert_eq!(error_kinds(&update), [Some(StepErrorKind::Cancelled), Some(StepErrorKind::Cancelled), None]);
+    assert_eq!((update.delivers_cancellation, &update.effects[..], messages.len()), (true, &[][..], 1));
+    cursor.confirm(&update);
+    assert_eq!((cursor.stored_cancellation(), receive(&mut cursor)), (Cancellation::Delivered, vec![2, 3]));
+}
+
+// CAN-1
+#[test]
+fn cancellation_is_delivered_only_with_something_that_depends_on_it() {
+    let steps = stored(&[request(0), SLEEP], &[Some(outcome(429)), cancelled()]);
+    let mut cursor = resumed(Origin::Own, &steps, Cancellation::Requested);
+    assert_eq!(receive(&mut cursor), [0, 1]);
+    assert!(!cursor.suspension(context(1)).0.delivers_cancellation);
+    assert!(cursor.abandonment(context(1)).delivers_cancellation);
+    cursor.retry(steps[0].clone(), None, "busy");
+    let (update, messages) = cursor.suspension(context(1));
+    assert_eq!((error_kinds(&update), messages), (vec![Some(StepErrorKind::Cancelled)], Vec::new()));
+}
+
+// CAN-1
+#[test]
+fn cancelled_step_is_not_a_cancelled_run() {
+    let mut steps = stored(&[request(0), request(1)], &[cancelled()]);
+    assert_eq!(receive(&mut resumed(Origin::Own, &steps, Cancellation::None)), [0]);
+    steps[0].position = Some(0);
+    let mut cursor = resumed(Origin::Own, &steps, Cancellation::Requested);
+    assert_eq!((receive(&mut cursor), cursor.cancellation()), (vec![0], Cancellation::Requested));
+}
+
+// RPL-6
+#[test]
+fn replay_notices_the_writes_that_it_would_forget() {
+    let Operation::Request(post) = request(0) else { unreachable!() };
+    let get = Operation::Request(StepRequest { method: Method::GET, ..post });
+    let outcomes = [200, 201, 422].map(|status| Some(outcome(status)));
+    let steps = stored(&[get.clone(), request(1), request(2)], &outcomes);
+    let forgotten = |origin, operations: &[Operation]| {
+        let mut cursor = open(origin, &steps);
+        start_all(&mut cursor, operations);
+        cursor.forgotten_write()
+    };
+    let guarded = inheritance(&steps);
+    assert_eq!(forgotten(guarded, &[get.clone(), request(1)]), None);
+    assert_eq!(forgotten(guarded, &[SLEEP, request(1), request("fixed")]), None);
+    assert_eq!(forgotten(guarded, &[get.clone(), request("changed"), request(2)]), Some(1));
+    assert_eq!(forgotten(guarded, std::slice::from_ref(&get)), Some(1));
+    let allowed = Origin::Inherited { handled: 0, last_write: None, bytes: size(&steps) };
+    assert_eq!(forgotten(allowed, &[get, request("changed")]), None);
+}
+
+// CHD-1, RPL-6
+#[test]
+fn replay_addresses_the_child_that_was_started() {
+    let error = |kind| Some(Err(StepError { kind, message: String::new() }));
+    let steps = stored(&[call(), call()], &[error(StepErrorKind::Failed), error(StepErrorKind::Refused)]);
+    assert_eq!([0, 1].map(|number| steps[number].entry().has_written()), [true, false]);
+    let (update, _) = resumed(inheritance(&steps), &steps, Cancellation::None).suspension(context(2));
+    let Effect::Child { id, replay_id, .. } = update.effects[0] else { panic!("{update:?}") };
+    assert!(Some(id) == steps[0].child() && replay_id != id);
+}
+
+// STP-6
+#[test]
+fn no_step_may_outlast_the_flow() {
+    let check = |operation, now, cancellation| {
+        let mut cursor = open(Origin::Own, &[]).with_cancellation(cancellation);
+        start_all(&mut cursor, &[operation]);
+        cursor.check_age(StepContext { expire_at: NOW + HOUR, now, ..context(1) })
+    };
+    let later = NOW + Duration::from_millis(1);
+    assert_eq!(check(SLEEP, NOW, Cancellation::None), Ok(()));
+    assert_eq!(check(wait(), later, Cancellation::None), Ok(()));
+    assert_eq!(check(SLEEP, later, Cancellation::Requested), Ok(()));
+    for (operation, now) in [(SLEEP, later), (request(0), NOW + HOUR)] {
+        assert!(check(operation, now, Cancellation::None).unwrap_err().message.contains("limits.flow_age_seconds"));
+    }
+}
