@@ -25,7 +25,6 @@ async fn wait_until_visible(fixture: &Fixture, events: u64) {
 #[tokio::test]
 async fn commit_is_not_acknowledged_before_sync() {
     let fixture = Fixture::new().await;
-    let work = fixture.store.subscribe_work();
     let disk = fixture.store.pause_sync().await;
     let mut first = std::pin::pin!(fixture.store.enqueue(new_webhook(&fixture, "d-1")));
     assert!(poll!(&mut first).is_pending());
@@ -35,11 +34,31 @@ async fn commit_is_not_acknowledged_before_sync() {
     wait_until_visible(&fixture, 2).await;
 
     assert!(poll!(&mut first).is_pending() && poll!(&mut second).is_pending(), "acknowledged before sync");
-    assert!(!work.has_changed().unwrap(), "subscribers notified before sync");
     drop(disk);
     assert!(matches!(first.await, Ok(EnqueueOutcome::Stored { .. })));
     assert!(matches!(second.await, Ok(EnqueueOutcome::Stored { .. })));
-    assert!(work.has_changed().unwrap());
+}
+
+// ADM-3
+#[tokio::test]
+async fn work_starts_before_sync_but_its_result_waits() {
+    let fixture = Fixture::new().await;
+    let mut work = fixture.store.subscribe_work();
+    let disk = fixture.store.pause_sync().await;
+    let mut webhook = std::pin::pin!(fixture.store.enqueue(new_webhook(&fixture, "d-1")));
+    assert!(poll!(&mut webhook).is_pending());
+    work.changed().await.unwrap();
+    let item = fixture.claim(1).await.remove(0);
+    let mut finish = std::pin::pin!(fixture.finish(&item, done(vec![])));
+    assert!(poll!(&mut finish).is_pending());
+    while fixture.state(item.id).await != WorkState::Done {
+        tokio::task::yield_now().await;
+    }
+
+    assert!(poll!(&mut webhook).is_pending() && poll!(&mut finish).is_pending(), "acknowledged before sync");
+    drop(disk);
+    assert!(matches!(webhook.await, Ok(EnqueueOutcome::Stored { .. })));
+    assert_eq!(finish.await, FinishOutcome::Applied);
 }
 
 // TL-2

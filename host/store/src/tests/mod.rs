@@ -96,6 +96,7 @@ impl Fixture {
             generation: None,
             now: self.now(),
             from_start: false,
+            allows_repeats: false,
         }
     }
 

@@ -4,8 +4,9 @@ use expect_test::{Expect, expect};
 
 use super::*;
 use crate::engine::explainable;
-use crate::flows::{disposal, journal, resume};
+use crate::flows::{journal, resume};
 use crate::packs;
+use crate::runs::{signals, wind_down};
 use crate::watchdog::{messages, runs};
 use crate::work::{candidate, claiming, drain, finalize, handoff, lane, projection, promotion, supersede};
 
@@ -14,7 +15,17 @@ async fn plan(raw: &mut RawConnection, sql: &str) -> Vec<String> {
     // SQLite treats the unbound parameters as NULL.
     let explain = Query::unchecked(&format!("EXPLAIN QUERY PLAN {}", explainable(sql)));
     let steps: Vec<String> = raw.connection().query(explain).await.unwrap().all(|row| row.get("detail")).unwrap();
-    let tables = ["work_item", "waiting", "lane", "work_item_counter", "message", "step"];
+    let tables = [
+        "work_item",
+        "waiting",
+        "lane",
+        "work_item_counter",
+        "message",
+        "step",
+        "signal_event",
+        "signal_wait",
+        "wind_down",
+    ];
     let mut steps: Vec<String> =
         steps.into_iter().filter(|step| step.split(' ').nth(1).is_some_and(|name| tables.contains(&name))).collect();
     steps.dedup();
@@ -149,7 +160,7 @@ async fn journal_statements_use_keys() {
             "heads",
             journal::HEADS,
             expect![[r#"
-            SEARCH work_item USING COVERING INDEX sqlite_autoindex_work_item_1 (id=?)
+            SEARCH work_item USING INDEX sqlite_autoindex_work_item_1 (id=?)
             SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=?)"#]],
         ),
         (
@@ -164,11 +175,24 @@ async fn journal_statements_use_keys() {
         ),
         ("wake", resume::WAKE, expect!["SEARCH work_item USING INDEX sqlite_autoindex_work_item_1 (id=?)"]),
         ("resize", finalize::RESIZE_JOURNAL, expect!["SEARCH work_item USING INTEGER PRIMARY KEY (rowid=?)"]),
-        (
-            "abandon",
-            disposal::STEPS_BEFORE,
-            expect!["SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=? AND number<?)"],
-        ),
+    ])
+    .await;
+}
+
+// SIG-2, CAN-3
+#[tokio::test]
+async fn signals_and_wind_downs_read_index_ranges() {
+    assert_plans([
+        ("first signals", signals::FIRST_SIGNALS, expect!["SEARCH signal_event USING COVERING INDEX signal_event_queue (address=? AND is_consumed=? AND expire_at>?)"]),
+        ("first waits", signals::FIRST_WAITS, expect!["SEARCH signal_wait USING INDEX signal_wait_queue (address=?)"]),
+        ("consumed signals", signals::CONSUMED, expect![[r#"
+            SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=? AND number=?)
+            SEARCH signal_event USING PRIMARY KEY (event_id=?) LEFT-JOIN"#]]),
+        ("outstanding steps", resume::OUTSTANDING, expect!["SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=? AND number=?)"]),
+        ("due wind-downs", wind_down::LOCK_DUE, expect!["SEARCH wind_down USING INDEX wind_down_due (due_at<?)"]),
+        ("steps to end", wind_down::STEPS, expect![[r#"
+            SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=? AND number>? AND number<?)
+            SEARCH message USING INDEX sqlite_autoindex_message_1 (id=?)"#]]),
     ])
     .await;
 }

@@ -398,6 +398,6 @@ async fn events_that_legacy_workers_completed_expire() {
 async fn ticks_are_not_offered_to_legacy_workers() {
     let mut test = Cutover::legacy().await;
     let tick = test.fixture.webhook(vec![test.fixture.event("tick", None, "{}")]);
-    test.fixture.store.enqueue(Webhook { is_tick: true, ..tick }).await.unwrap();
+    test.fixture.store.enqueue(Webhook { kind: WebhookKind::Tick, ..tick }).await.unwrap();
     assert_eq!((test.count("1 = 1").await, test.status().await.unfinished_work_items), (0, 1));
 }

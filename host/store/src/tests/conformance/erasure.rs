@@ -9,15 +9,16 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::reading::RunRecord;
 use forebay_core::model::retention::DAY;
 
-use super::flows::next_step;
+use super::execution::{Execution, SLEEP, assert_settled, cancel, run_with, signal, wait_for, wind_down_later};
+use super::flows::{next_step, request};
 use super::publishing::{admit, outcome};
 use super::*;
 
 /// Tables that outlive tenants. Every other table must gain rows in [`populate`], and lose them again.
 const HOST_TABLES: &str = "audit_entry claim_budget commit_witness component_chunk cutover deleted_journal \
     generation host mark message_counter pack resource_purge scheduler_lease schema_migration sequence shard \
-    shard_checkpoint shard_layout shard_trim shard_withdrawal store_identity traffic_history work_item_counter \
-    writer";
+    shard_checkpoint shard_layout shard_trim shard_withdrawal signal_lock store_identity traffic_history \
+    wind_down work_item_counter writer";
 
 /// Returns the row count of every table in the schema, except for the host's.
 async fn row_counts(fixture: &Fixture) -> BTreeMap<String, i64> {
@@ -94,6 +95,12 @@ async fn populate(fixture: &Fixture, tenant: &TenantName, lease: ShardLease) -> 
     let [finished, waiting, running] = <[_; 3]>::try_from(fixture.claim(3).await).unwrap();
     fixture.finish(&waiting, next_step(fixture, &waiting).await.0).await;
 
+    let events = vec![fixture.event("waits", None, "")];
+    let waits = events[0].work_item_id;
+    store.enqueue(Webhook { tenant: tenant.clone(), ..fixture.webhook(events) }).await.unwrap();
+    Execution::claim(fixture, waits).await.start([wait_for("a")]).suspend().await;
+    store.enqueue(Webhook { tenant: tenant.clone(), ..signal(fixture, "b", "1") }).await.unwrap();
+
     let large = NewMessage { body: vec![0; (1 << 20) + 1].into(), ..fixture.message("api", now) };
     let messages = vec![fixture.action("timer", now), fixture.message("api", now), large];
     let ids: Vec<_> = messages.iter().map(|message| message.id).collect();
@@ -125,6 +132,8 @@ async fn populate(fixture: &Fixture, tenant: &TenantName, lease: ShardLease) -> 
     for insert in [
         "destination_gate (destination, tenant, gate, changed_at) SELECT 'NAME.hooks', '', 1, 0",
         "work_hold (tenant, work_type, claims) SELECT tenant, 1, 1",
+        "run_log (work_item_id, segment, logged_at, bytes, entries) \
+         SELECT (SELECT id FROM work_item WHERE ordinal = {original_item}), 0, 0, 0, id",
         "work_item_read (ordinal, total, bytes, records) SELECT ordinal * 16 + 1, 0, 0, id",
         "legacy_event (ordinal, id, pack, tenant, route, dedup_key, received_at, mirror, queue_class, \
          in_route_lane, content_type, headers, body) SELECT ordinal, '', '', tenant, '', '', 0, 'none', 1, 0, '', '', id",
@@ -169,7 +178,7 @@ async fn erasure_covers_every_table_and_resumes_after_a_restart() {
 
     fixture.change_tenant(ResourceOp::Remove).await;
     assert!(!erase(&fixture).await, "live messages must first leave the index");
-    assert_eq!(fixture.store.erasures(&[tenant()]).await.unwrap()[&tenant()].events, 304);
+    assert_eq!(fixture.store.erasures(&[tenant()]).await.unwrap()[&tenant()].events, 306);
     assert_eq!(fixture.finish(&running, done(vec![fixture.message("api", START)])).await, FinishOutcome::LeaseLost);
     assert_eq!(create(&fixture).await, ResourceOutcome::NoTenant);
     let fixture = fixture.into_reopened().await;
@@ -184,6 +193,21 @@ async fn erasure_covers_every_table_and_resumes_after_a_restart() {
     fixture.deliver("a", None).await;
     assert!(!erase(&fixture).await, "a host that is behind must not erase the new tenant");
     assert!(RawConnection::open(&fixture).await.count("SELECT max(ordinal) FROM event").await > newest);
+}
+
+// TEN-6
+#[apply(all_engines)]
+#[tokio::test]
+async fn wind_down_does_not_outlast_an_erased_run() {
+    let (fixture, lease) = super::execution::start_with_shard().await;
+    create(&fixture).await;
+    let id = run_with(&fixture, [request().into(), SLEEP]).await;
+    admit(&fixture, lease, fixture.store.steps(id, 0..1).await.unwrap()[0].message, 1).await;
+    cancel(&fixture, id, CancelMode::Compensate).await;
+    fixture.change_tenant(ResourceOp::Remove).await;
+    assert!(!erase(&fixture).await);
+    wind_down_later(&fixture).await;
+    assert_settled(&fixture).await;
 }
 
 // TEN-6, TEN-9

@@ -1,9 +1,12 @@
 //! Suspension and resumption of flows, source state and timers.
 
+use std::sync::LazyLock;
+
 use forebay_api::DrainOutcome;
 use forebay_core::model::flow::{FlowChanges, SourceId, SourceState, TimerKey};
 use forebay_core::model::journal::{Cursor, JournalHead, JournalUpdate, Next, Origin, RecordedInput, StepContext};
 use forebay_core::model::message::{AfterAttempt, NewMessage};
+use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GuestLimits;
 use forebay_core::model::reading::{RecordedReads, RunRecord};
 use forebay_core::model::retention::{DAY, RetentionPeriods};
@@ -57,8 +60,8 @@ pub(super) fn done_with(messages: Vec<NewMessage>, changes: FlowChanges) -> Disp
 pub(super) async fn next_step(fixture: &Fixture, item: &ClaimedWorkItem) -> (Disposition, MessageId) {
     let mut cursor = Cursor::new(Origin::Own, fixture.store.journal_head(item.id).await.unwrap().steps);
     loop {
-        cursor.start(&request(), &LIMITS).unwrap();
-        if cursor.has_unsent() {
+        cursor.start(&request().into(), &LIMITS).unwrap();
+        if cursor.unsent().next().is_some() {
             break;
         }
         assert!(matches!(cursor.next(&LIMITS), Next::Completion(_)));
@@ -68,8 +71,17 @@ pub(super) async fn next_step(fixture: &Fixture, item: &ClaimedWorkItem) -> (Dis
     (wait(None, update, messages), id)
 }
 
-pub(super) fn context(fixture: &Fixture, work_item: WorkItemId) -> StepContext {
-    StepContext { work_item, expire_at: fixture.now() + LEASE * 4, response_bytes_max: 99, now: fixture.now() }
+pub(super) fn context(fixture: &Fixture, work_item: WorkItemId) -> StepContext<'static> {
+    static PACK: LazyLock<PackName> = LazyLock::new(pack);
+    StepContext {
+        work_item,
+        pack: &PACK,
+        limits: &LIMITS,
+        expire_at: fixture.now() + LEASE * 4,
+        public_url: None,
+        entropy: [0; 32],
+        now: fixture.now(),
+    }
 }
 
 pub(super) fn wait(input: Option<RecordedInput>, update: JournalUpdate, messages: Vec<NewMessage>) -> Disposition {
@@ -81,9 +93,9 @@ async fn suspend(fixture: &Fixture, count: usize) -> WaitingFlow {
     fixture.deliver("first", Some("s")).await;
     let (_, successor) = fixture.deliver("second", Some("s")).await;
     let item = fixture.claim(1).await.remove(0);
-    let context = StepContext { work_item: item.id, expire_at: START + FLOW_AGE, response_bytes_max: 99, now: START };
+    let context = StepContext { expire_at: START + FLOW_AGE, ..context(fixture, item.id) };
     let mut cursor = Cursor::new(Origin::Own, Vec::new());
-    (0..count).for_each(|_| cursor.start(&request(), &LIMITS).unwrap());
+    (0..count).for_each(|_| cursor.start(&request().into(), &LIMITS).unwrap());
     let (update, messages) = cursor.suspension(context);
     let (steps, call) = (messages.iter().map(|message| message.id).collect::<Vec<_>>(), messages[0].step.clone());
     let wait = wait(Some(input()), update, messages);
@@ -152,7 +164,7 @@ async fn flow_resumes_when_any_step_ends() {
     let expected = [Some(StepErrorKind::Expired), Some(StepErrorKind::Failed), Some(StepErrorKind::Cancelled), None];
     assert_eq!(errors(&fixture, item.id).await, expected);
     let steps = fixture.store.steps(item.id, 0..4).await.unwrap();
-    assert_eq!((&steps[3].request, steps[3].response()), (&request(), Some(&response())));
+    assert_eq!((steps[3].operation.request(), steps[3].response()), (Some(&request()), Some(&response())));
     let query = FlowQuery { journals: vec![item.id], ..FlowQuery::default() };
     let head = fixture.store.load_flows(query, START).await.unwrap().journals.remove(&item.id).unwrap();
     assert_eq!((head.input, head.steps), (Some(input()), steps.iter().map(|step| step.entry()).collect()));

@@ -23,7 +23,8 @@ fn finished_step(fixture: &Fixture, number: u32, body_bytes: u64) -> Step {
         idempotency_key: message,
         retries: 0,
         inherited: false,
-        request: request(),
+        operation: request().into(),
+        started_at: START,
         finished: Some((Ok(response), START)),
     }
 }
@@ -91,13 +92,12 @@ async fn drain_cancels_a_large_join_in_pages() {
     let other = fixture.claim(1).await.remove(0);
     fixture.finish(&other, super::flows::next_step(&fixture, &other).await.0).await;
     let mut run = Resident::waiting(&fixture, 1).await;
-    let mut finish = run.suspension(&fixture, &[0], 600);
+    let mut finish = run.suspension(&fixture, &[0], 1_024);
     finish.shortcut.admissions.clear();
     run.commit(&fixture, finish).await;
-    let before = fixture.store.attempts_and_conflicts().0;
     mark_dead(&fixture).await;
-    assert_eq!(fixture.store.attempts_and_conflicts().0 - before, 2);
-    assert_eq!((errors(&fixture, run.item.id).await.len(), errors(&fixture, other.id).await.len()), (601, 1));
+    assert_eq!(super::execution::wind_down(&fixture).await, 1);
+    assert_eq!((errors(&fixture, run.item.id).await.len(), errors(&fixture, other.id).await.len()), (1_025, 1));
     fixture.assert_counters_match().await;
 }
 

@@ -59,7 +59,7 @@ impl Resident {
     /// Returns the finish for a flow that receives the responses `answered` and then starts `count` steps.
     pub(super) fn suspension(&mut self, fixture: &Fixture, answered: &[u32], count: usize) -> Finish {
         let mut finish = self.continuation(fixture, answered);
-        (0..count).for_each(|_| self.cursor.start(&request(), &LIMITS).unwrap());
+        (0..count).for_each(|_| self.cursor.start(&request().into(), &LIMITS).unwrap());
         let (update, messages) = self.cursor.suspension(context(fixture, self.item.id));
         finish.shortcut.admissions = messages.iter().map(|message| (message.id, self.lease)).collect();
         finish.disposition = wait(self.steps.is_empty().then(input), update.clone(), messages);

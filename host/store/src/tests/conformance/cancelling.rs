@@ -1,0 +1,234 @@
+//! Cancellation of runs, and the wind-down of their steps and children.
+
+use forebay_core::model::cancellation::Cancellation;
+use forebay_core::model::message::AfterAttempt;
+use forebay_core::model::retention::DAY;
+use forebay_core::model::step::Operation;
+
+use super::execution::*;
+use super::flows::{answer, request, respond};
+use super::publishing::{admit, record};
+use super::*;
+use crate::work::finalize;
+
+const MODES: [CancelMode; 2] = [CancelMode::Compensate, CancelMode::Force];
+
+fn retry_tomorrow() -> Disposition {
+    Disposition::Retry { failure: failure(), run_after: START + DAY, leaves_lane: false, changes: None }
+}
+
+// CAN-1, CAN-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn run_without_steps_ends_at_once_and_its_lanes_advance() {
+    let fixture = start().await;
+    for (mode, route) in MODES.into_iter().zip(["first", "second"]) {
+        let mut lane = Vec::new();
+        for key in ["processing", "blocked", "delayed", "ready", "also blocked", "last"] {
+            lane.push(fixture.deliver_strict(route, key, Some("s")).await);
+        }
+        let processing = fixture.claim(1).await.remove(0);
+        assert_eq!(cancel(&fixture, lane[1], mode).await, CancelRunOutcome::Cancelled);
+        assert_eq!(fixture.state(lane[2]).await, WorkState::Blocked);
+        cancel(&fixture, lane[0], mode).await;
+        assert_eq!(fixture.finish(&processing, done(vec![])).await, FinishOutcome::LeaseLost);
+        assert_eq!(fixture.finish_next(retry_tomorrow()).await.id, lane[2]);
+        cancel(&fixture, lane[2], mode).await;
+        let unknown = WorkItemId::new(START, fixture.entropy());
+        let batch = vec![lane[4], unknown, lane[3], lane[3], lane[0]];
+        let mut expected = [CancelRunOutcome::Cancelled; 5];
+        expected[1] = CancelRunOutcome::NotFound;
+        assert_eq!(fixture.store.cancel_runs(batch, mode, START).await.unwrap(), expected);
+        assert_eq!(fixture.drain().await, [lane[5]]);
+        assert_eq!(cancel(&fixture, lane[5], mode).await, CancelRunOutcome::TooLate(WorkState::Done));
+        assert_settled(&fixture).await;
+    }
+}
+
+// CAN-1, CAN-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn run_with_steps_is_cancelled_in_any_state() {
+    let (fixture, lease) = start_with_shard().await;
+    for mode in MODES {
+        for state in [WorkState::Waiting, WorkState::Ready, WorkState::Processing, WorkState::Delayed] {
+            let id = Execution::begin(&fixture, Some("s")).await.start([SLEEP, wait_for("a")]).suspend().await;
+            let (_, successor) = fixture.deliver(&format!("{mode:?} {state:?}"), Some("s")).await;
+            if state != WorkState::Waiting {
+                fire(&fixture, lease, id, 0).await;
+            }
+            let mut stale = None;
+            match state {
+                WorkState::Processing => stale = Some(Execution::resume(&fixture, id).await.start([call(None)])),
+                WorkState::Delayed => _ = fixture.finish_next(retry_tomorrow()).await,
+                _ => {}
+            }
+            assert_eq!(fixture.state(id).await, state);
+            let outcome = cancel(&fixture, id, mode).await;
+            assert_eq!(cancel(&fixture, id, mode).await, outcome);
+            if let Some(stale) = stale {
+                assert_eq!(fixture.store.finish(stale.suspension()).await.unwrap(), FinishOutcome::LeaseLost);
+            }
+            if mode == CancelMode::Force {
+                assert_eq!((outcome, &*outcomes(&fixture, id).await[1]), (CancelRunOutcome::Cancelled, "withdrawn"));
+            } else {
+                assert_eq!(
+                    (outcome, fixture.state(successor).await),
+                    (CancelRunOutcome::Cancelling, WorkState::Blocked)
+                );
+                let mut run = Execution::resume(&fixture, id).await;
+                let attempt = 1 + u32::from(state == WorkState::Delayed);
+                assert_eq!((run.item.cancellation, run.item.attempt), (Cancellation::Requested, attempt), "{state:?}");
+                run.receive();
+                assert_eq!(run.receive(), Some((1, "cancelled".to_owned())));
+                run.complete("null").await;
+                assert_eq!(cancel(&fixture, id, mode).await, CancelRunOutcome::Cancelled);
+            }
+            assert_eq!(fixture.drain().await, [successor]);
+        }
+    }
+    assert_settled(&fixture).await;
+}
+
+// CAN-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn requests_in_flight_end_first_and_the_compensation_is_sent() {
+    let (fixture, lease) = start_with_shard().await;
+    let id = run_with(&fixture, vec![Operation::from(request()); 4]).await;
+    let messages = Vec::from_iter(steps(&fixture, id).await.iter().map(|step| step.message));
+    let [_, uncertain, answered, refused] = messages[..] else { panic!("expected four steps") };
+    for message in [uncertain, answered, refused] {
+        admit(&fixture, lease, message, 1).await;
+    }
+    record(&fixture, lease, uncertain, 1, AfterAttempt::Uncertain).await;
+    cancel(&fixture, id, CancelMode::Compensate).await;
+    assert_eq!(outcomes(&fixture, id).await, ["cancelled", "uncertain", OPEN, OPEN]);
+    let mut run = Execution::resume(&fixture, id).await;
+    assert_eq!((run.receive().unwrap().0, run.receive()), (1, None));
+    run.suspend().await;
+
+    assert_eq!(fixture.store.record_outcomes(lease, vec![answer(answered)], START).await.unwrap(), [true]);
+    record(&fixture, lease, refused, 1, AfterAttempt::RetryAt(START + DAY)).await;
+    assert_eq!(wind_down(&fixture).await, 0, "a request in flight must not keep the store busy");
+    wind_down_later(&fixture).await;
+    assert_eq!(outcomes(&fixture, id).await, ["cancelled", "uncertain", "response", "cancelled"]);
+    let mut run = Execution::resume(&fixture, id).await;
+    assert_eq!([(); 3].map(|()| run.receive().unwrap().0), [1, 2, 0]);
+    run.start([request().into()]).suspend().await;
+
+    assert_eq!(cancel(&fixture, id, CancelMode::Compensate).await, CancelRunOutcome::Cancelling);
+    wind_down_later(&fixture).await;
+    assert!(respond(&fixture, lease, steps(&fixture, id).await[4].message).await);
+    assert_eq!(Execution::claim(&fixture, id).await.item.cancellation, Cancellation::Delivered);
+    assert_settled(&fixture).await;
+}
+
+// CAN-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn run_that_finishes_before_it_notices_has_succeeded() {
+    let (fixture, lease) = start_with_shard().await;
+    let id = run_with(&fixture, [SLEEP]).await;
+    fire(&fixture, lease, id, 0).await;
+    cancel(&fixture, id, CancelMode::Compensate).await;
+    let mut run = Execution::resume(&fixture, id).await;
+    run.receive();
+    run.start([spawn(None)]).complete("1").await;
+    assert_eq!(cancel(&fixture, id, CancelMode::Force).await, CancelRunOutcome::TooLate(WorkState::Done));
+    assert_eq!((outcomes(&fixture, id).await.remove(1), fixture.drain().await), ("cancelled".to_owned(), vec![]));
+}
+
+// CAN-2, CAN-3
+#[apply(all_engines)]
+#[tokio::test]
+async fn descendants_are_cancelled_in_the_same_way() {
+    let fixture = start().await;
+    let root = run_with(&fixture, [call(None), spawn(None)]).await;
+    let [called, detached] = children(&fixture, root).await[..] else { panic!("expected two children") };
+    Execution::claim(&fixture, detached).await.start([SLEEP]).suspend().await;
+    Execution::claim(&fixture, called).await.start([call(None)]).suspend().await;
+    let grandchild = children(&fixture, called).await[0];
+    cancel(&fixture, root, CancelMode::Compensate).await;
+    wind_down(&fixture).await;
+    assert_eq!(fixture.state(grandchild).await, WorkState::Done);
+    for id in [called, detached] {
+        assert_eq!(outcomes(&fixture, id).await, ["cancelled"]);
+    }
+    assert_eq!(outcomes(&fixture, root).await[0], OPEN, "the parent waits for its child's compensation");
+
+    let mut child = Execution::resume(&fixture, called).await;
+    child.receive();
+    child.start([call(None)]).suspend().await;
+    wind_down_later(&fixture).await;
+    assert_eq!(fixture.state(children(&fixture, called).await[1]).await, WorkState::Ready);
+    cancel(&fixture, root, CancelMode::Force).await;
+    wind_down(&fixture).await;
+    assert_eq!(fixture.store.count_rows().await.unwrap().work_items[&WorkState::Done], 5);
+    assert_settled(&fixture).await;
+}
+
+// CAN-3
+#[apply(all_engines)]
+#[tokio::test]
+async fn children_of_a_replay_that_has_not_run_can_compensate() {
+    let fixture = start().await;
+    let dead = run_with(&fixture, [call(None), spawn(None)]).await;
+    for child in children(&fixture, dead).await {
+        Execution::claim(&fixture, child).await.start([SLEEP]).suspend().await;
+    }
+    Execution::claim(&fixture, dead).await.fail().await;
+    let replay = fixture.replay_first(dead).await;
+    assert_eq!(cancel(&fixture, replay, CancelMode::Compensate).await, CancelRunOutcome::Cancelled);
+    wind_down(&fixture).await;
+    for child in children(&fixture, dead).await {
+        assert_eq!(Execution::resume(&fixture, child).await.receive(), Some((0, "cancelled".to_owned())));
+    }
+    assert_settled(&fixture).await;
+}
+
+// CAN-3
+#[apply(server_engines)]
+#[tokio::test]
+async fn locked_child_is_cancelled_later() {
+    let fixture = start().await;
+    let id = run_with(&fixture, [call(None), call(None)]).await;
+    let locked = children(&fixture, id).await[0];
+    let mut holder = RawConnection::open_read_committed(&fixture).await;
+    let mut connection = holder.connection();
+    if !connection.engine().skips_locked() {
+        return;
+    }
+    connection.begin();
+    connection.query(query!(finalize::LOAD, id = locked)).await.unwrap();
+    cancel(&fixture, id, CancelMode::Compensate).await;
+    assert_eq!(outcomes(&fixture, id).await, [OPEN, "cancelled"]);
+    connection.rollback().await.unwrap();
+    wind_down_later(&fixture).await;
+    assert_eq!(outcomes(&fixture, id).await, ["cancelled", "cancelled"]);
+    assert_settled(&fixture).await;
+}
+
+// CAN-3, STP-13
+#[apply(all_engines)]
+#[tokio::test]
+async fn thousands_of_steps_and_children_are_cancelled_in_pages_across_a_restart() {
+    let mut fixture = start().await;
+    let kinds = [call(None), spawn(Some("s")), wait_for("a"), request().into()];
+    let operations = Vec::from_iter(kinds.into_iter().cycle().take(2_100));
+    let (_, id) = fixture.deliver("large", None).await;
+    // Each execution stores as many steps as fit in a transaction.
+    for _ in 0..3 {
+        let mut run = Execution::claim(&fixture, id).await;
+        run.cursor.add_page(steps(&fixture, id).await.iter().skip(256).map(|step| step.entry()).collect());
+        run.start(operations.clone()).suspend().await;
+    }
+    cancel(&fixture, id, CancelMode::Compensate).await;
+    let open = async |fixture: &Fixture| outcomes(fixture, id).await.iter().filter(|text| *text == OPEN).count();
+    assert_eq!(open(&fixture).await, (2_100 - 1_024) / 4 * 3);
+    fixture = fixture.into_reopened().await;
+    assert_eq!((wind_down(&fixture).await, open(&fixture).await), (2, 0));
+    assert_eq!(fixture.drain().await, [id]);
+    wind_down(&fixture).await;
+    assert_settled(&fixture).await;
+}

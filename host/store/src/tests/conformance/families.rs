@@ -1,0 +1,236 @@
+//! Child runs, and the guard against repeated writes.
+
+use forebay_core::model::step::{Operation, StepRequest};
+use futures_util::future::join_all;
+
+use super::execution::*;
+use super::flows::{request, respond};
+use super::*;
+use crate::testing::GENERATION;
+use crate::work::contention::{Attempt, Attempted};
+use crate::work::finalize;
+
+async fn error_message(fixture: &Fixture, id: WorkItemId, number: usize) -> String {
+    steps(fixture, id).await.remove(number).finished.unwrap().0.unwrap_err().message
+}
+
+// CHD-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn child_starts_once_with_its_step() {
+    let fixture = start().await;
+    let parent =
+        Execution::begin(&fixture, Some("p")).await.start([call(Some("c")), spawn(Some("c")), spawn(Some("p"))]);
+    let (id, finish) = (parent.item.id, parent.suspension());
+    for fault in CommitFault::ALL {
+        fixture.store.inject_fault(fault);
+        fixture.store.finish(finish.clone()).await.unwrap_err();
+    }
+    assert_eq!(fixture.store.finish(finish).await.unwrap(), FinishOutcome::LeaseLost);
+    let [called, second, successor] = children(&fixture, id).await[..] else { panic!("expected three children") };
+    assert_eq!(outcomes(&fixture, id).await, [OPEN.to_owned(), second.to_string(), successor.to_string()]);
+    Execution::resume(&fixture, id).await.suspend().await;
+    assert_eq!([fixture.state(second).await, fixture.state(successor).await], [WorkState::Blocked; 2]);
+
+    let child = Execution::claim(&fixture, called).await;
+    let event = fixture.store.load_events(&[child.item.event_id]).await.unwrap().remove(0);
+    assert_eq!((event.route.as_str(), event.source_key.as_deref(), &event.body[..]), ("job", Some("c"), &b"[1]"[..]));
+    child.complete("42").await;
+    assert_eq!(outcomes(&fixture, id).await[0], "42");
+    let mut rest = fixture.drain().await;
+    assert_eq!((rest.pop(), rest.len()), (Some(successor), 2));
+    assert_settled(&fixture).await;
+}
+
+// CHD-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn parent_learns_of_every_ending() {
+    let fixture = start().await;
+    let id = run_with(&fixture, vec![call(None); 6]).await;
+    let [done, dead, unstarted, compensating, forced, drained] = children(&fixture, id).await[..] else {
+        panic!("expected six children")
+    };
+    // The parent is executing meanwhile, and its lease keeps it from being drained.
+    Execution::claim(&fixture, done).await.complete("1").await;
+    let parent = Execution::resume(&fixture, id).await;
+    Execution::claim(&fixture, dead).await.fail().await;
+    cancel(&fixture, unstarted, CancelMode::Compensate).await;
+    for (child, mode) in [(compensating, CancelMode::Compensate), (forced, CancelMode::Force)] {
+        Execution::claim(&fixture, child).await.start([SLEEP]).suspend().await;
+        cancel(&fixture, child, mode).await;
+    }
+    assert_eq!(outcomes(&fixture, id).await, ["1", "failed", "cancelled", OPEN, "cancelled", OPEN]);
+    let mut child = Execution::resume(&fixture, compensating).await;
+    child.receive();
+    child.complete("undone").await;
+    fixture.store.drain_generation(&pack(), GENERATION, DrainTarget::DeadLetter, START).await.unwrap();
+    assert_eq!(outcomes(&fixture, id).await, ["1", "failed", "cancelled", "cancelled", "cancelled", "failed"]);
+    assert!(error_message(&fixture, id, 1).await.contains("unreachable"));
+    assert!(error_message(&fixture, id, 5).await.contains(&drained.to_string()));
+    parent.suspend().await;
+    assert_eq!(fixture.state(id).await, WorkState::Ready);
+    assert_settled(&fixture).await;
+}
+
+// CHD-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn children_outlast_a_parent_that_stops_waiting() {
+    let (fixture, lease) = start_with_shard().await;
+    let id = run_with(&fixture, vec![call(None); 3]).await;
+    fire(&fixture, lease, id, 0).await;
+    let mut parent = Execution::resume(&fixture, id).await;
+    assert!(parent.receive().is_some() && parent.cursor.withdraw(1));
+    parent.complete("1").await;
+    assert_eq!(fixture.drain().await.len(), 3);
+    assert_eq!(outcomes(&fixture, id).await, ["expired", "withdrawn", "withdrawn"]);
+    assert_settled(&fixture).await;
+}
+
+// CHD-1, STP-7
+#[apply(all_engines)]
+#[tokio::test]
+async fn replayed_parent_continues_with_its_children() {
+    let fixture = start().await;
+    let mut id = run_with(&fixture, [call(None), call(None), call(None), spawn(None)]).await;
+    let [running, finishing, failing, detached] = children(&fixture, id).await[..] else { panic!("expected four") };
+    Execution::claim(&fixture, failing).await.fail().await;
+    Execution::claim(&fixture, detached).await.complete("1").await;
+    let running = Execution::claim(&fixture, running).await;
+    let finishing = Execution::claim(&fixture, finishing).await;
+    Execution::claim(&fixture, id).await.fail().await;
+    finishing.complete("meanwhile").await;
+
+    id = Execution::resume(&fixture, fixture.replay_first(id).await).await.suspend().await;
+    assert_eq!(outcomes(&fixture, id).await, [OPEN, "meanwhile", OPEN, &detached.to_string()]);
+    let ReplayOutcome::AlreadyReplayed(second_try) = fixture.replay(failing).await else { panic!("not replayed") };
+    Execution::claim(&fixture, second_try).await.fail().await;
+    Execution::claim(&fixture, id).await.fail().await;
+
+    id = Execution::resume(&fixture, fixture.replay_first(id).await).await.suspend().await;
+    let ReplayOutcome::AlreadyReplayed(third_try) = fixture.replay(second_try).await else { panic!("not replayed") };
+    Execution::claim(&fixture, third_try).await.complete("at last").await;
+    running.complete("late").await;
+    assert_eq!(outcomes(&fixture, id).await[..3], ["late", "meanwhile", "at last"]);
+    assert_eq!(fixture.drain().await, [id], "no child was started twice");
+    assert_settled(&fixture).await;
+}
+
+// CHD-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn family_is_limited_in_depth_and_size() {
+    let fixture = start().await;
+    let spawn_from = async |id, count| {
+        let mut run = Execution::claim(&fixture, id).await;
+        (run.limits.child_depth, run.limits.children) = (2, 4);
+        children(&fixture, run.start(vec![spawn(None); count]).complete("1").await).await
+    };
+    let (_, root) = fixture.deliver("root", None).await;
+    let first = spawn_from(root, 2).await;
+    let grandchild = spawn_from(first[0], 1).await[0];
+    spawn_from(grandchild, 1).await;
+    assert!(error_message(&fixture, grandchild, 0).await.contains("limits.child_depth"));
+    let last = spawn_from(first[1], 2).await[0];
+    assert!(error_message(&fixture, first[1], 1).await.contains("limits.children"));
+    assert_eq!(fixture.drain().await, [last]);
+    assert_settled(&fixture).await;
+}
+
+// CHD-3
+#[apply(all_engines)]
+#[tokio::test]
+async fn child_that_could_never_start_is_refused() {
+    let fixture = start().await;
+    let root = Execution::begin(&fixture, Some("a")).await.start([call(Some("b")), call(Some("a"))]).suspend().await;
+    assert_eq!(outcomes(&fixture, root).await, [OPEN, "refused"]);
+    let child = Execution::claim(&fixture, children(&fixture, root).await[0]).await;
+    let child = child.start([call(Some("a")), call(Some("b")), call(Some("c"))]).suspend().await;
+    assert_eq!(outcomes(&fixture, child).await, ["refused", "refused", OPEN]);
+    assert_eq!(fixture.drain().await.len(), 3);
+    assert_settled(&fixture).await;
+}
+
+// CHD-1
+#[apply(server_engines)]
+#[tokio::test]
+async fn busy_parent_defers_only_its_own_children() {
+    let fixture = start().await;
+    let parents = [run_with(&fixture, [call(None)]).await, run_with(&fixture, [call(None)]).await];
+    let mut finishes = Vec::new();
+    for parent in parents {
+        finishes.push(Execution::claim(&fixture, children(&fixture, parent).await[0]).await.completion("1"));
+    }
+    let mut holder = RawConnection::open_read_committed(&fixture).await;
+    let mut connection = holder.connection();
+    if !connection.engine().skips_locked() {
+        return;
+    }
+    connection.begin();
+    connection.query(query!(finalize::LOAD, id = parents[0])).await.unwrap();
+    let finish = fixture.min_cost(async |tx| {
+        let attempts = finishes.iter().cloned().map(Attempt::first).collect();
+        let (results, _) = finalize::finish(tx, &mut ShardSet::default(), attempts).await.unwrap();
+        assert!(matches!(results[..], [Ok(Attempted::Deferred(_)), Ok(Attempted::Done(_))]), "{results:?}");
+    });
+    finish.await;
+}
+
+// CHD-1
+#[apply(server_engines)]
+#[tokio::test]
+async fn children_end_on_several_hosts_while_their_parents_run() {
+    let fixture = start().await;
+    let hosts = [fixture.peer(0).await, fixture.peer(0).await];
+    let family = async |index: usize| {
+        let id = run_with(&fixture, vec![call(None); 12]).await;
+        let finish = async |(number, child): (usize, WorkItemId)| {
+            Execution::claim(&hosts[number % 2], child).await.complete(&number.to_string()).await;
+            if let Some(parent) = Execution::try_claim(&hosts[index % 2], id, START).await {
+                parent.start(vec![call(None); 12]).suspend().await;
+            }
+        };
+        join_all(children(&fixture, id).await.into_iter().enumerate().map(finish)).await;
+        assert_eq!(outcomes(&fixture, id).await, Vec::from_iter((0..12).map(|number| number.to_string())));
+        cancel(&fixture, id, CancelMode::Force).await;
+    };
+    join_all((0..6).map(family)).await;
+    assert_settled(&fixture).await;
+}
+
+// RPL-6
+#[apply(all_engines)]
+#[tokio::test]
+async fn replay_does_not_start_over_after_a_write_unless_allowed() {
+    let (fixture, lease) = start_with_shard().await;
+    let get = || Operation::from(StepRequest { method: http::Method::GET, ..request() });
+    let send = Operation::Signal { address: address("a"), body: "1".into() };
+    let answered = async |operation: Operation| {
+        let id = run_with(&fixture, [get(), operation]).await;
+        for step in steps(&fixture, id).await.into_iter().filter(|step| step.operation.request().is_some()) {
+            respond(&fixture, lease, step.message).await;
+        }
+        Execution::resume(&fixture, id).await
+    };
+    let replay = async |request| fixture.store.replay(vec![request]).await.unwrap()[0];
+    for harmless in [get(), SLEEP] {
+        fixture.replay_first(answered(harmless).await.complete("1").await).await;
+    }
+    for write in [request().into(), send, spawn(None), call(None)] {
+        let done = answered(write.clone()).await.complete("1").await;
+        assert_eq!(fixture.replay(done).await, ReplayOutcome::WouldRepeat(1));
+        let allowed = Replay { allows_repeats: true, ..fixture.replay_request(done) };
+        assert!(matches!(replay(allowed).await, ReplayOutcome::Replayed(_)));
+
+        for (allows_repeats, last_write) in [(false, Some(1)), (true, None)] {
+            let dead = answered(write.clone()).await.fail().await;
+            let from_start = Replay { from_start: true, ..fixture.replay_request(dead) };
+            assert_eq!(replay(from_start).await, ReplayOutcome::WouldRepeat(1));
+            let request = Replay { allows_repeats, ..fixture.replay_request(dead) };
+            assert_eq!(replay(request.clone()).await, ReplayOutcome::Replayed(request.child));
+            assert_eq!(fixture.store.journal_head(request.child).await.unwrap().last_write, last_write);
+        }
+    }
+    assert_settled(&fixture).await;
+}
