@@ -42,6 +42,7 @@ mod tasks;
 mod tests;
 mod verify;
 mod watchdog;
+mod wind_down;
 
 use parking_lot::Mutex;
 use std::path::PathBuf;
@@ -245,6 +246,7 @@ impl Supervisor {
         reconciler.reconcile().await?;
         tasks.track(env::spawn("supervisor", supervisor.clone().run()));
         tasks.track(env::spawn("schedules", supervisor.clone().run_schedules()));
+        tasks.track(env::spawn("wind-down", wind_down::run(deps.store.clone(), deps.env.clone())));
         if !staged.is_empty() {
             tasks.track(env::spawn("startup activation", supervisor.clone().activate_staged(staged)));
         }

@@ -132,8 +132,8 @@ pub fn check_secret(destination: &Destination, tenant: &TenantName, secrets: &Se
 
 /// Adapter that hands an action to its pack's flow.
 ///
-/// It performs no I/O. The store creates the WorkItem in the transaction that records the handoff, so the outcome is
-/// never uncertain.
+/// It performs no I/O. The transaction that records the handoff creates the action's WorkItem, or ends the step whose
+/// timer this is, so the outcome is never uncertain.
 pub(super) struct TimerAdapter;
 
 impl Adapter for TimerAdapter {
@@ -148,9 +148,8 @@ impl Adapter for TimerAdapter {
         _: Option<Payload>,
         _: &'a SendDeadline,
     ) -> BoxFuture<'a, AttemptReport> {
-        let is_action = message.destination.is_timer();
-        let result =
-            if is_action { AttemptResult::HandedOff } else { AttemptResult::aborted("message is not an action") };
+        let is_timer = message.destination.is_timer();
+        let result = if is_timer { AttemptResult::HandedOff } else { AttemptResult::aborted("message is not a timer") };
         async move { result.into() }.boxed()
     }
 }

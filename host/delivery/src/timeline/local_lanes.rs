@@ -67,14 +67,14 @@ pub(super) struct HostLanes {
 }
 
 impl HostLanes {
-    /// Groups the steps that could be sent at once by shard.
+    /// Groups the requests that could be sent at once by shard. A timer always goes through the timeline.
     fn candidates(&self, tenant: &TenantName, steps: &[NewMessage]) -> Vec<(ShardId, Vec<NewStep>)> {
         let throttling =
             steps.iter().filter(|message| message.step.as_ref().is_some_and(|step| step.tag.throttles_lane));
         // The lane will back off once the feed delivers such a step, and the steps next to it must not be faster.
         let throttled: Vec<_> = throttling.map(|message| &message.destination).collect();
         let is_candidate = |message: &&NewMessage| {
-            message.step.is_some()
+            message.step.as_ref().is_some_and(|step| !step.tag.is_timer)
                 && message.due_after == Some(Duration::ZERO)
                 && !throttled.contains(&&message.destination)
         };
@@ -143,6 +143,19 @@ mod tests {
 
     use super::*;
     use crate::timeline::status::ShardStatus;
+
+    // SLP-1
+    #[tokio::test]
+    async fn timers_are_not_admitted_directly() {
+        let fixture = Fixture::starting_at(START).await;
+        let lanes = HostLanes { shards: Arc::new([]), store: fixture.store.clone(), reply_wait: REPLY_WAIT_MAX };
+        for (is_timer, shards) in [(false, 1), (true, 0)] {
+            let tag = StepTag { is_timer, ..StepTag::default() };
+            let step = Some(StepCall { tag, method: http::Method::GET, path: String::new(), response_bytes_max: 0 });
+            let steps = [NewMessage { due_after: Some(Duration::ZERO), step, ..fixture.message("ok", START) }];
+            assert_eq!(lanes.candidates(&tenant(), &steps).len(), shards);
+        }
+    }
 
     // STP-10
     #[tokio::test]

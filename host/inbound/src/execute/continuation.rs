@@ -80,6 +80,21 @@ impl LiveRun {
         Self { item, input: input.into_resumed(execution.seen().clone()), policy, execution, is_ahead: false }
     }
 
+    /// Catches up with the journal after `claim`. Returns `false` if the run must be replayed instead.
+    pub(super) async fn catch_up(&mut self, claim: &ClaimedWorkItem, journal: &StoredJournal) -> bool {
+        let (item, cursor) = (&self.item, &mut self.execution.run.cursor);
+        let is_same_attempt = (item.generation, item.attempt) == (claim.generation, claim.attempt);
+        if !is_same_attempt || cursor.stored_cancellation() != claim.cancellation {
+            return false;
+        }
+        // Every claim advances the epoch, so no other execution has changed what this one has stored or received.
+        if claim.epoch == item.epoch + 1 && !self.is_ahead {
+            journal.read_outcomes(cursor).await
+        } else {
+            journal.refresh(cursor).await
+        }
+    }
+
     pub(super) fn size(&self) -> RunSize {
         let state_bytes = self.execution.seen().state.as_ref().map_or(0, |state| state.len() as u64);
         RunSize { bytes: self.execution.run.memory_bytes() + state_bytes, steps: self.execution.run.cursor.started() }
@@ -115,7 +130,8 @@ impl Continuer<'_> {
         let is_done = matches!(disposition, Some(Disposition::Done { .. }));
         let item = run.item.clone();
         let concluded = disposition.map(|disposition| (disposition, span::start(&item, &run.input.event, &times)));
-        let mut run = (!is_done && self.runner.deps.residents.keep(&guard, &mut run, None)).then_some(run);
+        let stays = !is_done && run.execution.is_worth_keeping(self.runner.deps.env.now());
+        let mut run = (stays && self.runner.deps.residents.keep(&guard, &mut run, None)).then_some(run);
         if let Some((mut disposition, mut span)) = concluded {
             span::conclude(&mut span, &mut disposition);
             let update = run.as_ref().and_then(|_| journal_update(&disposition));

@@ -4,6 +4,7 @@
 //! recorded values, so that only a guest's own fault can make it diverge from its journal.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::event::Event;
@@ -15,7 +16,7 @@ use forebay_core::model::journal::{
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::pack::{GuestLimits, Manifest};
 use forebay_core::model::reading::{Reading, RecordedReads, RunRecord};
-use forebay_core::model::step::StepKind;
+use forebay_core::model::step::{Operation, StepKind};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_platform::env::Entropy;
@@ -24,6 +25,13 @@ use forebay_wasm::{Invocation, JournalSource, Run, RunOutcome, Segment, StateCha
 
 use super::input::Input;
 use super::outcome::ExecutionOutcome;
+
+/// A run stays in memory for a sleep or timeout of at most this length.
+const BRIEF_WAIT_MAX: Duration = Duration::from_secs(2);
+/// From this many steps on, replaying a run at each wake-up costs more than keeping it.
+const COSTLY_REPLAY_STEPS: u32 = 32;
+/// The same for the fuel that it has consumed, which is about a tenth of a second.
+const COSTLY_REPLAY_FUEL: u64 = 400_000_000;
 
 /// What an execution starts from, before its guest has run.
 pub(super) struct Start {
@@ -169,14 +177,27 @@ impl Execution {
         if !is_cancelled {
             return Err(failure);
         }
-        // Steps that are only inherited stay as they are, so that another replay still knows their writes.
-        let journal = is_recorded.then(|| self.run.cursor.abandonment(context));
-        Ok(ExecutionOutcome::Cancelled { reason: failure.message, journal })
+        Ok(ExecutionOutcome::Cancelled { reason: failure.message, journal: self.run.cursor.abandonment(context) })
     }
 
     /// Returns `true` if the guest can go on from where it is.
     pub(super) fn is_resumable(&self) -> bool {
         !self.needs_replay
+    }
+
+    /// Returns `true` if a suspending run is likely to go on soon, or is costly to replay (SLP-1).
+    ///
+    /// Any other run may wait for days, and would only take the place of one that awaits a request.
+    pub(super) fn is_worth_keeping(&self, now: Timestamp) -> bool {
+        let cursor = &self.run.cursor;
+        let is_brief = |operation: &Operation| {
+            !operation.kind().has_timer() || operation.due().is_some_and(|due| due.at(now) <= now + BRIEF_WAIT_MAX)
+        };
+        cursor.started() >= COSTLY_REPLAY_STEPS
+            || self.run.fuel >= COSTLY_REPLAY_FUEL
+            || self.run.outcome().is_some()
+            || cursor.unsent().any(|(_, operation)| is_brief(operation))
+            || cursor.outstanding().any(|kind| !kind.has_timer())
     }
 
     /// Records that a suspension has been committed with `update`.

@@ -8,7 +8,7 @@
 //! waits only for its own share of the memory. A waiting row is treated like a running one: its lease is renewed, and it is
 //! released on shutdown.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -96,7 +96,9 @@ struct Shared {
     streaks: StreakLoader,
     runner: FlowRunner,
     recorder: Recorder,
-    /// The size of the latest new run if it suspended, and otherwise 0. The next one is expected to do the same.
+    /// Whether the latest new run suspended. The next one is expected to do the same.
+    expects_suspension: AtomicBool,
+    /// The size of that run if it was worth keeping in memory, and otherwise 0.
     expected_run_bytes: AtomicU64,
     continue_run: Continue<LiveRun>,
     /// See [`Executors::set_limiter`].
@@ -163,6 +165,7 @@ impl Executors {
                 streaks: StreakLoader::new(),
                 runner,
                 recorder,
+                expects_suspension: AtomicBool::new(false),
                 expected_run_bytes: AtomicU64::new(0),
                 continue_run: continue_run(Weak::clone(shared)),
                 limiter: RwLock::new(Box::new(|| 1)),
@@ -354,15 +357,11 @@ impl Shared {
             guard = resident.lock() => guard,
         };
         let journal = StoredJournal::new(self.deps.service.repository.clone(), row.item.id);
-        let is_current = |run: &LiveRun| {
-            (run.item.generation, run.item.attempt, run.execution.run.cursor.stored_cancellation())
-                == (row.item.generation, row.item.attempt, row.item.cancellation)
-        };
-        if let Some(LiveRun { input, mut execution, .. }) = guard.run.take().filter(is_current)
-            && journal.refresh(&mut execution.run.cursor).await
+        if let Some(mut run) = guard.run.take()
+            && run.catch_up(&row.item, &journal).await
         {
             self.metrics.resumed_by_claim.increment(1);
-            return self.execute(row, input, Entry::Resident(Box::new(execution)), Some(guard)).await;
+            return self.execute(row, run.input, Entry::Resident(Box::new(run.execution)), Some(guard)).await;
         }
         drop(guard);
         self.start_one(row).await;
@@ -508,7 +507,7 @@ impl Shared {
     /// Flows with readers have no streaks, because only claimed rows may cause requests (SCH-4). A head that suspends
     /// would have loaded its followers in vain.
     fn may_lead_streak(&self, item: &ClaimedWorkItem) -> bool {
-        let backlog = item.backlog.filter(|_| self.expected_run_bytes.load(Ordering::Relaxed) == 0);
+        let backlog = item.backlog.filter(|_| !self.expects_suspension.load(Ordering::Relaxed));
         let flow = backlog.and_then(|_| self.deps.generations.get(&self.deps.pack, item.generation));
         flow.is_some_and(|flow| flow.manifest().readers.is_empty())
     }
@@ -556,8 +555,11 @@ impl Shared {
         else {
             return;
         };
+        let has_suspended = execution.is_some();
+        let execution = execution.filter(|execution| execution.is_worth_keeping(self.deps.env.now()));
         let mut run = execution.map(|execution| LiveRun::new(row.item.clone(), input, policy, execution));
         if is_new {
+            self.expects_suspension.store(has_suspended, Ordering::Relaxed);
             self.expected_run_bytes.store(run.as_ref().map_or(0, |run| run.size().bytes.max(1)), Ordering::Relaxed);
         }
         // The entry exists before the commit, and stays locked until after it. No response or claim can then miss it.

@@ -2,7 +2,7 @@
 
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::journal::{Cursor, Step, StepEntry};
+use forebay_core::model::journal::{Cursor, PAGE_STEPS, Step, StepEntry};
 use forebay_store::Store;
 use forebay_wasm::JournalSource;
 use futures_util::future::BoxFuture;
@@ -19,6 +19,21 @@ impl StoredJournal {
     /// Creates a source for the steps of the WorkItem `id`.
     pub fn new(store: Store, id: WorkItemId) -> Self {
         Self { store, id }
+    }
+
+    /// Adds the outcomes that have arrived to the cursor of a resident run, which nobody else has executed in the
+    /// meantime. Returns `false` if they cannot be read.
+    pub(super) async fn read_outcomes(&self, cursor: &mut Cursor) -> bool {
+        let mut numbers = cursor.outstanding_numbers();
+        // Few steps of a large join finish between two claims, and a number is much cheaper to read than an entry.
+        if numbers.len() > PAGE_STEPS as usize {
+            let outstanding = query_with_retry(|| self.store.outstanding_steps(self.id, numbers[0])).await;
+            let Ok(outstanding) = outstanding else { return false };
+            numbers.retain(|number| outstanding.binary_search(number).is_err());
+        }
+        let end = cursor.started();
+        let entries = query_with_retry(|| self.store.journal_entries(self.id, &numbers, end)).await;
+        entries.map(|(entries, _)| cursor.add_finished(entries)).is_ok()
     }
 
     /// Brings the cursor of a resident run up to date. Returns `false` if the run must be replayed instead.

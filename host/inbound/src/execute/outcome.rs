@@ -37,7 +37,7 @@ pub(super) enum ExecutionOutcome {
     /// The flow awaits a step. `messages` are those that it has newly started.
     Suspended { messages: Vec<NewMessage>, reads: RecordedReads, changes: FlowChanges },
     /// The run was cancelled, and its flow has ended without an output.
-    Cancelled { reason: String, journal: Option<JournalUpdate> },
+    Cancelled { reason: String, journal: JournalUpdate },
     /// The item's timer was cancelled or replaced, so the flow did not run.
     ObsoleteTimer,
     /// The execution failed.
@@ -64,8 +64,11 @@ pub(super) fn disposition(
             Disposition::Done { note, ignored: true, messages: steps, record, changes }
         }
         ExecutionOutcome::Cancelled { reason, journal } => {
-            let changes =
-                FlowChanges { journal, cancellation: Some(Cancellation::Completed), ..FlowChanges::default() };
+            let changes = FlowChanges {
+                journal: Some(journal),
+                cancellation: Some(Cancellation::Completed),
+                ..FlowChanges::default()
+            };
             let (note, changes) = (Some(reason), changes.boxed());
             Disposition::Done { note, ignored: false, messages: Vec::new(), record: RunRecord::empty(), changes }
         }

@@ -3,6 +3,7 @@
 //! This is a cache. In the store such a run is `waiting` like any other, so it can be evicted at any time, and is then
 //! replayed. The policy aims at as little replay as possible:
 //!
+//! - A short run that may wait for long is never offered to it. See `Execution::is_worth_keeping`.
 //! - When more runs take turns than fit, evicting the least recently used would replay all of them at every step. Those
 //!   that are resident therefore stay.
 //! - A run displaces one that has less than half as many steps. Replays thus get rarer as they get longer.

@@ -4,7 +4,6 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::FlowChanges;
@@ -172,10 +171,6 @@ impl FlowRunner {
             Ok(Ok(concluded)) => return concluded,
             // Host overload is not the event's fault, so it does not consume an attempt.
             Ok(Err(failure)) if failure.class == FailureClass::NotRun => return (ExecutionOutcome::Released, None),
-            // The run was cancelled while it executed, and has failed before its guest could start a step.
-            Ok(Err(failure)) if item.cancellation == Cancellation::Requested && item.journal_bytes == 0 => {
-                return (ExecutionOutcome::Cancelled { reason: failure.message, journal: None }, None);
-            }
             Ok(Err(failure)) => failure,
             Err(_) => {
                 // The panic message may contain payload data, so it is left to the panic hook and not stored.

@@ -2,6 +2,7 @@
 
 mod body_budget;
 mod resident;
+mod waiting;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,10 +14,11 @@ use forebay_core::model::failure::FailureClass;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::pack::{Coalescing, FailedHeadPolicy, GuestLimits, HeadPolicy, Manifest};
 use forebay_core::model::retry::RetryPolicy;
+use forebay_core::model::time::Due;
 use forebay_core::model::work_item::WorkState;
 use forebay_store::testing::CommitFault;
 use forebay_store::testing::RawConnection;
-use forebay_wasm::{Due, EmittedMessage, FlowOutput};
+use forebay_wasm::{EmittedMessage, FlowOutput};
 use futures_util::FutureExt;
 use tokio::sync::Semaphore;
 

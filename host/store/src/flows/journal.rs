@@ -40,6 +40,9 @@ pub(crate) const ENTRIES: &str = "
         CASE WHEN outcome_bytes <= :bytes_max THEN response_body END AS response_body
     FROM step WHERE work_item_id = :id AND number >= :start AND number < :end {union_all}";
 
+const OUTSTANDING: &str = "
+    SELECT number FROM step WHERE work_item_id = :id AND number >= :start AND finished_at IS NULL ORDER BY number";
+
 /// `last_write` follows [`StepEntry::has_written`].
 pub(crate) const HEADS: &str = "
     SELECT work_item.id, flow_input.started_at, flow_input.document, flow_input.settings, work_item_read.total,
@@ -116,6 +119,11 @@ impl Store {
         let mut page: Vec<StepEntry> = results.read(page)?;
         page.sort_unstable_by_key(|entry| entry.number);
         Ok((results.read(selected)?, page))
+    }
+
+    /// Returns the numbers of the steps from `start` on that have no outcome, in order.
+    pub async fn outstanding_steps(&self, id: WorkItemId, start: u32) -> Result<Vec<u32>, StoreError> {
+        self.query_all(query!(OUTSTANDING, id, start)).await
     }
 
     /// Returns the steps of a WorkItem whose numbers are in `numbers`, in order. Each can have several megabytes.

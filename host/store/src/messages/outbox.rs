@@ -66,8 +66,10 @@ pub(crate) async fn emit(
         let mut queued_at = None;
         if let Some(delay) = emitted.message.due_after {
             emitted.message.due_at = tx.time(emitted.now) + delay;
-            // The delay of a step is the backoff of its retry.
-            queued_at = (delay.is_zero() || emitted.message.step.is_some()).then(|| tx.time(emitted.now));
+            // The delay of a request is the backoff of its retry, which the watchdog may shorten. A sleep is the flow's own
+            // choice, and must never end early (SLP-1).
+            let is_backoff = emitted.message.step.as_ref().is_some_and(|step| !step.tag.is_timer);
+            queued_at = (delay.is_zero() || is_backoff).then(|| tx.time(emitted.now));
         }
         let shard = tx.partitions.shard_of(&emitted.tenant, &emitted.message, tx.context.shard_count);
         let ordinal = tx.sequences.message();

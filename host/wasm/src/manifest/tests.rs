@@ -2,10 +2,11 @@ use expect_test::{Expect, expect, expect_file};
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::pack::*;
 use forebay_core::model::queue::{QueueClass, QueueClasses};
+use forebay_core::model::step::StepResponse;
 use forebay_core::model::verification::{
     Algorithm, KeyFormat, SignatureEncoding, SignatureFormat, SignatureHash, SignatureScheme, SignedPart, Verification,
 };
-use http::{HeaderName, StatusCode};
+use http::HeaderName;
 
 use super::*;
 
@@ -32,6 +33,10 @@ fn valid_route(route: &str) -> Route {
     manifest.routes.into_iter().next().unwrap()
 }
 
+fn empty(status: u16) -> StepResponse {
+    StepResponse { status, ..StepResponse::ok("") }
+}
+
 #[test]
 fn schema_is_up_to_date() {
     expect_file!["../../../../docs/reference/pack.schema.json"].assert_eq(&format!("{:#}\n", *MANIFEST_SCHEMA));
@@ -45,7 +50,7 @@ fn reports_several_problems_at_once() {
         pack.toml line 5: `routes[0].verify` must be a table or one of plain, basic, discord, dropbox, gitea, github, gitlab, hubspot, intercom, jira, linear, meta, paddle, pagerduty, sendgrid, shopify, slack, square, standard-webhooks, stripe, twilio, x, zendesk, zoom
         pack.toml line 6: `routes[0].source_key` must have exactly one of the keys header, pointer, pointers, field, first, body_except
         pack.toml line 7: `routes[0].keep_headers[0]` must be a string
-        pack.toml line 8: `routes[0].response` must be a table or one of receipt"#]],
+        pack.toml line 8: `routes[0].response` must be a table or one of receipt, flow"#]],
     );
     assert_route_rejected(
         "verify = 'basic'\n[[routes]]\npath = 'b'\nverify = 'plain'\nsecret = 's'",
@@ -116,7 +121,7 @@ fn parses_all_keys() {
     assert_eq!(route.queue_class, queue_class);
     assert_eq!(manifest.queue_classes(), QueueClasses::ALL);
     assert_eq!(route.keep_headers, [HeaderName::from_static("x-github-event")]);
-    assert_eq!(route.response, AckResponse::Empty(StatusCode::NO_CONTENT));
+    assert_eq!(route.response, AckResponse::Constant(empty(204)));
 }
 
 // ADM-6, CLM-3
@@ -262,7 +267,9 @@ fn out_of_range_error_includes_bounds() {
     );
     assert_route_rejected(
         "verify = \"plain\"\nresponse = { status = 500 }",
-        expect!["pack.toml line 6: `routes[0].response.status` must be an integer from 200 to 299"],
+        expect![
+            "pack.toml line 6: `routes[0].response.status` must be from 200 to 299, or the provider would send the event again"
+        ],
     );
     assert_rejected(
         &MINIMAL.replace("1.0.0", "1/0"),
@@ -470,7 +477,7 @@ fn route_can_override_preset_defaults() {
     assert_eq!(sendgrid.event_list, Some(EventList { pointer: String::new(), events_max: 5_000 }));
     let zoom = route("verify = \"zoom\"\nsecret = \"s\"");
     assert_eq!((zoom.handshake, zoom.dedup_key), (Some(Handshake::Zoom), Some(KeyRule::Body)));
-    assert_eq!(zoom.response, AckResponse::Empty(StatusCode::OK));
+    assert_eq!(zoom.response, AckResponse::Constant(empty(200)));
     let meta = route(
         "verify = \"meta\"\nsecret = \"s\"\nhandshake = { scheme = \"meta\", secret = \"t\" }\nresponse = \"receipt\"",
     );
@@ -574,4 +581,73 @@ fn strictly_ordered_route_may_coalesce() {
         "verify = 'plain'\nordering = 'route'\ncoalescing = 'latest_by_source'\nsource_key = { pointer = '/id' }",
     );
     assert_eq!((route.coalescing, route.ordering), (Coalescing::LatestBySource, Ordering::Route));
+}
+
+// RUN-1
+#[test]
+fn flows_need_no_route_and_have_names_of_their_own() {
+    let parse = |keys: &str| parse_manifest(&format!("{PREAMBLE}{keys}"));
+    let manifest = parse("flows = ['job']\nlimits = { child_depth = 2, children = 3 }").unwrap();
+    assert_eq!((manifest.flows.len(), manifest.limits.child_depth, manifest.limits.children), (1, 2, 3));
+    for (keys, expected) in [
+        ("flows = ['a', 'a']", "contains `a` twice"),
+        ("flows = ['a']\nroutes = [{ path = 'a', verify = 'plain' }]", "names a route or a schedule"),
+        ("flows = ['a']\nschedules = [{ name = 'a', every_seconds = 5 }]", "names a route or a schedule"),
+        ("flows = ['a']\ndestinations = ['b']\n[forward]", "`flows` has no effect with `[forward]`"),
+    ] {
+        let error = parse(keys).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+// SIG-1
+#[test]
+fn signal_route_has_a_key_but_no_order() {
+    for (preset, _) in PRESETS.iter().filter(|(name, _)| ["github", "hubspot", "slack", "stripe"].contains(name)) {
+        let keys = "secret = 's'\nsignal = 'paid'\nsource_key = { pointer = '/id' }\n[state]";
+        let route = valid_route(&format!("verify = '{preset}'\n{keys}"));
+        assert_eq!((route.signal.unwrap().as_str(), route.ordering), ("paid", Ordering::None));
+    }
+}
+
+// ANS-1, ANS-2
+#[test]
+fn route_answers_with_a_constant_or_the_flows_response() {
+    let response = |keys: &str| valid_route(keys).response;
+    let flow = |seconds, fallback| AckResponse::Flow { deadline: Duration::from_secs(seconds), fallback };
+    assert_eq!(response("verify = 'plain'\nresponse = 'flow'"), flow(5, empty(202)));
+    assert_eq!(response("verify = 'twilio'\nsecret = 's'\nresponse = 'flow'"), flow(5, empty(204)));
+    assert_eq!(
+        response("verify = 'twilio'\nsecret = 's'\nresponse.flow = { deadline_ms = 9000, fallback.status = 504 }"),
+        flow(9, empty(504))
+    );
+    let constant = response("verify = 'plain'\nresponse = { status = 200, headers = { X-A = '1' }, body = 'ok' }");
+    let AckResponse::Constant(StepResponse { headers, body, .. }) = constant else { panic!("{constant:?}") };
+    assert_eq!((headers[0].name.as_str(), &body[..]), ("x-a", &b"ok"[..]));
+}
+
+// SIG-1, ANS-1
+#[test]
+fn signals_and_responses_are_validated() {
+    const KEYED: &str = "source_key = { pointer = '/id' }";
+    for (keys, expected) in [
+        ("signal = 'callback'", "reserved for callback URLs"),
+        (&format!("signal = 'a'\nordering = 'source'\n{KEYED}"), "ordering` has no effect on a signal"),
+        ("signal = 'a'\nresponse = 'flow'", "a `signal` starts no flow"),
+        ("event_list = { pointer = '' }\nresponse = 'flow'", "starts several flows"),
+        (&format!("coalescing = 'source_projection'\n{KEYED}\nresponse = 'flow'"), "can skip the flow"),
+        ("response = { status = 204, body = 'a' }", "response` has a body"),
+        ("response = { body = 'a' }", "must have exactly one of the keys status, flow"),
+        ("response.flow.deadline_ms = 60001", "must be an integer from 1 to 60000"),
+        ("response.flow.fallback = { status = 200, headers.connection = 'close' }", "only the server may set"),
+    ] {
+        let text = format!("{PREAMBLE}[[routes]]\npath = 'a'\nverify = 'plain'\n{keys}");
+        let error = parse_manifest(&text).unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
+    }
+    for keys in ["signal = 'a'", "response = 'flow'"] {
+        let text =
+            format!("{PREAMBLE}destinations = ['b']\n[forward]\n[[routes]]\npath = 'a'\nverify = 'plain'\n{keys}");
+        assert!(parse_manifest(&text).unwrap_err().to_string().contains("with `[forward]`"));
+    }
 }

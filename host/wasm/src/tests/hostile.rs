@@ -275,10 +275,10 @@ async fn malformed_return_values_are_bad_output() {
     )
     .await;
     // A list of 2^28 messages.
-    assert_bad_output("(i32.store offset=24 (i32.const 2048) (i32.const 0x10000000)) (i32.const 2048)", expect!["failed to read a value from the guest: list pointer/length out of bounds of memory; `limits.output_kib` is 256"]).await;
+    assert_bad_output("(i32.store offset=36 (i32.const 2048) (i32.const 0x10000000)) (i32.const 2048)", expect!["failed to read a value from the guest: list pointer/length out of bounds of memory; `limits.output_kib` is 256"]).await;
     // Misaligned list pointer.
     assert_bad_output(
-        "(i32.store offset=20 (i32.const 2048) (i32.const 3)) (i32.store offset=24 (i32.const 2048) (i32.const 1)) (i32.const 2048)",
+        "(i32.store offset=32 (i32.const 2048) (i32.const 3)) (i32.store offset=36 (i32.const 2048) (i32.const 1)) (i32.const 2048)",
         expect!["failed to read a value from the guest: list pointer is not aligned; `limits.output_kib` is 256"],
     )
     .await;
@@ -299,8 +299,8 @@ async fn long_list_is_rejected_before_copying() {
     // Fill the memory with empty messages, each of which takes more space in the host than in the guest.
     let engine = TestEngine::with_instances(1);
     let run = "(drop (memory.grow (i32.const 1000)))
-        (i32.store offset=20 (i32.const 2048) (i32.const 65536))
-        (i32.store offset=24 (i32.const 2048) (i32.const 500000)) (i32.const 2048)";
+        (i32.store offset=32 (i32.const 2048) (i32.const 65536))
+        (i32.store offset=36 (i32.const 2048) (i32.const 500000)) (i32.const 2048)";
     let mut manifest = example("hostile").manifest;
     manifest.limits.memory_bytes = 256 * 1024 * 1024;
     let component = WatGuest { run, ..NOOP_GUEST }.component();

@@ -14,13 +14,14 @@ use super::*;
 const GUEST: WatGuest = WatGuest {
     imports: r#"
         (import "forebay:connector/steps@0.1.0" "start"
-            (func $start (param i32 i32 i32 i32 i32 i32 i32 i32 i32 i32 i32) (result i32)))
+            (func $start (param i32 i32 i64 i32 i32 i64 i32 i64 i32 i32 i32 i32) (result i32)))
+        (import "forebay:connector/steps@0.1.0" "withdraw" (func $withdraw (param i32)))
         (import "forebay:connector/steps@0.1.0" "next" (func $next (param i32)))
         (import "forebay:connector/log@0.1.0" "write" (func $write (param i32 i32 i32)))"#,
     extra: r#"
         (data (i32.const 16) "sinkGET" "<a line>")
-        (func $get (drop (call $start (i32.const 16) (i32.const 4) (i32.const 20) (i32.const 3) (i32.const 0)
-            (i32.const 0) (i32.const 0) (i32.const 0) (i32.const 0) (i32.const 0) (i32.const 0))))
+        (func $get (drop (call $start (i32.const 0) (i32.const 16) (i64.const 4) (i32.const 20) (i32.const 3)
+            (i64.const 0) (i32.const 0) (i64.const 0) (i32.const 0) (i32.const 0) (i32.const 0) (i32.const 0))))
         (func $wait (call $next (i32.const 512)))
         (func $log (call $write (i32.const 2) (i32.const 23) (i32.const 8)))
         (func $work (param $rounds i32)
@@ -114,15 +115,29 @@ async fn log_budget_is_renewed_and_lines_are_not_repeated() {
 #[tokio::test]
 async fn started_steps_are_bounded_per_segment() {
     WatGuest { run: "(loop $again (call $get) (br $again)) unreachable", ..GUEST }
-        .assert_fails(FailureClass::BadOutput, expect!["the 3913 steps started since the last await total 262171 bytes, which exceeds 262144: start fewer at once, or raise `limits.output_kib`"])
+        .assert_fails(FailureClass::BadOutput, expect!["the 3913 steps started or withdrawn since the last await total 262171 bytes, which exceeds 262144: start fewer at once, or raise `limits.output_kib`"])
         .await;
     let run = "(call $get) (call $wait) (call $get) (call $wait) (call $get) (i32.const 2048)";
     let mut segment = start(&*load(run, |limits| limits.output_bytes = 100).await).await;
     for _ in 0..2 {
         segment = resume(segment, LONG_TIMEOUT).await;
-        assert_eq!(segment.started.len(), 1);
+        assert_eq!(segment.commands.len(), 1);
     }
     assert_eq!(completed(ended(segment).unwrap()).steps, 3);
+}
+
+// GST-3, GST-4
+#[tokio::test]
+async fn withdrawals_are_checked_and_bounded() {
+    WatGuest { run: "(call $get) (call $withdraw (i32.const 1)) unreachable", ..GUEST }
+        .assert_fails(
+            FailureClass::BadOutput,
+            expect!["cannot withdraw step 1: pass a handle that `start` has returned"],
+        )
+        .await;
+    WatGuest { run: "(call $get) (loop $again (call $withdraw (i32.const 0)) (br $again)) unreachable", ..GUEST }
+        .assert_fails(FailureClass::BadOutput, expect!["the 4096 steps started or withdrawn since the last await total 262147 bytes, which exceeds 262144: start fewer at once, or raise `limits.output_kib`"])
+        .await;
 }
 
 // GST-4

@@ -1,7 +1,7 @@
 //! Tests of steps, state and timers with the `scripted` example pack.
 
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::journal::{Step, StepContext};
+use forebay_core::model::journal::{Effect, Step, StepContext};
 use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::step::StepResponse;
 use serde_json::{Value, json};
@@ -63,7 +63,8 @@ impl<'a> TestFlow<'a> {
     pub(super) async fn answer(&mut self, body: &'static str) -> Vec<String> {
         self.start().await;
         let outstanding = self.journal.iter().filter(|step| step.finished.is_none());
-        let (numbers, paths): (Vec<_>, _) = outstanding.map(|step| (step.number, step.request.path.clone())).unzip();
+        let (numbers, paths): (Vec<_>, _) =
+            outstanding.map(|step| (step.number, step.operation.key().unwrap().to_owned())).unzip();
         numbers.into_iter().for_each(|number| self.respond(number, body));
         paths
     }
@@ -75,9 +76,20 @@ impl<'a> TestFlow<'a> {
         self.journal[number as usize].finished = Some((Ok(response), self.now));
     }
 
+    fn context(&self) -> StepContext<'_> {
+        StepContext {
+            work_item: WorkItemId::from_bytes([3; 16]),
+            pack: &self.event.pack,
+            limits: &self.generation.manifest().limits,
+            expire_at: Timestamp::MAX,
+            public_url: None,
+            entropy: [0; 32],
+            now: self.now,
+        }
+    }
+
     fn store(&mut self, run: &mut Run) {
-        let work_item = WorkItemId::from_bytes([3; 16]);
-        let context = StepContext { work_item, expire_at: Timestamp::MAX, response_bytes_max: 1_024, now: self.now };
+        let context = self.context();
         let (update, _) = match run.outcome() {
             Some(_) => run.cursor.completion(context).unwrap(),
             None => run.cursor.suspension(context),
@@ -89,7 +101,7 @@ impl<'a> TestFlow<'a> {
     }
 
     fn paths(&self) -> Vec<&str> {
-        self.journal.iter().map(|step| step.request.path.as_str()).collect()
+        self.journal.iter().map(|step| step.operation.key().unwrap()).collect()
     }
 
     pub(super) async fn assert_fails(&self, expected: &str) {
@@ -207,7 +219,7 @@ async fn divergence_fails_unless_the_journal_is_inherited() {
     changed.assert_fails("requests `GET /c`").await;
     shorter.assert_fails("finishes without it").await;
 
-    changed.origin = Origin::Inherited { handled: 1, bytes: 10 };
+    changed.origin = Origin::Inherited { handled: 1, last_write: None, bytes: 10 };
     shorter.origin = changed.origin;
     assert_eq!(changed.answer("").await, ["/c"]);
     assert_eq!(completed(changed.run().await.unwrap()).steps, 2);
@@ -262,4 +274,65 @@ async fn steps_and_state_are_validated() {
 
     let stateless = TestEngine::start().load("scripted", |manifest| manifest.state = None).await;
     TestFlow::scripted(&stateless, json!(["increment"])).assert_fails("add a `[state]` table").await;
+}
+
+// SLP-1, SIG-3
+#[tokio::test]
+async fn loser_of_a_race_is_withdrawn() {
+    let generation = TestEngine::start().load("scripted", |_| ()).await;
+    let race = json!({ "race": [{ "sleep": 5 }, { "wait": { "name": "decision", "key": "k" } }] });
+    let mut flow = TestFlow::scripted(&generation, json!([race, call("/a")]));
+    flow.start().await;
+    flow.respond(0, "");
+    let run = flow.replay().await;
+    assert_eq!(run.cursor.suspension(flow.context()).0.effects, [Effect::Withdraw(1)]);
+}
+
+// GST-4, ANS-1, RUN-2
+#[tokio::test]
+async fn operations_and_results_are_validated() {
+    let generation = TestEngine::start().load("scripted", |manifest| manifest.limits.response_bytes = 100).await;
+    let (long, longer) = ("x".repeat(101), "x".repeat(513));
+    for (op, expected) in [
+        (json!({ "sleep": u64::MAX }), "exceeds ten years"),
+        (json!({ "sleep_until": -1 }), "before 1970"),
+        (json!({ "wait": { "name": "No Name", "key": "" } }), "not a valid signal name"),
+        (json!({ "wait": { "name": "callback", "key": "" } }), "reserved for callback URLs"),
+        (json!({ "wait": { "name": "n", "key": longer } }), "513 bytes long (maximum 512)"),
+        (json!({ "signal": { "name": "n", "key": "", "body": long } }), "the body of the signal `n` is 103 bytes"),
+        (json!({ "start": { "flow": "other", "ops": [] } }), "add it to the manifest's `flows` [child]"),
+        (json!({ "child": { "source_key": "", "ops": [] } }), "the source key for `child` is 0 bytes long"),
+        (json!({ "child": { "ops": [long] } }), "the input for `child` is"),
+        (json!({ "respond": { "status": 101 } }), "has the status 101"),
+        (json!({ "respond": { "status": 204, "body": "a" } }), "does not allow"),
+        (json!({ "respond": { "body": long } }), "`limits.response_kib`"),
+        (json!({ "respond": { "headers": { "a b": "c" } } }), "invalid header name"),
+        (json!({ "respond": { "headers": { "a": "b\r\nc: d" } } }), "control character in the header `a`"),
+        (json!({ "respond": { "headers": { "Content-Length": "1" } } }), "only the server may set"),
+        (json!({ "result": long }), "the result is 103 bytes"),
+    ] {
+        TestFlow::scripted(&generation, json!([op])).assert_fails(expected).await;
+    }
+}
+
+// RUN-2
+#[tokio::test]
+async fn result_is_part_of_the_digest() {
+    let generation = TestEngine::start().load("scripted", |_| ()).await;
+    let output = completed(TestFlow::scripted(&generation, json!([{ "result": [1] }])).run().await.unwrap());
+    assert_eq!(output.result, Some("[1]".into()));
+    assert_ne!(output.digest(), FlowOutput { result: Some("[2]".into()), ..output.clone() }.digest());
+}
+
+// STP-6
+#[tokio::test]
+async fn divergence_describes_operations_without_their_payloads() {
+    let generation = TestEngine::start().load("scripted", |_| ()).await;
+    let mut original = TestFlow::scripted(&generation, json!([{ "wait": { "name": "n", "key": "secret" } }]));
+    original.start().await;
+    let signal = json!([{ "signal": { "name": "m", "key": "secret", "body": "secret" } }]);
+    let changed = TestFlow { journal: original.journal.clone(), ..TestFlow::scripted(&generation, signal) };
+    let message = changed.run().await.unwrap_err().message;
+    assert!(message.starts_with("step 0 was a wait for `n`") && message.contains("the signal `m`"), "{message}");
+    assert!(!message.contains("secret"), "{message}");
 }

@@ -232,6 +232,11 @@ impl Cursor {
         self.open.values().filter(|entry| entry.finished.is_none()).map(|entry| entry.kind)
     }
 
+    /// Returns the numbers of those steps, in order.
+    pub fn outstanding_numbers(&self) -> Vec<u32> {
+        self.open.values().filter(|entry| entry.finished.is_none()).map(|entry| entry.number).collect()
+    }
+
     /// Returns the memory in use, in bytes.
     pub fn memory_bytes(&self) -> u64 {
         let steps = self.open.len() + self.recent.len() + self.unsent.len();
@@ -394,6 +399,15 @@ impl Cursor {
         if let Some(entry) = self.remove(number) {
             self.insert(StepEntry { finished: Some(Finished::new(outcome.clone(), at)), ..entry });
             self.load(number, outcome);
+        }
+    }
+
+    /// Catches up with a journal in which only [outstanding](Self::outstanding) steps can have changed.
+    pub fn add_finished(&mut self, entries: Vec<StepEntry>) {
+        for entry in entries {
+            if entry.finished.is_some() && self.awaits(entry.number, entry.message) {
+                self.insert(entry);
+            }
         }
     }
 

@@ -149,7 +149,8 @@ impl Flow for ReadingFlow {
                 report_uncertain: false,
             };
             let end = SegmentEnd::Awaits(Box::new(EndsWith(outcome)));
-            return async { Segment { started: vec![step], end, fuel: 0 } }.boxed();
+            return async { Segment { commands: vec![forebay_wasm::Command::Start(step.into())], end, fuel: 0 } }
+                .boxed();
         }
         async move { Ok(outcome).into() }.boxed()
     }
@@ -464,7 +465,7 @@ async fn resumed_flow_gets_its_recorded_reads() {
     let provider = MockProvider::with_all_records();
     let (harness, items) = run_batch(ReadingFlow::with_limits(100, LONG_DEADLINE), &provider, ["step"]).await;
     assert_eq!(items[0].state, WorkState::Waiting);
-    harness.store.cancel(items[0].steps[0].message_id, harness.now()).await.unwrap();
+    harness.store.cancel(items[0].steps[0].message_id.unwrap(), harness.now()).await.unwrap();
     // These executors cannot reach the provider.
     let executors = harness.executors(1);
     assert_eq!(harness.claim_into(&executors, 1).await, 1);

@@ -7,7 +7,7 @@ use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::reading::{Reading, RequestedRead};
 use forebay_core::model::step::{StepRequest, StepResponse};
 use forebay_store::{AdmissionRequest, HeldOutcome, OutcomeRecord, ShardLease};
-use forebay_wasm::{Instance, Invocation, RunOutcome, Segment, SegmentEnd};
+use forebay_wasm::{Command, Instance, Invocation, RunOutcome, Segment, SegmentEnd};
 use futures_util::future::{BoxFuture, ready};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -36,7 +36,7 @@ fn segment(paths: Vec<String>, latch: Arc<Semaphore>) -> Segment {
         report_uncertain: false,
     };
     let end = SegmentEnd::Awaits(Box::new(ProbeInstance(latch)));
-    Segment { started: paths.into_iter().map(request).collect(), end, fuel: 0 }
+    Segment { commands: paths.into_iter().map(|path| Command::Start(request(path).into())).collect(), end, fuel: 0 }
 }
 
 impl Flow for Probe {
@@ -159,7 +159,7 @@ impl TestEnv {
     async fn progress(&self) -> (WorkState, Vec<String>, u32) {
         let run = self.harness.detail(self.id).await;
         assert_eq!(run.attempt, u32::from(run.state != WorkState::Ready));
-        let paths = run.steps.into_iter().map(|step| step.path).collect();
+        let paths = run.steps.into_iter().filter_map(|step| step.path).collect();
         (run.state, paths, self.probe.starts.load(Ordering::Relaxed))
     }
 }
@@ -243,7 +243,7 @@ async fn failed_replay_waits_for_steps_that_it_has_not_reached() {
     env.claim(&a).await;
     assert!(env.respond(&a, 0, "a").await);
     assert!(!env.respond(&b, 1, "b").await);
-    env.harness.raw_connection().await.execute("UPDATE step SET request_digest = zeroblob(32) WHERE number = 0").await;
+    env.harness.raw_connection().await.execute("UPDATE step SET digest = zeroblob(32) WHERE number = 0").await;
     env.claim(&b).await;
     assert_eq!(env.progress().await.0, WorkState::Waiting);
     assert!(!env.respond(&b, 2, "c").await);

@@ -1,0 +1,336 @@
+//! Tests of runs that sleep, wait, start children, are cancelled, or replay another's writes.
+
+use forebay_core::model::failure::Failure;
+use forebay_core::model::ids::{HostId, WorkItemId};
+use forebay_core::model::journal::Completion;
+use forebay_core::model::message::AfterAttempt;
+use forebay_core::model::reading::{Reading, RequestedRead};
+use forebay_core::model::signal::{CallbackToken, SignalAddress};
+use forebay_core::model::step::{ChildRun, Operation, StepRequest, StepResponse};
+use forebay_store::{AdmissionRequest, CancelMode, OutcomeRecord, Replay, ReplayOutcome};
+use forebay_wasm::{Command, Instance, Invocation, Outcome, RunOutcome, Segment, SegmentEnd};
+use futures_util::future::{BoxFuture, ready};
+use tokio::time::Instant;
+
+use super::*;
+use crate::execute::{ExecutorDeps, Flow, ResidencyOptions, Residents};
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+/// What a guest does after this many completions: the steps that it starts, and how it ends, if it does.
+type Script = Arc<dyn Fn(u32) -> (Vec<Operation>, Option<Outcome>) + Send + Sync>;
+
+/// A flow whose children, which have the route `child`, end at once.
+struct Scripted {
+    manifest: Arc<Manifest>,
+    script: Script,
+    starts: Arc<AtomicU32>,
+}
+
+struct Guest {
+    script: Script,
+    received: u32,
+}
+
+impl Guest {
+    fn segment(self) -> Segment {
+        let (operations, outcome) = (self.script)(self.received);
+        let end = outcome.map_or_else(|| SegmentEnd::Awaits(Box::new(self)), SegmentEnd::Ended);
+        Segment { commands: operations.into_iter().map(Command::Start).collect(), end, fuel: 0 }
+    }
+}
+
+impl Flow for Scripted {
+    fn manifest(&self) -> &Arc<Manifest> {
+        &self.manifest
+    }
+
+    fn prepare<'a>(&'a self, _: Invocation<'a>, _: Instant) -> BoxFuture<'a, Result<Vec<RequestedRead>, Failure>> {
+        ready(Ok(Vec::new())).boxed()
+    }
+
+    fn run<'a>(&'a self, invocation: Invocation<'a>, _: &'a [Reading], _: Instant) -> BoxFuture<'a, Segment> {
+        if self.manifest.flows.contains(&invocation.event.route) {
+            return ready(output().into()).boxed();
+        }
+        self.starts.fetch_add(1, Ordering::Relaxed);
+        ready(Guest { script: Arc::clone(&self.script), received: 0 }.segment()).boxed()
+    }
+}
+
+impl Instance for Guest {
+    fn resume(self: Box<Self>, _: Completion, _: bool, _: Instant) -> BoxFuture<'static, Segment> {
+        ready(Guest { received: self.received + 1, ..*self }.segment()).boxed()
+    }
+
+    fn park(&mut self) {}
+
+    fn memory_bytes(&self) -> u64 {
+        0
+    }
+}
+
+struct TestEnv {
+    harness: Harness,
+    executors: Executors,
+    residents: Residents,
+    /// How often a guest has been started, not counting children.
+    starts: Arc<AtomicU32>,
+    id: WorkItemId,
+}
+
+impl TestEnv {
+    /// Executes a run of the script as far as it gets.
+    async fn start(script: impl Fn(u32) -> (Vec<Operation>, Option<Outcome>) + Send + Sync + 'static) -> Self {
+        let harness = Harness::new().await;
+        let residents =
+            Residents::new(ResidencyOptions { bytes_max: 16 << 20, replay_percent: 0 }, harness.env.clone());
+        let options = ExecuteOptions { public_url: Some("https://hooks.example".to_owned()), ..Default::default() };
+        let executors = Executors::new(ExecutorDeps { residents: residents.clone(), ..harness.deps(options) });
+        let [id] = harness.enqueue(["event"]).await;
+        let env = Self { harness, executors, residents, starts: Arc::default(), id };
+        env.load(Arc::new(script));
+        env.settle().await;
+        env
+    }
+
+    /// Starts a flow that takes these steps one after another.
+    async fn sequence(operations: Vec<Operation>, end: Outcome) -> Self {
+        Self::start(in_turn(operations, end)).await
+    }
+
+    fn load(&self, script: Script) {
+        let manifest =
+            Arc::new(Manifest { flows: vec!["child".parse().unwrap()], ..manifest(FailedHeadPolicy::DEFAULT) });
+        let flow = Scripted { manifest: Arc::clone(&manifest), script, starts: Arc::clone(&self.starts) };
+        self.harness.generations.insert(manifest.name.clone(), self.harness.generation, Arc::new(flow));
+    }
+
+    /// Executes runs until none is ready.
+    async fn settle(&self) {
+        while self.harness.claim_into(&self.executors, 64).await > 0 {
+            self.executors.idle().await;
+        }
+    }
+
+    /// Answers a request with the status 200.
+    async fn respond(&self, number: u32) {
+        let (store, now) = (&self.harness.store, self.harness.now());
+        let shard = store.shard_of(&self.harness.detail(self.id).await.tenant, &"sink".parse().unwrap());
+        let lease = store.acquire_shard(shard, HostId::from_bytes([1; 16]), LEASE, now).await.unwrap().unwrap();
+        let id = store.steps(self.id, number..number + 1).await.unwrap()[0].message;
+        store.admit(lease, vec![AdmissionRequest { id, generation: 1 }], now).await.unwrap();
+        let record = OutcomeRecord {
+            id,
+            generation: 1,
+            attempt: 1,
+            after: AfterAttempt::Published,
+            uncertain: false,
+            refunded: false,
+            status: Some(200),
+            error: None,
+            trace: None,
+            step_outcome: Some((Ok(StepResponse::ok("")), now)),
+        };
+        assert_eq!(store.record_outcomes(lease, vec![record], now).await.unwrap(), [true]);
+        self.settle().await;
+    }
+
+    async fn cancel(&self) {
+        self.harness.store.cancel_runs(vec![self.id], CancelMode::Compensate, self.harness.now()).await.unwrap();
+        self.settle().await;
+    }
+
+    /// Replays the run with other code, and turns to the replay.
+    async fn replay(&mut self, script: Script, allows_repeats: bool) {
+        let (parent, now) = (self.id, self.harness.now());
+        self.id = WorkItemId::new(now, self.harness.env.id_entropy());
+        let generation = Some(self.harness.generation);
+        let replay = Replay { parent, child: self.id, generation, from_start: false, allows_repeats, now };
+        assert_eq!(self.harness.store.replay(vec![replay]).await.unwrap(), [ReplayOutcome::Replayed(self.id)]);
+        self.load(script);
+        self.settle().await;
+    }
+
+    /// Returns the run's status and its number of steps.
+    async fn progress(&self) -> (&'static str, u32) {
+        let run = self.harness.detail(self.id).await;
+        (run.status.as_str(), run.step_count)
+    }
+
+    async fn state(&self) -> WorkState {
+        self.harness.detail(self.id).await.state
+    }
+
+    async fn failure(&self) -> Failure {
+        self.harness.detail(self.id).await.failure.unwrap()
+    }
+
+    fn is_resident(&self) -> bool {
+        self.residents.0.get(self.id).is_some()
+    }
+}
+
+fn in_turn(operations: Vec<Operation>, end: Outcome) -> impl Fn(u32) -> (Vec<Operation>, Option<Outcome>) {
+    move |received| match operations.get(received as usize) {
+        Some(operation) => (vec![operation.clone()], None),
+        None => (Vec::new(), Some(end.clone())),
+    }
+}
+
+fn output() -> Outcome {
+    Ok(RunOutcome::Completed(FlowOutput { result: Some("7".into()), ..FlowOutput::EMPTY }))
+}
+
+fn rejection() -> Outcome {
+    Err(Failure::new(FailureClass::Rejected, "no"))
+}
+
+fn gives_up() -> Outcome {
+    Ok(RunOutcome::Cancelled { reason: "gave up".to_owned() })
+}
+
+fn sleep(delay: Duration) -> Operation {
+    Operation::Sleep(Due::After(delay))
+}
+
+fn address() -> SignalAddress {
+    SignalAddress { name: "decision".parse().unwrap(), key: "1".to_owned() }
+}
+
+fn wait() -> Operation {
+    Operation::Wait { address: address(), timeout: None }
+}
+
+fn post(body: &'static str) -> Operation {
+    Operation::Request(StepRequest {
+        destination: "sink".parse().unwrap(),
+        method: http::Method::POST,
+        path: "/charges".to_owned(),
+        content_type: String::new(),
+        headers: Vec::new(),
+        body: body.into(),
+        report_uncertain: false,
+    })
+}
+
+// SLP-1
+#[tokio::test]
+async fn only_brief_waits_and_long_runs_stay_in_memory() {
+    let after_many_steps = std::iter::repeat_n(Operation::Callback, 32).chain([wait()]).collect();
+    for (operations, is_resident) in [
+        (vec![sleep(HOUR)], false),
+        (vec![wait()], false),
+        (vec![Operation::Callback, wait()], false),
+        (vec![sleep(Duration::from_secs(1))], true),
+        (vec![post("a")], true),
+        (after_many_steps, true),
+    ] {
+        let env = TestEnv::sequence(operations.clone(), output()).await;
+        let observed = (env.state().await, env.is_resident(), env.starts.load(Ordering::Relaxed));
+        assert_eq!(observed, (WorkState::Waiting, is_resident, 1), "{operations:?}");
+    }
+}
+
+// CHD-1, RUN-2, STP-13
+#[tokio::test]
+async fn parent_of_many_children_is_never_replayed() {
+    const CHILDREN: u32 = 1_100;
+    let child = ChildRun { flow: "child".parse().unwrap(), input: "null".into(), source_key: None, is_awaited: true };
+    let env = TestEnv::start(move |received| {
+        let count = if received == 0 { CHILDREN as usize } else { 0 };
+        (vec![Operation::Child(child.clone()); count], (received == CHILDREN).then(output))
+    })
+    .await;
+    let run = env.harness.detail(env.id).await;
+    assert_eq!((run.state, run.step_count, run.result_bytes), (WorkState::Done, CHILDREN, 1));
+    assert_eq!(env.starts.load(Ordering::Relaxed), 1);
+}
+
+// SIG-4
+#[tokio::test]
+async fn callback_urls_are_fresh_and_public() {
+    let env = TestEnv::sequence(vec![Operation::Callback, Operation::Callback], output()).await;
+    for step in env.harness.store.steps(env.id, 0..2).await.unwrap() {
+        let url = str::from_utf8(&step.response().unwrap().body).unwrap();
+        let token = CallbackToken::from_url(url).unwrap();
+        assert!(url.starts_with("https://hooks.example/callbacks/"), "{url}");
+        assert!(!token.matches(&CallbackToken::new(env.id, step.number, &[0; 32])));
+    }
+}
+
+// SLP-1
+#[tokio::test]
+async fn sleep_cannot_outlast_the_flow() {
+    let env = TestEnv::sequence(vec![sleep(GuestLimits::DEFAULT.flow_age + HOUR)], output()).await;
+    assert!(env.failure().await.message.contains("`limits.flow_age_seconds`"));
+}
+
+// STP-12
+#[tokio::test]
+async fn failure_does_not_wait_for_a_sleep() {
+    let env = TestEnv::start(|received| match received {
+        0 => (vec![sleep(HOUR), post("a")], None),
+        _ => (Vec::new(), Some(rejection())),
+    })
+    .await;
+    env.respond(1).await;
+    assert_eq!(env.state().await, WorkState::Dead);
+}
+
+// CAN-1
+#[tokio::test]
+async fn cancelled_run_compensates_and_a_failed_compensation_is_seen() {
+    for (end, status) in [(gives_up(), "cancelled"), (output(), "cancelled"), (rejection(), "failed")] {
+        let env = TestEnv::sequence(vec![sleep(Duration::from_secs(1)), post("undo")], end).await;
+        env.cancel().await;
+        assert_eq!(env.state().await, WorkState::Waiting);
+        env.respond(1).await;
+        assert_eq!(env.progress().await, (status, 2));
+    }
+}
+
+// CAN-1
+#[tokio::test]
+async fn run_that_fails_before_it_learns_of_its_cancellation_is_not_retried() {
+    let env = TestEnv::sequence(vec![wait()], output()).await;
+    env.load(Arc::new(|_| (Vec::new(), Some(Err(Failure::new(FailureClass::Trap, "broken"))))));
+    env.cancel().await;
+    assert_eq!(env.progress().await, ("cancelled", 1));
+}
+
+// CAN-1
+#[tokio::test]
+async fn giving_up_without_a_cancellation_is_a_rejection() {
+    let env = TestEnv::sequence(Vec::new(), gives_up()).await;
+    assert_eq!(env.failure().await, Failure::new(FailureClass::Rejected, "gave up"));
+}
+
+// RPL-6
+#[tokio::test]
+async fn replay_stops_before_it_could_repeat_a_write() {
+    let mut env = TestEnv::sequence(vec![post("secret")], rejection()).await;
+    env.respond(0).await;
+    for (operations, instead) in
+        [(vec![post("changed")], "changes it to `POST /charges`"), (vec![sleep(HOUR)], "changes it to a sleep")]
+    {
+        env.replay(Arc::new(in_turn(operations, output())), false).await;
+        let Failure { class, message } = env.failure().await;
+        assert_eq!(class, FailureClass::RepeatedWrite);
+        assert!(message.starts_with("step 0 was `POST /charges` to `sink`") && message.contains(instead), "{message}");
+        assert!(message.contains("`--allow-repeats`") && !message.contains("secret"), "{message}");
+    }
+    env.replay(Arc::new(in_turn(vec![post("changed")], output())), true).await;
+    assert_eq!(env.state().await, WorkState::Waiting);
+}
+
+// RPL-6
+#[tokio::test]
+async fn replay_may_reuse_a_write_or_finish_without_it() {
+    for (operations, state) in [(vec![post("a"), post("b")], WorkState::Waiting), (Vec::new(), WorkState::Done)] {
+        let mut env = TestEnv::sequence(vec![post("a")], rejection()).await;
+        env.respond(0).await;
+        env.replay(Arc::new(in_turn(operations, output())), false).await;
+        assert_eq!(env.state().await, state);
+    }
+}
