@@ -65,6 +65,7 @@ const FILES: &[File] = files![
     "css/dashboard.css",
     "css/tables.css",
     "css/dialogs.css",
+    "css/run.css",
     "js/actions/bulk.js",
     "js/actions/common.js",
     "js/actions/credentials.js",

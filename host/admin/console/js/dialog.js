@@ -64,6 +64,8 @@ export function confirm({
     } catch (error) {
       if (!(error instanceof ApiError)) console.error(error);
       outcome.replaceChildren(errorNotice(error));
+      // The error may have made another field apply.
+      update();
     }
     isBusy = submitButton.disabled = cancel.disabled = false;
     (isDone ? cancel : submitButton).focus();

@@ -103,6 +103,11 @@ function exactNumber(_, value, context) {
   return typeof value === "number" ? JSON.rawJSON(context.source) : value;
 }
 
+/** Parses JSON that is to be sent on, without rounding its numbers where the browser can avoid that. */
+export function parseJson(text) {
+  return JSON.parse(text, "rawJSON" in JSON ? exactNumber : undefined);
+}
+
 /** Pretty-prints a JSON object or array. Returns null for any other input. */
 export function prettyJson(text) {
   try {

@@ -39,7 +39,10 @@ function start(caller) {
   const scrollPositions = new Map();
   const navigate = (view, hash) => {
     scrollPositions.set(renderedHash, window.scrollY);
+    // The pages of a run's steps and children are parts of one view, which stays where it is.
+    const isSameRun = hash.startsWith("#/runs/") && hash.split("?")[0] === renderedHash?.split("?")[0];
     renderedHash = hash;
+    if (isSameRun) return morph(layout.main, h("main", { id: "main", tabindex: "-1" }, view));
     replaceView(layout.main, view);
     // Only a history entry that is reached with Back or Forward is already marked.
     window.scrollTo(0, (history.state?.isVisited && scrollPositions.get(hash)) || 0);

@@ -2,6 +2,16 @@
 
 /** Tone for each API state: `good`, `busy`, `info`, `warn`, `bad`, `uncertain` or `muted`. */
 const TONES = {
+  // Run statuses and signals.
+  queued: "muted",
+  running: "busy",
+  retrying: "warn",
+  cancelling: "warn",
+  succeeded: "good",
+  ignored: "muted",
+  failed: "bad",
+  kept: "info",
+  consumed: "good",
   // Run states and queue statuses.
   ready: "info",
   delayed: "warn",
@@ -65,6 +75,10 @@ const TONES = {
   differs: "bad",
   unknown: "muted",
 };
+
+/** The statuses of runs that have not ended, and of those that have. */
+export const ACTIVE_STATUSES = ["queued", "running", "waiting", "retrying", "cancelling"];
+export const ENDED_STATUSES = ["succeeded", "ignored", "failed", "cancelled"];
 
 /** Run and message states, in display order. */
 export const WORK_STATES = ["ready", "delayed", "blocked", "processing", "waiting", "done", "dead"];

@@ -2,6 +2,7 @@
 
 import { get, post } from "../api.js";
 import { plural } from "../format.js";
+import { ACTIVE_STATUSES, ENDED_STATUSES } from "../states.js";
 import { actionButton, shellQuote } from "./common.js";
 
 const SEARCH_PAGE_ROWS = 1_000;
@@ -17,9 +18,28 @@ export const REPLAY = {
   subject: "event",
   noun: "run",
   states: ["dead", "done"],
+  statuses: ENDED_STATUSES,
   submit: (ids) => post("/api/v1/runs/replay", {}, { ids }),
   description: "Runs them again in source order, on the active generation of their pack, and sends their messages.",
 };
+
+export const CANCEL_RUNS = {
+  operation: "cancel_runs",
+  name: "Cancel",
+  verb: "cancelled",
+  kind: "danger",
+  subject: "event",
+  noun: "run",
+  command: "forebay run cancel",
+  states: ["ready", "delayed", "blocked", "processing", "waiting"],
+  statuses: ACTIVE_STATUSES,
+  // A run would otherwise start when the one ahead of it ends.
+  isLastFirst: true,
+  submit: (ids) => post("/api/v1/runs/cancel", {}, { ids }),
+  description: "Their pending steps fail, so that they can compensate, and their children are cancelled too.",
+};
+
+/** @typedef {typeof REDRIVE & { statuses?: string[], command?: string, isLastFirst?: boolean }} Action */
 
 export const REDRIVE = {
   operation: "redrive_messages",
@@ -47,15 +67,15 @@ export const CANCEL = {
 
 /**
  * Returns the button that applies `action` to all matches, or null unless the filter selects a suitable state.
- * @param {typeof REDRIVE} action
+ * @param {Action} action
  */
 export function applyToAll(action, filter) {
-  if (!action.states.includes(filter.state)) return null;
+  if (!action.states.includes(filter.state) && !action.statuses?.includes(filter.status)) return null;
   const options = Object.entries(filter).filter(([name, value]) => value && name !== "after");
   const flags = options.map(([name, value]) => `--${name} ${shellQuote(value)}`);
   return bulkButton(`${action.name} all…`, action, {
     title: `${action.name} all matching ${action.subject}s`,
-    command: ["forebay", action.subject, action.name.toLowerCase(), ...flags].join(" "),
+    command: [action.command ?? `forebay ${action.subject} ${action.name.toLowerCase()}`, ...flags].join(" "),
     find: (progress, signal) =>
       search(
         action.subject === "event" ? "/api/v1/events" : "/api/v1/messages",
@@ -68,7 +88,7 @@ export function applyToAll(action, filter) {
 
 /**
  * Returns the button that applies `action` to the rows in a suitable state, or null if there are none.
- * @param {typeof REDRIVE} action
+ * @param {Action} action
  * @param {(Schema<"EventSummary"> | Schema<"MessageSummary">)[]} rows
  */
 export function applyToRows(action, rows) {
@@ -81,8 +101,9 @@ export function applyToRows(action, rows) {
 /** @param {Schema<"EventSummary"> | Schema<"MessageSummary">} item */
 const targetOf = (item) => ({ position: item.position, ids: "run_ids" in item ? item.run_ids : [item.id] });
 
-/** @param {string} text @param {typeof REDRIVE} action */
-function bulkButton(text, { operation, kind, description, submit, noun, verb }, { title, command = null, find }) {
+/** @param {string} text @param {Action} action */
+function bulkButton(text, action, { title, command = null, find }) {
+  const { operation, kind, description, submit, noun, verb, isLastFirst } = action;
   const count = (number) => plural(number, noun, `${noun}s`);
   // Kept across submissions, so that confirming again after an error continues with the failed batch.
   let ids, offset;
@@ -95,6 +116,7 @@ function bulkButton(text, { operation, kind, description, submit, noun, verb }, 
     command,
     prepare: async (progress, signal) => {
       ids = (await find(progress, signal)).sort((a, b) => a.position - b.position).flatMap((target) => target.ids);
+      if (isLastFirst) ids.reverse();
       offset = 0;
       skipped = [];
       return `${count(ids.length)} will be ${verb}.`;

@@ -3,6 +3,7 @@
 import { get, post, send } from "../api.js";
 import { badge, idLink } from "../components.js";
 import { h } from "../dom.js";
+import { parseJson } from "../format.js";
 import { actionButton, checkApplied, shellQuote, stateMessage } from "./common.js";
 
 /** Returns the button that claims an event's run ahead of all others. @param {Schema<"EventDetail">} event */
@@ -16,7 +17,7 @@ export function runEvent(event) {
     command: `forebay event prioritize ${event.id}`,
     run: async () => {
       const item = await post("/api/v1/events/{id}/prioritize", { id: event.id });
-      return stateMessage(`Run ${item.id}`, item.state);
+      return stateMessage(`Run ${item.id}`, item.status);
     },
   });
 }
@@ -64,12 +65,67 @@ export function skipRun(item) {
       "The run stays dead and its lane is unblocked. This cannot be undone, but the run can still be replayed at the end of the lane.",
     ],
     command: `forebay run skip ${item.id}`,
-    run: async () => stateMessage("The run", (await post("/api/v1/runs/{id}/skip", { id: item.id })).state),
+    run: async () => stateMessage("The run", (await post("/api/v1/runs/{id}/skip", { id: item.id })).status),
+  });
+}
+
+/** Returns the button that cancels a run and its children. @param {Schema<"Run">} item */
+export function cancelRun(item) {
+  return actionButton("Cancel…", "danger", {
+    operation: "cancel_run",
+    label: "Cancel run",
+    title: `Cancel run ${item.id}`,
+    paragraphs: ["Its children are cancelled in the same way. A request that is in flight may still take effect."],
+    fields: [
+      {
+        name: "force",
+        label: "Compensation",
+        value: item.status === "cancelling" ? "true" : "",
+        options: [
+          ["", "Let the flow compensate: its pending steps fail"],
+          ["true", "Force: end the run at once"],
+        ],
+      },
+    ],
+    command: ({ force }) => `forebay run cancel ${item.id}${force ? " --force" : ""}`,
+    run: async ({ force }) =>
+      stateMessage("The run", (await post("/api/v1/runs/{id}/cancel", { id: item.id, force })).status),
+  });
+}
+
+/**
+ * Returns the button that sends one of the signals that a run waits for.
+ * @param {Schema<"Run">} item
+ * @param {Schema<"Wait">[]} waits
+ */
+export function sendSignal({ tenant, pack }, waits) {
+  // Confirming again after a lost response must not send a second signal.
+  let idempotencyKey = null;
+  return actionButton("Send signal…", "primary", {
+    operation: "send_signal",
+    title: "Send a signal",
+    paragraphs: ["If several runs wait for the same name and key, the one that has waited longest receives it."],
+    fields: [
+      { name: "wait", label: "Signal", options: waits.map(({ target, key }, index) => [index, `${target} (key ${key})`]) },
+      { name: "body", label: "Body", placeholder: '{"approved": true}', hint: "Any JSON value. Leave empty for null." },
+    ],
+    command: ({ wait, body }) =>
+      `forebay run signal ${pack} ${waits[wait].target} ${shellQuote(waits[wait].key)} --tenant ${tenant}` +
+      (body ? ` --body ${shellQuote(body)}` : ""),
+    run: async ({ wait, body }) => {
+      const { target: name, key } = waits[wait];
+      const signal = { pack, name, key, body: parseJson(body || "null") };
+      idempotencyKey ??= `console-${crypto.getRandomValues(new Uint32Array(4)).join("-")}`;
+      const sent = await post("/api/v1/signals", { tenant }, { ...signal, idempotency_key: idempotencyKey });
+      idempotencyKey = null;
+      return h("p", null, "Sent as ", idLink(sent.event_id), ".");
+    },
   });
 }
 
 /** Returns the button that replays a finished run. @param {Schema<"Run">} item */
 export function replayRun(item) {
+  let wouldRepeat = item.failure?.class === "repeated_write";
   return actionButton("Replay…", "primary", {
     operation: "replay_runs",
     title: `Replay run ${item.id}`,
@@ -87,15 +143,32 @@ export function replayRun(item) {
         when: () => item.state === "dead" && item.steps.length > 0,
       },
       {
+        name: "allow_repeats",
+        label: "Writes that have succeeded",
+        options: [
+          ["", "Stop instead of repeating one"],
+          ["true", "Allow them to be repeated"],
+        ],
+        when: () => wouldRepeat,
+      },
+      {
         name: "generation",
         label: "Generation",
         hint: `Leave empty for the active generation. This run used ${item.pack}@${item.generation}.`,
       },
     ],
-    command: ({ generation, from_start }) =>
-      `forebay event replay ${item.id}${generation ? ` --generation ${generation}` : ""}${from_start ? " --from-start" : ""}`,
-    run: async ({ generation, from_start }) => {
-      const result = await post("/api/v1/runs/replay", { generation, from_start }, { ids: [item.id] });
+    command: ({ generation, from_start, allow_repeats }) =>
+      [
+        `forebay event replay ${item.id}`,
+        generation && `--generation ${generation}`,
+        from_start && "--from-start",
+        allow_repeats && "--allow-repeats",
+      ]
+        .filter(Boolean)
+        .join(" "),
+    run: async ({ generation, from_start, allow_repeats }) => {
+      const result = await post("/api/v1/runs/replay", { generation, from_start, allow_repeats }, { ids: [item.id] });
+      wouldRepeat ||= result.skipped[0]?.error.code === "would_repeat";
       checkApplied(result);
       const [{ run_id: id, already_replayed: alreadyReplayed }] = result.replays;
       const child = await get("/api/v1/runs/{id}", { id });
@@ -105,7 +178,7 @@ export function replayRun(item) {
         alreadyReplayed ? "Already replayed as " : "Replayed as ",
         idLink(child.id),
         ", which is ",
-        badge(child.state),
+        badge(child.status),
         ".",
       );
     },

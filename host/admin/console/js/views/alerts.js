@@ -182,7 +182,7 @@ function workAlerts(delayed, { items, next }) {
       tone: "bad",
       label: "dead",
       text: `${next ? "At least " : ""}${plural(dead, "run is", "runs are")} dead.`,
-      href: "#/events?state=dead",
+      href: "#/events?status=failed",
       hint: "Inspect the failure, fix the cause, then replay.",
     });
   if (delayed > 0)
@@ -190,7 +190,7 @@ function workAlerts(delayed, { items, next }) {
       tone: "warn",
       label: "delayed",
       text: `${plural(delayed, "run", "runs")} failed and will be retried.`,
-      href: "#/events?state=delayed",
+      href: "#/events?status=retrying",
       hint: "Inspect the failures before the retries run out.",
     });
   return alerts;

@@ -1,6 +1,6 @@
 // Event detail view: the original request, its runs and its messages.
 
-import { replayRun, runEvent, skipRun, verifyEvent } from "../actions/work.js";
+import { runEvent, verifyEvent } from "../actions/work.js";
 import {
   badge,
   body,
@@ -9,6 +9,7 @@ import {
   heading,
   idLink,
   link,
+  notice,
   propertyList,
   section,
   table,
@@ -18,45 +19,50 @@ import { h } from "../dom.js";
 import { generation, shortId } from "../format.js";
 import { messageTable } from "./messages.js";
 import { stepSection } from "./steps.js";
-import { failureNotice, sourceLink } from "./run.js";
+import { resultSection, runActions, sourceLink, statusNotices } from "./run.js";
 
 /** Number of timers whose names are looked up. Older ones are listed with the messages. */
 const TIMERS_MAX = 4;
+/** Number of runs whose steps are shown. Older ones have them on their own pages. */
+const WATERFALLS_MAX = 2;
 
 /** @param {View} view */
 export async function event({ id, get }) {
   const detail = await get("/api/v1/events/{id}", { id });
-  const last = detail.runs.at(-1);
-  const isFinished = last && ["done", "dead"].includes(last.state);
-  const actions = detail.messages.filter(({ adapter }) => adapter === "timer").slice(-TIMERS_MAX);
+  // The run of a signal is only a placeholder.
+  const runs = detail.signal ? [] : detail.runs;
+  const last = runs.at(-1);
+  const actions = detail.messages.filter(({ adapter, step }) => adapter === "timer" && step === null).slice(-TIMERS_MAX);
   const timers = await Promise.all(actions.map((action) => get("/api/v1/messages/{id}", { id: action.id })));
   const messages = detail.messages.filter((message) => message.step === null && !actions.includes(message));
   return [
-    heading(`Event ${detail.type ?? ""}`, {
-      state: last ? badge(last.state) : badge("no run", "bad"),
+    heading(detail.signal ? `Signal ${detail.signal.name}` : `Event ${detail.type ?? ""}`, {
+      state: detail.signal || last ? badge(detail.signal?.state ?? last.status) : badge("no run", "bad"),
       description: copyable(detail.id),
       actions: [
-        last && !isFinished && last.state !== "waiting" ? runEvent(detail) : null,
-        detail.runs.some((item) => item.state === "done") ? verifyEvent(detail) : null,
-        isFinished && !last.replayed_at ? replayRun(last) : null,
-        last?.state === "dead" ? skipRun(last) : null,
+        last && ["queued", "retrying", "running"].includes(last.status) ? runEvent(detail) : null,
+        runs.some((item) => ["succeeded", "ignored"].includes(item.status)) ? verifyEvent(detail) : null,
+        ...(last ? runActions(last) : []),
       ],
     }),
-    last
+    detail.runs.length > 0
       ? null
       : h(
           "p",
           { class: "notice tone-bad" },
           "This event has no run, so it will not be processed. Run “forebay migrate” to create one.",
         ),
-    last?.failure && last.state !== "done" ? failureNotice(last) : null,
+    detail.signal ? signalNotice(detail.signal) : null,
+    last ? statusNotices(last) : null,
     section(
       "Details",
       propertyList([
         ["Received", time(detail.received_at)],
+        ["Run", last && idLink(last.id)],
+        ["Parent", idLink(runs[0]?.parent_id)],
         ["Route", link(`${detail.tenant}/${detail.route}`, "/events", { tenant: detail.tenant, route: detail.route })],
         ["Pack", generation(detail)],
-        ["Source", sourceLink(detail)],
+        detail.signal ? ["Key", detail.source_key] : ["Source", sourceLink(detail)],
         ["Dedup key", h("code", null, detail.dedup_key)],
         ["Duplicates", String(detail.duplicates)],
         ["Anomalies", detail.anomalies.join(", ") || null],
@@ -64,9 +70,11 @@ export async function event({ id, get }) {
         ["SHA-256", h("code", null, detail.payload_sha256)],
       ]),
     ),
-    ...detail.runs.map((item) =>
-      stepSection(detail.runs.length > 1 ? `Steps of ${shortId(item.id)}` : "Steps", item),
-    ),
+    last ? resultSection(last) : null,
+    ...runs
+      .filter((item) => item.step_count > 0)
+      .slice(-WATERFALLS_MAX)
+      .map((item) => stepSection(runs.length > 1 ? `Steps of ${shortId(item.id)}` : "Steps", item)),
     timers.length ? section("Timers", timerTable(timers)) : null,
     messages.length ? section("Messages", messageTable(messages)) : null,
     detail.message_count > detail.messages.length
@@ -78,7 +86,7 @@ export async function event({ id, get }) {
           h("code", null, `forebay message show --event ${detail.id}`),
         )
       : null,
-    section("Runs", runTable(detail.runs)),
+    detail.signal ? null : section("Runs", runTable(runs)),
     h(
       "div",
       { class: "columns" },
@@ -99,6 +107,14 @@ export async function event({ id, get }) {
   ];
 }
 
+/** @param {Schema<"Signal">} signal */
+function signalNotice({ state, consumed_by: consumer, expire_at: expiry }) {
+  if (state === "consumed") return notice("good", "This signal was consumed by ", idLink(consumer), ".");
+  return state === "kept"
+    ? notice("info", "No run has waited for this signal yet. It is kept until ", time(expiry))
+    : notice("warn", "No run waited for this signal before it expired at ", time(expiry));
+}
+
 function timerTable(timers) {
   /** @type {Columns<"MessageDetail">} */
   const columns = [
@@ -114,7 +130,7 @@ function runTable(items) {
   /** @type {Columns<"Run">} */
   const columns = [
     ["Run", (item) => idLink(item.id), "fit"],
-    ["State", (item) => badge(item.state), "fit"],
+    ["Status", (item) => badge(item.status), "fit"],
     ["Type", (item) => (item.replay_of ? "replay" : item.work_type.replaceAll("_", " ")), "fit"],
     ["Generation", generation, "fit"],
     ["Failures", (item) => item.failures, "number"],

@@ -1,71 +1,179 @@
-// Run detail view: state, last failure and recorded reads.
+// Run detail view: its status, what it waits for, its result or failure, and its steps, children and log.
 
-import { replayRun, skipRun } from "../actions/work.js";
+import { cancelRun, replayRun, sendSignal, skipRun } from "../actions/work.js";
+import { withQuery } from "../api.js";
 import {
   badge,
   body,
-  emptyState,
+  clip,
   copyable,
+  emptyState,
+  headers,
   heading,
+  hint,
   idLink,
   link,
   notice,
+  panel,
   propertyList,
   section,
+  table,
   time,
 } from "../components.js";
 import { h } from "../dom.js";
-import { generation } from "../format.js";
-import { stepSection } from "./steps.js";
+import { absolute, bytes, count, duration, generation, now, relative } from "../format.js";
+import { ENDED_STATUSES } from "../states.js";
+import { CALLBACK, stepSection } from "./steps.js";
 
-/** Descriptions of the non-terminal states. */
-const STATE_DESCRIPTIONS = {
-  ready: "Waiting for a free executor.",
-  delayed: "The last attempt failed. It will be retried after a delay.",
-  blocked: "Blocked by an earlier run in the same lane.",
-  processing: "Claimed by a host and running.",
-  waiting: "Waiting for the unfinished steps below. It blocks its lane, but occupies no executor.",
-};
+/** Number of children on a page. */
+const PAGE_CHILDREN = 15;
+/** Number of the things that a run waits for that are named. */
+const WAITS_MAX = 3;
+
+const LEVEL_TONES = { trace: "muted", debug: "muted", info: "info", warn: "warn", error: "bad" };
 
 /** @param {View} view */
-export async function run({ id, get }) {
-  const item = await get("/api/v1/runs/{id}", { id });
-  const isFinished = ["done", "dead"].includes(item.state);
+export async function run({ id, query, get }) {
+  const [fromStep, fromChild] = ["from_step", "from_child"].map((name) => query.get(name) && Number(query.get(name)));
+  const item = await get("/api/v1/runs/{id}", { id, from_step: fromStep, from_child: fromChild });
+  const hasEnded = ENDED_STATUSES.includes(item.status);
+  const elapsed = (item.finished_at ? Date.parse(item.finished_at) : now()) - Date.parse(item.created_at);
+  const outputs = [resultSection(item), responseSection(item)].filter(Boolean);
   return [
-    heading("Run", {
-      state: badge(item.state),
-      description: copyable(item.id),
-      actions: [isFinished && !item.replayed_at ? replayRun(item) : null, item.state === "dead" ? skipRun(item) : null],
-    }),
-    STATE_DESCRIPTIONS[item.state] ? h("p", { class: "lead" }, STATE_DESCRIPTIONS[item.state]) : null,
-    item.failure ? failureNotice(item) : null,
+    heading(`Run ${item.route}`, { state: badge(item.status), description: copyable(item.id), actions: runActions(item) }),
+    statusNotices(item),
     section(
-      "Execution",
+      "Details",
       propertyList([
         ["Event", idLink(item.event_id)],
+        ["Parent", idLink(item.parent_id)],
         ["Pack", link(generation(item), `/queue/${item.pack}`)],
         ["Tenant", item.tenant],
-        ["Type", item.work_type.replaceAll("_", " ")],
-        ["Queue class", item.queue_class],
         ["Source", sourceLink(item)],
-        ["Projection", item.projection],
-        ["Action", idLink(item.action)],
-        ["Replay of", idLink(item.replay_of)],
-        ["Replayed", time(item.replayed_at)],
-        ["Attempts", item.attempt],
-        ["Failures", item.failures],
         ["Created", time(item.created_at)],
-        ["Runs after", isFinished ? null : time(item.run_after)],
-        ["Leased until", time(item.lease_until)],
         ["Finished", time(item.finished_at)],
-        ["Ignored by flow", item.ignored ? "yes" : null],
+        [hasEnded ? "Duration" : "Age", duration(elapsed)],
+        ["Attempts", item.attempt > 1 ? `${item.attempt}, of which ${item.failures} failed` : null],
+        ["Leased until", time(item.lease_until)],
+        ["Queue class", item.queue_class],
+        ["Projection", item.projection],
+        ["Timer", idLink(item.action)],
+        ["Replay of", idLink(item.replay_of)],
+        ["Replayed", item.replayed_at && [time(item.replayed_at), " ", idLink(item.event_id, "See the event")]],
         ["Note", item.note],
         ["Output SHA-256", item.output_sha256 === null ? null : h("code", null, item.output_sha256)],
       ]),
     ),
-    stepSection("Steps", item),
+    outputs.length ? h("div", { class: "columns", "data-key": "outputs" }, outputs) : null,
+    stepSection("Steps", item, query),
+    childSection(item, query),
+    logSection(item.logs),
     item.reads ? section("Reads", reads(item.reads)) : null,
   ];
+}
+
+/** Returns the buttons that apply to a run in its current status. @param {Schema<"Run">} item */
+export function runActions(item) {
+  const signals = item.waiting_for.filter(({ kind, target }) => kind === "wait" && target !== CALLBACK);
+  if (!ENDED_STATUSES.includes(item.status)) return [signals.length ? sendSignal(item, signals) : null, cancelRun(item)];
+  return [item.replayed_at ? null : replayRun(item), item.status === "failed" ? skipRun(item) : null];
+}
+
+/** Renders why a run has not ended, and its failure. @param {Schema<"Run">} item */
+export function statusNotices(item) {
+  const description = {
+    queued: item.state === "blocked" ? "Queued behind an earlier run in the same lane." : "Waiting for an executor.",
+    retrying: ["The next attempt is due ", time(item.run_after)],
+    cancelling: "The run has been cancelled. It ends once its flow has compensated.",
+  }[item.status];
+  return [
+    description ? h("p", { class: "lead" }, description) : null,
+    item.waiting_for.length > 0 ? waitNotice(item) : null,
+    item.failure && item.state !== "done" ? failureNotice(item) : null,
+  ];
+}
+
+/** @param {Schema<"Run">} item */
+function waitNotice({ waiting_for: waits, pending_step_count: total }) {
+  /** @param {Schema<"Wait">} wait */
+  const line = (wait) => {
+    const until = wait.until && `${absolute(wait.until)} (${relative(wait.until)})`;
+    const text = wait.kind === "request" ? `, next attempt at ${until}` : `, until ${until}`;
+    // A child has no timeout of its own.
+    const suffix = until && wait.kind !== "call" ? text : null;
+    return h("li", null, `Step ${wait.step}: ${waitLabel(wait)}`, waitKey(wait), suffix);
+  };
+  /** @param {Schema<"Wait">} wait */
+  const waitKey = ({ target, key }) => (key && target !== CALLBACK ? [" with the key ", h("code", null, key)] : null);
+  const more = total > WAITS_MAX ? h("li", null, `and ${count(total - WAITS_MAX)} more`) : null;
+  const lines = h("ul", { class: "waits" }, waits.slice(0, WAITS_MAX).map(line), more);
+  return notice("info", h("strong", null, "Waiting for"), lines);
+}
+
+/** Names something that a run waits for. @param {Schema<"Wait">} wait */
+export function waitLabel({ kind, target }) {
+  if (kind === "wait") return target === CALLBACK ? "callback" : `signal ${target}`;
+  return { request: `request to ${target}`, call: `child ${target}` }[kind] ?? kind;
+}
+
+/** @param {Schema<"Run">} item */
+export function resultSection({ id, result, result_bytes: size }) {
+  if (size === 0) return null;
+  const text = JSON.stringify(result, null, 2);
+  // An event omits large results.
+  const isOmitted = result === null && size > text.length;
+  const content = isOmitted ? idLink(id, `Show ${bytes(size)}`) : h("pre", { tabindex: "0", "aria-label": "Result" }, text);
+  return section("Result", content);
+}
+
+/** @param {Schema<"RunDetail">} item */
+function responseSection({ response }) {
+  if (!response) return null;
+  const list = response.headers.length ? headers(response.headers) : null;
+  return section(`Response ${response.status}`, list, body(response.body, null));
+}
+
+/** @param {Schema<"RunDetail">} item @param {URLSearchParams} query */
+function childSection({ id, child_count: total, children, next_child: nextChild }, query) {
+  if (total === 0) return null;
+  /** @type {Columns<"Child">} */
+  const columns = [
+    ["Step", (child) => child.step, "number optional"],
+    ["Flow", (child) => idLink(child.id, child.flow), "clip primary"],
+    ["Status", (child) => badge(child.status), "fit"],
+    ["Source", (child) => clip(child.source_key), "clip"],
+    ["ID", (child) => idLink(child.id), "fit optional"],
+  ];
+  const href = (start) => `#${withQuery(`/runs/${id}`, { ...Object.fromEntries(query), from_child: start })}`;
+  const page = (text, start) => h("a", { href: href(start), class: "button" }, text);
+  const next = children[PAGE_CHILDREN]?.step ?? nextChild;
+  const pages = [query.has("from_child") && page("First page", null), next !== null && page("Next page", next)];
+  return panel(
+    "Children",
+    [h("span", { class: "hint" }, `${count(total)} in total`)],
+    table("Children", columns, children.slice(0, PAGE_CHILDREN), (child) => child.step, "No further children."),
+    pages.some(Boolean) ? h("nav", { class: "pager", "aria-label": "Pages of children" }, pages) : null,
+  );
+}
+
+/** @param {Schema<"Logs">} logs */
+function logSection({ lines, truncated, withheld }) {
+  if (withheld) return section("Log", hint("Hidden from this token, because it may quote a shared destination."));
+  if (lines.length === 0) return null;
+  /** @param {Schema<"LogLine">} line */
+  const line = ({ at, level, message }) =>
+    h(
+      "li",
+      { class: `tone-${LEVEL_TONES[level]}` },
+      h("time", { datetime: at }, at.replace("T", " ").replace("Z", "")),
+      h("span", { class: "level" }, level),
+      h("span", null, message),
+    );
+  return section(
+    "Log",
+    truncated ? hint("Earlier lines have been dropped.") : null,
+    h("div", { class: "log", tabindex: "0", role: "group", "aria-label": "Log" }, h("ol", null, lines.map(line))),
+  );
 }
 
 /** Renders a link to the state and events of a source. @param {Schema<"Run"> | Schema<"EventDetail">} item */
@@ -74,8 +182,8 @@ export function sourceLink({ tenant, pack, source_key: key }) {
 }
 
 /** Renders the last failure of a run. @param {Schema<"Run">} item */
-export function failureNotice({ failure, state }) {
-  const description = state === "dead" ? "Failed permanently" : "Last attempt failed";
+function failureNotice({ failure, state }) {
+  const description = { dead: "Failed permanently", delayed: "Last attempt failed" }[state] ?? "An earlier attempt failed";
   return notice(
     state === "dead" ? "bad" : "warn",
     h("strong", null, `${description}: ${failure.class.replaceAll("_", " ")}`),

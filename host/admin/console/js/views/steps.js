@@ -1,76 +1,271 @@
-// The steps of a run, and what it is waiting for.
+// The steps of a run as a waterfall. A long run is shown one page at a time, with similar steps folded into one row.
 
-import { get } from "../api.js";
-import { badge, body, button, headers, idLink, panel, time } from "../components.js";
+import { get, withQuery } from "../api.js";
+import { badge, body, button, headers, hint, idLink, panel, propertyList, time } from "../components.js";
 import { inspect } from "../dialog.js";
 import { h } from "../dom.js";
-import { stateTone } from "../states.js";
+import { bytes, count, duration, latency, now, plural } from "../format.js";
+import { stateLabel, stateTone } from "../states.js";
+
+/** Number of steps in a page of the API. */
+const PAGE_STEPS = 100;
+/** Up to this many steps are shown without folding any. */
+const UNFOLDED_STEPS_MAX = 20;
+/** The last steps show where a run is, so they are never folded. */
+const LAST_STEPS = 3;
+const FOLD_STEPS_MIN = 3;
+
+/** Size of a bar's coordinate system. */
+const WIDTH = 1_000;
+const HEIGHT = 20;
+const BAR_WIDTH_MIN = 6;
+/** A period in which no step starts or ends is shortened if it lasts this many typical requests, and at least a second. */
+const LONG_GAP_REQUESTS = 20;
+const LONG_GAP_MS_MIN = 1_000;
 
 /**
- * Returns a panel with the steps of a run, or null if it has none.
+ * Returns a panel with the steps of a run, or null if it has none. `query` is that of the run's view.
  * @param {string} title
  * @param {Schema<"Run">} item
  */
-export function stepSection(title, item) {
-  if (item.steps.length === 0) return null;
+export function stepSection(title, item, query = new URLSearchParams()) {
+  if (item.step_count === 0) return null;
+  const scale = timeScale(item.steps);
+  const rows = fold(item.steps).map((steps) =>
+    steps.length === 1 ? stepRow(item, steps[0], scale) : foldedRow(item, steps, scale),
+  );
+  const finished = item.step_count - item.pending_step_count;
   return panel(
     title,
-    [],
-    item.step_count > item.steps.length
-      ? h(
-          "p",
-          { class: "notice tone-muted" },
-          `${item.step_count - item.steps.length} of ${item.step_count} steps are not shown. List them with `,
-          h("code", null, `forebay run show ${item.id} --from-step 0`),
-        )
-      : null,
+    [h("span", { class: "hint" }, `${count(finished)} of ${count(item.step_count)} finished`)],
+    stepPager(item, query),
+    h("div", { class: "waterfall" }, rows),
+    scale.gaps.length > 0 ? hint("Shaded periods are shortened.") : null,
+  );
+}
+
+/** @param {Schema<"Run">} item @param {URLSearchParams} query */
+function stepPager({ id, step_count: total, steps }, query) {
+  if (steps.length === total) return null;
+  const lastPage = Math.max(total - PAGE_STEPS, 0);
+  const first = query.has("from_step") ? Number(query.get("from_step")) : lastPage;
+  const href = (start) => `#${withQuery(`/runs/${id}`, { ...Object.fromEntries(query), from_step: start })}`;
+  const page = (text, start) => h("a", { href: href(start), class: "button" }, text);
+  const goTo = (event) => {
+    event.preventDefault();
+    location.hash = href(event.currentTarget.elements.step.value);
+  };
+  const range = `Steps ${count(first)} to ${count(Math.min(first + PAGE_STEPS, total) - 1)}`;
+  return h(
+    "nav",
+    { class: "pager step-pager", "aria-label": "Pages of steps" },
+    h("span", null, steps.length ? range : "No such step", steps[0]?.number < first ? ", and earlier unfinished ones" : ""),
+    first > 0 ? [page("First", 0), page("Earlier", Math.max(Math.min(first, total) - PAGE_STEPS, 0))] : null,
+    first < lastPage ? page("Later", first + PAGE_STEPS) : null,
+    query.has("from_step") ? page("Latest", null) : null,
     h(
-      "ol",
-      { class: "timeline" },
-      item.steps.map((step) => renderStep(item, step)),
+      "form",
+      { onsubmit: goTo },
+      h("input", {
+        ...{ name: "step", type: "number", min: 0, max: total - 1, required: true },
+        ...{ placeholder: "Go to step", "aria-label": "Go to step" },
+      }),
     ),
   );
 }
 
-/** @param {Schema<"Run">} item @param {Schema<"Step">} step */
-function renderStep(item, step) {
-  const [label, tone] = result(step);
-  const request = `${step.method} ${step.path}`;
-  const notes = [
-    step.error?.message ?? step.waiting?.last_error,
-    step.retries > 0 && `retries requested by the flow: ${step.retries}`,
-    step.reused && "reused from the replayed run",
-  ].filter(Boolean);
-  return h(
-    "li",
-    { class: `step flow-step tone-${tone}` },
-    h("div", { class: "step-title" }, h("code", null, request), " ", badge(label, tone)),
-    h(
-      "div",
-      { class: "row-actions" },
-      idLink(step.message_id),
-      button("Inspect", "plain", () => inspect(request, () => exchange(item, step))),
-    ),
-    h(
-      "p",
-      null,
-      `Step ${step.number} · ${step.destination} · `,
-      step.waiting ? "next attempt due " : null,
-      time(step.waiting?.eligible_at ?? step.finished_at),
-    ),
-    notes.length ? h("p", { class: "step-note" }, notes.join("; ")) : null,
-  );
+/** Splits steps into rows. Consecutive steps share one if nothing tells them apart. @param {Schema<"Step">[]} steps */
+function fold(steps) {
+  if (steps.length <= UNFOLDED_STEPS_MAX) return steps.map((step) => [step]);
+  /** @type {Schema<"Step">[][]} */
+  const groups = [];
+  for (const step of steps.slice(0, -LAST_STEPS)) {
+    const previous = groups.at(-1)?.at(-1);
+    if (previous?.number === step.number - 1 && likeness(previous) === likeness(step)) groups.at(-1).push(step);
+    else groups.push([step]);
+  }
+  const rows = groups.flatMap((group) => (group.length < FOLD_STEPS_MIN ? group.map((step) => [step]) : [group]));
+  return [...rows, ...steps.slice(-LAST_STEPS).map((step) => [step])];
 }
 
 /** @param {Schema<"Step">} step */
-function result({ status, error, waiting }) {
-  if (status !== null) return [String(status), status < 400 ? "good" : "warn"];
-  if (error) return [error.kind, "bad"];
-  return waiting ? [waiting.state, stateTone(waiting.state)] : ["abandoned", "muted"];
+function likeness(step) {
+  const [label, tone] = outcome(step);
+  if (step.attempts > 1) return `${label} after retries`;
+  return tone === "good" || step.state === "withdrawn" ? "uneventful" : `${label} ${step.kind}`;
+}
+
+/** Returns when a step started and when it ended, which is now if it has not. @param {Schema<"Step">} step */
+function span({ started_at: startedAt, finished_at: finishedAt }) {
+  const start = Date.parse(startedAt);
+  return [start, Math.max(start, finishedAt ? Date.parse(finishedAt) : now())];
 }
 
 /**
- * Fetches a step's request and response. Journals can be large, so they are not polled with the view.
+ * Maps times to positions. The scale is linear, except that long gaps are shortened, since a sleep of a day would
+ * otherwise reduce every request to a line.
+ * @param {Schema<"Step">[]} steps
+ */
+function timeScale(steps) {
+  const ascending = (a, b) => a - b;
+  const times = [...new Set(steps.flatMap(span))].sort(ascending);
+  const requests = steps.filter((step) => step.kind === "request" && step.finished_at && !(step.attempts > 1));
+  const durations = requests.map((step) => span(step)[1] - span(step)[0]).sort(ascending);
+  const typical = durations[Math.floor(durations.length / 2)] ?? 0;
+  const isLong = (gap) => gap > Math.max(LONG_GAP_REQUESTS * typical, LONG_GAP_MS_MIN);
+  const gaps = times.slice(1).map((end, index) => end - times[index]);
+  const shortTotal = gaps.filter((gap) => !isLong(gap)).reduce((sum, gap) => sum + gap, 0);
+  // Together, the long gaps get at most twice as much room as the others.
+  const shortened = shortTotal * Math.min(0.25, 2 / gaps.filter(isLong).length);
+  const isShortened = (gap) => isLong(gap) && shortened > 0 && gap > shortened;
+  const offsets = [0];
+  for (const gap of gaps) offsets.push(offsets.at(-1) + (isShortened(gap) ? shortened : gap));
+  const x = (at) => {
+    const index = Math.max(times.findLastIndex((time) => time <= at), 0);
+    const share = index < gaps.length ? Math.max(at - times[index], 0) / gaps[index] : 0;
+    const offset = offsets[index] + share * ((offsets[index + 1] ?? 0) - offsets[index]);
+    return ((WIDTH - BAR_WIDTH_MIN) * offset) / (offsets.at(-1) || 1);
+  };
+  return { x, gaps: gaps.flatMap((gap, index) => (isShortened(gap) ? [[times[index], times[index + 1]]] : [])) };
+}
+
+/** @param {Schema<"Step">[]} steps @param {ReturnType<typeof timeScale>} scale */
+function bars(steps, { x, gaps }) {
+  const box = ([start, end], inset) => {
+    const width = Math.max(x(end) - x(start), BAR_WIDTH_MIN);
+    return `M${x(start).toFixed(1)} ${inset}h${width.toFixed(1)}V${HEIGHT - inset}h-${width.toFixed(1)}z`;
+  };
+  const path = (kind, spans, inset) => h("path", { class: kind, d: spans.map((part) => box(part, inset)).join("") });
+  /** @param {Schema<"Attempt">} attempt */
+  const attemptSpan = ({ started_at: at, duration_ms: length }) => [Date.parse(at), Date.parse(at) + (length ?? 0)];
+  const requests = steps.filter((step) => step.kind === "request");
+  const others = steps.filter((step) => step.kind !== "request");
+  return h(
+    "svg",
+    { class: "bars", viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: "none", "aria-hidden": "true" },
+    path("gap", gaps, 0),
+    path("bar", others.map(span), 8),
+    path("bar", requests.map(span), 5),
+    path("bar tone-bad", requests.flatMap((step) => step.failed_attempts).map(attemptSpan), 3),
+  );
+}
+
+function row(key, tone, cells, note, content) {
+  const [number, title, graph, length, badges] = cells;
+  return h(
+    "details",
+    { class: `tone-${tone}`, "data-key": key },
+    h(
+      "summary",
+      null,
+      h("span", { class: "step-number" }, number),
+      h("span", { class: "step-name", title: h("span", null, title).textContent }, title),
+      graph,
+      h("span", { class: "step-duration" }, length < 60_000 ? latency(length) : duration(length)),
+      h("span", { class: "step-outcome" }, badges),
+      note ? h("span", { class: "step-note" }, note) : null,
+    ),
+    content,
+  );
+}
+
+/** @param {Schema<"Run">} item @param {Schema<"Step">[]} steps */
+function foldedRow(item, steps, scale) {
+  const isUneventful = likeness(steps[0]) === "uneventful";
+  const [label, tone] = isUneventful ? ["done", "good"] : outcome(steps[0]);
+  const kinds = Map.groupBy(steps, (step) => `${step.method ?? step.kind} ${step.target}`.trim());
+  const summary = [...kinds].map(([kind, { length }]) => (kinds.size > 1 ? `${kind} × ${length}` : kind)).join(", ");
+  const title = [h("strong", null, `${steps.length} steps`), " ", h("span", { class: "none" }, summary)];
+  const times = steps.flatMap(span);
+  const badges = [steps[0].attempts > 1 ? badge("retried", "warn") : null, badge(label, tone)];
+  const cells = [`${steps[0].number}…`, title, bars(steps, scale), Math.max(...times) - Math.min(...times), badges];
+  const rows = steps.map((step) => stepRow(item, step, scale));
+  return row(`steps ${steps[0].number}`, tone, cells, null, h("div", { class: "folded" }, rows));
+}
+
+/** @param {Schema<"Run">} item @param {Schema<"Step">} step */
+function stepRow(item, step, scale) {
+  const [label, tone] = outcome(step);
+  const [start, end] = span(step);
+  const title =
+    step.kind === "request"
+      ? [h("code", null, stepTitle(step)), " ", h("span", { class: "none" }, step.target)]
+      : [stepTitle(step), " ", h("code", { class: "none" }, step.target === CALLBACK ? null : step.path)];
+  const badges = [step.attempts > 1 ? badge(`${step.attempts} attempts`, "warn") : null, badge(label, tone)];
+  const note = step.state === "failed" ? step.error.message : step.waiting?.last_error;
+  const cells = [step.number, title, bars([step], scale), end - start, badges];
+  return row(`step ${step.number}`, tone, cells, note, stepDetails(item, step));
+}
+
+/** The name of the signals that callback URLs send. */
+export const CALLBACK = "callback";
+
+/** @param {Schema<"Step">} step */
+function stepTitle({ kind, method, path, target }) {
+  return {
+    request: `${method} ${path || "/"}`,
+    sleep: "Sleep",
+    wait: target === CALLBACK ? "Wait for the callback" : `Wait for ${target}`,
+    callback: "Create a callback URL",
+    start: `Start ${target}`,
+    call: `Call ${target}`,
+    signal: `Send ${target}`,
+    respond: "Respond",
+  }[kind];
+}
+
+/** Returns the label and the tone of a step. @param {Schema<"Step">} step */
+function outcome({ kind, state, status, error, waiting }) {
+  if (state === "failed") return [error.kind, "bad"];
+  if (state === "completed" && status !== null) return [String(status), status < 400 ? "good" : "warn"];
+  if (state === "completed") return [{ wait: "received", start: "started", signal: "sent" }[kind] ?? "done", "good"];
+  if (state !== "pending") return [state, "muted"];
+  if (kind !== "request" || !waiting) return [kind === "sleep" ? "sleeping" : "waiting", "info"];
+  const label = { scheduled: "queued", publishing: "in flight", retry_wait: "retrying" }[waiting.state];
+  return [label ?? waiting.state, stateTone(waiting.state)];
+}
+
+/** @param {Schema<"Run">} item @param {Schema<"Step">} step */
+function stepDetails(item, step) {
+  const { kind, waiting, child } = step;
+  const due = { request: "Next attempt", sleep: "Wakes up" }[kind] ?? "Times out";
+  const hasContent = kind !== "sleep" && (kind !== "wait" || step.state === "completed");
+  const unlisted = step.attempts - step.retries - step.failed_attempts.length - 1;
+  return h(
+    "div",
+    { class: "step-details" },
+    propertyList([
+      ["Started", time(step.started_at)],
+      ["Finished", time(step.finished_at)],
+      [due, waiting?.state === "publishing" ? null : time(waiting?.eligible_at)],
+      ["Received", step.response_bytes > 0 ? bytes(step.response_bytes) : null],
+      ["Message", idLink(step.message_id)],
+      ["Signal", idLink(step.signal_id)],
+      ["Child", child && [idLink(child.id), " ", badge(child.status)]],
+      ["Retries requested by the flow", step.retries || null],
+      ["Reused", step.reused ? "from the replayed run" : null],
+      ["Error", step.error && `${stateLabel(step.error.kind)}: ${step.error.message}`],
+    ]),
+    step.failed_attempts.length > 0 ? h("ul", { class: "attempts" }, step.failed_attempts.map(attemptItem)) : null,
+    unlisted > 0 ? hint(`The message lists ${plural(unlisted, "further attempt", "further attempts")}.`) : null,
+    hasContent ? h("p", null, button("Inspect", "small", () => inspect(stepTitle(step), () => exchange(item, step)))) : null,
+  );
+}
+
+/** @param {Schema<"Attempt">} attempt */
+function attemptItem({ number, started_at: startedAt, duration_ms: length, error, response }) {
+  return h(
+    "li",
+    null,
+    h("strong", null, `Attempt ${number}`),
+    time(startedAt),
+    h("span", null, error, length === null ? "" : ` (${latency(length)})`),
+    response ? h("code", { class: "none" }, response) : null,
+  );
+}
+
+/**
+ * Fetches what a step has sent and received. Journals can be large, so they are not polled with the view.
  * @param {Schema<"Run">} item
  * @param {Schema<"Step">} step
  */
@@ -83,10 +278,17 @@ async function exchange(item, { number }) {
     content.headers.length ? headers(content.headers) : null,
     body(content.body, type),
   ];
+  const [sent, received] = {
+    request: [`Request to ${step.target}`, `Response ${step.response?.status}`],
+    wait: [null, "Signal"],
+    callback: [null, "URL"],
+    start: ["Input", null],
+    call: ["Input", "Result"],
+    signal: ["Signal", null],
+    respond: ["Response", null],
+  }[step.kind];
   return [
-    part(`Request to ${step.destination}`, step, step.content_type),
-    step.response
-      ? part(`Response ${step.response.status}`, step.response)
-      : h("p", null, step.error?.message ?? "No response yet."),
+    sent && part(sent, step, step.content_type),
+    step.response ? received && part(received, step.response) : h("p", null, step.error?.message ?? "No outcome yet."),
   ];
 }
