@@ -64,6 +64,9 @@ pub(crate) fn run(deps: &AdminDeps, caller: &Caller, run: &mut api::Run) {
 }
 
 pub(crate) fn run_detail(deps: &AdminDeps, caller: &Caller, detail: &mut api::RunDetail) {
+    if !caller.has_role(Role::Read) {
+        detail.logs = api::Logs { lines: Vec::new(), truncated: false, withheld: true };
+    }
     if caller.tenant.is_none() {
         return;
     }

@@ -157,7 +157,7 @@ pub struct Logs {
     pub lines: Vec<LogLine>,
     /// Whether earlier lines have been dropped.
     pub truncated: bool,
-    /// Whether the lines are hidden from this token, because they may quote a shared destination.
+    /// Whether the lines are hidden, because the token may not read or they may quote a shared destination.
     pub withheld: bool,
 }
 

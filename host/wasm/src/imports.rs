@@ -9,17 +9,18 @@ use std::sync::Arc;
 
 use forebay_core::model::failure::FAILURE_MESSAGE_BYTES_MAX;
 use forebay_core::model::pack::{GenerationNumber, ImportName, Manifest, Reader};
+use forebay_core::model::run_log::LogLevel;
 use forebay_core::model::time::Timestamp;
 use sha2::{Digest, Sha256};
 use strum::IntoStaticStr;
 use wasmtime::Engine;
 use wasmtime::component::{Component, HasSelf, Linker};
 
-use super::Invocation;
 use super::call::Preemption;
 use super::contract::{ConnectorPre, clock, config, diagnostics, log, random, types, utf8};
 use super::instance::{StepState, add_steps_to_linker};
 use super::limits::MemoryLimiter;
+use super::{Invocation, LogBuffer};
 
 /// The export being called. Each export has its own random sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr)]
@@ -54,7 +55,10 @@ pub(super) struct CallState {
     pub(super) manifest: Arc<Manifest>,
     /// Whether an earlier execution has written the log lines of this segment.
     is_replay: bool,
+    /// Number of completions that the guest has received.
+    segment: u32,
     logging: Logging,
+    log_buffer: LogBuffer,
     setting_overrides: Option<Arc<BTreeMap<String, String>>>,
     origin: LogOrigin,
     now: Timestamp,
@@ -89,6 +93,7 @@ impl CallState {
         Self {
             is_replay: entry == EntryPoint::Run && invocation.is_replay,
             logging,
+            log_buffer: invocation.log.cloned().unwrap_or_default(),
             setting_overrides: invocation.settings.cloned(),
             ..Self::new(manifest, origin, invocation.started_at(), random)
         }
@@ -136,6 +141,8 @@ impl CallState {
             steps: None,
             preemption: None,
             is_replay: false,
+            segment: 0,
+            log_buffer: LogBuffer::default(),
             setting_overrides: None,
             origin,
             now,
@@ -149,6 +156,7 @@ impl CallState {
     pub(super) fn resume(&mut self, at: Timestamp, is_replay: bool) {
         self.now = self.now.max(at);
         self.is_replay = is_replay;
+        self.segment += 1;
     }
 
     /// Renews the log budget, with a single warning if the guest exceeded it.
@@ -190,12 +198,13 @@ pub(super) fn link(
 impl types::Host for CallState {}
 
 impl log::Host for CallState {
-    /// Writes a line to the host's log, truncated to the remaining budget.
+    /// Writes a line to the host's log and to that of the run, truncated to the remaining budget.
     fn write(&mut self, level: log::Level, message: String) {
         if self.logging == Logging::Muted || self.is_replay {
             return;
         }
         let Some(line) = self.log.admit(&message) else { return };
+        self.log_buffer.push(self.segment, self.now, level.into(), line);
         let LogOrigin { generation, event, call } = &self.origin;
         match level {
             log::Level::Trace => tracing::trace!(target: "guest", generation, event, call, "{line}"),
@@ -203,6 +212,18 @@ impl log::Host for CallState {
             log::Level::Info => tracing::info!(target: "guest", generation, event, call, "{line}"),
             log::Level::Warn => tracing::warn!(target: "guest", generation, event, call, "{line}"),
             log::Level::Error => tracing::error!(target: "guest", generation, event, call, "{line}"),
+        }
+    }
+}
+
+impl From<log::Level> for LogLevel {
+    fn from(level: log::Level) -> Self {
+        match level {
+            log::Level::Trace => Self::Trace,
+            log::Level::Debug => Self::Debug,
+            log::Level::Info => Self::Info,
+            log::Level::Warn => Self::Warn,
+            log::Level::Error => Self::Error,
         }
     }
 }

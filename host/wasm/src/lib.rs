@@ -20,6 +20,7 @@ mod generation;
 mod imports;
 mod instance;
 mod limits;
+mod log_buffer;
 mod long_calls;
 mod manifest;
 mod operation;
@@ -56,6 +57,7 @@ pub use self::contract::ReadResponse;
 pub use self::dry_run::{DryRunResult, Outcome, ignored_digest};
 pub use self::forward::FORWARD_BYTES_MAX;
 pub use self::generation::{GuestHost, GuestUsage, LoadedGeneration};
+pub use self::log_buffer::LogBuffer;
 pub use self::long_calls::long_calls_max;
 pub use self::manifest::{MANIFEST_SCHEMA, PRESETS, latest_tick, next_tick, parse_manifest, verify_names};
 pub use self::operation::describe_operation;
@@ -101,12 +103,14 @@ pub struct Invocation<'a> {
     pub settings: Option<&'a Arc<BTreeMap<String, String>>>,
     /// Whether an earlier execution has passed the first await, and so has written the log lines before it.
     pub is_replay: bool,
+    /// Receives the guest's log lines, in addition to the host's log.
+    pub log: Option<&'a LogBuffer>,
 }
 
 impl<'a> Invocation<'a> {
     /// Creates an invocation of a new run with no timer, state or overrides.
     pub fn new(event: &'a Event, attempt: u32) -> Self {
-        Self { event, attempt, timer: None, state: None, settings: None, is_replay: false }
+        Self { event, attempt, timer: None, state: None, settings: None, is_replay: false, log: None }
     }
 
     /// Returns the time on the guest's clock before the first step.

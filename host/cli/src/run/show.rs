@@ -183,9 +183,7 @@ fn format_reads(reads: &api::Reads) -> String {
 
 fn format_logs(logs: &api::Logs) -> String {
     let mut text = String::from(match logs {
-        api::Logs { withheld: true, .. } => {
-            "\nlog: hidden from this token, because it may quote a shared destination\n"
-        }
+        api::Logs { withheld: true, .. } => "\nlog: hidden from this token\n",
         api::Logs { truncated: true, .. } => "\nlog (earlier lines were dropped):\n",
         api::Logs { lines, .. } if lines.is_empty() => "",
         _ => "\nlog:\n",

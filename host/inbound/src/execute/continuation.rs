@@ -159,7 +159,9 @@ impl Continuer<'_> {
             return None;
         }
         let outcome = execution.conclude(item, &input.event, journal, self.runner.host()).await.ok()?;
-        match self.runner.disposition(outcome, item, &input.event, *policy).await? {
+        let mut disposition = self.runner.disposition(outcome, item, &input.event, *policy).await?;
+        disposition.set_log(execution.log.lines());
+        match disposition {
             // A successor is coalesced by a handoff, which needs a slot.
             Disposition::Done { .. } if policy.coalescing == Coalescing::LatestBySource => None,
             disposition @ (Disposition::Done { .. } | Disposition::Wait { .. }) => Some(disposition),

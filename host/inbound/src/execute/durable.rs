@@ -21,7 +21,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_platform::env::Entropy;
 use forebay_tenants::Settings;
-use forebay_wasm::{Invocation, JournalSource, Run, RunOutcome, Segment, StateChange, describe_operation};
+use forebay_wasm::{Invocation, JournalSource, LogBuffer, Run, RunOutcome, Segment, StateChange, describe_operation};
 
 use super::input::Input;
 use super::outcome::ExecutionOutcome;
@@ -39,11 +39,13 @@ pub(super) struct Start {
     seen: RecordedInput,
     is_resumed: bool,
     cursor: Cursor,
+    log: LogBuffer,
 }
 
 /// A guest, from its first segment to its end. It can outlive several suspensions.
 pub(super) struct Execution {
     pub(super) run: Run,
+    pub(super) log: LogBuffer,
     manifest: Arc<Manifest>,
     seen: RecordedInput,
     /// The results of the batch reads, until a suspension has recorded them along with `seen`.
@@ -103,7 +105,12 @@ impl Start {
         };
         let seen = seen_input(input, manifest, settings, now);
         let cursor = Cursor::new(origin, page).with_cancellation(item.cancellation);
-        Ok(Self { manifest: Arc::clone(manifest), seen, is_resumed, cursor })
+        Ok(Self { manifest: Arc::clone(manifest), seen, is_resumed, cursor, log: LogBuffer::default() })
+    }
+
+    /// Makes the execution collect its log lines in `log`.
+    pub(super) fn with_log(self, log: LogBuffer) -> Self {
+        Self { log, ..self }
     }
 
     /// Returns the arguments for the guest.
@@ -113,6 +120,7 @@ impl Start {
             state: self.seen.state.as_deref(),
             settings: self.seen.settings.as_ref(),
             is_replay: self.cursor.replaying().is_some(),
+            log: Some(&self.log),
             ..Invocation::new(&input.event, item.attempt)
         }
     }
@@ -126,6 +134,7 @@ impl Start {
     pub(super) fn execution(self, first: Segment, readings: Vec<Reading>, limits: GuestLimits) -> Execution {
         Execution {
             run: Run::new(self.cursor, first, limits),
+            log: self.log,
             manifest: self.manifest,
             seen: self.seen,
             unrecorded: (!self.is_resumed).then_some(readings),
@@ -202,6 +211,7 @@ impl Execution {
 
     /// Records that a suspension has been committed with `update`.
     pub(super) fn confirm(&mut self, update: Option<&JournalUpdate>) {
+        self.log.clear();
         if let Some(update) = update {
             self.run.cursor.confirm(update);
             self.unrecorded = None;

@@ -14,6 +14,7 @@ use forebay_platform::env;
 use forebay_platform::trace::Span;
 use forebay_store::Disposition;
 use forebay_tenants::Settings;
+use forebay_wasm::LogBuffer;
 use futures_util::FutureExt;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -79,18 +80,25 @@ impl FlowRunner {
             ..StageTimes::default()
         };
         let mut span = span::start(item, &input.event, &times);
+        let mut log = LogBuffer::default();
         let ((outcome, execution), policy) = match self.flow_for(item, &input.event) {
             Err(failure) => ((ExecutionOutcome::Failed(failure), None), RouteLanePolicy::DEFAULT),
             Ok(None) => ((ExecutionOutcome::Released, None), RouteLanePolicy::DEFAULT),
             Ok(Some((_, policy))) if input.is_obsolete => ((ExecutionOutcome::ObsoleteTimer, None), policy),
             Ok(Some((flow, policy))) => {
-                (self.isolate(item, &row.lease, self.run_flow(&flow, item, input, entry, &mut times)).await, policy)
+                log = match &entry {
+                    Entry::Start(_) => LogBuffer::new(flow.manifest()),
+                    Entry::Resident(execution) => execution.log.clone(),
+                };
+                let flow_run = self.run_flow(&flow, item, input, entry, &log, &mut times);
+                (self.isolate(item, &row.lease, flow_run).await, policy)
             }
         };
         let mut disposition = self.disposition(outcome, item, &input.event, policy).await?;
         if let Disposition::Dead { changes, .. } = &mut disposition {
             *changes = self.unrecorded_input(item, input);
         }
+        disposition.set_log(log.lines());
         span::conclude(&mut span, &mut disposition);
         Some(Executed { disposition, policy, times, span, execution })
     }
@@ -189,10 +197,11 @@ impl FlowRunner {
         item: &ClaimedWorkItem,
         input: &mut Input,
         entry: Entry,
+        log: &LogBuffer,
         times: &mut StageTimes,
     ) -> Result<Concluded, Failure> {
         let mut execution = match entry {
-            Entry::Start(ticket) => self.start(flow, item, input, ticket, times).await?,
+            Entry::Start(ticket) => self.start(flow, item, input, ticket, log, times).await?,
             Entry::Resident(execution) => *execution,
         };
         let run_start = self.monotonic();
@@ -211,13 +220,15 @@ impl FlowRunner {
         item: &ClaimedWorkItem,
         input: &mut Input,
         ticket: BatchTicket,
+        log: &LogBuffer,
         times: &mut StageTimes,
     ) -> Result<Execution, Failure> {
         let limit = flow.manifest().limits.deadline.min(self.deps.options.deadline_max);
         let deadline = env::deadline(limit);
         let execution = async {
             let prepare_start = self.monotonic();
-            let start = Start::new(item, input, flow.manifest(), self.settings(&input.event)?, self.deps.env.now())?;
+            let settings = self.settings(&input.event)?;
+            let start = Start::new(item, input, flow.manifest(), settings, self.deps.env.now())?.with_log(log.clone());
             let readings = if start.is_resumed() {
                 drop(ticket);
                 self.metrics.resumed_by_replay.increment(1);

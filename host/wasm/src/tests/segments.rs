@@ -111,6 +111,18 @@ async fn log_budget_is_renewed_and_lines_are_not_repeated() {
     assert_eq!((text.matches("<a line>").count(), text.matches("truncated").count()), (3, 3), "{text}");
 }
 
+// RUN-4
+#[tokio::test]
+async fn log_lines_are_collected_by_segment_and_outlive_a_trap() {
+    let generation = load("(call $log) (call $get) (call $wait) (call $log) (call $log) unreachable", |_| {}).await;
+    let (event, log) = (event("hostile", &[], "{}"), crate::LogBuffer::new(generation.manifest()));
+    let invocation = Invocation { log: Some(&log), ..Invocation::new(&event, 1) };
+    let first = generation.run(invocation, &[], forebay_platform::env::deadline(LONG_TIMEOUT)).await;
+    assert!(matches!(resume(first, LONG_TIMEOUT).await.end, SegmentEnd::Ended(Err(_))));
+    let segments = log.lines().into_segments().map(|segment| (segment.number, segment.into_lines().count()));
+    assert_eq!(Vec::from_iter(segments), [(0, 1), (1, 2)]);
+}
+
 // GST-3, STP-6
 #[tokio::test]
 async fn started_steps_are_bounded_per_segment() {
