@@ -173,11 +173,11 @@ async fn operator_redrives_message_and_pauses_lane() -> anyhow::Result<()> {
     );
 
     // Filters in the URL survive a reload.
-    browser.open(&format!("{}#/events?tenant=demo&state=done", console_url(&harness))).await?;
+    browser.open(&format!("{}#/events?tenant=demo&status=succeeded", console_url(&harness))).await?;
     browser.wait_for_text(source).await?;
     browser.reload().await?;
     browser.wait_for_text(source).await?;
-    assert_eq!(browser.run("return document.querySelector('[name=state]').value").await?, "done");
+    assert_eq!(browser.run("return document.querySelector('[name=status]').value").await?, "succeeded");
     assert_page_clean(&browser, &harness).await?;
     harness.kill().await?;
     browser.close().await
@@ -293,7 +293,9 @@ async fn token_login_keyboard_contrast_and_phone_layout() -> anyhow::Result<()> 
     browser.send_keys(&format!("{event}{}", Key::Enter)).await?;
     browser.wait_until("the event is shown", &format!("return location.hash === '#/events/{event}' && document.querySelector('h1').innerText.startsWith('Event ')")).await?;
     browser.wait_until("the heading has focus", "return document.activeElement.tagName === 'H1'").await?;
-    browser.wait_until("the event is done", "return document.querySelector('h1').innerText.includes('done')").await?;
+    browser
+        .wait_until("the event is done", "return document.querySelector('h1').innerText.includes('succeeded')")
+        .await?;
     browser.run("[...document.querySelectorAll('button')].find((el) => el.innerText === 'Verify…').focus()").await?;
     browser.send_keys(&Key::Enter).await?;
     browser.wait_for_text("Verify event").await?;

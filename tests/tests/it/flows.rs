@@ -3,6 +3,7 @@
 //! The `scripted` pack performs the operations listed in each event, and notes their results.
 
 mod resident;
+mod view;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -495,9 +496,11 @@ async fn console_shows_what_a_flow_waits_for() -> anyhow::Result<()> {
     browser.wait_for_text("GET /held").await?;
     browser.wait_for_text("exceeds `limits.response_kib`").await?;
     browser.screenshot("steps").await?;
+    browser.click("//summary[contains(., 'GET /ok')]").await?;
     browser.click_button("Inspect").await?;
     browser.wait_for_text("Response 200").await?;
     browser.click_dialog_button("Close").await?;
+    browser.click("//summary[contains(., 'GET /held')]").await?;
     browser.click(&format!("//a[@title={}]", step["message_id"])).await?;
     browser.wait_for_text("paused").await?;
     assert_eq!(browser.take_errors().await?, [""; 0]);

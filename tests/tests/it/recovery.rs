@@ -119,7 +119,7 @@ async fn console_counts_matches_before_replaying() -> anyhow::Result<()> {
     let Some(browser) = Browser::start().await? else { return Ok(()) };
     let harness = Harness::start(&["hostile"]).await?;
     deliver(&harness, 4, json!({"do": "reject", "reason": "bug"})).await?;
-    browser.open(&format!("http://{}/console/#/events?state=dead", harness.deployment.host.admin)).await?;
+    browser.open(&format!("http://{}/console/#/events?status=failed", harness.deployment.host.admin)).await?;
     browser.fill("key", "a&b#1").await?;
     browser.click_button("Filter").await?;
     browser.wait_until("filtered", "return document.querySelectorAll('tbody tr').length === 2").await?;

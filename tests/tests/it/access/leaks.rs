@@ -44,7 +44,7 @@ async fn runs_hide_the_responses_of_shared_destinations() -> anyhow::Result<()> 
     let headers = HeaderMap::from_iter([(http::header::ETAG, "confidential".parse()?)]);
     let body = format!("confidential {url}").into();
     harness.sink.set_reply(Reply::Custom { status: StatusCode::OK, headers, body });
-    let event = script(&harness, &root, json!([{"call": {"path": "/a"}}])).await?;
+    let event = script(&harness, &root, json!([{"call": {"path": "/a"}}, {"log": "confidential"}])).await?;
 
     let (run, event) = (format!("runs/{}", id(&event["runs"][0])), format!("events/{}", id(&event)));
     for path in [format!("{run}?journal=true"), run.clone(), format!("{event}/fixture"), event] {
@@ -55,10 +55,29 @@ async fn runs_hide_the_responses_of_shared_destinations() -> anyhow::Result<()> 
         assert!(recorded.contains("confidential") && !recorded.contains(URL_SECRET), "{path}: {recorded}");
     }
     assert_eq!(tenant.get(&format!("{run}?journal=true")).await["journal"]["steps"][0]["response"]["status"], 200);
+    assert_eq!(tenant.get(&run).await["logs"]["withheld"], true);
 
     let plain = script(&harness, &root, json!(["increment"])).await?;
     assert_eq!(tenant.get(&format!("events/{}", id(&plain))).await, plain);
     tenant.get(&format!("events/{}/fixture", id(&plain))).await;
+    Ok(())
+}
+
+// ACC-14
+#[tokio::test(flavor = "multi_thread")]
+async fn callback_urls_are_masked_for_tokens_that_only_read() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "[intake]\npublic_url = 'https://hooks.example.com'").await?;
+    let viewer = root.create_token("viewer --role read");
+    let ops = json!(["callback", {"call": {"to": "sink", "method": "POST", "body": "{callback}"}}, "return_results"]);
+    let event = script(&harness, &root, ops).await?;
+    let run = format!("runs/{}?journal=true", id(&event["runs"][0]));
+    let url = root.get(&run).await["journal"]["steps"][0]["response"]["body"]["data"].take();
+    let token = url.as_str().and_then(|url| url.rsplit('/').next()).unwrap();
+    for path in [run, format!("events/{}", id(&event)), format!("messages/{}", id(&event["messages"][0]))] {
+        assert!(root.get(&path).await.to_string().contains(token), "{path}");
+        let seen = viewer.get(&path).await.to_string();
+        assert!(seen.contains("/callbacks/***") && !seen.contains(token), "{path}: {seen}");
+    }
     Ok(())
 }
 
