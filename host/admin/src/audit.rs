@@ -29,6 +29,10 @@ use crate::scope::{Caller, Role};
 /// Replaces the value of a field that is recorded only by name.
 const OMITTED: &str = "…";
 
+/// Details that a handler attaches to its response, because it reads the body itself. They must not hold secrets.
+#[derive(Clone)]
+pub(crate) struct AuditDetails(pub(crate) Vec<(&'static str, String)>);
+
 /// The entry of a request in progress.
 pub(crate) struct Audit<'a> {
     store: &'a Store,
@@ -76,6 +80,12 @@ impl<'a> Audit<'a> {
         Ok(())
     }
 
+    /// Adds the details that a handler has reported.
+    pub(crate) fn extend(&mut self, details: Option<&AuditDetails>) {
+        let details = details.iter().flat_map(|details| &details.0);
+        self.entry.details.extend(details.map(|(name, value)| ((*name).to_owned(), value.as_str().into())));
+    }
+
     /// Records and logs the outcome. A failure to do so must not hide that outcome from the client.
     pub(crate) async fn finish(mut self, status: StatusCode) {
         self.entry.status = Some(status.as_u16());
@@ -116,9 +126,10 @@ impl<'a> Audit<'a> {
 }
 
 fn is_audited(operation: &Operation, caller: &Caller) -> bool {
-    // An application that cancels and reschedules its messages is traffic, whereas an operator intervenes.
-    let is_traffic =
-        operation.class == Class::Application && caller.has_role(Role::Send) && !caller.has_role(Role::Operate);
+    // What an application does with its messages and runs is traffic, whereas an operator intervenes.
+    let is_traffic = matches!(operation.class, Class::Application | Class::Send)
+        && caller.has_role(Role::Send)
+        && !caller.has_role(Role::Operate);
     operation.audit.is_some() && !is_traffic
 }
 
@@ -126,8 +137,10 @@ fn is_audited(operation: &Operation, caller: &Caller) -> bool {
 /// only just reached it can still repair its destinations and rotate its secrets.
 pub(crate) fn check_quota(deps: &AdminDeps, operation: &Operation, caller: &Caller) -> Result<(), ApiError> {
     // These stop whatever is filling the quota. Even they need a limit, because each request stores an entry.
-    let is_remedy =
-        matches!(operation.id, "revoke_token" | "cancel_message" | "cancel_messages" | "set_gate" | "skip_run");
+    let is_remedy = matches!(
+        operation.id,
+        "revoke_token" | "cancel_message" | "cancel_messages" | "cancel_run" | "cancel_runs" | "set_gate" | "skip_run"
+    );
     let limit = if is_remedy { QuotaLevel::Runaway } else { QuotaLevel::Overrun };
     let is_over = |tenant| deps.store.tenants().level(tenant) >= limit;
     if is_audited(operation, caller) && caller.tenant.as_ref().is_some_and(is_over) {

@@ -1,7 +1,8 @@
 //! Applies what an [`Operation`] declares, before its handler runs: limits, authorization and auditing.
 //!
 //! Invariants (ACC-8):
-//! - A request takes its permit only once its body has arrived, so a client cannot prolong the hold.
+//! - A request takes its permit only once its body has arrived and it has [waited](Operation::waits), so a client cannot
+//!   prolong the hold.
 //! - A tenant's request runs to its end even if the client disconnects. The database would go on working for a
 //!   cancelled one, which no limit would then count.
 //! - Tenants take turns at a few threads for [large](Operation::large) responses, which bounds the memory and the CPU
@@ -13,27 +14,29 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::{Body, Bytes};
-use axum::extract::{Request, State};
+use axum::extract::{Extension, FromRequestParts, Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use forebay_core::model::names::TenantName;
 use forebay_platform::env;
 use forebay_platform::quota::Quota;
-use forebay_platform::semaphore::FairSemaphore;
+use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use forebay_store::RequestShares;
 use http::request::Parts;
 use tokio::runtime::Handle;
 use tokio::time::{timeout, timeout_at};
 
+use crate::AdminOptions;
 use crate::access::{AccessControl, denied, guard, reauthenticate};
-use crate::audit::{Audit, check_quota};
+use crate::audit::{Audit, AuditDetails, check_quota};
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
-use crate::extract::read_json;
+use crate::extract::{Query, WaitTime, read_json};
 use crate::operation::{Class, Content, Operation};
 use crate::redact;
 use crate::responses::ResponseBudget;
 use crate::scope::{self, Caller};
+use crate::waits::{Waits, wait_for_end};
 
 /// Maximum number of concurrent requests of [`Class::Operator`]. Excess requests receive `503`.
 pub(crate) const REQUESTS_MAX: usize = 32;
@@ -48,6 +51,7 @@ struct Limits {
     /// Threads for tenants' large responses.
     threads: Arc<FairSemaphore>,
     store: RequestShares,
+    waits: Arc<Waits>,
 }
 
 struct Endpoint {
@@ -61,12 +65,14 @@ pub(crate) fn router(
     operations: &[Arc<Operation>],
     deps: &AdminDeps,
     access: &Arc<AccessControl>,
-    response_bytes_max: usize,
+    options: &AdminOptions,
 ) -> Router<AdminDeps> {
+    let store = RequestShares::new(&deps.store);
     let limits = Arc::new(Limits {
-        responses: ResponseBudget::new(response_bytes_max),
+        responses: ResponseBudget::new(options.response_bytes_max),
         threads: FairSemaphore::strict((env::cores() / 2).max(2)),
-        store: RequestShares::new(&deps.store),
+        waits: Arc::new(Waits::new(options.connections_max, store.clone())),
+        store,
     });
     let (operators, applications) = (Quota::with_reserve(REQUESTS_MAX), Quota::with_reserve(APPLICATION_REQUESTS_MAX));
     operations.iter().fold(Router::new(), |router, operation| {
@@ -77,7 +83,8 @@ pub(crate) fn router(
             Class::Public => handler,
             Class::Operator => handler.route_layer(from_fn_with_state((endpoint, operators.clone()), limit)),
             Class::Application => handler.route_layer(from_fn_with_state((endpoint, applications.clone()), limit)),
-            Class::Send => handler.route_layer(from_fn_with_state(endpoint, authorize_send)),
+            Class::Send => handler
+                .route_layer((from_fn_with_state(endpoint, authorize_send), Extension(Arc::clone(&limits.waits)))),
         };
         router.route(operation.path, handler.route_layer(from_fn_with_state((access.clone(), operation.class), guard)))
     })
@@ -89,8 +96,9 @@ async fn limit(
     request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
-    let (parts, body) = request.into_parts();
+    let (mut parts, body) = request.into_parts();
     let body = endpoint.receive(body).await;
+    let _turn = if endpoint.operation.waits { endpoint.wait(&caller, &mut parts).await? } else { None };
     let tenant = caller.tenant.clone();
     let request_permit = quota.acquire(tenant.as_ref(), 1).map_err(|_| denied(ApiError::Busy))?;
     let (is_large, limits) = (endpoint.operation.is_large, Arc::clone(&endpoint.limits));
@@ -123,14 +131,26 @@ async fn authorize_send(
     request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
-    let (mut parts, body) = request.into_parts();
-    endpoint.authorize(&caller, &mut parts).await?;
-    endpoint.check_query(&parts)?;
+    let (parts, body) = request.into_parts();
     let response_permit = endpoint.limits.responses.admit(caller.tenant.as_ref(), &endpoint.operation)?;
-    response_permit.attach(next.run(Request::from_parts(parts, body)).await).await
+    response_permit.attach(endpoint.call(&caller, parts, Ok((body, Bytes::new())), next).await?).await
 }
 
 impl Endpoint {
+    /// Waits for the end of the request's run, if it asks for that. Returns its turn to go on.
+    async fn wait(self: &Arc<Self>, caller: &Caller, parts: &mut Parts) -> Result<Option<FairPermit>, ApiError> {
+        let Self { deps, limits, .. } = &**self;
+        // The usual checks follow, and report a bad parameter.
+        let query = Query::<WaitTime>::from_request_parts(parts, deps).await;
+        let Ok(Some(duration)) = query.and_then(|Query(wait)| wait.duration()) else { return Ok(None) };
+        let _waiting = limits.waits.admit(caller)?;
+        let (endpoint, own_caller, mut own_parts) = (Arc::clone(self), caller.clone(), parts.clone());
+        limits.waits.read(caller, async move { endpoint.authorize(&own_caller, &mut own_parts).await }).await?;
+        self.check_query(parts)?;
+        wait_for_end(deps, scope::run_in_path(deps, parts).await?, duration).await?;
+        Ok(Some(limits.waits.turn(caller).await))
+    }
+
     /// Buffers the body if it is JSON. Returns the body for the handler, and the JSON for the audit log.
     async fn receive(&self, body: Body) -> Result<(Body, Bytes), ApiError> {
         let Some(Content::Json { .. }) = self.operation.body else { return Ok((body, Bytes::new())) };
@@ -167,7 +187,8 @@ impl Endpoint {
             Ok(()) => redact::callback_urls(caller, next.run(Request::from_parts(parts, body)).await).await,
             Err(error) => error.into_response(),
         };
-        if let Some(audit) = audit {
+        if let Some(mut audit) = audit {
+            audit.extend(response.extensions().get::<AuditDetails>());
             audit.finish(response.status()).await;
         }
         Ok(response)
@@ -176,11 +197,20 @@ impl Endpoint {
     /// Checks a request, and confines it to the caller's tenant. Returns the tenant that it concerns, if known.
     async fn authorize(&self, caller: &Caller, parts: &mut Parts) -> Result<Option<TenantName>, ApiError> {
         let Self { operation, deps, .. } = self;
-        caller.check(operation.role, operation.scope).map_err(denied)?;
-        if caller.tenant.is_none() && operation.audit.is_none() {
-            return Ok(None);
+        operation.check(caller).map_err(denied)?;
+        let needs_tenant = caller.tenant.is_some() || operation.audit.is_some();
+        let tenant = if needs_tenant {
+            scope::confine(deps, operation.scope, caller, parts).await.map_err(denied)?
+        } else {
+            None
+        };
+        // The caller may have been admitted only for the runs that applications start.
+        if let Err(error) = caller.check(operation.role, operation.scope)
+            && !deps.store.is_from_api(scope::run_in_path(deps, parts).await?).await?
+        {
+            return Err(denied(error));
         }
-        scope::confine(deps, operation.scope, caller, parts).await.map_err(denied)
+        Ok(tenant)
     }
 
     /// Rejects unknown and repeated query parameters.

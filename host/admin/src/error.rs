@@ -5,6 +5,7 @@ use axum::response::{IntoResponse, Response};
 use forebay_api::{ErrorBody, ErrorDetail};
 use forebay_core::model::destination::{API_DESTINATIONS_MAX, OWNED_DESTINATIONS_MAX};
 use forebay_core::model::message::{MessageState, TooLate};
+use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
@@ -58,12 +59,21 @@ pub(crate) enum ApiError {
         /// Configuration key that sets the retention period.
         key: &'static str,
     },
+    /// The tenant cannot give work to the pack.
+    #[error("tenant `{tenant}` has no active pack `{pack}`: see `forebay pack show` and `forebay tenant show`")]
+    InactivePack { tenant: TenantName, pack: PackName },
+    /// The manifest does not declare the flow.
+    #[error("pack `{pack}` has no flow `{flow}`: the `flows` of its manifest are [{declared}]")]
+    UnknownFlow { pack: PackName, flow: RouteName, declared: String },
     /// The path does not support the request method.
     #[error("method not allowed for this path")]
     MethodNotAllowed,
     /// The request body exceeds this size limit, in bytes.
     #[error("request body exceeds the limit of {0} bytes")]
     TooLarge(usize),
+    /// The body of a signal exceeds this size limit, in bytes.
+    #[error("the signal exceeds {0} bytes: send less, or raise the pack's `limits.response_kib`")]
+    SignalTooLarge(u64),
     /// The message is being published, is terminal, or may have been delivered by an earlier attempt.
     #[error("too late to cancel or reschedule: {}", describe_too_late(.0))]
     TooLate(TooLate),
@@ -82,6 +92,12 @@ pub(crate) enum ApiError {
     /// Only a finished WorkItem can be replayed.
     #[error("the run is {0}: only a run that is done or dead can be replayed")]
     NotFinished(WorkState),
+    /// Only an unfinished WorkItem can be cancelled.
+    #[error("too late to cancel: the run is {0}")]
+    AlreadyEnded(WorkState),
+    /// A legacy worker owns the WorkItem's Event.
+    #[error("a legacy worker holds the run's event, or has finished it: see `forebay cutover`")]
+    HeldByLegacy,
     /// The WorkItem cannot currently be claimed.
     #[error("the run is {state} and cannot be claimed now: {reason}")]
     NotClaimable {
@@ -123,6 +139,9 @@ pub(crate) enum ApiError {
     /// The limit on concurrent requests or connections has been reached.
     #[error("too many concurrent requests: retry in a second")]
     Busy,
+    /// The limit on requests that wait for runs has been reached.
+    #[error("too many requests are waiting for runs: retry in a second, or leave out `wait_ms`")]
+    TooManyWaits,
     /// The caller's unread responses have used up its share of memory.
     #[error("too many large responses are unread: read them or close their connections, then retry")]
     UnreadResponses,
@@ -135,6 +154,9 @@ pub(crate) enum ApiError {
     /// The idempotency key of the message at this position stands for other content.
     #[error("messages[{0}]: the idempotency key was already used for a different message; use a new key")]
     IdempotencyConflict(usize),
+    /// The idempotency key of a flow or a signal stands for other content.
+    #[error("the idempotency key was already used for a different request: use a new key")]
+    KeyReused,
     /// The tenant has reached its storage quota, or the limit on its backlog.
     #[error(
         "the tenant has reached its storage quota (see `forebay tenant show`): retry once retention has freed space, or \
@@ -172,8 +194,9 @@ impl ApiError {
             ApiError::ForbiddenOrigin => error_codes::FORBIDDEN_ORIGIN,
             ApiError::Forbidden(_) => error_codes::FORBIDDEN,
             ApiError::NotFound(_) | ApiError::NotFoundOrDeleted { .. } => error_codes::NOT_FOUND,
+            ApiError::InactivePack { .. } | ApiError::UnknownFlow { .. } => error_codes::NOT_FOUND,
             ApiError::MethodNotAllowed => error_codes::METHOD_NOT_ALLOWED,
-            ApiError::TooLarge(_) => error_codes::TOO_LARGE,
+            ApiError::TooLarge(_) | ApiError::SignalTooLarge(_) => error_codes::TOO_LARGE,
             ApiError::TooLate(_) => error_codes::TOO_LATE,
             ApiError::NotDead(_) => error_codes::NOT_DEAD,
             ApiError::Expired(_) => error_codes::EXPIRED,
@@ -181,6 +204,8 @@ impl ApiError {
             ApiError::NotSkippable(_) => error_codes::NOT_SKIPPABLE,
             ApiError::NotFinished(_) => error_codes::NOT_FINISHED,
             ApiError::NotClaimable { .. } => error_codes::NOT_CLAIMABLE,
+            ApiError::AlreadyEnded(_) => error_codes::ALREADY_ENDED,
+            ApiError::HeldByLegacy => error_codes::CONFLICT,
             ApiError::ClaimUnavailable(_) => error_codes::CLAIM_UNAVAILABLE,
             ApiError::LeaseLost => error_codes::LEASE_LOST,
             ApiError::LegacyReplay(_) => error_codes::LEGACY_REPLAY,
@@ -189,8 +214,11 @@ impl ApiError {
             ApiError::TooManyDestinations => error_codes::TOO_MANY_DESTINATIONS,
             ApiError::NoActiveGeneration | ApiError::UnknownGeneration(_) => error_codes::NO_GENERATION,
             ApiError::Configured(_) => error_codes::CONFIGURED,
-            ApiError::Busy | ApiError::UnreadResponses | ApiError::Rollout(RolloutError::Busy) => error_codes::BUSY,
-            ApiError::IdempotencyConflict(_) => error_codes::IDEMPOTENCY_CONFLICT,
+            ApiError::Busy
+            | ApiError::TooManyWaits
+            | ApiError::UnreadResponses
+            | ApiError::Rollout(RolloutError::Busy) => error_codes::BUSY,
+            ApiError::IdempotencyConflict(_) | ApiError::KeyReused => error_codes::IDEMPOTENCY_CONFLICT,
             ApiError::QuotaExceeded => error_codes::QUOTA_EXCEEDED,
             ApiError::TenantDisabled => error_codes::TENANT_DISABLED,
             ApiError::Send(SendRejection::Busy) => error_codes::BUSY,
@@ -237,6 +265,7 @@ impl ApiError {
             ApiError::NotSkippable(state) | ApiError::NotFinished(state) | ApiError::NotClaimable { state, .. } => {
                 Some(state.as_str())
             }
+            ApiError::AlreadyEnded(state) => Some(state.as_str()),
             _ => None,
         }
     }

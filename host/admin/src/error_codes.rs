@@ -34,7 +34,7 @@ codes! {
     INCOMPLETE_BODY = 408 "incomplete_body": "The request body was cut short or too slow. Nothing was stored.";
 
     IDEMPOTENCY_CONFLICT = 409 "idempotency_conflict":
-        "An idempotency key was already used for a different message. Nothing was stored.";
+        "An idempotency key was already used for a different message, input or signal. Nothing was stored.";
     TOO_LATE = 409 "too_late":
         "The message is being published, is terminal, or may have been delivered by an earlier attempt. See `state`.";
     NOT_DEAD = 409 "not_dead": "Only a dead message can be redriven. See `state`.";
@@ -42,6 +42,7 @@ codes! {
     NOT_UNCERTAIN = 409 "not_uncertain": "The message has no uncertain attempt. See `state`.";
     NOT_SKIPPABLE = 409 "not_skippable": "Only a dead run that blocks its lane can be skipped. See `state`.";
     NOT_FINISHED = 409 "not_finished": "Only a run that is done or dead can be replayed.";
+    ALREADY_ENDED = 409 "already_ended": "The run ended before it could be cancelled. See `state`.";
     NOT_CLAIMABLE = 409 "not_claimable": "The run cannot currently be claimed. See `message` for the cause.";
     LEGACY_REPLAY = 409 "legacy_replay":
         "The event was replayed in place under the legacy protocol, so its runs cannot be replayed again.";

@@ -5,6 +5,7 @@
 use std::convert::Infallible;
 use std::fmt::Display;
 use std::str::FromStr;
+use std::time::Duration;
 
 use axum::Json;
 use axum::body::{Body, Bytes, to_bytes};
@@ -166,6 +167,29 @@ impl<const DEFAULT: u32, const MAX: u32> ToSchema for Count<DEFAULT, MAX> {}
 pub(crate) struct TenantFilter {
     /// Filter by tenant.
     pub(crate) tenant: Option<TenantName>,
+}
+
+/// The `wait_ms` parameter of a request for a run.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct WaitTime {
+    /// Wait up to this many milliseconds for the run to end. The response can come earlier, so check its `status`.
+    #[param(maximum = 60000)]
+    wait_ms: Option<u32>,
+}
+
+impl WaitTime {
+    /// Returns the time to wait, or `None` if the request does not wait.
+    pub(crate) fn duration(&self) -> Result<Option<Duration>, ApiError> {
+        match self.wait_ms.unwrap_or(0) {
+            0 => Ok(None),
+            millis @ 1..=api::WAIT_MS_MAX => Ok(Some(Duration::from_millis(millis.into()))),
+            _ => Err(ApiError::Invalid(format!(
+                "parameter `wait_ms`: must be at most {}; to wait longer, repeat the request",
+                api::WAIT_MS_MAX
+            ))),
+        }
+    }
 }
 
 /// The `since` and `until` parameters of a search.

@@ -42,6 +42,7 @@ mod scope;
 #[cfg(test)]
 mod tests;
 mod throttle;
+mod waits;
 
 use std::sync::Arc;
 
@@ -93,10 +94,10 @@ pub fn descriptors(connections_max: usize) -> usize {
 
 fn router(options: AdminOptions, deps: AdminDeps) -> Router {
     let console = console::router(options.token.is_some());
-    let access = Arc::new(access::AccessControl::new(options.token, options.connections_max, deps.clone()));
+    let access = Arc::new(access::AccessControl::new(options.token.clone(), options.connections_max, deps.clone()));
     let guard = |class| middleware::from_fn_with_state((access.clone(), class), access::guard);
     let operations = handlers::operations();
-    endpoint::router(&operations, &deps, &access, options.response_bytes_max)
+    endpoint::router(&operations, &deps, &access, &options)
         .merge(console.route_layer(guard(Class::Public)))
         .fallback(error::path_not_found.layer(guard(Class::Operator)))
         .method_not_allowed_fallback(error::method_not_allowed.layer(guard(Class::Operator)))

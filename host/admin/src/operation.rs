@@ -15,8 +15,9 @@ use utoipa::openapi::path::{Parameter, ParameterIn};
 use utoipa::openapi::{RefOr, Schema};
 
 use crate::deps::AdminDeps;
+use crate::error::ApiError;
 use crate::error_codes::{self, Code};
-use crate::scope::{Role, Scope};
+use crate::scope::{Caller, Role, Scope};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -42,6 +43,10 @@ pub(crate) struct Operation {
     /// Role that a token needs, or `None` if any token will do.
     pub(crate) role: Option<Role>,
     pub(crate) scope: Scope,
+    /// Whether the role `send` also suffices, for a run that was started through the API.
+    pub(crate) admits_starters: bool,
+    /// Whether the request waits for the end of its run for `wait_ms`, before the handler is called.
+    pub(crate) waits: bool,
     pub(crate) timeout: Duration,
     /// Whether the handler loads whole bodies, journals or all lanes.
     pub(crate) is_large: bool,
@@ -56,9 +61,10 @@ pub(crate) enum Class {
     Public,
     /// An operator's request. This is the default.
     Operator,
-    /// An application's change to one of its messages. It is audited only if an operator makes it.
+    /// An application's change to one of its messages or runs. It is audited only if an operator makes it.
     Application,
-    /// A send. Its handler reads the body under intake's admission rules, which replace the API's limits (SND-3).
+    /// A message, flow or signal from an application. Its handler reads the body under intake's admission rules, which
+    /// replace the API's limits (SND-3). It too is audited only if an operator makes it.
     Send,
 }
 
@@ -115,7 +121,7 @@ macro_rules! signatures {
     )*};
 }
 
-signatures!(() (A) (A B) (A B C) (A B C D) (A B C D E));
+signatures!(() (A) (A B) (A B C) (A B C D) (A B C D E) (A B C D E F) (A B C D E F G));
 
 macro_rules! methods {
     ($($name:ident = $method:ident;)*) => {$(
@@ -157,6 +163,8 @@ impl Operation {
             class: Class::Operator,
             role: Some(Role::Admin),
             scope: Scope::Host,
+            admits_starters: false,
+            waits: false,
             timeout: DEFAULT_TIMEOUT,
             is_large: false,
             audit: is_change.then_some(&[]),
@@ -197,6 +205,18 @@ impl Operation {
         Self { role: Some(role), scope, ..self }
     }
 
+    /// Also allows the role `send`, if the run `{id}` was started through the API. An application can then follow and
+    /// cancel its own work without seeing the webhooks.
+    pub(crate) fn admits_starters(self) -> Self {
+        Self { admits_starters: true, ..self }
+    }
+
+    /// Makes the request wait for the end of the run `{id}`, outside the API's limits. The handler must take
+    /// [`WaitTime`](crate::extract::WaitTime).
+    pub(crate) fn waits(self) -> Self {
+        Self { waits: true, ..self }
+    }
+
     /// Allows every valid token. The response must reveal nothing about the host or other callers.
     pub(crate) fn any_token(self) -> Self {
         Self { role: None, scope: Scope::Handler, ..self }
@@ -229,6 +249,12 @@ impl Operation {
     /// Exempts an operation from the audit log, because it changes nothing or is called once per message.
     pub(crate) fn unaudited(self) -> Self {
         Self { audit: None, ..self }
+    }
+
+    /// Fails if `caller` may not use the operation, whatever its arguments.
+    pub(crate) fn check(&self, caller: &Caller) -> Result<(), ApiError> {
+        let is_starter = self.admits_starters && caller.has_role(Role::Send);
+        caller.check(self.role.filter(|_| !is_starter), self.scope)
     }
 
     pub(crate) fn has_query_parameter(&self, name: &str) -> bool {

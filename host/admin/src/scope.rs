@@ -8,6 +8,7 @@ use std::str::FromStr;
 
 use axum::extract::{FromRequestParts, RawPathParams};
 use forebay_api::Token;
+use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{DestinationName, PackName, TenantName};
 pub(crate) use forebay_core::model::role::Role;
 use forebay_core::model::time::Timestamp;
@@ -156,6 +157,11 @@ pub(crate) async fn check_packs(
         _ => Ok(()),
     };
     Ok(deps.store.required_packs(rows).await?.into_iter().map(check).collect())
+}
+
+/// Returns the run `{id}` of a request.
+pub(crate) async fn run_in_path(deps: &AdminDeps, parts: &mut Parts) -> Result<WorkItemId, ApiError> {
+    parse_first(&RawPathParams::from_request_parts(parts, deps).await.map_err(ApiError::invalid)?)
 }
 
 fn parse_first<T: FromStr<Err: Display>>(path: &RawPathParams) -> Result<T, ApiError> {

@@ -9,6 +9,7 @@ use std::io::{self, IsTerminal, Write};
 use clap::Args;
 use forebay_api as api;
 use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::work_item::WorkState;
 use forebay_store::PAGE_ROWS_MAX;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -127,6 +128,21 @@ impl Bulk {
         self.apply("/api/v1/messages/cancel", &targets, "messages", "cancelled").await
     }
 
+    /// Cancels the unfinished runs of the matching events.
+    pub(super) async fn cancel_runs(&self, filter: EventFilter, operation: &Query) -> Result<(), CliError> {
+        if let Some(state) = &filter.state {
+            check_state(state, &["blocked", "ready", "processing", "waiting", "delayed"])?;
+        }
+        let unfinished = |api::EventSummary { state, position, run_ids, .. }| {
+            // Blocked runs go first. They would otherwise start as soon as the heads of their lanes are cancelled.
+            let position = if state == WorkState::Blocked { 0 } else { position };
+            let runs = run_ids.into_iter().filter(move |_| !state.is_terminal());
+            runs.map(move |id| Target { position, id: id.to_string() })
+        };
+        let targets = self.select(filter.into_query(), unfinished).await?;
+        self.apply(operation.as_str(), &targets, "runs", "cancelled").await
+    }
+
     /// Returns all matches of a search, in source order.
     async fn select<T: DeserializeOwned, I: IntoIterator<Item = Target>>(
         &self,
@@ -195,7 +211,7 @@ fn check_state(state: &str, allowed: &[&str]) -> Result<(), CliError> {
 }
 
 /// Prints a line on standard error. A failure to do so must not stop the operation.
-fn note(text: &str) {
+pub(super) fn note(text: &str) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 

@@ -23,6 +23,8 @@ pub(super) enum CliError {
     Unreachable(String),
     /// A comparison found a difference.
     Differs(String),
+    /// The time to wait has passed.
+    TimedOut(String),
     /// Stdout was closed (broken pipe). Treated as success.
     OutputClosed,
 }
@@ -36,7 +38,8 @@ impl CliError {
             | CliError::NotFound(message)
             | CliError::Conflict(message)
             | CliError::Unreachable(message)
-            | CliError::Differs(message) => message,
+            | CliError::Differs(message)
+            | CliError::TimedOut(message) => message,
             CliError::OutputClosed => "",
         }
     }
@@ -50,6 +53,7 @@ impl CliError {
             CliError::Conflict(message) => (4, message),
             CliError::Unreachable(message) => (5, message),
             CliError::Differs(message) => (6, message),
+            CliError::TimedOut(message) => (7, message),
             CliError::OutputClosed => return ExitCode::SUCCESS,
         };
         // If stderr is not writable, the exit code still reports the failure.

@@ -6,9 +6,9 @@ use clap::Command;
 
 /// The top-level commands by heading, in the order in which the help and the reference list them.
 pub(super) const GROUPS: [(&str, &[&str]); 5] = [
-    ("Everyday work", &["serve", "forward", "dev", "pack", "status", "event", "message"]),
+    ("Everyday work", &["serve", "forward", "dev", "pack", "status", "event", "run", "message"]),
     ("Tenants and access", &["tenant", "destination", "secret", "credential", "token", "audit"]),
-    ("Troubleshooting", &["doctor", "routes", "run", "state", "lane"]),
+    ("Troubleshooting", &["doctor", "routes", "state", "lane"]),
     ("Maintenance", &["backup", "restore", "migrate", "shard", "cutover"]),
     ("Setup", &["config", "completions"]),
 ];
@@ -21,7 +21,8 @@ Exit codes:
   3  not found
   4  conflict with the object's current state
   5  host unreachable
-  6  a comparison found a difference";
+  6  a comparison found a difference
+  7  timed out while waiting";
 
 /// Replaces the flat list of subcommands in the help of `forebay` with [`GROUPS`].
 pub(super) fn with_overview(forebay: Command) -> Command {

@@ -20,6 +20,7 @@ mod exit;
 mod fixture;
 mod forward;
 mod help;
+mod input;
 mod lane;
 mod message;
 mod migrate;
@@ -73,7 +74,7 @@ enum Command {
     Event(event::Command),
     /// Show a tenant's webhook URLs, or recently rejected webhooks
     Routes(routes::Arguments),
-    /// Inspect a pack's queue and its runs, and skip dead runs
+    /// Start, inspect, signal and cancel runs
     #[command(subcommand, after_help = run::HELP)]
     Run(run::Command),
     /// Inspect and delete the state that packs keep per source

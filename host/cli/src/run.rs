@@ -1,4 +1,6 @@
-//! `forebay run`: inspects a pack's queue and its runs, and skips dead runs.
+//! `forebay run`: starts, signals, cancels and inspects runs.
+
+mod control;
 
 mod show;
 
@@ -16,6 +18,7 @@ pub(super) const HELP: &str = "\
 A run is one execution of a flow for an event or a timer. To repeat one, use `forebay event replay`.
 
 Examples:
+  forebay run start reports export --input '{}' --wait
   forebay run show --pack github
   forebay run show run_019a…";
 
@@ -35,6 +38,15 @@ pub(super) enum Command {
     /// List a pack's next runs and why each is waiting, or show one run with its result, steps, children and log
     #[command(after_help = SHOW_HELP)]
     Show(ShowArguments),
+    /// Start a flow, and optionally wait for its result
+    #[command(after_help = control::START_HELP)]
+    Start(control::StartArguments),
+    /// Send a signal to the run that waits for it
+    #[command(after_help = control::SIGNAL_HELP)]
+    Signal(control::SignalArguments),
+    /// Cancel one run, or the runs of all events that match the filters
+    #[command(after_help = control::CANCEL_HELP)]
+    Cancel(control::CancelArguments),
     /// Skip a dead run to unblock its lane (for routes where `failed_head.dead` is `block`)
     #[command(after_help = "Example:\n  forebay run skip run_019a…\n\nExit code 4: the run is not a dead lane head.")]
     Skip {
@@ -78,6 +90,9 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
             Client::new(&host)?.get(query.as_str()).await?.print(&host, |queue| format_queue(&pack, &queue))
         }
         Command::Show(_) => Err(CliError::Usage("pass a run ID, or --pack to list a pack's queue".to_owned())),
+        Command::Start(args) => control::start(args).await,
+        Command::Signal(args) => control::signal(args).await,
+        Command::Cancel(args) => control::cancel(args).await,
         Command::Skip { id, host } => {
             let response = Client::new(&host)?.post(&format!("/api/v1/runs/{id}/skip")).await?;
             response.print(&host, |run: api::Run| format!("skipped {}: it no longer blocks its lane\n", run.id))

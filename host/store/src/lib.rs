@@ -99,6 +99,8 @@ pub use request_shares::RequestShares;
 pub use resources::{Resource, ResourceChange, ResourceDelta, ResourceKey, ResourceOp, ResourceOutcome, TENANT_KIND};
 pub use retention::{EXPIRED_COUNT_MAX, PURGE_PAGE_MAX, PurgePage, RetentionCategory, RetentionCursor};
 pub use runs::cancel::{CancelMode, CancelRunOutcome};
+pub use runs::lookup::Callback;
+pub use runs::waiters::RunResponse;
 pub use sharding::ShardId;
 pub use shards::checkpoints::CheckpointRow;
 pub use shards::database_time::DatabaseTime;

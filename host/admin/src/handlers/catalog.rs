@@ -30,7 +30,7 @@ async fn document(Extension(operations): Operations) -> Response {
 }
 
 async fn whoami(Extension(operations): Operations, caller: Caller) -> Json<api::Identity> {
-    let allowed = operations.iter().filter(|operation| caller.check(operation.role, operation.scope).is_ok());
+    let allowed = operations.iter().filter(|operation| operation.check(&caller).is_ok());
     Json(api::Identity {
         operations: allowed.map(|operation| operation.id.to_owned()).collect(),
         roles: caller.roles,

@@ -5,6 +5,7 @@
 
 mod audit;
 mod bindings;
+mod cancel;
 mod catalog;
 mod credentials;
 mod cutover;
@@ -22,6 +23,7 @@ mod secrets;
 pub(crate) mod send;
 mod settings;
 mod shards;
+mod start;
 mod states;
 mod stats;
 mod tenants;
@@ -35,6 +37,7 @@ pub(crate) fn operations() -> Arc<[Arc<Operation>]> {
     let resources = [
         audit::operations(),
         bindings::operations(),
+        cancel::operations(),
         catalog::operations(),
         credentials::operations(),
         cutover::operations(),
@@ -51,6 +54,7 @@ pub(crate) fn operations() -> Arc<[Arc<Operation>]> {
         send::operations(),
         settings::operations(),
         shards::operations(),
+        start::operations(),
         states::operations(),
         stats::operations(),
         tenants::operations(),

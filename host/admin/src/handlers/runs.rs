@@ -14,14 +14,19 @@ use crate::batch::{Batch, Ids};
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::error_codes as codes;
-use crate::extract::{Deps, JsonBody, Path, Query, Reply};
+use crate::extract::{Deps, JsonBody, Path, Query, Reply, WaitTime};
 use crate::operation::{Operation, get, post};
 use crate::redact;
 use crate::scope::{Caller, Role, Scope};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
-        get("/api/v1/runs/{id}", "show_run", show).requires(Role::Read, Scope::Run).large().summary("Returns a run"),
+        get("/api/v1/runs/{id}", "show_run", show)
+            .requires(Role::Read, Scope::Run)
+            .admits_starters()
+            .waits()
+            .large()
+            .summary("Returns a run, and optionally waits for its end"),
         post("/api/v1/runs/{id}/skip", "skip_run", skip)
             .requires(Role::Operate, Scope::Run)
             .summary("Skips a dead run to unblock its lane")
@@ -59,8 +64,23 @@ async fn show(
     caller: Caller,
     Path(id): Path<WorkItemId>,
     Query(options): Query<ShowOptions>,
+    Query(wait): Query<WaitTime>,
 ) -> Reply<api::RunDetail> {
-    Ok(Json(detail(&deps, &caller, id, &options).await?))
+    if options.journal {
+        caller.check(Some(Role::Read), Scope::Run)?;
+    }
+    let has_waited = wait.duration()?.is_some();
+    let detail = detail(&deps, &caller, id, &options).await?;
+    // The run may have ended just after the wait.
+    if has_waited && detail.run.status.is_terminal() {
+        deps.store.wait_durable().await?;
+    }
+    Ok(Json(detail))
+}
+
+/// Returns what `GET /api/v1/runs/{id}` does without parameters.
+pub(super) async fn resource(deps: AdminDeps, caller: Caller, id: WorkItemId) -> Result<api::RunDetail, ApiError> {
+    detail(&deps, &caller, id, &ShowOptions::default()).await
 }
 
 /// Returns the run resource as `caller` may see it (RUN-3).

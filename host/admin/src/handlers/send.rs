@@ -20,7 +20,7 @@ use forebay_core::model::message::limits::{
 use forebay_core::model::message::{NewMessage, TYPE_HEADER, is_privileged_header, type_header};
 use forebay_core::model::names::{DestinationName, MessageType, TenantName};
 use forebay_core::model::time::Timestamp;
-use forebay_inbound::intake::retry_after;
+use forebay_inbound::intake::{SendPermit, retry_after};
 use forebay_platform::env::Env;
 use forebay_platform::trace::{self, Span, SpanKind};
 use forebay_store::{SendItem, SendKey, SendOutcome, SendRequest};
@@ -46,7 +46,7 @@ const INLINE_BYTES_MAX: usize = 256 * 1_024;
 const RESPONSES: &str = "forebay_send_responses_total";
 
 pub(crate) fn describe() {
-    describe_counter!(RESPONSES, "Responses to authorized send requests: `accepted`, or the error code");
+    describe_counter!(RESPONSES, "Responses to authorized messages, flows and signals: `accepted`, or the error code");
 }
 
 pub(super) fn operations() -> Vec<Operation> {
@@ -70,9 +70,15 @@ pub(super) fn operations() -> Vec<Operation> {
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
-struct Owner {
+pub(super) struct Owner {
     /// Owning tenant. Defaults to the token's, or else to `default`.
     tenant: Option<TenantName>,
+}
+
+impl Owner {
+    pub(super) fn tenant(self) -> TenantName {
+        self.tenant.unwrap_or_else(|| "default".parse().expect("the name is valid"))
+    }
 }
 
 async fn send(
@@ -82,14 +88,22 @@ async fn send(
     headers: HeaderMap,
     body: Body,
 ) -> Response {
-    let tenant = owner.tenant.unwrap_or_else(|| "default".parse().expect("the name is valid"));
-    let result = accept(&deps, &caller, tenant, &headers, body).await;
-    counter!(RESPONSES, "result" => result.as_ref().err().map_or("accepted", |error| error.code().name)).increment(1);
-    let mut response = result.map(|sent| (StatusCode::ACCEPTED, Json(sent))).into_response();
-    if matches!(response.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
-        response.headers_mut().insert(header::RETRY_AFTER, retry_after(&*deps.env.entropy));
+    match conclude(&deps, accept(&deps, &caller, owner.tenant(), &headers, body).await) {
+        Ok(sent) => (StatusCode::ACCEPTED, Json(sent)).into_response(),
+        Err(refusal) => *refusal,
     }
-    response
+}
+
+/// Counts the result of a send, and turns an error into a response that spreads the retries.
+pub(super) fn conclude<T>(deps: &AdminDeps, result: Result<T, ApiError>) -> Result<T, Box<Response>> {
+    counter!(RESPONSES, "result" => result.as_ref().err().map_or("accepted", |error| error.code().name)).increment(1);
+    result.map_err(|error| {
+        let mut response = error.into_response();
+        if matches!(response.status(), StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
+            response.headers_mut().insert(header::RETRY_AFTER, retry_after(&*deps.env.entropy));
+        }
+        Box::new(response)
+    })
 }
 
 async fn accept(
@@ -99,38 +113,49 @@ async fn accept(
     headers: &HeaderMap,
     body: Body,
 ) -> Result<api::SendResponse, ApiError> {
-    // Other APIs take the key from this header. Ignoring it would turn each retry into a second message.
-    if headers.contains_key("idempotency-key") {
-        return Err(ApiError::Invalid(
-            "set `idempotency_key` in each message instead of the Idempotency-Key header".to_owned(),
-        ));
-    }
-    let services = deps.services()?;
-    let started = deps.env.clock.monotonic();
-    let (json, permit) = services.sends.receive(&tenant, body).await?;
-    // A stale copy would skip a subscriber that another host has just added, and still respond with `202` (SND-4).
-    let resources = services.resources();
-    tokio::time::timeout_at(permit.deadline(), resources.sync()).await.map_err(|_| ApiError::Timeout)??;
-    reauthenticate(deps, caller, headers)?;
-    if !resources.tenants().serves(&tenant) {
-        return Err(ApiError::NotFound(format!("tenant `{tenant}`")));
-    }
-    deps.check_enabled(&tenant)?;
-    let is_large = json.len() > INLINE_BYTES_MAX;
-    let turn = if is_large { Some(services.sends.wait_for_core(&tenant, permit.deadline()).await?) } else { None };
-    let sender = Sender { tenant, services: Arc::clone(&services), now: deps.env.now(), env: deps.env.clone() };
-    let parse = move || sender.parse(json).map(|request| (request, permit));
-    let (mut request, permit) = match turn {
-        None => parse()?,
-        Some(turn) => {
-            tokio::task::spawn_blocking(move || (parse(), turn).0).await.map_err(|_| ApiError::NotServing)??
-        }
-    };
+    let (services, started) = (deps.services()?, deps.env.clock.monotonic());
+    let (own_tenant, own_services, env) = (tenant.clone(), Arc::clone(&services), deps.env.clone());
+    let parse = move |json| Sender { tenant: own_tenant, services: own_services, now: env.now(), env }.parse(json);
+    let (mut request, permit) = receive(deps, caller, &tenant, headers, body, parse).await?;
     require_bindings(&services, caller, &mut request)?;
     let mut span = start_span(&mut request, headers, deps.env.clock.monotonic().saturating_sub(started));
     let _stage = span.begin("store", SpanKind::Internal);
     let outcome = services.sends.store(request, permit).await.map_err(ApiError::from);
     outcome.and_then(to_response).inspect_err(|error| span.fail(error.code().name))
+}
+
+/// Reads and parses the body of a send under intake's admission rules.
+pub(super) async fn receive<T: Send + 'static>(
+    deps: &AdminDeps,
+    caller: &Caller,
+    tenant: &TenantName,
+    headers: &HeaderMap,
+    body: Body,
+    parse: impl FnOnce(Vec<u8>) -> Result<T, ApiError> + Send + 'static,
+) -> Result<(T, SendPermit), ApiError> {
+    // Other APIs take the key from this header. Ignoring it would turn each retry into a second message or run.
+    if headers.contains_key("idempotency-key") {
+        return Err(ApiError::invalid(
+            "set `idempotency_key` in the request body instead of the Idempotency-Key header",
+        ));
+    }
+    let services = deps.services()?;
+    let (json, permit) = services.sends.receive(tenant, body).await?;
+    // A stale copy would skip a subscriber that another host has just added, and still respond with `202` (SND-4).
+    let resources = services.resources();
+    tokio::time::timeout_at(permit.deadline(), resources.sync()).await.map_err(|_| ApiError::Timeout)??;
+    reauthenticate(deps, caller, headers)?;
+    if !resources.tenants().serves(tenant) {
+        return Err(ApiError::NotFound(format!("tenant `{tenant}`")));
+    }
+    deps.check_enabled(tenant)?;
+    let is_large = json.len() > INLINE_BYTES_MAX;
+    let turn = if is_large { Some(services.sends.wait_for_core(tenant, permit.deadline()).await?) } else { None };
+    let parse = move || parse(json).map(|request| (request, permit));
+    match turn {
+        None => parse(),
+        Some(turn) => tokio::task::spawn_blocking(move || (parse(), turn).0).await.map_err(|_| ApiError::NotServing)?,
+    }
 }
 
 /// Confines a tenant to its own destinations and those bound to it. Any other shared destination would lend it the

@@ -1,7 +1,6 @@
 //! `forebay message send`: a client of the send API.
 
-use std::io::Read;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
 use forebay_api as api;
@@ -10,6 +9,7 @@ use forebay_core::model::time::Timestamp;
 
 use crate::client::{Client, HostArguments, Query};
 use crate::exit::CliError;
+use crate::input::read;
 use crate::output::{NONE, Table};
 use crate::time::parse_delay_ms;
 
@@ -124,14 +124,4 @@ impl MessageArguments {
 fn parse_header(text: &str) -> Result<(String, String), &'static str> {
     let (name, value) = text.split_once(':').ok_or("expected NAME:VALUE")?;
     Ok((name.to_owned(), value.trim().to_owned()))
-}
-
-fn read(path: &Path) -> Result<Vec<u8>, CliError> {
-    let mut input = Vec::new();
-    let result = if path == Path::new("-") {
-        std::io::stdin().read_to_end(&mut input).map(|_| input)
-    } else {
-        std::fs::read(path)
-    };
-    result.map_err(|error| CliError::Usage(format!("failed to read {}: {error}", path.display())))
 }

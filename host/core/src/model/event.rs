@@ -14,6 +14,9 @@ pub const CONTENT_TYPE_BYTES_MAX: usize = 1_024;
 /// Maximum length of a stored dedup key or source key, in bytes.
 pub const KEY_BYTES_MAX: usize = 512;
 
+/// Prefix of the dedup keys of the Events that come from the API. No webhook's key has it.
+pub const API_KEY_PREFIX: &str = "forebay:";
+
 /// Maximum length of an event's type, in bytes.
 pub const EVENT_TYPE_BYTES_MAX: usize = 128;
 

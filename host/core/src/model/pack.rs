@@ -251,6 +251,9 @@ pub enum ReusedKey {
     NewEvent,
     /// It is kept as a variant of the first Event, and is not processed.
     Variant,
+    /// It is refused, and so is one with another source key. Only for single events whose sender can act on an error.
+    #[serde(skip)]
+    Refuse,
 }
 
 /// Location of the events in a batched request.

@@ -9,7 +9,7 @@ use crate::named_enum;
 pub enum Role {
     /// Inspects data and status, including payloads.
     Read,
-    /// Sends, cancels and reschedules messages.
+    /// Sends, cancels and reschedules messages. Sends signals, and starts flows whose runs it can then read and cancel.
     Send,
     /// Reads, sends, and repairs work by replaying, redriving or pausing it.
     Operate,

@@ -10,7 +10,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::model::handshake::Handshake;
-use forebay_core::model::names::SecretName;
+use forebay_core::model::names::{SecretName, TenantName};
+use forebay_core::model::pack::AckResponse;
+use forebay_core::model::signal::{CALLBACK_PATH, CallbackToken};
+use forebay_core::model::step::StepResponse;
 use forebay_platform::env::{self, Env};
 use forebay_platform::listener::{self, Connection, Handler, Listener};
 use forebay_platform::rate_limited_log::RateLimitedLog;
@@ -26,8 +29,10 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::answers::{Answers, Fallback};
 use super::body;
 use super::budget::{Budget, RequestPermit};
+use super::callbacks::{Callbacks, OpenCallback};
 use super::handshake;
 use super::metrics::IntakeMetrics;
 use super::rejections::RejectionLog;
@@ -50,11 +55,13 @@ pub(super) struct Intake {
     options: IntakeOptions,
     pub(super) budget: Budget,
     uploads: Arc<Uploads>,
+    answers: Answers,
+    callbacks: Callbacks,
     /// Unfinished requests and store writes. Closed at shutdown.
     unfinished: TaskTracker,
     pub(super) rejections: RejectionLog,
-    /// Cancelled during shutdown, when the grace period for incomplete bodies ends.
-    abort_bodies: CancellationToken,
+    /// Cancelled during shutdown, when the grace period for incomplete bodies and flows' responses ends.
+    grace_ended: CancellationToken,
     store: Store,
     routes: RouteTable,
     secrets: Secrets,
@@ -68,6 +75,8 @@ pub(super) struct Intake {
 enum Outcome {
     /// The webhook is durable.
     Accepted(Accepted, Arc<RouteEntry>),
+    /// The request to a callback URL is durable.
+    Callback(Accepted),
     /// The request was a provider's URL verification handshake.
     Handshake(HandshakeReply),
 }
@@ -81,10 +90,12 @@ impl Intake {
         Arc::new(Self {
             budget: Budget::new(&options, in_flight, bytes_in_flight),
             uploads: Uploads::new(options.upload_bytes_max, metrics.upload_bytes.clone()),
+            answers: Answers::new(&options, store.clone(), metrics.waiting.clone()),
+            callbacks: Callbacks::new(store.clone(), routes.clone(), options.tenants.clone()),
             unfinished: TaskTracker::new(),
             rejections,
             options,
-            abort_bodies: CancellationToken::new(),
+            grace_ended: CancellationToken::new(),
             store,
             routes,
             secrets,
@@ -98,7 +109,7 @@ impl Intake {
     /// Serves until `stop` is cancelled, then drains and returns.
     ///
     /// During the drain every request gets a response. Complete requests are processed normally. New requests, and
-    /// those still incomplete after `body_grace`, get a `503`.
+    /// those still incomplete after `body_grace`, get a `503`. Callers that still wait for a flow then get the fallback.
     pub(super) async fn serve(self: Arc<Self>, listener: Listener, body_grace: Duration, stop: CancellationToken) {
         let drained = CancellationToken::new();
         let metrics = self.metrics.connections.clone();
@@ -115,7 +126,7 @@ impl Intake {
     async fn drain(&self, body_grace: Duration) {
         self.unfinished.close();
         if timeout_at(env::deadline(body_grace), self.unfinished.wait()).await.is_err() {
-            self.abort_bodies.cancel();
+            self.grace_ended.cancel();
         }
         if timeout_at(env::deadline(self.options.deadline + DRAIN_SLACK), self.unfinished.wait()).await.is_err() {
             tracing::warn!("intake drain timed out with webhooks still being written");
@@ -134,12 +145,17 @@ impl Intake {
         connection: &Connection,
         started: Duration,
     ) -> Result<Outcome, Rejection> {
-        // Register before checking, so that a concurrent drain cannot miss this request.
-        let _unfinished = self.unfinished.token();
         if self.unfinished.is_closed() {
             return Err(Rejection::Stopping);
         }
         let entry = self.routes.find(parts.uri.path());
+        // A proxy may leave the path of `public_url` in front.
+        if entry.is_none()
+            && let Some((_, token)) = parts.uri.path().rsplit_once(CALLBACK_PATH)
+        {
+            let token = token.parse().map_err(|_| Rejection::CallbackUnknown)?;
+            return Box::pin(self.admit_callback(token, parts, body, connection, started)).await.map(Outcome::Callback);
+        }
         if entry.as_ref().is_some_and(|entry| self.options.tenants.is_disabled(&entry.tenant)) {
             return Err(Rejection::TenantDisabled);
         }
@@ -158,7 +174,8 @@ impl Intake {
         let entry = entry.ok_or(Rejection::NoRoute)?;
 
         let deadline = env::deadline(self.options.deadline);
-        let (bytes, upload) = self.receive(body, &entry, connection, deadline).await?;
+        let (bytes, upload) =
+            self.receive(body, self.options.body_bytes_max, &entry.tenant, connection, deadline).await?;
         let (body_bytes, received) = (bytes.len(), self.monotonic());
 
         let submission = Submission {
@@ -174,16 +191,92 @@ impl Intake {
             ValidatedRequest::Handshake(reply) => Ok(Outcome::Handshake(reply)),
             ValidatedRequest::Webhook(webhook) => {
                 connection.authenticate(&entry.tenant);
-                let mut span = self.start_span(parts, &webhook, started, received);
-                let permit = self
-                    .budget
-                    .admit(&entry.tenant, body_bytes)
-                    .inspect_err(|rejection| span.fail(rejection.reason()))?;
-                let _stage = span.begin("store", SpanKind::Internal);
-                let result = self.enqueue(Webhook { trace: span.context(), ..webhook }, entry, permit, deadline).await;
-                conclude_span(&mut span, &result);
-                result
+                let span = self.start_span(parts, &webhook, started, received);
+                Ok(Outcome::Accepted(self.accept(webhook, body_bytes, span, deadline).await?, entry))
             }
+        }
+    }
+
+    async fn admit_callback(
+        &self,
+        token: CallbackToken,
+        parts: &Parts,
+        body: &mut Incoming,
+        connection: &Connection,
+        started: Duration,
+    ) -> Result<Accepted, Rejection> {
+        if !matches!(parts.method, Method::POST | Method::PUT) {
+            return Err(Rejection::CallbackMethod);
+        }
+        let deadline = env::deadline(self.options.deadline);
+        let verified = timeout_at(deadline, self.callbacks.verify(&token, connection)).await;
+        let OpenCallback { recipient, body_bytes_max } = verified.map_err(|_| Rejection::StoreBusy)??;
+        connection.authenticate(&recipient.tenant);
+        let bytes_max = body_bytes_max.min(self.options.body_bytes_max);
+        let (bytes, _) = match self.receive(body, bytes_max, &recipient.tenant, connection, deadline).await {
+            Err(Rejection::TooLarge) => Err(Rejection::CallbackTooLarge),
+            result => result,
+        }?;
+        let (body_bytes, received) = (bytes.len(), self.monotonic());
+        let webhook = recipient.callback(&token, &parts.headers, bytes, &self.env);
+        let span = self.start_span(parts, &webhook, started, received);
+        let accepted = self.accept(webhook, body_bytes, span, deadline).await?;
+        // Another request may have used the URL since it was verified.
+        if accepted.dedup == DedupStatus::New { Ok(accepted) } else { Err(Rejection::CallbackUsed) }
+    }
+
+    /// Stores a verified request under a permit.
+    async fn accept(
+        &self,
+        webhook: Webhook,
+        body_bytes: usize,
+        mut span: Span,
+        deadline: Instant,
+    ) -> Result<Accepted, Rejection> {
+        let permit =
+            self.budget.admit(&webhook.tenant, body_bytes).inspect_err(|rejection| span.fail(rejection.reason()))?;
+        let _stage = span.begin("store", SpanKind::Internal);
+        let result = self.enqueue(Webhook { trace: span.context(), ..webhook }, permit, deadline).await;
+        conclude_span(&mut span, &result);
+        result
+    }
+
+    /// Returns the response that the route of a durable webhook declares.
+    async fn acknowledge(
+        &self,
+        accepted: &Accepted,
+        entry: &RouteEntry,
+        connection: &Connection,
+        started: Duration,
+    ) -> Response<Full<Bytes>> {
+        match &entry.route.response {
+            AckResponse::Receipt => response::accepted(accepted),
+            AckResponse::Constant(constant) => response::chosen(constant),
+            AckResponse::Flow { deadline, fallback } => {
+                // The caller's own timeout has been running since it sent the request.
+                let deadline = env::deadline((started + *deadline).saturating_sub(self.monotonic()));
+                let answer = Box::pin(self.wait_for_flow(accepted, &entry.tenant, connection, deadline)).await;
+                match answer {
+                    Ok(_) => self.metrics.answer_duration.record(self.monotonic().saturating_sub(started)),
+                    Err(reason) => self.metrics.record_fallback(reason),
+                }
+                response::chosen(answer.as_ref().unwrap_or(fallback))
+            }
+        }
+    }
+
+    async fn wait_for_flow(
+        &self,
+        accepted: &Accepted,
+        tenant: &TenantName,
+        connection: &Connection,
+        deadline: Instant,
+    ) -> Result<StepResponse, Fallback> {
+        tokio::select! {
+            biased;
+            answer = timeout_at(deadline, self.answers.wait(tenant, accepted)) => answer.map_err(|_| Fallback::Deadline)?,
+            () = connection.evicted() => Err(Fallback::Evicted),
+            () = self.grace_ended.cancelled() => Err(Fallback::Stopping),
         }
     }
 
@@ -203,20 +296,21 @@ impl Intake {
     async fn receive(
         &self,
         body: &mut Incoming,
-        entry: &RouteEntry,
+        bytes_max: usize,
+        tenant: &TenantName,
         connection: &Connection,
         deadline: Instant,
     ) -> Result<(Bytes, Upload), Rejection> {
         let eviction = CancellationToken::new();
-        let mut upload = self.uploads.begin(entry.tenant.clone(), eviction.clone());
-        let read = timeout_at(deadline, body::collect(body, self.options.body_bytes_max, &mut upload));
+        let mut upload = self.uploads.begin(tenant.clone(), eviction.clone());
+        let read = timeout_at(deadline, body::collect(body, bytes_max, &mut upload));
         let bytes = tokio::select! {
             // Prefer a completed body over a simultaneous shutdown.
             biased;
             result = read => result.map_err(|_| Rejection::BodyTimeout)?,
             () = eviction.cancelled() => Err(Rejection::UploadsFull),
             () = connection.evicted() => Err(Rejection::ConnectionsFull),
-            () = self.abort_bodies.cancelled() => Err(Rejection::Stopping),
+            () = self.grace_ended.cancelled() => Err(Rejection::Stopping),
         }?;
         Ok((bytes, upload))
     }
@@ -247,14 +341,9 @@ impl Intake {
     }
 
     /// Stores a webhook in a separate task, so that dropping the request cannot cancel the write.
-    async fn enqueue(
-        &self,
-        webhook: Webhook,
-        entry: Arc<RouteEntry>,
-        permit: RequestPermit,
-        deadline: Instant,
-    ) -> Result<Outcome, Rejection> {
-        let receipt_id = webhook.receipt_id;
+    async fn enqueue(&self, webhook: Webhook, permit: RequestPermit, deadline: Instant) -> Result<Accepted, Rejection> {
+        let (receipt_id, first_event, first_run) =
+            (webhook.receipt_id, webhook.events[0].id, webhook.events[0].work_item_id);
         let (store, unfinished) = (self.store.clone(), self.unfinished.token());
         let task = env::spawn("intake enqueue", async move {
             let queued = permit.wait_for_writer(webhook.events.len()).await;
@@ -274,9 +363,12 @@ impl Intake {
                 (receipt_id, events, counts, DedupStatus::Duplicate)
             }
             EnqueueOutcome::OverQuota => return Err(Rejection::QuotaExceeded),
+            // No route refuses a reused key.
+            EnqueueOutcome::Conflict => return Err(Rejection::CallbackUsed),
         };
         self.metrics.record_events(&counts);
-        Ok(Outcome::Accepted(Accepted { receipt_id, events, dedup }, entry))
+        let new_run = (events[0] == first_event).then_some(first_run);
+        Ok(Accepted { receipt_id, events, new_run, dedup })
     }
 
     fn route_secrets(&self, entry: &RouteEntry) -> Result<Arc<[Secret]>, Rejection> {
@@ -354,11 +446,20 @@ impl Handler for Intake {
         let started = self.env.clock.monotonic();
         let (parts, mut body) = request.into_parts();
         let expects_continue = parts.headers.contains_key(EXPECT);
-        let response = match self.admit(&parts, &mut body, connection, started).await {
+        // Register before `admit` checks, so that a concurrent drain cannot miss this request.
+        let _unfinished = self.unfinished.token();
+        let outcome = self.admit(&parts, &mut body, connection, started).await;
+        self.metrics.record_duration(self.monotonic().saturating_sub(started));
+        match outcome {
             Ok(Outcome::Accepted(accepted, entry)) => {
-                let ack = &entry.route.response;
-                self.metrics.record_accepted(accepted.dedup, response::accepted_status(ack));
-                response::accepted(&accepted, ack)
+                let response = self.acknowledge(&accepted, &entry, connection, started).await;
+                self.metrics.record_accepted(accepted.dedup, response.status());
+                response
+            }
+            Ok(Outcome::Callback(accepted)) => {
+                let response = response::accepted(&accepted);
+                self.metrics.record_accepted(accepted.dedup, response.status());
+                response
             }
             Ok(Outcome::Handshake(reply)) => {
                 self.metrics.handshakes.increment(1);
@@ -373,9 +474,7 @@ impl Handler for Intake {
                 self.rejections.record(rejection, &parts, &self.routes, self.env.now());
                 response::rejected(rejection, &*self.env.entropy)
             }
-        };
-        self.metrics.record_duration(self.env.clock.monotonic().saturating_sub(started));
-        response
+        }
     }
 
     fn eviction_notice(&self) -> Vec<u8> {
@@ -383,14 +482,13 @@ impl Handler for Intake {
     }
 }
 
-fn conclude_span(span: &mut Span, result: &Result<Outcome, Rejection>) {
+fn conclude_span(span: &mut Span, result: &Result<Accepted, Rejection>) {
     match result {
-        Ok(Outcome::Accepted(Accepted { receipt_id, events, dedup }, _)) => {
+        Ok(Accepted { receipt_id, events, dedup, .. }) => {
             span.set("forebay.outcome", if matches!(dedup, DedupStatus::New) { "stored" } else { "duplicate" });
             span.set("forebay.receipt.id", receipt_id);
             span.set_number("forebay.events", events.len());
         }
-        Ok(Outcome::Handshake(_)) => {}
         Err(rejection) => span.fail(rejection.reason()),
     }
 }

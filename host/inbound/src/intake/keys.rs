@@ -4,13 +4,13 @@
 //! - A missing dedup key or source key is an [`Anomaly`].
 //! - A queue class rule that matches nothing yields its fallback class.
 //! - If the body is a form whose only field is `payload`, pointers refer to that field's JSON.
-//! - A key longer than [`KEY_BYTES_MAX`] is replaced by its hash.
+//! - A key longer than [`KEY_BYTES_MAX`] is replaced by its hash, and so is a dedup key that imitates one of the API.
 
 use std::collections::BTreeMap;
 
 use data_encoding::HEXLOWER;
 use forebay_core::model::anomaly::{Anomalies, Anomaly};
-use forebay_core::model::event::{EVENT_TYPE_BYTES_MAX, KEY_BYTES_MAX};
+use forebay_core::model::event::{API_KEY_PREFIX, EVENT_TYPE_BYTES_MAX, KEY_BYTES_MAX};
 use forebay_core::model::pack::{Coalescing, KeyRule, Ordering, QueueClassRule, Route};
 use forebay_core::model::queue::QueueClass;
 use http::{HeaderMap, HeaderName};
@@ -25,7 +25,7 @@ use super::pointer::{self, NotJson};
 pub(super) struct Keys {
     /// `None` if the key is missing, or the route declares none.
     pub(super) webhook: Option<String>,
-    /// `None` if the key is missing, or the route uses neither source lanes nor projections.
+    /// `None` if the key is missing, or the route uses it for neither lanes, projections nor signals.
     pub(super) source: Option<String>,
     pub(super) event_type: Option<String>,
     pub(super) queue_class: QueueClass,
@@ -46,6 +46,7 @@ pub(super) enum Extent {
 /// Extracts the keys of one event. The body is parsed only if a rule needs it, and usually only once.
 pub(super) fn extract(route: &Route, headers: &HeaderMap, body: &[u8], extent: Extent) -> Keys {
     let source_rule = match (route.ordering, route.coalescing) {
+        _ if route.signal.is_some() => route.source_key.as_ref(),
         (Ordering::Source | Ordering::Route, _) | (Ordering::None, Coalescing::SourceProjection) => {
             route.source_key.as_ref()
         }
@@ -62,6 +63,7 @@ pub(super) fn extract(route: &Route, headers: &HeaderMap, body: &[u8], extent: E
     let fields = Fields { headers, body, json, pointers, values: pointer::find(json, pointers) };
 
     let webhook = webhook_rule.and_then(|rule| fields.dedup_key(rule, extent)).and_then(normalize);
+    let webhook = webhook.map(|key| if key.starts_with(API_KEY_PREFIX) { hash_key(key.as_bytes()) } else { key });
     let source = source_rule.and_then(|rule| fields.value(rule)).and_then(normalize);
     let lacks_webhook = webhook_rule.is_some() && webhook.is_none();
     let lacks_source = source_rule.is_some() && source.is_none();

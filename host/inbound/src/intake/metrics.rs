@@ -10,7 +10,9 @@ use http::StatusCode;
 use metrics::{
     Counter, Gauge, Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
 };
+use strum::VariantArray as _;
 
+use super::answers::Fallback;
 use super::response::{DedupStatus, Rejection};
 
 const RESPONSES: &str = "forebay_intake_responses_total";
@@ -22,6 +24,9 @@ const UPLOAD_BYTES: &str = "forebay_intake_upload_bytes";
 const CONNECTIONS: &str = "forebay_intake_connections";
 const EVICTED: &str = "forebay_intake_connections_evicted_total";
 const DURATION: &str = "forebay_intake_seconds";
+const WAITING: &str = "forebay_intake_waiting_callers";
+const ANSWER_DURATION: &str = "forebay_intake_answer_seconds";
+const FALLBACKS: &str = "forebay_intake_fallbacks_total";
 const HANDSHAKES: &str = "forebay_intake_handshakes_total";
 const ANOMALIES: &str = "forebay_intake_anomalies_total";
 const DUPLICATES: &str = "forebay_intake_duplicates_total";
@@ -37,7 +42,14 @@ pub fn describe() {
     describe_gauge!(UPLOAD_BYTES, Unit::Bytes, "Memory held by bodies that are not yet authenticated");
     describe_gauge!(CONNECTIONS, "Open intake connections");
     describe_counter!(EVICTED, "Connections closed to make room for newer ones");
-    describe_histogram!(DURATION, Unit::Seconds, "Time from receiving the request headers to the response");
+    describe_histogram!(
+        DURATION,
+        Unit::Seconds,
+        "Time from receiving the request headers to the response, apart from waiting for a flow"
+    );
+    describe_gauge!(WAITING, "Callers that wait for the response of a flow");
+    describe_histogram!(ANSWER_DURATION, Unit::Seconds, "Time from receiving the request headers to a flow's response");
+    describe_counter!(FALLBACKS, "Callers that got their route's fallback instead of a flow's response, by reason");
     describe_counter!(HANDSHAKES, "Successful provider URL verification handshakes");
     describe_counter!(ANOMALIES, "Events stored with an anomaly");
     describe_counter!(DUPLICATES, "Duplicate events, identical to the first or kept as a variant");
@@ -57,6 +69,9 @@ pub(super) struct IntakeMetrics {
     pub(super) upload_bytes: Gauge,
     pub(super) connections: ConnectionMetrics,
     duration: Histogram,
+    pub(super) waiting: Gauge,
+    pub(super) answer_duration: Histogram,
+    fallbacks: Vec<Counter>,
     anomalies: [Counter; Anomaly::ALL.len()],
     exact_duplicates: Counter,
     variants: Counter,
@@ -80,6 +95,12 @@ impl IntakeMetrics {
                 malformed: counter!(MALFORMED),
             },
             duration: histogram!(DURATION),
+            waiting: gauge!(WAITING),
+            answer_duration: histogram!(ANSWER_DURATION),
+            fallbacks: Fallback::VARIANTS
+                .iter()
+                .map(|reason| counter!(FALLBACKS, "reason" => <&str>::from(reason)))
+                .collect(),
             anomalies: Anomaly::ALL.map(|anomaly| counter!(ANOMALIES, "anomaly" => anomaly.as_str())),
             exact_duplicates: counter!(DUPLICATES, "kind" => "exact"),
             variants: counter!(DUPLICATES, "kind" => "variant"),
@@ -104,6 +125,10 @@ impl IntakeMetrics {
             // Uncommon statuses fall back to a lookup.
             None => response_counter(status, reason(dedup)).increment(1),
         }
+    }
+
+    pub(super) fn record_fallback(&self, reason: Fallback) {
+        self.fallbacks[reason as usize].increment(1);
     }
 
     pub(super) fn record_events(&self, counts: &EnqueueCounts) {

@@ -10,27 +10,33 @@
 //!                      (pure)      keys     extract the keys and type, and flag anomalies
 //!                      budget     acquire an in-flight permit, or 503
 //!                      store      commit durably, or 503
+//!                      answers    wait for the flow's response, if the route sends that
 //!          response ◄──┘
 //! ```
+//!
+//! A request to a callback URL has no route. `callbacks` verifies its token, and it then takes the same path from `body` on.
 //!
 //! Invariants:
 //! - Overload is detected before any durable work and gets an immediate `503` with `Retry-After`.
 //! - `202` is sent only after the commit.
 //! - Signatures are verified over the raw body or its form payload, and the same bytes are stored.
-//! - The content of an authenticated request is never a reason to reject it.
+//! - The content of an authenticated webhook is never a reason to reject it.
 //! - Whatever a client holds before it is authenticated can be taken back: see `uploads` and the listener.
-//! - A rejected request never touches the store. Metrics and the [`RejectionLog`] have the exact reason, while the
+//! - A rejected request never writes to the store. Metrics and the [`RejectionLog`] have the exact reason, while the
 //!   response reveals only as much as a legitimate sender needs.
-//! - The only `5xx` status is `503`.
+//! - The only `5xx` status is `503`, unless a pack chooses the response.
 
 mod admit;
+mod answers;
 mod body;
 mod budget;
+mod callbacks;
 mod form;
 mod handshake;
 mod keys;
 mod metrics;
 mod pointer;
+mod recipient;
 mod rejections;
 mod response;
 mod routes;
@@ -51,6 +57,7 @@ use forebay_platform::secrets::Secrets;
 use forebay_store::Store;
 pub use form::payload as form_payload;
 pub use metrics::describe;
+pub use recipient::Recipient;
 pub use rejections::RejectionLog;
 pub use response::retry_after;
 pub use routes::{ActiveGeneration, RouteConflict, RouteEntry, RouteSecret, RouteTable};
@@ -59,7 +66,8 @@ pub use send::{SendAdmission, SendPermit, SendRejection};
 use tokio_util::sync::CancellationToken;
 pub use verify::{keyed_hash, signed_form};
 
-/// Time allowed for incomplete bodies at shutdown. Nearly finished uploads succeed, but slow ones cannot stall it.
+/// Time allowed at shutdown for incomplete bodies and for flows' responses. Those that are nearly finished succeed, but
+/// slow ones cannot stall it.
 const SHUTDOWN_BODY_GRACE: Duration = Duration::from_secs(1);
 
 /// Intake limits and settings.
@@ -77,7 +85,7 @@ pub struct IntakeOptions {
     pub tenants: TenantDirectory,
     /// Maximum size of one body, in bytes.
     pub body_bytes_max: usize,
-    /// Time limit from the end of the request headers to the response. Reading the headers has a separate timeout.
+    /// Time limit from the end of the request headers until the webhook is durable. Reading the headers has a separate timeout.
     pub deadline: Duration,
     /// External base URL of the listener, without a path. Required by schemes that sign the URL.
     pub public_url: Option<String>,
@@ -99,8 +107,9 @@ pub struct IntakeDeps {
 
 /// Serves webhooks until `stop` is cancelled, then shuts down gracefully.
 ///
-/// During shutdown, new requests get a `503`, as do requests whose body is still incomplete after one second. Returns
-/// once every request has a response, which can take slightly longer than `options.deadline` if the store is slow.
+/// During shutdown, new requests get a `503`, as do requests whose body is still incomplete after one second. Callers
+/// that still wait for a flow by then get their route's fallback. Returns once every request has a response,
+/// which can take slightly longer than `options.deadline` if the store is slow.
 ///
 /// The metrics recorder must already be installed, because metric handles are created once, here.
 pub async fn serve(listener: Listener, options: IntakeOptions, deps: IntakeDeps, stop: CancellationToken) {

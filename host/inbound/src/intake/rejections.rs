@@ -94,7 +94,7 @@ impl RejectionLog {
             reason: rejection.reason().to_owned(),
             likely_cause: match entry {
                 Some(entry) => cause::for_route(rejection, &entry, &header_names),
-                None => cause::for_unknown_path(request.uri.path()),
+                None => cause::without_route(rejection, request.uri.path()),
             },
             header_names,
         });

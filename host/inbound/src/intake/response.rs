@@ -1,14 +1,14 @@
-//! Maps admission outcomes to HTTP responses. All of intake's status codes are chosen here.
+//! Maps admission outcomes to HTTP responses. All of intake's own status codes are chosen here.
 //!
 //! A [`Rejection`] has a public status, code and message, and an internal reason for metrics. Several reasons share one
 //! message where the difference would help an attacker guess signatures, or would be of no use to the sender.
 
 use bytes::Bytes;
-use forebay_core::model::ids::{EventId, ReceiptId};
-use forebay_core::model::pack::AckResponse;
+use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
+use forebay_core::model::step::StepResponse;
 use forebay_platform::env::Entropy;
 use http::header::{ACCEPT_ENCODING, ALLOW, CONNECTION, CONTENT_TYPE, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS};
-use http::{HeaderValue, Response, StatusCode};
+use http::{HeaderName, HeaderValue, Response, StatusCode};
 use http_body_util::Full;
 
 /// Maximum `Retry-After` in seconds. The minimum is 1 (ADM-2).
@@ -83,6 +83,27 @@ rejections! {
         /// The method is not POST.
         Method "method_not_allowed"
     }
+    NOT_FOUND "unknown_callback" "This is not a callback URL of this host, or its run has been deleted." {
+        /// The token of a callback URL is malformed or forged, or its run or tenant is gone.
+        CallbackUnknown "callback_unknown"
+    }
+    METHOD_NOT_ALLOWED "method_not_allowed" "Requests to a callback URL must use POST or PUT." {
+        /// The method is neither POST nor PUT.
+        CallbackMethod "callback_method"
+    }
+    CONFLICT "callback_used" "This callback URL has already received its request. It accepts only one." {
+        /// The callback URL has been used.
+        CallbackUsed "callback_used"
+    }
+    GONE "callback_gone" "The run that created this callback URL has ended." {
+        /// The run of the callback URL is done.
+        CallbackGone "callback_gone"
+    }
+    PAYLOAD_TOO_LARGE "too_large"
+    "The request body exceeds what the run can receive. The callback URL still accepts a smaller one." {
+        /// The body exceeds the limit of intake, or the pack's limit on signals.
+        CallbackTooLarge "callback_too_large"
+    }
     REQUEST_TIMEOUT "body_timeout" "Timed out reading the request body." {
         /// The body did not arrive before the deadline.
         BodyTimeout "body_timeout"
@@ -144,6 +165,8 @@ rejections! {
 pub(super) struct Accepted {
     pub(super) receipt_id: ReceiptId,
     pub(super) events: Vec<EventId>,
+    /// The run of the first event, if this request created it.
+    pub(super) new_run: Option<WorkItemId>,
     pub(super) dedup: DedupStatus,
 }
 
@@ -156,26 +179,19 @@ pub(super) enum DedupStatus {
     Duplicate,
 }
 
-/// Builds the response to a durable webhook, in the format that its route declares (ADM-3, ADM-5).
-pub(super) fn accepted(accepted: &Accepted, ack: &AckResponse) -> Response<Full<Bytes>> {
-    match ack {
-        AckResponse::Receipt => json(StatusCode::ACCEPTED, receipt(accepted)),
-        AckResponse::Constant(_) | AckResponse::Flow { .. } => {
-            let mut response = Response::new(Full::default());
-            *response.status_mut() = accepted_status(ack);
-            response
-        }
-    }
+/// Builds the default response to a durable webhook (ADM-3, ADM-5).
+pub(super) fn accepted(accepted: &Accepted) -> Response<Full<Bytes>> {
+    json(StatusCode::ACCEPTED, receipt(accepted))
 }
 
-/// Returns the status of the response that [`accepted`] builds.
-pub(super) fn accepted_status(ack: &AckResponse) -> StatusCode {
-    match ack {
-        AckResponse::Receipt => StatusCode::ACCEPTED,
-        AckResponse::Constant(response) | AckResponse::Flow { fallback: response, .. } => {
-            StatusCode::from_u16(response.status).expect("the manifest is valid")
-        }
-    }
+/// Builds a response that a manifest or a flow has chosen (ANS-1). It was validated then.
+pub(super) fn chosen(StepResponse { status, headers, body }: &StepResponse) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::new(body.clone()));
+    *response.status_mut() = StatusCode::from_u16(*status).unwrap_or_default();
+    response.headers_mut().extend(headers.iter().filter_map(|header| {
+        Some((HeaderName::try_from(&header.name).ok()?, HeaderValue::from_maybe_shared(header.value.clone()).ok()?))
+    }));
+    response
 }
 
 /// Response to a handshake.
@@ -218,6 +234,9 @@ pub(super) fn rejected(rejection: Rejection, entropy: &dyn Entropy) -> Response<
     match rejection {
         Rejection::Method => {
             headers.insert(ALLOW, HeaderValue::from_static("POST"));
+        }
+        Rejection::CallbackMethod => {
+            headers.insert(ALLOW, HeaderValue::from_static("POST, PUT"));
         }
         Rejection::ContentEncoding => {
             headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));

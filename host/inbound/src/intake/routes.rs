@@ -36,6 +36,7 @@ pub struct RouteTable {
 struct RouteMap {
     tenants: TenantDirectory,
     by_path: HashMap<String, PackRoute>,
+    by_pack: HashMap<PackName, ActiveGeneration>,
 }
 
 struct PackRoute {
@@ -173,12 +174,22 @@ impl RouteTable {
                 }
             }
         }
-        *self.entries.write() = RouteMap { tenants: tenants.clone(), by_path };
+        let by_pack = active.iter().map(|generation| (generation.pack.clone(), generation.clone())).collect();
+        *self.entries.write() = RouteMap { tenants: tenants.clone(), by_path, by_pack };
         Ok(())
     }
 
     pub(super) fn tenant_id(&self, tenant: &TenantName) -> Option<u64> {
         self.entries.read().tenants.id(tenant)
+    }
+
+    /// Returns the active generation of `pack`, if it has one and `tenant` may give it work.
+    pub fn active_generation(&self, tenant: &TenantName, pack: &PackName) -> Option<ActiveGeneration> {
+        let map = self.entries.read();
+        map.by_pack
+            .get(pack)
+            .filter(|active| map.tenants.grants(tenant, pack, active.manifest.forward.is_some()))
+            .cloned()
     }
 
     /// Returns `true` if `pack` is active, and a forward.

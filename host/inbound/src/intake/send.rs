@@ -1,4 +1,5 @@
-//! Applies intake's admission rules to the send API (SND-3).
+//! Applies intake's admission rules to what applications submit through the API: messages, flows and signals (SND-3,
+//! RUN-1). All of them count as sends.
 //!
 //! Invariants:
 //! - Sends have a budget of their own. An application can retry, while many providers cannot, so a burst of sends must
@@ -12,7 +13,7 @@ use forebay_core::model::message::MESSAGE_BYTES_MAX;
 use forebay_core::model::names::TenantName;
 use forebay_platform::env;
 use forebay_platform::semaphore::FairPermit;
-use forebay_store::{SendOutcome, SendRequest, Store, StoreError};
+use forebay_store::{EnqueueOutcome, SendOutcome, SendRequest, Store, StoreError, Webhook};
 use hyper::body::Body;
 use metrics::gauge;
 use tokio::time::{Instant, timeout_at};
@@ -39,6 +40,25 @@ impl SendPermit {
     /// Returns the time by which the request must be answered.
     pub fn deadline(&self) -> Instant {
         self.deadline
+    }
+
+    /// Runs a write of `rows` in a separate task, so that dropping the request cannot cancel it.
+    async fn write<T: Send + 'static>(
+        self,
+        rows: usize,
+        write: impl Future<Output = Result<T, StoreError>> + Send + 'static,
+    ) -> Result<T, SendRejection> {
+        let Self { permit, deadline } = self;
+        let task = env::spawn("send", async move {
+            let queued = permit.wait_for_writer(rows).await;
+            let result = write.await;
+            drop((queued, permit));
+            result
+        });
+        match timeout_at(deadline, task).await {
+            Ok(Ok(result)) => Ok(result?),
+            Ok(Err(_)) | Err(_) => Err(StoreError::Unknown("retry with the same idempotency keys".to_owned()).into()),
+        }
     }
 }
 
@@ -105,22 +125,17 @@ impl SendAdmission {
     }
 
     /// Stores a request. Every copy of a message counts against the budget.
-    pub async fn store(&self, request: SendRequest, permit: SendPermit) -> Result<SendOutcome, SendRejection> {
-        let SendPermit { mut permit, deadline } = permit;
-        permit
-            .grow_to(within(request.bytes(), self.options.bytes_max.min(MESSAGE_BYTES_MAX as usize))?)
-            .map_err(overload)?;
+    pub async fn store(&self, request: SendRequest, mut permit: SendPermit) -> Result<SendOutcome, SendRejection> {
+        let bytes = within(request.bytes(), self.options.bytes_max.min(MESSAGE_BYTES_MAX as usize))?;
+        permit.permit.grow_to(bytes).map_err(overload)?;
         let store = self.store.clone();
-        let task = env::spawn("send", async move {
-            let queued = permit.wait_for_writer(request.rows()).await;
-            let result = store.send(request).await;
-            drop((queued, permit));
-            result
-        });
-        match timeout_at(deadline, task).await {
-            Ok(Ok(result)) => Ok(result?),
-            Ok(Err(_)) | Err(_) => Err(StoreError::Unknown("retry with the same idempotency keys".to_owned()).into()),
-        }
+        permit.write(request.rows(), async move { store.send(request).await }).await
+    }
+
+    /// Stores the Event of a flow or a signal. See [`Recipient`](super::Recipient).
+    pub async fn enqueue(&self, webhook: Webhook, permit: SendPermit) -> Result<EnqueueOutcome, SendRejection> {
+        let store = self.store.clone();
+        permit.write(webhook.events.len(), async move { store.enqueue(webhook).await }).await
     }
 }
 

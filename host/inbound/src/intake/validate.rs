@@ -11,7 +11,7 @@ use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::pack::Route;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::secrets::Secret;
-use forebay_store::{NewEvent, Webhook};
+use forebay_store::{NewEvent, Webhook, WebhookKind};
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use http::{HeaderMap, Method};
 use sha2::{Digest, Sha256};
@@ -131,7 +131,7 @@ impl Submission {
             ordering: route.ordering,
             coalescing: route.coalescing,
             reused_key: route.reused_key,
-            kind: forebay_store::WebhookKind::Provider,
+            kind: route.signal.clone().map_or(WebhookKind::Provider, WebhookKind::Signal),
             events,
             trace: None,
         }
@@ -168,7 +168,7 @@ fn event_entropy(seed: &IdEntropy, position: usize) -> [[u8; 10]; 2] {
 }
 
 /// Returns the `Content-Type`. Providers do not sign it, so it is untrusted even after verification.
-fn content_type(headers: &HeaderMap) -> String {
+pub(super) fn content_type(headers: &HeaderMap) -> String {
     headers.get(CONTENT_TYPE).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).unwrap_or_default()
 }
 

@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use forebay_core::compat::{LegacyExecution, LegacyStatus, Verdict};
 use forebay_core::model::failure::FailureClass;
+use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 
 use crate::engine::{ReadBatch, columns, query};
+use crate::transaction::milestone::Milestone;
 use crate::transaction::{Scope, Transaction};
 use crate::work::candidate::Candidate;
 use crate::work::lane::LaneIds;
@@ -38,7 +40,8 @@ const POSTPONE: &str = "
     SET state = {delayed}, sort_key = :due_at, run_after = :due_at, lease_token = NULL, note = :note
     FROM {batch} WHERE ordinal = :ordinal AND state = :state AND epoch = :epoch";
 
-const LANES: &str = "SELECT ordinal, route_lane_id, source_lane_id FROM {batch} {join} work_item ON ordinal = :ordinal";
+const LANES: &str =
+    "SELECT ordinal, id, route_lane_id, source_lane_id FROM {batch} {join} work_item ON ordinal = :ordinal";
 
 const CONVERGE: &str = "
     UPDATE work_item {index:PRIMARY}
@@ -173,7 +176,8 @@ pub(super) async fn converge(tx: &mut Transaction<'_>, rows: Vec<Finished>, now:
         return Ok(());
     }
     let lanes = tx.connection.query(rows.iter().map(|row| query!(LANES, ordinal = row.item))).await?;
-    let lanes: Vec<(i64, LaneIds)> = lanes.all(columns!(ordinal, lanes))?;
+    let items: Vec<(i64, WorkItemId, LaneIds)> = lanes.all(columns!(ordinal, id, lanes))?;
+    tx.milestones.extend(items.iter().map(|&(_, id, _)| (id, Milestone::Ended)));
     for row in &rows {
         tx.count_work_items(&row.scope, Some(row.state), row.status.work_state(), 1);
     }
@@ -192,7 +196,7 @@ pub(super) async fn converge(tx: &mut Transaction<'_>, rows: Vec<Finished>, now:
         )
     }));
     tx.connection.buffer(rows.iter().map(|row| query!(SET_MIRROR, ordinal = event_of(row.item), mirror = "closed")));
-    promotion::leave(tx, lanes).await
+    promotion::leave(tx, items.into_iter().map(|(ordinal, _, lanes)| (ordinal, lanes)).collect()).await
 }
 
 impl Candidate {

@@ -14,6 +14,7 @@ use super::wind_down;
 use crate::compat::ownership;
 use crate::engine::{ReadBatch, query, row_struct};
 use crate::transaction::effects::Ending;
+use crate::transaction::milestone::Milestone;
 use crate::transaction::{Scope, Transaction};
 use crate::work::lane::LaneIds;
 use crate::work::promotion;
@@ -155,6 +156,7 @@ async fn end(
     for run in &runs {
         tx.count_work_items(&run.scope, Some(run.state), WorkState::Done, 1);
         tx.effects.end(run.id, ending, now);
+        tx.milestones.push((run.id, Milestone::Ended));
     }
     tx.connection.buffer_exact(runs.iter().map(|&LockedRun { ordinal, state, .. }| query!(END, ordinal, state, now)));
     promotion::leave(tx, runs.iter().map(|run| (run.ordinal, run.lanes)).collect()).await

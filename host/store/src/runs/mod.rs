@@ -12,7 +12,9 @@
 
 pub(crate) mod cancel;
 mod children;
+pub(crate) mod lookup;
 pub(crate) mod signals;
+pub(crate) mod waiters;
 pub(crate) mod wind_down;
 
 use std::mem::take;
@@ -29,6 +31,7 @@ use sha2::{Digest, Sha256};
 use self::children::NewChild;
 use self::signals::{NewWait, Rendezvous};
 use crate::engine::{columns, query, row_struct};
+use crate::transaction::milestone::Milestone;
 use crate::transaction::{Scope, Transaction};
 use crate::work::contention::OnBusy;
 use crate::work::enqueue::EncodedWebhook;
@@ -119,7 +122,10 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
                 trace,
                 source: &sources[&run],
             }),
-            Effect::Respond(number) => responses.push(query!(SET_RESPONSE, id = run, number)),
+            Effect::Respond(number) => {
+                responses.push(query!(SET_RESPONSE, id = run, number));
+                tx.milestones.push((run, Milestone::Responded));
+            }
             Effect::Withdraw(number) => withdrawn.push((run, number)),
         }
     }

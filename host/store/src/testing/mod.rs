@@ -2,6 +2,7 @@
 //! clock.
 
 mod raw_connection;
+mod steps;
 
 pub use self::raw_connection::RawConnection;
 use std::sync::Arc;
@@ -396,6 +397,13 @@ impl Store {
     /// Returns the number of requests in the writer's other queues.
     pub fn queued_requests(&self) -> usize {
         self.writer.queued_requests()
+    }
+
+    /// Waits until exactly `count` callers have found that their runs are not ready for them.
+    pub async fn wait_for_idle_waiters(&self, count: usize) {
+        while self.writer.notifiers.runs.idle() != count {
+            tokio::task::yield_now().await;
+        }
     }
 
     /// Exhausts the read pool until the returned guard is dropped.

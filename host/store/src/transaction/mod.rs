@@ -6,11 +6,12 @@ pub(crate) mod effects;
 pub(crate) mod emitted;
 pub(crate) mod feeds;
 pub(crate) mod incidents;
+pub(crate) mod milestone;
 pub(crate) mod usage;
 
 use std::collections::BTreeMap;
 
-use forebay_core::model::ids::MessageId;
+use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::message::MessageState;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
@@ -23,6 +24,7 @@ use self::effects::Effects;
 use self::emitted::EmittedMessage;
 use self::feeds::FeedUpdates;
 use self::incidents::IncidentDeltas;
+use self::milestone::Milestone;
 use self::usage::UsageByTenant;
 use crate::engine::sequences::Sequences;
 use crate::engine::{Connection, from_row, query};
@@ -69,6 +71,8 @@ pub(crate) struct Transaction<'c> {
     pub(crate) tenants: TenantDirectory,
     /// Whether work became claimable, or the time at which it does changed.
     pub(crate) work_changed: bool,
+    /// The runs that have responded or ended, for which callers may be waiting.
+    pub(crate) milestones: Vec<(WorkItemId, Milestone)>,
     /// Entries appended to the shards' feeds.
     pub(crate) feeds: FeedUpdates,
     /// Locked messages that the transaction has yet to cancel, with the time of cancellation.
@@ -113,6 +117,7 @@ impl<'c> Transaction<'c> {
             partitions: Partitions::default(),
             tenants: TenantDirectory::default(),
             work_changed: false,
+            milestones: Vec::new(),
             feeds: FeedUpdates::default(),
             obsolete_messages: Vec::new(),
             abandoned_steps: Vec::new(),

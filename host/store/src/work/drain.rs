@@ -23,6 +23,7 @@ use super::promotion;
 use crate::compat::ownership;
 use crate::engine::{Sum, columns, query, row_struct};
 use crate::transaction::effects::Ending;
+use crate::transaction::milestone::Milestone;
 use crate::transaction::{Scope, Transaction};
 use crate::{Store, StoreError};
 
@@ -215,6 +216,7 @@ async fn mark_dead(tx: &mut Transaction<'_>, rows: Vec<DrainedItem>, now: Timest
     for row in &rows {
         tx.count_work_items(&row.scope, Some(row.state), WorkState::Dead, 1);
         tx.effects.end(row.id, Ending::DeadLettered, now);
+        tx.milestones.push((row.id, Milestone::Ended));
     }
     let removed = rows.iter().map(|row| (row.ordinal, row.lanes)).collect();
     tx.connection.buffer_exact(rows.into_iter().map(|DrainedItem { ordinal, scope, state, epoch, .. }| {

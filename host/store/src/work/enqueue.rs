@@ -110,6 +110,8 @@ pub enum EnqueueOutcome {
     },
     /// The tenant has reached its quota, and the webhook has content that is not stored yet. Nothing was stored.
     OverQuota,
+    /// The key belongs to an Event with other content, and the policy is [`ReusedKey::Refuse`]. Nothing was stored.
+    Conflict,
 }
 
 /// Counts of the events in a webhook that were not plain new Events.

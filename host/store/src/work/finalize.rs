@@ -44,6 +44,7 @@ use crate::shards::{ShardLease, ShardSet};
 use crate::transaction::effects::Ending;
 use crate::transaction::emitted::EmittedMessage;
 use crate::transaction::incidents::{IncidentKey, IncidentKind};
+use crate::transaction::milestone::Milestone;
 use crate::transaction::{Results, Scope, Transaction};
 
 pub(crate) const LOAD: &str = "
@@ -423,6 +424,7 @@ async fn write(
             let key = IncidentKey::new(IncidentKind::DeadWorkItem, &update.row.tenant, &update.row.scope.pack);
             tx.incidents.count(key, update.row.id, at);
         }
+        tx.milestones.extend(update.state.is_terminal().then_some((update.row.id, Milestone::Ended)));
         tx.work_changed |= matches!(update.state, WorkState::Ready | WorkState::Delayed);
         if let Some(at) = update.finished_at.filter(|_| update.row.awaited_by.is_some() || update.has_timers()) {
             tx.effects.end(update.row.id, Ending::Finished, at);

@@ -104,6 +104,7 @@ pub(crate) async fn supersede(
         verdicts.transfer(tx, waiting[..count].iter().map(|older| older.candidate.ordinal).collect());
         let superseded = waiting.drain(..count).map(|WaitingItem { candidate: older, .. }| SupersededItem {
             ordinal: older.ordinal,
+            id: older.id,
             scope: older.scope,
             superseded_by: candidate.id,
             at: handoff.now,

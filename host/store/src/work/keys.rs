@@ -5,6 +5,7 @@
 //! | is new | a new Event |
 //! | exists with the same pack, payload and source | a duplicate |
 //! | exists with another payload, under [`ReusedKey::Variant`] | a variant of the existing Event |
+//! | exists with another payload or source, under [`ReusedKey::Refuse`] | a conflict |
 //! | exists with another pack, payload or source | the same rules, with a key derived from the content |
 //!
 //! On a shared database, the first read can miss a concurrent insert (MAT-3), so the unique index decides. The insert
@@ -134,9 +135,19 @@ impl Owner {
     /// Returns `true` if the arrival is a duplicate of this Event (MAT-4). Source keys are only comparable if the same
     /// generation derived both.
     fn matches(&self, webhook: &Webhook, event: &NewEvent) -> bool {
+        let has_same_source = self.generation != webhook.generation || self.source_key == event.source_key;
         self.pack == webhook.pack
-            && (self.payload_digest == event.payload_digest || webhook.reused_key == ReusedKey::Variant)
-            && (self.generation != webhook.generation || self.source_key == event.source_key)
+            && match webhook.reused_key {
+                ReusedKey::NewEvent => has_same_source && self.payload_digest == event.payload_digest,
+                ReusedKey::Variant => has_same_source,
+                ReusedKey::Refuse => true,
+            }
+    }
+
+    /// Returns `true` if the arrival must be refused, because its key stands for other content.
+    pub(super) fn conflicts_with(&self, Arrival { webhook, event, .. }: &Arrival<'_>) -> bool {
+        webhook.reused_key == ReusedKey::Refuse
+            && (self.payload_digest != event.payload_digest || self.source_key != event.source_key)
     }
 
     pub(super) fn difference(&self, webhook: &Webhook, event: &NewEvent) -> Difference {

@@ -216,6 +216,11 @@ impl<'a> Plan<'a> {
         arrivals: &[Arrival<'_>],
         owners: &mut Owners,
     ) -> EnqueueOutcome {
+        if let [arrival] = arrivals
+            && owners.get(arrival).conflicts_with(arrival)
+        {
+            return EnqueueOutcome::Conflict;
+        }
         let (mut events, mut counts) = (Vec::with_capacity(arrivals.len()), EnqueueCounts::default());
         let mode = self.offers.mode(&encoded.webhook);
         for (arrival, body) in arrivals.iter().zip(&encoded.bodies) {

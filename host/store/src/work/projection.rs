@@ -98,6 +98,7 @@ pub(crate) async fn supersede(tx: &mut Transaction<'_>, lanes: BTreeMap<i64, Tim
     queued.retain(|queued| verdicts.grants(queued.ordinal));
     let superseded = queued.into_iter().map(|queued| SupersededItem {
         ordinal: queued.ordinal,
+        id: queued.id,
         scope: queued.scope,
         superseded_by: last[&queued.lane_id],
         at: lanes[&queued.lane_id],

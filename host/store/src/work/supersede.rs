@@ -10,6 +10,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 
 use crate::engine::query;
+use crate::transaction::milestone::Milestone;
 use crate::transaction::{Scope, Transaction};
 
 pub(crate) const SUPERSEDE: &str = "
@@ -20,6 +21,7 @@ pub(crate) const SUPERSEDE: &str = "
 /// A blocked item in a locked lane, and the item that replaces it.
 pub(crate) struct SupersededItem {
     pub(crate) ordinal: i64,
+    pub(crate) id: WorkItemId,
     pub(crate) scope: Scope,
     pub(crate) superseded_by: WorkItemId,
     pub(crate) at: Timestamp,
@@ -37,6 +39,7 @@ pub(crate) fn coalesces(coalescing: Coalescing, route: &RouteName) -> Option<Rou
 pub(crate) fn apply(tx: &mut Transaction<'_>, items: Vec<SupersededItem>) {
     for item in &items {
         tx.count_work_items(&item.scope, Some(WorkState::Blocked), WorkState::Done, 1);
+        tx.milestones.push((item.id, Milestone::Ended));
     }
     tx.connection.buffer_exact(items.into_iter().map(|SupersededItem { ordinal, superseded_by, at, .. }| {
         query!(SUPERSEDE, ordinal, at, note = format!("superseded by {superseded_by}"))

@@ -227,6 +227,7 @@ impl Task {
         let mut changes = Changes {
             commit: None,
             work: tx.work_changed,
+            milestones: std::mem::take(&mut tx.milestones),
             feeds: std::mem::take(&mut tx.feeds),
             gates: tx.gates_changed,
             resources: tx.resources_changed,

@@ -19,6 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use forebay_core::model::ids::WorkItemId;
 use forebay_platform::env::{Clock, spawn_thread};
 use metrics::{Histogram, Unit, describe_histogram, histogram};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
@@ -31,8 +32,10 @@ use crate::engine::schema;
 use crate::engine::witness::PendingCommit;
 use crate::error::StoreError;
 use crate::monitor::wakeups::{Peers, Wakeup};
+use crate::runs::waiters::Waiters;
 use crate::sharding::ShardId;
 use crate::transaction::feeds::{FeedUpdate, FeedUpdates};
+use crate::transaction::milestone::Milestone;
 
 const SYNC_SECONDS: &str = "forebay_store_sync_seconds";
 
@@ -53,15 +56,17 @@ pub(crate) struct Notifiers {
     pub(crate) gates: watch::Sender<u64>,
     /// Signalled when a resource has changed.
     pub(crate) resources: watch::Sender<u64>,
+    /// The callers that wait for runs.
+    pub(crate) runs: Arc<Waiters>,
     /// The subscribers on other hosts.
     pub(crate) peers: Arc<Peers>,
 }
 
 impl Notifiers {
-    pub(crate) fn new(shards: u16) -> Self {
+    pub(crate) fn new(shards: u16, clock: Arc<dyn Clock>) -> Self {
         let feeds = (0..shards).map(|_| broadcast::Sender::new(FEED_UPDATES_MAX)).collect();
         let [work, gates, resources] = std::array::from_fn(|_| watch::Sender::new(0));
-        Self { work, feeds, gates, resources, peers: Arc::default() }
+        Self { work, feeds, gates, resources, runs: Arc::new(Waiters::new(clock)), peers: Arc::default() }
     }
 
     /// Returns `true` if the shard's feed has a subscriber.
@@ -84,6 +89,7 @@ impl Notifiers {
     }
 
     fn notify(&self, changes: &Changes) {
+        self.runs.wake(&changes.milestones);
         for (shard, update) in changes.feeds.iter() {
             // Only the owner of a shard subscribes to its feed.
             if !self.notify_feed(*shard, update.clone()) {
@@ -105,6 +111,7 @@ pub(crate) struct Changes {
     /// The commit to add to the store's witness.
     pub(crate) commit: Option<PendingCommit>,
     pub(crate) work: bool,
+    pub(crate) milestones: Vec<(WorkItemId, Milestone)>,
     pub(crate) feeds: FeedUpdates,
     pub(crate) gates: bool,
     pub(crate) resources: bool,

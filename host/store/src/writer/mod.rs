@@ -155,7 +155,7 @@ impl Writer {
             queued_bytes: Level::queue_bytes(),
             bytes,
             bytes_max,
-            notifiers: Notifiers::new(deps.shards),
+            notifiers: Notifiers::new(deps.shards, Arc::clone(&deps.env.clock)),
             health: Health::new(deps.env.clone()),
             partitions: watch::Sender::default(),
             tenants: watch::Sender::default(),

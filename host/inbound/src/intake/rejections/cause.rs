@@ -1,13 +1,17 @@
 //! Explains a rejection to the operator, using the route's settings and the request's header names.
 
 use forebay_core::model::names::{RouteName, SecretName, TenantName};
+use forebay_core::model::signal::CALLBACK_PATH;
 use forebay_core::model::verification::Verification;
 
 use crate::intake::response::Rejection;
 use crate::intake::routes::RouteEntry;
 
 /// Explains a request that resembles no route. Only valid names are quoted, since other paths may contain a token.
-pub(super) fn for_unknown_path(path: &str) -> String {
+pub(super) fn without_route(rejection: Rejection, path: &str) -> String {
+    if path.contains(CALLBACK_PATH) {
+        return for_callback(rejection).to_owned();
+    }
     let names = path.strip_prefix("/in/").and_then(|rest| rest.split_once('/'));
     match names.map(|(tenant, route)| (tenant.parse::<TenantName>(), route.parse::<RouteName>())) {
         Some((Ok(tenant), Ok(route))) => format!(
@@ -54,6 +58,23 @@ pub(super) fn for_route(rejection: Rejection, entry: &RouteEntry, header_names: 
             route.path
         ),
         _ => general_advice(rejection).to_owned(),
+    }
+}
+
+fn for_callback(rejection: Rejection) -> &'static str {
+    match rejection {
+        Rejection::CallbackUnknown => {
+            "The callback URL is forged or was changed, its run has been deleted, or its tenant no longer has the pack."
+        }
+        Rejection::CallbackMethod => "A callback URL needs a POST or a PUT. A browser or a link preview sends a GET.",
+        Rejection::CallbackUsed => "The callback URL was called again. For repeated notifications, use a signal route.",
+        Rejection::CallbackGone => "The callback arrived after its run had ended. Check the timeout of the wait.",
+        Rejection::CallbackTooLarge => {
+            "The callback's body exceeds the pack's `limits.response_kib`, or `intake.body_max_mib`."
+        }
+        Rejection::TenantDisabled => "The tenant of the callback's run is disabled. See `forebay tenant show`.",
+        Rejection::QuotaExceeded => "The tenant of the callback's run is over its quota. See `forebay tenant show`.",
+        _ => general_advice(rejection),
     }
 }
 

@@ -65,25 +65,13 @@ async fn receipt_lists_events_in_order() {
     let mut webhook = Accepted {
         receipt_id: ReceiptId::new(Timestamp::from_millis(5), [5; 10]),
         events: vec![event_id(1)],
+        new_run: None,
         dedup: DedupStatus::New,
     };
     expect![[r#"{"receipt":"rcp_00000000000575058505050505050505","events":["evt_00000000000171018101010101010101"],"duplicate":false}"#]]
-        .assert_eq(&body_text(accepted(&webhook, &AckResponse::Receipt)).await);
+        .assert_eq(&body_text(accepted(&webhook)).await);
     webhook.events.push(event_id(2));
     webhook.dedup = DedupStatus::Duplicate;
     expect![[r#"{"receipt":"rcp_00000000000575058505050505050505","events":["evt_00000000000171018101010101010101","evt_00000000000272028202020202020202"],"duplicate":true}"#]]
-        .assert_eq(&body_text(accepted(&webhook, &AckResponse::Receipt)).await);
-}
-
-// ADM-3
-#[tokio::test]
-async fn empty_ack_uses_route_status() {
-    let webhook = Accepted {
-        receipt_id: ReceiptId::new(Timestamp::from_millis(5), [5; 10]),
-        events: vec![event_id(1)],
-        dedup: DedupStatus::New,
-    };
-    let response = accepted(&webhook, &AckResponse::Empty(StatusCode::NO_CONTENT));
-    assert_eq!(response.status(), StatusCode::NO_CONTENT);
-    assert_eq!(body_text(response).await, "");
+        .assert_eq(&body_text(accepted(&webhook)).await);
 }

@@ -1,0 +1,102 @@
+//! Cancels runs, one at a time or in batches (CAN-1 to CAN-3).
+
+use axum::Json;
+use axum::extract::State;
+use forebay_api as api;
+use forebay_core::model::ids::WorkItemId;
+use forebay_store::{CancelMode, CancelRunOutcome, RowId};
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use super::runs;
+use crate::batch::{Batch, Ids};
+use crate::deps::AdminDeps;
+use crate::error::ApiError;
+use crate::error_codes as codes;
+use crate::extract::{Deps, JsonBody, Path, Query, Reply};
+use crate::operation::{Class, Operation, post};
+use crate::scope::{Caller, Role, Scope, check_packs};
+
+/// Number of pages of steps and children that a request ends before it responds. A background task ends the rest.
+const WIND_DOWN_PAGES_MAX: usize = 4;
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        post("/api/v1/runs/{id}/cancel", "cancel_run", cancel)
+            .requires(Role::Operate, Scope::Run)
+            .admits_starters()
+            .class(Class::Application)
+            .audit_values(&["force"])
+            .summary("Cancels a run and its children")
+            .description("The run is `cancelling` until its flow has compensated. This operation is idempotent.")
+            .errors(&[codes::ALREADY_ENDED, codes::CONFLICT]),
+        post("/api/v1/runs/cancel", "cancel_runs", cancel_batch)
+            .requires(Role::Operate, Scope::Handler)
+            .audit_values(&["ids", "force"])
+            .summary("Cancels a batch of runs and their children")
+            .description("Cancel runs whose state is `blocked` first, or they start when those ahead of them end.")
+            .skips(&[codes::NOT_FOUND, codes::FORBIDDEN, codes::ALREADY_ENDED, codes::CONFLICT]),
+    ]
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct CancelOptions {
+    /// End the run at once, without letting its flow compensate.
+    #[serde(default)]
+    force: bool,
+}
+
+impl CancelOptions {
+    fn mode(&self) -> CancelMode {
+        if self.force { CancelMode::Force } else { CancelMode::Compensate }
+    }
+}
+
+async fn cancel(
+    State(deps): Deps,
+    caller: Caller,
+    Path(id): Path<WorkItemId>,
+    Query(options): Query<CancelOptions>,
+) -> Reply<api::RunDetail> {
+    // Compensating puts the pack to work (ACC-10).
+    if !options.force {
+        check_packs(&deps, &caller, &[RowId::WorkItem(id)]).await?.into_iter().collect::<Result<(), _>>()?;
+    }
+    check(&deps, id, submit(&deps, vec![id], options.mode()).await?[0])?;
+    Ok(Json(runs::resource(deps, caller, id).await?))
+}
+
+async fn cancel_batch(
+    State(deps): Deps,
+    caller: Caller,
+    Query(options): Query<CancelOptions>,
+    JsonBody(ids): JsonBody<Ids<WorkItemId>>,
+) -> Reply<api::BatchResult> {
+    let mut batch = Batch::confine(&deps, &caller, ids, RowId::WorkItem).await?;
+    if !options.force {
+        batch = batch.require_packs(&deps, &caller, RowId::WorkItem).await?;
+    }
+    let outcomes = submit(&deps, batch.ids.clone(), options.mode()).await?;
+    Ok(Json(batch.summarize(outcomes, |id, outcome| check(&deps, id, outcome))))
+}
+
+async fn submit(deps: &AdminDeps, ids: Vec<WorkItemId>, mode: CancelMode) -> Result<Vec<CancelRunOutcome>, ApiError> {
+    let outcomes = deps.store.cancel_runs(ids, mode, deps.env.now()).await?;
+    for _ in 0..WIND_DOWN_PAGES_MAX {
+        // The cancellation is durable, so a failure here is not the request's.
+        if !deps.store.wind_down(deps.env.now()).await.unwrap_or(false) {
+            break;
+        }
+    }
+    Ok(outcomes)
+}
+
+fn check(deps: &AdminDeps, id: WorkItemId, outcome: CancelRunOutcome) -> Result<(), ApiError> {
+    match outcome {
+        CancelRunOutcome::Cancelled | CancelRunOutcome::Cancelling => Ok(()),
+        CancelRunOutcome::TooLate(state) => Err(ApiError::AlreadyEnded(state)),
+        CancelRunOutcome::Fenced => Err(ApiError::HeldByLegacy),
+        CancelRunOutcome::NotFound => Err(deps.not_found(RowId::WorkItem(id))),
+    }
+}

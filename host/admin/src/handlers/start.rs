@@ -1,0 +1,280 @@
+//! What applications give to packs: `POST /api/v1/runs` starts a flow, and `POST /api/v1/signals` sends a signal.
+//!
+//! Both are admitted like the messages of the send API, and stored as Events (RUN-1, SIG-1).
+
+use std::sync::Arc;
+
+use axum::Json;
+use axum::body::{Body, Bytes};
+use axum::extract::{Extension, State};
+use axum::response::{IntoResponse, Response};
+use forebay_api as api;
+use forebay_core::model::event::KEY_BYTES_MAX;
+use forebay_core::model::ids::{EventId, WorkItemId};
+use forebay_core::model::message::limits::check_idempotency_key;
+use forebay_core::model::names::{PackName, RouteName, TenantName};
+use forebay_core::model::pack::Manifest;
+use forebay_core::model::signal::{CALLBACK_SIGNAL, SignalAddress};
+use forebay_inbound::intake::{Recipient, RouteTable};
+use forebay_platform::env::Env;
+use forebay_platform::trace::{self, Span, SpanKind};
+use forebay_store::{EnqueueOutcome, RowId, Webhook};
+use http::{HeaderMap, StatusCode};
+use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
+
+use super::runs;
+use super::send::{self, Owner};
+use crate::access::reauthenticate;
+use crate::audit::AuditDetails;
+use crate::deps::AdminDeps;
+use crate::error::ApiError;
+use crate::error_codes as codes;
+use crate::extract::{Deps, Query, WaitTime};
+use crate::operation::{Class, JsonContent, Operation, post};
+use crate::scope::{Caller, Role, Scope};
+use crate::waits::{Waits, wait_for_end};
+
+pub(super) fn operations() -> Vec<Operation> {
+    let errors =
+        [codes::NOT_FOUND, codes::INCOMPLETE_BODY, codes::IDEMPOTENCY_CONFLICT, codes::TOO_LARGE, codes::TENANT_BUSY];
+    vec![
+        post("/api/v1/runs", "start_run", start)
+            .requires(Role::Send, Scope::Tenant)
+            .class(Class::Send)
+            .audit_values(&["wait_ms"])
+            .summary("Starts a flow, and optionally waits for its result")
+            .description(
+                "The status is `200` if the run has ended within `wait_ms`, whether or not it has succeeded, and \
+                 otherwise `202`. After a `503` or a lost response, retry with the same idempotency key.",
+            )
+            .body(api::StartRun::content())
+            .response(StatusCode::OK, api::StartedRun::content())
+            .response(StatusCode::ACCEPTED, api::StartedRun::content())
+            .errors(&errors),
+        post("/api/v1/signals", "send_signal", signal)
+            .requires(Role::Send, Scope::Tenant)
+            .class(Class::Send)
+            .summary("Sends a signal to the run that waits for it")
+            .description("If no run waits for it yet, it is kept for seven days. After a `202`, it is durable.")
+            .body(api::SendSignal::content())
+            .response(StatusCode::ACCEPTED, api::SentSignal::content())
+            .errors(&errors),
+    ]
+}
+
+/// A durable Event.
+struct Stored {
+    event: EventId,
+    /// Its run, unless the Event is that of an earlier request.
+    new_run: Option<WorkItemId>,
+    audit: AuditDetails,
+}
+
+/// Converts the request of one tenant into an Event.
+struct Parser {
+    tenant: TenantName,
+    routes: RouteTable,
+    env: Env,
+}
+
+type Parse = fn(&Parser, &[u8]) -> Result<Webhook, ApiError>;
+
+async fn start(
+    State(deps): Deps,
+    Extension(waits): Extension<Arc<Waits>>,
+    caller: Caller,
+    Query(owner): Query<Owner>,
+    Query(wait): Query<WaitTime>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response, ApiError> {
+    let wait = wait.duration()?;
+    let stored = store(&deps, &caller, owner, &headers, body, Parser::start).await;
+    let Stored { event, new_run, audit } = match send::conclude(&deps, stored) {
+        Ok(stored) => stored,
+        Err(refusal) => return Ok(*refusal),
+    };
+    let id = match new_run {
+        Some(id) => id,
+        None => waits.read(&caller, original_run(deps.clone(), event)).await?,
+    };
+    // The run has started, so a request that may not wait is answered at once instead of being refused.
+    if let Some(duration) = wait
+        && let Ok(_waiting) = waits.admit(&caller)
+    {
+        wait_for_end(&deps, id, duration).await?;
+    }
+    let detail = waits.read(&caller, runs::resource(deps.clone(), caller.clone(), id)).await?;
+    let mut status = StatusCode::ACCEPTED;
+    if wait.is_some() && detail.run.status.is_terminal() {
+        reauthenticate(&deps, &caller, &headers)?;
+        deps.store.wait_durable().await?;
+        status = StatusCode::OK;
+    }
+    Ok((status, Extension(audit), Json(api::StartedRun { detail, duplicate: new_run.is_none() })).into_response())
+}
+
+async fn original_run(deps: AdminDeps, event: EventId) -> Result<WorkItemId, ApiError> {
+    deps.store.original_run(event).await?.ok_or_else(|| deps.not_found(RowId::Event(event)))
+}
+
+async fn signal(
+    State(deps): Deps,
+    caller: Caller,
+    Query(owner): Query<Owner>,
+    headers: HeaderMap,
+    body: Body,
+) -> Response {
+    match send::conclude(&deps, store(&deps, &caller, owner, &headers, body, Parser::signal).await) {
+        Ok(Stored { event, new_run, audit }) => {
+            let sent = api::SentSignal { event_id: event, duplicate: new_run.is_none() };
+            (StatusCode::ACCEPTED, Extension(audit), Json(sent)).into_response()
+        }
+        Err(refusal) => *refusal,
+    }
+}
+
+async fn store(
+    deps: &AdminDeps,
+    caller: &Caller,
+    owner: Owner,
+    headers: &HeaderMap,
+    body: Body,
+    parse: Parse,
+) -> Result<Stored, ApiError> {
+    let (services, tenant, started) = (deps.services()?, owner.tenant(), deps.env.clock.monotonic());
+    let parser = Parser { tenant: tenant.clone(), routes: services.intake.table.clone(), env: deps.env.clone() };
+    let (webhook, permit) =
+        send::receive(deps, caller, &tenant, headers, body, move |json| parse(&parser, &json)).await?;
+    let (pack, route, run) = (webhook.pack.clone(), webhook.route.clone(), webhook.events[0].work_item_id);
+
+    let elapsed = deps.env.clock.monotonic().saturating_sub(started);
+    let mut span = Span::entry("send", SpanKind::Server, trace::extract(headers), elapsed);
+    span.set("forebay.tenant", &tenant);
+    span.set("forebay.pack", &pack);
+    span.set("forebay.route", &route);
+    span.stage("receive", elapsed);
+    let _stage = span.begin("store", SpanKind::Internal);
+    let stored = match services.sends.enqueue(Webhook { trace: span.context(), ..webhook }, permit).await {
+        Ok(EnqueueOutcome::Stored { events, .. }) => Ok((events[0], Some(run))),
+        Ok(EnqueueOutcome::Duplicate { events, .. }) => Ok((events[0], None)),
+        Ok(EnqueueOutcome::Conflict) => Err(ApiError::KeyReused),
+        Ok(EnqueueOutcome::OverQuota) => Err(ApiError::QuotaExceeded),
+        Err(rejection) => Err(rejection.into()),
+    };
+    let (event, new_run) = stored.inspect_err(|error| span.fail(error.code().name))?;
+    let audit =
+        AuditDetails(vec![("pack", pack.to_string()), ("name", route.to_string()), ("event", event.to_string())]);
+    Ok(Stored { event, new_run, audit })
+}
+
+impl Parser {
+    fn start(&self, json: &[u8]) -> Result<Webhook, ApiError> {
+        let api::StartRun { pack, flow, input, source_key, idempotency_key } = parse_object(json)?;
+        let (recipient, manifest) = self.recipient(pack)?;
+        if !manifest.flows.contains(&flow) {
+            let declared = Vec::from_iter(manifest.flows.iter().map(RouteName::as_str)).join(", ");
+            return Err(ApiError::UnknownFlow { pack: recipient.pack, flow, declared });
+        }
+        if source_key.as_ref().is_some_and(|key| !(1..=KEY_BYTES_MAX).contains(&key.len())) {
+            return Err(ApiError::Unprocessable(format!("`source_key` must have 1 to {KEY_BYTES_MAX} bytes")));
+        }
+        let key = idempotency_key.map(check_idempotency_key).transpose().map_err(ApiError::Unprocessable)?;
+        Ok(recipient.start(flow, json_bytes(input), source_key, key.as_deref(), &self.env))
+    }
+
+    fn signal(&self, json: &[u8]) -> Result<Webhook, ApiError> {
+        let api::SendSignal { pack, name, key, body, idempotency_key } = parse_object(json)?;
+        let (recipient, manifest) = self.recipient(pack)?;
+        if name.as_str() == CALLBACK_SIGNAL {
+            let reason = format!("the name `{name}` is reserved: send a request to the run's callback URL instead");
+            return Err(ApiError::Unprocessable(reason));
+        }
+        if key.len() > KEY_BYTES_MAX {
+            return Err(ApiError::Unprocessable(format!("`key` must have at most {KEY_BYTES_MAX} bytes")));
+        }
+        let body = json_bytes(body);
+        if body.len() as u64 > manifest.limits.response_bytes {
+            return Err(ApiError::SignalTooLarge(manifest.limits.response_bytes));
+        }
+        let idempotency_key =
+            idempotency_key.map(check_idempotency_key).transpose().map_err(ApiError::Unprocessable)?;
+        Ok(recipient.signal(SignalAddress { name, key }, body, idempotency_key.as_deref(), &self.env))
+    }
+
+    fn recipient(&self, pack: PackName) -> Result<(Recipient, Arc<Manifest>), ApiError> {
+        let tenant = self.tenant.clone();
+        match self.routes.active_generation(&tenant, &pack) {
+            Some(active) => Ok((Recipient { tenant, pack, generation: active.number }, active.manifest)),
+            None => Err(ApiError::InactivePack { tenant, pack }),
+        }
+    }
+}
+
+fn parse_object<T: DeserializeOwned>(json: &[u8]) -> Result<T, ApiError> {
+    // Serde would also read a struct from an array of its fields.
+    if json.trim_ascii_start().starts_with(b"[") {
+        return Err(ApiError::invalid("the request body must be a JSON object"));
+    }
+    serde_json::from_slice(json).map_err(|error| ApiError::Invalid(format!("malformed request body: {error}")))
+}
+
+fn json_bytes(value: Option<Box<RawValue>>) -> Bytes {
+    value.map_or(Bytes::from_static(b"null"), |value| Box::<str>::from(value).into_string().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fmt::Write;
+
+    use expect_test::expect;
+    use forebay_core::model::pack::GenerationNumber;
+    use forebay_core::model::tenant::TenantDirectory;
+    use forebay_inbound::intake::ActiveGeneration;
+    use serde_json::json;
+
+    use super::*;
+
+    fn parser() -> Parser {
+        let manifest = "name = 'jobs'\nversion = '1'\nflows = ['export', 'sync']\nlimits.response_kib = 1";
+        let manifest = Arc::new(forebay_wasm::parse_manifest(manifest).unwrap());
+        let active = ActiveGeneration { pack: manifest.name.clone(), number: GenerationNumber(3), manifest };
+        let (tenant, routes): (TenantName, _) = ("acme".parse().unwrap(), RouteTable::empty());
+        routes.replace(&TenantDirectory::new([tenant.clone()]), &[active]).unwrap();
+        Parser { tenant, routes, env: Env::system() }
+    }
+
+    // RUN-1
+    #[test]
+    fn input_is_kept_byte_for_byte() {
+        let json = br#"{"pack":"jobs","flow":"export","input":{"b": 1.0,"a":12345678901234567890123}}"#;
+        let webhook = parser().start(json).unwrap();
+        assert_eq!(webhook.events[0].body, r#"{"b": 1.0,"a":12345678901234567890123}"#);
+        assert_eq!((webhook.route.as_str(), webhook.generation), ("export", GenerationNumber(3)));
+        assert_eq!(parser().signal(br#"{"pack":"jobs","name":"go"}"#).unwrap().events[0].body, "null");
+    }
+
+    // RUN-1, SIG-1
+    #[test]
+    fn bad_requests_get_clear_errors() {
+        let (parser, long, mut errors) = (parser(), "x".repeat(1_023), String::new());
+        let cases: [(Parse, _); 10] = [
+            (Parser::start, json!(["jobs", "export"])),
+            (Parser::start, json!({"pack": "jobs"})),
+            (Parser::start, json!({"pack": "other", "flow": "export"})),
+            (Parser::start, json!({"pack": "jobs", "flow": "import"})),
+            (Parser::start, json!({"pack": "jobs", "flow": "export", "source_key": ""})),
+            (Parser::start, json!({"pack": "jobs", "flow": "export", "idempotency_key": "a b"})),
+            (Parser::signal, json!({"pack": "jobs", "name": "callback"})),
+            (Parser::signal, json!({"pack": "jobs", "name": "go", "key": long})),
+            (Parser::signal, json!({"pack": "jobs", "name": "go", "body": long})),
+            (Parser::signal, json!({"tenant": "other"})),
+        ];
+        for (parse, request) in cases {
+            let error = parse(&parser, request.to_string().as_bytes()).unwrap_err();
+            writeln!(errors, "{} {error}", error.code().status).unwrap();
+        }
+        expect![[""]].assert_eq(&errors);
+    }
+}

@@ -1,0 +1,74 @@
+//! Limits on the requests that wait for the end of a run (RUN-2).
+//!
+//! Invariants:
+//! - A waiting request holds only its connection. It has no request permit, thread or read connection.
+//! - Many runs can end at once, so the requests take turns at the reads before and after their waits.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use forebay_core::model::ids::WorkItemId;
+use forebay_platform::env;
+use forebay_platform::quota::{Permit, Quota};
+use forebay_platform::semaphore::{FairPermit, FairSemaphore};
+use forebay_store::RequestShares;
+use tokio::time::timeout;
+
+use crate::access::denied;
+use crate::deps::{AdminDeps, Stage};
+use crate::error::ApiError;
+use crate::scope::Caller;
+
+/// Number of requests that read at once.
+const TURNS: usize = 4;
+
+/// The limits that all waiting requests share.
+pub(crate) struct Waits {
+    callers: Arc<Quota>,
+    turns: Arc<FairSemaphore>,
+    store: RequestShares,
+}
+
+impl Waits {
+    /// Lets waiting requests have three quarters of `connections_max`, so that they lock out no others.
+    pub(crate) fn new(connections_max: usize, store: RequestShares) -> Self {
+        Self { callers: Quota::with_reserve(connections_max * 3 / 4), turns: FairSemaphore::strict(TURNS), store }
+    }
+
+    /// Counts a request that is going to wait, until the permit is dropped.
+    pub(crate) fn admit(&self, caller: &Caller) -> Result<Permit, ApiError> {
+        self.callers.acquire(caller.tenant.as_ref(), 1).map_err(|_| denied(ApiError::TooManyWaits))
+    }
+
+    /// Waits for the caller's turn to read.
+    pub(crate) async fn turn(&self, caller: &Caller) -> FairPermit {
+        self.turns.acquire(caller.tenant.as_ref(), 1).await
+    }
+
+    /// Runs `read` in the caller's turn, and to its end even if the client disconnects.
+    pub(crate) async fn read<T: Send + 'static>(
+        &self,
+        caller: &Caller,
+        read: impl Future<Output = Result<T, ApiError>> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let (turn, tenant, store) = (self.turn(caller).await, caller.tenant.clone(), self.store.clone());
+        let task = env::spawn("run request", async move {
+            let _turn = turn;
+            match tenant {
+                Some(tenant) => store.scope(tenant, read).await,
+                None => read.await,
+            }
+        });
+        // Joining fails only on panic or runtime shutdown.
+        task.await.unwrap_or(Err(ApiError::NotServing))
+    }
+}
+
+/// Waits until a run has ended, `duration` has passed or the host is stopping.
+pub(crate) async fn wait_for_end(deps: &AdminDeps, run: WorkItemId, duration: Duration) -> Result<(), ApiError> {
+    let mut stage = deps.stage.clone();
+    tokio::select! {
+        ended = timeout(duration, deps.store.wait_for_end(run)) => Ok(ended.unwrap_or(Ok(()))?),
+        _ = stage.wait_for(|stage| matches!(stage, Stage::Stopping)) => Ok(()),
+    }
+}

@@ -1,0 +1,74 @@
+//! Request and response types for starting flows and sending signals.
+
+use forebay_core::model::ids::EventId;
+use forebay_core::model::names::{PackName, RouteName, SignalName};
+use macro_rules_attribute::apply;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use utoipa::ToSchema;
+
+use crate::RunDetail;
+
+/// Maximum value of the parameter `wait_ms`.
+pub const WAIT_MS_MAX: u32 = 60_000;
+
+/// Request body of `POST /api/v1/runs`.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct StartRun {
+    /// Pack name. Its active generation executes the run.
+    pub pack: PackName,
+    /// One of the `flows` in the pack's manifest.
+    pub flow: RouteName,
+    /// Any JSON value, which the flow receives byte for byte as the body of its event. Defaults to null.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<serde_json::Value>)]
+    pub input: Option<Box<RawValue>>,
+    /// Runs of the pack with the same key execute one at a time, in order, and share their state. 1 to 512 bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_key: Option<String>,
+    /// Makes retries safe: for each tenant, pack and flow, only the first use of a key starts a run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(pattern = "^[!-~]{1,255}$")]
+    pub idempotency_key: Option<String>,
+}
+
+/// Response to `POST /api/v1/runs`.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+pub struct StartedRun {
+    /// The run.
+    #[serde(flatten)]
+    pub detail: RunDetail,
+    /// Whether the idempotency key was already known. If so, this is the original run.
+    pub duplicate: bool,
+}
+
+/// Request body of `POST /api/v1/signals`.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SendSignal {
+    /// The pack whose runs can receive the signal.
+    pub pack: PackName,
+    /// What the signal means, such as `decision`. The name `callback` is reserved.
+    pub name: SignalName,
+    /// What it is about, such as the ID of an expense. At most 512 bytes, and empty by default.
+    #[serde(default)]
+    pub key: String,
+    /// Any JSON value, up to the pack's `limits.response_kib`. Defaults to null.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<serde_json::Value>)]
+    pub body: Option<Box<RawValue>>,
+    /// Makes retries safe: for each tenant, pack and name, only the first use of a key sends a signal.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(pattern = "^[!-~]{1,255}$")]
+    pub idempotency_key: Option<String>,
+}
+
+/// Response to `POST /api/v1/signals`.
+#[apply(response!)]
+pub struct SentSignal {
+    /// ID of the signal's event, which shows whether a run has consumed it.
+    pub event_id: EventId,
+    /// Whether the idempotency key was already known. If so, this is the original signal.
+    pub duplicate: bool,
+}

@@ -1,0 +1,200 @@
+//! `forebay run start`, `signal` and `cancel`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use forebay_api::{self as api, RunStatus};
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::names::{PackName, RouteName, SignalName, TenantName};
+use forebay_platform::env::Env;
+use serde_json::value::RawValue;
+
+use crate::bulk::{Bulk, note};
+use crate::client::{ApiResponse, Client, HostArguments, Query};
+use crate::exit::CliError;
+use crate::input::read;
+use crate::output::{sanitize, sanitize_multiline};
+use crate::search::EventFilter;
+use crate::time::parse_delay_ms;
+
+/// Time for which one request waits. Proxies commonly give up after a minute.
+const POLL: Duration = Duration::from_secs(25);
+
+pub(super) const START_HELP: &str = r#"The flow must be one of the `flows` in the pack's manifest. With --wait, the command prints the flow's result as JSON. The run goes on if the command is interrupted or times out.
+
+Examples:
+  forebay run start reports export --input '{"month":"2030-01"}'
+  forebay run start reports export --file input.json --wait --timeout 5m
+  forebay run start billing sync --tenant acme --source-key cus_7 --idempotency-key sync-7
+
+Exit code 1: the run has failed or was cancelled. Exit code 4: the idempotency key was already used for a different input. Exit code 7: the run has not ended within --timeout."#;
+
+pub(super) const SIGNAL_HELP: &str = r#"The first run of the pack that waits for this name and key receives the signal. If none waits yet, the signal is kept for seven days.
+
+Examples:
+  forebay run signal expenses decision exp_42 --body '{"approved":true}'
+  forebay run signal expenses decision exp_42 --file decision.json --idempotency-key exp_42
+
+Exit code 4: the idempotency key was already used for a different signal."#;
+
+pub(super) const CANCEL_HELP: &str = "\
+The pending steps of a cancelled run fail, and its flow runs again so that it can compensate. Its children are cancelled \
+too. With filters, the unfinished runs of all matching events are cancelled.
+
+Examples:
+  forebay run cancel run_019a…
+  forebay run cancel run_019a… --force
+  forebay run cancel --pack reports --route export --until 2d --dry-run
+
+Exit code 4: a run has already ended.";
+
+#[derive(Debug, Args)]
+pub(crate) struct StartArguments {
+    /// Pack name
+    pack: PackName,
+    /// Flow name
+    flow: RouteName,
+    /// The input, as JSON; defaults to null
+    #[arg(long, value_name = "JSON")]
+    input: Option<String>,
+    /// File with the input; `-` reads standard input
+    #[arg(long, value_name = "FILE", conflicts_with = "input")]
+    file: Option<PathBuf>,
+    /// Runs of the pack with the same key execute one at a time, in order
+    #[arg(long, value_name = "KEY")]
+    source_key: Option<String>,
+    /// Wait until the run has ended
+    #[arg(long)]
+    wait: bool,
+    /// Stop waiting after this time
+    #[arg(long = "timeout", value_name = "DURATION", value_parser = parse_delay_ms, requires = "wait")]
+    timeout_ms: Option<u64>,
+    #[command(flatten)]
+    common: CommonArguments,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct SignalArguments {
+    /// Pack name
+    pack: PackName,
+    /// Signal name
+    name: SignalName,
+    /// The key that the run waits for
+    key: String,
+    /// The body, as JSON; defaults to null
+    #[arg(long, value_name = "JSON")]
+    body: Option<String>,
+    /// File with the body; `-` reads standard input
+    #[arg(long, value_name = "FILE", conflicts_with = "body")]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    common: CommonArguments,
+}
+
+#[derive(Debug, Args)]
+struct CommonArguments {
+    /// Tenant; defaults to the token's, or else to `default`
+    #[arg(long, value_name = "NAME")]
+    tenant: Option<TenantName>,
+    /// Makes the command safe to repeat
+    #[arg(long, value_name = "KEY")]
+    idempotency_key: Option<String>,
+    #[command(flatten)]
+    host: HostArguments,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct CancelArguments {
+    /// Run ID; omit it to select events with filters
+    #[arg(value_name = "ID", required_unless_present = "filter", conflicts_with = "filter")]
+    id: Option<WorkItemId>,
+    #[command(flatten)]
+    filter: EventFilter,
+    /// End the run at once, without letting it compensate
+    #[arg(long)]
+    force: bool,
+    /// Count the matches without changing anything
+    #[arg(long, conflicts_with = "id")]
+    dry_run: bool,
+    #[command(flatten)]
+    host: HostArguments,
+}
+
+pub(super) async fn start(args: StartArguments) -> Result<(), CliError> {
+    let StartArguments { pack, flow, input, file, source_key, wait, timeout_ms, common } = args;
+    let CommonArguments { tenant, idempotency_key, host } = common;
+    let request = api::StartRun { pack, flow, input: json_argument(input, file)?, source_key, idempotency_key };
+    let client = Client::new(&host)?;
+    let response = client.post_json(Query::new("/api/v1/runs").param("tenant", tenant).as_str(), &request).await?;
+    let api::StartedRun { detail: api::RunDetail { run, .. }, duplicate } = response.json()?;
+    let started = format!("{} {}", if duplicate { "already started as" } else { "started" }, run.id);
+    if !wait {
+        return response.print(&host, |_: api::StartedRun| format!("{started}\n"));
+    }
+    note(&started);
+    let (response, run) =
+        wait_for_end(&client, run.id, timeout_ms.map_or(Duration::MAX, Duration::from_millis)).await?;
+    let result = run.result.as_ref().map(|result| format!("{}\n", sanitize_multiline(&format!("{result:#}"))));
+    response.print(&host, |_: api::Run| result.unwrap_or_default())?;
+    check_outcome(&run)
+}
+
+/// Returns the run once it has ended, or `timeout` has passed.
+async fn wait_for_end(client: &Client, id: WorkItemId, timeout: Duration) -> Result<(ApiResponse, api::Run), CliError> {
+    let clock = Env::system().clock;
+    let deadline = clock.monotonic().saturating_add(timeout);
+    loop {
+        let wait_ms = deadline.saturating_sub(clock.monotonic()).min(POLL).as_millis();
+        let response = client.get(&format!("/api/v1/runs/{id}?wait_ms={wait_ms}")).await?;
+        let run: api::Run = response.json()?;
+        if run.status.is_terminal() || clock.monotonic() >= deadline {
+            return Ok((response, run));
+        }
+    }
+}
+
+fn check_outcome(api::Run { id, status, failure, .. }: &api::Run) -> Result<(), CliError> {
+    match (status, failure) {
+        (RunStatus::Succeeded | RunStatus::Ignored, _) => Ok(()),
+        (RunStatus::Failed, Some(failure)) => {
+            Err(CliError::Failed(sanitize(&format!("{id} has failed ({}): {}", failure.class, failure.message))))
+        }
+        _ if status.is_terminal() => Err(CliError::Failed(format!("{id} has ended as {status}"))),
+        _ => Err(CliError::TimedOut(format!("{id} is still {status}, and goes on: see `forebay run show {id}`"))),
+    }
+}
+
+pub(super) async fn signal(args: SignalArguments) -> Result<(), CliError> {
+    let SignalArguments { pack, name, key, body, file, common: CommonArguments { tenant, idempotency_key, host } } =
+        args;
+    let request = api::SendSignal { pack, name, key, body: json_argument(body, file)?, idempotency_key };
+    let query = Query::new("/api/v1/signals").param("tenant", tenant);
+    Client::new(&host)?.post_json(query.as_str(), &request).await?.print(&host, |sent: api::SentSignal| {
+        format!("{} {}\n", if sent.duplicate { "already sent as" } else { "sent" }, sent.event_id)
+    })
+}
+
+pub(super) async fn cancel(
+    CancelArguments { id, filter, force, dry_run, host }: CancelArguments,
+) -> Result<(), CliError> {
+    let query = |path: String| Query::new(path).param("force", force.then_some(true));
+    let Some(id) = id else {
+        return Bulk::new(&host, dry_run)?.cancel_runs(filter, &query("/api/v1/runs/cancel".to_owned())).await;
+    };
+    let response = Client::new(&host)?.post(query(format!("/api/v1/runs/{id}/cancel")).as_str()).await?;
+    response.print(&host, |run: api::Run| match run.status {
+        RunStatus::Cancelling => format!("cancelling {id}: its flow can compensate. To end it at once, add --force\n"),
+        status => format!("{status} {id}\n"),
+    })
+}
+
+/// Returns the JSON that is given as `text` or in `file`.
+fn json_argument(text: Option<String>, file: Option<PathBuf>) -> Result<Option<Box<RawValue>>, CliError> {
+    let bytes = match file {
+        Some(file) => Some(read(&file)?),
+        None => text.map(String::into_bytes),
+    };
+    let invalid = |error| CliError::Usage(format!("the value is not JSON ({error}): a string needs double quotes"));
+    bytes.map(|bytes| serde_json::from_slice(&bytes).map_err(invalid)).transpose()
+}

@@ -1,0 +1,100 @@
+//! Waits for the response of a flow, on behalf of the caller whose webhook started it (ANS-1, ANS-2).
+//!
+//! Invariants:
+//! - The webhook is durable, and holds nothing of the admission budget any more. The caller keeps only its connection.
+//! - Waiting callers get half of the listener's connections. Unauthenticated clients cannot evict that many, and other
+//!   webhooks keep the rest.
+//! - Whatever goes wrong, the caller gets the route's fallback and the run goes on.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use forebay_core::model::names::TenantName;
+use forebay_core::model::step::{Operation, StepResponse};
+use forebay_core::model::tenant::TenantDirectory;
+use forebay_platform::quota::{Permit, Quota};
+use forebay_store::{RunResponse, Store, StoreError};
+use metrics::Gauge;
+
+use super::IntakeOptions;
+use super::response::Accepted;
+
+/// Reason for sending a route's fallback.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "snake_case")]
+pub(super) enum Fallback {
+    /// The route's deadline has passed.
+    Deadline,
+    /// The run has ended without a response.
+    Ended,
+    /// The tenant has used its share of the waiting callers, or of the memory for responses.
+    Full,
+    /// The connection must make room for a newer one.
+    Evicted,
+    /// The host is shutting down.
+    Stopping,
+    /// The response could not be read.
+    StoreUnavailable,
+}
+
+/// The limits on callers that wait for responses.
+pub(super) struct Answers {
+    store: Store,
+    callers: Arc<Quota>,
+    /// Large responses that have not been written yet.
+    bytes: Arc<Quota>,
+    tenants: TenantDirectory,
+}
+
+/// A body that releases its permit when the connection drops it.
+struct Counted {
+    body: Bytes,
+    _permit: Permit,
+}
+
+impl Answers {
+    pub(super) fn new(options: &IntakeOptions, store: Store, waiting: Gauge) -> Self {
+        let tenants = options.tenants.clone();
+        Self {
+            store,
+            callers: Quota::weighted(options.connections_max / 2, tenants.clone(), waiting),
+            bytes: Quota::weighted(options.bytes_max, tenants.clone(), Gauge::noop()),
+            tenants,
+        }
+    }
+
+    /// Waits for the response to a webhook of `tenant`. The caller must limit the time.
+    pub(super) async fn wait(&self, tenant: &TenantName, accepted: &Accepted) -> Result<StepResponse, Fallback> {
+        // A sole tenant has nobody to leave room for.
+        let tenant = (self.tenants.count() > 1).then_some(tenant);
+        let _caller = self.callers.acquire(tenant, 1).map_err(|_| Fallback::Full)?;
+        let run = match accepted.new_run {
+            Some(run) => run,
+            None => self.store.original_run(accepted.events[0]).await?.ok_or(Fallback::Ended)?,
+        };
+        let (step, bytes) = match self.store.wait_for_response(run).await?.ok_or(Fallback::Ended)? {
+            RunResponse::Loaded(response) => return Ok(response),
+            RunResponse::Large { step, bytes } => (step, bytes),
+        };
+        let permit = self.bytes.acquire(tenant, bytes as usize).map_err(|_| Fallback::Full)?;
+        match self.store.steps(run, step..step + 1).await?.pop().map(|step| step.operation) {
+            Some(Operation::Respond(StepResponse { status, headers, body })) => {
+                Ok(StepResponse { status, headers, body: Bytes::from_owner(Counted { body, _permit: permit }) })
+            }
+            // The run has just been deleted.
+            _ => Err(Fallback::Ended),
+        }
+    }
+}
+
+impl From<StoreError> for Fallback {
+    fn from(_: StoreError) -> Self {
+        Self::StoreUnavailable
+    }
+}
+
+impl AsRef<[u8]> for Counted {
+    fn as_ref(&self) -> &[u8] {
+        &self.body
+    }
+}

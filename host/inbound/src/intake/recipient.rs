@@ -1,0 +1,118 @@
+//! Builds the Events that arrive on no route: flows and signals from the API, and the requests to callback URLs.
+//!
+//! Their senders can act on an error, so a key that is reused with other content is refused instead of stored.
+
+use bytes::Bytes;
+use forebay_core::model::anomaly::Anomalies;
+use forebay_core::model::event::{API_KEY_PREFIX, CONTENT_TYPE_BYTES_MAX};
+use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
+use forebay_core::model::names::{PackName, RouteName, TenantName};
+use forebay_core::model::pack::{Coalescing, GenerationNumber, Ordering, ReusedKey};
+use forebay_core::model::queue::QueueClass;
+use forebay_core::model::signal::{CallbackToken, SignalAddress};
+use forebay_platform::env::Env;
+use forebay_store::{NewEvent, Webhook, WebhookKind};
+use http::HeaderMap;
+use sha2::{Digest, Sha256};
+
+use super::{callbacks, validate};
+
+/// The pack that receives an Event, in one tenant.
+#[derive(Debug, Clone)]
+pub struct Recipient {
+    /// The tenant that owns the Event.
+    pub tenant: TenantName,
+    /// The pack's name.
+    pub pack: PackName,
+    /// The generation whose manifest allowed the Event.
+    pub generation: GenerationNumber,
+}
+
+impl Recipient {
+    /// Returns the Event that starts `flow`. Runs with the same source key execute in order.
+    pub fn start(
+        self,
+        flow: RouteName,
+        input: Bytes,
+        source_key: Option<String>,
+        idempotency_key: Option<&str>,
+        env: &Env,
+    ) -> Webhook {
+        let dedup_key = self.dedup_key("run", idempotency_key, env);
+        let ordering = if source_key.is_some() { Ordering::Source } else { Ordering::None };
+        Webhook { ordering, ..self.webhook(WebhookKind::Start, flow, dedup_key, source_key, input, env) }
+    }
+
+    /// Returns the Event of a signal.
+    pub fn signal(self, address: SignalAddress, body: Bytes, idempotency_key: Option<&str>, env: &Env) -> Webhook {
+        let dedup_key = self.dedup_key("signal", idempotency_key, env);
+        self.signal_with_key(address, dedup_key, body, env)
+    }
+
+    /// Returns the Event of the request to a callback URL. Its dedup key makes it the only one.
+    pub(super) fn callback(self, token: &CallbackToken, headers: &HeaderMap, body: Bytes, env: &Env) -> Webhook {
+        let address = SignalAddress::for_callback(token);
+        let mut content_type = validate::content_type(headers);
+        content_type.truncate(content_type.floor_char_boundary(CONTENT_TYPE_BYTES_MAX));
+        let (dedup_key, headers) = (address.key.clone(), callbacks::retained_headers(headers, token));
+        Webhook { content_type, headers, ..self.signal_with_key(address, dedup_key, body, env) }
+    }
+
+    /// Dedup keys are unique per route, and the flows, signals and routes of all packs can have the same name.
+    fn dedup_key(&self, kind: &str, idempotency_key: Option<&str>, env: &Env) -> String {
+        match idempotency_key {
+            Some(key) => format!("{API_KEY_PREFIX}{kind}:{}:{key}", self.pack),
+            None => format!("{API_KEY_PREFIX}{}", ReceiptId::new(env.now(), env.id_entropy())),
+        }
+    }
+
+    fn signal_with_key(
+        self,
+        SignalAddress { name, key }: SignalAddress,
+        dedup_key: String,
+        body: Bytes,
+        env: &Env,
+    ) -> Webhook {
+        let route = RouteName::from(&name);
+        self.webhook(WebhookKind::Signal(name), route, dedup_key, Some(key), body, env)
+    }
+
+    fn webhook(
+        self,
+        kind: WebhookKind,
+        route: RouteName,
+        dedup_key: String,
+        source_key: Option<String>,
+        body: Bytes,
+        env: &Env,
+    ) -> Webhook {
+        let now = env.now();
+        let event = NewEvent {
+            id: EventId::new(now, env.id_entropy()),
+            work_item_id: WorkItemId::new(now, env.id_entropy()),
+            dedup_key,
+            source_key,
+            event_type: None,
+            anomalies: Anomalies::default(),
+            queue_class: QueueClass::Default,
+            payload_digest: Sha256::digest(&body).into(),
+            body,
+        };
+        Webhook {
+            receipt_id: ReceiptId::new(now, env.id_entropy()),
+            tenant: self.tenant,
+            pack: self.pack,
+            generation: self.generation,
+            route,
+            content_type: "application/json".to_owned(),
+            headers: Vec::new(),
+            received_at: now,
+            ordering: Ordering::None,
+            coalescing: Coalescing::None,
+            reused_key: ReusedKey::Refuse,
+            kind,
+            trace: None,
+            events: vec![event],
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Finds the run that a request refers to: by its Event, or by a callback URL.
+
+use bytes::Bytes;
+use forebay_core::model::event::API_KEY_PREFIX;
+use forebay_core::model::ids::{EventId, WorkItemId};
+use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::signal::{CallbackToken, SignalAddress};
+use forebay_core::model::work_item::WorkState;
+
+use crate::engine::{columns, query, row_struct};
+use crate::{Store, StoreError};
+
+const ORIGINAL_RUN: &str = "
+    SELECT work_item.id FROM event {join} work_item {index:PRIMARY} ON work_item.ordinal = {original_item}
+    WHERE event.id = :event";
+
+const DEDUP_KEY: &str = "
+    SELECT dedup_key FROM work_item {join} event ON event.id = work_item.event_id WHERE work_item.id = :run";
+
+const CALLBACK: &str = "
+    SELECT work_item.tenant, work_item.pack, work_item.generation, work_item.state, step.response_body AS url,
+        event.id IS NOT NULL AS is_used
+    FROM work_item
+    {join} step ON step.work_item_id = work_item.id AND step.number = :number AND step.kind = {step_callback}
+    LEFT JOIN event ON event.tenant = work_item.tenant AND event.route = :route AND event.dedup_key = :dedup_key
+    WHERE work_item.id = :run";
+
+const REPLAY: &str = "SELECT id, state, generation FROM work_item WHERE replay_of = :run";
+
+row_struct! {
+    /// A genuine callback URL.
+    #[derive(Debug, Clone, PartialEq, Eq)]
+    pub struct Callback {
+        /// The tenant of the run that created it.
+        pub tenant: TenantName,
+        /// The pack of that run.
+        pub pack: PackName,
+        /// The generation of that run, or of its last replay.
+        pub generation: GenerationNumber,
+        /// The state of that run, or of its last replay.
+        pub state: WorkState,
+        /// Whether the URL has received its request.
+        pub is_used: bool,
+    }
+}
+
+impl Store {
+    /// Returns the run that was created together with an Event, as opposed to its replays and timers.
+    pub async fn original_run(&self, event: EventId) -> Result<Option<WorkItemId>, StoreError> {
+        self.query_optional(query!(ORIGINAL_RUN, event)).await
+    }
+
+    /// Returns `true` if the run exists, and its Event came from the API.
+    pub async fn is_from_api(&self, run: WorkItemId) -> Result<bool, StoreError> {
+        let key: Option<String> = self.query_optional(query!(DEDUP_KEY, run)).await?;
+        Ok(key.is_some_and(|key| key.starts_with(API_KEY_PREFIX)))
+    }
+
+    /// Checks a token against the step that it names. Returns `None` if it is forged, or its run has been deleted.
+    pub async fn callback(&self, token: &CallbackToken) -> Result<Option<Callback>, StoreError> {
+        let SignalAddress { name, key } = SignalAddress::for_callback(token);
+        let query = query!(CALLBACK, run = token.run, number = token.step, route = name.as_str(), dedup_key = key);
+        let row: Option<(Callback, Option<Bytes>)> = self.query(query).await?.optional(columns!(callback, url))?;
+        let Some((mut callback, Some(url))) = row else { return Ok(None) };
+        if !CallbackToken::from_url(&String::from_utf8_lossy(&url)).is_ok_and(|issued| issued.matches(token)) {
+            return Ok(None);
+        }
+        // The replay of a dead run inherits its URLs.
+        let mut run = token.run;
+        while callback.state == WorkState::Dead
+            && let Some(replay) = self.query(query!(REPLAY, run)).await?.optional(columns!(id, state, generation))?
+        {
+            (run, callback.state, callback.generation) = replay;
+        }
+        Ok(Some(callback))
+    }
+}
