@@ -1,6 +1,7 @@
 //! Intake tests over loopback HTTP with a real store.
 
 mod admission;
+mod answers;
 mod client;
 pub(super) mod fixture;
 mod handshake;
@@ -8,6 +9,7 @@ mod hostile;
 mod overload;
 mod presets;
 mod rejections;
+mod signals;
 mod sockets;
 mod splitting;
 mod unconfirmed;

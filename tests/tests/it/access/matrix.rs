@@ -30,15 +30,18 @@ const POLICY: &[(&str, bool, &str)] = &[
     ("read", true, "show_state list_messages show_message list_lanes list_credentials show_credential"),
     ("read", true, "show_settings list_routes"),
     ("read", true, "list_destinations show_destination show_tenant list_secrets"),
-    ("send", true, "send_messages cancel_message cancel_messages reschedule_message"),
+    ("send", true, "send_messages cancel_message cancel_messages reschedule_message start_run send_signal"),
     ("operate", false, "verify_events prioritize_event checkpoint_shard preview_pack"),
     ("operate", false, "claim_legacy_event update_legacy_event"),
     ("operate", true, "skip_run replay_runs delete_state set_gate"),
-    ("operate", true, "redrive_messages resolve_message"),
+    ("operate", true, "redrive_messages resolve_message cancel_run cancel_runs"),
     ("admin", true, "set_credential remove_credential begin_authorization finish_authorization patch_settings"),
     ("admin", true, "list_tokens create_token revoke_token"),
     ("admin", true, "put_destination patch_destination remove_destination set_secret remove_secret"),
 ];
+
+/// The operations that the role `send` may also call, but only for runs that were started through the API.
+const FOR_STARTERS: [&str; 2] = ["show_run", "cancel_run"];
 
 /// A request for one operation that aims at the victim's data.
 struct Attack {
@@ -180,8 +183,14 @@ async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
         for (advertised, client, meets, tenant) in &callers {
             let context = format!("{} as {}", attack.id, client.token);
             let may_call = meets.contains(role) && (admits_tenants || tenant.is_none());
-            assert_eq!(advertised.as_array().unwrap().contains(&json!(attack.id)), may_call, "{context}");
-            if !may_call {
+            let is_starter = meets.contains("send") && FOR_STARTERS.contains(&attack.id.as_str());
+            assert_eq!(advertised.as_array().unwrap().contains(&json!(attack.id)), may_call || is_starter, "{context}");
+            if !may_call && is_starter {
+                // The victim's run is that of a webhook.
+                let expected = if *tenant == Some("intruder") { "not_found" } else { "forbidden" };
+                let (_, response) = client.call(&attack.line.replace("&journal=true", ""), Value::Null).await;
+                assert_eq!(response["error"]["code"], expected, "{context}");
+            } else if !may_call {
                 assert_eq!(attack.refusal(client).await, "forbidden", "{context}");
             } else if *tenant == Some("intruder") && role != "any" {
                 let expected = if attack.names_row() { "not_found" } else { "forbidden" };

@@ -130,7 +130,7 @@ pub(super) struct Harness {
     pub(super) intake: Arc<Intake>,
     server_task: JoinHandle<()>,
     metrics: PrometheusHandle,
-    fixture: Fixture,
+    pub(super) fixture: Fixture,
 }
 
 impl Harness {

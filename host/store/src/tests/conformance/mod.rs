@@ -48,6 +48,7 @@ mod stats;
 mod streaks;
 mod sweeping;
 mod unstorable;
+mod waiters;
 mod waiting;
 mod watchdog;
 mod write_classes;
