@@ -46,7 +46,7 @@ groups:
 
       - alert: ForebayIntakeFailing
         expr: |
-          sum by (job) (rate(forebay_intake_responses_total{status="503", reason!~"quota_exceeded|tenant_disabled"}[5m]))
+          sum by (job) (rate(forebay_intake_responses_total{status="503", reason!~"quota_exceeded|tenant_disabled|stored|duplicate"}[5m]))
             / sum by (job) (rate(forebay_intake_responses_total{status=~"2..|503"}[5m])) > 0.01
         for: 2m
         labels: {severity: critical}
