@@ -18,10 +18,12 @@ spec:
     - host: {{ quote .Values.ingress.host }}
       http:
         paths:
-          - path: /in
+          {{- range list "/in" "/callbacks" }}
+          - path: {{ . }}
             pathType: Prefix
             backend:
               service:
                 name: {{ include "forebay.name" $ }}-intake
                 port: { name: intake }
+          {{- end }}
 {{- end }}

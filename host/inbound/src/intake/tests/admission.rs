@@ -3,7 +3,7 @@
 use forebay_core::model::event::Header;
 use forebay_core::model::pack::{AckResponse, KeyRule, Ordering, QueueClassRule, Route};
 use forebay_core::model::queue::QueueClass;
-use http::StatusCode;
+use forebay_core::model::step::StepResponse;
 
 use super::client::request;
 use super::fixture::{
@@ -48,7 +48,7 @@ async fn accepted_webhook_is_stored_and_matches_receipt() {
 #[tokio::test]
 async fn empty_ack_is_sent_after_commit() {
     let route = Route {
-        response: AckResponse::Empty(StatusCode::NO_CONTENT),
+        response: AckResponse::Constant(StepResponse { status: 204, ..StepResponse::ok("") }),
         dedup_key: Some(KeyRule::Header(header_name("x-id"))),
         ..plain_route("empty")
     };
