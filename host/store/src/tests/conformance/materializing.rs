@@ -190,7 +190,7 @@ async fn concurrent_duplicates_store_one_event() {
         match call.await.unwrap() {
             EnqueueOutcome::Stored { events, .. } => stored.push(events),
             EnqueueOutcome::Duplicate { events, .. } => duplicates.push(events),
-            EnqueueOutcome::OverQuota => panic!("the tenant has no quota"),
+            refusal => panic!("{refusal:?}"),
         }
     }
     assert_eq!(stored.len(), 1);
