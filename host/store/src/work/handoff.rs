@@ -49,7 +49,8 @@ pub(crate) struct PendingClaim {
 /// The state and the sort key are those that the claim will find, once the lane has advanced.
 pub(crate) const WAITING: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, queue_class AS class, {ready} AS state,
-        lane_ordinal AS sort_key, run_after, created_at, epoch, attempt, failures, journal_bytes, mirror AS is_mirror,
+        lane_ordinal AS sort_key, run_after, created_at, epoch, attempt, failures, journal_bytes, cancellation,
+        mirror AS is_mirror,
         route_lane_id, source_lane_id, NULL AS distance_to_tail, coalesces
     FROM work_item WHERE waiting_source = :lane_id AND work_type IN ({any_work_type}) ORDER BY lane_ordinal LIMIT 64";
 
