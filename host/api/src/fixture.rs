@@ -11,6 +11,7 @@ use forebay_core::model::ids::{EventId, MessageId};
 use forebay_core::model::journal::Step;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::step::{Operation, StepErrorKind};
 use forebay_core::model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -78,7 +79,7 @@ with_body! {
 }
 
 with_body! {
-    /// A webhook, unless `advance`, `schedule` or `timer` is set.
+    /// A webhook, unless one of the fields from `advance` to `cancel` is set.
     Entry {
         /// Duration by which to advance the clock.
         advance: String,
@@ -86,15 +87,27 @@ with_body! {
         schedule: String,
         /// Timer to fire, with the body as its payload.
         timer: String,
+        /// Flow to start, with the body as its input.
+        flow: String,
+        /// Name of a signal to send.
+        signal: String,
+        /// Callback URL to send a request to, counted from 1 in the order of their creation.
+        callback: usize,
+        /// Entry whose runs to cancel, counted from 1.
+        cancel: usize,
+        /// Whether `cancel` ends the runs without letting them compensate.
+        force: bool,
+        /// Key of a signal.
+        key: String,
         /// Route. Optional if the pack has only one.
         route: String,
-        /// Source key of a timer or a stored event.
+        /// Source key of a timer, a flow or a stored event.
         source: String,
         /// Marks an event that intake has already split and identified.
         stored: StoredEvent,
         /// Request headers.
         headers: BTreeMap<String, String>,
-        /// Responses by destination or reader, in call order.
+        /// Responses by reader or by [`stub_name`], in call order.
         responses: BTreeMap<String, Vec<Response>>,
         /// Decoded records by reader and key, instead of responses. Null is a record that does not exist.
         records: BTreeMap<String, BTreeMap<String, Option<Content>>>,
@@ -104,7 +117,7 @@ with_body! {
 with_body! {
     /// A stubbed response or step error.
     Response {
-        /// HTTP status.
+        /// HTTP status. Only a request needs one.
         status: u16,
         /// Kind of step error, instead of a status.
         error: String,
@@ -142,17 +155,37 @@ pub struct StoredEvent {
     /// Message ID of the timer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timer_id: Option<MessageId>,
+    /// Whether the run ended because it was cancelled.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cancelled: bool,
+}
+
+/// Returns the key in `responses` for a step: its destination, `flow:NAME` for a child, or else `step:KIND`.
+pub fn stub_name(operation: &Operation) -> String {
+    match operation {
+        Operation::Request(request) => request.destination.to_string(),
+        Operation::Child(child) => format!("flow:{}", child.flow),
+        _ => format!("step:{}", operation.kind()),
+    }
+}
+
+impl Response {
+    /// Returns the stub for a step that never finishes.
+    pub fn pending() -> Self {
+        Self { pending: Some(true), ..Self::default() }
+    }
 }
 
 impl From<Step> for Response {
-    fn from(Step { position, finished, .. }: Step) -> Self {
-        let Some((outcome, at)) = finished else { return Self { pending: Some(true), ..Self::default() } };
+    fn from(Step { position, operation, finished, .. }: Step) -> Self {
+        let Some((outcome, at)) = finished else { return Self::pending() };
         let response = match outcome {
             Ok(response) => Self {
-                status: Some(response.status),
-                headers: Some(header_map(response.headers)),
-                ..Self::with_bytes(&response.body)
+                status: operation.request().map(|_| response.status),
+                headers: Some(header_map(response.headers)).filter(|headers| !headers.is_empty()),
+                ..if response.body.is_empty() { Self::default() } else { Self::with_bytes(&response.body) }
             },
+            Err(error) if error.kind == StepErrorKind::Withdrawn => return Self::pending(),
             Err(error) => Self { error: Some(error.kind.to_string()), message: Some(error.message), ..Self::default() },
         };
         Self { at: Some(at), position, ..response }

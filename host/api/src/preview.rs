@@ -2,9 +2,10 @@
 
 use std::ops::AddAssign;
 
-use forebay_core::model::ids::EventId;
+use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{DestinationName, PackName, RouteName};
 use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::step::StepKind;
 use forebay_core::model::time::Timestamp;
 use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
@@ -12,6 +13,9 @@ use utoipa::ToSchema;
 
 /// Maximum number of events in one preview or verification.
 pub const PREVIEW_EVENTS_MAX: u32 = 10_000;
+
+/// Maximum number of [`StepConflict`]s in one response. The rest are only counted.
+pub const REPORTED_CONFLICTS_MAX: usize = 10;
 
 /// Request body of `POST /api/v1/packs/{pack}/preview`.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -73,13 +77,13 @@ pub struct Difference {
     pub after: Outcome,
 }
 
-/// Outcome of a flow. At most one of `waiting`, `ignored` and `failure` is present.
+/// Outcome of a flow. At most one of `waiting`, `cancelled`, `ignored` and `failure` is present.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Outcome {
     /// Number of steps before those in `steps`. A preview of a long run shows the steps from its first difference.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub earlier_steps: Option<u32>,
-    /// Requests that the flow started.
+    /// Steps that the flow started.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub steps: Vec<RequestedStep>,
     /// Number of steps after those in `steps`.
@@ -88,6 +92,9 @@ pub struct Outcome {
     /// Reason why the flow could not be run to its end.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waiting: Option<String>,
+    /// Whether the run ended because it was cancelled.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cancelled: bool,
     /// Reason why the flow ignored the event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ignored: Option<String>,
@@ -97,6 +104,9 @@ pub struct Outcome {
     /// Human-readable note returned by the flow.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
+    /// The run's result.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub result: Option<serde_json::Value>,
     /// Emitted messages.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub messages: Vec<Message>,
@@ -108,25 +118,66 @@ pub struct Outcome {
     pub state: Option<serde_json::Value>,
 }
 
-/// A request that a flow awaits.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+/// A step that a flow starts.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct RequestedStep {
-    /// Destination name.
-    pub destination: DestinationName,
-    /// Method, path and query.
-    pub request: String,
+    /// What the step does. Absent for a request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kind: Option<StepKind>,
+    /// Destination of a request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub destination: Option<DestinationName>,
+    /// Method, path and query of a request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request: Option<String>,
+    /// Name of the signal, or of the child's flow.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// Key of the signal, or source key of the child.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+    /// End of a sleep or timeout of a wait: `now`, a delay such as `after 5000 ms`, or an RFC 3339 timestamp.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub due: Option<String>,
+    /// HTTP status of the run's response.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub status: Option<u16>,
     /// Headers, each formatted as `name: value`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub headers: Vec<String>,
-    /// Request body, encoded in the same way as a message body.
+    /// Body of the request, signal, child or response, encoded in the same way as a message body.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub body: Option<serde_json::Value>,
     /// Whether the flow handles an uncertain attempt itself.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub report_uncertain: bool,
-    /// The status or the kind of error with which the step ended, if it did.
+    /// How the step ended, if it did: the status of a request, `ok` for other steps, or the kind of error.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub result: Option<String>,
+    /// In a fixture, what a step other than a request has received: a signal, a result, a run ID or a URL.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub received: Option<serde_json::Value>,
+    /// In a fixture, when the step began, unless that is when its run was created.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub started_at: Option<Timestamp>,
+    /// In a fixture, when the step ended, unless that is when it began.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub finished_at: Option<Timestamp>,
+}
+
+/// A step at which a replay or a drain would go wrong.
+#[apply(response!)]
+pub struct StepConflict {
+    /// The run whose journal has the step.
+    pub run_id: WorkItemId,
+    /// Number of the step.
+    pub step: u32,
+    /// What would happen, without any of the run's data.
+    pub reason: String,
+    /// The step in the journal.
+    pub recorded: Option<RequestedStep>,
+    /// The step that the flow would start in its place, if any.
+    pub requested: Option<RequestedStep>,
 }
 
 /// A change to a timer.

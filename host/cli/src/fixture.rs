@@ -48,6 +48,47 @@ pub(super) struct FixtureFile {
     pub(super) is_short_form: bool,
 }
 
+/// What an entry of a scenario does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum EntryKind<'e> {
+    Webhook,
+    /// A timer or a stored event, which bypass intake.
+    Injected,
+    Advance(&'e str),
+    Schedule(&'e str),
+    Flow(&'e str),
+    Signal(&'e str),
+    Callback(usize),
+    Cancel(usize),
+}
+
+impl<'e> EntryKind<'e> {
+    pub(super) fn of(entry: &'e Entry) -> anyhow::Result<Self> {
+        let kinds = [
+            (entry.timer.is_some() || entry.stored.is_some()).then_some(Self::Injected),
+            entry.advance.as_deref().map(Self::Advance),
+            entry.schedule.as_deref().map(Self::Schedule),
+            entry.flow.as_deref().map(Self::Flow),
+            entry.signal.as_deref().map(Self::Signal),
+            entry.callback.map(Self::Callback),
+            entry.cancel.map(Self::Cancel),
+        ];
+        let mut kinds = kinds.into_iter().flatten();
+        let kind = kinds.next().unwrap_or(Self::Webhook);
+        let has_stray_route = entry.route.is_some() && !matches!(kind, Self::Webhook | Self::Injected);
+        let has_stray_body =
+            entry.bytes()?.is_some() && matches!(kind, Self::Advance(_) | Self::Schedule(_) | Self::Cancel(_));
+        ensure!(
+            kinds.next().is_none() && !has_stray_route && !has_stray_body,
+            "a webhook, `advance`, `schedule`, `timer`, `flow`, `signal`, `callback` and `cancel` each need an entry of \
+             their own"
+        );
+        ensure!(entry.key.is_none() || matches!(kind, Self::Signal(_)), "only a `signal` has a `key`");
+        ensure!(entry.force.is_none() || matches!(kind, Self::Cancel(_)), "only `cancel` can have `force`");
+        Ok(kind)
+    }
+}
+
 /// Returns the sorted names of the fixtures in `dir`. Fails if there are none.
 pub(super) fn names(dir: &Path) -> anyhow::Result<Vec<String>> {
     let entries = fs::read_dir(dir)
@@ -93,12 +134,12 @@ fn parse(text: &str) -> anyhow::Result<FixtureFile> {
 
 /// Returns the request that an entry sends to intake, or `None` if it is not a webhook.
 pub(super) fn webhook<'m>(entry: &Entry, manifest: &'m Manifest) -> anyhow::Result<Option<Fixture<'m>>> {
-    if entry.advance.is_some() || entry.schedule.is_some() || entry.timer.is_some() || entry.stored.is_some() {
+    if !matches!(EntryKind::of(entry)?, EntryKind::Webhook) {
         return Ok(None);
     }
     ensure!(entry.source.is_none(), "a webhook has no `source`: its route extracts the key");
     let route: &Route = match (&entry.route, &manifest.routes[..]) {
-        (_, []) => bail!("the pack has no routes: use `schedule` or `advance`"),
+        (_, []) => bail!("the pack has no routes: use `flow`, `schedule` or `advance`"),
         (None, [only]) => only,
         (None, _) => bail!("the pack has several routes: select one with `route`"),
         (Some(name), routes) => routes
@@ -115,7 +156,7 @@ pub(super) fn webhook<'m>(entry: &Entry, manifest: &'m Manifest) -> anyhow::Resu
 
 /// Converts a stub to the response type that readers consume.
 fn read_response(response: &Response) -> anyhow::Result<ReadResponse> {
-    let status = StatusCode::from_u16(response.status.context("a response needs a `status`")?)?;
+    let status = StatusCode::from_u16(response.status.unwrap_or(200))?;
     Ok(ReadResponse {
         status,
         headers: header_map(response.headers.as_ref())?,

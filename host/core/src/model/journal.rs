@@ -21,7 +21,7 @@ use super::ids::{MessageId, WorkItemId};
 use super::lineage::FamilyLimits;
 use super::message::{Lifecycle, MessageState, NewMessage};
 use super::names::{DestinationName, PackName};
-use super::pack::GuestLimits;
+use super::pack::{GuestLimits, Manifest};
 use super::reading::Reading;
 use super::signal::{CallbackToken, SignalAddress};
 use super::step::{
@@ -302,7 +302,13 @@ impl Finished {
     }
 }
 
-impl StepContext<'_> {
+impl<'a> StepContext<'a> {
+    /// Returns a context for a dry run, which stores and sends nothing.
+    pub fn unstored(work_item: WorkItemId, manifest: &'a Manifest, public_url: Option<&'a str>, now: Timestamp) -> Self {
+        let (pack, limits) = (&manifest.name, &manifest.limits);
+        Self { work_item, pack, limits, expire_at: now + limits.flow_age, public_url, entropy: [0; 32], now }
+    }
+
     fn message_id(self, number: u32, retries: u32) -> MessageId {
         let digest = Sha256::new()
             .chain_update(self.work_item.as_bytes())

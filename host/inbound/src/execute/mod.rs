@@ -68,6 +68,7 @@ pub use metrics::DrainProgress;
 pub use reads::{
     CallOutcome, DestinationTransport, ReadCallError, ReadTransport, ReaderCall, SuspectedCause, read_all,
 };
+pub use report::{FlowTrace, StepResult, TracedStep};
 pub use residents::ResidencyOptions;
 pub use row::ClaimTimes;
 pub use slots::{Reservation, rows_in_flight_max};

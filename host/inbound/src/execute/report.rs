@@ -1,31 +1,115 @@
 //! Describes what a flow did, for previews, verifications and pack fixtures.
 
+use bytes::Bytes;
 use forebay_api::{self as api, BODY_DISPLAY_BYTES_MAX, Body, Encoding, HeaderValue};
 use forebay_core::model::event::Header;
-use forebay_core::model::step::StepRequest;
-use forebay_core::model::time::Due;
+use forebay_core::model::journal::Step;
+use forebay_core::model::signal::CALLBACK_SIGNAL;
+use forebay_core::model::step::{Operation, StepErrorKind};
+use forebay_core::model::time::{Due, Timestamp};
 use forebay_wasm::{EmittedMessage, Outcome, RunOutcome, StateChange, TimerChange};
 
-use super::simulation::{FlowTrace, StepResult};
+/// The status of a step's response, or the kind of its error.
+pub type StepResult = Result<u16, StepErrorKind>;
 
-impl From<&FlowTrace> for api::Outcome {
-    fn from(trace: &FlowTrace) -> Self {
-        Self { steps: trace.steps.iter().map(step).collect(), ..outcome(&trace.outcome) }
+/// The steps that a flow started, and how it ended.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FlowTrace {
+    /// The steps, in the order of sending.
+    pub steps: Vec<TracedStep>,
+    /// Outcome of the last execution.
+    pub outcome: Outcome,
+    /// Whether the run ended because it was cancelled.
+    pub is_cancelled: bool,
+    /// What the flow waits for, if it has not ended and that is known.
+    pub waiting: Option<String>,
+}
+
+/// A step of a [`FlowTrace`]. See [`api::RequestedStep`] for its fields.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TracedStep {
+    operation: Operation,
+    result: Option<StepResult>,
+    received: Option<Bytes>,
+    started_at: Option<Timestamp>,
+    finished_at: Option<Timestamp>,
+}
+
+impl TracedStep {
+    /// Describes a step without its times. `result` is `None` if it never finishes.
+    pub fn new(operation: Operation, result: Option<StepResult>) -> Self {
+        Self { operation, result, received: None, started_at: None, finished_at: None }
+    }
+
+    /// Describes a step of a run that was created at `created_at`.
+    pub(super) fn timed(step: Step, created_at: Timestamp) -> Self {
+        let response = step.response().filter(|_| step.operation.request().is_none());
+        Self {
+            received: response.map(|response| response.body.clone()).filter(|body| !body.is_empty()),
+            started_at: Some(step.started_at).filter(|at| *at != created_at),
+            finished_at: step.finished.as_ref().map(|(_, at)| *at).filter(|at| *at != step.started_at),
+            ..step.into()
+        }
     }
 }
 
-fn step((request, result): &(StepRequest, Option<StepResult>)) -> api::RequestedStep {
-    let content_type = (!request.content_type.is_empty()).then(|| format!("content-type: {}", request.content_type));
-    api::RequestedStep {
-        destination: request.destination.clone(),
-        request: format!("{} {}", request.method, request.path).trim_end().to_owned(),
-        headers: content_type.into_iter().chain(request.headers.iter().map(format_header)).collect(),
-        body: (!request.body.is_empty()).then(|| body_to_json(&request.body)),
-        report_uncertain: request.report_uncertain,
-        result: result.map(|result| match result {
-            Ok(status) => status.to_string(),
-            Err(kind) => kind.to_string(),
-        }),
+impl From<Step> for TracedStep {
+    fn from(Step { operation, finished, .. }: Step) -> Self {
+        let result = finished.map(|(outcome, _)| outcome.map(|response| response.status).map_err(|error| error.kind));
+        Self::new(operation, result)
+    }
+}
+
+impl From<Outcome> for FlowTrace {
+    fn from(outcome: Outcome) -> Self {
+        Self { steps: Vec::new(), outcome, is_cancelled: false, waiting: None }
+    }
+}
+
+impl From<&FlowTrace> for api::Outcome {
+    fn from(trace: &FlowTrace) -> Self {
+        let (steps, outcome) = (trace.steps.iter().map(Into::into).collect(), outcome(&trace.outcome));
+        if trace.is_cancelled {
+            return Self { steps, cancelled: true, waiting: None, failure: None, ..outcome };
+        }
+        Self { steps, waiting: trace.waiting.clone().or(outcome.waiting), ..outcome }
+    }
+}
+
+impl From<&TracedStep> for api::RequestedStep {
+    fn from(TracedStep { operation, result, received, started_at, finished_at }: &TracedStep) -> Self {
+        let mut step = Self {
+            headers: operation.headers().iter().map(format_header).collect(),
+            body: Some(operation.body()).filter(|body| !body.is_empty()).map(body_to_json),
+            result: result.map(|result| match result {
+                Ok(status) if operation.request().is_some() => status.to_string(),
+                Ok(_) => "ok".to_owned(),
+                Err(kind) => kind.to_string(),
+            }),
+            received: received.as_deref().map(result_to_json),
+            started_at: *started_at,
+            finished_at: *finished_at,
+            ..Self::default()
+        };
+        if let Some(request) = operation.request() {
+            step.destination = Some(request.destination.clone());
+            step.request = Some(format!("{} {}", request.method, request.path).trim_end().to_owned());
+            step.report_uncertain = request.report_uncertain;
+            if !request.content_type.is_empty() {
+                step.headers.insert(0, format!("content-type: {}", request.content_type));
+            }
+            return step;
+        }
+        // The key of a callback is a digest of its URL, which says nothing to a reader.
+        let is_callback = matches!(operation, Operation::Wait { .. }) && operation.target() == CALLBACK_SIGNAL;
+        Self {
+            kind: Some(operation.kind()),
+            name: Some(operation.target()).filter(|name| !name.is_empty()).map(str::to_owned),
+            key: operation.key().filter(|_| !is_callback).map(str::to_owned),
+            due: operation.due().map(format_due),
+            status: if let Operation::Respond(response) = operation { Some(response.status) } else { None },
+            ..step
+        }
     }
 }
 
@@ -34,13 +118,13 @@ fn outcome(outcome: &Outcome) -> api::Outcome {
     match outcome {
         Ok(RunOutcome::Ignored { reason }) => api::Outcome { ignored: Some(reason.clone()), ..empty },
         Err(failure) => api::Outcome { failure: Some(failure.to_string()), ..empty },
-        Ok(RunOutcome::Cancelled { reason }) => api::Outcome { failure: Some(format!("cancelled: {reason}")), ..empty },
         Ok(RunOutcome::Unanswered) => api::Outcome { waiting: Some("a step has no response".to_owned()), ..empty },
         Ok(RunOutcome::RetryStep { index, reason, .. }) => {
             api::Outcome { waiting: Some(format!("step {index} is retried: {reason}")), ..empty }
         }
         Ok(RunOutcome::Completed(output)) => api::Outcome {
             note: output.note.clone(),
+            result: output.value.as_deref().map(result_to_json),
             messages: output.messages.iter().map(message).collect(),
             timers: output.timers.iter().map(timer).collect(),
             state: match &output.state {
@@ -86,6 +170,12 @@ fn format_due(due: Due) -> String {
 fn format_header(header: &Header) -> String {
     let HeaderValue { name, value } = header.clone().into();
     format!("{name}: {}", value.unwrap_or_default())
+}
+
+/// Results and signals are usually JSON, so a string or a number is not quoted again.
+fn result_to_json(bytes: &[u8]) -> serde_json::Value {
+    let value = (bytes.len() <= BODY_DISPLAY_BYTES_MAX).then(|| serde_json::from_slice(bytes).ok());
+    value.flatten().unwrap_or_else(|| body_to_json(bytes))
 }
 
 fn body_to_json(bytes: &[u8]) -> serde_json::Value {

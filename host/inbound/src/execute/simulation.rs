@@ -1,57 +1,46 @@
-//! Runs one tenant's flows to their end without a store, a network or a real clock, for pack fixtures.
+//! Runs one tenant's flows without a store, a network or a real clock, for pack fixtures.
 //!
-//! The executor's own code decides what each execution commits. This module stands in only for the store, by applying
-//! those commits in memory. Flows run one after another, and a failed flow is not retried.
+//! The executor's own code decides what each execution commits. This module stands in only for the store and the
+//! timeline, by applying those commits in memory. It keeps the order of lanes, but a failed flow is not retried.
 //!
-//! A guest stays in memory, and receives its outcomes one by one in simulated time. When it has ended, it is replayed
-//! once from its journal, so that both ways of resuming a run are tested.
+//! Executing takes no simulated time. The caller moves the clock, and runs receive their outcomes one by one as it passes
+//! them. A run that has ended is replayed once from its journal, so that both ways of resuming a run are tested.
 
-use std::collections::BTreeMap;
+mod effects;
+mod run;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::event::Event;
-use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::failure::Failure;
 use forebay_core::model::flow::{FlowChanges, SourceState, TimerKey};
-use forebay_core::model::ids::{LeaseToken, WorkItemId};
-use forebay_core::model::journal::{JournalHead, JournalUpdate, RecordedInput, Step, StepContext, StepOutcome};
+use forebay_core::model::ids::MessageId;
+use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::message::{DueAction, NewMessage};
-use forebay_core::model::pack::{FailedHeadPolicy, GenerationNumber};
+use forebay_core::model::names::RouteName;
+use forebay_core::model::pack::{GenerationNumber, Ordering};
 use forebay_core::model::reading::{Reading, RecordedReads};
-use forebay_core::model::step::{StepErrorKind, StepRequest};
+use forebay_core::model::step::Operation;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
-use forebay_platform::env::{self, Env, SystemEntropy};
-use forebay_store::Disposition;
+use forebay_platform::env::{self, Env};
 use forebay_tenants::Settings;
-use forebay_wasm::{Invocation, JournalSource, LoadedGeneration, Outcome, RunOutcome, replay_reads};
+use forebay_wasm::{Invocation, LoadedGeneration, replay_reads};
 use tokio::time::Instant;
 
-use super::durable::{Execution, HostContext, Start};
-use super::input::Input;
-use super::outcome::disposition;
-use super::{ExecuteOptions, Flow, ReadTransport, read_all};
+use self::effects::Signals;
+use self::run::SimulatedRun;
+use super::{Flow, FlowTrace, ReadTransport, read_all};
 
-/// The status of a step's response, or the kind of its error.
-pub type StepResult = Result<u16, StepErrorKind>;
+/// The beginning of simulated callback URLs.
+const PUBLIC_URL: &str = "https://forebay.test";
 
-/// The requests that a flow made, and how it ended.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FlowTrace {
-    /// Each request with its result, or `None` if it never finishes.
-    pub steps: Vec<(StepRequest, Option<StepResult>)>,
-    /// Outcome of the last execution.
-    pub outcome: Outcome,
-    /// Describes how a replay of the flow differed, if it did.
-    pub replay_difference: Option<String>,
-}
+/// The position of a run among those of its simulation, in the order of their creation.
+pub type RunIndex = usize;
 
-impl From<Outcome> for FlowTrace {
-    fn from(outcome: Outcome) -> Self {
-        Self { steps: Vec::new(), outcome, replay_difference: None }
-    }
-}
+/// A run and the number of one of its steps.
+type StepKey = (RunIndex, u32);
 
 /// The reason for a flow to run.
 #[derive(Debug, Clone)]
@@ -64,16 +53,18 @@ pub struct Trigger {
     pub attempt: u32,
     /// Records to use instead of calling the readers.
     pub reads: Option<RecordedReads>,
+    /// Whether this repeats a run that ended as cancelled. Its stubs say which steps failed for that reason.
+    pub was_cancelled: bool,
 }
 
 impl Trigger {
     /// Creates the trigger for the first attempt of an event.
     pub fn new(event: Event) -> Self {
-        Self { event, timer: None, attempt: 1, reads: None }
+        Self { event, timer: None, attempt: 1, reads: None, was_cancelled: false }
     }
 }
 
-/// The simulated end of a step.
+/// The end of a step that lies ahead.
 #[derive(Debug, Clone)]
 pub struct Answer {
     /// The outcome.
@@ -84,102 +75,250 @@ pub struct Answer {
     pub position: Option<u32>,
 }
 
-/// Takes a step and the time at which it is sent. Returns `None` if the step never finishes.
-pub type StepResponder<'a> = &'a (dyn Fn(&StepRequest, Timestamp) -> Option<Answer> + Sync);
-
-/// The steps of one simulated run.
-#[derive(Default)]
-struct Steps {
-    journal: Vec<Step>,
-    /// Answers that have not arrived, by position, time and step number.
-    outstanding: BTreeMap<(u32, Timestamp, u32), Answer>,
-    /// See [`FlowTrace::steps`]. Unlike the journal, it has an entry for each retry that the flow requests.
-    log: Vec<(StepRequest, Option<StepResult>)>,
+/// Takes the place of what a step does.
+#[derive(Debug, Clone)]
+pub enum Stub {
+    /// The step ends like this.
+    Ends(Answer),
+    /// The step never ends.
+    Pending,
 }
 
-impl Steps {
-    /// Applies a commit, and sends the steps among its messages.
-    fn send(&mut self, update: &JournalUpdate, messages: &[NewMessage], respond: StepResponder<'_>) {
-        update.apply(&mut self.journal);
-        for message in messages {
-            let Some(number) = message.step.as_ref().map(|step| step.tag.number) else { continue };
-            let Some(request) = self.journal[number as usize].operation.request() else { continue };
-            let answer = respond(request, message.due_at);
-            let result = answer.as_ref().map(|answer| match &answer.outcome {
-                Ok(response) => Ok(response.status),
-                Err(error) => Err(error.kind),
-            });
-            self.log.push((request.clone(), result));
-            self.outstanding
-                .extend(answer.map(|answer| ((answer.position.unwrap_or(u32::MAX), answer.at, number), answer)));
-        }
-    }
+/// Takes a step and the time at which it begins. Without a stub, a request stays pending, and any other step is simulated.
+pub type StepResponder = Box<dyn Fn(&Operation, Timestamp) -> Option<Stub> + Send + Sync>;
 
-    /// Records the answer that arrives next, and returns it with the number of its step.
-    fn finish_next(&mut self) -> Option<(u32, Answer)> {
-        let ((_, _, number), answer) = self.outstanding.pop_first()?;
-        self.journal[number as usize].finished = Some((answer.outcome.clone(), answer.at));
-        Some((number, answer))
-    }
+/// What happened when the clock moved.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fired {
+    /// A step ended.
+    Step,
+    /// A named timer started a run.
+    Timer,
 }
 
-/// The state, timers and clock that a sequence of flows shares.
+/// What a run has done by the end of its simulation.
+pub struct RunReport {
+    /// Why it ran.
+    pub trigger: Trigger,
+    /// Time at which it was created.
+    pub created_at: Timestamp,
+    /// Its steps and outcome.
+    pub trace: FlowTrace,
+    /// Describes how a replay of the flow differed, if it did.
+    pub replay_difference: Option<String>,
+}
+
+/// Runs that execute one at a time.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Lane {
+    Source(String),
+    Route(RouteName),
+}
+
+struct Scheduled {
+    outcome: StepOutcome,
+    /// Whether the step has no time limit other than the flow's maximum age.
+    is_expiry: bool,
+}
+
+/// The runs, signals, state, timers and clock of one scenario.
 pub struct Simulation {
     /// The simulated time.
     pub now: Timestamp,
+    /// Records that runs created from now on use instead of calling the readers.
+    pub reads: Option<RecordedReads>,
     flow: Arc<LoadedGeneration>,
     settings: Option<Arc<Settings>>,
+    transport: Arc<dyn ReadTransport>,
+    respond: StepResponder,
     /// State by source key.
     states: BTreeMap<String, SourceState>,
     /// Pending timers, in firing order.
     timers: Vec<(Timestamp, TimerKey, Trigger)>,
+    /// Timers that have fired, and whose runs have not begun. They can still be cancelled.
+    fired: BTreeMap<TimerKey, RunIndex>,
+    runs: Vec<SimulatedRun>,
+    /// The unfinished runs of each lane.
+    lanes: BTreeMap<Lane, BTreeSet<RunIndex>>,
+    /// Runs that can begin.
+    startable: BTreeSet<RunIndex>,
+    /// Runs that have begun, and may be able to continue.
+    woken: BTreeSet<RunIndex>,
+    /// Number of runs whose guests wait in memory.
+    parked: u32,
+    /// The ends of steps, by recorded position and time. A step that has ended otherwise keeps its entry.
+    agenda: BTreeMap<(u32, Timestamp, StepKey), Scheduled>,
+    signals: Signals,
 }
 
 impl Simulation {
+    /// Number of waiting guests that stay in memory. Other runs are resumed by a replay.
+    pub const PARKED_MAX: u32 = 16;
+
     /// Creates a simulation with the given setting overrides and initial states.
     pub fn new(
         flow: Arc<LoadedGeneration>,
         settings: Settings,
         states: BTreeMap<String, Bytes>,
         now: Timestamp,
+        transport: Arc<dyn ReadTransport>,
+        respond: StepResponder,
     ) -> Self {
         let expire_at = flow.manifest().state.as_ref().and_then(|policy| policy.ttl).map(|ttl| now + ttl);
         let states = states.into_iter().map(|(key, value)| (key, SourceState { value, updated_at: now, expire_at }));
-        Self { now, flow, settings: Some(Arc::new(settings)), states: states.collect(), timers: Vec::new() }
+        Self {
+            now,
+            reads: None,
+            flow,
+            settings: Some(Arc::new(settings)),
+            transport,
+            respond,
+            states: states.collect(),
+            timers: Vec::new(),
+            fired: BTreeMap::new(),
+            runs: Vec::new(),
+            lanes: BTreeMap::new(),
+            startable: BTreeSet::new(),
+            woken: BTreeSet::new(),
+            parked: 0,
+            agenda: BTreeMap::new(),
+            signals: Signals::default(),
+        }
     }
 
-    /// Removes the next timer if it is due by `until`, and advances the clock to it.
-    pub fn pop_timer(&mut self, until: Timestamp) -> Option<Trigger> {
-        self.timers.first().filter(|(due_at, ..)| *due_at <= until)?;
-        let (due_at, _, trigger) = self.timers.remove(0);
-        self.now = self.now.max(due_at);
-        Some(trigger)
+    /// Returns the number of runs so far, which is the index of the next one.
+    pub fn run_count(&self) -> usize {
+        self.runs.len()
     }
 
-    /// Runs a flow for each trigger. They share one batch of reads, unless one might depend on another's state.
-    pub async fn run(
-        &mut self,
-        triggers: &[Trigger],
-        transport: &Arc<dyn ReadTransport>,
-        respond: StepResponder<'_>,
-    ) -> Vec<FlowTrace> {
-        let mut traces = Vec::new();
-        for batch in triggers.chunks(if self.flow.manifest().state.is_some() { 1 } else { usize::MAX }) {
-            for (trigger, readings) in batch.iter().zip(self.read(batch, transport).await) {
-                let trace = async { self.run_flow(trigger, readings?, respond).await }.await;
-                traces.push(trace.unwrap_or_else(|failure| Err(failure).into()));
+    /// Returns `true` if every run has ended.
+    pub fn is_idle(&self) -> bool {
+        self.runs.iter().all(SimulatedRun::has_ended)
+    }
+
+    /// Creates a run for each trigger. They share one batch of reads, unless one might depend on another's state.
+    pub async fn submit(&mut self, triggers: Vec<Trigger>) {
+        let runs = Vec::from_iter(triggers.into_iter().map(|trigger| self.create(trigger)));
+        if self.flow.manifest().state.is_none() {
+            self.read(&runs).await;
+        }
+    }
+
+    /// Executes runs until none can go on without time passing.
+    ///
+    /// A run goes as far as it can before the next one begins, so that stubs are used in a predictable order.
+    pub async fn settle(&mut self) {
+        loop {
+            if let Some(run) = self.woken.pop_first() {
+                self.execute(run).await;
+            } else if !self.end_next_step(self.now) {
+                let Some(run) = self.startable.pop_first() else { return };
+                self.begin(run).await;
             }
         }
-        traces
     }
 
-    async fn read(&self, batch: &[Trigger], transport: &Arc<dyn ReadTransport>) -> Vec<Result<Vec<Reading>, Failure>> {
-        let (mut known, mut requests) = (Vec::new(), Vec::new());
-        for Trigger { event, timer, attempt, reads: recorded } in batch {
-            let (timer, state, settings) = (timer.as_ref(), self.state(event), self.settings.as_ref());
+    /// Moves the clock to the next step or named timer that is due by `until`, and settles.
+    pub async fn fire_next(&mut self, until: Timestamp) -> Option<Fired> {
+        let timer = self.timers.first().map(|(due_at, ..)| *due_at).filter(|due_at| *due_at <= until);
+        let fired = if self.end_next_step(timer.unwrap_or(until)) {
+            Fired::Step
+        } else {
+            self.now = self.now.max(timer?);
+            let (_, key, trigger) = self.timers.remove(0);
+            let run = self.create(trigger);
+            self.fired.insert(key, run);
+            Fired::Timer
+        };
+        self.settle().await;
+        Some(fired)
+    }
+
+    /// Lets time pass until every run has ended or would wait forever. Named timers do not fire.
+    pub async fn run_out(&mut self) {
+        loop {
+            while let Some(entry) = self.agenda.first_entry().filter(|entry| entry.get().is_expiry) {
+                entry.remove();
+            }
+            let Some((key, Scheduled { outcome, .. })) = self.agenda.pop_first() else { return };
+            let (_, at, step) = key;
+            self.end_step_at(step, outcome, at);
+            self.settle().await;
+        }
+    }
+
+    /// Describes each run.
+    pub fn into_reports(self) -> Vec<RunReport> {
+        self.runs.into_iter().map(SimulatedRun::into_report).collect()
+    }
+
+    /// Ends the step that is next on the agenda, if it is due by `until`.
+    fn end_next_step(&mut self, until: Timestamp) -> bool {
+        let Some(entry) = self.agenda.first_entry().filter(|entry| entry.key().1 <= until) else { return false };
+        let ((_, at, step), Scheduled { outcome, .. }) = entry.remove_entry();
+        self.end_step_at(step, outcome, at);
+        true
+    }
+
+    fn end_step_at(&mut self, (run, number): StepKey, outcome: StepOutcome, at: Timestamp) {
+        if self.runs[run].finish(number, outcome, at) {
+            self.now = self.now.max(at);
+            self.woken.insert(run);
+        }
+    }
+
+    /// Ends a step now, unless it has ended.
+    fn end_step(&mut self, step: StepKey, outcome: StepOutcome) {
+        self.end_step_at(step, outcome, self.now);
+    }
+
+    /// Adds a run to the end of its lanes.
+    fn create(&mut self, mut trigger: Trigger) -> RunIndex {
+        let (index, event) = (self.runs.len(), &trigger.event);
+        let route = self.flow.manifest().routes.iter().find(|route| route.path == event.route);
+        let ordering = route.filter(|_| trigger.timer.is_none()).map_or(Ordering::Source, |route| route.ordering);
+        let source = event.source_key.clone().filter(|_| ordering != Ordering::None).map(Lane::Source);
+        let route = (ordering == Ordering::Route).then(|| Lane::Route(event.route.clone()));
+        let lanes = Vec::from_iter(source.into_iter().chain(route));
+        for lane in &lanes {
+            self.lanes.entry(lane.clone()).or_default().insert(index);
+        }
+        trigger.reads.clone_from(&self.reads);
+        self.runs.push(SimulatedRun::new(index, trigger, lanes, self.now));
+        self.promote(index);
+        index
+    }
+
+    /// Lets a run begin if it is the first in all of its lanes.
+    fn promote(&mut self, index: RunIndex) {
+        let run = &self.runs[index];
+        if !run.has_begun && run.lanes.iter().all(|lane| self.lanes[lane].first() == Some(&index)) {
+            self.startable.insert(index);
+        }
+    }
+
+    fn leave_lanes(&mut self, index: RunIndex) {
+        self.startable.remove(&index);
+        for lane in std::mem::take(&mut self.runs[index].lanes) {
+            let members = self.lanes.entry(lane).or_default();
+            members.remove(&index);
+            if let Some(&successor) = members.first() {
+                self.promote(successor);
+            }
+        }
+    }
+
+    /// Calls `prepare` for these runs, and performs their reads in one batch.
+    async fn read(&mut self, runs: &[RunIndex]) {
+        let mut known: Vec<Option<Result<Vec<Reading>, Failure>>> = Vec::new();
+        let mut requests = Vec::new();
+        for &run in runs {
+            let Trigger { event, timer, attempt, reads: recorded, .. } = self.runs[run].trigger.clone();
+            let (timer, state, settings) = (timer.as_ref(), self.state(&event), self.settings.as_ref());
             let invocation =
-                Invocation { timer, state: state.as_deref(), settings, ..Invocation::new(event, *attempt) };
-            known.push(match (self.flow.prepare(invocation, self.deadline()).await, recorded) {
+                Invocation { timer, state: state.as_deref(), settings, ..Invocation::new(&event, attempt) };
+            let deadline = self.deadline();
+            known.push(match (self.flow.prepare(invocation, deadline).await, &recorded) {
                 (Err(failure), _) => Some(Err(failure)),
                 (Ok(reads), Some(recorded)) => Some(replay_reads(&reads, recorded)),
                 (Ok(reads), None) => {
@@ -188,137 +327,27 @@ impl Simulation {
                 }
             });
         }
-        let (settings, transport) = (self.settings.clone(), Arc::clone(transport));
+        let (settings, transport, deadline) = (self.settings.clone(), Arc::clone(&self.transport), self.deadline());
         let flow: Arc<dyn Flow> = Arc::<LoadedGeneration>::clone(&self.flow);
-        let fetched =
-            read_all(&flow, GenerationNumber(1), settings, requests, transport, Env::system(), self.deadline());
+        let fetched = read_all(&flow, GenerationNumber(1), settings, requests, transport, Env::system(), deadline);
         let mut fetched = fetched.await.into_iter();
-        known.into_iter().filter_map(|result| result.or_else(|| fetched.next())).collect()
-    }
-
-    /// Executes a flow until it ends or waits in vain, and then checks that its journal reproduces it.
-    async fn run_flow(
-        &mut self,
-        trigger: &Trigger,
-        readings: Vec<Reading>,
-        respond: StepResponder<'_>,
-    ) -> Result<FlowTrace, Failure> {
-        let (event, item) = (&trigger.event, work_item(trigger));
-        let mut input = Input {
-            event: event.clone(),
-            action: trigger.timer.clone(),
-            is_obsolete: false,
-            state: self.state(event),
-            journal: JournalHead::default(),
-        };
-        let (retry, mut steps) = (ExecuteOptions::default().retry, Steps::default());
-        let mut execution = self.start(&item, &mut input, &readings).await?;
-        let outcome = loop {
-            execution.run.advance(&steps.journal).await;
-            if execution.run.outcome().is_some() || execution.run.cursor.unsent().next().is_some() {
-                let host = HostContext { now: self.now, public_url: None, entropy: &SystemEntropy };
-                let concluded = match execution.conclude(&item, event, &steps.journal, host).await {
-                    Ok(concluded) => concluded,
-                    Err(failure) => break Err(failure),
-                };
-                match disposition(concluded, &item, event, FailedHeadPolicy::DEFAULT, &retry, self.now) {
-                    Some(Disposition::Wait { messages, changes, .. }) => {
-                        execution.confirm(changes.journal.as_ref());
-                        if let Some(update) = &changes.journal {
-                            steps.send(update, &messages, respond);
-                            if !execution.is_resumable() {
-                                input.journal.input = Some(execution.seen().clone());
-                                input.journal.steps = steps.journal.page(0).await?;
-                                execution = self.start(&item, &mut input, &readings).await?;
-                            }
-                            continue;
-                        }
-                    }
-                    Some(Disposition::Done { messages, changes, .. }) => {
-                        let changes = *changes.unwrap_or_default();
-                        changes.journal.iter().for_each(|update| steps.send(update, &messages, respond));
-                        self.commit(event, changes, &messages);
-                        break execution.run.outcome().cloned().expect("a flow that is done has ended");
-                    }
-                    _ => unreachable!("`conclude` returns failures as errors"),
-                }
-            }
-            let Some((number, Answer { outcome, at, .. })) = steps.finish_next() else {
-                break Ok(RunOutcome::Unanswered);
-            };
-            self.now = self.now.max(at);
-            execution.run.cursor.finish(number, outcome, at);
-        };
-        let replay_difference = self.check_replay(trigger, readings, execution, steps.journal).await;
-        Ok(FlowTrace { steps: steps.log, outcome, replay_difference })
-    }
-
-    async fn start(
-        &self,
-        item: &ClaimedWorkItem,
-        input: &mut Input,
-        readings: &[Reading],
-    ) -> Result<Execution, Failure> {
-        let manifest = self.flow.manifest();
-        let start = Start::new(item, input, manifest, self.settings.clone(), self.now)?;
-        let first = self.flow.run(start.invocation(item, input), readings, self.deadline()).await;
-        Ok(start.execution(first, readings.to_vec(), manifest.limits))
-    }
-
-    /// Replays a flow that has ended, as a host would that had lost it. Describes the difference, if there is one.
-    async fn check_replay(
-        &self,
-        Trigger { event, timer, attempt, .. }: &Trigger,
-        readings: Vec<Reading>,
-        execution: Execution,
-        mut journal: Vec<Step>,
-    ) -> Option<String> {
-        let original = execution.run.outcome().filter(|_| !journal.is_empty())?.clone();
-        // A flow that has failed has not stored the order of its last completions.
-        let work_item = WorkItemId::from_bytes(*event.id.as_bytes());
-        let context = StepContext {
-            work_item,
-            pack: &event.pack,
-            limits: &self.flow.manifest().limits,
-            expire_at: self.now,
-            public_url: None,
-            entropy: [0; 32],
-            now: self.now,
-        };
-        let (JournalUpdate { positions, .. }, _) = execution.run.cursor.completion(context).unwrap_or_default();
-        JournalUpdate { positions, ..JournalUpdate::default() }.apply(&mut journal);
-
-        let RecordedInput { state, settings, .. } = execution.seen().clone();
-        let (timer, state, settings) = (timer.as_ref(), state.as_deref(), settings.as_ref());
-        let invocation = Invocation { timer, state, settings, ..Invocation::new(event, *attempt) };
-        let (reads, deadline) = (RecordedReads::Retained(readings), self.flow.manifest().limits.deadline);
-        let replayed = self.flow.dry_run(invocation, &reads, &journal, deadline).await.outcome;
-        let timed_out =
-            |outcome: &Outcome| outcome.as_ref().is_err_and(|failure| failure.class == FailureClass::Deadline);
-        if replayed == original || timed_out(&original) || timed_out(&replayed) {
-            return None;
+        for (&run, result) in runs.iter().zip(known) {
+            self.runs[run].readings = result.or_else(|| fetched.next());
         }
-        let actual = match replayed {
-            Err(failure) => format!("fails with {failure}"),
-            Ok(RunOutcome::Unanswered) => "waits for a step that the run did not wait for".to_owned(),
-            Ok(_) => "has another result".to_owned(),
-        };
-        Some(format!("the replay of a run from its journal {actual}"))
     }
 
-    fn commit(&mut self, event: &Event, changes: FlowChanges, messages: &[NewMessage]) {
+    /// Applies the state and the timers of a run that is done.
+    fn commit_output(&mut self, event: &Event, changes: FlowChanges, messages: &[NewMessage]) {
         if let Some((source, state)) = changes.state {
             self.states.remove(&source.key);
             self.states.extend(state.map(|state| (source.key, state)));
         }
         for (key, id) in changes.timers {
             self.timers.retain(|(_, pending, _)| *pending != key);
-            if let Some(NewMessage { id, body, due_at, action: Some(action), .. }) =
-                messages.iter().find(|message| Some(message.id) == id).cloned()
-            {
-                let timer = Some(DueAction { id, name: action.name, body, due_at });
-                self.timers.push((due_at, key, Trigger { timer, ..Trigger::new(event.clone()) }));
+            if let Some(run) = self.fired.remove(&key) {
+                self.runs[run].input.is_obsolete = !self.runs[run].has_begun;
             }
+            self.timers.extend(id.and_then(|id| timer(event, id, messages)).map(|(at, trigger)| (at, key, trigger)));
         }
         self.timers.sort_by_key(|(due_at, ..)| *due_at);
     }
@@ -333,22 +362,9 @@ impl Simulation {
     }
 }
 
-fn work_item(Trigger { event, timer, attempt, .. }: &Trigger) -> ClaimedWorkItem {
-    ClaimedWorkItem {
-        id: WorkItemId::from_bytes(*timer.as_ref().map_or(event.id.as_bytes(), |timer| timer.id.as_bytes())),
-        event_id: event.id,
-        work_type: if timer.is_some() { WorkType::WorkflowActionApply } else { WorkType::ConnectorEvent },
-        tenant: event.tenant.clone(),
-        generation: event.generation,
-        lease: LeaseToken::from_bytes([0; 16]),
-        epoch: 1,
-        lease_until: Timestamp::MAX,
-        attempt: *attempt,
-        failures: 0,
-        reclaimed: false,
-        replay: timer.is_some(),
-        journal_bytes: 0,
-        cancellation: Cancellation::None,
-        backlog: None,
-    }
+/// Returns the due time and the trigger of the timer that is the message `id`.
+fn timer(event: &Event, id: MessageId, messages: &[NewMessage]) -> Option<(Timestamp, Trigger)> {
+    let NewMessage { body, due_at, action, .. } = messages.iter().find(|message| message.id == id)?.clone();
+    let timer = Some(DueAction { id, name: action?.name, body, due_at });
+    Some((due_at, Trigger { timer, ..Trigger::new(event.clone()) }))
 }

@@ -1,0 +1,303 @@
+//! Simulates what steps do: timers, signals, children and cancellation. It follows `forebay_store::runs`.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use forebay_core::model::cancellation::Cancellation;
+use forebay_core::model::event::{Event, Header};
+use forebay_core::model::failure::Failure;
+use forebay_core::model::ids::{EventId, MessageId, ReceiptId, WorkItemId};
+use forebay_core::model::journal::{Effect, JournalUpdate, Step, timer_outcome};
+use forebay_core::model::lineage::FamilyLimits;
+use forebay_core::model::message::NewMessage;
+use forebay_core::model::names::SignalName;
+use forebay_core::model::signal::{CallbackToken, SIGNAL_LIFETIME, SignalAddress};
+use forebay_core::model::step::{ChildRun, Operation, StepError, StepErrorKind, StepKind, StepResponse};
+use forebay_core::model::time::Timestamp;
+use forebay_store::CancelMode;
+use forebay_wasm::{Outcome, RunOutcome};
+use sha2::{Digest, Sha256};
+
+use super::{Answer, Lane, RunIndex, Scheduled, Simulation, StepKey, Stub, Trigger};
+
+/// The position of an outcome that was not recorded.
+const UNPLACED: u32 = u32::MAX;
+
+/// How a run has ended.
+pub(super) enum Ending {
+    /// With this result.
+    Done(Option<Bytes>),
+    Cancelled,
+    Dead(Failure),
+}
+
+/// The signals and waits of a simulation.
+#[derive(Default)]
+pub(super) struct Signals {
+    /// In the order of their arrival.
+    all: Vec<Signal>,
+    queues: BTreeMap<(SignalName, String), Queue>,
+    /// The signal that each step has consumed.
+    consumed: BTreeMap<StepKey, usize>,
+    /// The addresses of the callback URLs, in the order of their creation.
+    callbacks: Vec<SignalAddress>,
+}
+
+struct Signal {
+    address: SignalAddress,
+    content: StepResponse,
+    expire_at: Timestamp,
+    is_consumed: bool,
+}
+
+#[derive(Default)]
+struct Queue {
+    available: BTreeSet<usize>,
+    /// Includes steps that have ended otherwise.
+    waits: VecDeque<StepKey>,
+}
+
+impl Signals {
+    fn queue(&mut self, address: &SignalAddress) -> &mut Queue {
+        self.queues.entry((address.name.clone(), address.key.clone())).or_default()
+    }
+}
+
+impl Simulation {
+    /// Adds a signal. An empty `content_type` is omitted.
+    pub fn signal(&mut self, address: &SignalAddress, mut headers: Vec<Header>, content_type: &str, body: Bytes) {
+        if !content_type.is_empty() && headers.iter().all(|header| header.name != "content-type") {
+            headers.push(Header { name: "content-type".to_owned(), value: content_type.to_owned().into() });
+        }
+        let (index, content) = (self.signals.all.len(), StepResponse { headers, ..StepResponse::ok(body) });
+        let expire_at = self.now + SIGNAL_LIFETIME;
+        self.signals.all.push(Signal { address: address.clone(), content, expire_at, is_consumed: false });
+        self.signals.queue(address).available.insert(index);
+        self.pair(address);
+    }
+
+    /// Returns each signal so far, and whether a run has consumed it.
+    pub fn signals(&self) -> impl ExactSizeIterator<Item = (&SignalAddress, bool)> {
+        self.signals.all.iter().map(|signal| (&signal.address, signal.is_consumed))
+    }
+
+    /// Returns the addresses of the callback URLs that runs have created so far.
+    pub fn callbacks(&self) -> &[SignalAddress] {
+        &self.signals.callbacks
+    }
+
+    /// Cancels a run and its children. Returns `false` if it has already ended.
+    pub fn cancel(&mut self, index: RunIndex, mode: CancelMode) -> bool {
+        let run = &mut self.runs[index];
+        if run.has_ended() {
+            return false;
+        }
+        let can_compensate = mode == CancelMode::Compensate && !run.journal.is_empty();
+        if can_compensate && run.item.cancellation != Cancellation::None {
+            return true;
+        }
+        run.item.cancellation = Cancellation::Requested;
+        self.evict(index);
+        // A request that has a response ahead is in flight. The others have not been sent, or are being retried.
+        let in_flight = BTreeSet::from_iter(self.agenda.keys().map(|(.., step)| *step).filter(|step| step.0 == index));
+        let children = self.runs[index].family.children.clone();
+        let fails = |step: &&Step| match step.operation.kind() {
+            StepKind::Request => !in_flight.contains(&(index, step.number)),
+            _ => can_compensate && !children.contains_key(&step.number),
+        };
+        for number in Vec::from_iter(self.runs[index].journal.iter().filter(fails).map(|step| step.number)) {
+            self.end_step((index, number), Err(StepError::run_cancelled()));
+        }
+        if can_compensate {
+            self.woken.insert(index);
+        } else {
+            self.end(index, Ok(RunOutcome::Unanswered), Ending::Cancelled);
+        }
+        for child in children.into_values() {
+            self.cancel(child, mode);
+        }
+        true
+    }
+
+    /// Returns the stubs for the new steps of an update, and removes the outcomes that they replace.
+    pub(super) fn take_stubs(&self, update: &mut JournalUpdate, messages: &[NewMessage]) -> BTreeMap<u32, Stub> {
+        let (due_times, mut stubs) = (due_times(messages), BTreeMap::new());
+        // A step that has already failed has no effect.
+        for step in update.steps.iter_mut().filter(|step| !matches!(step.finished, Some((Err(_), _)))) {
+            let sent_at = due_times.get(&step.message).filter(|_| step.operation.kind() == StepKind::Request);
+            let Some(mut stub) = (self.respond)(&step.operation, sent_at.copied().unwrap_or(self.now)) else { continue };
+            if let (Stub::Ends(Answer { outcome: Ok(response), .. }), Some(child)) = (&mut stub, step.child())
+                && step.operation.kind() == StepKind::Start
+                && response.body.is_empty()
+            {
+                response.body = child.to_string().into();
+            }
+            step.finished = None;
+            stubs.insert(step.number, stub);
+        }
+        stubs
+    }
+
+    /// Stores an update, and carries out its steps unless they have stubs.
+    pub(super) fn commit_steps(
+        &mut self,
+        run: RunIndex,
+        update: JournalUpdate,
+        stubs: BTreeMap<u32, Stub>,
+        messages: &[NewMessage],
+    ) {
+        self.runs[run].apply(&update);
+        let due_times = due_times(messages);
+        let mut stubbed_signals = BTreeSet::new();
+        for step in &update.steps {
+            let (key, kind) = ((run, step.number), step.operation.kind());
+            match (stubs.get(&step.number).cloned(), due_times.get(&step.message)) {
+                (Some(Stub::Ends(Answer { outcome, at, position })), _) => {
+                    self.agenda.insert((position.unwrap_or(UNPLACED), at, key), Scheduled { outcome, is_expiry: false });
+                }
+                (None, Some(&at)) if kind.has_timer() => {
+                    let scheduled = Scheduled { outcome: timer_outcome(kind), is_expiry: step.operation.due().is_none() };
+                    self.agenda.insert((UNPLACED, at.max(self.now), key), scheduled);
+                }
+                (Some(Stub::Pending) | None, _) => {}
+            }
+            stubbed_signals.extend(stubs.contains_key(&step.number).then_some(step.idempotency_key));
+            self.signals.callbacks.extend(callback_address(step));
+        }
+        for effect in update.effects {
+            match effect {
+                Effect::Wait { number, address, .. } if !stubs.contains_key(&number) => {
+                    self.signals.queue(&address).waits.push_back((run, number));
+                    self.pair(&address);
+                }
+                Effect::Child { number, id, child, limits, .. } if !stubs.contains_key(&number) => {
+                    self.start_child((run, number), id, child, limits);
+                }
+                Effect::Signal { id, address, body, .. } if !stubbed_signals.contains(&id) => {
+                    self.signal(&address, Vec::new(), "application/json", body);
+                }
+                Effect::Withdraw(number) => self.withdraw((run, number)),
+                Effect::Wait { .. } | Effect::Child { .. } | Effect::Signal { .. } | Effect::Respond(_) => {}
+            }
+        }
+    }
+
+    /// Ends a run, withdraws the steps that it still waits for, and tells its parent.
+    pub(super) fn end(&mut self, index: RunIndex, outcome: Outcome, ending: Ending) {
+        self.leave_lanes(index);
+        let run = &mut self.runs[index];
+        run.outcome = Some(outcome);
+        // A dead run keeps its signals for its replay.
+        let gives_back = |step: &Step| {
+            let holds_signal = self.signals.consumed.contains_key(&(index, step.number));
+            holds_signal && step.position.is_none() && !matches!(ending, Ending::Dead(_))
+        };
+        let is_open = |step: &Step| step.finished.is_none() && step.operation.kind().has_timer();
+        let withdrawn = run.journal.iter().filter(|step| is_open(step) || gives_back(step));
+        let (withdrawn, id) = (Vec::from_iter(withdrawn.map(|step| step.number)), run.item.id);
+        let error = |kind, message| Err(StepError { kind, message });
+        let reported = match ending {
+            Ending::Done(result) => Ok(StepResponse::ok(result.unwrap_or_default())),
+            Ending::Cancelled => {
+                run.item.cancellation = Cancellation::Completed;
+                error(StepErrorKind::Cancelled, format!("the child {id} was cancelled"))
+            }
+            Ending::Dead(Failure { class, message }) => {
+                error(StepErrorKind::Failed, format!("the child {id} failed ({class}): {message}"))
+            }
+        };
+        if let Some(caller) = run.family.caller {
+            self.end_step(caller, reported);
+        }
+        // None of these waits may receive a signal that another one gives back.
+        withdrawn.iter().for_each(|number| self.mark_withdrawn((index, *number)));
+        withdrawn.into_iter().for_each(|number| self.withdraw((index, number)));
+    }
+
+    fn mark_withdrawn(&mut self, (run, number): StepKey) {
+        self.runs[run].journal[number as usize].finished = Some((Err(StepError::withdrawn()), self.now));
+    }
+
+    /// Ends a step that its flow will never receive, and makes its signal available again.
+    fn withdraw(&mut self, step: StepKey) {
+        self.mark_withdrawn(step);
+        if let Some(index) = self.signals.consumed.remove(&step) {
+            self.signals.all[index].is_consumed = false;
+            let address = self.signals.all[index].address.clone();
+            self.signals.queue(&address).available.insert(index);
+            self.pair(&address);
+        }
+    }
+
+    /// Gives the first signals of an address to its first waits.
+    fn pair(&mut self, address: &SignalAddress) {
+        let mut queue = std::mem::take(self.signals.queue(address));
+        while let (Some(&index), Some(&(run, number))) = (queue.available.first(), queue.waits.front()) {
+            let signal = &mut self.signals.all[index];
+            if self.runs[run].journal[number as usize].finished.is_some() {
+                queue.waits.pop_front();
+                continue;
+            }
+            queue.available.pop_first();
+            if signal.expire_at <= self.now {
+                continue;
+            }
+            signal.is_consumed = true;
+            let bytes_max = self.flow.manifest().limits.response_bytes;
+            let outcome = if signal.content.body.len() as u64 <= bytes_max {
+                Ok(signal.content.clone())
+            } else {
+                let message = format!("the signal exceeds `limits.response_kib` ({bytes_max} bytes)");
+                Err(StepError { kind: StepErrorKind::TooLarge, message })
+            };
+            self.signals.consumed.insert((run, number), index);
+            self.end_step((run, number), outcome);
+        }
+        *self.signals.queue(address) = queue;
+    }
+
+    fn start_child(&mut self, step: StepKey, id: WorkItemId, child: ChildRun, limits: FamilyLimits) {
+        let parent = &self.runs[step.0];
+        let source_key = parent.lanes.iter().find_map(|lane| match lane {
+            Lane::Source(key) => Some(key.as_str()),
+            Lane::Route(_) => None,
+        });
+        let root = parent.family.root;
+        let lineage = match parent.family.lineage.child(source_key, &child, self.runs[root].family.size, limits) {
+            Ok(lineage) => lineage,
+            Err(refusal) => return self.end_step(step, Err(refusal)),
+        };
+        let event = Event {
+            id: EventId::from_bytes(*id.as_bytes()),
+            receipt_id: ReceiptId::from_bytes(*id.as_bytes()),
+            route: child.flow,
+            source_key: child.source_key,
+            dedup_key: id.to_string(),
+            event_type: None,
+            payload_digest: Sha256::digest(&child.input).into(),
+            content_type: "application/json".to_owned(),
+            headers: Vec::new(),
+            body: child.input,
+            received_at: self.now,
+            ..parent.trigger.event.clone()
+        };
+        let index = self.create(Trigger::new(event));
+        self.runs[root].family.size += 1;
+        self.runs[step.0].family.children.insert(step.1, index);
+        let family = &mut self.runs[index].family;
+        (family.lineage, family.root, family.caller) = (lineage, root, child.is_awaited.then_some(step));
+        if !child.is_awaited {
+            self.end_step(step, Ok(StepResponse::ok(id.to_string())));
+        }
+    }
+}
+
+fn due_times(messages: &[NewMessage]) -> BTreeMap<MessageId, Timestamp> {
+    messages.iter().map(|message| (message.id, message.due_at)).collect()
+}
+
+/// Returns the address of the callback URL that a step has created, if it has.
+fn callback_address(step: &Step) -> Option<SignalAddress> {
+    let url = &step.response().filter(|_| step.operation == Operation::Callback)?.body;
+    Some(SignalAddress::for_callback(&CallbackToken::from_url(std::str::from_utf8(url).ok()?).ok()?))
+}
