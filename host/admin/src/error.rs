@@ -98,6 +98,15 @@ pub(crate) enum ApiError {
     /// A legacy worker owns the WorkItem's Event.
     #[error("a legacy worker holds the run's event, or has finished it: see `forebay cutover`")]
     HeldByLegacy,
+    /// A replay could repeat the step with this number.
+    #[error(
+        "the replay could repeat step {0}, a write that has succeeded: if that is safe, pass `allow_repeats` \
+         (--allow-repeats)"
+    )]
+    WouldRepeat(u32),
+    /// A signal has no flow.
+    #[error("the event is a signal, which has no flow to replay: send a new one with `forebay run signal`")]
+    NotReplayable,
     /// The WorkItem cannot currently be claimed.
     #[error("the run is {state} and cannot be claimed now: {reason}")]
     NotClaimable {
@@ -203,6 +212,8 @@ impl ApiError {
             ApiError::NotUncertain(_) => error_codes::NOT_UNCERTAIN,
             ApiError::NotSkippable(_) => error_codes::NOT_SKIPPABLE,
             ApiError::NotFinished(_) => error_codes::NOT_FINISHED,
+            ApiError::WouldRepeat(_) => error_codes::WOULD_REPEAT,
+            ApiError::NotReplayable => error_codes::NOT_REPLAYABLE,
             ApiError::NotClaimable { .. } => error_codes::NOT_CLAIMABLE,
             ApiError::AlreadyEnded(_) => error_codes::ALREADY_ENDED,
             ApiError::HeldByLegacy => error_codes::CONFLICT,

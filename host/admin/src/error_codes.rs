@@ -43,6 +43,9 @@ codes! {
     NOT_SKIPPABLE = 409 "not_skippable": "Only a dead run that blocks its lane can be skipped. See `state`.";
     NOT_FINISHED = 409 "not_finished": "Only a run that is done or dead can be replayed.";
     ALREADY_ENDED = 409 "already_ended": "The run ended before it could be cancelled. See `state`.";
+    WOULD_REPEAT = 409 "would_repeat":
+        "The replay could repeat a write that has succeeded. See `conflicts`, and pass `allow_repeats` if that is safe.";
+    NOT_REPLAYABLE = 409 "not_replayable": "The event is a signal, which has no flow to replay.";
     NOT_CLAIMABLE = 409 "not_claimable": "The run cannot currently be claimed. See `message` for the cause.";
     LEGACY_REPLAY = 409 "legacy_replay":
         "The event was replayed in place under the legacy protocol, so its runs cannot be replayed again.";

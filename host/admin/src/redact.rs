@@ -142,7 +142,9 @@ fn mask_callback_tokens(text: &str) -> Option<String> {
 /// Fails if the fixture of a run needs responses that the caller may not see. Without them, it would test another run.
 pub(crate) fn check_fixture(caller: &Caller, recording: &Recording, fixture: &Scenario) -> Result<(), ApiError> {
     let mut responses = fixture.scenario.iter().flat_map(|entry| entry.responses.iter().flatten());
-    let has_shared_steps = responses.any(|(name, _)| !name.parse().is_ok_and(|name| caller.manages(&name)));
+    // The failure of a child may quote a shared destination too.
+    let is_own = |name: &str| name.starts_with("step:") || name.parse().is_ok_and(|name| caller.manages(&name));
+    let has_shared_steps = responses.any(|(name, _)| !is_own(name));
     if has_shared_steps || recording.reads != RecordedReads::NONE {
         caller.require_host("export a run that contains responses of a shared destination")?;
     }

@@ -106,9 +106,38 @@ pub struct Drain {
     /// Whether to mark the work as dead instead of moving it.
     #[serde(default)]
     pub dead_letter: bool,
+    /// Whether to replay runs on `to` even if they could then repeat writes that have succeeded.
+    #[serde(default)]
+    pub allow_repeats: bool,
+    /// Whether to only report what would happen.
+    #[serde(default)]
+    pub dry_run: bool,
+    /// The `next` of the previous response, to continue that drain.
+    #[serde(default)]
+    pub after: Option<i64>,
 }
 
-/// Result of a drain.
+/// Response to `POST /api/v1/packs/{pack}/drain`. In a dry run, the numbers say what would happen.
+#[apply(response!)]
+#[derive(Default)]
+pub struct DrainReport {
+    /// Number of runs and timers that were moved as they are, or dead-lettered.
+    pub rows: u64,
+    /// Number of runs that were replayed on the target, because it starts other steps than they have.
+    pub replayed: u64,
+    /// Number of runs that stay, because they could repeat a write on the target.
+    pub would_repeat: u64,
+    /// Number of runs that stay, because the target fails before it has come as far as they have.
+    pub failing: u64,
+    /// Number of runs and timers that are on the generation now. They include those that are executing or were not reached.
+    pub remaining: u64,
+    /// The first 10 steps that could be repeated, or that the target does not reach.
+    pub conflicts: Vec<crate::StepConflict>,
+    /// Cursor to pass as `after` to check the remaining runs, or null if all have been checked.
+    pub next: Option<i64>,
+}
+
+/// Result of draining runs without checking their steps.
 #[apply(response!)]
 #[derive(Copy, Default, Eq)]
 pub struct DrainOutcome {

@@ -201,8 +201,12 @@ pub struct Replays {
     /// The number of replays, and the runs that have none.
     #[serde(flatten)]
     pub result: BatchResult,
-    /// The replays, in the order of the request.
+    /// The replays, in the order of the request. A dry run lists only those that already exist.
     pub replays: Vec<Replay>,
+    /// The steps of the first 10 runs that were skipped as `would_repeat`.
+    pub conflicts: Vec<crate::StepConflict>,
+    /// In a dry run, the number of runs in `applied` whose flows could not be run. Their replays may still stop.
+    pub unchecked: usize,
 }
 
 /// The replay of a run.

@@ -10,6 +10,7 @@ mod choice;
 mod client;
 mod completions;
 mod config;
+mod conflict;
 mod credential;
 mod cutover;
 mod destination;

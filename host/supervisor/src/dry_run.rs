@@ -1,4 +1,4 @@
-//! Runs past events again, for a preview or a verification.
+//! Runs past events again, for a preview, a verification or a rehearsal.
 //!
 //! Invariants:
 //! - A dry run has no side effects: nothing is stored or sent, and guest logs are discarded. Guests are pure functions,
@@ -14,12 +14,13 @@ use forebay_api::PREVIEW_EVENTS_MAX;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
 use forebay_platform::env::Env;
+use forebay_platform::semaphore::FairSemaphore;
 use forebay_store::{EventDetail, EventFilter, PageRequest, Store, StoreError};
 use forebay_tenants::ResourceCache;
 use forebay_wasm::LoadedGeneration;
 use tokio::runtime::Handle;
 
-use super::SupervisorDeps;
+use super::{SuperviseOptions, SupervisorDeps};
 use super::loader::{GenerationKey, GenerationLoadError, Loader};
 use super::rollout::RolloutError;
 
@@ -28,6 +29,8 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(240);
 /// Number of events loaded into memory at a time.
 const EVENTS_PER_PAGE: u32 = 50;
 const CACHED_GENERATIONS_MAX: usize = 8;
+/// Kept low to leave capacity for live events.
+const REHEARSALS_MAX: usize = 2;
 
 /// Previews generations, and verifies that past runs are deterministic.
 #[derive(Clone)]
@@ -38,17 +41,20 @@ pub struct DryRunner {
     pub(super) guest_runtime: Handle,
     pub(super) loader: Loader,
     pub(super) deadline_max: Duration,
+    /// Bounds the flows that are rehearsed for replays and drains, which tenants can request.
+    pub(super) rehearsals: Arc<FairSemaphore>,
 }
 
 impl DryRunner {
-    pub(super) fn new(deps: &SupervisorDeps, loader: Loader, deadline_max: Duration) -> Self {
+    pub(super) fn new(deps: &SupervisorDeps, loader: Loader, options: &SuperviseOptions) -> Self {
         Self {
             store: deps.store.clone(),
             resources: deps.resources.clone(),
             env: deps.env.clone(),
             guest_runtime: deps.guest_runtime.clone(),
             loader,
-            deadline_max,
+            deadline_max: options.execute.deadline_max,
+            rehearsals: FairSemaphore::new(REHEARSALS_MAX, options.tenants.clone()),
         }
     }
 }

@@ -9,8 +9,8 @@
 //! | `ScheduleRunner` | the ticks of manifest schedules |
 //! | `Pools` | the executor pools and their preconditions |
 //! | `Reconciler` | the set of loaded generations |
+//! | [`DryRunner`] | previews and verifications of past events, and the checks before a replay or drain |
 //! | [`Rollouts`] | installation, activation and the upload limit |
-//! | [`DryRunner`] | previews and verifications of past events |
 //! | [`Watchdog`] | the ages of overdue work, and its repair |
 //!
 //! Invariants:
@@ -20,6 +20,7 @@
 //! - A failure in one pack is reported through readiness and does not affect other packs.
 //! - The store is the source of truth for which generations are served. All hosts converge on it.
 
+mod drain;
 mod dry_run;
 pub mod history;
 mod loader;
@@ -31,6 +32,7 @@ mod preconditions;
 mod preview;
 mod reconciler;
 mod recording;
+mod rehearsal;
 mod retention;
 mod rollout;
 mod routes;
@@ -69,6 +71,7 @@ use metrics::{describe_counter, describe_gauge, gauge};
 pub use pool::Pool;
 pub use preview::{PreviewBaseline, REPORTED_DIFFERENCES_MAX};
 pub use recording::Recording;
+pub use rehearsal::ReplayForecast;
 pub use retention::{CompletedPass, RetentionOptions, RetentionProgress, RetentionTask};
 pub use rollout::{InstalledPack, RolloutError, Rollouts, UploadPermit};
 use tokio::runtime::Handle;
@@ -269,9 +272,9 @@ impl Supervisor {
             Arc::clone(&pools),
             tasks.clone(),
         ));
-        let dry_runner = DryRunner::new(&deps, loader.clone(), options.execute.deadline_max);
+        let dry_runner = DryRunner::new(&deps, loader.clone(), &options);
         let rollouts =
-            Rollouts::new(deps.store.clone(), deps.env.clone(), loader, Arc::clone(&routes), Arc::clone(&reconciler));
+            Rollouts::new(dry_runner.clone(), Arc::clone(&routes), Arc::clone(&reconciler));
         let shared = Shared {
             options,
             deps,

@@ -86,7 +86,8 @@ impl DryRunner {
             (RecentEvents::new(self, Some(pack.clone()), last), GenerationCache::new(self));
         while let Some(page) = events.next_page().await? {
             let mut pairs = Vec::with_capacity(page.len());
-            for detail in page {
+            // A signal has no flow.
+            for detail in page.into_iter().filter(|detail| detail.signal.is_none()) {
                 let number = baseline.unwrap_or(detail.event.generation);
                 pairs.push((baselines.get((pack.clone(), number)).await?, detail));
             }
@@ -190,7 +191,8 @@ impl DryRunner {
         cost: &mut Cost,
     ) -> Result<Played, StoreError> {
         let (manifest, route) = (generation.manifest(), &recording.event.route);
-        if manifest.schedule(route).is_none() && manifest.routes.iter().all(|declared| declared.path != *route) {
+        let is_route = manifest.routes.iter().any(|declared| declared.path == *route && declared.signal.is_none());
+        if !is_route && manifest.schedule(route).is_none() && !manifest.flows.contains(route) {
             cost.failures += 1;
             let reason = format!("the pack does not declare the route `{route}`");
             return Ok(Played::from(Err(Failure::new(FailureClass::Host, reason))));
@@ -201,7 +203,7 @@ impl DryRunner {
         let started_at = self.env.clock.monotonic();
         let first = generation.start_dry_run(invocation, &recording.reads, env::deadline(limits.deadline)).await;
         let mut run = Run::new(Cursor::new(Origin::Own, Vec::new()), first, limits);
-        let played = playback.play(&mut run, start).await?;
+        let played = playback.play(&mut run, manifest, start).await?;
         let time_us = self.env.clock.monotonic().saturating_sub(started_at).as_micros().try_into().unwrap_or(u64::MAX);
         *cost += Cost { fuel: run.fuel, time_us, failures: played.outcome.is_err().into() };
         Ok(played)

@@ -10,15 +10,16 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use forebay_api::{Activation, DrainOutcome};
+use forebay_api::{Activation, Drain, DrainReport};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{GenerationNumber, Manifest};
 use forebay_inbound::intake::{ActiveGeneration, RouteConflict};
 use forebay_platform::env::{self, Env};
-use forebay_store::{ActivateOutcome, DrainTarget, Generation, InstallMode, InstallOutcome, Store, StoreError};
+use forebay_store::{ActivateOutcome, Generation, InstallMode, InstallOutcome, Store, StoreError};
 use forebay_wasm::{LoadError, PackFile, generation_label, parse_manifest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::dry_run::DryRunner;
 use super::loader::{GenerationLoadError, Loader};
 use super::reconciler::Reconciler;
 use super::routes::Routes;
@@ -76,20 +77,16 @@ pub struct Rollouts {
     store: Store,
     env: Env,
     loader: Loader,
+    dry_runner: DryRunner,
     routes: Arc<Routes>,
     reconciler: Arc<Reconciler>,
     uploads: Arc<Semaphore>,
 }
 
 impl Rollouts {
-    pub(super) fn new(
-        store: Store,
-        env: Env,
-        loader: Loader,
-        routes: Arc<Routes>,
-        reconciler: Arc<Reconciler>,
-    ) -> Self {
-        Self { store, env, loader, routes, reconciler, uploads: Arc::new(Semaphore::new(UPLOADS_MAX)) }
+    pub(super) fn new(dry_runner: DryRunner, routes: Arc<Routes>, reconciler: Arc<Reconciler>) -> Self {
+        let DryRunner { store, env, loader, .. } = dry_runner.clone();
+        Self { store, env, loader, dry_runner, routes, reconciler, uploads: Arc::new(Semaphore::new(UPLOADS_MAX)) }
     }
 
     /// Acquires an upload permit. Call this before buffering the pack file.
@@ -195,29 +192,27 @@ impl Rollouts {
         self.store.activate(pack, None, None, self.env.now()).await.map(drop)
     }
 
-    /// Moves a generation's pending work to another generation of the pack, or dead-letters it.
-    pub async fn drain_generation(
-        &self,
-        pack: &PackName,
-        from: GenerationNumber,
-        target: DrainTarget,
-    ) -> Result<DrainOutcome, RolloutError> {
+    /// Moves a generation's pending work to another generation of the pack or, if the request names none, dead-letters it.
+    pub async fn drain_generation(&self, pack: &PackName, request: &Drain) -> Result<DrainReport, RolloutError> {
+        let from = request.generation;
         let source = require_generation(&self.store, pack, from).await?;
         if source.active {
             return Err(RolloutError::Conflict(format!(
                 "cannot drain generation {from} of pack `{pack}` while it is active: activate another generation first"
             )));
         }
-        if let DrainTarget::Generation(to) = target {
+        if let Some(to) = request.to {
             if from == to {
                 return Err(RolloutError::Conflict("a generation cannot be drained to itself".to_owned()));
             }
             check_drain_target(&source, &require_generation(&self.store, pack, to).await?)?;
         }
-        let now = self.env.now();
-        let drained = self.store.drain_generation(pack, from, target, now).await?;
-        tracing::info!(generation = %generation_label(pack, from), ?target, rows = drained.rows, remaining = drained.remaining, "generation drained");
-        self.reconcile_now().await;
+        let drained = self.dry_runner.drain(pack, request).await?;
+        if !request.dry_run {
+            let (DrainReport { rows, replayed, remaining, .. }, to) = (&drained, request.to.map(|to| to.0));
+            tracing::info!(generation = %generation_label(pack, from), to, rows, replayed, remaining, "generation drained");
+            self.reconcile_now().await;
+        }
         Ok(drained)
     }
 
@@ -286,23 +281,20 @@ pub(super) async fn parse_pack_file(bytes: Bytes) -> Result<PackFile, LoadError>
     task.await.unwrap_or_else(|error| Err(LoadError(format!("failed to read the pack file: {error}"))))
 }
 
-/// Route-version validation: work can move to another generation only if that generation declares all routes of the
-/// original one.
+/// Route-version validation: work can move to another generation only if that generation declares all routes and flows
+/// of the original one.
 fn check_drain_target(from: &Generation, to: &Generation) -> Result<(), RolloutError> {
     let (old, new): (Manifest, Manifest) = (parse_manifest(&from.manifest)?, parse_manifest(&to.manifest)?);
-    let declares = |path| new.routes.iter().any(|route| route.path == path);
-    let missing: Vec<String> = old
-        .routes
-        .into_iter()
-        .filter(|route| !declares(route.path.clone()))
-        .map(|route| format!("`{}`", route.path))
-        .collect();
+    let names = |manifest: Manifest| Vec::from_iter(manifest.routes.into_iter().map(|route| route.path).chain(manifest.flows));
+    let declared = names(new);
+    let missing = names(old).into_iter().filter(|name| !declared.contains(name));
+    let missing = Vec::from_iter(missing.map(|name| format!("`{name}`")));
     if missing.is_empty() {
         return Ok(());
     }
     Err(RolloutError::Rejected(format!(
         "generation {} of pack `{}` does not declare {}, which generation {} does: drain to a generation that declares \
-         these routes, or use --dead-letter",
+         these routes and flows, or use --dead-letter",
         to.number,
         to.pack,
         missing.join(", "),

@@ -3,14 +3,13 @@
 //!
 //! A run that cannot be compared is reported as unknown, with the reason. It never counts as a match.
 
-use forebay_api::{Run, RunComparison, Verification, VerifiedRun, hex};
+use forebay_api::{Run, RunComparison, RunStatus, Verification, VerifiedRun, hex};
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
-use forebay_core::model::reading::RecordedReads;
+use forebay_core::model::reading::{RecordedReads, RunRecord};
 use forebay_core::model::work_item::WorkState;
-use forebay_inbound::execute::StoredJournal;
-use forebay_inbound::execute::simulation::FlowTrace;
+use forebay_inbound::execute::{FlowTrace, StoredJournal};
 use forebay_platform::env;
 use forebay_store::{EventDetail, StoreError};
 use forebay_wasm::{DryRunResult, LoadedGeneration, RunOutcome};
@@ -61,7 +60,8 @@ impl DryRunner {
         cache: &mut GenerationCache<'_>,
     ) -> Result<Vec<VerifiedRun>, StoreError> {
         let mut runs = Vec::new();
-        for item in &detail.work_items {
+        // A signal has no flow.
+        for item in detail.work_items.iter().filter(|_| detail.signal.is_none()) {
             let Some(recording) = Recording::load(&self.store, None, &detail.event, item, self.env.now()).await? else {
                 continue;
             };
@@ -110,7 +110,11 @@ fn recorded_digest(item: &Run, recording: &Recording) -> Result<String, String> 
     if item.state != WorkState::Done {
         return Err(format!("the run is {}: only successful runs have an output", item.state.as_str()));
     }
-    let recorded = item.output_sha256.clone().ok_or_else(|| {
+    let recorded = item.output_sha256.clone().filter(|digest| *digest != hex(RunRecord::empty().output_digest));
+    if recorded.is_none() && item.status == RunStatus::Cancelled {
+        return Err("the run was cancelled before its flow returned an output".to_owned());
+    }
+    let recorded = recorded.ok_or_else(|| {
         "no output digest was recorded: the event was superseded, or a legacy worker ran it".to_owned()
     })?;
     match recording.reads {

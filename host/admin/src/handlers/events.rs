@@ -114,6 +114,11 @@ async fn export_fixture(
 ) -> Result<Response, ApiError> {
     let services = deps.services()?;
     let detail = find(&deps, id).await?;
+    if detail.signal.is_some() {
+        return Err(ApiError::Unprocessable(format!(
+            "event {id} is a signal, which has no flow: export the event of the run that consumed it"
+        )));
+    }
     let no_run = || ApiError::NotFound(format!("run of event {id}"));
     let is_wanted =
         |item: &&api::Run| options.run.map_or(item.work_type == WorkType::ConnectorEvent, |id| item.id == id);

@@ -7,7 +7,7 @@ use axum::extract::State;
 use forebay_api::{self as api, ActivationKeyword, ActivationTarget};
 use forebay_core::model::names::PackName;
 use forebay_inbound::execute::SERVED_WORK_TYPES;
-use forebay_store::{DrainTarget, GenerationStatus, PEEK_ROWS_MAX, PeekRequest};
+use forebay_store::{GenerationStatus, PEEK_ROWS_MAX, PeekRequest};
 use forebay_supervisor::InstalledPack;
 use forebay_wasm::parse_manifest;
 use serde::Deserialize;
@@ -40,9 +40,13 @@ pub(super) fn operations() -> Vec<Operation> {
             .description("New events use this generation. Existing events finish on the generation that admitted them.")
             .errors(ROLLOUT_ERRORS),
         post("/api/v1/packs/{pack}/drain", "drain_pack", drain)
-            .audit_values(&["generation", "to", "dead_letter"])
+            .audit_values(&["generation", "to", "dead_letter", "allow_repeats", "dry_run"])
             .timeout(PACK_TIMEOUT)
             .summary("Moves a generation's unfinished runs to another generation, or dead-letters them")
+            .description(
+                "A run that has steps is first checked against the target. It stays if it could repeat a write there. \
+                 While `next` is set, repeat the request with it as `after`.",
+            )
             .errors(ROLLOUT_ERRORS),
         get("/api/v1/packs/{pack}/queue", "peek_queue", peek)
             .requires(Role::Read, Scope::Host)
@@ -105,15 +109,11 @@ async fn drain(
     State(deps): Deps,
     Path(pack): Path<PackName>,
     JsonBody(request): JsonBody<api::Drain>,
-) -> Reply<api::DrainOutcome> {
-    let target = match (request.to, request.dead_letter) {
-        (Some(to), false) => DrainTarget::Generation(to),
-        (None, true) => DrainTarget::DeadLetter,
-        (Some(_), true) | (None, false) => {
-            return Err(ApiError::Unprocessable("specify exactly one of `to` and `dead_letter`".to_owned()));
-        }
-    };
-    Ok(Json(deps.services()?.supervisor.rollouts().drain_generation(&pack, request.generation, target).await?))
+) -> Reply<api::DrainReport> {
+    if request.to.is_some() == request.dead_letter {
+        return Err(ApiError::Unprocessable("specify exactly one of `to` and `dead_letter`".to_owned()));
+    }
+    Ok(Json(deps.services()?.supervisor.rollouts().drain_generation(&pack, &request).await?))
 }
 
 type QueueLimit = Count<20, PEEK_ROWS_MAX>;

@@ -1,4 +1,4 @@
-//! Line diffs for `pack test` and `pack preview`.
+//! Line diffs for `pack test`, `pack preview` and the conflicts of a replay.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ const LINES_MAX: usize = 200;
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Returns the changed lines with their context, or an empty string if the lines are equal.
-pub(super) fn diff(before: &str, after: &str) -> String {
+pub(crate) fn diff(before: &str, after: &str) -> String {
     let (old, new): (Vec<&str>, Vec<&str>) = (before.lines().collect(), after.lines().collect());
     let mut lines = Vec::new();
     let deadline = env::deadline(SEARCH_TIME_MAX).into_std();

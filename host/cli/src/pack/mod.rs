@@ -1,7 +1,7 @@
 //! `forebay pack`: creates, builds, tests and rolls out packs.
 
 mod build;
-mod diff;
+pub(super) mod diff;
 mod new;
 mod preview;
 mod rollout;

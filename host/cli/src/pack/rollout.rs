@@ -8,9 +8,11 @@ use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 
 use super::{GenerationName, read_file};
+use crate::bulk::progress;
 use crate::client::{Client, HostArguments, Query};
+use crate::conflict::format_conflict;
 use crate::exit::CliError;
-use crate::output::{NONE, Table, display_or, format_generation, plural};
+use crate::output::{NONE, Table, display_or, format_generation, plural, print_as};
 
 pub(super) const INSTALL_HELP: &str = "\
 The host validates and compiles the pack before storing it. An invalid pack is rejected and nothing changes. \
@@ -45,11 +47,17 @@ Examples:
 
 pub(super) const DRAIN_HELP: &str = "\
 Use this when a generation keeps failing or can no longer be loaded. Running work is not affected. The target \
-generation must declare the same routes. Dead-lettered work can be replayed.
+generation must declare the same routes and flows. Dead-lettered work can be replayed.
+
+A run that has steps is first checked against the target. If that starts the same steps, the run moves as it is. If not, \
+it is replayed there, unless it could repeat a write that has succeeded: then it stays, and the difference is shown.
 
 Examples:
+  forebay pack drain orders@2 --to 3 --dry-run
   forebay pack drain orders@2 --to 3
-  forebay pack drain orders@2 --dead-letter";
+  forebay pack drain orders@2 --dead-letter
+
+Exit code 4: runs stay because they could repeat a write, or the target fails on them.";
 
 #[derive(Debug, Args)]
 pub(crate) struct InstallArguments {
@@ -108,6 +116,12 @@ pub(crate) struct DrainArguments {
     /// Mark the work as dead
     #[arg(long)]
     dead_letter: bool,
+    /// Also move runs that could then repeat a successful write
+    #[arg(long, conflicts_with = "dead_letter")]
+    allow_repeats: bool,
+    /// Report what would happen without changing anything
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     host: HostArguments,
 }
@@ -159,20 +173,58 @@ pub(super) async fn activate(ActivateArguments { target, host }: ActivateArgumen
 }
 
 pub(super) async fn drain(args: DrainArguments) -> Result<(), CliError> {
-    let GenerationName { pack, number } = &args.generation;
-    let request = api::Drain { generation: *number, to: args.to.map(GenerationNumber), dead_letter: args.dead_letter };
-    let response = Client::for_packs(&args.host)?.post_json(&format!("/api/v1/packs/{pack}/drain"), &request).await?;
-    response.print(&args.host, |outcome: api::DrainOutcome| {
-        let items = plural(outcome.rows, "run");
-        let summary = match args.to {
-            Some(to) => format!("{items} moved to {pack}@{to}"),
-            None => format!("{items} marked as dead"),
-        };
-        match outcome.remaining {
-            0 => format!("{summary}; {pack}@{number} is fully drained\n"),
-            remaining => format!("{summary}; {remaining} remain on {pack}@{number}: drain again after they finish\n"),
+    let DrainArguments { generation: GenerationName { pack, number }, to, dead_letter, allow_repeats, dry_run, host } = args;
+    let to = to.map(GenerationNumber);
+    let mut request = api::Drain { generation: number, to, dead_letter, allow_repeats, dry_run, after: None };
+    let (client, path) = (Client::for_packs(&host)?, format!("/api/v1/packs/{pack}/drain"));
+    let mut total = api::DrainReport::default();
+    loop {
+        let page: api::DrainReport = client.post_json(&path, &request).await?.json()?;
+        total.rows += page.rows;
+        total.replayed += page.replayed;
+        total.would_repeat += page.would_repeat;
+        total.failing += page.failing;
+        total.remaining = page.remaining;
+        total.conflicts.extend(page.conflicts);
+        total.conflicts.truncate(api::REPORTED_CONFLICTS_MAX);
+        request.after = page.next;
+        if request.after.is_none() {
+            break;
         }
-    })
+        progress(&format!("{} checked", total.rows + total.replayed + total.would_repeat + total.failing));
+    }
+    print_as(host.json, &total, &format_drain(&pack, &request, &total))?;
+    match total.would_repeat + total.failing {
+        held @ 1.. if !dry_run => Err(CliError::Conflict(format!("{} could not be moved", plural(held, "run")))),
+        _ => Ok(()),
+    }
+}
+
+fn format_drain(pack: &PackName, request: &api::Drain, report: &api::DrainReport) -> String {
+    let mut text: String = report.conflicts.iter().map(|conflict| format_conflict(conflict) + "\n").collect();
+    let (from, would_be) = (format_generation(pack, request.generation), if request.dry_run { "would be " } else { "" });
+    let rows = plural(report.rows, "run");
+    text += &match request.to {
+        Some(to) => format!("{rows} {would_be}moved to {pack}@{to}"),
+        None => format!("{rows} {would_be}marked as dead"),
+    };
+    let held = report.would_repeat + report.failing;
+    text += &match report.remaining {
+        _ if request.dry_run => format!(", of {} on {from}\n", report.remaining),
+        0 => format!("; {from} is fully drained\n"),
+        remaining if remaining == held => format!("; {remaining} remain on {from}\n"),
+        remaining => format!("; {remaining} remain on {from}: drain again after they finish\n"),
+    };
+    for (count, what) in [
+        (report.replayed, &*format!("{would_be}replayed there, because the steps differ")),
+        (report.would_repeat, "would repeat a write: let them finish, or pass --allow-repeats if that is safe"),
+        (report.failing, "would fail on the target: let them finish, or drain to another generation"),
+    ] {
+        if count > 0 {
+            text += &format!("{} {what}\n", plural(count, "run"));
+        }
+    }
+    text
 }
 
 /// Warns of problems that the host now has, such as a route without its secret.

@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::event::Header;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::journal::{
-    Finished, JournalHead, JournalUpdate, PAGE_OUTCOME_BYTES_MAX, PAGE_STEPS, RecordedInput, Step, StepEntry,
+    Finished, JournalHead, JournalUpdate, Origin, PAGE_OUTCOME_BYTES_MAX, PAGE_STEPS, RecordedInput, Step, StepEntry,
     StepOutcome, outcome_bytes,
 };
 use forebay_core::model::names::TenantName;
@@ -57,6 +58,17 @@ pub(crate) const HEADS: &str = "
     LEFT JOIN flow_input ON flow_input.work_item_id = work_item.id
     LEFT JOIN work_item_read ON work_item_read.ordinal = work_item.ordinal";
 
+/// The subqueries for `handled` and `last_write` are those of [`HEADS`].
+const REPLAY_BASIS: &str = "
+    SELECT journal_bytes, cancellation,
+        (SELECT max(started_after) FROM step WHERE step.work_item_id = work_item.id AND step.status < 400) AS handled,
+        (SELECT max(number) FROM step WHERE step.work_item_id = work_item.id AND {has_written}) AS last_write,
+        EXISTS (
+            SELECT 1 FROM step
+            WHERE step.work_item_id = work_item.id AND kind = {step_request} AND step.finished_at IS NULL AND inherited = 0
+        ) AS has_open_request
+    FROM work_item WHERE id = :id";
+
 const INSERT_STEP: &str = "
     INSERT INTO step (work_item_id, number, retries, inherited, started_after, completion, digest, message_id,
         idempotency_key, kind, is_write, started_at, target, method, path, delay_ms, due_at, answer_status, content_type,
@@ -89,7 +101,30 @@ const INHERIT: &str = "
         response_headers, response_body, signal_id
     FROM step AS parent WHERE parent.work_item_id = :parent";
 
+/// What a run would pass on to a replay that takes over its steps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReplayBasis {
+    /// The origin of the replay's cursor, unless it may repeat writes.
+    pub origin: Origin,
+    /// Whether the run has no request outstanding, and is not being cancelled.
+    pub is_settled: bool,
+}
+
+from_row!(|row| ReplayBasis {
+    origin: Origin::Inherited {
+        handled: row.get::<Option<u32>>("handled")?.unwrap_or(0),
+        last_write: row.get("last_write")?,
+        bytes: row.get("journal_bytes")?,
+    },
+    is_settled: !row.get::<bool>("has_open_request")? && row.get::<Cancellation>("cancellation")? == Cancellation::None,
+});
+
 impl Store {
+    /// Returns what a WorkItem would pass on to a replay, or `None` if it does not exist.
+    pub async fn replay_basis(&self, id: WorkItemId) -> Result<Option<ReplayBasis>, StoreError> {
+        self.query_optional(query!(REPLAY_BASIS, id)).await
+    }
+
     /// Returns the head of a WorkItem's journal, which is empty if the item recorded nothing or does not exist.
     pub async fn journal_head(&self, id: WorkItemId) -> Result<JournalHead, StoreError> {
         let mut pooled = self.read_connection().await?;

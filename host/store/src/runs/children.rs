@@ -36,6 +36,8 @@ const ADOPT: &str = "
     UPDATE work_item {index:work_item_id} SET parent_id = :parent_id, parent_step = :parent_step, lineage = :lineage
     FROM {batch} WHERE id = :id";
 
+const PARENT: &str = "SELECT parent_id, parent_step, lineage FROM work_item WHERE id = :id";
+
 const REPLAYS: &str = "SELECT replay_of, id FROM {batch} {join} work_item ON replay_of = :id";
 
 const ENDS: &str = "
@@ -112,6 +114,19 @@ pub(super) async fn start(
 fn adopt(id: WorkItemId, new: &NewChild<'_>, lineage: &Lineage) -> Query {
     let (parent_id, number) = new.step;
     query!(ADOPT, id, parent_id, parent_step = new.child.is_awaited.then_some(number), lineage = lineage.encode())
+}
+
+/// Makes the parent of a locked run, if it has one, wait for the run's replay instead.
+pub(crate) async fn hand_over(tx: &mut Transaction<'_>, run: WorkItemId, replay: WorkItemId) -> Result<(), sqlx::Error> {
+    let rows = tx.connection.query(query!(PARENT, id = run)).await?;
+    let rows: Vec<(Option<WorkItemId>, Option<u32>, Option<Lineage>)> =
+        rows.all(columns!(parent_id, parent_step, lineage))?;
+    if let [(Some(parent_id), step, Some(lineage))] = &rows[..] {
+        tx.connection.buffer([(run, None), (replay, *step)].into_iter().map(|(id, parent_step)| {
+            query!(ADOPT, id, parent_id = *parent_id, parent_step, lineage = lineage.encode())
+        }));
+    }
+    Ok(())
 }
 
 /// Finds the child that the replayed run has started, and replays it if it has failed. Returns the run to wait for, with

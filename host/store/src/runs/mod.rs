@@ -11,7 +11,7 @@
 //! holds a parent skips its locked children, because they may be waiting for it.
 
 pub(crate) mod cancel;
-mod children;
+pub(crate) mod children;
 pub(crate) mod lookup;
 pub(crate) mod signals;
 pub(crate) mod waiters;

@@ -5,6 +5,7 @@
 //!   drained. The previous owner then loses its lease immediately if the row is dead, or at the next claim if it moved.
 //! - A moved row keeps its lane position, attempt count and failure count. The Event is not modified.
 //! - A waiting row moves with its journal. If it is marked dead, its outstanding steps are ended (`runs::wind_down`).
+//! - A run that the caller has checked against the new code is drained only if it is still the same [`RunVersion`].
 //! - Each transaction and each call processes a bounded number of rows.
 //!
 //! Lock order: WorkItem, lane, shard, message.
@@ -12,7 +13,7 @@
 use forebay_api::DrainOutcome;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::{MessageId, WorkItemId};
-use forebay_core::model::names::PackName;
+use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
@@ -20,10 +21,13 @@ use forebay_core::model::work_item::WorkState;
 use super::claim::lease_expired;
 use super::lane::LaneIds;
 use super::promotion;
+use super::replay::{self, Replay, ReplayOutcome};
 use crate::compat::ownership;
-use crate::engine::{Sum, columns, query, row_struct};
+use crate::engine::{Sum, columns, from_row, query, row_struct};
+use crate::runs::children;
 use crate::transaction::effects::Ending;
 use crate::transaction::milestone::Milestone;
+use crate::transaction::usage::UsageByTenant;
 use crate::transaction::{Scope, Transaction};
 use crate::{Store, StoreError};
 
@@ -38,9 +42,24 @@ const BATCH_ROWS: u32 = 256;
 pub enum DrainTarget {
     /// Moves the work to this generation of the same pack.
     Generation(GenerationNumber),
+    /// Like `Generation`, but leaves the runs that have steps, so that the caller can check them first.
+    WithoutSteps(GenerationNumber),
     /// Marks the work dead. It can still be replayed on the drained generation.
     DeadLetter,
 }
+
+/// An unfinished run, as it was at one time. It changes whenever the run is claimed, starts a step or gets a response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RunVersion {
+    /// The run.
+    pub id: WorkItemId,
+    /// Its position in the table.
+    pub ordinal: i64,
+    epoch: u32,
+    journal_bytes: u64,
+}
+
+from_row!(|row| RunVersion { id, ordinal, epoch, journal_bytes });
 
 /// A batch of WorkItems to drain in one transaction.
 #[derive(Debug, Clone)]
@@ -50,7 +69,30 @@ struct Drain {
     target: DrainTarget,
     /// Ordinals of the candidates, which are checked again once locked.
     rows: Vec<i64>,
+    /// If set, the candidates must not differ from these.
+    versions: Option<Vec<RunVersion>>,
     now: Timestamp,
+}
+
+impl Drain {
+    fn of_versions(
+        pack: &PackName,
+        from: GenerationNumber,
+        target: DrainTarget,
+        runs: &[RunVersion],
+        now: Timestamp,
+    ) -> Self {
+        let rows = runs.iter().map(|run| run.ordinal).collect();
+        Self { pack: pack.clone(), from, target, rows, versions: Some(runs.to_vec()), now }
+    }
+
+    fn includes(&self, row: &DrainedItem) -> bool {
+        let DrainedItem { id, ordinal, epoch, journal_bytes, .. } = *row;
+        let is_unchanged = |versions: &Vec<_>| versions.contains(&RunVersion { id, ordinal, epoch, journal_bytes });
+        (&row.scope.pack, row.scope.generation) == (&self.pack, self.from)
+            && self.versions.as_ref().is_none_or(is_unchanged)
+            && (journal_bytes == 0 || !matches!(self.target, DrainTarget::WithoutSteps(_)))
+    }
 }
 
 impl Store {
@@ -68,14 +110,73 @@ impl Store {
             let rows = self.pending_after(pack, from, after).await?;
             let Some(last) = rows.last() else { break };
             after = *last;
-            let drain = Drain { pack: pack.clone(), from, target, rows, now };
+            let drain = Drain { pack: pack.clone(), from, target, rows, versions: None, now };
             progress.rows += self.write("drain", move |tx| Box::pin(apply(tx, drain))).await?;
         }
         self.drain_actions(pack, from, target, now, &mut progress).await?;
-        let Sum(unfinished) = self.query_one(query!(UNFINISHED, pack, generation = from)).await?;
-        let actions: u64 = self.query_one(query!(ACTIONS, pack, generation = from)).await?;
-        progress.remaining = unfinished + actions;
-        Ok(progress)
+        Ok(DrainOutcome { remaining: self.undrained(pack, from).await?, ..progress })
+    }
+
+    /// Returns the number of a generation's unfinished WorkItems and pending actions.
+    pub async fn undrained(&self, pack: &PackName, generation: GenerationNumber) -> Result<u64, StoreError> {
+        let Sum(unfinished) = self.query_one(query!(UNFINISHED, pack, generation)).await?;
+        Ok(unfinished + self.query_one::<u64>(query!(ACTIONS, pack, generation)).await?)
+    }
+
+    /// Returns the number of rows that [`Self::drain_generation`] would drain if none of them were executing.
+    pub async fn count_drainable(
+        &self,
+        pack: &PackName,
+        generation: GenerationNumber,
+        target: DrainTarget,
+    ) -> Result<u64, StoreError> {
+        let left: u64 = match target {
+            DrainTarget::WithoutSteps(_) => self.query_one(query!(COUNT_WITH_STEPS, pack, generation)).await?,
+            DrainTarget::Generation(_) | DrainTarget::DeadLetter => 0,
+        };
+        Ok(self.undrained(pack, generation).await?.saturating_sub(left))
+    }
+
+    /// Returns up to `limit` unfinished runs of a generation that have steps, by ordinal.
+    pub async fn runs_with_steps(
+        &self,
+        pack: &PackName,
+        generation: GenerationNumber,
+        after: Option<i64>,
+        limit: u32,
+    ) -> Result<Vec<RunVersion>, StoreError> {
+        self.query_all(query!(WITH_STEPS, pack, generation, after = after.unwrap_or(i64::MIN), limit)).await
+    }
+
+    /// Moves those of `runs` that have not changed and are not executing. Returns their number.
+    pub async fn move_runs(
+        &self,
+        pack: &PackName,
+        from: GenerationNumber,
+        to: GenerationNumber,
+        runs: &[RunVersion],
+        now: Timestamp,
+    ) -> Result<u64, StoreError> {
+        let mut moved = 0;
+        for batch in runs.chunks(BATCH_ROWS as usize) {
+            let drain = Drain::of_versions(pack, from, DrainTarget::Generation(to), batch, now);
+            moved += self.write("drain", move |tx| Box::pin(apply(tx, drain))).await?;
+        }
+        Ok(moved)
+    }
+
+    /// Marks a run dead and replays it, in one transaction. A parent that waits for the run then waits for the replay.
+    ///
+    /// Returns `false` if there is no replay: the run has changed or is executing, or its tenant has reached its quota.
+    pub async fn replace_run(
+        &self,
+        pack: &PackName,
+        from: GenerationNumber,
+        run: RunVersion,
+        replay: Replay,
+    ) -> Result<bool, StoreError> {
+        let drain = Drain::of_versions(pack, from, DrainTarget::DeadLetter, &[run], replay.now);
+        self.write("replace_run", move |tx| Box::pin(replace(tx, drain, replay))).await
     }
 
     async fn drain_actions(
@@ -127,6 +228,15 @@ const PENDING: &str = "
     WHERE ordinal > :after AND pack = :pack AND generation = :generation AND state < {done}
     ORDER BY ordinal LIMIT :limit";
 
+const WITH_STEPS: &str = "
+    SELECT id, ordinal, epoch, journal_bytes FROM work_item
+    WHERE ordinal > :after AND pack = :pack AND generation = :generation AND state < {done} AND journal_bytes > 0
+    ORDER BY ordinal LIMIT :limit";
+
+const COUNT_WITH_STEPS: &str = "
+    SELECT count(*) FROM work_item
+    WHERE pack = :pack AND generation = :generation AND state < {done} AND journal_bytes > 0";
+
 /// `open_action` is the generation of a non-terminal action, and NULL for all other messages.
 const ACTIONS: &str = "SELECT count(*) FROM message WHERE action_pack = :pack AND open_action = :generation";
 
@@ -136,7 +246,7 @@ const PENDING_ACTIONS: &str = "
 
 pub(crate) const LOAD: &str = "
     SELECT ordinal, id, pack, work_type, generation, state, sort_key, route_lane_id, source_lane_id, epoch,
-        mirror AS is_mirror
+        mirror AS is_mirror, tenant, journal_bytes
     FROM {batch} {join} work_item ON ordinal = :ordinal FOR UPDATE OF work_item";
 
 pub(crate) const MOVE: &str = "
@@ -161,6 +271,8 @@ row_struct! {
         lanes: LaneIds,
         epoch: u32,
         is_mirror: bool,
+        tenant: TenantName,
+        journal_bytes: u64,
     }
 }
 
@@ -169,10 +281,24 @@ async fn apply(tx: &mut Transaction<'_>, drain: Drain) -> Result<u64, sqlx::Erro
     let rows = load(tx, &drain).await?;
     let count = rows.len() as u64;
     match drain.target {
-        DrainTarget::Generation(to) => move_to(tx, rows, to),
+        DrainTarget::Generation(to) | DrainTarget::WithoutSteps(to) => move_to(tx, rows, to),
         DrainTarget::DeadLetter => mark_dead(tx, rows, drain.now).await?,
     }
     Ok(count)
+}
+
+async fn replace(tx: &mut Transaction<'_>, drain: Drain, request: Replay) -> Result<bool, sqlx::Error> {
+    let rows = load(tx, &drain).await?;
+    let Some(tenant) = rows.first().map(|row| row.tenant.clone()) else { return Ok(false) };
+    let usage = UsageByTenant::load(&mut tx.connection, [&tenant].into_iter()).await?;
+    if !tx.tenants.quota(&tenant).admits(usage.get(&tenant)) {
+        return Ok(false);
+    }
+    mark_dead(tx, rows, drain.now).await?;
+    let run = request.parent;
+    let [ReplayOutcome::Replayed(replay)] = replay::apply(tx, vec![request]).await?[..] else { return Ok(false) };
+    children::hand_over(tx, run, replay).await?;
+    Ok(true)
 }
 
 /// Locks the batch and returns the rows that are still drainable.
@@ -180,9 +306,7 @@ async fn load(tx: &mut Transaction<'_>, drain: &Drain) -> Result<Vec<DrainedItem
     let lock = drain.rows.iter().map(|&ordinal| query!(LOAD, ordinal));
     let mut rows: Vec<DrainedItem> = tx.connection.query_all(lock).await?;
     let now = tx.time(drain.now).as_millis();
-    rows.retain(|row| {
-        row.scope.pack == drain.pack && row.scope.generation == drain.from && is_drainable(row.state, row.sort_key, now)
-    });
+    rows.retain(|row| drain.includes(row) && is_drainable(row.state, row.sort_key, now));
     if drain.target == DrainTarget::DeadLetter {
         let mirrors = rows.iter().filter(|row| row.is_mirror).map(|row| (row.ordinal, row.epoch)).collect();
         let verdicts = ownership::take(tx, mirrors, drain.now).await?;

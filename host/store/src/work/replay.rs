@@ -52,6 +52,17 @@ pub enum ReplayOutcome {
     NotFound,
 }
 
+/// Result of [`Store::check_replays`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReplayCheck {
+    /// A child would be created that has no writes to repeat, or may repeat them.
+    Unguarded,
+    /// A child would be created on this generation. It would inherit writes, and stop rather than repeat one (RPL-6).
+    Guarded(GenerationNumber),
+    /// No child would be created.
+    Refused(ReplayOutcome),
+}
+
 /// A request to replay a WorkItem.
 #[derive(Debug, Clone)]
 pub struct Replay {
@@ -189,6 +200,11 @@ impl Store {
         Ok(outcomes)
     }
 
+    /// Returns what [`Self::replay`] would do with `batch`, without changing anything.
+    pub async fn check_replays(&self, batch: Vec<Replay>) -> Result<Vec<ReplayCheck>, StoreError> {
+        self.write_rows("check_replays", batch.len(), move |tx| Box::pin(check(tx, batch))).await
+    }
+
     /// Splits `batch` into parts that end once they copy [`COPY_STEPS_MAX`] steps or [`COPY_BYTES_MAX`] bytes.
     async fn split_by_journals(&self, batch: Vec<Replay>) -> Result<Vec<Vec<Replay>>, StoreError> {
         let inheriting = batch.iter().filter(|request| !request.from_start);
@@ -224,6 +240,18 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Resul
     let outcomes = batch.iter().map(|request| locked.decide(tx, &mut plan, request)).collect();
     plan.store(tx).await?;
     Ok(outcomes)
+}
+
+async fn check(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Result<Vec<ReplayCheck>, sqlx::Error> {
+    let mut locked = LockedRows::load(tx, batch.iter().map(|request| request.parent).collect()).await?;
+    locked.resolve_generations(tx, &batch).await?;
+    let is_guarded = |request: &Replay| !request.allows_repeats && locked.first_writes.contains_key(&request.parent);
+    let check = |request| match locked.admit(tx, request) {
+        Ok(generation) if is_guarded(request) => ReplayCheck::Guarded(generation),
+        Ok(_) => ReplayCheck::Unguarded,
+        Err(outcome) => ReplayCheck::Refused(outcome),
+    };
+    Ok(batch.iter().map(check).collect())
 }
 
 impl LockedRows {
@@ -266,34 +294,43 @@ impl LockedRows {
     }
 
     fn decide(&mut self, tx: &mut Transaction<'_>, plan: &mut Plan, request: &Replay) -> ReplayOutcome {
-        let Some(parent) = self.parents.get(&request.parent) else { return ReplayOutcome::NotFound };
-        let Some(event) = self.events.get(&parent.event_id) else { return ReplayOutcome::NotFound };
+        let generation = match self.admit(tx, request) {
+            Ok(generation) => generation,
+            Err(outcome) => return outcome,
+        };
+        let parent = &self.parents[&request.parent];
+        self.usage.add(&parent.tenant, Usage::row(parent.journal_bytes));
+        self.children.insert(request.parent, request.child);
+        plan.add(tx, parent, &self.events[&parent.event_id], request, generation);
+        ReplayOutcome::Replayed(request.child)
+    }
+
+    /// Returns the generation for a new child, or the reason why there will be none.
+    fn admit(&self, tx: &Transaction<'_>, request: &Replay) -> Result<GenerationNumber, ReplayOutcome> {
+        let parent = self.parents.get(&request.parent).ok_or(ReplayOutcome::NotFound)?;
+        let event = self.events.get(&parent.event_id).ok_or(ReplayOutcome::NotFound)?;
         if let Some(child) = self.children.get(&request.parent) {
-            return ReplayOutcome::AlreadyReplayed(*child);
+            return Err(ReplayOutcome::AlreadyReplayed(*child));
         }
         if let Some(replayed_at) = event.replayed_at {
-            return ReplayOutcome::Fenced(replayed_at);
+            return Err(ReplayOutcome::Fenced(replayed_at));
         }
         if !parent.state.is_terminal() {
-            return ReplayOutcome::NotFinished(parent.state);
+            return Err(ReplayOutcome::NotFinished(parent.state));
         }
         if event.is_signal {
-            return ReplayOutcome::Signal;
+            return Err(ReplayOutcome::Signal);
         }
         let is_guarded = !request.allows_repeats && !parent.passes_on_steps(request);
         if let Some(&step) = self.first_writes.get(&request.parent).filter(|_| is_guarded) {
-            return ReplayOutcome::WouldRepeat(step);
+            return Err(ReplayOutcome::WouldRepeat(step));
         }
-        let Some(generation) = self.generations.get(&(parent.scope.pack.clone(), request.generation)) else {
-            return ReplayOutcome::NoGeneration;
-        };
+        let generation = self.generations.get(&(parent.scope.pack.clone(), request.generation));
+        let generation = generation.ok_or(ReplayOutcome::NoGeneration)?;
         if !tx.tenants.quota(&parent.tenant).admits(self.usage.get(&parent.tenant)) {
-            return ReplayOutcome::OverQuota;
+            return Err(ReplayOutcome::OverQuota);
         }
-        self.usage.add(&parent.tenant, Usage::row(parent.journal_bytes));
-        self.children.insert(request.parent, request.child);
-        plan.add(tx, parent, event, request, *generation);
-        ReplayOutcome::Replayed(request.child)
+        Ok(*generation)
     }
 }
 

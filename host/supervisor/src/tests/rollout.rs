@@ -247,12 +247,21 @@ async fn drain_requires_target_with_same_routes() {
     host.deliver(1, event).await;
     host.roll_out(with_manifest(|text| text.replace("path = \"hostile\"", "path = \"renamed\""))).await;
     host.roll_out(version(3)).await;
-    let drain = async |to| host.supervisor.rollouts().drain_generation(&hostile(), GenerationNumber(1), to).await;
-    let to = |number| DrainTarget::Generation(GenerationNumber(number));
+    let drain = async |request| host.supervisor.rollouts().drain_generation(&hostile(), &request).await;
+    let to = |number| forebay_api::Drain {
+        generation: GenerationNumber(1),
+        to: Some(GenerationNumber(number)),
+        dead_letter: false,
+        allow_repeats: false,
+        dry_run: false,
+        after: None,
+    };
     let error = drain(to(2)).await.unwrap_err().to_string();
     assert!(error.contains("does not declare `hostile`, which generation 1 does"), "{error}");
     assert!(matches!(drain(to(1)).await, Err(RolloutError::Conflict(_))));
     assert!(matches!(drain(to(9)).await, Err(RolloutError::NotFound(_))));
+    let counted = drain(forebay_api::Drain { dry_run: true, ..to(3) }).await.unwrap();
+    assert_eq!((counted.rows, counted.remaining), (1, 1));
     let drained = drain(to(3)).await.unwrap();
     assert_eq!((drained.rows, drained.remaining), (1, 0));
     while host.fixture.store.work_item(id).await.unwrap().unwrap().state != WorkState::Done {

@@ -1,0 +1,217 @@
+//! Predicts what a generation would do with the journal of a run, before a replay or a drain (RPL-6).
+//!
+//! The flow runs on the stored steps, with the executor's own cursor, until it would first have to store something. That is
+//! the point at which the executor decides, so the two agree as long as the state and the settings stay the same.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use forebay_api::{RequestedStep, StepConflict};
+use forebay_core::model::failure::FailureClass;
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::journal::{Cursor, Origin};
+use forebay_core::model::pack::{GenerationNumber, GuestLimits};
+use forebay_core::model::step::Operation;
+use forebay_inbound::execute::{StoredJournal, TracedStep};
+use forebay_platform::env;
+use forebay_store::{Replay, ReplayCheck, ReplayOutcome, StoreError};
+use forebay_wasm::{Invocation, JournalSource, LoadedGeneration, Run};
+
+use super::Recording;
+use super::dry_run::{DryRunner, GenerationCache, TIMEOUT};
+use super::rollout::RolloutError;
+
+/// Time after which the rehearsal of one run is given up.
+const RUN_TIME_MAX: Duration = Duration::from_secs(45);
+
+/// What would become of a request to replay a run.
+#[derive(Debug, Clone, PartialEq)]
+pub enum ReplayForecast {
+    /// The replay would repeat no write, or is allowed to.
+    Clear,
+    /// The replay would be created, and then stop because it could repeat a write.
+    Stops(Box<StepConflict>),
+    /// The replay would be created, but the flow could not be run to see whether it stops.
+    Unknown,
+    /// The store would not create a replay.
+    Refused(ReplayOutcome),
+}
+
+/// What a generation would do with the journal of an unfinished run.
+pub(super) enum DrainForecast {
+    /// It would go on where the run is.
+    Continues,
+    /// It starts other steps, but a replay on it could go on, unless it has this conflict.
+    Diverges(Option<Box<StepConflict>>),
+    /// It fails before it has come as far as the run.
+    Fails(Box<StepConflict>),
+    /// The flow could not be run, or the run cannot be replayed at the moment.
+    Unknown,
+}
+
+/// Where a flow stands when it has used up a journal.
+enum Rehearsal {
+    /// It would commit its new steps or its output.
+    Proceeds,
+    /// It could repeat the write with this number, and has started this step instead.
+    Repeats(u32, Option<Operation>),
+    /// It fails before it has started the stored step with this number.
+    FallsShort(u32, FailureClass),
+    /// The host could not run it.
+    Unknown,
+}
+
+impl DryRunner {
+    /// Predicts the outcomes of replays without creating them. Those for which the time does not suffice are unknown.
+    pub async fn forecast_replays(&self, batch: Vec<Replay>) -> Result<Vec<ReplayForecast>, RolloutError> {
+        let (deadline, mut cache) = (self.env.clock.monotonic() + TIMEOUT, GenerationCache::new(self));
+        let parents = Vec::from_iter(batch.iter().map(|request| request.parent));
+        let mut forecasts = Vec::with_capacity(batch.len());
+        for (id, check) in parents.into_iter().zip(self.store.check_replays(batch).await?) {
+            forecasts.push(match check {
+                ReplayCheck::Refused(outcome) => ReplayForecast::Refused(outcome),
+                ReplayCheck::Unguarded => ReplayForecast::Clear,
+                ReplayCheck::Guarded(_) if self.env.clock.monotonic() > deadline => ReplayForecast::Unknown,
+                ReplayCheck::Guarded(generation) => self.forecast_replay(id, generation, &mut cache).await?,
+            });
+        }
+        Ok(forecasts)
+    }
+
+    /// Describes the write that a replay from the start would repeat.
+    pub async fn repeated_from_start(&self, run: WorkItemId, step: u32) -> Result<StepConflict, StoreError> {
+        self.conflict(run, step, "has taken effect, and the replay starts over", None).await
+    }
+
+    async fn forecast_replay(
+        &self,
+        id: WorkItemId,
+        generation: GenerationNumber,
+        cache: &mut GenerationCache<'_>,
+    ) -> Result<ReplayForecast, RolloutError> {
+        let Some(recording) = self.recording(id).await? else { return Ok(ReplayForecast::Unknown) };
+        let flow = match cache.get((recording.event.pack.clone(), generation)).await {
+            Ok(flow) => flow,
+            Err(RolloutError::Rejected(_)) => return Ok(ReplayForecast::Unknown),
+            Err(error) => return Err(error),
+        };
+        Ok(self.rehearse_replay(&flow, recording).await?)
+    }
+
+    /// Predicts what `flow` would do if the run `id` were moved to it.
+    pub(super) async fn forecast_drain(
+        &self,
+        flow: &Arc<LoadedGeneration>,
+        id: WorkItemId,
+    ) -> Result<DrainForecast, StoreError> {
+        let Some(recording) = self.recording(id).await? else { return Ok(DrainForecast::Unknown) };
+        let Some(basis) = self.store.replay_basis(id).await? else { return Ok(DrainForecast::Unknown) };
+        let head = self.store.journal_head(id).await?;
+        // A replay that has not suspended yet is still checked by its executor.
+        let origin = match (head.input, basis.origin) {
+            (None, Origin::Inherited { handled, bytes, .. }) => {
+                Origin::Inherited { handled, last_write: head.last_write, bytes }
+            }
+            _ => Origin::Own,
+        };
+        Ok(match self.rehearse(flow, recording.clone(), origin).await {
+            Rehearsal::Proceeds => DrainForecast::Continues,
+            Rehearsal::Unknown => DrainForecast::Unknown,
+            // A request in flight may turn out to be a write, and a replay would forget a cancellation.
+            _ if !basis.is_settled => DrainForecast::Unknown,
+            Rehearsal::Repeats(..) | Rehearsal::FallsShort(_, FailureClass::NonDeterministic) => {
+                match self.rehearse_replay(flow, recording).await? {
+                    ReplayForecast::Clear => DrainForecast::Diverges(None),
+                    ReplayForecast::Stops(conflict) => DrainForecast::Diverges(Some(conflict)),
+                    ReplayForecast::Unknown | ReplayForecast::Refused(_) => DrainForecast::Unknown,
+                }
+            }
+            Rehearsal::FallsShort(step, class) => {
+                let what = format!("is not reached, because the flow fails before it ({class})");
+                DrainForecast::Fails(Box::new(self.conflict(id, step, &what, None).await?))
+            }
+        })
+    }
+
+    async fn rehearse_replay(
+        &self,
+        flow: &Arc<LoadedGeneration>,
+        recording: Recording,
+    ) -> Result<ReplayForecast, StoreError> {
+        let id = recording.run;
+        let recording = recording.for_replay(&self.store, self.resources.as_deref(), self.env.now()).await?;
+        let Some(basis) = self.store.replay_basis(id).await? else { return Ok(ReplayForecast::Unknown) };
+        Ok(match self.rehearse(flow, recording, basis.origin).await {
+            Rehearsal::Proceeds | Rehearsal::FallsShort(..) => ReplayForecast::Clear,
+            Rehearsal::Unknown => ReplayForecast::Unknown,
+            Rehearsal::Repeats(step, instead) => {
+                let what = "has taken effect, and the flow now changes it or goes on without it";
+                ReplayForecast::Stops(Box::new(self.conflict(id, step, what, instead).await?))
+            }
+        })
+    }
+
+    async fn recording(&self, id: WorkItemId) -> Result<Option<Recording>, StoreError> {
+        let Some(item) = self.store.work_item(id).await? else { return Ok(None) };
+        let Some(event) = self.store.load_events(&[item.event_id]).await?.pop() else { return Ok(None) };
+        Recording::load(&self.store, self.resources.as_deref(), &event, &item, self.env.now()).await
+    }
+
+    async fn conflict(
+        &self,
+        run_id: WorkItemId,
+        step: u32,
+        what: &str,
+        instead: Option<Operation>,
+    ) -> Result<StepConflict, StoreError> {
+        let recorded = self.store.steps(run_id, step..step + 1).await?.pop().map(TracedStep::from);
+        Ok(StepConflict {
+            run_id,
+            step,
+            reason: format!("step {step} {what}"),
+            recorded: recorded.as_ref().map(RequestedStep::from),
+            requested: instead.map(|operation| RequestedStep::from(&TracedStep::new(operation, None))),
+        })
+    }
+
+    /// Runs a flow on the journal of `recording`. Guests may be CPU-bound, so this happens on their runtime.
+    async fn rehearse(&self, flow: &Arc<LoadedGeneration>, recording: Recording, origin: Origin) -> Rehearsal {
+        let permit = self.rehearsals.acquire(Some(&recording.event.tenant), 1).await;
+        let (flow, journal) = (Arc::clone(flow), StoredJournal::new(self.store.clone(), recording.run));
+        let limits = flow.manifest().limits;
+        let limits = GuestLimits { deadline: limits.deadline.min(self.deadline_max), ..limits };
+        let rehearsal = async move {
+            let _permit = permit;
+            let cursor = Cursor::new(origin, journal.page(0).await.ok()?);
+            let state = recording.state.as_deref().filter(|_| flow.manifest().state.is_some());
+            let invocation = Invocation { state, ..recording.invocation() };
+            let first = flow.start_dry_run(invocation, &recording.reads, env::deadline(limits.deadline)).await;
+            let mut run = Run::new(cursor, first, limits);
+            run.advance(&journal).await;
+            Some(Rehearsal::of(&run))
+        };
+        let task = env::spawn_on(&self.guest_runtime, "rehearsal", async move {
+            tokio::time::timeout(RUN_TIME_MAX, rehearsal).await.ok().flatten()
+        });
+        task.await.ok().flatten().unwrap_or(Rehearsal::Unknown)
+    }
+}
+
+impl Rehearsal {
+    fn of(run: &Run) -> Self {
+        if let Some(Err(failure)) = run.outcome() {
+            return match (failure.class, run.cursor.replaying()) {
+                (FailureClass::NotRun | FailureClass::Deadline | FailureClass::Host, _) => Self::Unknown,
+                (class @ FailureClass::NonDeterministic, _) => Self::FallsShort(run.cursor.started(), class),
+                (class, Some(step)) => Self::FallsShort(step, class),
+                // A replay makes its own batch reads, which a rehearsal cannot.
+                (FailureClass::ReadRejected, None) => Self::Unknown,
+                (_, None) => Self::Proceeds,
+            };
+        }
+        let Some(step) = run.endangered_write() else { return Self::Proceeds };
+        let new_steps = || run.cursor.unsent();
+        let instead = new_steps().find(|(number, _)| *number == step).or_else(|| new_steps().next());
+        Self::Repeats(step, instead.map(|(_, operation)| operation.clone()))
+    }
+}
