@@ -142,6 +142,10 @@ fn mask_callback_tokens(text: &str) -> Option<String> {
 /// Fails if the fixture of a run needs responses that the caller may not see. Without them, it would test another run.
 pub(crate) fn check_fixture(caller: &Caller, recording: &Recording, fixture: &Scenario) -> Result<(), ApiError> {
     let mut responses = fixture.scenario.iter().flat_map(|entry| entry.responses.iter().flatten());
+    if !caller.has_role(Role::Send) && responses.clone().any(|(name, _)| name == "step:callback") {
+        let reason = "the run has callback URLs, which are masked for a token that may only read";
+        return Err(ApiError::Forbidden(reason.to_owned()));
+    }
     // The failure of a child may quote a shared destination too.
     let is_own = |name: &str| name.starts_with("step:") || name.parse().is_ok_and(|name| caller.manages(&name));
     let has_shared_steps = responses.any(|(name, _)| !is_own(name));

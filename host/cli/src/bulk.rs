@@ -15,6 +15,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::client::{ApiResponse, Client, HostArguments, Query};
+use super::conflict::format_conflict;
 use super::exit::CliError;
 use super::output::{print_as, sanitize};
 use super::search::{self, EventFilter, MessageFilter};
@@ -30,19 +31,39 @@ pub(super) struct ReplayOptions {
     /// Send every step again, instead of reusing those that the dead run completed
     #[arg(long)]
     from_start: bool,
+    /// Replay even if that repeats a write that has succeeded
+    #[arg(long)]
+    allow_repeats: bool,
 }
 
 impl ReplayOptions {
-    pub(super) fn query(self, path: &str) -> Query {
-        Query::new(path).param("generation", self.generation).param("from_start", self.from_start.then_some(true))
+    /// Returns the request that creates the replays.
+    pub(super) fn query(self) -> Query {
+        let query = Query::new("/api/v1/runs/replay").param("generation", self.generation);
+        query
+            .param("from_start", self.from_start.then_some(true))
+            .param("allow_repeats", self.allow_repeats.then_some(true))
+    }
+
+    /// Asks the host what would become of the replays.
+    ///
+    /// This precedes every replay. The host would accept one that could repeat a write, which would then stop and be dead,
+    /// and whose failure cannot show the requests.
+    pub(super) async fn forecast(self, client: &Client, ids: Vec<String>) -> Result<api::Replays, CliError> {
+        client.post_json(self.query().param("dry_run", Some(true)).as_str(), &api::Batch { ids }).await?.json()
     }
 }
 
 /// Applies a batch operation to a single ID, and fails if that is skipped.
 pub(super) async fn apply_one(client: &Client, path: &str, id: impl ToString) -> Result<ApiResponse, CliError> {
     let response = client.post_json(path, &api::Batch { ids: vec![id.to_string()] }).await?;
-    match response.json::<api::BatchResult>()?.skipped.pop().map(|skipped| skipped.error) {
-        None => Ok(response),
+    check_skipped(response.json()?).map(|()| response)
+}
+
+/// Fails if the only ID of a batch was skipped.
+pub(super) fn check_skipped(mut result: api::BatchResult) -> Result<(), CliError> {
+    match result.skipped.pop().map(|skipped| skipped.error) {
+        None => Ok(()),
         Some(error) if error.code == "not_found" => Err(CliError::NotFound(error.message)),
         Some(error) => Err(CliError::Conflict(error.message)),
     }
@@ -56,7 +77,7 @@ pub(super) struct Bulk {
 }
 
 /// A selected item. Sorts in source order.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Target {
     position: u64,
     id: String,
@@ -70,11 +91,30 @@ struct Report {
     applied: usize,
     /// Number of skipped items by error code.
     skipped: BTreeMap<String, usize>,
+    /// The steps of the first replays that were skipped because they could repeat a write.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    conflicts: Vec<api::StepConflict>,
+    /// Number of replays whose flows the host could not run beforehand.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unchecked: Option<usize>,
+}
+
+impl Report {
+    fn skip(&mut self, skipped: Vec<api::Skipped>) {
+        for api::Skipped { id, error } in skipped {
+            // Show one example of each error.
+            let count = self.skipped.entry(error.code).or_default();
+            if *count == 0 {
+                note(&sanitize(&format!("skipped {id}: {}", error.message)));
+            }
+            *count += 1;
+        }
+    }
 }
 
 impl Bulk {
     pub(super) fn new(host: &HostArguments, dry_run: bool) -> Result<Self, CliError> {
-        Ok(Self { client: Client::new(host)?, json: host.json, dry_run })
+        Ok(Self { client: Client::for_packs(host)?, json: host.json, dry_run })
     }
 
     /// Replays the matching events.
@@ -105,8 +145,22 @@ impl Bulk {
         if let Some(newest) = targets.iter().map(|target| &target.id).max().filter(|_| !self.dry_run) {
             note(&format!("if this command fails or is interrupted, repeat it with --resume {newest}"));
         }
-        let path = options.query("/api/v1/runs/replay");
-        self.apply(path.as_str(), &targets, "runs", "replayed").await
+        let mut report = Report { dry_run: self.dry_run, matched: targets.len(), ..Report::default() };
+        let mut cleared = Vec::new();
+        for (index, batch) in targets.chunks(api::BATCH_IDS_MAX).enumerate() {
+            progress(&format!("{} of {} checked", index * api::BATCH_IDS_MAX, targets.len()));
+            let ids = Vec::from_iter(batch.iter().map(|target| target.id.clone()));
+            let api::Replays { result, conflicts, unchecked, .. } = options.forecast(&self.client, ids).await?;
+            let is_cleared = |target: &&Target| result.skipped.iter().all(|skipped| skipped.id != target.id);
+            cleared.extend(batch.iter().filter(is_cleared).cloned());
+            report.skip(result.skipped);
+            report.conflicts.extend(conflicts);
+            report.conflicts.truncate(api::REPORTED_CONFLICTS_MAX);
+            if unchecked > 0 {
+                *report.unchecked.get_or_insert(0) += unchecked;
+            }
+        }
+        self.submit(options.query().as_str(), &cleared, report, "runs", "replayed").await
     }
 
     /// Redrives the matching dead messages.
@@ -168,12 +222,21 @@ impl Bulk {
     }
 
     async fn apply(&self, path: &str, targets: &[Target], noun: &str, verb: &str) -> Result<(), CliError> {
-        let matched = targets.len();
-        let mut report = Report { dry_run: self.dry_run, matched, ..Report::default() };
-        if self.dry_run {
-            return Ok(print_as(self.json, &report, &format!("{matched} {noun} would be {verb}\n"))?);
-        }
-        for batch in targets.chunks(api::BATCH_IDS_MAX) {
+        let report = Report { dry_run: self.dry_run, matched: targets.len(), ..Report::default() };
+        self.submit(path, targets, report, noun, verb).await
+    }
+
+    /// Applies an operation to `targets`, which are the matches that `report` does not count as skipped yet.
+    async fn submit(
+        &self,
+        path: &str,
+        targets: &[Target],
+        mut report: Report,
+        noun: &str,
+        verb: &str,
+    ) -> Result<(), CliError> {
+        let matched = report.matched;
+        for batch in targets.chunks(api::BATCH_IDS_MAX).filter(|_| !self.dry_run) {
             progress(&format!("{} of {matched} {verb}", report.applied));
             let batch = api::Batch { ids: batch.iter().map(|target| target.id.clone()).collect() };
             let response = self.client.post_json(path, &batch).await.inspect_err(|_| {
@@ -181,21 +244,20 @@ impl Bulk {
             })?;
             let result: api::BatchResult = response.json()?;
             report.applied += result.applied;
-            for api::Skipped { id, error } in result.skipped {
-                // Show one example of each error.
-                let count = report.skipped.entry(error.code).or_default();
-                if *count == 0 {
-                    note(&sanitize(&format!("skipped {id}: {}", error.message)));
-                }
-                *count += 1;
-            }
+            report.skip(result.skipped);
         }
-        print_as(self.json, &report, &format!("{} of {matched} {noun} {verb}\n", report.applied))?;
-        if report.skipped.is_empty() {
-            return Ok(());
+        let counts = Vec::from_iter(report.skipped.iter().map(|(code, count)| format!("{count} {code}"))).join(", ");
+        let mut text: String = report.conflicts.iter().map(|conflict| format_conflict(conflict) + "\n").collect();
+        text += &match (self.dry_run, counts.is_empty()) {
+            (true, true) => format!("{matched} {noun} would be {verb}\n"),
+            (true, false) => format!("{} of {matched} {noun} would be {verb}; skipped: {counts}\n", targets.len()),
+            (false, _) => format!("{} of {matched} {noun} {verb}\n", report.applied),
+        };
+        if let Some(unchecked) = report.unchecked {
+            text += &format!("{unchecked} could not be checked beforehand, and will stop rather than repeat a write\n");
         }
-        let counts: Vec<_> = report.skipped.iter().map(|(code, count)| format!("{count} {code}")).collect();
-        Err(CliError::Conflict(format!("skipped: {}", counts.join(", "))))
+        print_as(self.json, &report, &text)?;
+        if self.dry_run || counts.is_empty() { Ok(()) } else { Err(CliError::Conflict(format!("skipped: {counts}"))) }
     }
 }
 
@@ -216,7 +278,7 @@ pub(super) fn note(text: &str) {
 }
 
 /// Like [`note`], but on a terminal the next line overwrites this one.
-fn progress(text: &str) {
+pub(super) fn progress(text: &str) {
     let end = if io::stderr().is_terminal() { "\x1b[K\r" } else { "\n" };
     let _ = write!(io::stderr(), "{text}{end}");
 }

@@ -12,11 +12,12 @@ pub(super) fn format_conflict(StepConflict { run_id, reason, recorded, requested
         step.and_then(|step| serde_json::to_string_pretty(&step).ok()).unwrap_or_default()
     };
     // The diff may leave out the lines that say what the step is.
-    let summary = recorded.as_ref().map_or_else(String::new, |step| match (&step.request, &step.destination, step.kind) {
-        (Some(request), Some(destination), _) => format!("  {request} to {destination}\n"),
-        (.., Some(kind)) => format!("  {kind} {}\n", step.name.as_deref().unwrap_or_default()),
-        _ => String::new(),
-    });
+    let summary =
+        recorded.as_ref().map_or_else(String::new, |step| match (&step.request, &step.destination, step.kind) {
+            (Some(request), Some(destination), _) => format!("  {request} to {destination}\n"),
+            (.., Some(kind)) => format!("  {kind} {}\n", step.name.as_deref().unwrap_or_default()),
+            _ => String::new(),
+        });
     let changes = if requested.is_some() { diff(&pretty(recorded), &pretty(requested)) } else { String::new() };
     sanitize_multiline(&format!("{run_id}: {reason}\n{summary}{changes}"))
 }

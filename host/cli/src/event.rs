@@ -11,8 +11,9 @@ use forebay_api as api;
 use forebay_core::model::anomaly::Anomaly;
 use forebay_core::model::ids::{EventId, WorkItemId};
 
-use super::bulk::{Bulk, ReplayOptions, apply_one};
+use super::bulk::{Bulk, ReplayOptions, apply_one, check_skipped};
 use super::client::{Client, HostArguments};
+use super::conflict::format_conflict;
 use super::exit::CliError;
 use super::message::message_table;
 use super::output::{
@@ -65,6 +66,9 @@ A replay is a new run of the same event. It runs on the active generation, at th
 new messages. An event ID selects the event's latest run. A run can be replayed once: repeating the command with its \
 ID shows the same replay.
 
+A run is skipped if its replay could repeat a write that has succeeded, because it starts over or because the code has \
+changed. The command then shows the difference. Pass --allow-repeats if repeating the write is safe.
+
 With filters, all matching dead events are replayed in source order; use --state done for those that succeeded.
 
 Examples:
@@ -73,7 +77,8 @@ Examples:
   forebay event replay --state dead --dry-run
   forebay event replay --pack github --failure panic --since 2d
 
-Exit code 4: a run has not finished or has no generation to run on, or a legacy host replayed its event.";
+Exit code 4: a run could repeat a write, has not finished or has no generation to run on, or a legacy host \
+replayed its event.";
 
 const PRIORITIZE_HELP: &str = "\
 The host claims the run before all others if an executor is free and the limiter allows it. Lanes, delays and leases still \
@@ -113,8 +118,8 @@ pub(super) struct ReplayArguments {
     id: Option<ReplayTarget>,
     #[command(flatten)]
     filter: EventFilter,
-    /// Count the matches without changing anything
-    #[arg(long, conflicts_with = "id")]
+    /// Count the matches, and those that could repeat a write, without changing anything
+    #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     options: ReplayOptions,
@@ -152,7 +157,9 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
             let response = Client::new(&host)?.post(&format!("/api/v1/events/{id}/prioritize")).await?;
             response.print(&host, |run| format_run(&run))
         }
-        Command::Replay(ReplayArguments { id: Some(id), options, host, .. }) => replay(id, options, &host).await,
+        Command::Replay(ReplayArguments { id: Some(id), options, dry_run, host, .. }) => {
+            replay(id, options, dry_run, &host).await
+        }
         Command::Replay(ReplayArguments { id: None, filter, dry_run, options, resume, host }) => {
             Bulk::new(&host, dry_run)?.replay(filter, options, resume).await
         }
@@ -161,8 +168,13 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
     }
 }
 
-async fn replay(target: ReplayTarget, options: ReplayOptions, host: &HostArguments) -> Result<(), CliError> {
-    let client = Client::new(host)?;
+async fn replay(
+    target: ReplayTarget,
+    options: ReplayOptions,
+    dry_run: bool,
+    host: &HostArguments,
+) -> Result<(), CliError> {
+    let client = Client::for_packs(host)?;
     let id = match target {
         ReplayTarget::Run(id) => id,
         ReplayTarget::Event(id) => {
@@ -172,8 +184,12 @@ async fn replay(target: ReplayTarget, options: ReplayOptions, host: &HostArgumen
             event.runs.into_iter().rfind(|run| run.replayed_at.is_none()).ok_or_else(missing)?.id
         }
     };
-    let api::Replays { replays, .. } =
-        apply_one(&client, options.query("/api/v1/runs/replay").as_str(), id).await?.json()?;
+    let forecast = options.forecast(&client, vec![id.to_string()]).await?;
+    if dry_run || !forecast.conflicts.is_empty() {
+        print_as(host.json, &forecast, &format_forecast(id, &forecast))?;
+        return check_skipped(forecast.result);
+    }
+    let api::Replays { replays, .. } = apply_one(&client, options.query().as_str(), id).await?.json()?;
     let [api::Replay { run_id, already_replayed, .. }] = replays[..] else {
         return Err(CliError::Failed("the host did not report the replay".to_owned()));
     };
@@ -181,6 +197,17 @@ async fn replay(target: ReplayTarget, options: ReplayOptions, host: &HostArgumen
     let result = serde_json::json!({"already_replayed": already_replayed, "run": run});
     let outcome = if already_replayed { "already replayed as" } else { "replayed as" };
     Ok(print_as(host.json, &result, &format!("{outcome}\n{}", format_run(&run)))?)
+}
+
+fn format_forecast(id: WorkItemId, api::Replays { result, replays, conflicts, unchecked }: &api::Replays) -> String {
+    match (replays.first(), unchecked) {
+        _ if result.applied == 0 => conflicts.iter().map(format_conflict).collect(),
+        (Some(replay), _) => format!("{id} has already been replayed as {}\n", replay.run_id),
+        (None, 0) => format!("{id} would be replayed\n"),
+        (None, _) => {
+            format!("{id} would be replayed; it could not be checked, and will stop rather than repeat a write\n")
+        }
+    }
 }
 
 fn event_table(events: &[api::EventSummary]) -> String {

@@ -20,9 +20,9 @@ use forebay_tenants::ResourceCache;
 use forebay_wasm::LoadedGeneration;
 use tokio::runtime::Handle;
 
-use super::{SuperviseOptions, SupervisorDeps};
 use super::loader::{GenerationKey, GenerationLoadError, Loader};
 use super::rollout::RolloutError;
+use super::{SuperviseOptions, SupervisorDeps};
 
 /// Time after which a partial result is returned.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(240);

@@ -71,7 +71,7 @@ use metrics::{describe_counter, describe_gauge, gauge};
 pub use pool::Pool;
 pub use preview::{PreviewBaseline, REPORTED_DIFFERENCES_MAX};
 pub use recording::Recording;
-pub use rehearsal::ReplayForecast;
+pub use rehearsal::{ReplayForecast, repeated_from_start};
 pub use retention::{CompletedPass, RetentionOptions, RetentionProgress, RetentionTask};
 pub use rollout::{InstalledPack, RolloutError, Rollouts, UploadPermit};
 use tokio::runtime::Handle;
@@ -273,8 +273,7 @@ impl Supervisor {
             tasks.clone(),
         ));
         let dry_runner = DryRunner::new(&deps, loader.clone(), &options);
-        let rollouts =
-            Rollouts::new(dry_runner.clone(), Arc::clone(&routes), Arc::clone(&reconciler));
+        let rollouts = Rollouts::new(dry_runner.clone(), Arc::clone(&routes), Arc::clone(&reconciler));
         let shared = Shared {
             options,
             deps,

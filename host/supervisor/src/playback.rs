@@ -1,22 +1,23 @@
 //! Answers the steps of a previewed flow from the journal of a past run.
 //!
-//! Unlike a replay, the flow may make other requests. Each gets the recorded response to the same request or else to the
-//! same endpoint, so that a changed body, header or query does not hide the rest of the flow. Of the steps that are
-//! outstanding, the one that the past run received first completes first.
+//! Unlike a replay, the flow may start other steps. Each gets the recorded outcome of the same operation or else of one
+//! with the same endpoint, so that a changed body, header, query, key or duration does not hide the rest of the flow. Of the
+//! steps that are outstanding, the one that the past run received first completes first. A new step that needs nobody's
+//! answer, such as a sleep, completes once no recorded one can.
 //!
 //! Memory is about 200 bytes per step, plus [`HELD_BYTES_MAX`] and [`REPORTED_BYTES_MAX`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use forebay_api as api;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::journal::{Step, StepContext, StepOutcome, operation_bytes, outcome_bytes};
-use forebay_core::model::pack::GuestLimits;
-use forebay_core::model::step::StepRequest;
+use forebay_core::model::journal::{Step, StepContext, StepOutcome, operation_bytes, outcome_bytes, timer_outcome};
+use forebay_core::model::pack::Manifest;
+use forebay_core::model::step::{Operation, StepErrorKind, StepKind, StepResponse};
 use forebay_core::model::time::Timestamp;
-use forebay_inbound::execute::simulation::{FlowTrace, StepResult};
+use forebay_inbound::execute::{FlowTrace, StepResult, TracedStep};
 use forebay_store::{Store, StoreError};
 use forebay_wasm::{Outcome, Run, RunOutcome};
 
@@ -29,30 +30,44 @@ const REPORTED_STEPS_MAX: usize = 32;
 /// A report ends with the step that makes its requests reach this size.
 const REPORTED_BYTES_MAX: u64 = 256 << 10;
 
+/// The beginning of the callback URLs that the past run did not have.
+const PUBLIC_URL: &str = "https://forebay.test";
+
 /// An index of the steps of a past run.
 pub(super) struct Playback<'a> {
     store: &'a Store,
     run: WorkItemId,
+    started_at: Timestamp,
+    is_cancelled: bool,
     steps: Vec<RecordedStep>,
 }
 
 struct RecordedStep {
-    request_digest: [u8; 32],
+    digest: [u8; 32],
     endpoint: u64,
     position: Option<u32>,
     finished: Option<(StepResult, Timestamp)>,
     outcome: Option<Box<StepOutcome>>,
 }
 
+/// Where the outcome of an outstanding step comes from.
+enum Source {
+    /// The recorded step with this index.
+    Recorded(usize),
+    New(StepOutcome),
+}
+
 /// What a flow did during a playback.
 pub(super) struct Played {
-    /// The digest of each request.
-    requests: Vec<[u8; 32]>,
+    /// The digest of each step.
+    digests: Vec<[u8; 32]>,
     /// Number of the first step in `reported`.
     start: usize,
-    reported: Vec<(StepRequest, Option<StepResult>)>,
+    reported: Vec<TracedStep>,
     reported_bytes: u64,
     pub(super) outcome: Outcome,
+    /// Whether the flow has stopped because the past run was cancelled.
+    pub(super) is_cancelled: bool,
 }
 
 impl<'a> Playback<'a> {
@@ -65,13 +80,10 @@ impl<'a> Playback<'a> {
             if page.is_empty() {
                 break;
             }
-            endpoints.extend(page.iter().map(|step| {
-                endpoint(
-                    &step.target,
-                    step.method.as_deref().unwrap_or_default(),
-                    step.path.as_deref().unwrap_or_default(),
-                )
-            }));
+            endpoints.extend(
+                page.iter()
+                    .map(|step| endpoint(step.kind, &step.target, step.method.as_deref().zip(step.path.as_deref()))),
+            );
         }
         let (mut steps, mut held_bytes) = (Vec::with_capacity(endpoints.len()), 0);
         while steps.len() < endpoints.len() {
@@ -84,52 +96,70 @@ impl<'a> Playback<'a> {
                     Some(Err(error)) => Some((Err(error.kind), finished.at)),
                     Some(Ok(_)) | None => Some((Ok(finished.status?), finished.at)),
                 });
+                // A run that was cancelled by force must stop where it did.
+                let finished = finished.filter(|_| entry.position.is_some() || !recording.is_cancelled);
                 let outcome = entry.finished.and_then(|finished| finished.outcome);
                 held_bytes += outcome.as_ref().map_or(0, memory_bytes);
                 let outcome = outcome.filter(|_| held_bytes <= HELD_BYTES_MAX).map(Box::new);
-                let (request_digest, position) = (entry.digest, entry.position);
-                steps.push(RecordedStep { request_digest, endpoint, position, finished, outcome });
+                steps.push(RecordedStep {
+                    digest: entry.digest,
+                    endpoint,
+                    position: entry.position,
+                    finished,
+                    outcome,
+                });
             }
         }
-        Ok(Self { store, run, steps })
+        let started_at = recording.timer.as_ref().map_or(recording.event.received_at, |timer| timer.due_at);
+        Ok(Self { store, run, started_at, is_cancelled: recording.is_cancelled, steps })
     }
 
-    /// Drives a run with an empty journal for as long as there are responses. Reports its steps from number `start` on.
-    pub(super) async fn play(&self, run: &mut Run, start: usize) -> Result<Played, StoreError> {
+    /// Drives a run with an empty journal for as long as there are outcomes. Reports its steps from number `start` on.
+    pub(super) async fn play(&self, run: &mut Run, manifest: &Manifest, start: usize) -> Result<Played, StoreError> {
         let mut played = Played { start, ..Played::from(Ok(RunOutcome::Unanswered)) };
-        let mut unused = Unused::new(&self.steps);
-        let mut outstanding = BTreeSet::new();
-        // Nothing is sent, so only the messages that are discarded depend on these values.
-        let now = Timestamp::from_millis(0);
-        let (pack, limits) = (&"preview".parse().expect("the name is valid"), &GuestLimits::DEFAULT);
-        let context =
-            StepContext { work_item: self.run, pack, limits, expire_at: now, public_url: None, entropy: [0; 32], now };
-        loop {
+        let (mut unused, mut outstanding) = (Unused::new(&self.steps), BTreeMap::new());
+        let mut context = StepContext::unstored(self.run, manifest, Some(PUBLIC_URL), self.started_at);
+        played.outcome = loop {
             run.advance(&Vec::<Step>::new()).await;
             while run.cursor.unsent().next().is_some() && !matches!(run.outcome(), Some(Err(_))) {
-                let (update, _) = run.cursor.suspension(context);
+                let (mut update, _) = run.cursor.suspension(context);
+                let immediate = Vec::from_iter(update.steps.iter_mut().map(|step| step.finished.take()));
                 run.cursor.confirm(&update);
-                for step in update.steps {
+                for (step, immediate) in update.steps.into_iter().zip(immediate) {
                     let digest = step.operation.digest();
-                    let Some(request) = step.operation.request().cloned() else { continue };
-                    let index = unused.take(&request, digest);
-                    let finished = index.and_then(|index| self.steps[index].finished);
-                    if let (Some(index), Some((_, at))) = (index, finished) {
-                        outstanding.insert((self.steps[index].position.unwrap_or(u32::MAX), at, step.number, index));
-                    }
-                    played.push(request, digest, finished.map(|(result, _)| result));
+                    let result = match unused.take(&step.operation, digest) {
+                        Some(index) => {
+                            let RecordedStep { position, finished, .. } = self.steps[index];
+                            let arrival = finished.filter(|(result, _)| *result != Err(StepErrorKind::Withdrawn));
+                            let key = arrival.map(|(_, at)| (position.unwrap_or(u32::MAX), at, step.number));
+                            outstanding.extend(key.map(|key| (key, Source::Recorded(index))));
+                            finished.map(|(result, _)| result)
+                        }
+                        None => immediate.or_else(|| unrecorded_outcome(&step)).map(|(outcome, at)| {
+                            let result = outcome.as_ref().map(|response| response.status).map_err(|error| error.kind);
+                            outstanding.insert((u32::MAX, at, step.number), Source::New(outcome));
+                            result
+                        }),
+                    };
+                    played.push(step.operation, digest, result);
                 }
             }
             if let Some(outcome) = run.outcome() {
-                return Ok(Played { outcome: outcome.clone(), ..played });
+                break outcome.clone();
             }
-            let Some((_, at, number, index)) = outstanding.pop_first() else { return Ok(played) };
-            let Some(outcome) = self.outcome(index).await? else {
-                let failure = Failure::new(FailureClass::Host, "the journal changed during the preview");
-                return Ok(Played { outcome: Err(failure), ..played });
+            let Some(((_, at, number), source)) = outstanding.pop_first() else { break Ok(RunOutcome::Unanswered) };
+            let outcome = match source {
+                Source::Recorded(index) => self.outcome(index).await?,
+                Source::New(outcome) => Some(outcome),
             };
+            let Some(outcome) = outcome else {
+                break Err(Failure::new(FailureClass::Host, "the journal changed during the preview"));
+            };
+            context.now = context.now.max(at);
             run.cursor.finish(number, outcome, at);
-        }
+        };
+        let has_stopped = matches!(played.outcome, Ok(RunOutcome::Unanswered | RunOutcome::Cancelled { .. }));
+        Ok(Played { is_cancelled: self.is_cancelled && has_stopped, ..played })
     }
 
     async fn outcome(&self, index: usize) -> Result<Option<StepOutcome>, StoreError> {
@@ -141,10 +171,10 @@ impl<'a> Playback<'a> {
     }
 }
 
-/// The recorded steps that have not answered a request yet.
+/// The recorded steps that have not been matched yet.
 struct Unused<'a> {
     steps: &'a [RecordedStep],
-    by_request: BTreeSet<([u8; 32], usize)>,
+    by_digest: BTreeSet<([u8; 32], usize)>,
     by_endpoint: BTreeSet<(u64, usize)>,
 }
 
@@ -152,56 +182,68 @@ impl<'a> Unused<'a> {
     fn new(steps: &'a [RecordedStep]) -> Self {
         Self {
             steps,
-            by_request: steps.iter().map(|step| step.request_digest).zip(0..).collect(),
+            by_digest: steps.iter().map(|step| step.digest).zip(0..).collect(),
             by_endpoint: steps.iter().map(|step| step.endpoint).zip(0..).collect(),
         }
     }
 
-    /// Removes the first step with the same request or else with the same endpoint, and returns its index.
-    fn take(&mut self, request: &StepRequest, digest: [u8; 32]) -> Option<usize> {
-        let key = endpoint(request.destination.as_str(), request.method.as_str(), &request.path);
-        let index = first(&self.by_request, digest).or_else(|| first(&self.by_endpoint, key))?;
-        self.by_request.remove(&(self.steps[index].request_digest, index));
+    /// Removes the first step with the same operation or else with the same endpoint, and returns its index.
+    fn take(&mut self, operation: &Operation, digest: [u8; 32]) -> Option<usize> {
+        let request = operation.request().map(|request| (request.method.as_str(), request.path.as_str()));
+        let key = endpoint(operation.kind(), operation.target(), request);
+        let index = first(&self.by_digest, digest).or_else(|| first(&self.by_endpoint, key))?;
+        self.by_digest.remove(&(self.steps[index].digest, index));
         self.by_endpoint.remove(&(self.steps[index].endpoint, index));
         Some(index)
     }
 }
 
 impl Played {
-    fn push(&mut self, request: StepRequest, digest: [u8; 32], result: Option<StepResult>) {
+    fn push(&mut self, operation: Operation, digest: [u8; 32], result: Option<StepResult>) {
         let has_room = self.reported.len() < REPORTED_STEPS_MAX && self.reported_bytes < REPORTED_BYTES_MAX;
-        if has_room && self.requests.len() >= self.start {
-            self.reported_bytes += operation_bytes(&request.clone().into());
-            self.reported.push((request, result));
+        if has_room && self.digests.len() >= self.start {
+            self.reported_bytes += operation_bytes(&operation);
+            self.reported.push(TracedStep::new(operation, result));
         }
-        self.requests.push(digest);
+        self.digests.push(digest);
     }
 
     /// Returns the number of the first step that differs from that of `other`, or that only one of them has.
     pub(super) fn first_different_step(&self, other: &Self) -> Option<usize> {
-        let common = self.requests.iter().zip(&other.requests).take_while(|(own, other)| own == other).count();
-        (common < self.requests.len().max(other.requests.len())).then_some(common)
+        let common = self.digests.iter().zip(&other.digests).take_while(|(own, other)| own == other).count();
+        (common < self.digests.len().max(other.digests.len())).then_some(common)
     }
 
     /// Returns `true` if the flow started this step, but the report leaves it out.
     pub(super) fn omits(&self, number: usize) -> bool {
-        (self.start + self.reported.len()..self.requests.len()).contains(&number)
+        (self.start + self.reported.len()..self.digests.len()).contains(&number)
     }
 }
 
 impl From<Outcome> for Played {
     fn from(outcome: Outcome) -> Self {
-        Self { requests: Vec::new(), start: 0, reported: Vec::new(), reported_bytes: 0, outcome }
+        Self { digests: Vec::new(), start: 0, reported: Vec::new(), reported_bytes: 0, outcome, is_cancelled: false }
     }
 }
 
 impl From<Played> for api::Outcome {
-    fn from(Played { requests, start, reported, outcome, .. }: Played) -> Self {
-        let earlier = start.min(requests.len());
-        let later = requests.len() - earlier - reported.len();
+    fn from(Played { digests, start, reported, outcome, is_cancelled, .. }: Played) -> Self {
+        let earlier = start.min(digests.len());
+        let later = digests.len() - earlier - reported.len();
         let count = |steps: usize| (steps > 0).then_some(steps as u32);
-        let trace = FlowTrace { steps: reported, ..outcome.into() };
+        let trace = FlowTrace { steps: reported, is_cancelled, ..outcome.into() };
         Self { earlier_steps: count(earlier), later_steps: count(later), ..Self::from(&trace) }
+    }
+}
+
+/// Returns the outcome of a sleep or of a detached child that the past run did not have, and its time.
+fn unrecorded_outcome(step: &Step) -> Option<(StepOutcome, Timestamp)> {
+    match (&step.operation, step.child()) {
+        (Operation::Sleep(due), _) => Some((timer_outcome(StepKind::Sleep), due.at(step.started_at))),
+        (Operation::Child(child), Some(id)) if !child.is_awaited => {
+            Some((Ok(StepResponse::ok(id.to_string())), step.started_at))
+        }
+        _ => None,
     }
 }
 
@@ -209,9 +251,10 @@ fn first<K: Ord + Copy>(index: &BTreeSet<(K, usize)>, key: K) -> Option<usize> {
     index.range((key, 0)..=(key, usize::MAX)).next().map(|(_, index)| *index)
 }
 
-fn endpoint(destination: &str, method: &str, path: &str) -> u64 {
+/// `request` is the method and the path of a step that is a request.
+fn endpoint(kind: StepKind, target: &str, request: Option<(&str, &str)>) -> u64 {
     let mut hasher = DefaultHasher::new();
-    (destination, method, path.split('?').next()).hash(&mut hasher);
+    (kind.as_str(), target, request.map(|(method, path)| (method, path.split('?').next()))).hash(&mut hasher);
     hasher.finish()
 }
 

@@ -161,7 +161,8 @@ impl DryRunner {
             let mut before = self.play(baseline, &recording, &playback, 0, &mut comparison.before).await?;
             let mut after = self.play(candidate, &recording, &playback, 0, &mut comparison.after).await?;
             let step = before.first_different_step(&after);
-            if step.is_none() && before.outcome == after.outcome {
+            let are_cancelled = before.is_cancelled && after.is_cancelled;
+            if step.is_none() && (before.outcome == after.outcome || are_cancelled) {
                 continue;
             }
             // Flows are deterministic, so running them again is a way to report a late step without keeping them all.

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use forebay_api::fixture::{Content, Entry, Response, Scenario, StoredEvent, header_map};
-use forebay_api::{Run, hex};
+use forebay_api::fixture::{Content, Entry, Response, Scenario, StoredEvent, header_map, stub_name};
+use forebay_api::{Run, RunStatus, hex};
 use forebay_core::model::event::Event;
 use forebay_core::model::flow::SourceId;
 use forebay_core::model::ids::WorkItemId;
@@ -40,6 +40,8 @@ pub struct Recording {
     pub reads: RecordedReads,
     /// The number of its steps.
     pub step_count: u32,
+    /// Whether it ended because it was cancelled.
+    pub is_cancelled: bool,
 }
 
 impl Recording {
@@ -57,10 +59,11 @@ impl Recording {
         item: &Run,
         now: Timestamp,
     ) -> Result<Option<Self>, StoreError> {
-        let mut timer = None;
+        let (mut timer, is_cancelled) = (None, item.status == RunStatus::Cancelled);
         if item.work_type == WorkType::WorkflowActionApply {
             timer = store.load_actions(&[item.id]).await?.remove(&item.id);
-            if timer.is_none() || item.output_sha256 == Some(hex(RunRecord::empty().output_digest)) {
+            let is_obsolete = !is_cancelled && item.output_sha256 == Some(hex(RunRecord::empty().output_digest));
+            if timer.is_none() || is_obsolete {
                 return Ok(None);
             }
         }
@@ -68,14 +71,7 @@ impl Recording {
         let (state, settings) = match stored.input {
             Some(input) => (input.state, input.settings),
             None if matches!(item.state, WorkState::Done | WorkState::Dead) => (None, None),
-            None => {
-                let state = match SourceId::of(event) {
-                    Some(source) => store.state(source, now).await?.map(|state| state.value),
-                    None => None,
-                };
-                let settings = resources.map_or(Ok(None), |resources| resources.settings(&event.tenant, &event.pack));
-                (state, settings.map_err(|error| StoreError::Rejected(error.to_string()))?)
-            }
+            None => current_input(store, resources, event, now).await?,
         };
         let reads = if stored.readings.is_empty() {
             store.recorded_reads(item.id).await?
@@ -83,7 +79,18 @@ impl Recording {
             RecordedReads::Retained(stored.readings)
         };
         let (run, attempt, step_count) = (item.id, item.attempt.max(1), item.step_count);
-        Ok(Some(Self { run, event: event.clone(), attempt, timer, state, settings, reads, step_count }))
+        Ok(Some(Self { run, event: event.clone(), attempt, timer, state, settings, reads, step_count, is_cancelled }))
+    }
+
+    /// Returns what a replay of the run would see if it began now.
+    pub(super) async fn for_replay(
+        self,
+        store: &Store,
+        resources: Option<&ResourceCache>,
+        now: Timestamp,
+    ) -> Result<Self, StoreError> {
+        let (state, settings) = current_input(store, resources, &self.event, now).await?;
+        Ok(Self { state, settings, attempt: 1, ..self })
     }
 
     /// Returns the arguments for the guest.
@@ -106,7 +113,10 @@ impl Recording {
             for step in page {
                 bytes +=
                     RESPONSE_OVERHEAD_BYTES + step.finished.as_ref().map_or(0, |(outcome, _)| outcome_bytes(outcome));
-                responses.entry(step.operation.target().to_owned()).or_default().push(step.into());
+                // A run that was cancelled by force must stop where it did.
+                let is_unreceived = self.is_cancelled && step.position.is_none();
+                let stubs = responses.entry(stub_name(&step.operation)).or_default();
+                stubs.push(if is_unreceived { Response::pending() } else { step.into() });
             }
             if bytes > Self::FIXTURE_BYTES_MAX {
                 return Ok(None);
@@ -116,7 +126,7 @@ impl Recording {
     }
 
     fn into_scenario(self, responses: BTreeMap<String, Vec<Response>>) -> Scenario {
-        let Self { event, attempt, timer, state, settings, reads, .. } = self;
+        let Self { event, attempt, timer, state, settings, reads, is_cancelled, .. } = self;
         let stored = StoredEvent {
             id: event.id,
             generation: event.generation,
@@ -125,6 +135,7 @@ impl Recording {
             content_type: event.content_type,
             received_at: event.received_at,
             timer_id: timer.as_ref().map(|timer| timer.id),
+            cancelled: is_cancelled,
         };
         let mut entry = Entry {
             timer: timer.as_ref().map(|timer| timer.name.clone()),
@@ -149,6 +160,21 @@ impl Recording {
             scenario: vec![entry],
         }
     }
+}
+
+/// Returns the state of an event's source and its tenant's settings.
+async fn current_input(
+    store: &Store,
+    resources: Option<&ResourceCache>,
+    event: &Event,
+    now: Timestamp,
+) -> Result<(Option<Bytes>, Option<Arc<Settings>>), StoreError> {
+    let state = match SourceId::of(event) {
+        Some(source) => store.state(source, now).await?.map(|state| state.value),
+        None => None,
+    };
+    let settings = resources.map_or(Ok(None), |resources| resources.settings(&event.tenant, &event.pack));
+    Ok((state, settings.map_err(|error| StoreError::Rejected(error.to_string()))?))
 }
 
 fn journal_changed() -> StoreError {

@@ -14,7 +14,7 @@ use forebay_core::model::pack::{GenerationNumber, GuestLimits};
 use forebay_core::model::step::Operation;
 use forebay_inbound::execute::{StoredJournal, TracedStep};
 use forebay_platform::env;
-use forebay_store::{Replay, ReplayCheck, ReplayOutcome, StoreError};
+use forebay_store::{Replay, ReplayCheck, ReplayOutcome, Store, StoreError};
 use forebay_wasm::{Invocation, JournalSource, LoadedGeneration, Run};
 
 use super::Recording;
@@ -33,8 +33,8 @@ pub enum ReplayForecast {
     Stops(Box<StepConflict>),
     /// The replay would be created, but the flow could not be run to see whether it stops.
     Unknown,
-    /// The store would not create a replay.
-    Refused(ReplayOutcome),
+    /// The outcome does not depend on the flow.
+    Decided(ReplayOutcome),
 }
 
 /// What a generation would do with the journal of an unfinished run.
@@ -69,18 +69,13 @@ impl DryRunner {
         let mut forecasts = Vec::with_capacity(batch.len());
         for (id, check) in parents.into_iter().zip(self.store.check_replays(batch).await?) {
             forecasts.push(match check {
-                ReplayCheck::Refused(outcome) => ReplayForecast::Refused(outcome),
+                ReplayCheck::Refused(outcome) => ReplayForecast::Decided(outcome),
                 ReplayCheck::Unguarded => ReplayForecast::Clear,
                 ReplayCheck::Guarded(_) if self.env.clock.monotonic() > deadline => ReplayForecast::Unknown,
                 ReplayCheck::Guarded(generation) => self.forecast_replay(id, generation, &mut cache).await?,
             });
         }
         Ok(forecasts)
-    }
-
-    /// Describes the write that a replay from the start would repeat.
-    pub async fn repeated_from_start(&self, run: WorkItemId, step: u32) -> Result<StepConflict, StoreError> {
-        self.conflict(run, step, "has taken effect, and the replay starts over", None).await
     }
 
     async fn forecast_replay(
@@ -123,12 +118,12 @@ impl DryRunner {
                 match self.rehearse_replay(flow, recording).await? {
                     ReplayForecast::Clear => DrainForecast::Diverges(None),
                     ReplayForecast::Stops(conflict) => DrainForecast::Diverges(Some(conflict)),
-                    ReplayForecast::Unknown | ReplayForecast::Refused(_) => DrainForecast::Unknown,
+                    ReplayForecast::Unknown | ReplayForecast::Decided(_) => DrainForecast::Unknown,
                 }
             }
             Rehearsal::FallsShort(step, class) => {
                 let what = format!("is not reached, because the flow fails before it ({class})");
-                DrainForecast::Fails(Box::new(self.conflict(id, step, &what, None).await?))
+                DrainForecast::Fails(Box::new(conflict(&self.store, id, step, &what, None).await?))
             }
         })
     }
@@ -146,7 +141,7 @@ impl DryRunner {
             Rehearsal::Unknown => ReplayForecast::Unknown,
             Rehearsal::Repeats(step, instead) => {
                 let what = "has taken effect, and the flow now changes it or goes on without it";
-                ReplayForecast::Stops(Box::new(self.conflict(id, step, what, instead).await?))
+                ReplayForecast::Stops(Box::new(conflict(&self.store, id, step, what, instead).await?))
             }
         })
     }
@@ -155,23 +150,6 @@ impl DryRunner {
         let Some(item) = self.store.work_item(id).await? else { return Ok(None) };
         let Some(event) = self.store.load_events(&[item.event_id]).await?.pop() else { return Ok(None) };
         Recording::load(&self.store, self.resources.as_deref(), &event, &item, self.env.now()).await
-    }
-
-    async fn conflict(
-        &self,
-        run_id: WorkItemId,
-        step: u32,
-        what: &str,
-        instead: Option<Operation>,
-    ) -> Result<StepConflict, StoreError> {
-        let recorded = self.store.steps(run_id, step..step + 1).await?.pop().map(TracedStep::from);
-        Ok(StepConflict {
-            run_id,
-            step,
-            reason: format!("step {step} {what}"),
-            recorded: recorded.as_ref().map(RequestedStep::from),
-            requested: instead.map(|operation| RequestedStep::from(&TracedStep::new(operation, None))),
-        })
     }
 
     /// Runs a flow on the journal of `recording`. Guests may be CPU-bound, so this happens on their runtime.
@@ -214,4 +192,26 @@ impl Rehearsal {
         let instead = new_steps().find(|(number, _)| *number == step).or_else(|| new_steps().next());
         Self::Repeats(step, instead.map(|(_, operation)| operation.clone()))
     }
+}
+
+/// Describes the write that a replay from the start would repeat.
+pub async fn repeated_from_start(store: &Store, run: WorkItemId, step: u32) -> Result<StepConflict, StoreError> {
+    conflict(store, run, step, "has taken effect, and the replay starts over", None).await
+}
+
+async fn conflict(
+    store: &Store,
+    run_id: WorkItemId,
+    step: u32,
+    what: &str,
+    instead: Option<Operation>,
+) -> Result<StepConflict, StoreError> {
+    let recorded = store.steps(run_id, step..step + 1).await?.pop().map(TracedStep::from);
+    Ok(StepConflict {
+        run_id,
+        step,
+        reason: format!("step {step} {what}"),
+        recorded: recorded.as_ref().map(RequestedStep::from),
+        requested: instead.map(|operation| RequestedStep::from(&TracedStep::new(operation, None))),
+    })
 }

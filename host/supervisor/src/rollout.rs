@@ -285,7 +285,8 @@ pub(super) async fn parse_pack_file(bytes: Bytes) -> Result<PackFile, LoadError>
 /// of the original one.
 fn check_drain_target(from: &Generation, to: &Generation) -> Result<(), RolloutError> {
     let (old, new): (Manifest, Manifest) = (parse_manifest(&from.manifest)?, parse_manifest(&to.manifest)?);
-    let names = |manifest: Manifest| Vec::from_iter(manifest.routes.into_iter().map(|route| route.path).chain(manifest.flows));
+    let names =
+        |manifest: Manifest| Vec::from_iter(manifest.routes.into_iter().map(|route| route.path).chain(manifest.flows));
     let declared = names(new);
     let missing = names(old).into_iter().filter(|name| !declared.contains(name));
     let missing = Vec::from_iter(missing.map(|name| format!("`{name}`")));

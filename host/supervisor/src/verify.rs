@@ -110,8 +110,9 @@ fn recorded_digest(item: &Run, recording: &Recording) -> Result<String, String> 
     if item.state != WorkState::Done {
         return Err(format!("the run is {}: only successful runs have an output", item.state.as_str()));
     }
-    let recorded = item.output_sha256.clone().filter(|digest| *digest != hex(RunRecord::empty().output_digest));
-    if recorded.is_none() && item.status == RunStatus::Cancelled {
+    let recorded = item.output_sha256.clone();
+    let lacks_output = recorded.as_ref().is_none_or(|digest| *digest == hex(RunRecord::empty().output_digest));
+    if lacks_output && item.status == RunStatus::Cancelled {
         return Err("the run was cancelled before its flow returned an output".to_owned());
     }
     let recorded = recorded.ok_or_else(|| {

@@ -7,9 +7,11 @@ use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::step;
 use forebay_store::{Replay, ReplayOutcome, RowId};
+use forebay_supervisor::{ReplayForecast, repeated_from_start};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
+use super::packs::PACK_TIMEOUT;
 use crate::batch::{Batch, Ids};
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
@@ -33,13 +35,20 @@ pub(super) fn operations() -> Vec<Operation> {
             .errors(&[codes::NOT_SKIPPABLE]),
         post("/api/v1/runs/replay", "replay_runs", replay)
             .requires(Role::Operate, Scope::Handler)
-            .audit_values(&["ids", "generation", "from_start"])
+            .audit_values(&["ids", "generation", "from_start", "allow_repeats", "dry_run"])
+            .timeout(PACK_TIMEOUT)
             .summary("Replays finished runs as new runs, in the given order and each at most once")
-            .description("For source order, sort the events of a search by `position` and send their `run_ids`.")
+            .description(
+                "For source order, sort the events of a search by `position` and send their `run_ids`. A replay that \
+                 takes over steps is accepted without running its flow, and later fails as `repeated_write` rather than \
+                 repeat one. A dry run does run the flow, and reports such a replay as `would_repeat`.",
+            )
             .skips(&[
                 codes::NOT_FOUND,
                 codes::FORBIDDEN,
                 codes::NOT_FINISHED,
+                codes::WOULD_REPEAT,
+                codes::NOT_REPLAYABLE,
                 codes::LEGACY_REPLAY,
                 codes::NO_GENERATION,
                 codes::QUOTA_EXCEEDED,
@@ -136,57 +145,90 @@ struct ReplayOptions {
     /// Send every step again instead of reusing those that a dead run completed.
     #[serde(default)]
     from_start: bool,
+    /// Let the replays repeat writes that have succeeded. `from_start` does not imply this.
+    #[serde(default)]
+    allow_repeats: bool,
+    /// Only report what would happen.
+    #[serde(default)]
+    dry_run: bool,
 }
 
 async fn replay(
     State(deps): Deps,
     caller: Caller,
-    Query(ReplayOptions { generation, from_start }): Query<ReplayOptions>,
+    Query(options): Query<ReplayOptions>,
     JsonBody(ids): JsonBody<Ids<WorkItemId>>,
 ) -> Reply<api::Replays> {
+    let ReplayOptions { generation, from_start, allow_repeats: allows_repeats, dry_run } = options;
     if generation.is_some() {
         caller.require_host("choose the generation")?;
     }
     let batch = Batch::confine(&deps, &caller, ids, RowId::WorkItem).await?;
     let batch = batch.require_packs(&deps, &caller, RowId::WorkItem).await?;
-    let outcomes = submit_replays(&deps, &batch.ids, generation, from_start).await?;
-    if !outcomes.is_empty() && outcomes.iter().all(|outcome| *outcome == ReplayOutcome::OverQuota) {
+    let now = deps.env.now();
+    let requests = Vec::from_iter(batch.ids.iter().map(|&parent| {
+        let child = WorkItemId::new(now, deps.env.id_entropy());
+        Replay { parent, child, generation, from_start, allows_repeats, now }
+    }));
+    let outcomes = match dry_run {
+        true => deps.services()?.supervisor.dry_runner().forecast_replays(requests).await?,
+        false => submit_replays(&deps, requests).await?.into_iter().map(ReplayForecast::Decided).collect(),
+    };
+    let over_quota = ReplayForecast::Decided(ReplayOutcome::OverQuota);
+    if !outcomes.is_empty() && outcomes.iter().all(|outcome| *outcome == over_quota) {
         return Err(ApiError::QuotaExceeded);
     }
+    let conflicts = conflicts(&deps, &batch.ids, &outcomes).await?;
+    let unchecked = outcomes.iter().filter(|outcome| **outcome == ReplayForecast::Unknown).count();
     let mut replays = Vec::new();
-    let result = batch.summarize(outcomes, |id, outcome| match outcome {
-        ReplayOutcome::Replayed(run_id) | ReplayOutcome::AlreadyReplayed(run_id) => {
-            let already_replayed = outcome == ReplayOutcome::AlreadyReplayed(run_id);
-            replays.push(api::Replay { replay_of: id, run_id, already_replayed });
-            Ok(())
+    let result = batch.summarize(outcomes, |id, outcome| {
+        let outcome = match outcome {
+            ReplayForecast::Clear | ReplayForecast::Unknown => return Ok(()),
+            ReplayForecast::Stops(conflict) => ReplayOutcome::WouldRepeat(conflict.step),
+            ReplayForecast::Decided(outcome) => outcome,
+        };
+        match outcome {
+            ReplayOutcome::Replayed(run_id) | ReplayOutcome::AlreadyReplayed(run_id) => {
+                let already_replayed = outcome == ReplayOutcome::AlreadyReplayed(run_id);
+                replays.push(api::Replay { replay_of: id, run_id, already_replayed });
+                Ok(())
+            }
+            ReplayOutcome::NotFinished(state) => Err(ApiError::NotFinished(state)),
+            ReplayOutcome::Fenced(at) => Err(ApiError::LegacyReplay(at)),
+            ReplayOutcome::NoGeneration => {
+                Err(generation.map_or(ApiError::NoActiveGeneration, ApiError::UnknownGeneration))
+            }
+            ReplayOutcome::OverQuota => Err(ApiError::QuotaExceeded),
+            ReplayOutcome::WouldRepeat(step) => Err(ApiError::WouldRepeat(step)),
+            ReplayOutcome::Signal => Err(ApiError::NotReplayable),
+            ReplayOutcome::NotFound => Err(deps.not_found(RowId::WorkItem(id))),
         }
-        ReplayOutcome::NotFinished(state) => Err(ApiError::NotFinished(state)),
-        ReplayOutcome::Fenced(at) => Err(ApiError::LegacyReplay(at)),
-        ReplayOutcome::NoGeneration => {
-            Err(generation.map_or(ApiError::NoActiveGeneration, ApiError::UnknownGeneration))
-        }
-        ReplayOutcome::OverQuota => Err(ApiError::QuotaExceeded),
-        ReplayOutcome::NotFound => Err(deps.not_found(RowId::WorkItem(id))),
     });
-    Ok(Json(api::Replays { result, replays }))
+    Ok(Json(api::Replays { result, replays, conflicts, unchecked }))
 }
 
-async fn submit_replays(
+/// Describes the first writes that could be repeated. They contain only what a flow sends, which its journal shows too.
+async fn conflicts(
     deps: &AdminDeps,
-    parents: &[WorkItemId],
-    generation: Option<GenerationNumber>,
-    from_start: bool,
-) -> Result<Vec<ReplayOutcome>, ApiError> {
-    let now = deps.env.now();
-    let request = |&parent: &WorkItemId| Replay {
-        parent,
-        child: WorkItemId::new(now, deps.env.id_entropy()),
-        generation,
-        from_start,
-        allows_repeats: false,
-        now,
-    };
-    let outcomes = deps.store.replay(parents.iter().map(request).collect()).await?;
+    ids: &[WorkItemId],
+    outcomes: &[ReplayForecast],
+) -> Result<Vec<api::StepConflict>, ApiError> {
+    let mut conflicts = Vec::new();
+    for (&id, outcome) in ids.iter().zip(outcomes) {
+        match outcome {
+            _ if conflicts.len() == api::REPORTED_CONFLICTS_MAX => break,
+            ReplayForecast::Stops(conflict) => conflicts.push(api::StepConflict::clone(conflict)),
+            ReplayForecast::Decided(ReplayOutcome::WouldRepeat(step)) => {
+                conflicts.push(repeated_from_start(&deps.store, id, *step).await?);
+            }
+            ReplayForecast::Clear | ReplayForecast::Unknown | ReplayForecast::Decided(_) => {}
+        }
+    }
+    Ok(conflicts)
+}
+
+async fn submit_replays(deps: &AdminDeps, requests: Vec<Replay>) -> Result<Vec<ReplayOutcome>, ApiError> {
+    let outcomes = deps.store.replay(requests).await?;
     // A named generation may have retired. One request suffices, because it triggers a full reconciliation.
     let created = outcomes.iter().find(|outcome| matches!(outcome, ReplayOutcome::Replayed(_)));
     if let (Ok(services), Some(ReplayOutcome::Replayed(child))) = (deps.services(), created) {

@@ -1,11 +1,12 @@
 //! `forebay dev`: a watch loop for pack development, with an in-process host.
 //!
-//! Saving a file rebuilds and activates the pack, resends the last fixture and prints the outcome. If the build fails,
+//! Saving a file rebuilds and activates the pack, resends the last fixture and prints what its runs do. If the build fails,
 //! the previous generation stays active. [`state`] makes the decisions; this module runs the event loop and performs
 //! the I/O.
 
 mod build;
 mod deliver;
+mod follow;
 mod keypair;
 mod server;
 mod setup;
@@ -29,9 +30,11 @@ use forebay_wasm::parse_manifest;
 use http::Uri;
 use tempfile::TempDir;
 use tokio::sync::{Mutex, mpsc};
+use tokio_util::task::AbortOnDropHandle;
 
 use self::build::{ActivePack, Builder};
 use self::deliver::FixtureSender;
+use self::follow::Follower;
 use self::server::LocalServer;
 use self::state::{Action, DevEvent, DevState, FixtureName, PackIndex};
 use self::watcher::Watcher;
@@ -47,6 +50,9 @@ to sign fixtures with, and prints emitted messages as they reach a local receive
 \"responses\" and packs with state are simulated afresh each time, as in `pack test`. With --config, steps and readers \
 call the real destinations.
 
+Steps, children and results are printed as they happen, also for runs from `forebay run start`. A run that waits is shown \
+with the command that sends its signal.
+
 Interactive commands (followed by Enter):
   NAME or number   send that fixture
   (empty)          resend the last fixture
@@ -59,6 +65,8 @@ Examples:
   forebay dev orders billing --send new-order
   forebay dev orders --config forebay.toml --secrets secrets";
 
+/// The address at which other commands look for the admin API.
+const DEFAULT_ADMIN: &str = "127.0.0.1:8081";
 /// Interval between scans for changed files.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Capacity of the stdin line channel.
@@ -91,7 +99,7 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8080")]
     intake: String,
     /// Listen address for the admin API
-    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8081")]
+    #[arg(long, value_name = "ADDRESS", default_value = DEFAULT_ADMIN)]
     admin: String,
     /// Build directory, which packs can share; defaults to target-guests in each pack
     #[arg(long, value_name = "DIR", env = "FOREBAY_GUEST_TARGET_DIR")]
@@ -121,12 +129,13 @@ struct DevSession {
     destinations: BTreeSet<String>,
     sender: FixtureSender,
     builder: Builder,
-    /// Serializes sends, so that the output of two fixtures does not interleave.
+    /// Serializes sends, so that the output of two fixtures, or of a fixture and its runs, does not interleave.
     send_lock: Arc<Mutex<()>>,
     build_tx: mpsc::Sender<BuildResult>,
     temp_dir: TempDir,
     generates_secrets: bool,
     _receiver: Option<LocalServer>,
+    follower: AbortOnDropHandle<()>,
 }
 
 pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
@@ -139,6 +148,7 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
         Ok(first) => session.run_loop(first, &mut build_rx, &mut signals).await,
         Err(error) => Err(error),
     };
+    session.follower.abort();
     print_line("stopping");
     let shutdown_result = running.shutdown(SHUTDOWN_TIMEOUT).await.map_err(|error| CliError::Failed(error.to_string()));
     outcome.and(shutdown_result)
@@ -166,7 +176,14 @@ impl DevSession {
                 setup::generate_secrets(manifest, &secrets, &env)?;
             }
         }
-        let config = load_config(args, document)?;
+        let mut config = load_config(args, document)?;
+        if config.intake.public_url.is_none() {
+            // Callback URLs must name the port before the host listens on it.
+            if config.intake.listen.port() == 0 {
+                config.intake.listen = std::net::TcpListener::bind(config.intake.listen)?.local_addr()?;
+            }
+            config.intake.public_url = Some(format!("http://{}", config.intake.listen));
+        }
         let tenant = config.tenants[0].to_string();
         let public_url = config.intake.public_url.clone();
         let launch = LaunchOptions { data, secrets: Some(secrets.clone()), packs: Vec::new() };
@@ -187,9 +204,13 @@ impl DevSession {
             may_simulate: args.config.is_none(),
             env: env.clone(),
         };
+        let send_lock = Arc::new(Mutex::new(()));
+        let is_default = running.admin_addr().to_string() == DEFAULT_ADMIN;
+        let admin_flag = if is_default { String::new() } else { format!(" --admin http://{}", running.admin_addr()) };
+        let follower = Follower::new(Arc::clone(&client), admin_flag).await?;
+        let follower = AbortOnDropHandle::new(env::spawn("dev follower", follower.run(Arc::clone(&send_lock))));
         let builder = Builder { client, target_directory: args.target_directory.clone(), env };
         let generates_secrets = args.secrets.is_none();
-        let send_lock = Arc::new(Mutex::new(()));
         let session = Self {
             packs,
             destinations,
@@ -200,6 +221,7 @@ impl DevSession {
             temp_dir: dir,
             generates_secrets,
             _receiver: receiver,
+            follower,
         };
         Ok((session, running))
     }

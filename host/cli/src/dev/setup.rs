@@ -28,7 +28,6 @@ pub(super) fn destinations(manifest: &Manifest) -> impl Iterator<Item = String> 
 pub(super) fn config(destinations: &BTreeSet<String>, receiver: SocketAddr) -> Value {
     let mut document = json!({
         "tenants": [TENANT],
-        "intake": { "public_url": "https://dev.localhost" },
         "publish": { "allow_networks": ["127.0.0.0/8"] },
     });
     for name in destinations {

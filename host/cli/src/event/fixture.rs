@@ -9,8 +9,8 @@ use crate::exit::CliError;
 use crate::output::print;
 
 pub(super) const HELP: &str = "\
-The fixture repeats the run with the same state, settings, records, responses, clock and random numbers. It contains \
-real data: review it before you commit it.
+The fixture repeats the run with the same state, settings, records, responses, signals, results of children, clock and \
+random numbers. It contains real data: review it before you commit it.
 
 Examples:
   forebay event fixture evt_019a… > orders/fixtures/refund.request.json

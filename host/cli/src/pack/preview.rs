@@ -14,7 +14,7 @@ use crate::output::sanitize_multiline;
 
 pub(super) const HELP: &str = "\
 Runs the candidate and the baseline on the same stored events, using the recorded state, reads and responses, and \
-compares their requests and outputs. Nothing is stored, sent, fetched or logged.
+compares their steps, results and outputs. Nothing is stored, sent, fetched or logged.
 
 Examples:
   forebay pack preview orders-1.3.0.fpk --last 1000

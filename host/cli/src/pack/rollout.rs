@@ -173,7 +173,8 @@ pub(super) async fn activate(ActivateArguments { target, host }: ActivateArgumen
 }
 
 pub(super) async fn drain(args: DrainArguments) -> Result<(), CliError> {
-    let DrainArguments { generation: GenerationName { pack, number }, to, dead_letter, allow_repeats, dry_run, host } = args;
+    let DrainArguments { generation: GenerationName { pack, number }, to, dead_letter, allow_repeats, dry_run, host } =
+        args;
     let to = to.map(GenerationNumber);
     let mut request = api::Drain { generation: number, to, dead_letter, allow_repeats, dry_run, after: None };
     let (client, path) = (Client::for_packs(&host)?, format!("/api/v1/packs/{pack}/drain"));
@@ -202,7 +203,8 @@ pub(super) async fn drain(args: DrainArguments) -> Result<(), CliError> {
 
 fn format_drain(pack: &PackName, request: &api::Drain, report: &api::DrainReport) -> String {
     let mut text: String = report.conflicts.iter().map(|conflict| format_conflict(conflict) + "\n").collect();
-    let (from, would_be) = (format_generation(pack, request.generation), if request.dry_run { "would be " } else { "" });
+    let (from, would_be) =
+        (format_generation(pack, request.generation), if request.dry_run { "would be " } else { "" });
     let rows = plural(report.rows, "run");
     text += &match request.to {
         Some(to) => format!("{rows} {would_be}moved to {pack}@{to}"),

@@ -304,7 +304,12 @@ impl Finished {
 
 impl<'a> StepContext<'a> {
     /// Returns a context for a dry run, which stores and sends nothing.
-    pub fn unstored(work_item: WorkItemId, manifest: &'a Manifest, public_url: Option<&'a str>, now: Timestamp) -> Self {
+    pub fn unstored(
+        work_item: WorkItemId,
+        manifest: &'a Manifest,
+        public_url: Option<&'a str>,
+        now: Timestamp,
+    ) -> Self {
         let (pack, limits) = (&manifest.name, &manifest.limits);
         Self { work_item, pack, limits, expire_at: now + limits.flow_age, public_url, entropy: [0; 32], now }
     }

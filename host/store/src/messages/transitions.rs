@@ -506,7 +506,7 @@ impl<'s> MessageSet<'s> {
             let Some(entry) = self.entries.get_mut(id).filter(is_pending) else { continue };
             rows += 1;
             match target {
-                DrainTarget::Generation(to) => entry.drained_to = Some(to),
+                DrainTarget::Generation(to) | DrainTarget::WithoutSteps(to) => entry.drained_to = Some(to),
                 DrainTarget::DeadLetter => {
                     entry.lifecycle.finish(MessageState::Dead, now);
                     entry.error = Some(format!("dead-lettered when an operator drained generation {from}"));

@@ -117,7 +117,11 @@ fn adopt(id: WorkItemId, new: &NewChild<'_>, lineage: &Lineage) -> Query {
 }
 
 /// Makes the parent of a locked run, if it has one, wait for the run's replay instead.
-pub(crate) async fn hand_over(tx: &mut Transaction<'_>, run: WorkItemId, replay: WorkItemId) -> Result<(), sqlx::Error> {
+pub(crate) async fn hand_over(
+    tx: &mut Transaction<'_>,
+    run: WorkItemId,
+    replay: WorkItemId,
+) -> Result<(), sqlx::Error> {
     let rows = tx.connection.query(query!(PARENT, id = run)).await?;
     let rows: Vec<(Option<WorkItemId>, Option<u32>, Option<Lineage>)> =
         rows.all(columns!(parent_id, parent_step, lineage))?;

@@ -6,7 +6,7 @@ use forebay_core::model::names::PackName;
 use forebay_inbound::intake::RouteTable;
 use forebay_inbound::service::WorkItemService;
 use forebay_store::testing::Fixture;
-use forebay_store::{DrainTarget, EnqueueOutcome, NewEvent, Webhook};
+use forebay_store::{EnqueueOutcome, NewEvent, Webhook};
 use forebay_wasm::testing::example;
 
 use super::*;

@@ -125,7 +125,9 @@ impl Simulation {
         // A step that has already failed has no effect.
         for step in update.steps.iter_mut().filter(|step| !matches!(step.finished, Some((Err(_), _)))) {
             let sent_at = due_times.get(&step.message).filter(|_| step.operation.kind() == StepKind::Request);
-            let Some(mut stub) = (self.respond)(&step.operation, sent_at.copied().unwrap_or(self.now)) else { continue };
+            let Some(mut stub) = (self.respond)(&step.operation, sent_at.copied().unwrap_or(self.now)) else {
+                continue;
+            };
             if let (Stub::Ends(Answer { outcome: Ok(response), .. }), Some(child)) = (&mut stub, step.child())
                 && step.operation.kind() == StepKind::Start
                 && response.body.is_empty()
@@ -153,10 +155,12 @@ impl Simulation {
             let (key, kind) = ((run, step.number), step.operation.kind());
             match (stubs.get(&step.number).cloned(), due_times.get(&step.message)) {
                 (Some(Stub::Ends(Answer { outcome, at, position })), _) => {
-                    self.agenda.insert((position.unwrap_or(UNPLACED), at, key), Scheduled { outcome, is_expiry: false });
+                    self.agenda
+                        .insert((position.unwrap_or(UNPLACED), at, key), Scheduled { outcome, is_expiry: false });
                 }
                 (None, Some(&at)) if kind.has_timer() => {
-                    let scheduled = Scheduled { outcome: timer_outcome(kind), is_expiry: step.operation.due().is_none() };
+                    let scheduled =
+                        Scheduled { outcome: timer_outcome(kind), is_expiry: step.operation.due().is_none() };
                     self.agenda.insert((UNPLACED, at.max(self.now), key), scheduled);
                 }
                 (Some(Stub::Pending) | None, _) => {}

@@ -182,34 +182,35 @@ impl Simulation {
         let (event, retry) = (trigger.event.clone(), ExecuteOptions::default().retry);
         execution.run.advance(&*journal).await;
         let concluded = execution.conclude(item, &event, &*journal, self.now).await;
-        let (outcome, ending) =
-            match concluded.map(|outcome| disposition(outcome, item, &event, FailedHeadPolicy::DEFAULT, &retry, self.now)) {
-                Ok(Some(Disposition::Wait { messages, changes, .. })) => {
-                    let mut update = changes.journal;
-                    let stubs = update.as_mut().map(|update| self.take_stubs(update, &messages));
-                    execution.confirm(update.as_ref());
-                    self.runs[index].input.journal.input = Some(execution.seen().clone());
-                    self.suspend(index, execution);
-                    if let Some((update, stubs)) = update.zip(stubs) {
-                        self.woken.extend(update.can_continue.then_some(index));
-                        self.commit_steps(index, update, stubs, &messages);
-                    }
-                    return;
+        let (outcome, ending) = match concluded
+            .map(|outcome| disposition(outcome, item, &event, FailedHeadPolicy::DEFAULT, &retry, self.now))
+        {
+            Ok(Some(Disposition::Wait { messages, changes, .. })) => {
+                let mut update = changes.journal;
+                let stubs = update.as_mut().map(|update| self.take_stubs(update, &messages));
+                execution.confirm(update.as_ref());
+                self.runs[index].input.journal.input = Some(execution.seen().clone());
+                self.suspend(index, execution);
+                if let Some((update, stubs)) = update.zip(stubs) {
+                    self.woken.extend(update.can_continue.then_some(index));
+                    self.commit_steps(index, update, stubs, &messages);
                 }
-                Ok(Some(Disposition::Done { messages, changes, .. })) => {
-                    let mut changes = *changes.unwrap_or_default();
-                    if let Some(mut update) = changes.journal.take() {
-                        let stubs = self.take_stubs(&mut update, &messages);
-                        self.commit_steps(index, update, stubs, &messages);
-                    }
-                    let is_cancelled = changes.cancellation == Some(Cancellation::Completed);
-                    let ending = if is_cancelled { Ending::Cancelled } else { Ending::Done(changes.result.take()) };
-                    self.commit_output(&event, changes, &messages);
-                    (execution.run.outcome().cloned().expect("a flow that is done has ended"), ending)
+                return;
+            }
+            Ok(Some(Disposition::Done { messages, changes, .. })) => {
+                let mut changes = *changes.unwrap_or_default();
+                if let Some(mut update) = changes.journal.take() {
+                    let stubs = self.take_stubs(&mut update, &messages);
+                    self.commit_steps(index, update, stubs, &messages);
                 }
-                Ok(_) => unreachable!("`conclude` returns failures as errors"),
-                Err(failure) => (Err(failure.clone()), Ending::Dead(failure)),
-            };
+                let is_cancelled = changes.cancellation == Some(Cancellation::Completed);
+                let ending = if is_cancelled { Ending::Cancelled } else { Ending::Done(changes.result.take()) };
+                self.commit_output(&event, changes, &messages);
+                (execution.run.outcome().cloned().expect("a flow that is done has ended"), ending)
+            }
+            Ok(_) => unreachable!("`conclude` returns failures as errors"),
+            Err(failure) => (Err(failure.clone()), Ending::Dead(failure)),
+        };
         self.runs[index].replay_difference = self.check_replay(index, execution).await;
         self.end(index, outcome, ending);
     }
