@@ -118,6 +118,20 @@ impl Run {
         }
     }
 
+    /// Returns the inherited write that the run could repeat if it committed what its guest has done so far (RPL-6).
+    ///
+    /// A flow that has finished can repeat only what it has just started.
+    pub fn endangered_write(&self) -> Option<u32> {
+        let number = self.cursor.forgotten_write()?;
+        match self.outcome() {
+            None | Some(Ok(RunOutcome::Unanswered | RunOutcome::RetryStep { .. })) => Some(number),
+            Some(Ok(RunOutcome::Ignored { .. } | RunOutcome::Completed(_))) => {
+                self.cursor.unsent().any(|(_, operation)| operation.is_write()).then_some(number)
+            }
+            Some(Ok(RunOutcome::Cancelled { .. }) | Err(_)) => None,
+        }
+    }
+
     /// Returns the memory that the guest and the cursor occupy, in bytes.
     pub fn memory_bytes(&self) -> u64 {
         let guest = match &self.guest {

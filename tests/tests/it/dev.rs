@@ -4,11 +4,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command as StdCommand, Stdio};
 
 use forebay_testkit::deployment::{Deployment, LOOPBACK_ALLOWED, destination};
+use forebay_testkit::http::post;
 use forebay_testkit::process::free_address;
 use forebay_testkit::receiver::Reply;
 use forebay_testkit::sink::Sink;
 use forebay_tests::{paths, wait};
+use forebay_wasm::PackFile;
 use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
 use tokio::process::{Child, Command};
 
 /// A `forebay dev` process with stdout and stderr captured in a file.
@@ -180,6 +183,34 @@ async fn dev_with_a_configuration_sends_real_steps() -> anyhow::Result<()> {
     let session = Session::start_with_pack(&bot, deployment.path(), &args)?;
     // The first flow dies, which must not block the second one of the same source.
     session.wait_for_output("step 0 to forge: GET /repos/octo/hello/", 2).await?;
+    session.interrupt().await?;
+    Ok(())
+}
+
+// SIG-1, SIG-4
+#[tokio::test(flavor = "multi_thread")]
+async fn dev_shows_how_to_continue_a_waiting_run() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let (pack, sources) = (PackFile::parse(&std::fs::read(paths::pack("scripted"))?)?, dir.path().join("orders"));
+    // A pack with state would be simulated.
+    let tables = pack.manifest_text.split("\n\n").filter(|table| !table.contains("[state]"));
+    std::fs::create_dir_all(sources.join("fixtures"))?;
+    std::fs::write(sources.join("pack.toml"), Vec::from_iter(tables).join("\n\n") + "[build]\nkind = 'component'\n")?;
+    std::fs::write(sources.join("component.wasm"), pack.component)?;
+    let ops = json!([{"wait": {"name": "go", "key": "a b"}}, "callback", {"wait_callback": {}}, {"result": 7}]);
+    let fixture = json!({"flow": "child", "body": {"ops": ops}});
+    std::fs::write(sources.join("fixtures/a.request.json"), fixture.to_string())?;
+    std::fs::write(sources.join("fixtures/go.request.json"), json!({"signal": "go", "key": "a b"}).to_string())?;
+
+    let mut session = Session::start(dir.path(), &[])?;
+    session.wait_for_output("to send it: forebay run signal scripted go 'a b'", 1).await?;
+    session.send_line("go").await?;
+    session.wait_for_output("wait for the callback: waiting", 1).await?;
+    let output = std::fs::read_to_string(&session.output)?;
+    let url = output.lines().find_map(|line| line.split_once("curl --json '{}' ")).expect("a URL is printed").1;
+    let url: http::Uri = url.parse()?;
+    post(url.authority().expect("the URL is absolute").as_str().parse()?, url.path(), &json!({})).await?;
+    session.wait_for_output("result: 7", 1).await?;
     session.interrupt().await?;
     Ok(())
 }

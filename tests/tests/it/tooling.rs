@@ -207,3 +207,137 @@ async fn large_journal_is_paged_by_size_and_refused_as_a_fixture() -> anyhow::Re
 fn numbers(steps: &Value) -> Vec<u64> {
     steps.as_array().into_iter().flatten().filter_map(|step| step["number"].as_u64()).collect()
 }
+
+/// Starts a flow, and returns its run once that has `steps` steps and is waiting.
+async fn start_waiting(host: &Harness, key: &str, ops: Value, steps: u32) -> anyhow::Result<Value> {
+    let response = post(host.deployment.host.intake, "/in/demo/ordered", &json!({"key": key, "ops": ops})).await?;
+    let id = event_ids(&response)?.remove(0);
+    let is_waiting = |event: &Value| event["runs"][0]["state"] == "waiting" && event["runs"][0]["step_count"] == steps;
+    Ok(wait::until("the flow waits", async || host.admin().event(&id).await, is_waiting).await?["runs"][0].take())
+}
+
+/// Returns the event of `run` once its latest run has ended.
+async fn ended(host: &Harness, run: &Value) -> anyhow::Result<Value> {
+    let id = text(&run["event_id"]);
+    let has_ended = |event: &Value| latest_run(event)["finished_at"].is_string();
+    wait::until("the flow ends", async || host.admin().event(id).await, has_ended).await
+}
+
+fn latest_run(event: &Value) -> &Value {
+    event["runs"].as_array().and_then(|runs| runs.last()).unwrap_or(&Value::Null)
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+fn write(path: &str) -> Value {
+    json!({"call": {"to": "sink", "method": "POST", "path": path}})
+}
+
+fn wait_for(key: &str) -> Value {
+    json!({"wait": {"name": "go", "key": key}})
+}
+
+// GST-5, STP-7
+#[tokio::test]
+async fn tools_reproduce_waits_children_and_cancellation() -> anyhow::Result<()> {
+    let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
+    let ops = json!([
+        {"race": [wait_for("never"), {"sleep": 1}]},
+        {"signal": {"name": "go", "key": "own", "body": 1}},
+        wait_for("own"),
+        {"child": {"ops": [{"result": 2}]}},
+        {"start": {"ops": []}},
+        {"respond": {"body": "ok"}},
+        "return_results",
+    ]);
+    let finished = run(&host, ops, 1).await?;
+    let compensating = json!([{"try": {"ops": [wait_for("a")], "catch": [call("/undo")]}}]);
+    let mut events = vec![finished];
+    for (ops, flag) in [(compensating, ""), (json!([{"sleep": 600_000}, call("/late")]), " --force")] {
+        let waiting = start_waiting(&host, "k", ops, 1).await?;
+        cli(&host, &format!("run cancel {}{flag}", text(&waiting["id"]))).await?;
+        events.push(ended(&host, &waiting).await?);
+    }
+
+    let verification = cli_json(&host, "event verify --last 100").await?;
+    assert_eq!([&verification["same"], &verification["differing"], &verification["unknown"]], [3, 0, 2]);
+    let preview = cli_json(&host, "pack preview new.fpk").await?;
+    assert_eq!([&preview["events"], &preview["changed"], &preview["after"]["failures"]], [5, 0, 0], "{preview}");
+
+    let dir = write_sources(&host)?;
+    for (index, event) in events.iter().enumerate() {
+        let fixture = cli(&host, &format!("event fixture {}", text(&event["id"]))).await?;
+        fs::write(dir.join(format!("fixtures/{index}.request.json")), fixture)?;
+    }
+    cli(&host, "pack test pack --bless").await?;
+    for (index, event) in events.iter().enumerate() {
+        let expected: Value = serde_json::from_slice(&fs::read(dir.join(format!("fixtures/{index}.expected.json")))?)?;
+        let (simulated, real) = (&expected[0]["events"][0], &event["runs"][0]);
+        assert_eq!(simulated["result"], real["result"]);
+        assert_eq!(simulated["cancelled"] == true, real["status"] == "cancelled");
+        assert_eq!(simulated["steps"].as_array().map(|steps| steps.len() as u64), real["step_count"].as_u64());
+    }
+    Ok(())
+}
+
+// RPL-6
+#[tokio::test]
+async fn replay_shows_the_write_that_it_would_repeat() -> anyhow::Result<()> {
+    let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
+    let changed = run(&host, json!([write("/pay{setting}"), {"reject_unless": "2"}]), 1).await?;
+    let same = run(&host, json!([write("/same"), {"reject_unless": "2"}]), 1).await?;
+    cli(&host, "pack install new.fpk --activate").await?;
+
+    let counted = cli_json(&host, "event replay --state dead --dry-run").await?;
+    assert_eq!((&counted["matched"], &counted["skipped"]), (&json!(2), &json!({"would_repeat": 1})));
+    let conflict = &counted["conflicts"][0];
+    assert_eq!([&conflict["recorded"]["request"], &conflict["requested"]["request"]], ["POST /pay", "POST /pay2"]);
+    let refusal =
+        cli(&host, &format!("event replay {} --from-start", text(&same["id"]))).await.unwrap_err().to_string();
+    assert!(refusal.contains("starts over") && refusal.contains("--allow-repeats"), "{refusal}");
+    let refusal = cli(&host, "event replay --state dead").await.unwrap_err().to_string();
+    assert!(refusal.contains("1 of 2 runs replayed") && refusal.contains("POST /pay2"), "{refusal}");
+    assert_eq!(ended(&host, &same["runs"][0]).await?["runs"][1]["status"], "succeeded");
+
+    // The executor agrees with the dry run.
+    post(host.deployment.host.admin, "/api/v1/runs/replay", &json!({"ids": [changed["runs"][0]["id"]]})).await?;
+    assert_eq!(ended(&host, &changed["runs"][0]).await?["runs"][1]["failure"]["class"], "repeated_write");
+    assert_eq!(host.sink.received().len(), 2);
+    cli(&host, &format!("event replay {} --allow-repeats", text(&changed["id"]))).await?;
+    assert_eq!(ended(&host, &changed["runs"][0]).await?["runs"][2]["status"], "succeeded");
+    assert_eq!(host.sink.received().len(), 3);
+    Ok(())
+}
+
+// RPL-6
+#[apply(all_engines)]
+#[tokio::test(flavor = "multi_thread")]
+async fn drain_moves_only_runs_that_can_go_on() -> anyhow::Result<()> {
+    let (host, _api) = start_with_api(Backend::current(), "").await?;
+    let same = start_waiting(&host, "a", json!([write("/same"), wait_for("a")]), 2).await?;
+    let changed = start_waiting(&host, "b", json!([write("/pay{setting}"), wait_for("b")]), 2).await?;
+    let child = json!({"child": {"ops": [call("/read{setting}"), wait_for("c"), {"result": 3}]}});
+    let parent = start_waiting(&host, "c", json!([child]), 1).await?;
+    let waiting = async || host.admin().get("/api/v1/events?status=waiting&route=child").await;
+    wait::until("the child waits", waiting, |list| list["items"][0]["progress"]["step_count"] == 2).await?;
+    cli(&host, "pack install new.fpk --activate").await?;
+
+    let counts = |report: Value| ["rows", "replayed", "would_repeat", "remaining"].map(|name| report[name].as_u64());
+    let drain = "pack drain scripted@1 --to 2";
+    assert_eq!(counts(cli_json(&host, &format!("{drain} --dry-run")).await?), [2, 1, 1, 4].map(Some));
+    let refusal = cli(&host, drain).await.unwrap_err().to_string();
+    assert!(refusal.contains("POST /pay2") && refusal.contains("1 remain on scripted@1"), "{refusal}");
+    assert_eq!(counts(cli_json(&host, &format!("{drain} --allow-repeats")).await?), [0, 1, 0, 0].map(Some));
+
+    for (key, run, runs) in [("a", &same, 1), ("b", &changed, 2), ("c", &parent, 1)] {
+        cli(&host, &format!("run signal scripted go {key} --tenant demo")).await?;
+        let event = ended(&host, run).await?;
+        assert!(latest_run(&event)["status"] == "succeeded" && latest_run(&event)["generation"] == 2, "{event}");
+        assert_eq!(event["runs"].as_array().map(Vec::len), Some(runs));
+    }
+    assert_eq!(ended(&host, &parent).await?["runs"][0]["note"], r#"["result 3"]"#);
+    assert_eq!(host.sink.received().len(), 5);
+    Ok(())
+}

@@ -242,9 +242,7 @@ impl Execution {
         };
         let cursor = &self.run.cursor;
         cursor.check_age(context)?;
-        if let Some(number) = cursor.forgotten_write()
-            && (output.is_none() || cursor.unsent().any(|(_, operation)| operation.is_write()))
-        {
+        if let Some(number) = self.run.endangered_write() {
             let instead = replacement(cursor, number);
             return Err(repeated_write(journal, number, &instead).await);
         }

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use forebay_api::{self as api, BODY_DISPLAY_BYTES_MAX, Body, Encoding, HeaderValue};
 use forebay_core::model::event::Header;
+use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::journal::Step;
 use forebay_core::model::signal::CALLBACK_SIGNAL;
 use forebay_core::model::step::{Operation, StepErrorKind};
@@ -118,13 +119,16 @@ fn outcome(outcome: &Outcome) -> api::Outcome {
     match outcome {
         Ok(RunOutcome::Ignored { reason }) => api::Outcome { ignored: Some(reason.clone()), ..empty },
         Err(failure) => api::Outcome { failure: Some(failure.to_string()), ..empty },
+        Ok(RunOutcome::Cancelled { reason }) => {
+            api::Outcome { failure: Some(Failure::new(FailureClass::Rejected, reason).to_string()), ..empty }
+        }
         Ok(RunOutcome::Unanswered) => api::Outcome { waiting: Some("a step has no response".to_owned()), ..empty },
         Ok(RunOutcome::RetryStep { index, reason, .. }) => {
             api::Outcome { waiting: Some(format!("step {index} is retried: {reason}")), ..empty }
         }
         Ok(RunOutcome::Completed(output)) => api::Outcome {
             note: output.note.clone(),
-            result: output.value.as_deref().map(result_to_json),
+            result: output.result.as_deref().map(result_to_json),
             messages: output.messages.iter().map(message).collect(),
             timers: output.timers.iter().map(timer).collect(),
             state: match &output.state {

@@ -13,12 +13,13 @@ use forebay_core::model::signal::CALLBACK_SIGNAL;
 use forebay_core::model::step::Operation;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
+use forebay_platform::env::Entropy;
 use forebay_store::Disposition;
 use forebay_wasm::{Invocation, JournalSource, Outcome, RunOutcome};
 
 use super::effects::Ending;
 use super::{Lane, PUBLIC_URL, RunIndex, RunReport, Simulation, StepKey, Trigger};
-use crate::execute::durable::{Execution, Start};
+use crate::execute::durable::{Execution, HostContext, Start};
 use crate::execute::input::Input;
 use crate::execute::outcome::disposition;
 use crate::execute::{ExecuteOptions, FlowTrace, TracedStep};
@@ -57,6 +58,15 @@ pub(super) struct Family {
     pub(super) caller: Option<StepKey>,
     /// The children by the number of their step. A stubbed step has none.
     pub(super) children: BTreeMap<u32, RunIndex>,
+}
+
+/// Makes a callback URL depend only on its run and step.
+struct NoEntropy;
+
+impl Entropy for NoEntropy {
+    fn fill(&self, bytes: &mut [u8]) {
+        bytes.fill(0);
+    }
 }
 
 impl SimulatedRun {
@@ -181,7 +191,8 @@ impl Simulation {
         let SimulatedRun { item, trigger, journal, .. } = &mut self.runs[index];
         let (event, retry) = (trigger.event.clone(), ExecuteOptions::default().retry);
         execution.run.advance(&*journal).await;
-        let concluded = execution.conclude(item, &event, &*journal, self.now).await;
+        let host = HostContext { now: self.now, public_url: Some(PUBLIC_URL), entropy: &NoEntropy };
+        let concluded = execution.conclude(item, &event, &*journal, host).await;
         let (outcome, ending) = match concluded
             .map(|outcome| disposition(outcome, item, &event, FailedHeadPolicy::DEFAULT, &retry, self.now))
         {
