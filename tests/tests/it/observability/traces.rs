@@ -114,6 +114,29 @@ async fn one_trace_covers_a_flow_that_another_process_finishes() -> anyhow::Resu
 
 // OBS-5, OBS-6
 #[tokio::test(flavor = "multi_thread")]
+async fn children_and_waits_are_part_of_the_trace() -> anyhow::Result<()> {
+    let Some(python) = tool("otlp/bin/python") else { return Ok(()) };
+    let (collector, mut host) = (Sink::start().await?, Harness::prepare(&["scripted"], "").await?);
+    export_to(&mut host, &collector, &[]);
+    host.restart().await?;
+    let (signal, wait) = (json!({"name": PRIVATE, "key": PRIVATE}), json!({"wait": {"name": PRIVATE, "key": PRIVATE}}));
+    let body = json!({"key": PRIVATE, "ops": [{"child": {"ops": [{"sleep": 1}, {"signal": signal}]}}, wait]});
+    post_traced(host.deployment.host.intake, ROUTE, SAMPLED, &body).await?;
+    let succeeded = async || host.admin().get("/api/v1/events?status=succeeded&route=ordered").await;
+    wait::until("the parent ends", succeeded, |list| list["items"][0].is_object()).await?;
+    host.stop().await?;
+
+    let spans = decode(&python, &collector).await?;
+    assert!(spans.iter().all(|span| span["trace"] == TRACE));
+    let paths = BTreeSet::from_iter(spans.iter().map(|span| path(&spans, span)));
+    for step in ["wait", "call/execute/sleep", "call/execute/signal"] {
+        assert!(paths.contains(&format!("intake/execute/{step}")), "{paths:?}");
+    }
+    Ok(())
+}
+
+// OBS-5, OBS-6
+#[tokio::test(flavor = "multi_thread")]
 async fn send_api_exports_whole_sampled_traces_over_https() -> anyhow::Result<()> {
     let Some(python) = tool("otlp/bin/python") else { return Ok(()) };
     let (collector, mut host) = (Sink::start().await?, Harness::prepare(&[], "").await?);

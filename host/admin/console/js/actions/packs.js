@@ -77,12 +77,19 @@ export function drainGeneration(generation, otherGenerations) {
     command: ({ target }) => `forebay pack drain ${name} ${target === "dead" ? "--dead-letter" : `--to ${target}`}`,
     run: async ({ target }) => {
       const isDead = target === "dead";
-      const result = await post(
-        "/api/v1/packs/{pack}/drain",
-        { pack: generation.pack },
-        { generation: generation.generation, to: isDead ? undefined : Number(target), dead_letter: isDead },
-      );
-      return `${plural(result.rows, "run was", "runs were")} drained; ${result.remaining} remaining on ${name}.`;
+      const request = { generation: generation.generation, to: isDead ? undefined : Number(target), dead_letter: isDead };
+      let [drained, held, remaining] = [0, 0, 0];
+      /** @type {number | null} */
+      let after = null;
+      do {
+        /** @type {Schema<"DrainReport">} */
+        const page = await post("/api/v1/packs/{pack}/drain", { pack: generation.pack }, { ...request, after });
+        drained += page.rows + page.replayed;
+        held += page.would_repeat + page.failing;
+        [remaining, after] = [page.remaining, page.next];
+      } while (after !== null);
+      const hint = held ? ` ${held} could repeat a write or fail there: run the command to see why.` : "";
+      return `${plural(drained, "run was", "runs were")} drained; ${remaining} remaining on ${name}.${hint}`;
     },
   });
 }
