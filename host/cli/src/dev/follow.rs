@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use forebay_api::{self as api, RunStatus, SignalState, StepState};
 use forebay_core::model::ids::{EventId, WorkItemId};
+use forebay_core::model::names::PackName;
+use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::signal::CALLBACK_SIGNAL;
 use forebay_core::model::step::StepKind;
 use forebay_core::model::work_item::WorkState;
@@ -35,7 +37,9 @@ pub(super) struct Follower {
 }
 
 struct Followed {
-    summary: api::EventSummary,
+    id: EventId,
+    /// The event's run and its code, once they are known. A signal has none.
+    run: Option<(WorkItemId, PackName, GenerationNumber)>,
     /// The last line that was printed about each run, and about each of its steps.
     printed: BTreeMap<(WorkItemId, Option<u32>), String>,
 }
@@ -59,18 +63,18 @@ impl Follower {
     }
 
     async fn poll(&mut self) -> Result<(), CliError> {
-        for summary in self.new_events().await? {
-            if summary.signal.is_none() {
-                self.cancel_outdated(&summary).await;
-            }
-            self.followed.push_back(Followed { summary, printed: BTreeMap::new() });
-        }
-        for Followed { summary, .. } in self.followed.drain(..self.followed.len().saturating_sub(EVENTS_MAX)) {
-            print_line(&format!("  {0} is no longer followed: see `forebay event show {0}`", summary.id));
+        let new = self.new_events().await?;
+        self.followed.extend(new.into_iter().map(|id| Followed { id, run: None, printed: BTreeMap::new() }));
+        for Followed { id, .. } in self.followed.drain(..self.followed.len().saturating_sub(EVENTS_MAX)) {
+            print_line(&format!("  {id} is no longer followed: see `forebay event show {id}`"));
         }
         for _ in 0..self.followed.len() {
             let Some(mut event) = self.followed.pop_front() else { break };
-            if matches!(self.show(&mut event).await, Ok(false) | Err(CliError::Failed(_) | CliError::Unreachable(_))) {
+            let shown = self.show(&mut event).await;
+            if let Some((_, pack, generation)) = &event.run {
+                self.cancel_outdated(pack, *generation).await;
+            }
+            if matches!(shown, Ok(false) | Err(CliError::Failed(_) | CliError::Unreachable(_))) {
                 self.followed.push_back(event);
             }
         }
@@ -78,33 +82,32 @@ impl Follower {
     }
 
     /// Returns the events that have arrived since the last call, oldest first.
-    async fn new_events(&mut self) -> Result<Vec<api::EventSummary>, CliError> {
+    async fn new_events(&mut self) -> Result<Vec<EventId>, CliError> {
         let page: api::List<api::EventSummary> =
             self.client.get(&format!("/api/v1/events?limit={EVENTS_MAX}")).await?.json()?;
         let known = std::mem::replace(&mut self.listed, page.items.iter().map(|event| event.id).collect());
-        Ok(page.items.into_iter().rev().filter(|event| !known.contains(&event.id)).collect())
+        Ok(page.items.iter().rev().map(|event| event.id).filter(|id| !known.contains(id)).collect())
     }
 
     /// Ends the runs of earlier builds. They would block the lane of the new run, or take its signals.
-    async fn cancel_outdated(&self, new: &api::EventSummary) {
-        let summaries = self.followed.iter().map(|event| &event.summary);
-        let outdated = summaries.filter(|old| old.pack == new.pack && old.generation < new.generation);
-        for run in Vec::from_iter(outdated.flat_map(|old| &old.run_ids)) {
+    async fn cancel_outdated(&self, pack: &PackName, generation: GenerationNumber) {
+        for Followed { run, .. } in &self.followed {
+            let Some((run, ..)) = run.as_ref().filter(|(_, own, older)| own == pack && *older < generation) else {
+                continue;
+            };
             // This is refused if the run has just ended.
             if self.client.post(&format!("/api/v1/runs/{run}/cancel?force=true")).await.is_ok() {
-                print_line(&format!(
-                    "  {} has replaced the code of {run}",
-                    format_generation(&new.pack, new.generation)
-                ));
+                print_line(&format!("  {} has replaced the code of {run}", format_generation(pack, generation)));
             }
         }
     }
 
     /// Prints what is new about an event. Returns `true` if nothing more will happen.
     async fn show(&self, followed: &mut Followed) -> Result<bool, CliError> {
-        let id = followed.summary.id;
+        let id = followed.id;
         let event: api::EventDetail = self.client.get(&format!("/api/v1/events/{id}")).await?.json()?;
         let Some(run) = event.runs.first() else { return Ok(false) };
+        followed.run = event.signal.is_none().then(|| (run.id, run.pack.clone(), run.generation));
         let mut print_if_new = |step: Option<u32>, line: String| {
             let is_new = followed.printed.insert((run.id, step), line.clone()).is_none_or(|last| last != line);
             if is_new {

@@ -69,7 +69,7 @@ pub(crate) fn format_run(run: &api::Run) -> String {
 }
 
 /// Formats a line about the steps that a run's summary leaves out, if there are any.
-pub(crate) fn format_omitted_steps(api::Run { id, step_count, steps, .. }: &api::Run) -> String {
+fn format_omitted_steps(api::Run { id, step_count, steps, .. }: &api::Run) -> String {
     match (*step_count as usize).saturating_sub(steps.len()) {
         0 => String::new(),
         omitted => {
