@@ -5,11 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
+use forebay_api as api;
 use forebay_api::fixture::Entry;
 use forebay_core::model::pack::{AckResponse, Manifest};
 use forebay_platform::env::Env;
 use forebay_wasm::PackFile;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use super::sign;
 use crate::client::{Client, Query, http_client};
@@ -60,17 +61,18 @@ impl FixtureSender {
     }
 
     async fn start(&self, flow: &str, entry: &Entry, manifest: &Manifest) -> anyhow::Result<String> {
-        let request = json!({"pack": manifest.name, "flow": flow, "input": entry.body, "source_key": entry.source});
+        let (pack, flow, source_key) = (manifest.name.clone(), flow.parse()?, entry.source.clone());
+        let request = api::StartRun { pack, flow, input: entry.body.clone(), source_key, idempotency_key: None };
         self.post("/api/v1/runs", &request).await.map(|()| "started".to_owned())
     }
 
     async fn signal(&self, name: &str, entry: &Entry, manifest: &Manifest) -> anyhow::Result<String> {
-        let key = entry.key.as_deref().unwrap_or_default();
-        let request = json!({"pack": manifest.name, "name": name, "key": key, "body": entry.body});
+        let (pack, name, key) = (manifest.name.clone(), name.parse()?, entry.key.clone().unwrap_or_default());
+        let request = api::SendSignal { pack, name, key, body: entry.body.clone(), idempotency_key: None };
         self.post("/api/v1/signals", &request).await.map(|()| "sent".to_owned())
     }
 
-    async fn post(&self, path: &str, request: &Value) -> anyhow::Result<()> {
+    async fn post(&self, path: &str, request: &impl Serialize) -> anyhow::Result<()> {
         let query = Query::new(path).param("tenant", Some(&self.tenant));
         let response = self.client.post_json(query.as_str(), request).await;
         response.map(drop).map_err(|error| anyhow::anyhow!("{}", error.message()))
