@@ -11,8 +11,9 @@ use super::*;
 const MANIFEST: &str = r#"
     name = "probe"
     version = "1"
-    imports = ["log", "config", "clock", "random"]
+    imports = ["log", "config", "random"]
     destinations = ["sink"]
+    flows = ["child"]
     build = { kind = "typescript", path = "pack.ts" }
     limits = { fuel = 50_000_000 }
     settings = { value = "set" }
@@ -55,6 +56,7 @@ async fn typescript_pack_has_the_whole_guest_interface() {
     check_globals(&generation).await;
     check_steps(&generation).await;
     check_completion_order(&generation).await;
+    check_waits_and_children(&generation).await;
     check_cost_per_step(&generation).await;
     check_reads_and_effects(&generation).await;
     for (name, body, expected) in [
@@ -116,9 +118,28 @@ async fn check_completion_order(generation: &LoadedGeneration) {
     }
 }
 
+async fn check_waits_and_children(generation: &LoadedGeneration) {
+    let mut flow = case(generation, "loser", b"");
+    let mut run = flow.start().await;
+    drop(flow.complete(&mut run, 1, "").await);
+    drop(flow.complete(&mut run, 2, "").await);
+    let deadline = Due::At(flow.event.received_at + Duration::from_secs(60));
+    assert_eq!(flow.journal[3].operation.due(), Some(deadline), "the wait that lost starts again");
+    assert_eq!(completed(flow.complete(&mut run, 3, "late").await.unwrap()).note.unwrap(), "late");
+
+    // The manifest has a twentieth of the default fuel, which must be enough for 10,000 children.
+    let mut flow = case(generation, "fanOut", b"");
+    flow.start().await;
+    assert_eq!(flow.journal.len(), 500);
+
+    let flow = TestFlow::new(generation, event("child", &[], "a=b+c"));
+    let output = completed(flow.run().await.unwrap());
+    assert_eq!((output.result, output.steps), (Some(r#"{"a":"b c"}"#.into()), 1), "the response needs no suspension");
+}
+
 async fn check_cost_per_step(generation: &LoadedGeneration) {
     const STEPS: u32 = 300;
-    const STEP_FUEL_MAX: u64 = 250_000;
+    const STEP_FUEL_MAX: u64 = 220_000;
     let mut flow = case(generation, "sequence", b"");
     let mut run = flow.start().await;
     let mut memory = Vec::new();

@@ -51,6 +51,13 @@ const cases: Record<string, (ctx: Context) => unknown> = {
   async sequence(ctx) {
     for (;;) (await ctx.destination("sink").post("", { json: { step: true } })).json();
   },
+  async loser(ctx) {
+    const wait = ctx.waitFor("x", "k", { timeout: 60_000 });
+    await Promise.race([wait.then(() => "won"), ctx.sleep(5)]);
+    await ctx.destination("sink").get("");
+    return (await wait)?.text();
+  },
+  fanOut: (ctx) => Promise.all(Array.from({ length: 500 }, (_, index) => ctx.call("child", { index }))),
   async order() {
     const order: unknown[] = [];
     class Lazy extends Promise<string> {
@@ -75,6 +82,7 @@ const cases: Record<string, (ctx: Context) => unknown> = {
 
 export default connector({
   run: async (ctx) => ctx.note(String(await cases[ctx.event.header("case")!](ctx))),
+  flows: { child: (ctx) => (ctx.respond(), ctx.event.form()) },
   prepare: () => ({ records: ["a"] }),
   encodeRead: (_, id) => ({ method: "GET", path: "/records", query: { id } }),
   decodeRead: (_, __, response) => Object.entries(response.json<object>()),
