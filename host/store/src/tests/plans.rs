@@ -28,7 +28,9 @@ async fn plan(raw: &mut RawConnection, sql: &str) -> Vec<String> {
     ];
     let mut steps: Vec<String> =
         steps.into_iter().filter(|step| step.split(' ').nth(1).is_some_and(|name| tables.contains(&name))).collect();
-    steps.dedup();
+    // A union repeats its steps for each row of the batch.
+    let mut seen = std::collections::HashSet::new();
+    steps.retain(|step| seen.insert(step.clone()));
     steps
 }
 

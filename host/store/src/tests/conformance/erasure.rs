@@ -133,7 +133,7 @@ async fn populate(fixture: &Fixture, tenant: &TenantName, lease: ShardLease) -> 
         "destination_gate (destination, tenant, gate, changed_at) SELECT 'NAME.hooks', '', 1, 0",
         "work_hold (tenant, work_type, claims) SELECT tenant, 1, 1",
         "run_log (work_item_id, segment, logged_at, bytes, entries) \
-         SELECT (SELECT id FROM work_item WHERE ordinal = {original_item}), 0, 0, 0, id",
+         SELECT (SELECT id FROM work_item WHERE tenant = 'NAME' AND has_timers = 1), 0, 0, 0, id",
         "work_item_read (ordinal, total, bytes, records) SELECT ordinal * 16 + 1, 0, 0, id",
         "legacy_event (ordinal, id, pack, tenant, route, dedup_key, received_at, mirror, queue_class, \
          in_route_lane, content_type, headers, body) SELECT ordinal, '', '', tenant, '', '', 0, 'none', 1, 0, '', '', id",

@@ -121,7 +121,7 @@ async fn usage_follows_every_kind_of_write() {
     let read = Reading { reader: "r".parse().unwrap(), key: "k".to_owned(), value: Some("record".into()) };
     let replay = fixture.finish_next(done_with(FlowChanges { input, ..set_state("state") }, vec![read])).await;
     assert_change("state, an input and a read", 1, 5 + 5 + 7, 0).await;
-    fixture.replay_first(replay.id).await;
+    fixture.store.replay(vec![Replay { allows_repeats: true, ..fixture.replay_request(replay.id) }]).await.unwrap();
     let replay = fixture.finish_next(done_with(set_state("1"), Vec::new())).await;
     assert_change("a replay that shrinks the state", 1, -4, 0).await;
     store.delete_state(source()).await.unwrap();

@@ -102,6 +102,7 @@ async fn signal_reaches_only_its_address_and_only_once() {
     assert_eq!((ids(&fixture.claim(8).await), fixture.state(item).await), (vec![id], WorkState::Done));
     assert_eq!(fixture.replay(item).await, ReplayOutcome::Signal);
     fixture.assert_counters_match().await;
+    fixture.store.close().await;
     let findings = inspection(&fixture.options).await;
     assert!(findings.contains("every event has a run"), "{findings}");
 }
@@ -301,7 +302,7 @@ async fn cost_of_a_signal_does_not_depend_on_the_waiting_runs() {
         join_all((0..runs).map(|index| run_with(&fixture, waits(index)))).await;
         let unwanted = (0..runs).map(|index| signal(&fixture, &format!("unwanted {index}"), "1"));
         commit_group(&fixture, vec![], unwanted.collect()).await;
-        let statements = commit_group(&fixture, vec![], vec![signal(&fixture, "0", "1")]).await.len();
+        let statements = commit_group(&fixture, vec![], vec![signal(&fixture, "9", "1")]).await.len();
 
         let mut raw = RawConnection::open(&fixture).await;
         let sequences = Sequences::load(&mut raw.connection()).await.unwrap();
