@@ -4,7 +4,7 @@ use clap::Args;
 use clap::builder::PossibleValuesParser;
 use forebay_api::{List, RunStatus, SignalState};
 use forebay_core::model::failure::FailureClass;
-use forebay_core::model::ids::EventId;
+use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::message::MessageState;
 use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
 use forebay_core::model::time::Timestamp;
@@ -44,7 +44,9 @@ impl Scope {
 #[derive(Debug, Args)]
 #[group(
     id = "filter",
-    args = ["tenant", "since", "until", "pack", "route", "event_type", "key", "status", "state", "failure", "signal"]
+    args = [
+        "tenant", "since", "until", "pack", "route", "event_type", "key", "status", "state", "failure", "parent", "signal",
+    ]
 )]
 pub(super) struct EventFilter {
     #[command(flatten)]
@@ -70,6 +72,9 @@ pub(super) struct EventFilter {
     /// Filter by the class of its most recent failure
     #[arg(long, value_name = "CLASS", value_parser = failure_classes())]
     failure: Option<String>,
+    /// Select the children of this run
+    #[arg(long, value_name = "ID")]
+    parent: Option<WorkItemId>,
     /// Select signals in this state
     #[arg(long, value_name = "STATE", value_parser = PossibleValuesParser::new(SignalState::ALL.map(SignalState::as_str)))]
     signal: Option<String>,
@@ -86,6 +91,7 @@ impl EventFilter {
             .param("pack", self.pack)
             .param("route", self.route)
             .param("status", self.status)
+            .param("parent", self.parent)
             .param("signal", self.signal)
             .param("type", self.event_type)
             .param("key", self.key)

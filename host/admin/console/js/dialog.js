@@ -143,5 +143,6 @@ function errorNotice(error) {
     { class: "notice tone-bad", role: "alert" },
     h("strong", null, `Request failed${status}`),
     h("p", null, error.message),
+    error.details,
   );
 }

@@ -69,20 +69,23 @@ struct Filter {
     state: Option<WorkState>,
     /// Filter by the class of the run's most recent failure.
     failure: Option<FailureClass>,
+    /// Select the children of this run.
+    parent: Option<WorkItemId>,
     /// Select signals in this state.
     signal: Option<api::SignalState>,
 }
 
 async fn list(
     State(deps): Deps,
-    Query(Filter { tenant, pack, route, event_type, key, status, state, failure, signal }): Query<Filter>,
+    Query(Filter { tenant, pack, route, event_type, key, status, state, failure, parent, signal }): Query<Filter>,
     Query(period): Query<Period>,
     Query(page): Query<Page<EventId>>,
 ) -> Result<Paged<api::EventSummary>, ApiError> {
     let (since, until) = period.bounds()?;
     let now = deps.env.now();
     let signal = signal.map(|state| (state, now));
-    let filter = EventFilter { tenant, pack, route, since, until, event_type, key, state, status, failure, signal };
+    let filter =
+        EventFilter { tenant, pack, route, since, until, event_type, key, state, status, failure, parent, signal };
     let mut page = deps.store.list_events(&filter, page.into()).await?;
     page.items.iter_mut().flat_map(|event| &mut event.signal).for_each(|signal| signal.check_expiry(now));
     Ok(Paged(page.into()))

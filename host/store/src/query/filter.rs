@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use forebay_api::{RunStatus, SignalState};
 use forebay_core::model::failure::FailureClass;
-use forebay_core::model::ids::EventId;
+use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::message::MessageState;
 use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
 use forebay_core::model::time::Timestamp;
@@ -33,6 +33,8 @@ pub struct EventFilter {
     pub status: Option<RunStatus>,
     /// Matches the most recent failure of that WorkItem.
     pub failure: Option<FailureClass>,
+    /// Matches the children of this WorkItem.
+    pub parent: Option<WorkItemId>,
     /// Matches signals that are in this state at this time.
     pub signal: Option<(SignalState, Timestamp)>,
 }

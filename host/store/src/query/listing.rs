@@ -171,8 +171,12 @@ const SIGNAL_STATE: &str = "
     AND (SELECT CASE WHEN is_consumed = 1 THEN 'consumed' WHEN expire_at > :now THEN 'kept' ELSE 'expired' END
         FROM signal_event WHERE signal_event.event_id = event.id) = :signal";
 
+/// The replay of a parent takes over its children, and the replay of a child need not have a parent.
+const HAS_PARENT: &str = "AND (original.parent_id = :parent OR work_item.parent_id = :parent)";
+
 fn event_conditions(filter: &EventFilter) -> Vec<Query> {
-    let EventFilter { tenant, pack, route, since, until, event_type, key, state, status, failure, signal } = filter;
+    let EventFilter { tenant, pack, route, since, until, event_type, key, state, status, failure, parent, signal } =
+        filter;
     // The index selects dead events.
     let status = status.filter(|status| *status != RunStatus::Failed);
     let state = state.filter(|state| *state != WorkState::Dead);
@@ -188,6 +192,7 @@ fn event_conditions(filter: &EventFilter) -> Vec<Query> {
         state.map(|state| query!("AND coalesce(work_item.state, {blocked}) = :state", state)),
         status.map(|status| query!("AND {run_status} = :status", status = status.as_str())),
         (status == Some(RunStatus::Succeeded)).then(|| query!(IS_NO_SIGNAL)),
+        parent.map(|parent| query!(HAS_PARENT, parent)),
         signal.map(|(state, now)| query!(SIGNAL_STATE, signal = state.as_str(), now)),
         failure.map(|class| query!("AND coalesce(work_item.failure_class, '') = :class", class)),
     ];

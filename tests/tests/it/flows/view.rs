@@ -90,6 +90,8 @@ async fn check_resource(settings: &str) -> anyhow::Result<()> {
     assert_eq!(column(&run["children"], "status"), json!(["succeeded"]));
     let child = env.resource(&run["children"][0]["id"], "").await?;
     assert_eq!((&child["parent_id"], &child["result"]), (&run["id"], &json!(7)));
+    let children = env.list(&format!("parent={}", run["id"].as_str().context("no ID")?)).await?;
+    assert_eq!(column(&children, "id"), json!([child["event_id"]]));
     let event = env.harness.admin().event(run["event_id"].as_str().context("no event")?).await?;
     assert_eq!((column(&event["messages"], "step"), &event["message_count"]), (json!([0, 2]), &json!(2)));
 

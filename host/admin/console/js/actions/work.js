@@ -1,6 +1,6 @@
 // Event and run actions.
 
-import { get, post, send } from "../api.js";
+import { ApiError, get, post, send } from "../api.js";
 import { badge, idLink } from "../components.js";
 import { h } from "../dom.js";
 import { parseJson } from "../format.js";
@@ -169,6 +169,7 @@ export function replayRun(item) {
     run: async ({ generation, from_start, allow_repeats }) => {
       const result = await post("/api/v1/runs/replay", { generation, from_start, allow_repeats }, { ids: [item.id] });
       wouldRepeat ||= result.skipped[0]?.error.code === "would_repeat";
+      if (result.conflicts.length > 0) throw conflictError(result.skipped[0].error.message, result.conflicts[0]);
       checkApplied(result);
       const [{ run_id: id, already_replayed: alreadyReplayed }] = result.replays;
       const child = await get("/api/v1/runs/{id}", { id });
@@ -183,6 +184,13 @@ export function replayRun(item) {
       );
     },
   });
+}
+
+/** Returns an error that shows how a replay would differ. @param {Schema<"StepConflict">} conflict */
+function conflictError(message, { reason, recorded, requested }) {
+  const step = (title, value) => value && [h("h3", null, title), h("pre", null, JSON.stringify(value, null, 2))];
+  const details = [h("p", null, reason), step("Recorded", recorded), step("The replay would make", requested)];
+  return Object.assign(new ApiError(0, "would_repeat", message), { details });
 }
 
 /** Returns the button that deletes the state of a source. */

@@ -17,6 +17,7 @@ const FILTERS = [
   TENANT_FILTER,
   { name: "pack", label: "Pack", more: true },
   { name: "route", label: "Route or flow", more: true },
+  { name: "parent", label: "Parent run", placeholder: "run_…", more: true },
   { name: "signal", label: "Signal", options: ["kept", "consumed", "expired"], more: true },
   { name: "state", label: "Queue state", options: WORK_STATES, more: true },
   { name: "failure", label: "Failure", placeholder: "panic, rejected, …", more: true },

@@ -134,7 +134,8 @@ function responseSection({ response }) {
 }
 
 /** @param {Schema<"RunDetail">} item @param {URLSearchParams} query */
-function childSection({ id, child_count: total, children, next_child: nextChild }, query) {
+function childSection(item, query) {
+  const { id, child_count: total, failed_child_count: failed, children, next_child: nextChild } = item;
   if (total === 0) return null;
   /** @type {Columns<"Child">} */
   const columns = [
@@ -150,7 +151,10 @@ function childSection({ id, child_count: total, children, next_child: nextChild 
   const pages = [query.has("from_child") && page("First page", null), next !== null && page("Next page", next)];
   return panel(
     "Children",
-    [h("span", { class: "hint" }, `${count(total)} in total`)],
+    [
+      failed > 0 && link(`${count(failed)} failed`, "/events", { parent: id, status: "failed" }),
+      link(`Search all ${count(total)}`, "/events", { parent: id }),
+    ],
     table("Children", columns, children.slice(0, PAGE_CHILDREN), (child) => child.step, "No further children."),
     pages.some(Boolean) ? h("nav", { class: "pager", "aria-label": "Pages of children" }, pages) : null,
   );

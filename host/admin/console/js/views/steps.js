@@ -5,7 +5,7 @@ import { badge, body, button, headers, hint, idLink, panel, propertyList, time }
 import { inspect } from "../dialog.js";
 import { h } from "../dom.js";
 import { bytes, count, duration, latency, now, plural } from "../format.js";
-import { stateLabel, stateTone } from "../states.js";
+import { stateTone } from "../states.js";
 
 /** Number of steps in a page of the API. */
 const PAGE_STEPS = 100;
@@ -22,6 +22,7 @@ const BAR_WIDTH_MIN = 6;
 /** A period in which no step starts or ends is shortened if it lasts this many typical requests, and at least a second. */
 const LONG_GAP_REQUESTS = 20;
 const LONG_GAP_MS_MIN = 1_000;
+const FULL_LONG_GAPS_MAX = 8;
 
 /**
  * Returns a panel with the steps of a run, or null if it has none. `query` is that of the run's view.
@@ -114,9 +115,10 @@ function timeScale(steps) {
   const typical = durations[Math.floor(durations.length / 2)] ?? 0;
   const isLong = (gap) => gap > Math.max(LONG_GAP_REQUESTS * typical, LONG_GAP_MS_MIN);
   const gaps = times.slice(1).map((end, index) => end - times[index]);
-  const shortTotal = gaps.filter((gap) => !isLong(gap)).reduce((sum, gap) => sum + gap, 0);
-  // Together, the long gaps get at most twice as much room as the others.
-  const shortened = shortTotal * Math.min(0.25, 2 / gaps.filter(isLong).length);
+  const short = gaps.filter((gap) => !isLong(gap));
+  // A long gap stays at least as wide as any other, unless there are so many that they would take all the room.
+  const full = Math.max(...short, short.reduce((sum, gap) => sum + gap, 0) / 4);
+  const shortened = full * Math.min(1, FULL_LONG_GAPS_MAX / (gaps.length - short.length));
   const isShortened = (gap) => isLong(gap) && shortened > 0 && gap > shortened;
   const offsets = [0];
   for (const gap of gaps) offsets.push(offsets.at(-1) + (isShortened(gap) ? shortened : gap));
@@ -192,7 +194,7 @@ function stepRow(item, step, scale) {
       ? [h("code", null, stepTitle(step)), " ", h("span", { class: "none" }, step.target)]
       : [stepTitle(step), " ", h("code", { class: "none" }, step.target === CALLBACK ? null : step.path)];
   const badges = [step.attempts > 1 ? badge(`${step.attempts} attempts`, "warn") : null, badge(label, tone)];
-  const note = step.state === "failed" ? step.error.message : step.waiting?.last_error;
+  const note = step.error?.message ?? step.waiting?.last_error;
   const cells = [step.number, title, bars([step], scale), end - start, badges];
   return row(`step ${step.number}`, tone, cells, note, stepDetails(item, step));
 }
@@ -230,7 +232,8 @@ function stepDetails(item, step) {
   const { kind, waiting, child } = step;
   const due = { request: "Next attempt", sleep: "Wakes up" }[kind] ?? "Times out";
   const hasContent = kind !== "sleep" && (kind !== "wait" || step.state === "completed");
-  const unlisted = step.attempts - step.retries - step.failed_attempts.length - 1;
+  const failures = step.attempts - step.retries - (step.state === "completed" || waiting?.state === "publishing" ? 1 : 0);
+  const unlisted = failures - step.failed_attempts.length;
   return h(
     "div",
     { class: "step-details" },
@@ -244,7 +247,6 @@ function stepDetails(item, step) {
       ["Child", child && [idLink(child.id), " ", badge(child.status)]],
       ["Retries requested by the flow", step.retries || null],
       ["Reused", step.reused ? "from the replayed run" : null],
-      ["Error", step.error && `${stateLabel(step.error.kind)}: ${step.error.message}`],
     ]),
     step.failed_attempts.length > 0 ? h("ul", { class: "attempts" }, step.failed_attempts.map(attemptItem)) : null,
     unlisted > 0 ? hint(`The message lists ${plural(unlisted, "further attempt", "further attempts")}.`) : null,
