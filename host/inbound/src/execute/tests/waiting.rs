@@ -266,6 +266,15 @@ async fn sleep_cannot_outlast_the_flow() {
     assert!(env.failure().await.message.contains("`limits.flow_age_seconds`"));
 }
 
+// SLP-1, TL-12
+#[tokio::test]
+async fn watchdog_cannot_take_a_sleep_for_a_backoff() {
+    let env = TestEnv::sequence(vec![sleep(HOUR)], output()).await;
+    let store = &env.harness.store;
+    let timer = store.steps(env.id, 0..1).await.unwrap()[0].message;
+    assert_eq!(store.watched_messages(vec![timer]).await.unwrap()[0].queued_at, None);
+}
+
 // STP-12
 #[tokio::test]
 async fn failure_does_not_wait_for_a_sleep() {
