@@ -55,13 +55,13 @@ async fn caller_and_its_duplicates_get_the_flows_response() {
         let (first, early) = (call(&harness, id).await, call(&harness, id).await);
         harness.store.wait_for_idle_waiters(2).await;
         let item = harness.fixture.claim(2).await.pop().unwrap();
-        harness.fixture.suspend_with_response(&item, xml(201, &body)).await;
+        harness.fixture.suspend_with_response(&item, xml(202, &body)).await;
         for mut connection in [first, early, call(&harness, id).await] {
             let reply = connection.reply().await;
-            assert_eq!((reply.status, reply.header("content-type"), &reply.body), (201, Some("text/xml"), &body));
+            assert_eq!((reply.status, reply.header("content-type"), &reply.body), (202, Some("text/xml"), &body));
         }
     }
-    assert_eq!((harness.response_count(201, "stored"), harness.response_count(201, "duplicate")), (2, 4));
+    assert_eq!((harness.response_count(202, "stored"), harness.response_count(202, "duplicate")), (2, 4));
 }
 
 // ANS-2
