@@ -275,6 +275,18 @@ mod tests {
             let error = parse(&parser, request.to_string().as_bytes()).unwrap_err();
             writeln!(errors, "{} {error}", error.code().status).unwrap();
         }
-        expect![[""]].assert_eq(&errors);
+        expect![[r#"
+            400 the request body must be a JSON object
+            400 malformed request body: missing field `flow` at line 1 column 15
+            404 tenant `acme` has no active pack `other`: see `forebay pack show` and `forebay tenant show`
+            404 pack `jobs` has no flow `import`: the `flows` of its manifest are [export, sync]
+            422 `source_key` must have 1 to 512 bytes
+            422 idempotency key must contain only visible ASCII characters
+            422 the name `callback` is reserved: send a request to the run's callback URL instead
+            422 `key` must have at most 512 bytes
+            413 the signal exceeds 1024 bytes: send less, or raise the pack's `limits.response_kib`
+            400 malformed request body: unknown field `tenant`, expected one of `pack`, `name`, `key`, `body`, `idempotency_key` at line 1 column 9
+        "#]]
+        .assert_eq(&errors);
     }
 }
