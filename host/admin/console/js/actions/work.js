@@ -106,7 +106,11 @@ export function sendSignal({ tenant, pack }, waits) {
     title: "Send a signal",
     paragraphs: ["If several runs wait for the same name and key, the one that has waited longest receives it."],
     fields: [
-      { name: "wait", label: "Signal", options: waits.map(({ target, key }, index) => [index, `${target} (key ${key})`]) },
+      {
+        name: "wait",
+        label: "Signal",
+        options: waits.map(({ target, key }, index) => [index, `${target} (key ${key})`]),
+      },
       { name: "body", label: "Body", placeholder: '{"approved": true}', hint: "Any JSON value. Leave empty for null." },
     ],
     command: ({ wait, body }) =>
@@ -186,7 +190,11 @@ export function replayRun(item) {
   });
 }
 
-/** Returns an error that shows how a replay would differ. @param {Schema<"StepConflict">} conflict */
+/**
+ * Returns an error that shows how a replay would differ.
+ * @param {string} message
+ * @param {Schema<"StepConflict">} conflict
+ */
 function conflictError(message, { reason, recorded, requested }) {
   const step = (title, value) => value && [h("h3", null, title), h("pre", null, JSON.stringify(value, null, 2))];
   const details = [h("p", null, reason), step("Recorded", recorded), step("The replay would make", requested)];

@@ -32,7 +32,9 @@ export async function event({ id, get }) {
   // The run of a signal is only a placeholder.
   const runs = detail.signal ? [] : detail.runs;
   const last = runs.at(-1);
-  const actions = detail.messages.filter(({ adapter, step }) => adapter === "timer" && step === null).slice(-TIMERS_MAX);
+  const actions = detail.messages
+    .filter(({ adapter, step }) => adapter === "timer" && step === null)
+    .slice(-TIMERS_MAX);
   const timers = await Promise.all(actions.map((action) => get("/api/v1/messages/{id}", { id: action.id })));
   const messages = detail.messages.filter((message) => message.step === null && !actions.includes(message));
   return [

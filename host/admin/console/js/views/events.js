@@ -32,7 +32,13 @@ export async function events({ path, query, get }) {
   const page = await fetchPage(get, "/api/v1/events", filter);
   const actions = [REPLAY, CANCEL_RUNS].filter(({ operation }) => can(operation));
   const runs = page.items.filter((event) => !event.signal);
-  const actionsFor = (rows) => actions.map((action) => applyToRows(action, rows.filter((row) => runs.includes(row))));
+  const actionsFor = (rows) =>
+    actions.map((action) =>
+      applyToRows(
+        action,
+        rows.filter((row) => runs.includes(row)),
+      ),
+    );
   const select = actions.length ? selection(page.items, actionsFor) : null;
   return [
     heading("Events", {

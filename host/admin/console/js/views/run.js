@@ -40,7 +40,11 @@ export async function run({ id, query, get }) {
   const elapsed = (item.finished_at ? Date.parse(item.finished_at) : now()) - Date.parse(item.created_at);
   const outputs = [resultSection(item), responseSection(item)].filter(Boolean);
   return [
-    heading(`Run ${item.route}`, { state: badge(item.status), description: copyable(item.id), actions: runActions(item) }),
+    heading(`Run ${item.route}`, {
+      state: badge(item.status),
+      description: copyable(item.id),
+      actions: runActions(item),
+    }),
     statusNotices(item),
     section(
       "Details",
@@ -75,7 +79,8 @@ export async function run({ id, query, get }) {
 /** Returns the buttons that apply to a run in its current status. @param {Schema<"Run">} item */
 export function runActions(item) {
   const signals = item.waiting_for.filter(({ kind, target }) => kind === "wait" && target !== CALLBACK);
-  if (!ENDED_STATUSES.includes(item.status)) return [signals.length ? sendSignal(item, signals) : null, cancelRun(item)];
+  if (!ENDED_STATUSES.includes(item.status))
+    return [signals.length ? sendSignal(item, signals) : null, cancelRun(item)];
   return [item.replayed_at ? null : replayRun(item), item.status === "failed" ? skipRun(item) : null];
 }
 
@@ -122,7 +127,9 @@ export function resultSection({ id, result, result_bytes: size }) {
   const text = JSON.stringify(result, null, 2);
   // An event omits large results.
   const isOmitted = result === null && size > text.length;
-  const content = isOmitted ? idLink(id, `Show ${bytes(size)}`) : h("pre", { tabindex: "0", "aria-label": "Result" }, text);
+  const content = isOmitted
+    ? idLink(id, `Show ${bytes(size)}`)
+    : h("pre", { tabindex: "0", "aria-label": "Result" }, text);
   return section("Result", content);
 }
 
@@ -187,7 +194,8 @@ export function sourceLink({ tenant, pack, source_key: key }) {
 
 /** Renders the last failure of a run. @param {Schema<"Run">} item */
 function failureNotice({ failure, state }) {
-  const description = { dead: "Failed permanently", delayed: "Last attempt failed" }[state] ?? "An earlier attempt failed";
+  const description =
+    { dead: "Failed permanently", delayed: "Last attempt failed" }[state] ?? "An earlier attempt failed";
   return notice(
     state === "dead" ? "bad" : "warn",
     h("strong", null, `${description}: ${failure.class.replaceAll("_", " ")}`),

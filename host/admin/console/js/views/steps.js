@@ -60,7 +60,12 @@ function stepPager({ id, step_count: total, steps }, query) {
   return h(
     "nav",
     { class: "pager step-pager", "aria-label": "Pages of steps" },
-    h("span", null, steps.length ? range : "No such step", steps[0]?.number < first ? ", and earlier unfinished ones" : ""),
+    h(
+      "span",
+      null,
+      steps.length ? range : "No such step",
+      steps[0]?.number < first ? ", and earlier unfinished ones" : "",
+    ),
     first > 0 ? [page("First", 0), page("Earlier", Math.max(Math.min(first, total) - PAGE_STEPS, 0))] : null,
     first < lastPage ? page("Later", first + PAGE_STEPS) : null,
     query.has("from_step") ? page("Latest", null) : null,
@@ -123,7 +128,10 @@ function timeScale(steps) {
   const offsets = [0];
   for (const gap of gaps) offsets.push(offsets.at(-1) + (isShortened(gap) ? shortened : gap));
   const x = (at) => {
-    const index = Math.max(times.findLastIndex((time) => time <= at), 0);
+    const index = Math.max(
+      times.findLastIndex((time) => time <= at),
+      0,
+    );
     const share = index < gaps.length ? Math.max(at - times[index], 0) / gaps[index] : 0;
     const offset = offsets[index] + share * ((offsets[index + 1] ?? 0) - offsets[index]);
     return ((WIDTH - BAR_WIDTH_MIN) * offset) / (offsets.at(-1) || 1);
@@ -232,7 +240,8 @@ function stepDetails(item, step) {
   const { kind, waiting, child } = step;
   const due = { request: "Next attempt", sleep: "Wakes up" }[kind] ?? "Times out";
   const hasContent = kind !== "sleep" && (kind !== "wait" || step.state === "completed");
-  const failures = step.attempts - step.retries - (step.state === "completed" || waiting?.state === "publishing" ? 1 : 0);
+  const failures =
+    step.attempts - step.retries - (step.state === "completed" || waiting?.state === "publishing" ? 1 : 0);
   const unlisted = failures - step.failed_attempts.length;
   return h(
     "div",
@@ -250,7 +259,13 @@ function stepDetails(item, step) {
     ]),
     step.failed_attempts.length > 0 ? h("ul", { class: "attempts" }, step.failed_attempts.map(attemptItem)) : null,
     unlisted > 0 ? hint(`The message lists ${plural(unlisted, "further attempt", "further attempts")}.`) : null,
-    hasContent ? h("p", null, button("Inspect", "small", () => inspect(stepTitle(step), () => exchange(item, step)))) : null,
+    hasContent
+      ? h(
+          "p",
+          null,
+          button("Inspect", "small", () => inspect(stepTitle(step), () => exchange(item, step))),
+        )
+      : null,
   );
 }
 
