@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use forebay_sdk::{Connector, Context, Failure, escape};
+use forebay_sdk::{Connector, Context, Failure, config, escape};
 use serde_json::{Value, json};
 
-const DAY: Duration = Duration::from_secs(86_400);
-/// Each reminder's mail template, and the days to wait before it.
+/// Each reminder's mail template, and the wait before it as a multiple of the first.
 const REMINDERS: [(&str, u32); 3] = [("payment-failed", 1), ("payment-overdue", 3), ("final-notice", 7)];
 
 struct Dunning;
@@ -31,8 +30,9 @@ impl Connector for Dunning {
 }
 
 async fn chase(ctx: &Context, id: &str) -> Result<&'static str, Failure> {
-    for (template, days) in REMINDERS {
-        if ctx.wait_for("settled", id).timeout(DAY * days).await?.is_some() {
+    let first_wait = Duration::from_secs(config::parse_or("first_wait_seconds", 86_400)?);
+    for (template, multiple) in REMINDERS {
+        if ctx.wait_for("settled", id).timeout(first_wait * multiple).await?.is_some() {
             return Ok("settled");
         }
         // Ask Stripe too, because the webhook for a payment can be delayed.

@@ -3,6 +3,8 @@ use forebay_sdk::testing::{TestHost, event};
 
 use super::*;
 
+const DAY: Duration = Duration::from_secs(86_400);
+
 fn webhook(kind: &str, attempt_count: u32) -> Event {
     let invoice = json!({ "id": "in_1", "attempt_count": attempt_count });
     event(&[], json!({ "type": kind, "data": { "object": invoice } }).to_string())
