@@ -22,6 +22,7 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
 const SILENCE: Duration = Duration::from_secs(3);
 /// The value of `message.state`.
 const CANCELLED: &str = "5";
+const CANCELLED_EVENTS: &str = "SELECT event_id FROM work_item WHERE cancellation <> 0";
 
 pub(crate) struct Replicas {
     cluster: Arc<Mutex<Cluster>>,
@@ -32,7 +33,7 @@ pub(crate) struct Replicas {
     pub(crate) rollbacks: AtomicUsize,
 }
 
-/// An event or message on the standby. An event has neither property.
+/// An event or message on the standby. An event counts as cancelled if its run is, and has no due time.
 #[derive(Default)]
 struct Row {
     is_cancelled: bool,
@@ -156,7 +157,9 @@ impl Replicas {
         for record in records {
             match &record.entry {
                 Entry::Acknowledged(id) if row(id).is_none() => _ = loss.operations.insert(id.clone()),
-                Entry::Cancelled { id, .. } if row(id).is_none_or(|row| !row.is_cancelled) => {
+                Entry::Cancelled { id, .. } | Entry::RunCancelled(id)
+                    if row(id).is_none_or(|row| !row.is_cancelled) =>
+                {
                     loss.changes.insert(id.clone());
                 }
                 Entry::Postponed { id, due } if row(id).is_none_or(|row| row.due < *due) => {
@@ -200,6 +203,8 @@ fn read_standby(cluster: &mut Cluster) -> anyhow::Result<HashMap<String, Row>> {
     let (standby, id) = (cluster.standby(), choose(cluster, "encode(id, 'hex')", "lower(hex(id))"));
     let events = cluster.query(standby, &format!("SELECT concat('evt_', {id}) FROM event"))?;
     let mut rows: HashMap<_, _> = events.into_iter().map(|id| (id, Row::default())).collect();
+    let cancelled = format!("SELECT concat('evt_', {id}) FROM event WHERE id IN ({CANCELLED_EVENTS})");
+    rows.extend(cluster.query(standby, &cancelled)?.into_iter().map(|id| (id, Row { is_cancelled: true, due: 0 })));
     for line in cluster.query(standby, &format!("SELECT concat('msg_', {id}, ' ', state, ' ', due_at) FROM message"))? {
         let [id, state, due] = line.split(' ').collect::<Vec<_>>().try_into().ok().context("malformed row")?;
         rows.insert(id.to_owned(), Row { is_cancelled: state == CANCELLED, due: due.parse()? });

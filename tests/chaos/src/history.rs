@@ -61,6 +61,10 @@ pub(crate) enum Entry {
     },
     /// Every attempt at a cancellation was refused, so none can still take effect.
     NotCancelled(OperationId),
+    /// The cancellation of a run is about to be sent.
+    CancellingRun(OperationId),
+    /// A host acknowledged the cancellation of a run.
+    RunCancelled(OperationId),
     /// A host acknowledged a later due time.
     Postponed {
         id: OperationId,
@@ -106,7 +110,7 @@ impl Entry {
 
     /// Returns whether the entry shows that a run is about to continue.
     pub(crate) fn is_step(&self) -> bool {
-        matches!(self, Self::Received(receipt) if matches!(receipt.effect.cause, Cause::Step(_)))
+        matches!(self, Self::Received(receipt) if receipt.effect.cause.is_step())
     }
 }
 
@@ -134,7 +138,7 @@ impl fmt::Display for OperationId {
     }
 }
 
-/// How an operation reaches the receiver. All features except `Delayed` keep the order of a stream.
+/// How an operation reaches the receiver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Feature {
@@ -148,6 +152,17 @@ pub(crate) enum Feature {
     Delayed,
     /// A message to the subscribed destination of a tenant that was created at runtime.
     Tenant,
+    /// A signal. Whichever flow consumes it reports it.
+    Signal,
+    /// A run that is started through the API. It and its child each make a step, and then wait to be cancelled.
+    Cancellable,
+}
+
+impl Feature {
+    /// Returns whether the operations of a stream must arrive in order.
+    pub(crate) fn is_ordered(self) -> bool {
+        matches!(self, Self::Flow | Self::Forward | Self::Send | Self::Tenant)
+    }
 }
 
 /// A client's request. It is also the body of the webhook or message.
@@ -156,7 +171,10 @@ pub(crate) struct Operation {
     #[serde(flatten)]
     pub(crate) id: OperationId,
     pub(crate) feature: Feature,
+    /// The time before which it must have no effect. A flow sleeps until then.
     pub(crate) due: Option<i64>,
+    /// Instead of sleeping, the flow consumes signals until one of its waits times out at `due`.
+    pub(crate) takes_signals: bool,
     /// The flow's steps. Each stage begins when the previous one has ended.
     pub(crate) stages: Vec<Stage>,
     pub(crate) timer: Option<Timer>,
@@ -164,7 +182,8 @@ pub(crate) struct Operation {
 
 impl Operation {
     pub(crate) fn new(feature: Feature, stream: &str, seq: u64) -> Self {
-        Self { id: OperationId { stream: stream.to_owned(), seq }, feature, due: None, stages: Vec::new(), timer: None }
+        let id = OperationId { stream: stream.to_owned(), seq };
+        Self { id, feature, due: None, takes_signals: false, stages: Vec::new(), timer: None }
     }
 
     /// Returns the stage of each step.
@@ -175,7 +194,9 @@ impl Operation {
 
     /// Returns the stage of each answer that the flow awaits before the stage `end`.
     pub(crate) fn answers_before(&self, end: usize) -> Vec<usize> {
-        let answers = |(index, stage): (usize, &Stage)| vec![index; if *stage == Stage::Join { 2 } else { 1 }];
+        let answers = |(index, stage): (usize, &Stage)| {
+            vec![index; if matches!(stage, Stage::Join | Stage::Children) { 2 } else { 1 }]
+        };
         self.stages.iter().enumerate().take(end).flat_map(answers).collect()
     }
 }
@@ -189,6 +210,8 @@ pub(crate) enum Stage {
     Join,
     /// Two concurrent steps. The flow goes on after the first response, and ignores the other.
     Race,
+    /// Two concurrent children, both of which are awaited. Each makes one step, and returns the response.
+    Children,
 }
 
 /// A timer that a flow sets or, without a due time, cancels.
@@ -232,8 +255,17 @@ pub(crate) enum Cause {
     #[default]
     Request,
     Step(usize),
+    /// The step that undoes the step with this number after a cancellation.
+    Undo(usize),
     Timer,
     Tick,
+}
+
+impl Cause {
+    /// Returns whether a run awaits the response.
+    pub(crate) fn is_step(self) -> bool {
+        matches!(self, Self::Step(_) | Self::Undo(_))
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,7 +14,7 @@ use rand::rngs::StdRng;
 use serde_json::Value;
 
 use crate::faults::HOSTILE_PREFIX;
-use crate::history::{Cause, Effect, Entry, History, Receipt, Response};
+use crate::history::{Effect, Entry, History, Receipt, Response};
 
 /// Share of requests that fail outside an outage.
 const FAILURE_RATE: f64 = 0.04;
@@ -67,7 +67,7 @@ impl RecordingReceiver {
 fn respond(request: &ReceivedRequest, failure_rate: f64, rng: &mut StdRng) -> anyhow::Result<(Entry, Reply)> {
     let effect: Effect = serde_json::from_slice(&request.body)?;
     let answer = u64::from(rng.random::<u32>());
-    let (key_header, success) = if let Cause::Step(_) = effect.cause {
+    let (key_header, success) = if effect.cause.is_step() {
         let body = answer.to_string().into();
         ("idempotency-key", Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body })
     } else {

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use forebay_platform::env;
 use forebay_testkit::deployment::{GITHUB_SECRET, TENANT};
 use forebay_testkit::github::Webhook;
@@ -20,14 +20,18 @@ use crate::run::Run;
 use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, within};
 
 /// One client each.
-const STREAMS: [Feature; 8] = {
+const STREAMS: [Feature; 10] = {
     use Feature::*;
-    [Flow, Flow, Flow, Forward, Send, Delayed, Delayed, Tenant]
+    [Flow, Flow, Flow, Forward, Send, Delayed, Delayed, Tenant, Signal, Cancellable]
 };
 /// Time between a client's operations.
 const PAUSE_MS: Range<u64> = 0..1_500;
 /// Delay of messages and timers. Similar to the pause, so that cancellations race with deliveries.
 const DELAY_MS: Range<i64> = 0..3_000;
+/// Duration of sleeps and of waits for signals.
+const SLEEP_MS: Range<i64> = 0..1_000;
+/// Offset of a request from the due time that it races with.
+const RACE_MS: Range<i64> = -100..100;
 /// A client waits while this many of its effects are outstanding, so that a slow machine can keep up.
 const BACKLOG_MAX: usize = 8;
 const MESSAGES_PER_TENANT: u64 = 4;
@@ -50,7 +54,8 @@ struct Stream<'a> {
 
 impl Stream<'_> {
     async fn submit_until(mut self, stop: &CancellationToken, feature: Feature, name: String) -> anyhow::Result<()> {
-        for seq in (0..).take_while(|_| !stop.is_cancelled()) {
+        let mut seq = 0;
+        while !stop.is_cancelled() {
             let operation = Operation::new(feature, &name, seq);
             match feature {
                 Feature::Flow => self.start_flow(operation).await?,
@@ -60,11 +65,18 @@ impl Stream<'_> {
                 }
                 Feature::Delayed => self.send_delayed(operation).await?,
                 Feature::Tenant => self.cycle_tenant(&format!("{name}-{seq}")).await?,
+                Feature::Signal => self.race_signal(operation).await?,
+                Feature::Cancellable => self.start_and_cancel(operation).await?,
             }
+            seq += 1;
             self.pause().await;
             while !stop.is_cancelled() && self.run.check(|checker| checker.backlog(&name)) >= BACKLOG_MAX {
                 self.pause().await;
             }
+        }
+        if feature == Feature::Signal {
+            // The last signal may have lost its race.
+            self.start_waiter(&name, seq).await?;
         }
         Ok(())
     }
@@ -76,8 +88,12 @@ impl Stream<'_> {
             1 => vec![Stage::Join, Stage::Single],
             // One loser is outstanding during a later step, and one when the run ends.
             2 => vec![Stage::Race, Stage::Single, Stage::Race],
+            3 => vec![Stage::Children, Stage::Single],
             _ => Vec::new(),
         };
+        // Some flows sleep, and some compete with other streams for signals.
+        operation.due = (seq % 3 == 1).then(|| now() + self.rng.random_range(SLEEP_MS));
+        operation.takes_signals = seq % 6 == 4;
         // The second flow of each pair replaces or cancels the timer of the first, or leaves it alone.
         let (name, due) = (format!("timer-{}", seq / 2), Some(self.due()));
         operation.timer = match seq % 8 {
@@ -86,6 +102,63 @@ impl Stream<'_> {
             _ => None,
         };
         self.post_webhook("ledger", operation).await
+    }
+
+    /// Starts a flow that consumes signals, among them any that lost an earlier race. Returns the time of its timeout.
+    async fn start_waiter(&mut self, stream: &str, seq: u64) -> anyhow::Result<i64> {
+        let due = now() + self.rng.random_range(SLEEP_MS);
+        let waiter = Operation::new(Feature::Flow, &format!("{stream}-waiters"), seq);
+        self.post_webhook("ledger", Operation { due: Some(due), takes_signals: true, ..waiter }).await?;
+        Ok(due)
+    }
+
+    /// Sends a signal just after a flow has begun to wait for it, or at about the time when the wait times out.
+    async fn race_signal(&mut self, operation: Operation) -> anyhow::Result<()> {
+        let id = operation.id.clone();
+        let due = self.start_waiter(&id.stream, id.seq).await?;
+        if !id.seq.is_multiple_of(3) {
+            self.race_with(due).await;
+        }
+        self.post_webhook("signals", operation).await
+    }
+
+    /// Starts a run, cancels it at a random point, and waits until it has ended.
+    async fn start_and_cancel(&mut self, operation: Operation) -> anyhow::Result<()> {
+        let (id, history) = (operation.id.clone(), &self.run.history);
+        let start =
+            json!({"flow": "cancellable", "input": operation, "idempotency_key": id.to_string(), "pack": "ledger"});
+        history.record(Entry::Submitted(operation));
+        let request = api(Method::POST, &format!("runs?tenant={TENANT}"), &start)?;
+        let started = self.client.call(request, &[202]).await?.response.json()?;
+        let field = |name: &str| started[name].as_str().with_context(|| format!("no {name} in {started}"));
+        let run = field("id")?;
+        // A rollback can undo the start or the cancellation.
+        let rolled_back = history.wait_for(history.position(), |entry| matches!(entry, Entry::RolledBack(_)));
+        self.acknowledge(id.clone(), field("event_id")?);
+        if id.seq % 4 != 1 {
+            self.pause().await;
+        }
+        tokio::select! {
+            biased;
+            () = rolled_back => Ok(()),
+            ended = within(RECOVERY_TIMEOUT, self.cancel_run(id, run)) => {
+                ended.flatten().with_context(|| format!("waiting for the end of {run}"))
+            }
+        }
+    }
+
+    async fn cancel_run(&mut self, id: OperationId, run: &str) -> anyhow::Result<()> {
+        self.run.history.record(Entry::CancellingRun(id.clone()));
+        self.client.call(api(Method::POST, &format!("runs/{run}/cancel"), &json!({}))?, &[200]).await?;
+        self.run.history.record(Entry::RunCancelled(id));
+        loop {
+            let request = api(Method::GET, &format!("runs/{run}?wait_ms=1000"), &json!({}))?;
+            let shown = self.client.call(request, &[200]).await?.response.json()?;
+            if shown["finished_at"].is_string() {
+                ensure!(shown["status"] == "cancelled", "it did not end as cancelled: {shown}");
+                return Ok(());
+            }
+        }
     }
 
     async fn post_webhook(&mut self, route: &str, operation: Operation) -> anyhow::Result<()> {
@@ -129,9 +202,7 @@ impl Stream<'_> {
             0 => self.postpone(id, &message, due).await,
             1 => self.cancel(id, &message).await,
             2 => {
-                // Race with the first attempt.
-                let wait = due + self.rng.random_range(-100..100) - now();
-                env::sleep(Duration::from_millis(wait.try_into().unwrap_or(0))).await;
+                self.race_with(due).await;
                 self.cancel(id, &message).await
             }
             _ => Ok(()),
@@ -222,6 +293,12 @@ impl Stream<'_> {
 
     fn due(&mut self) -> i64 {
         now() + self.rng.random_range(DELAY_MS)
+    }
+
+    /// Waits until shortly before or after `due`.
+    async fn race_with(&mut self, due: i64) {
+        let wait = due + self.rng.random_range(RACE_MS) - now();
+        env::sleep(Duration::from_millis(wait.try_into().unwrap_or(0))).await;
     }
 
     async fn pause(&mut self) {

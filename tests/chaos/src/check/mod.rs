@@ -3,6 +3,7 @@
 //! Delivery is at least once, so the checker acts like a receiver that deduplicates: an effect takes place when it is
 //! first accepted, and a repetition must be identical.
 
+mod compensation;
 mod rollback;
 mod steps;
 
@@ -22,11 +23,16 @@ const EXAMPLES_MAX: usize = 5;
 const SILENT_STALL_MS: i64 = 60_000;
 
 /// A run proves nothing about a feature that it did not exercise, so each of these counts must be positive.
-const REQUIRED_COUNTS: [&str; 14] = [
+const REQUIRED_COUNTS: [&str; 19] = [
     "flows",
     "steps",
     "joins",
     "races",
+    "children",
+    "sleeps",
+    "timeouts",
+    "signals",
+    "compensations",
     "timers fired",
     "timers cancelled or replaced",
     "ticks",
@@ -41,15 +47,17 @@ const REQUIRED_COUNTS: [&str; 14] = [
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Violation {
-    /// An acknowledged operation, a step, a timer or the next tick never took effect (ADM-3, TL-2, TL-6).
+    /// An acknowledged operation or signal, a step, a compensation, a timer or the next tick never took effect (ADM-3,
+    /// TL-2, TL-6, SIG-3, CAN-1).
     Lost,
-    /// A message, timer or tick arrived before it was due (TL-3).
+    /// A message, timer or tick arrived before it was due, or a sleep or timeout ended early (TL-3, SLP-1).
     Early,
     /// An effect overtook an earlier one of its stream (CLM-3, LAN-4).
     OutOfOrder,
     /// A cancelled message or timer was sent (TL-5, TMR-2).
     SentAfterCancel,
-    /// An effect was repeated with another key or body, or two effects shared a key (ADM-5, STP-4, TMR-3).
+    /// An effect was repeated with another key or body, or two effects shared a key (ADM-5, STP-4, TMR-3). That
+    /// includes a signal that was consumed twice, and a child that ran twice (SIG-1, CHD-1).
     Duplicated,
     /// A source's state skipped or repeated a flow (STT-1).
     WrongState,
@@ -101,6 +109,10 @@ struct Progress {
     /// Acknowledged operations that a failover has lost.
     lost: BTreeSet<OperationId>,
     cancelled: BTreeSet<OperationId>,
+    /// Runs that a client has tried to cancel.
+    cancelling_runs: BTreeSet<OperationId>,
+    /// Runs whose cancellation a host has acknowledged.
+    cancelled_runs: BTreeSet<OperationId>,
     /// Operations that the database knows to have possibly been processed, so that it must refuse to cancel them.
     attempted: BTreeSet<OperationId>,
     effects: HashMap<EffectId, Attempts>,
@@ -207,6 +219,8 @@ impl Checker {
             | Entry::Cancelling(_)
             | Entry::NotCancelled(_)
             | Entry::Cancelled { .. }
+            | Entry::CancellingRun(_)
+            | Entry::RunCancelled(_)
             | Entry::Postponed { .. }
             | Entry::NotFound(_) => self.apply_request(entry, *at),
             Entry::Received(receipt) => {
@@ -265,7 +279,10 @@ impl Checker {
             Entry::Submitted(operation) => _ = self.progress.operations.insert(operation.id.clone(), operation.clone()),
             Entry::Acknowledged(id) => {
                 self.count("acknowledged operations");
-                self.require(id, Cause::Request, at);
+                // Such a run may be cancelled before it has done anything.
+                if self.progress.operations.get(id).is_none_or(|operation| operation.feature != Feature::Cancellable) {
+                    self.require(id, Cause::Request, at);
+                }
             }
             Entry::Cancelling(id) => _ = self.progress.outstanding.remove(&(id.clone(), Cause::Request)),
             Entry::NotCancelled(id) if !self.progress.lost.contains(id) => self.require(id, Cause::Request, at),
@@ -275,6 +292,11 @@ impl Checker {
                 if self.progress.attempted.contains(id) {
                     self.report(Violation::SentAfterCancel, format!("{id} was cancelled although it had arrived"));
                 }
+            }
+            Entry::CancellingRun(id) => _ = self.progress.cancelling_runs.insert(id.clone()),
+            Entry::RunCancelled(id) => {
+                self.progress.cancelled_runs.insert(id.clone());
+                self.require_compensation(id, at);
             }
             Entry::Postponed { id, due } => {
                 self.count("postponements");
@@ -306,6 +328,9 @@ impl Checker {
         let Some(operation) = self.progress.operations.get(id).cloned() else {
             return self.report(Violation::Phantom, format!("{id} was never submitted"));
         };
+        if operation.feature == Feature::Cancellable {
+            return self.receive_from_cancellable(&receipt.effect, takes_place, at);
+        }
         self.check_attempt(&receipt.effect, &operation);
         if takes_place {
             self.complete(*cause, operation, at);
@@ -343,7 +368,7 @@ impl Checker {
         }
         let mut earlier = (0..id.seq).rev().map(|seq| OperationId { seq, ..id.clone() });
         if effect.cause == Cause::Request
-            && operation.feature != Feature::Delayed
+            && operation.feature.is_ordered()
             && let Some(previous) = earlier.find(|previous| !self.progress.lost.contains(previous))
             && !self.is_accepted(&previous, Cause::Request)
         {
@@ -368,7 +393,7 @@ impl Checker {
     /// Applies an effect. A source's flows report in commit order, so this replays the changes to its timers.
     fn complete(&mut self, cause: Cause, operation: Operation, at: i64) {
         let steps = operation.steps().len();
-        let Operation { id, feature, stages, timer, .. } = operation;
+        let Operation { id, feature, due, takes_signals, stages, timer } = operation;
         let since = self.progress.outstanding.remove(&(id.clone(), cause)).unwrap_or(at);
         if cause == Cause::Request {
             // The loser of a race is sent even if its run has ended.
@@ -378,13 +403,18 @@ impl Checker {
                     Stage::Single => {}
                     Stage::Join => self.count("joins"),
                     Stage::Race => self.count("races"),
+                    Stage::Children => self.count("children"),
                 }
+            }
+            if feature == Feature::Flow && due.is_some() {
+                self.count(if takes_signals { "timeouts" } else { "sleeps" });
             }
         }
         self.count(match (cause, feature) {
             (Cause::Step(_), _) => "steps",
             (Cause::Timer, _) => "timers fired",
-            (_, Feature::Flow) => "flows",
+            (_, Feature::Flow | Feature::Cancellable) => "flows",
+            (_, Feature::Signal) => "signals",
             (_, Feature::Forward) => "forwarded webhooks",
             (_, Feature::Send) => "ordered messages",
             (_, Feature::Delayed) => "delayed messages",

@@ -5,7 +5,8 @@
 //! as before. This permits exactly the following, and only for what was observed between the cut and the rollback:
 //!
 //! - An operation that the new primary lacks need not arrive, and does not hold back its successors.
-//! - A lost cancellation or postponement does not bind the message, which must then arrive.
+//! - A lost cancellation or postponement does not bind the message, which must then arrive. A run whose
+//!   cancellation was lost need not compensate.
 //! - A message that the new primary lacks was never sent. Its flow must run again, from the state that survived, so its
 //!   count, steps and timers can repeat or differ. Its key can never stand for another body.
 //! - The new primary may not know of an attempt, and can then still cancel the message.
@@ -40,7 +41,7 @@ impl Checker {
                 // An abandoned attempt may still reach the new primary.
                 Entry::Cancelled { id, was_retried: true } if loss.changes.contains(&id) => continue,
                 Entry::Cancelled { id, .. } if loss.changes.contains(&id) => Entry::NotCancelled(id),
-                Entry::Postponed { id, .. } if loss.changes.contains(&id) => continue,
+                Entry::Postponed { id, .. } | Entry::RunCancelled(id) if loss.changes.contains(&id) => continue,
                 Entry::Received(receipt) if loss.keys.contains(&receipt.key) => continue,
                 Entry::Received(receipt) => {
                     self.receive(&receipt, at);

@@ -39,6 +39,7 @@ impl Checker {
         let stages = operation.steps();
         let stage = match cause {
             Cause::Step(step) => stages.get(*step).copied(),
+            Cause::Undo(_) => None,
             _ => Some(operation.stages.len()),
         };
         let Some(stage) = stage else { return self.report(Violation::Phantom, format!("{id} has no {cause:?}")) };

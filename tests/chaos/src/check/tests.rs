@@ -1,6 +1,6 @@
 use super::Violation::*;
 use super::*;
-use crate::history::Stage::{Join, Race, Single};
+use crate::history::Stage::{Children, Join, Race, Single};
 use crate::history::{Engine, Fault, Loss, Timer};
 
 const OK: Response = Response::Accepted(7);
@@ -103,6 +103,22 @@ impl Script {
         self.receive_with(0, Cause::Request, |receipt| receipt.effect.answers = answers.to_vec())
     }
 
+    fn sleep(self, seq: u64, due: i64) -> Self {
+        self.submit(Feature::Flow, seq, |operation| operation.due = Some(due))
+    }
+
+    fn signal(self, seq: u64) -> Self {
+        self.submit(Feature::Signal, seq, |_| ())
+    }
+
+    fn cancellable(self) -> Self {
+        self.submit(Feature::Cancellable, 0, |_| ())
+    }
+
+    fn cancel_run(self) -> Self {
+        self.about(0, Entry::CancellingRun).about(0, Entry::RunCancelled)
+    }
+
     fn cut(self) -> Self {
         self.then(Entry::CuttingReplication {})
     }
@@ -164,6 +180,7 @@ fn nothing_may_arrive_early() {
     start().delay(0, 0).about(0, |id| Entry::Postponed { id, due: 1 }).receive(0, OK).assert(&[Early]);
     start().timer(0, Some(1)).accept(0, Cause::Timer).assert(&[Early]);
     start().accept(1, Cause::Tick).assert(&[Early]);
+    start().sleep(0, 1).receive(0, OK).assert(&[Early]);
 }
 
 #[test]
@@ -240,6 +257,37 @@ fn flow_sees_the_answers_to_its_steps() {
     called(Join).step(1, &[], 8).end(&[(1, 8), (0, 7)]).assert(&[]);
     called(Join).step(1, &[], 8).end(&[(0, 7), (0, 7)]).assert(&[WrongAnswer]);
     called(Join).step(1, &[], 8).end(&[(1, 8)]).assert(&[WrongAnswer]);
+}
+
+#[test]
+fn signal_is_consumed_exactly_once() {
+    let sent = || start().signal(0).signal(1);
+    sent().receive(1, OK).receive(0, OK).receive(0, OK).assert(&[]);
+    sent().receive(1, OK).assert(&[Lost]);
+    let consumed = sent().receive(0, OK).receive(1, OK);
+    consumed.receive_with(0, Cause::Request, |receipt| receipt.key = "another run".to_owned()).assert(&[Duplicated]);
+}
+
+#[test]
+fn each_child_runs_once_and_its_parent_gets_the_result() {
+    let called = || start().stages(&[Children]).step(0, &[], 7).step(1, &[], 8);
+    called().end(&[(1, 8), (0, 7)]).assert(&[]);
+    called().end(&[(1, 8)]).assert(&[WrongAnswer]);
+    let twice = called().receive_with(0, Cause::Step(0), |receipt| receipt.key = "another child".to_owned());
+    twice.end(&[(1, 8), (0, 7)]).assert(&[Duplicated]);
+}
+
+#[test]
+fn cancelled_run_undoes_the_steps_that_arrived() {
+    let reserved = || start().cancellable().accept(0, Cause::Step(0));
+    start().cancellable().cancel_run().assert(&[]);
+    start().cancellable().cancel_run().accept(0, Cause::Undo(0)).assert(&[]);
+    reserved().cancel_run().accept(0, Cause::Undo(0)).assert(&[]);
+    reserved().cancel_run().assert(&[Lost]);
+    reserved().cancel_run().accept(0, Cause::Step(1)).accept(0, Cause::Undo(0)).assert(&[Lost]);
+    reserved().accept(0, Cause::Undo(0)).assert(&[Phantom]);
+    reserved().cut().cancel_run().lose(&[], &[0], &[]).assert(&[]);
+    reserved().cut().cancel_run().lose(&[], &[], &[]).assert(&[Lost]);
 }
 
 #[test]
@@ -385,6 +433,11 @@ fn vacuous_run_does_not_pass() {
     script = script.timer(1, Some(0)).timer(2, Some(0)).accept(2, Cause::Timer);
     script = script.stream("b").delay(0, 0).cancel(0).delay(1, 0).about(1, |id| Entry::Postponed { id, due: 0 });
     script = script.receive(1, OK).receive(1, OK).accept(0, Cause::Tick);
+    script = script.stream("f").stages(&[Children]).step(0, &[], 1).step(1, &[], 2).end(&answers[..2]);
+    script = script.sleep(1, 0).receive(1, OK);
+    script = script.submit(Feature::Flow, 2, |waiter| (waiter.due, waiter.takes_signals) = (Some(0), true));
+    script = script.receive(2, OK).stream("g").signal(0).receive(0, OK);
+    script = script.stream("h").cancellable().about(0, Entry::CancellingRun).accept(0, Cause::Undo(0));
     for (stream, feature) in [("c", Feature::Forward), ("d", Feature::Send), ("e", Feature::Tenant)] {
         script = script.stream(stream).submit(feature, 0, |_| ()).receive(0, OK);
     }

@@ -1,0 +1,35 @@
+//! What a cancelled run owes.
+//!
+//! A cancellable run makes step 0 and awaits a child, which makes step 1 and sleeps for longer than any test. When they are
+//! cancelled, each undoes its own step. A step that has reached the receiver was durable, so its run cannot end without
+//! compensating (CAN-1, CAN-3). A step that has not may be undone too, because its run cannot know that.
+
+use super::{Checker, Violation};
+use crate::history::{Cause, Effect, OperationId};
+
+/// The steps of the parent and of the child.
+const STEPS: [usize; 2] = [0, 1];
+
+impl Checker {
+    pub(super) fn receive_from_cancellable(&mut self, Effect { id, cause, .. }: &Effect, takes_place: bool, at: i64) {
+        match *cause {
+            Cause::Step(step) if STEPS.contains(&step) => self.require_compensation(id, at),
+            Cause::Undo(step) if STEPS.contains(&step) && self.progress.cancelling_runs.contains(id) => {
+                if takes_place {
+                    self.count("compensations");
+                    self.progress.outstanding.remove(&(id.clone(), *cause));
+                }
+            }
+            _ => self.report(Violation::Phantom, format!("{id} had no reason to send {cause:?}")),
+        }
+    }
+
+    /// If the run has been cancelled, requires it to undo the steps that have arrived.
+    pub(super) fn require_compensation(&mut self, id: &OperationId, since: i64) {
+        for step in STEPS {
+            if self.progress.cancelled_runs.contains(id) && !self.responses(id, Cause::Step(step)).is_empty() {
+                self.require(id, Cause::Undo(step), since);
+            }
+        }
+    }
+}
