@@ -18,6 +18,7 @@ mod outbound;
 mod peers;
 mod queue;
 mod report;
+mod runs;
 mod slow_clients;
 mod tenant_scale;
 mod tenants;
@@ -40,6 +41,7 @@ Examples:
   forebay-bench flow --pack github.fpk
   forebay-bench peers --rows five-steps --systems rust,restate --rounds 1
   forebay-bench waiting --pack steps.fpk
+  forebay-bench runs --pack scripted.fpk --parts signals,answers
   forebay-bench drain --items 100000
   forebay-bench claim --json
   forebay-bench tenants
@@ -70,6 +72,8 @@ enum Benchmark {
     Peers(peers::Arguments),
     /// Measure what runs that await a slow API cost the host and another tenant
     Waiting(waiting::Arguments),
+    /// Measure waits for signals, a fan-out to children, and routes that answer
+    Runs(runs::Arguments),
     /// Measure queue throughput with a native no-op flow
     Drain(drain::Arguments),
     /// Measure claim, renewal, finish and promotion latency under a large backlog
@@ -129,6 +133,7 @@ async fn main() -> anyhow::Result<()> {
         Benchmark::Flow(args) => flow::run(args, env).await,
         Benchmark::Peers(args) => peers::run(args, env).await,
         Benchmark::Waiting(args) => waiting::run(args, env).await,
+        Benchmark::Runs(args) => runs::run(args, env).await,
         Benchmark::Drain(args) => drain::run(args, env).await,
         Benchmark::Claim(args) => claim::run(args, env).await,
         Benchmark::Tenants(args) => tenants::run(args, env).await,

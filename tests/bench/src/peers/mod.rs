@@ -24,6 +24,7 @@ use self::measure::{Measurement, Sample};
 pub(crate) use self::systems::api_settings;
 use self::systems::{Build, Running};
 use self::table::{Report, RowReport, SystemReport};
+pub(crate) use self::usage::cpu_time;
 pub(crate) use self::workload::{Api, Intake, POLL_INTERVAL, Pushes};
 use crate::queue::{Database, start_server};
 use crate::report::{Machine, read};

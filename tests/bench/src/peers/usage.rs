@@ -9,7 +9,7 @@ use crate::report::{field, read};
 const TICK: Duration = Duration::from_millis(10);
 
 /// Returns the CPU time of the processes and their descendants, including those that have exited.
-pub(super) fn cpu_time(roots: &[u32]) -> Duration {
+pub(crate) fn cpu_time(roots: &[u32]) -> Duration {
     let ticks = |pid: u32| {
         let stat = read(&format!("/proc/{pid}/stat"));
         // The name may contain spaces. The 12th to 15th fields after it are utime, stime, cutime and cstime.
