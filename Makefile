@@ -127,7 +127,7 @@ deny: ## Check licences and advisories, if cargo-deny is installed
 check: lint test chaos-short deny ## Run everything that CI runs
 
 .PHONY: bench
-bench: test-setup pack-github pack-hostile pack-steps ## Run the benchmarks (SECONDS=10 each; BASELINE=DIR compares with another build)
+bench: test-setup pack-github pack-hostile pack-steps pack-scripted ## Run the benchmarks (SECONDS=10 each; BASELINE=DIR compares with another build)
 	cargo build --locked --release --workspace --bin forebay --bin forebay-bench
 	@for bench in "intake --baseline" "intake" "slow-clients"; do \
 	  $(BENCH) $$bench --seconds $(SECONDS) --pack $(PACKS)/github.fpk; done
@@ -136,6 +136,7 @@ bench: test-setup pack-github pack-hostile pack-steps ## Run the benchmarks (SEC
 	  $(BENCH_FLOW) $$workload $(if $(BASELINE),--baseline $(BASELINE)); done
 	@$(BENCH_FLOW) --deliver --database postgres --round-trip-ms 40 --tenants 64 --hosts 1,4
 	@$(BENCH) waiting --pack $(PACKS)/steps.fpk
+	@$(BENCH) runs --pack $(PACKS)/scripted.fpk
 	@$(BENCH) drain --items 50000
 	@$(BENCH) claim --rows 1000,20000
 	@$(BENCH) tenants
@@ -197,9 +198,9 @@ test-residency: test-setup guests ## Run the flow suites with runs always reside
 	  RESIDENCY=$$mode cargo test --locked --workspace --test it -- $(FLOW_SUITES); done
 
 .PHONY: flows-long
-flows-long: pack-scripted ## Kill a loop near its end (STEPS=30000), and let many runs await a hanging API (RUNS=5000)
-	FOREBAY_LOOP_STEPS=$(or $(STEPS),30000) FOREBAY_WAITING_RUNS=$(or $(RUNS),5000) \
-	  cargo test --locked --workspace --test it -- --test-threads 1 resident::long_loop resident::waiting_runs
+flows-long: test-setup guests ## Kill a long loop (STEPS=30000) and the examples (KILLS=50), and let many runs await a hanging API (RUNS=5000)
+	FOREBAY_LOOP_STEPS=$(or $(STEPS),30000) FOREBAY_EXAMPLE_KILLS=$(or $(KILLS),50) FOREBAY_WAITING_RUNS=$(or $(RUNS),5000) \
+	  cargo test --locked --workspace --test it -- --test-threads 1 resident::long_loop resident::waiting_runs examples::kills
 
 .PHONY: cutover-long
 cutover-long: test-setup pack-hostile ## Race two hosts and a legacy worker under faults (EVENTS=100000)

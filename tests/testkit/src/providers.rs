@@ -1,9 +1,12 @@
 //! Webhook signatures, implemented from each provider's documentation.
 
+use std::collections::BTreeMap;
+
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use data_encoding::HEXLOWER;
 use hmac::{Hmac, KeyInit, Mac};
+use sha1::Sha1;
 use sha2::Sha256;
 
 /// A provider's signature scheme.
@@ -13,6 +16,8 @@ pub enum Provider {
     GitHub,
     /// `X-Shopify-Hmac-SHA256`, over the body.
     Shopify,
+    /// `X-Slack-Signature`, over the timestamp and body.
+    Slack,
     /// `webhook-signature`, over the ID, timestamp and body. The key is the base64-decoded secret after `whsec_`.
     StandardWebhooks,
     /// `Stripe-Signature`, over the timestamp and body. The key is the literal secret.
@@ -29,6 +34,13 @@ impl Provider {
                 vec![("x-hub-signature-256", format!("sha256={}", HEXLOWER.encode(&mac(secret.as_bytes(), &[body]))))]
             }
             Self::Shopify => vec![("x-shopify-hmac-sha256", BASE64.encode(mac(secret.as_bytes(), &[body])))],
+            Self::Slack => {
+                let signature = HEXLOWER.encode(&mac(secret.as_bytes(), &[format!("v0:{seconds}:").as_bytes(), body]));
+                vec![
+                    ("x-slack-request-timestamp", seconds.to_string()),
+                    ("x-slack-signature", format!("v0={signature}")),
+                ]
+            }
             Self::StandardWebhooks => {
                 let key = BASE64.decode(secret.trim_start_matches("whsec_")).expect("test secrets are base64");
                 let signature = BASE64.encode(mac(&key, &[format!("{id}.{seconds}.").as_bytes(), body]));
@@ -40,6 +52,16 @@ impl Provider {
             }
         }
     }
+}
+
+/// Returns the `X-Twilio-Signature` of a form that is posted to `url`.
+pub fn twilio_signature(secret: &str, url: &str, fields: &BTreeMap<&str, &str>) -> String {
+    let mut mac = Hmac::<Sha1>::new_from_slice(secret.as_bytes()).expect("HMAC accepts keys of any length");
+    mac.update(url.as_bytes());
+    for (name, value) in fields {
+        mac.update(format!("{name}{value}").as_bytes());
+    }
+    BASE64.encode(mac.finalize().into_bytes())
 }
 
 fn mac(key: &[u8], parts: &[&[u8]]) -> Vec<u8> {

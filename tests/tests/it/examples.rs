@@ -1,5 +1,7 @@
 //! Sends the fixtures of the example packs to a real host, with provider signatures, and checks the messages received.
 
+mod kills;
+
 use std::sync::Arc;
 
 use anyhow::Context;

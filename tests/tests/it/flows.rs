@@ -3,17 +3,19 @@
 //! The `scripted` pack performs the operations listed in each event, and notes their results.
 
 mod resident;
+mod runs;
 mod view;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::process::Output;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use forebay_testkit::database::Backend;
 use forebay_testkit::deployment::{TENANT, destination};
-use forebay_testkit::receiver::{ReceivedRequest, Receiver, Reply};
+use forebay_testkit::receiver::{Latch, ReceivedRequest, Receiver, Reply};
 use forebay_testkit::{all_engines, apply, server_engines};
 use forebay_tests::browser::Browser;
 use forebay_tests::harness::{Harness, event_ids};
@@ -147,10 +149,31 @@ impl TestEnv {
         (keys.len(), BTreeSet::from_iter(keys).len())
     }
 
-    async fn forebay(&self, arguments: &str) -> anyhow::Result<String> {
+    fn answer(&self, prefix: &str, reply: Reply) {
+        self.overrides.lock().push((prefix.to_owned(), reply));
+    }
+
+    /// Holds back the responses to a path.
+    fn hold(&self, path: &str) -> Latch {
+        let latch = Latch::default();
+        self.answer(path, Reply::After(latch.clone(), Box::new(reply(path, &[]))));
+        latch
+    }
+
+    async fn await_requests(&self, prefix: &str, at_least: usize) -> anyhow::Result<()> {
+        let count = async || Ok(self.requests.lock().iter().filter(|sent| sent.path.starts_with(prefix)).count());
+        wait::until(prefix, count, |count| *count >= at_least).await.map(drop)
+    }
+
+    /// Runs the CLI with `arguments`, which are separated by spaces.
+    async fn try_forebay(&self, arguments: &str) -> anyhow::Result<Output> {
         let url = format!("http://{}", self.harness.deployment.host.admin);
         let mut command = Command::new(paths::binary());
-        let output = command.args(arguments.split(' ')).env("FOREBAY_ADMIN_URL", url).output().await?;
+        Ok(command.args(arguments.split(' ')).env("FOREBAY_ADMIN_URL", url).output().await?)
+    }
+
+    async fn forebay(&self, arguments: &str) -> anyhow::Result<String> {
+        let output = self.try_forebay(arguments).await?;
         ensure!(output.status.success(), "{arguments}: {output:?}");
         Ok(String::from_utf8(output.stdout)?)
     }

@@ -22,7 +22,7 @@ use http::StatusCode;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::{TestEnv, call, reply};
+use super::{TestEnv, call};
 
 /// More steps than a test ever lets a loop make.
 const ENDLESS: usize = 100_000;
@@ -64,28 +64,12 @@ impl TestEnv {
         Ok(path)
     }
 
-    fn answer(&self, prefix: &str, reply: Reply) {
-        self.overrides.lock().push((prefix.to_owned(), reply));
-    }
-
-    /// Holds back the responses to a path.
-    fn hold(&self, path: &str) -> Latch {
-        let latch = Latch::default();
-        self.answer(path, Reply::After(latch.clone(), Box::new(reply(path, &[]))));
-        latch
-    }
-
     /// Returns the number of requests below a path, and the number of their distinct paths.
     fn sent(&self, prefix: &str) -> (usize, usize) {
         let requests = self.requests.lock();
         let paths =
             Vec::from_iter(requests.iter().map(|request| &request.path).filter(|path| path.starts_with(prefix)));
         (paths.len(), BTreeSet::from_iter(paths).len())
-    }
-
-    async fn await_requests(&self, prefix: &str, at_least: usize) -> anyhow::Result<()> {
-        let count = async || Ok(self.requests.lock().iter().filter(|sent| sent.path.starts_with(prefix)).count());
-        wait::until(prefix, count, |count| *count >= at_least).await.map(drop)
     }
 
     async fn metric(&self, name: &str) -> anyhow::Result<f64> {

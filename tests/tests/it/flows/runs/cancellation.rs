@@ -1,0 +1,121 @@
+//! Cancelling runs, with and without compensation.
+
+use anyhow::ensure;
+use serde_json::{Value, json};
+
+use super::{Host, NEVER_MS, assert_refused, call, child, id, sleep, wait};
+
+impl Host {
+    pub(super) async fn cancel(&self, run: &str, query: &str) -> anyhow::Result<Value> {
+        let response = self.api(&format!("runs/{run}/cancel{query}"), json!({})).await?;
+        ensure!(response.status == 200, "{response:?}");
+        response.json()
+    }
+}
+
+/// Performs `ops`, and `undo` if one of them fails.
+fn guarded(ops: &Value, undo: &Value) -> Value {
+    json!([{"try": {"ops": ops, "catch": [undo]}}])
+}
+
+// CAN-1, CAN-2, CAN-3, SIG-3
+#[tokio::test(flavor = "multi_thread")]
+async fn cancelled_runs_compensate_or_end_at_once() -> anyhow::Result<()> {
+    let host = &Host::start().await?;
+    tokio::try_join!(
+        family_compensates(host),
+        request_in_flight_completes_first(host),
+        force_ends_a_family_and_frees_its_lane(host),
+        force_ends_a_compensation_that_hangs(host),
+        search_cancels_a_lane_without_starting_its_runs(host),
+    )?;
+    Ok(())
+}
+
+pub(super) async fn family_compensates(host: &Host) -> anyhow::Result<()> {
+    let grandchild = guarded(&json!([wait("cancelled")]), &call("/undo/grandchild"));
+    let middle = guarded(&json!([child(&grandchild)]), &call("/undo/child"));
+    let ops = json!([{"join": [child(&middle), sleep(NEVER_MS)]}, call("/undo/unreachable")]);
+    let mut family = vec![host.begin(guarded(&ops, &call("/undo/parent"))).await?];
+    for generation in 0..2 {
+        family.push(id(&host.waiting(&family[generation], "call").await?["children"][0]["id"])?);
+    }
+    host.waiting(&family[2], "wait").await?;
+
+    host.cancel(&family[0], "").await?;
+    for run in &family {
+        host.ended(run, "cancelled").await?;
+    }
+    assert_eq!(host.cancel(&family[0], "").await?["status"], "cancelled");
+    let undone =
+        ["parent", "child", "grandchild", "unreachable"].map(|name| host.env.count(&format!("/undo/{name}")).0);
+    assert_eq!(undone, [1, 1, 1, 0]);
+
+    // The cancelled wait takes no signal, and a run that has succeeded cannot be cancelled.
+    host.signal("cancelled", 1).await?;
+    let next = host.begin(json!([wait("cancelled")])).await?;
+    host.results(&next).await?;
+    assert_refused(&host.api(&format!("runs/{next}/cancel"), json!({})).await?, 409, "already_ended");
+    Ok(())
+}
+
+async fn request_in_flight_completes_first(host: &Host) -> anyhow::Result<()> {
+    let latch = host.env.hold("/api/flight/booked");
+    let run =
+        host.begin(guarded(&json!([call("/flight/booked"), call("/flight/paid")]), &call("/flight/undone"))).await?;
+    host.env.await_requests("/api/flight/booked", 1).await?;
+    assert!(host.env.forebay(&format!("run cancel {run}")).await?.starts_with("cancelling"));
+    assert_eq!(host.show(&run).await?["status"], "cancelling");
+    latch.open();
+    let steps = host.ended(&run, "cancelled").await?["steps"].take();
+    assert_eq!([0, 1, 2].map(|step| &steps[step]["state"]), ["completed", "cancelled", "completed"]);
+    assert_eq!(["booked", "paid", "undone"].map(|name| host.env.count(&format!("/flight/{name}")).0), [1, 0, 1]);
+    Ok(())
+}
+
+async fn force_ends_a_family_and_frees_its_lane(host: &Host) -> anyhow::Result<()> {
+    let inner = guarded(&json!([sleep(NEVER_MS)]), &call("/forced/child"));
+    let head =
+        host.begin_ordered("forced", guarded(&json!(["increment", child(&inner)]), &call("/forced/parent"))).await?;
+    let follower = host.begin_ordered("forced", json!(["increment"])).await?;
+    let inner = id(&host.waiting(&head, "call").await?["children"][0]["id"])?;
+    host.waiting(&inner, "sleep").await?;
+    assert_eq!(host.cancel(&head, "?force=true").await?["status"], "cancelled");
+    host.ended(&inner, "cancelled").await?;
+    assert_eq!(host.results(&follower).await?, ["1"]);
+    assert_eq!(host.env.count("/forced/"), (0, 0));
+    Ok(())
+}
+
+async fn force_ends_a_compensation_that_hangs(host: &Host) -> anyhow::Result<()> {
+    let run = host.begin(guarded(&json!([sleep(NEVER_MS)]), &wait("hangs"))).await?;
+    host.waiting(&run, "sleep").await?;
+    host.cancel(&run, "").await?;
+    let is_compensating = |run: &Value| run["status"] == "cancelling" && run["waiting_for"][0]["kind"] == "wait";
+    host.until(&run, "the compensation waits", is_compensating).await?;
+    assert!(host.env.forebay(&format!("run cancel {run} --force")).await?.starts_with("cancelled"));
+    Ok(())
+}
+
+async fn search_cancels_a_lane_without_starting_its_runs(host: &Host) -> anyhow::Result<()> {
+    let script = |n: u32| guarded(&json!([call(&format!("/bulk/do/{n}")), sleep(NEVER_MS)]), &call("/bulk/undo"));
+    let mut runs = Vec::new();
+    for n in 0..4 {
+        runs.push(host.begin_ordered("bulk", script(n)).await?);
+    }
+    let bystander = host.begin_ordered("bystander", json!([sleep(NEVER_MS)])).await?;
+    host.waiting(&runs[0], "sleep").await?;
+    let cancel = async |options: &str| {
+        anyhow::Ok(serde_json::from_str::<Value>(
+            &host.env.forebay(&format!("run cancel --key bulk --json{options}")).await?,
+        )?)
+    };
+    assert_eq!(cancel(" --dry-run").await?["matched"], 4);
+    assert_eq!(host.show(&runs[0]).await?["status"], "waiting");
+    assert_eq!(cancel("").await?["applied"], 4);
+    for run in &runs {
+        host.ended(run, "cancelled").await?;
+    }
+    assert_eq!([host.env.count("/bulk/do/"), host.env.count("/bulk/undo")], [(1, 1), (1, 1)]);
+    host.waiting(&bystander, "sleep").await.map(drop)
+}

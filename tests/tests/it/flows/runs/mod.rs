@@ -1,0 +1,265 @@
+//! Runs that sleep, wait for signals, start children, answer their callers and are cancelled.
+//!
+//! The cases of a test share a host and run concurrently, so each has its own keys and paths.
+
+mod answers;
+mod cancellation;
+mod children;
+mod repeats;
+mod signals;
+
+use anyhow::{Context, ensure};
+use forebay_core::model::time::Timestamp;
+use forebay_platform::env::Env;
+use forebay_testkit::database::Backend;
+use forebay_testkit::deployment::TENANT;
+use forebay_testkit::http::{self, HttpResponse};
+use forebay_testkit::optional::skip_test;
+use forebay_testkit::{apply, local_servers};
+use forebay_tests::harness::{Harness, event_ids};
+use forebay_tests::{paths, wait};
+use forebay_wasm::PackFile;
+use serde_json::{Value, json};
+
+use super::{TestEnv, call};
+
+/// Longer than any test.
+const NEVER_MS: u64 = 3_600_000;
+
+const LIMITS: &str = "child_depth = 3\nchildren = 12\n";
+const ROUTES: &str = r#"
+[[routes]]
+path = "go"
+verify = "plain"
+signal = "go"
+source_key = { pointer = "/key" }
+
+[[routes]]
+path = "answering"
+verify = "plain"
+response = { flow = { deadline_ms = 60_000, fallback = { status = 299, body = "fallback" } } }
+
+[[routes]]
+path = "impatient"
+verify = "plain"
+response = { flow = { deadline_ms = 50, fallback = { status = 299, body = "fallback" } } }
+
+[[routes]]
+path = "constant"
+verify = "plain"
+response = { status = 200, headers = { content-type = "text/xml" }, body = "<Response/>" }
+"#;
+
+/// A host whose scripted pack has the [`ROUTES`].
+struct Host {
+    env: TestEnv,
+    pack: &'static str,
+    /// Another host on the same database. If there is one, it gets the signals.
+    peer: Option<Harness>,
+}
+
+fn sleep(ms: u64) -> Value {
+    json!({"sleep": ms})
+}
+
+fn wait(key: &str) -> Value {
+    json!({"wait": {"name": "go", "key": key}})
+}
+
+fn wait_at_most(key: &str, timeout_ms: u64) -> Value {
+    json!({"wait": {"name": "go", "key": key, "timeout_ms": timeout_ms}})
+}
+
+fn child(ops: &Value) -> Value {
+    json!({"child": {"ops": ops}})
+}
+
+fn id(value: &Value) -> anyhow::Result<String> {
+    Ok(value.as_str().with_context(|| format!("{value} is not an ID"))?.to_owned())
+}
+
+fn time(value: &Value) -> anyhow::Result<Timestamp> {
+    Ok(serde_json::from_value(value.clone())?)
+}
+
+/// Asserts that a request was refused with this status, and that the response explains why.
+#[track_caller]
+fn assert_refused(response: &HttpResponse, status: u16, explanation: &str) {
+    let is_explained = String::from_utf8_lossy(&response.body).contains(explanation);
+    assert!(response.status == status && is_explained, "expected {status} with `{explanation}`: {response:?}");
+}
+
+impl Host {
+    async fn start() -> anyhow::Result<Self> {
+        Self::launch(TestEnv::prepare(&[LIMITS, ROUTES].concat(), "").await?, "scripted").await
+    }
+
+    async fn launch(mut env: TestEnv, pack: &'static str) -> anyhow::Result<Self> {
+        let host = &mut env.harness.deployment.host;
+        host.env.push(("FOREBAY_INTAKE_PUBLIC_URL", format!("http://{}", host.intake)));
+        env.harness.restart().await?;
+        Ok(Self { env, pack, peer: None })
+    }
+
+    async fn api(&self, path: &str, body: Value) -> anyhow::Result<HttpResponse> {
+        self.env.harness.admin().post(&format!("/api/v1/{path}"), body).await
+    }
+
+    async fn webhook(&self, route: &str, body: &Value) -> anyhow::Result<HttpResponse> {
+        http::post(self.env.harness.deployment.host.intake, &format!("/in/{TENANT}/{route}"), body).await
+    }
+
+    /// Starts a run through the API, and returns its ID.
+    async fn begin(&self, ops: Value) -> anyhow::Result<String> {
+        let start = json!({"pack": self.pack, "flow": "child", "input": {"ops": ops}});
+        let response = self.api(&format!("runs?tenant={TENANT}"), start).await?;
+        ensure!(response.status == 202, "{response:?}");
+        id(&response.json()?["id"])
+    }
+
+    /// Starts a run in the lane of the source `key`, and returns its ID.
+    async fn begin_ordered(&self, key: &str, ops: Value) -> anyhow::Result<String> {
+        let event = self.env.send(key, ops).await?;
+        id(&self.env.harness.admin().event(&event).await?["runs"][0]["id"])
+    }
+
+    /// Sends a signal through the route, and returns the ID of its event. Its body is `{"key":KEY,"n":N}`.
+    async fn signal(&self, key: &str, n: u32) -> anyhow::Result<String> {
+        let intake = self.peer.as_ref().unwrap_or(&self.env.harness).deployment.host.intake;
+        let response = http::post(intake, &format!("/in/{TENANT}/go"), &json!({"key": key, "n": n})).await?;
+        Ok(event_ids(&response)?.remove(0))
+    }
+
+    async fn show(&self, run: &str) -> anyhow::Result<Value> {
+        self.env.harness.admin().get(&format!("/api/v1/runs/{run}")).await
+    }
+
+    async fn until(&self, run: &str, description: &str, condition: impl Fn(&Value) -> bool) -> anyhow::Result<Value> {
+        wait::until(description, async || self.show(run).await, condition).await
+    }
+
+    /// Waits until a run waits for a step of this kind, and returns the run.
+    async fn waiting(&self, run: &str, kind: &str) -> anyhow::Result<Value> {
+        let has_kind = |waits: &Vec<Value>| waits.iter().any(|wait| wait["kind"] == kind);
+        let is_waiting =
+            |run: &Value| run["status"] == "waiting" && run["waiting_for"].as_array().is_some_and(has_kind);
+        self.until(run, &format!("the run waits for a {kind}"), is_waiting).await
+    }
+
+    /// Waits until a run has ended, which must be with this status, and returns it.
+    async fn ended(&self, run: &str, status: &str) -> anyhow::Result<Value> {
+        let path = format!("/api/v1/runs/{run}?wait_ms=10000");
+        let show = async || self.env.harness.admin().get(&path).await;
+        let shown = wait::until("the run ends", show, |run| run["finished_at"].is_string()).await?;
+        ensure!(shown["status"] == status, "the run has not {status}: {shown}");
+        Ok(shown)
+    }
+
+    /// Waits until a run has succeeded, and returns the results of its operations.
+    async fn results(&self, run: &str) -> anyhow::Result<Vec<String>> {
+        Ok(serde_json::from_str(self.ended(run, "succeeded").await?["note"].as_str().context("no note")?)?)
+    }
+
+    async fn run(&self, ops: Value) -> anyhow::Result<Vec<String>> {
+        self.results(&self.begin(ops).await?).await
+    }
+
+    /// Runs a script that must fail, and returns the message of its failure.
+    async fn failure(&self, ops: Value) -> anyhow::Result<String> {
+        Ok(self.ended(&self.begin(ops).await?, "failed").await?["failure"]["message"].to_string())
+    }
+}
+
+// SLP-1, SIG-2, SIG-4, CHD-1, ANS-1, CAN-3, RUN-4
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_runs_survive_a_kill() -> anyhow::Result<()> {
+    let mut host = Host::start().await?;
+    host.env.forebay("lane set sink paused").await?;
+    let due = Timestamp::from_millis(Env::system().now().as_millis() + 4_000);
+    let sleeping = host.begin(json!([{"sleep_until": due.as_millis()}, call("/woke")])).await?;
+    let signalled = host.begin(json!([{"log": "before"}, wait("late"), {"log": "after"}, wait("kept")])).await?;
+    let called_back = host
+        .begin(json!(["callback", {"call": {"path": "/url", "body": "{callback}"}}, {"wait_callback": {}}]))
+        .await?;
+    let parent = host.begin(json!([child(&json!([call("/child"), wait("child"), {"result": 7}]))])).await?;
+    let compensating = json!([{"try": {"ops": [sleep(NEVER_MS)], "catch": [{"call": {"to": "sink"}}]}}]);
+    let cancelled = host.begin(json!([child(&compensating)])).await?;
+    let question = json!({"ops": [{"respond": {"body": "once"}}, wait("never")]});
+    assert_eq!(host.webhook("answering", &question).await?.body, "once");
+    host.signal("kept", 1).await?;
+    for run in [&signalled, &called_back, &id(&host.waiting(&parent, "call").await?["children"][0]["id"])?] {
+        host.waiting(run, "wait").await?;
+    }
+    let cancelled_child = id(&host.waiting(&cancelled, "call").await?["children"][0]["id"])?;
+    host.waiting(&cancelled_child, "sleep").await?;
+    host.cancel(&cancelled, "").await?;
+
+    host.env.crash().await?;
+    host.env.forebay("lane set sink open").await?;
+    host.signal("late", 2).await?;
+    host.signal("child", 3).await?;
+    let url = host.callback_url("/url").await?;
+    assert_eq!(host.call_back(&url, &json!(4)).await?.status, 202);
+    assert_eq!(host.results(&signalled).await?, [signals::received("late", 2), signals::received("kept", 1)]);
+    assert_eq!(host.results(&called_back).await?, [&format!("url {url}"), "200 url", "signal 4"]);
+    assert_eq!(host.results(&parent).await?, ["result 7"]);
+    assert_eq!(host.webhook("answering", &question).await?.body, "once");
+    host.ended(&cancelled_child, "cancelled").await?;
+    assert_eq!(host.env.harness.sink.received().len(), 1);
+    assert_eq!(host.results(&sleeping).await?, ["slept", "200 woke"]);
+    assert!(host.env.requests.lock().iter().all(|request| request.path != "/api/woke" || request.received_at >= due));
+    assert_eq!(["/woke", "/url", "/child"].map(|path| host.env.count(path).1), [1; 3]);
+
+    let lines = host.show(&signalled).await?["logs"]["lines"].take();
+    assert_eq!(
+        Vec::from_iter(lines.as_array().context("no log")?.iter().map(|line| &line["message"])),
+        ["before", "after"]
+    );
+    let shown = host.env.forebay(&format!("run show {signalled}")).await?;
+    assert!(["succeeded", "before", "after"].iter().all(|text| shown.contains(text)), "{shown}");
+    Ok(())
+}
+
+// SLP-1, SIG-1, SIG-3, SIG-4, CHD-1, ANS-1, CAN-1, CAN-3
+#[tokio::test(flavor = "multi_thread")]
+async fn typescript_flows_wait_start_answer_and_compensate() -> anyhow::Result<()> {
+    let Some(file) = paths::built_pack("ts-scripted") else {
+        skip_test("the TypeScript packs are not built");
+        return Ok(());
+    };
+    let pack = PackFile::parse(&std::fs::read(file)?)?;
+    let manifest = pack.manifest_text.replace("ts-ordered", "ordered") + ROUTES;
+    let env = TestEnv::prepare("", "").await?;
+    std::fs::write(&env.harness.deployment.host.packs[0], PackFile::encode(&manifest, &pack.component)?)?;
+    Host::launch(env, "ts-scripted").await?.check_each_feature().await
+}
+
+// SIG-1, SIG-3, SIG-4, CHD-1, ANS-1, CAN-1, CAN-3
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn two_hosts_share_signals_children_and_answers() -> anyhow::Result<()> {
+    let database = format!("[database]\nurl = '{}'\n[store]\nshards = 4\n", Backend::current().create_database());
+    let mut host = Host::launch(TestEnv::prepare(&[LIMITS, ROUTES].concat(), &database).await?, "scripted").await?;
+    let (first, mut peer) = (&host.env.harness.deployment.host, Harness::prepare(&[], "").await?);
+    let second = &mut peer.deployment.host;
+    (second.config, second.packs, second.env) = (first.config.clone(), first.packs.clone(), first.env.clone());
+    peer.restart().await?;
+    host.peer = Some(peer);
+    host.check_each_feature().await
+}
+
+impl Host {
+    /// Runs the cases whose outcome depends on the SDK or the database.
+    async fn check_each_feature(&self) -> anyhow::Result<()> {
+        tokio::try_join!(
+            signals::each_source_ends_a_wait(self),
+            signals::loser_of_a_race_stays_available(self),
+            signals::signal_or_timeout_wins(self),
+            signals::callback_url_accepts_one_request(self),
+            children::parent_collects_results(self),
+            answers::flow_answers_and_goes_on(self),
+            cancellation::family_compensates(self),
+        )?;
+        Ok(())
+    }
+}

@@ -1,0 +1,107 @@
+//! The guard against writes that a replay or a drain would repeat.
+
+use serde_json::{Value, json};
+
+use super::super::write_pack;
+use super::{Host, TestEnv, call, child, id, wait};
+
+fn post(path: &str) -> Value {
+    json!({"call": {"method": "POST", "path": path}})
+}
+
+impl Host {
+    /// Starts a host whose pack has the setting `buggy`.
+    async fn buggy() -> anyhow::Result<Self> {
+        Self::launch(TestEnv::prepare("[settings]\nvalue = 'buggy'", "").await?, "scripted").await
+    }
+
+    /// Activates a second generation, whose setting is `fixed`.
+    async fn fix(&self) -> anyhow::Result<()> {
+        let fixed = write_pack(&self.env.harness, "[settings]\nvalue = 'fixed'")?;
+        self.env.forebay(&format!("pack install {} --activate", fixed.display())).await.map(drop)
+    }
+
+    /// Runs a command that must exit with `code`, and returns its output.
+    async fn exits_with(&self, code: i32, arguments: &str) -> anyhow::Result<String> {
+        let output = self.env.try_forebay(arguments).await?;
+        assert_eq!(output.status.code(), Some(code), "{arguments}: {output:?}");
+        Ok(String::from_utf8(output.stdout)?)
+    }
+
+    async fn report(&self, code: i32, arguments: &str) -> anyhow::Result<Value> {
+        Ok(serde_json::from_str(&self.exits_with(code, &format!("{arguments} --json")).await?)?)
+    }
+
+    /// Runs `op` and then fails, unless the pack is fixed.
+    async fn fail_after(&self, key: &str, op: Value) -> anyhow::Result<String> {
+        let run = self.begin_ordered(key, json!([op, {"reject_unless": "fixed"}])).await?;
+        self.ended(&run, "failed").await?;
+        Ok(run)
+    }
+}
+
+// RPL-6, CHD-1
+#[tokio::test(flavor = "multi_thread")]
+async fn replay_repeats_a_write_only_if_it_is_allowed() -> anyhow::Result<()> {
+    let host = Host::buggy().await?;
+    let changed = host.fail_after("changed", post("/changed/{setting}")).await?;
+    let unchecked = host.fail_after("unchecked", post("/unchecked/{setting}")).await?;
+    let same = host.fail_after("same", post("/same")).await?;
+    host.fail_after("read", call("/read/{setting}")).await?;
+    host.fail_after("refused", post("/refused/{setting}/404")).await?;
+    host.fail_after("parent", child(&json!([post("/child")]))).await?;
+    host.fix().await?;
+
+    let difference = host.exits_with(4, &format!("event replay {changed}")).await?;
+    assert!(difference.contains("/changed/buggy") && difference.contains("/changed/fixed"), "{difference}");
+    host.exits_with(4, &format!("event replay {same} --from-start")).await?;
+    let forecast = host.report(0, "event replay --state dead --dry-run").await?;
+    assert!(forecast["matched"] == 6 && forecast["skipped"]["would_repeat"] == 2, "{forecast}");
+
+    // The API accepts a replay without running its flow, which then stops by itself.
+    let replays = host.api("runs/replay", json!({"ids": [unchecked]})).await?.json()?;
+    let stopped = host.ended(&id(&replays["replays"][0]["run_id"])?, "failed").await?;
+    assert_eq!(stopped["failure"]["class"], "repeated_write");
+
+    let bulk = host.report(4, "event replay --state dead").await?;
+    assert!(bulk["applied"] == 4 && bulk["skipped"]["would_repeat"] == 2, "{bulk}");
+    host.env.harness.settle().await?;
+    let counts =
+        || ["/changed", "/unchecked", "/same", "/read", "/refused", "/child"].map(|path| host.env.count(path).0);
+    assert_eq!(counts(), [1, 1, 1, 2, 2, 1]);
+
+    assert_eq!(host.report(0, "event replay --state dead --allow-repeats").await?["applied"], 2);
+    host.env.harness.settle().await?;
+    assert_eq!(counts(), [2, 2, 1, 2, 2, 1]);
+    assert_eq!(host.env.harness.admin().get("/api/v1/events?status=failed").await?["items"], json!([]));
+    Ok(())
+}
+
+// RPL-6
+#[tokio::test(flavor = "multi_thread")]
+async fn drain_leaves_a_run_that_would_repeat_a_write() -> anyhow::Result<()> {
+    let host = Host::buggy().await?;
+    let mut runs = Vec::new();
+    for (key, op) in [("same", post("/same")), ("read", call("/read/{setting}")), ("write", post("/write/{setting}"))] {
+        let run = host.begin(json!([op, wait(key), call(&format!("/end/{key}/{{setting}}"))])).await?;
+        host.waiting(&run, "wait").await?;
+        runs.push(run);
+    }
+    host.fix().await?;
+    let drain = async |code, options: &str| {
+        let report = host.report(code, &format!("pack drain scripted@1 --to 2{options}")).await?;
+        anyhow::Ok(json!([report["rows"], report["replayed"], report["would_repeat"], report["remaining"]]))
+    };
+    assert_eq!(drain(0, " --dry-run").await?, json!([1, 1, 1, 3]));
+    assert_eq!(drain(4, "").await?, json!([1, 1, 1, 1]));
+    assert_eq!([&host.show(&runs[0]).await?["generation"], &host.show(&runs[2]).await?["generation"]], [2, 1]);
+    assert_eq!(host.env.count("/write"), (1, 1));
+    assert_eq!(drain(0, " --allow-repeats").await?, json!([0, 1, 0, 0]));
+
+    for key in ["same", "read", "write"] {
+        host.env.forebay(&format!("run signal scripted go {key} --tenant demo")).await?;
+        host.env.await_requests(&format!("/api/end/{key}/fixed"), 1).await?;
+    }
+    assert_eq!(["/same", "/read", "/write", "/end"].map(|path| host.env.count(path).0), [1, 2, 2, 3]);
+    Ok(())
+}
