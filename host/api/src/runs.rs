@@ -11,6 +11,7 @@ use forebay_core::model::work_item::{WorkState, WorkType};
 use forebay_core::named_enum;
 use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 use utoipa::ToSchema;
 
 use crate::{BatchResult, Journal, Reads, Step, StepResponse, Wait};
@@ -27,7 +28,8 @@ pub struct Run {
     /// The first 10 steps that the run waits for.
     pub waiting_for: Vec<Wait>,
     /// The value that the flow has returned. Within an event, it is null if it exceeds 4 KiB.
-    pub result: Option<serde_json::Value>,
+    #[schema(value_type = Option<serde_json::Value>)]
+    pub result: Option<RunResult>,
     /// Size of the result, or 0 if there is none.
     pub result_bytes: u64,
     /// Number of the step that answers the event's request.
@@ -229,4 +231,58 @@ pub enum ProjectionStatus {
     Queued,
     /// Terminal or superseded.
     Finished,
+}
+
+/// The result of a run. It is sent as the flow wrote it, because parsing it would round large numbers.
+#[derive(Debug, Clone)]
+pub struct RunResult(Box<RawValue>);
+
+impl RunResult {
+    /// Wraps a stored result. One that is nested too deeply for a client to parse becomes a string.
+    pub fn new(json: &[u8]) -> Self {
+        let is_parsable = serde_json::from_slice::<serde_json::Value>(json).is_ok();
+        let raw = serde_json::from_slice(json).ok().filter(|_| is_parsable);
+        raw.map_or_else(|| Self::from_value(&String::from_utf8_lossy(json).into()), Self)
+    }
+
+    fn from_value(value: &serde_json::Value) -> Self {
+        Self(serde_json::value::to_raw_value(value).expect("a JSON value can be serialized"))
+    }
+}
+
+impl PartialEq for RunResult {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.get() == other.0.get()
+    }
+}
+
+impl std::fmt::Display for RunResult {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.0.get())
+    }
+}
+
+impl Serialize for RunResult {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.0.serialize(serializer)
+    }
+}
+
+/// A raw value cannot be read from within a flattened struct.
+impl<'de> Deserialize<'de> for RunResult {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        serde_json::Value::deserialize(deserializer).map(|value| Self::from_value(&value))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // RUN-2
+    #[test]
+    fn result_is_sent_unchanged() {
+        let json = r#"{"z":123456789012345678901234567890,"a":1.10}"#;
+        assert_eq!(serde_json::to_string(&RunResult::new(json.as_bytes())).unwrap(), json);
+    }
 }

@@ -135,7 +135,7 @@ pub(super) async fn start(args: StartArguments) -> Result<(), CliError> {
     note(&started);
     let (response, run) =
         wait_for_end(&client, run.id, timeout_ms.map_or(Duration::MAX, Duration::from_millis)).await?;
-    let result = run.result.as_ref().map(|result| format!("{}\n", sanitize_multiline(&format!("{result:#}"))));
+    let result = run.result.as_ref().map(|result| format!("{}\n", sanitize_multiline(&result.to_string())));
     response.print(&host, |_: api::Run| result.unwrap_or_default())?;
     check_outcome(&run)
 }

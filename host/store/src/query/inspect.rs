@@ -247,7 +247,7 @@ from_row!(|row| Run {
     event_id,
     status,
     waiting_for: Vec::new(),
-    result: row.get::<Option<Bytes>>("result")?.as_deref().map(parse_result),
+    result: row.get::<Option<Bytes>>("result")?.as_deref().map(forebay_api::RunResult::new),
     result_bytes,
     response_step,
     parent_id,
@@ -281,11 +281,6 @@ from_row!(|row| Run {
     step_destinations: Vec::new(),
     steps: Vec::new(),
 });
-
-/// A result that is nested too deeply to parse is returned as a string.
-fn parse_result(json: &[u8]) -> serde_json::Value {
-    serde_json::from_slice(json).unwrap_or_else(|_| String::from_utf8_lossy(json).into())
-}
 
 from_row!(|row| Signal {
     name,
