@@ -54,10 +54,10 @@ pub(super) struct Client<'a> {
 pub(super) struct Intake(Connection);
 
 impl Host {
-    /// Starts a host with a copy of `pack` that has default limits and the benchmark's routes.
+    /// Starts a host with a copy of `pack` that has default limits, no state and the benchmark's routes.
     pub(super) async fn start(binary: PathBuf, pack: &Path, env: &Env) -> anyhow::Result<Self> {
         let file = PackFile::parse(&std::fs::read(pack).with_context(|| format!("reading {}", pack.display()))?)?;
-        let is_kept = |table: &&str| !table.contains("[limits]") && !table.contains("[[routes]]");
+        let is_kept = |table: &&str| ["[limits]", "[state]", "[[routes]]"].iter().all(|name| !table.contains(name));
         let manifest = Vec::from_iter(file.manifest_text.split("\n\n").filter(is_kept)).join("\n\n") + ROUTES;
         // The scripts make no requests.
         let unused = free_address()?;

@@ -37,16 +37,22 @@ source_key = { pointer = "/key" }
 [[routes]]
 path = "answering"
 verify = "plain"
+ordering = "source"
+source_key = { pointer = "/key" }
 response = { flow = { deadline_ms = 60_000, fallback = { status = 299, body = "fallback" } } }
 
 [[routes]]
 path = "impatient"
 verify = "plain"
+ordering = "source"
+source_key = { pointer = "/key" }
 response = { flow = { deadline_ms = 50, fallback = { status = 299, body = "fallback" } } }
 
 [[routes]]
 path = "constant"
 verify = "plain"
+ordering = "source"
+source_key = { pointer = "/key" }
 response = { status = 200, headers = { content-type = "text/xml" }, body = "<Response/>" }
 "#;
 
@@ -105,7 +111,9 @@ impl Host {
         self.env.harness.admin().post(&format!("/api/v1/{path}"), body).await
     }
 
-    async fn webhook(&self, route: &str, body: &Value) -> anyhow::Result<HttpResponse> {
+    /// Sends a script to a route. Each script has its own source, and sending it again is a duplicate.
+    async fn webhook(&self, route: &str, script: &Value) -> anyhow::Result<HttpResponse> {
+        let body = &json!({"key": script.to_string(), "ops": script["ops"]});
         http::post(self.env.harness.deployment.host.intake, &format!("/in/{TENANT}/{route}"), body).await
     }
 
