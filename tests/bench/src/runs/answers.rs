@@ -51,7 +51,7 @@ async fn alternate(host: &Host, samples: u32) -> anyhow::Result<Idle> {
     for _ in 0..samples {
         for (route, status, times) in [("plain", 202, &mut receipts), ("answering", 200, &mut answers)] {
             env::sleep(PAUSE).await;
-            let script = json!({"nonce": host.now(), "ops": [{"respond": {"body": "hello", "detached": true}}]});
+            let script = json!({"ops": [{"respond": {"body": "hello", "detached": true}}]});
             let start = host.now();
             intake.post(route, &script, status).await?;
             times.push(host.now() - start);

@@ -88,7 +88,7 @@ impl Host {
         Ok(Intake(Connection::open(self.deployment.host.intake).await?))
     }
 
-    /// Starts `count` runs through webhooks. Their scripts must differ, or they would be duplicates.
+    /// Starts `count` runs through webhooks.
     pub(super) async fn start_many(&self, count: u32, script: impl Fn(u32) -> Value) -> anyhow::Result<()> {
         let send_share = async |first: u32| {
             let mut intake = self.connect_to_intake().await?;

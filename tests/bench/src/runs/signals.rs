@@ -44,7 +44,7 @@ struct Cost {
 pub(super) async fn measure(host: Host, runs: u32, samples: u32) -> anyhow::Result<Report> {
     let new_mib = memory_at_rest(&host).await?;
     let warm_up = runs.min(WARM_UP_RUNS_MAX);
-    host.start_many(warm_up, |index| json!({"index": index, "ops": [{"sleep": 1}]})).await?;
+    host.start_many(warm_up, |_| json!({"ops": [{"sleep": 1}]})).await?;
     host.wait_until_count("done", warm_up).await?;
     let few = measure_cost(&host, 0, samples).await?;
     let warm_mib = memory_at_rest(&host).await?;

@@ -31,12 +31,14 @@ const ROUTES: &str = r#"
 [[routes]]
 path = "go"
 verify = "plain"
+dedup_key = "body"
 signal = "go"
 source_key = { pointer = "/key" }
 
 [[routes]]
 path = "answering"
 verify = "plain"
+dedup_key = "body"
 ordering = "source"
 source_key = { pointer = "/key" }
 response = { flow = { deadline_ms = 60_000, fallback = { status = 299, body = "fallback" } } }
@@ -44,6 +46,7 @@ response = { flow = { deadline_ms = 60_000, fallback = { status = 299, body = "f
 [[routes]]
 path = "impatient"
 verify = "plain"
+dedup_key = "body"
 ordering = "source"
 source_key = { pointer = "/key" }
 response = { flow = { deadline_ms = 50, fallback = { status = 299, body = "fallback" } } }
@@ -51,6 +54,7 @@ response = { flow = { deadline_ms = 50, fallback = { status = 299, body = "fallb
 [[routes]]
 path = "constant"
 verify = "plain"
+dedup_key = "body"
 ordering = "source"
 source_key = { pointer = "/key" }
 response = { status = 200, headers = { content-type = "text/xml" }, body = "<Response/>" }
