@@ -1,5 +1,7 @@
 //! A host process under test, together with the sink that receives its messages.
 
+use std::fs::DirBuilder;
+use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::sync::Arc;
@@ -65,6 +67,14 @@ impl Harness {
             ["notifications", "sink"].map(|name| destination(name, sink.address(), DESTINATION_SETTINGS));
         let settings = format!("{SETTINGS}{LOOPBACK_ALLOWED}{}{settings}", destinations.concat());
         Ok(Self { deployment: Deployment::new(paths::binary(), packs, &settings)?, sink, host: None })
+    }
+
+    /// Lets the host use the packs that other hosts have compiled, which takes seconds in a debug build.
+    pub fn share_compiled_packs(&self) -> anyhow::Result<()> {
+        let (shared, data) = (paths::target_dir().join("compiled-packs"), &self.deployment.host.data);
+        std::fs::create_dir_all(&shared)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(data)?;
+        Ok(symlink(shared, data.join("cache"))?)
     }
 
     /// Starts the host and waits until it is ready. Panics if it is already running.

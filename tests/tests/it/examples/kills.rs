@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use forebay_platform::env::Env;
 use forebay_testkit::database::Backend;
@@ -95,6 +95,7 @@ async fn start_hosts(examples: &[(&str, &str)], services: SocketAddr) -> anyhow:
     let mut hosts = Vec::new();
     for _ in 0..count {
         let mut host = Harness::prepare(&Vec::from_iter(examples.iter().map(|(pack, _)| *pack)), &settings).await?;
+        host.share_compiled_packs()?;
         for name in ["dunning", "expenses", "slack", "twilio"] {
             host.deployment.add_secret(name, SECRET)?;
         }
@@ -171,6 +172,13 @@ impl Client<'_> {
         wait::until(path, async || self.next_host().1.get(&format!("/api/v1/{path}")).await, condition).await
     }
 
+    async fn events(&self, route: &str) -> anyhow::Result<Vec<Value>> {
+        let mut events =
+            wait::until("a host lists the events", async || self.next_host().1.events().await, |_| true).await?;
+        events.retain(|event| event["route"] == route);
+        Ok(events)
+    }
+
     /// Posts to the API until a host accepts the request.
     async fn command(&self, path: &str, body: Value) -> anyhow::Result<Value> {
         let attempt = async || self.next_host().1.post(&format!("/api/v1/{path}"), body.clone()).await;
@@ -189,10 +197,9 @@ impl Client<'_> {
 
     /// Waits for the result of the run that the webhook with this ID has started.
     async fn result_of_webhook(&self, route: &str, id: &str) -> anyhow::Result<Value> {
-        let events = self.get(&format!("events?route={route}"), |_| true).await?;
-        let events = events["items"].as_array().context("no events")?.iter();
-        let [event] = Vec::from_iter(events.filter(|event| event["dedup_key"] == id))[..] else {
-            anyhow::bail!("{id} is not exactly one event of `{route}`");
+        let events = self.events(route).await?;
+        let [event] = Vec::from_iter(events.iter().filter(|event| event["dedup_key"] == id))[..] else {
+            bail!("{id} is not exactly one of {events:?}");
         };
         self.result(&event["run_ids"][0], "succeeded").await
     }

@@ -123,8 +123,8 @@ async fn expense_is_approved_after(client: &Client<'_>, id: String, cards: usize
     client.services.await_writes(CARDS, &id, cards).await?;
     click(client, &id, "approve").await?;
     let result = client.result_of_webhook("expenses", &id).await?;
-    let clicks = client.get(&format!("events?route=expense-decisions&key={id}"), |_| true).await?;
-    if clicks["items"][0]["signal"]["state"] == "kept" {
+    let clicks = client.events("expense-decisions").await?;
+    if clicks.iter().any(|click| click["source_key"] == id && click["signal"]["state"] == "kept") {
         assert_eq!((result, effects(client, &id)), (json!({"status": "expired"}), [2, 0]));
     } else {
         assert_eq!((result, effects(client, &id)[1]), (json!({"status": "paid", "by": "U1", "payout": id}), 1));
