@@ -70,7 +70,7 @@ impl Stream<'_> {
             }
             seq += 1;
             self.pause().await;
-            while !stop.is_cancelled() && self.run.check(|checker| checker.backlog(&name)) >= BACKLOG_MAX {
+            while !stop.is_cancelled() && self.backlog(&name) >= BACKLOG_MAX {
                 self.pause().await;
             }
         }
@@ -79,6 +79,11 @@ impl Stream<'_> {
             self.start_waiter(&name, seq).await?;
         }
         Ok(())
+    }
+
+    /// Returns the number of outstanding effects of a stream, including those of the flows that wait for its signals.
+    fn backlog(&self, stream: &str) -> usize {
+        self.run.check(|checker| checker.backlog(stream) + checker.backlog(&waiters(stream)))
     }
 
     async fn start_flow(&mut self, mut operation: Operation) -> anyhow::Result<()> {
@@ -107,7 +112,7 @@ impl Stream<'_> {
     /// Starts a flow that consumes signals, among them any that lost an earlier race. Returns the time of its timeout.
     async fn start_waiter(&mut self, stream: &str, seq: u64) -> anyhow::Result<i64> {
         let due = now() + self.rng.random_range(SLEEP_MS);
-        let waiter = Operation::new(Feature::Flow, &format!("{stream}-waiters"), seq);
+        let waiter = Operation::new(Feature::Flow, &waiters(stream), seq);
         self.post_webhook("ledger", Operation { due: Some(due), takes_signals: true, ..waiter }).await?;
         Ok(due)
     }
@@ -304,6 +309,11 @@ impl Stream<'_> {
     async fn pause(&mut self) {
         env::sleep(Duration::from_millis(self.rng.random_range(PAUSE_MS))).await;
     }
+}
+
+/// Returns the stream of the flows that wait for the signals of `stream`.
+fn waiters(stream: &str) -> String {
+    format!("{stream}-waiters")
 }
 
 fn rfc3339(millis: i64) -> anyhow::Result<String> {
