@@ -33,9 +33,12 @@ pub(super) struct Arguments {
     /// Number of runs that wait for signals
     #[arg(long, value_name = "N", default_value_t = 100_000, value_parser = value_parser!(u32).range(1..))]
     runs: u32,
-    /// Number of children, which their parent starts all at once
+    /// Number of children
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = value_parser!(u32).range(1..=100_000))]
     children: u32,
+    /// Number of children that their parent awaits at a time [default: all]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
+    width: Option<u32>,
     /// Number of callers that wait for answers
     #[arg(long, value_name = "N", default_value_t = 2_000, value_parser = value_parser!(u32).range(1..))]
     callers: u32,
@@ -102,7 +105,7 @@ pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
         let host = Host::start(host_binary(args.binary.as_deref())?, &args.pack, env).await?;
         match part {
             Part::Signals => report.signals = Some(signals::measure(host, args.runs, args.samples).await?),
-            Part::FanOut => report.fan_out = Some(fan_out(&host, args.children).await?),
+            Part::FanOut => report.fan_out = Some(fan_out(&host, args.children, args.width).await?),
             Part::Answers => report.answers = Some(answers::measure_idle(&host, args.samples).await?),
             Part::Callers => report.callers = Some(answers::measure_crowded(&host, args.callers, args.samples).await?),
         }
@@ -115,9 +118,10 @@ pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn fan_out(host: &Host, children: u32) -> anyhow::Result<FanOut> {
+async fn fan_out(host: &Host, children: u32, width: Option<u32>) -> anyhow::Result<FanOut> {
     let child = json!({"child": {"ops": [{"result": "{index}"}]}});
-    let ops = json!([{"repeat": {"times": children, "width": children, "op": child}}, "return_results"]);
+    let ops =
+        json!([{"repeat": {"times": children, "width": width.unwrap_or(children), "op": child}}, "return_results"]);
     let mut client = host.connect().await?;
     let start = host.now();
     let parent = client.start(ops).await?;
