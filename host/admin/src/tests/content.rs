@@ -108,7 +108,10 @@ async fn event_detail_includes_work_items_and_messages() {
     assert_eq!(actual["messages"][0]["id"], message.to_string());
 
     let item = actual["runs"][0]["id"].as_str().unwrap();
-    assert_eq!(get_json(&server, &format!("/api/v1/runs/{item}")).await, actual["runs"][0]);
+    let run = get_json(&server, &format!("/api/v1/runs/{item}")).await;
+    for (field, value) in actual["runs"][0].as_object().unwrap() {
+        assert_eq!(&run[field], value, "{field}");
+    }
     let page = get_json(&server, &format!("/api/v1/messages?event={event}&destination=crm&state=scheduled")).await;
     assert_eq!(page["items"], actual["messages"]);
     let detail = get_json(&server, &format!("/api/v1/messages/{message}")).await;

@@ -103,10 +103,12 @@ const RUST_TEMPLATE: [(&str, &str); 9] = embed_files! {
 };
 
 /// Files copied verbatim: the SDK, the WIT contract and the examples' lockfile.
-const VENDORED_FILES: [(&str, &str); 13] = embed_files! {
+const VENDORED_FILES: [(&str, &str); 20] = embed_files! {
     "Cargo.lock" <- "guest-examples/Cargo.lock"
     "forebay/sdk/wit/forebay-connector.wit" <- "wit/forebay-connector.wit"
     "forebay/sdk/src/lib.rs" <- "sdk/rust/src/lib.rs"
+    "forebay/sdk/src/child.rs" <- "sdk/rust/src/child.rs"
+    "forebay/sdk/src/combinators.rs" <- "sdk/rust/src/combinators.rs"
     "forebay/sdk/src/context.rs" <- "sdk/rust/src/context.rs"
     "forebay/sdk/src/event.rs" <- "sdk/rust/src/event.rs"
     "forebay/sdk/src/export.rs" <- "sdk/rust/src/export.rs"
@@ -114,9 +116,14 @@ const VENDORED_FILES: [(&str, &str); 13] = embed_files! {
     "forebay/sdk/src/host.rs" <- "sdk/rust/src/host.rs"
     "forebay/sdk/src/output.rs" <- "sdk/rust/src/output.rs"
     "forebay/sdk/src/reads.rs" <- "sdk/rust/src/reads.rs"
+    "forebay/sdk/src/request.rs" <- "sdk/rust/src/request.rs"
+    "forebay/sdk/src/respond.rs" <- "sdk/rust/src/respond.rs"
     "forebay/sdk/src/step.rs" <- "sdk/rust/src/step.rs"
     "forebay/sdk/src/testing.rs" <- "sdk/rust/src/testing.rs"
+    "forebay/sdk/src/testing/journal.rs" <- "sdk/rust/src/testing/journal.rs"
+    "forebay/sdk/src/tests.rs" <- "sdk/rust/src/tests.rs"
     "forebay/sdk/src/time.rs" <- "sdk/rust/src/time.rs"
+    "forebay/sdk/src/wait.rs" <- "sdk/rust/src/wait.rs"
 };
 
 const SDK_MANIFEST: &str = include_str!("../../../../sdk/rust/Cargo.toml");
@@ -248,9 +255,14 @@ mod tests {
 
     #[test]
     fn vendors_every_sdk_source_file() {
-        let sources = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../sdk/rust/src")).unwrap();
-        let mut on_disk: Vec<String> =
-            sources.map(|entry| format!("forebay/sdk/src/{}", entry.unwrap().file_name().to_str().unwrap())).collect();
+        let root = concat!(env!("CARGO_MANIFEST_DIR"), "/../../sdk/rust/");
+        let (mut on_disk, mut directories) = (Vec::new(), vec!["src".to_owned()]);
+        while let Some(directory) = directories.pop() {
+            for entry in fs::read_dir(format!("{root}{directory}")).unwrap().map(Result::unwrap) {
+                let path = format!("{directory}/{}", entry.file_name().to_str().unwrap());
+                if entry.path().is_dir() { directories.push(path) } else { on_disk.push(format!("forebay/sdk/{path}")) }
+            }
+        }
         let mut vendored: Vec<&str> =
             VENDORED_FILES.iter().map(|(path, _)| *path).filter(|path| path.starts_with("forebay/sdk/src/")).collect();
         on_disk.sort();

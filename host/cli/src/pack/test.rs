@@ -28,7 +28,7 @@ NAME.expected.json holds the expected result, and --bless updates it. `body` is 
 
 The steps are included in the result. A scenario plays several entries that share state, signals and a simulated clock:
 
-  { \"scenario\": [ { \"body\": { \"order\": 7 } }, { \"advance\": \"25h\" }, { \"signal\": \"paid\", \"key\": \"7\" } ] }
+  { \"scenario\": [{ \"body\": {} }, { \"advance\": \"25h\" }, { \"signal\": \"paid\", \"key\": \"7\" }] }
 
 Other entries are `flow`, `callback`, `cancel`, `schedule` and `timer`. After the last one, time passes until every run \
 has ended or would wait forever.

@@ -110,7 +110,7 @@ codes! {
     }
 }
 
-/// Other named constants. SQLite only uses a partial index if the query repeats its predicate verbatim.
+/// Other named constants, which may contain placeholders themselves. SQLite only uses a partial index if the query repeats its predicate verbatim.
 pub(crate) const CONSTANTS: &[(&str, &str)] = &[
     // States in which a WorkItem is claimable, now or once its delay or lease expires.
     ("claimable", "1, 2, 3"),
@@ -121,18 +121,22 @@ pub(crate) const CONSTANTS: &[(&str, &str)] = &[
     // Message states that need an operator's attention.
     ("message_needs_attention", "3, 7"),
     // Whether a row of `step` is a write that has taken effect. Any child that was started may have.
-    ("has_written", "(is_write = 1 AND (status < 400 OR kind IN (4, 5) AND coalesce(error_kind, '') <> 'refused'))"),
+    (
+        "has_written",
+        "(is_write = 1 AND (status < 400 \
+            OR kind IN ({step_start}, {step_call}) AND coalesce(error_kind, '') <> 'refused'))",
+    ),
     // The name of the `RunStatus` of a row of `work_item`, which may be missing. A delay that never ends is a hold.
     (
         "run_status",
-        "(CASE WHEN work_item.state = 5 THEN 'failed' \
-            WHEN work_item.state = 4 AND work_item.cancellation = 3 THEN 'cancelled' \
-            WHEN work_item.state = 4 AND work_item.ignored = 1 THEN 'ignored' \
-            WHEN work_item.state = 4 THEN 'succeeded' \
-            WHEN work_item.cancellation > 0 THEN 'cancelling' \
-            WHEN work_item.state = 3 THEN 'running' \
-            WHEN work_item.state = -1 THEN 'waiting' \
-            WHEN work_item.state = 2 AND work_item.sort_key < 250000000000000 THEN 'retrying' \
+        "(CASE WHEN work_item.state = {dead} THEN 'failed' \
+            WHEN work_item.state = {done} AND work_item.cancellation = {cancellation_completed} THEN 'cancelled' \
+            WHEN work_item.state = {done} AND work_item.ignored = 1 THEN 'ignored' \
+            WHEN work_item.state = {done} THEN 'succeeded' \
+            WHEN work_item.cancellation <> {cancellation_none} THEN 'cancelling' \
+            WHEN work_item.state = {processing} THEN 'running' \
+            WHEN work_item.state = {waiting} THEN 'waiting' \
+            WHEN work_item.state = {delayed} AND work_item.sort_key < 250000000000000 THEN 'retrying' \
             ELSE 'queued' END)",
     ),
     // The ordinal of an Event's original WorkItem, and the ordinal range across all work types. See `work::ordinal`.

@@ -432,7 +432,12 @@ fn placeholder(engine: Engine, name: &str) -> String {
             // The subquery is evaluated once, so its result can bound an index scan.
             "(SELECT floor(extract(epoch FROM clock_timestamp()) * 1000)::int8)",
         ),
-        _ => syntax::constant(name).unwrap_or_else(|| panic!("unknown placeholder {name}")),
+        _ => {
+            let constant = syntax::constant(name).unwrap_or_else(|| panic!("unknown placeholder {name}"));
+            // Text and the names of further placeholders alternate.
+            let expand = |(index, part)| if index % 2 == 0 { String::from(part) } else { placeholder(engine, part) };
+            return constant.split(['{', '}']).enumerate().map(expand).collect();
+        }
     };
     text.to_owned()
 }
