@@ -7,7 +7,7 @@
 //! | could repeat a write | left where it is, or replayed if the operator allows repeats |
 //! | fails before the end of the journal | left where it is |
 //!
-//! A run is moved only if it has not changed since it was checked. One request checks a bounded number of runs, and
+//! A run is replayed only if it has not changed since it was checked. One request checks a bounded number of runs, and
 //! returns a cursor for the next.
 
 use std::time::Duration;

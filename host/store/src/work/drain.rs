@@ -5,7 +5,7 @@
 //!   drained. The previous owner then loses its lease immediately if the row is dead, or at the next claim if it moved.
 //! - A moved row keeps its lane position, attempt count and failure count. The Event is not modified.
 //! - A waiting row moves with its journal. If it is marked dead, its outstanding steps are ended (`runs::wind_down`).
-//! - A run that the caller has checked against the new code is drained only if it is still the same [`RunVersion`].
+//! - A run that the caller has checked against the new code is replaced only if it is still the same [`RunVersion`].
 //! - Each transaction and each call processes a bounded number of rows.
 //!
 //! Lock order: WorkItem, lane, shard, message.
@@ -69,28 +69,16 @@ struct Drain {
     target: DrainTarget,
     /// Ordinals of the candidates, which are checked again once locked.
     rows: Vec<i64>,
-    /// If set, the candidates must not differ from these.
-    versions: Option<Vec<RunVersion>>,
+    /// If set, the only candidate must not differ from this.
+    version: Option<RunVersion>,
     now: Timestamp,
 }
 
 impl Drain {
-    fn of_versions(
-        pack: &PackName,
-        from: GenerationNumber,
-        target: DrainTarget,
-        runs: &[RunVersion],
-        now: Timestamp,
-    ) -> Self {
-        let rows = runs.iter().map(|run| run.ordinal).collect();
-        Self { pack: pack.clone(), from, target, rows, versions: Some(runs.to_vec()), now }
-    }
-
     fn includes(&self, row: &DrainedItem) -> bool {
         let DrainedItem { id, ordinal, epoch, journal_bytes, .. } = *row;
-        let is_unchanged = |versions: &Vec<_>| versions.contains(&RunVersion { id, ordinal, epoch, journal_bytes });
         (&row.scope.pack, row.scope.generation) == (&self.pack, self.from)
-            && self.versions.as_ref().is_none_or(is_unchanged)
+            && self.version.is_none_or(|version| version == RunVersion { id, ordinal, epoch, journal_bytes })
             && (journal_bytes == 0 || !matches!(self.target, DrainTarget::WithoutSteps(_)))
     }
 }
@@ -110,7 +98,7 @@ impl Store {
             let rows = self.pending_after(pack, from, after).await?;
             let Some(last) = rows.last() else { break };
             after = *last;
-            let drain = Drain { pack: pack.clone(), from, target, rows, versions: None, now };
+            let drain = Drain { pack: pack.clone(), from, target, rows, version: None, now };
             progress.rows += self.write("drain", move |tx| Box::pin(apply(tx, drain))).await?;
         }
         self.drain_actions(pack, from, target, now, &mut progress).await?;
@@ -148,7 +136,10 @@ impl Store {
         self.query_all(query!(WITH_STEPS, pack, generation, after = after.unwrap_or(i64::MIN), limit)).await
     }
 
-    /// Moves those of `runs` that have not changed and are not executing. Returns their number.
+    /// Moves those of `runs` that are not executing, and returns their number.
+    ///
+    /// They may have made further steps since they were checked. That repeats nothing, because a run that differs from
+    /// its own journal fails.
     pub async fn move_runs(
         &self,
         pack: &PackName,
@@ -159,7 +150,9 @@ impl Store {
     ) -> Result<u64, StoreError> {
         let mut moved = 0;
         for batch in runs.chunks(BATCH_ROWS as usize) {
-            let drain = Drain::of_versions(pack, from, DrainTarget::Generation(to), batch, now);
+            let rows = batch.iter().map(|run| run.ordinal).collect();
+            let drain =
+                Drain { pack: pack.clone(), from, target: DrainTarget::Generation(to), rows, version: None, now };
             moved += self.write("drain", move |tx| Box::pin(apply(tx, drain))).await?;
         }
         Ok(moved)
@@ -175,7 +168,8 @@ impl Store {
         run: RunVersion,
         replay: Replay,
     ) -> Result<bool, StoreError> {
-        let drain = Drain::of_versions(pack, from, DrainTarget::DeadLetter, &[run], replay.now);
+        let (target, rows) = (DrainTarget::DeadLetter, vec![run.ordinal]);
+        let drain = Drain { pack: pack.clone(), from, target, rows, version: Some(run), now: replay.now };
         self.write("replace_run", move |tx| Box::pin(replace(tx, drain, replay))).await
     }
 

@@ -318,10 +318,7 @@ async fn operators_stop_a_loop_on_the_short_cut() -> anyhow::Result<()> {
     };
     env.await_short_cut().await?;
     env.forebay(&format!("pack install --activate {}", env.write_default_pack("2")?.display())).await?;
-    // A run moves only if it has made no step since it was checked against the target.
-    env.forebay("lane set api1 paused").await?;
     drain("scripted@1 --to 2", |run| run["generation"] == 2).await?;
-    env.forebay("lane set api1 open").await?;
     // The old generation's instance must not go on.
     env.harness.admin().wait_for_metric(r#"forebay_resumptions_total{pack="scripted",via="replay"}"#, 1.0).await?;
     env.await_short_cut().await?;
