@@ -100,7 +100,7 @@ pub(crate) enum ApiError {
     HeldByLegacy,
     /// A replay could repeat the step with this number.
     #[error(
-        "the replay could repeat step {0}, a write that has succeeded: if that is safe, pass `allow_repeats` \
+        "the replay could repeat step {0}, a write that has succeeded, and every later step: if that is safe, pass `allow_repeats` \
          (--allow-repeats)"
     )]
     WouldRepeat(u32),

@@ -77,7 +77,7 @@ type StepPromise<T = unknown> = Promise<T> & {
   [CONTEXT]: unknown;
 };
 
-/** A sleep or wait, which has a step only while the flow wants its result. */
+/** A wait, which has a step only while the flow wants its result. */
 interface Wait {
   promise: StepPromise;
   handle: number | undefined;
@@ -129,12 +129,19 @@ export class Steps {
     return promise;
   }
 
-  /** Starts a sleep or wait. It is withdrawn while nothing listens to it after a race, and keeps its deadline. */
+  /**
+   * Starts a sleep or wait. A wait is withdrawn while nothing listens to it after a race, and keeps its deadline.
+   *
+   * A sleep goes on. The flow's clock lags behind the time at which a step is stored, so starting it again with what
+   * seems to remain could end it early.
+   */
   wait<T, C>(due: Due | undefined, toStep: (due: HostDue | null) => Step, read: Reader<T, C>, context: C): Promise<T> {
     if (due !== undefined) checkDue(due);
     const deadline = due === undefined ? null : toHostDue(due instanceof Date ? due : new Date(Date.now() + +due));
     const promise = this.#createPromise(read, context);
-    const handle = this.#begin(toStep(due === undefined ? null : toHostDue(due)), promise);
+    const step = toStep(due === undefined ? null : toHostDue(due));
+    const handle = this.#begin(step, promise);
+    if (step.tag === "sleep") return promise;
     const wait = { promise, handle, restart: () => toStep(deadline) };
     return new Watched(promise, (isWanted) => (this.#changed ??= new Map()).set(wait, isWanted));
   }

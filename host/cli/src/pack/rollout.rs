@@ -219,7 +219,10 @@ fn format_drain(pack: &PackName, request: &api::Drain, report: &api::DrainReport
     };
     for (count, what) in [
         (report.replayed, &*format!("{would_be}replayed there, because the steps differ")),
-        (report.would_repeat, "would repeat a write: let them finish, or pass --allow-repeats if that is safe"),
+        (
+            report.would_repeat,
+            "would repeat a write and every later step: let them finish, or pass --allow-repeats if all of that is safe",
+        ),
         (report.failing, "would fail on the target: let them finish, or drain to another generation"),
     ] {
         if count > 0 {

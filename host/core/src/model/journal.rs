@@ -405,6 +405,20 @@ impl<'a> StepContext<'a> {
     }
 }
 
+/// Returns what a step's `outcome` becomes if its run is cancelled, and does not know yet (CAN-1).
+///
+/// Any failure sends a flow into its error handling, whose steps must be carried out. So the failure has to be the one that
+/// tells it of the cancellation.
+pub fn outcome_while_cancelling(outcome: StepOutcome) -> StepOutcome {
+    let detail = match outcome {
+        Ok(StepResponse { status: status @ 400.., .. }) => format!("the response had the status {status}"),
+        Err(StepError { kind, message }) if kind != StepErrorKind::Cancelled => message,
+        unchanged => return unchanged,
+    };
+    let StepError { kind, message } = StepError::run_cancelled();
+    Err(StepError { kind, message: format!("{message}; {detail}") })
+}
+
 /// Returns the outcome of a step of this kind whose timer has fired.
 pub fn timer_outcome(kind: StepKind) -> StepOutcome {
     let error = |kind, message: &str| Err(StepError { kind, message: message.to_owned() });

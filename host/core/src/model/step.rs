@@ -155,12 +155,13 @@ impl Operation {
         }
     }
 
-    /// Returns `true` if carrying the operation out twice can differ from doing so once (RPL-6).
+    /// Returns `true` if carrying the operation out twice can differ from doing so once (RPL-6). A second wait would need
+    /// a second signal, and nobody knows the URL of a second callback.
     pub fn is_write(&self) -> bool {
         match self {
             Self::Request(request) => !matches!(request.method, Method::GET | Method::HEAD),
-            Self::Child(_) | Self::Signal { .. } => true,
-            Self::Sleep(_) | Self::Wait { .. } | Self::Callback | Self::Respond(_) => false,
+            Self::Wait { .. } | Self::Callback | Self::Child(_) | Self::Signal { .. } => true,
+            Self::Sleep(_) | Self::Respond(_) => false,
         }
     }
 

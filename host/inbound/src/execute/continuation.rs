@@ -10,6 +10,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::journal::JournalUpdate;
 use forebay_core::model::pack::Coalescing;
 use forebay_core::model::work_item::ClaimedWorkItem;
@@ -118,7 +119,10 @@ impl Continuer<'_> {
         let guard = timeout(LOCK_WAIT_MAX, resident.lock()).await;
         let mut outcomes = resident.take_outcomes();
         let Ok(mut guard) = guard else { return };
-        let Some(run) = guard.run.as_ref().filter(|run| !run.is_ahead) else { return };
+        // The store decides what a cancelled run receives.
+        let can_continue =
+            |run: &&LiveRun| !run.is_ahead && run.execution.run.cursor.stored_cancellation() != Cancellation::Requested;
+        let Some(run) = guard.run.as_ref().filter(can_continue) else { return };
         outcomes.retain(|outcome| run.execution.run.cursor.awaits(outcome.number, outcome.record.id));
         let Some(mut run) = guard.run.take_if(|_| !outcomes.is_empty()) else { return };
 

@@ -10,8 +10,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
+use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::ids::{MessageId, WorkItemId};
-use forebay_core::model::journal::{StepOutcome, outcome_bytes, timer_outcome};
+use forebay_core::model::journal::{StepOutcome, outcome_bytes, outcome_while_cancelling, timer_outcome};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::step::StepKind;
 use forebay_core::model::storage::Usage;
@@ -42,7 +43,7 @@ pub(crate) struct EndedTimer {
 }
 
 const LOCK_ITEM: &str = "
-    SELECT id, tenant, pack, work_type, generation, state
+    SELECT id, tenant, pack, work_type, generation, state, cancellation
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
 pub(crate) const OUTSTANDING: &str = "
@@ -68,6 +69,7 @@ row_struct! {
         tenant: TenantName,
         scope: Scope,
         state: WorkState,
+        cancellation: Cancellation,
     }
 }
 
@@ -156,14 +158,19 @@ impl OpenSteps {
     }
 
     /// Adds the outcomes to their journals, and wakes their runs.
-    fn record(mut self, tx: &mut Transaction<'_>, steps: Vec<FinishedStep>) {
+    fn record(mut self, tx: &mut Transaction<'_>, mut steps: Vec<FinishedStep>) {
+        for step in &mut steps {
+            if self.runs.get(&step.work_item).is_some_and(|run| run.cancellation == Cancellation::Requested) {
+                step.outcome = outcome_while_cancelling(step.outcome.clone());
+            }
+        }
         let mut totals: BTreeMap<WorkItemId, u64> = BTreeMap::new();
         for step in &steps {
             *totals.entry(step.work_item).or_default() += outcome_bytes(&step.outcome);
         }
         let mut wakes = Vec::new();
         for (id, bytes) in totals {
-            let Some(LockedRun { tenant, scope, state: old_state }) = self.runs.remove(&id) else { continue };
+            let Some(LockedRun { tenant, scope, state: old_state, .. }) = self.runs.remove(&id) else { continue };
             let is_waiting = old_state == WorkState::Waiting;
             tx.usage.add(&tenant, Usage::bytes(bytes));
             if is_waiting {

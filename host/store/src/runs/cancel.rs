@@ -50,6 +50,15 @@ pub enum CancelMode {
     Force,
 }
 
+impl CancelMode {
+    pub(super) fn ending(self) -> Ending {
+        match self {
+            Self::Compensate => Ending::Cancelled,
+            Self::Force => Ending::Forced,
+        }
+    }
+}
+
 /// Result of [`Store::cancel_runs`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CancelRunOutcome {
@@ -149,10 +158,7 @@ async fn end(
     now: Timestamp,
 ) -> Result<(), sqlx::Error> {
     // A replay that has not run yet ends in either mode, but may have inherited children.
-    let ending = match mode {
-        CancelMode::Compensate => Ending::Cancelled,
-        CancelMode::Force => Ending::Forced,
-    };
+    let ending = mode.ending();
     for run in &runs {
         tx.count_work_items(&run.scope, Some(run.state), WorkState::Done, 1);
         tx.effects.end(run.id, ending, now);

@@ -144,8 +144,14 @@ async fn resume(
     let Some(child) = tx.connection.query_optional::<Child>(query!(ENDS, id)).await? else { return Ok(None) };
     if child.state == WorkState::Dead {
         let generation = Some(new.source.scope.generation);
-        let request =
-            Replay { parent: id, child: new.replay_id, generation, from_start: false, allows_repeats: false, now };
+        let request = Replay {
+            parent: id,
+            child: new.replay_id,
+            generation,
+            from_start: false,
+            allows_repeats: new.source.allows_repeats,
+            now,
+        };
         if let [ReplayOutcome::Replayed(replay) | ReplayOutcome::AlreadyReplayed(replay)] =
             replay::apply(tx, vec![request]).await?[..]
         {

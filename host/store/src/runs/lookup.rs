@@ -26,6 +26,9 @@ const CALLBACK: &str = "
     LEFT JOIN event ON event.tenant = work_item.tenant AND event.route = :route AND event.dedup_key = :dedup_key
     WHERE work_item.id = :run";
 
+const HAS_URL: &str = "
+    SELECT EXISTS (SELECT 1 FROM step WHERE work_item_id = :run AND number = :number AND response_body = :url)";
+
 const REPLAY: &str = "SELECT id, state, generation FROM work_item WHERE replay_of = :run";
 
 row_struct! {
@@ -38,7 +41,7 @@ row_struct! {
         pub pack: PackName,
         /// The generation of that run, or of its last replay.
         pub generation: GenerationNumber,
-        /// The state of that run, or of its last replay.
+        /// The state of that run, or of its last replay. A replay that no longer has the URL counts as done.
         pub state: WorkState,
         /// Whether the URL has received its request.
         pub is_used: bool,
@@ -66,12 +69,15 @@ impl Store {
         if !CallbackToken::from_url(&String::from_utf8_lossy(&url)).is_ok_and(|issued| issued.matches(token)) {
             return Ok(None);
         }
-        // The replay of a dead run inherits its URLs.
+        // The replay of a dead run inherits its URLs, unless it has been allowed to create new ones.
         let mut run = token.run;
         while callback.state == WorkState::Dead
             && let Some(replay) = self.query(query!(REPLAY, run)).await?.optional(columns!(id, state, generation))?
         {
             (run, callback.state, callback.generation) = replay;
+        }
+        if run != token.run && !self.query_one::<bool>(query!(HAS_URL, run, number = token.step, url)).await? {
+            callback.state = WorkState::Done;
         }
         Ok(Some(callback))
     }

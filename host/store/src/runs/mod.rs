@@ -40,7 +40,8 @@ use crate::{NewEvent, Webhook, WebhookKind};
 
 /// A source in a projection lane is not held up by a child in its source lane.
 const SOURCES: &str = "
-    SELECT work_item.id, work_item.tenant, work_item.pack, work_type, generation, queue_class, lane.`key` AS source_key
+    SELECT work_item.id, work_item.tenant, work_item.pack, work_type, generation, queue_class, allows_repeats,
+        lane.`key` AS source_key
     FROM {batch} {join} work_item {index:work_item_id} ON work_item.id = :id
     LEFT JOIN lane ON lane.id = source_lane_id AND lane.kind = {source_lane}";
 
@@ -53,6 +54,7 @@ row_struct! {
         tenant: TenantName,
         scope: Scope,
         queue_class: QueueClass,
+        allows_repeats: bool,
         /// The key of the source lane that it heads.
         source_key: Option<String>,
     }

@@ -218,9 +218,11 @@ impl Plan {
         for (children, mode) in
             [(self.cancelled_children, CancelMode::Compensate), (self.forced_children, CancelMode::Force)]
         {
-            let (locked, busy_parents) = try_lock_children(tx, children).await?;
+            let Children { unfinished, finished, busy_parents } = try_lock_children(tx, children).await?;
             skipped.extend(busy_parents);
-            cancel::apply(tx, locked, mode, now).await?;
+            cancel::apply(tx, unfinished, mode, now).await?;
+            // They may have started children of their own.
+            begin(tx, finished.into_iter().map(|child| (child, mode.ending())).collect()).await?;
         }
         let locked = tx.connection.query(self.messages.iter().map(|&(_, id)| query!(TRY_LOCK_MESSAGE, id))).await?;
         let states = HashMap::<MessageId, MessageState>::from_iter(locked.all(columns!(id, state))?);
@@ -234,12 +236,19 @@ impl Plan {
     }
 }
 
-/// Locks the unfinished children, or their latest replays. Returns them, and the parents of those that another transaction
-/// holds. That transaction may be ending the child, and waiting for its parent.
+/// The children of some runs, or their latest replays.
+struct Children {
+    /// These are locked.
+    unfinished: Vec<WorkItemId>,
+    finished: Vec<WorkItemId>,
+    /// The parents of those that another transaction holds. It may be ending the child, and waiting for its parent.
+    busy_parents: Vec<WorkItemId>,
+}
+
 async fn try_lock_children(
     tx: &mut Transaction<'_>,
     families: Vec<(WorkItemId, WorkItemId)>,
-) -> Result<(Vec<WorkItemId>, Vec<WorkItemId>), sqlx::Error> {
+) -> Result<Children, sqlx::Error> {
     let (parents, children): (Vec<_>, Vec<_>) = families.into_iter().unzip();
     let children = children::latest_replays(tx, children).await?;
     let mut reads = ReadBatch::default();
@@ -251,7 +260,8 @@ async fn try_lock_children(
         Ok(runs.into_iter().filter(|(_, state)| !state.is_terminal()).map(|(id, _)| id).collect())
     };
     let (locked, all) = (unfinished(locked)?, unfinished(all)?);
+    let finished = children.iter().copied().filter(|child| !all.contains(child)).collect();
     let busy = parents.into_iter().zip(children).filter(|(_, child)| all.contains(child) && !locked.contains(child));
     let busy_parents = busy.map(|(parent, _)| parent).collect();
-    Ok((Vec::from_iter(locked), busy_parents))
+    Ok(Children { unfinished: Vec::from_iter(locked), finished, busy_parents })
 }

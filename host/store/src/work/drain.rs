@@ -276,7 +276,7 @@ async fn apply(tx: &mut Transaction<'_>, drain: Drain) -> Result<u64, sqlx::Erro
     let count = rows.len() as u64;
     match drain.target {
         DrainTarget::Generation(to) | DrainTarget::WithoutSteps(to) => move_to(tx, rows, to),
-        DrainTarget::DeadLetter => mark_dead(tx, rows, drain.now).await?,
+        DrainTarget::DeadLetter => mark_dead(tx, rows, "dead-lettered", drain.now).await?,
     }
     Ok(count)
 }
@@ -288,7 +288,7 @@ async fn replace(tx: &mut Transaction<'_>, drain: Drain, request: Replay) -> Res
     if !tx.tenants.quota(&tenant).admits(usage.get(&tenant)) {
         return Ok(false);
     }
-    mark_dead(tx, rows, drain.now).await?;
+    mark_dead(tx, rows, &format!("replaced by {}", request.child), drain.now).await?;
     let run = request.parent;
     let [ReplayOutcome::Replayed(replay)] = replay::apply(tx, vec![request]).await?[..] else { return Ok(false) };
     children::hand_over(tx, run, replay).await?;
@@ -330,7 +330,13 @@ fn move_to(tx: &mut Transaction<'_>, rows: Vec<DrainedItem>, to: GenerationNumbe
     }));
 }
 
-async fn mark_dead(tx: &mut Transaction<'_>, rows: Vec<DrainedItem>, now: Timestamp) -> Result<(), sqlx::Error> {
+/// `fate` begins the failure message.
+async fn mark_dead(
+    tx: &mut Transaction<'_>,
+    rows: Vec<DrainedItem>,
+    fate: &str,
+    now: Timestamp,
+) -> Result<(), sqlx::Error> {
     for row in &rows {
         tx.count_work_items(&row.scope, Some(row.state), WorkState::Dead, 1);
         tx.effects.end(row.id, Ending::DeadLettered, now);
@@ -338,7 +344,7 @@ async fn mark_dead(tx: &mut Transaction<'_>, rows: Vec<DrainedItem>, now: Timest
     }
     let removed = rows.iter().map(|row| (row.ordinal, row.lanes)).collect();
     tx.connection.buffer_exact(rows.into_iter().map(|DrainedItem { ordinal, scope, state, epoch, .. }| {
-        let message = format!("dead-lettered when an operator drained generation {}", scope.generation);
+        let message = format!("{fate} when an operator drained generation {}", scope.generation);
         query!(
             MARK_DEAD,
             ordinal,

@@ -23,7 +23,7 @@ use super::lane::{LaneIds, Lanes};
 use super::materialize::{ActionRef, PlannedWorkItem, store_work_items};
 use super::ordinal::item_ordinal;
 use super::projection::{Projection, ProjectionRole};
-use crate::engine::{ReadBatch, columns, query, row_struct};
+use crate::engine::{Connection, ReadBatch, columns, query, row_struct};
 use crate::flows::journal::{self, Inheritance};
 use crate::transaction::usage::UsageByTenant;
 use crate::transaction::{Scope, Transaction};
@@ -118,6 +118,9 @@ const LOCK_PARENTS: &str = "
 const FIRST_WRITES: &str = "
     SELECT work_item_id, number FROM step WHERE work_item_id = :id AND {has_written} ORDER BY number LIMIT 1 {union_all}";
 
+const PREDECESSORS: &str = "
+    SELECT id, replay_of FROM {batch} {join} work_item {index:work_item_id} ON id = :id AND replay_of IS NOT NULL";
+
 const ALLOW_REPEATS: &str = "UPDATE work_item {index:work_item_id} SET allows_repeats = 1 FROM {batch} WHERE id = :id";
 
 const CHILDREN: &str = "SELECT replay_of, id FROM {batch} {join} work_item ON replay_of = :id FOR SHARE OF work_item";
@@ -167,7 +170,7 @@ struct LockedRows {
     events: HashMap<EventId, EventRow>,
     parents: HashMap<WorkItemId, Parent>,
     children: HashMap<WorkItemId, WorkItemId>,
-    /// The first step of each parent that has written.
+    /// See [`first_writes`].
     first_writes: HashMap<WorkItemId, u32>,
     /// The generation to run, by pack and requested generation.
     generations: HashMap<(PackName, Option<GenerationNumber>), GenerationNumber>,
@@ -254,6 +257,30 @@ async fn check(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Result<Vec<Repla
     Ok(batch.iter().map(check).collect())
 }
 
+/// Returns the number of the first step that has written, for each of `runs` that has one. A replay that has ended before
+/// it came to such a step no longer has it, so the runs that it replays count too.
+async fn first_writes(
+    connection: &mut Connection<'_>,
+    runs: Vec<WorkItemId>,
+) -> Result<HashMap<WorkItemId, u32>, sqlx::Error> {
+    let mut found = HashMap::new();
+    // Pairs of a run, and the one of its predecessors that is looked at next.
+    let mut pending = Vec::from_iter(runs.into_iter().map(|run| (run, run)));
+    while !pending.is_empty() {
+        let mut reads = ReadBatch::default();
+        let writes = reads.add(pending.iter().map(|&(_, id)| query!(FIRST_WRITES, id)));
+        let predecessors = reads.add(pending.iter().map(|&(_, id)| query!(PREDECESSORS, id)));
+        let results = reads.fetch(connection).await?;
+        let writes = HashMap::<WorkItemId, u32>::from_iter(results.read_with(writes, columns!(work_item_id, number))?);
+        let predecessors =
+            HashMap::<WorkItemId, WorkItemId>::from_iter(results.read_with(predecessors, columns!(id, replay_of))?);
+        found.extend(pending.iter().filter_map(|(run, id)| Some((*run, *writes.get(id)?))));
+        pending.retain(|(run, _)| !found.contains_key(run));
+        pending = pending.into_iter().filter_map(|(run, id)| Some((run, *predecessors.get(&id)?))).collect();
+    }
+    Ok(found)
+}
+
 impl LockedRows {
     async fn load(tx: &mut Transaction<'_>, mut parents: Vec<WorkItemId>) -> Result<Self, sqlx::Error> {
         parents.sort_unstable();
@@ -266,8 +293,8 @@ impl LockedRows {
         let events = reads.add(events);
         let locked = reads.add(parents.iter().map(|&id| query!(LOCK_PARENTS, id)));
         let children = reads.add(parents.iter().map(|&id| query!(CHILDREN, id)));
-        let first_writes = reads.add(parents.iter().map(|&id| query!(FIRST_WRITES, id)));
         let results = reads.fetch(connection).await?;
+        let first_writes = first_writes(connection, parents).await?;
         let parents: HashMap<WorkItemId, Parent> = HashMap::from_iter(results.read_with(locked, columns!(id, parent))?);
         let tenants: Vec<_> = parents.values().map(|parent| &parent.tenant).collect();
         Ok(Self {
@@ -275,7 +302,7 @@ impl LockedRows {
             events: HashMap::from_iter(results.read_with(events, columns!(id, event))?),
             parents,
             children: HashMap::from_iter(results.read_with(children, columns!(replay_of, id))?),
-            first_writes: HashMap::from_iter(results.read_with(first_writes, columns!(work_item_id, number))?),
+            first_writes,
             generations: HashMap::new(),
         })
     }

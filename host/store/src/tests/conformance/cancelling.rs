@@ -103,18 +103,20 @@ async fn requests_in_flight_end_first_and_the_compensation_is_sent() {
     }
     record(&fixture, lease, uncertain, 1, AfterAttempt::Uncertain).await;
     cancel(&fixture, id, CancelMode::Compensate).await;
-    assert_eq!(outcomes(&fixture, id).await, ["cancelled", "uncertain", OPEN, OPEN]);
+    assert_eq!(outcomes(&fixture, id).await, ["cancelled", "cancelled", OPEN, OPEN]);
+    let error = steps(&fixture, id).await.remove(1).finished.unwrap().0.unwrap_err();
+    assert!(error.message.contains("may have taken effect"), "{error:?}");
     let mut run = Execution::resume(&fixture, id).await;
-    assert_eq!((run.receive().unwrap().0, run.receive()), (1, None));
+    assert_eq!(run.receive(), None);
     run.suspend().await;
 
     assert_eq!(fixture.store.record_outcomes(lease, vec![answer(answered)], START).await.unwrap(), [true]);
     record(&fixture, lease, refused, 1, AfterAttempt::RetryAt(START + DAY)).await;
     assert_eq!(wind_down(&fixture).await, 0, "a request in flight must not keep the store busy");
     wind_down_later(&fixture).await;
-    assert_eq!(outcomes(&fixture, id).await, ["cancelled", "uncertain", "response", "cancelled"]);
+    assert_eq!(outcomes(&fixture, id).await, ["cancelled", "cancelled", "response", "cancelled"]);
     let mut run = Execution::resume(&fixture, id).await;
-    assert_eq!([(); 3].map(|()| run.receive().unwrap().0), [1, 2, 0]);
+    assert_eq!([(); 3].map(|()| run.receive().unwrap().0), [2, 0, 1]);
     run.start([request().into()]).suspend().await;
 
     assert_eq!(cancel(&fixture, id, CancelMode::Compensate).await, CancelRunOutcome::Cancelling);
