@@ -234,3 +234,17 @@ async fn thousands_of_steps_and_children_are_cancelled_in_pages_across_a_restart
     wind_down(&fixture).await;
     assert_settled(&fixture).await;
 }
+
+// CAN-3
+#[apply(all_engines)]
+#[tokio::test]
+async fn cancellation_reaches_the_children_of_a_finished_child() {
+    let fixture = start().await;
+    let root = run_with(&fixture, [spawn(None), SLEEP]).await;
+    let child = children(&fixture, root).await[0];
+    Execution::claim(&fixture, child).await.start([spawn(None)]).complete("1").await;
+    cancel(&fixture, root, CancelMode::Force).await;
+    wind_down(&fixture).await;
+    assert_eq!(fixture.state(children(&fixture, child).await[0]).await, WorkState::Done);
+    assert_settled(&fixture).await;
+}

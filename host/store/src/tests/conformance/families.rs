@@ -234,3 +234,37 @@ async fn replay_does_not_start_over_after_a_write_unless_allowed() {
     }
     assert_settled(&fixture).await;
 }
+
+// RPL-6
+#[apply(all_engines)]
+#[tokio::test]
+async fn consumed_signal_guards_every_later_replay() {
+    let fixture = start().await;
+    let dead = run_with(&fixture, [wait_for("a")]).await;
+    send_signal(&fixture, "a", "approved").await;
+    Execution::resume(&fixture, dead).await.fail().await;
+    let replay = fixture.replay_first(dead).await;
+    assert_eq!(fixture.store.journal_head(replay).await.unwrap().last_write, Some(0));
+
+    // The replay ends without coming to the step, and so no longer has it.
+    Execution::claim(&fixture, replay).await.complete("1").await;
+    assert_eq!(fixture.replay(replay).await, ReplayOutcome::WouldRepeat(0));
+}
+
+// RPL-6
+#[apply(all_engines)]
+#[tokio::test]
+async fn permission_to_repeat_writes_extends_to_replayed_children() {
+    let fixture = start().await;
+    let parent = run_with(&fixture, [call(None)]).await;
+    let child = children(&fixture, parent).await[0];
+    Execution::claim(&fixture, child).await.start([spawn(None)]).suspend().await;
+    for id in [child, parent] {
+        Execution::resume(&fixture, id).await.fail().await;
+    }
+    let request = Replay { allows_repeats: true, ..fixture.replay_request(parent) };
+    fixture.store.replay(vec![request.clone()]).await.unwrap();
+    Execution::claim(&fixture, request.child).await.start([call(None)]).suspend().await;
+    let ReplayOutcome::AlreadyReplayed(replay) = fixture.replay(child).await else { panic!("expected a replay") };
+    assert_eq!(fixture.store.journal_head(replay).await.unwrap().last_write, None);
+}
