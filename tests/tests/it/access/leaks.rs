@@ -44,7 +44,7 @@ async fn runs_hide_the_responses_of_shared_destinations() -> anyhow::Result<()> 
     let headers = HeaderMap::from_iter([(http::header::ETAG, "confidential".parse()?)]);
     let body = format!("confidential {url}").into();
     harness.sink.set_reply(Reply::Custom { status: StatusCode::OK, headers, body });
-    let event = script(&harness, &root, json!([{"call": {"path": "/a"}}, {"log": "confidential"}])).await?;
+    let event = script(&harness, &root, json!([{"call": {"path": "/a"}}, {"log": "a line"}])).await?;
 
     let (run, event) = (format!("runs/{}", id(&event["runs"][0])), format!("events/{}", id(&event)));
     for path in [format!("{run}?journal=true"), run.clone(), format!("{event}/fixture"), event] {
