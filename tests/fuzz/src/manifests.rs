@@ -38,7 +38,7 @@ fn assert_invariants(manifest: &Manifest) {
     for route in &manifest.routes {
         assert!(names.insert(&route.path));
         assert!(route.ordering != Ordering::Source || route.source_key.is_some());
-        assert!(route.ordering == Ordering::Source || manifest.state.is_none());
+        assert!(route.ordering == Ordering::Source || route.signal.is_some() || manifest.state.is_none());
         if let Verification::Signature { scheme, .. } = &route.verification {
             assert!(scheme.signed.iter().any(SignedPart::covers_body), "the body is not signed");
             if scheme.timestamp.as_ref().is_some_and(|rule| !matches!(rule.location, TimestampLocation::Pointer(_))) {
@@ -56,6 +56,7 @@ fn assert_invariants(manifest: &Manifest) {
             }
         }
     }
+    assert!(manifest.flows.iter().all(|flow| names.insert(flow)));
     assert!(!names.is_empty());
 }
 
