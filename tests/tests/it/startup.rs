@@ -53,7 +53,13 @@ async fn missing_secret_is_logged_and_explains_retries() -> anyhow::Result<()> {
         |page| page["items"].as_array().is_some_and(|items| !items.is_empty()),
     );
     let id = messages.await?["items"][0]["id"].as_str().expect("missing message ID").to_owned();
-    let diagnosis = harness.admin().get(&format!("/api/v1/messages/{id}?why=true")).await?["diagnosis"].take();
+    let path = format!("/api/v1/messages/{id}?why=true");
+    let message = wait::until(
+        "the message is between two attempts",
+        async || harness.admin().get(&path).await,
+        |message| message["diagnosis"]["state"] == "retry_wait",
+    );
+    let diagnosis = message.await?["diagnosis"].take();
     let explanation = diagnosis["explanation"].as_str().expect("missing explanation");
     assert!(
         explanation.starts_with("This host cannot send the message: missing secret `notifications`"),

@@ -126,7 +126,7 @@ async fn usage_follows_every_kind_of_write() {
     assert_change("a replay that shrinks the state", 1, -4, 0).await;
     store.delete_state(source()).await.unwrap();
     assert_change("deleting the state", -1, -1, 0).await;
-    fixture.replay_first(replay.id).await;
+    fixture.store.replay(vec![Replay { allows_repeats: true, ..fixture.replay_request(replay.id) }]).await.unwrap();
     fixture.finish_next(done_with(set_state("22"), Vec::new())).await;
     assert_change("a replay that sets it again", 2, 2, 0).await;
 
