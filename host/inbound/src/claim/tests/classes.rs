@@ -26,13 +26,17 @@ async fn claim_reserves_only_slots_of_its_shape() {
     let harness = Harness::new().await;
     let executors = busy_executors(&harness, 16, Profile::DefaultHeavy);
     let mut scheduler = scheduler(&harness, &executors, no_poll_options());
+    let mut lock = harness.raw_connection().await;
     for expected in [[0, 0, 4, 8], [4, 0, 0, 8], [4, 0, 4, 0]] {
         assert_eq!(free_slots(&executors), [4, 0, 4, 8]);
+        // Otherwise the writer could answer before the first poll returns.
+        lock.execute("BEGIN IMMEDIATE").await;
         {
             let mut tick = std::pin::pin!(scheduler.tick(harness.now()));
             let first_poll = futures_util::poll!(tick.as_mut());
             assert_eq!(first_poll, Poll::Pending, "the claim should be in flight");
             assert_eq!(free_slots(&executors), expected);
+            lock.execute("ROLLBACK").await;
             let result = tick.await;
             assert!(matches!(result, Tick::ShapeDrained { rows: 0 } | Tick::Drained { rows: 0 }), "{result:?}");
         }
