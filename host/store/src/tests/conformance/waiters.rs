@@ -153,3 +153,16 @@ async fn callback_is_verified_and_follows_replays() {
     store.cancel_runs(vec![replay], CancelMode::Force, now).await.unwrap();
     assert_eq!(state().await, WorkState::Done);
 }
+
+// SIG-4
+#[apply(all_engines)]
+#[tokio::test]
+async fn callback_is_gone_once_a_replay_starts_over() {
+    let fixture = start().await;
+    let (store, item) = (&fixture.store, claimed(&fixture, "a").await);
+    let token = fixture.suspend_with_callback(&item).await;
+    store.drain_generation(&pack(), GenerationNumber(1), DrainTarget::DeadLetter, fixture.now()).await.unwrap();
+    let replay = Replay { from_start: true, allows_repeats: true, ..fixture.replay_request(item.id) };
+    store.replay(vec![replay]).await.unwrap();
+    assert_eq!(store.callback(&token).await.unwrap().unwrap().state, WorkState::Done);
+}
