@@ -88,6 +88,10 @@ identifier!(
     MessageId, "msg", "a message"
 );
 identifier!(
+    /// Identifies a response body in the object store.
+    BlobId, "blob", "a blob"
+);
+identifier!(
     /// Token that a claim writes to the rows it wins. Every later transition must present it.
     LeaseToken, "lease", "a lease"
 );

@@ -21,7 +21,7 @@ use super::ids::{MessageId, WorkItemId};
 use super::lineage::FamilyLimits;
 use super::message::{Lifecycle, MessageState, NewMessage};
 use super::names::{DestinationName, PackName};
-use super::pack::{GuestLimits, Manifest};
+use super::pack::{DeclaredDestination, GuestLimits, Manifest};
 use super::reading::Reading;
 use super::signal::{CallbackToken, SignalAddress};
 use super::step::{
@@ -209,6 +209,8 @@ pub struct StepContext<'a> {
     pub pack: &'a PackName,
     /// The pack's limits.
     pub limits: &'a GuestLimits,
+    /// The destinations that the pack declares.
+    pub destinations: &'a [DeclaredDestination],
     /// Time at which the flow reaches its maximum age.
     pub expire_at: Timestamp,
     /// The URL under which providers reach this host, if it is configured.
@@ -310,8 +312,8 @@ impl<'a> StepContext<'a> {
         public_url: Option<&'a str>,
         now: Timestamp,
     ) -> Self {
-        let (pack, limits) = (&manifest.name, &manifest.limits);
-        Self { work_item, pack, limits, expire_at: now + limits.flow_age, public_url, entropy: [0; 32], now }
+        let Manifest { name: pack, limits, destinations, .. } = manifest;
+        Self { work_item, pack, limits, destinations, expire_at: now + limits.flow_age, public_url, entropy: [0; 32], now }
     }
 
     fn message_id(self, number: u32, retries: u32) -> MessageId {
@@ -374,7 +376,12 @@ impl<'a> StepContext<'a> {
         request: StepRequest,
         Pacing { delay, throttles_lane }: Pacing,
     ) -> NewMessage {
-        let StepRequest { destination, method, path, content_type, headers, body, report_uncertain } = request;
+        let StepRequest { destination, method, path, content_type, headers, body, report_uncertain, mut options } = request;
+        if let Some(declared) = self.destinations.iter().find(|declared| declared.name == destination) {
+            options.timeout = options.timeout.or(declared.timeout);
+            options.hosts.clone_from(&declared.hosts);
+        }
+        let (response_bytes_max, blob_bytes_max) = (self.limits.response_bytes, self.limits.blob_bytes);
         let tag = StepTag { number: step.number, report_uncertain, throttles_lane, is_timer: false };
         NewMessage {
             id: step.message,
@@ -388,7 +395,7 @@ impl<'a> StepContext<'a> {
             due_after: Some(delay),
             expire_at: Some(self.expire_at),
             action: None,
-            step: Some(StepCall { tag, method, path, response_bytes_max: self.limits.response_bytes }),
+            step: Some(StepCall { tag, method, path, response_bytes_max, blob_bytes_max, options }),
             trace: None,
         }
     }
@@ -399,7 +406,7 @@ impl<'a> StepContext<'a> {
         NewMessage {
             due_at: due.at(self.now),
             due_after: due.delay(),
-            step: Some(StepCall { tag, method: http::Method::GET, path: String::new(), response_bytes_max: 0 }),
+            step: Some(StepCall { tag, ..StepCall::default() }),
             ..NewMessage::new(step.message, DestinationName::for_timers(self.pack), "", Bytes::new(), self.now)
         }
     }

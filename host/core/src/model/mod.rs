@@ -7,6 +7,7 @@
 //! here. Storage formats are defined at their own boundaries.
 
 pub mod anomaly;
+pub mod blob;
 pub mod cancellation;
 pub mod change_log;
 pub mod destination;

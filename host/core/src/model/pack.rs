@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use http::HeaderName;
+use http::{HeaderName, Uri};
 use macro_rules_attribute::apply;
 
 use super::handshake::Handshake;
 use super::names::{DestinationName, PackName, ReaderName, RouteName, SignalName, TypePattern};
 use super::queue::{QueueClass, QueueClasses};
 use super::step::StepResponse;
+use super::url::HostPattern;
 use super::verification::Verification;
 use crate::named_enum;
 
@@ -42,7 +43,7 @@ pub struct Manifest {
     /// Batch readers available to the pack's flows.
     pub readers: Vec<Reader>,
     /// Destinations that the pack's flows may emit to.
-    pub destinations: Vec<DestinationName>,
+    pub destinations: Vec<DeclaredDestination>,
     /// Settings that the guest reads through the `config` import.
     pub settings: BTreeMap<String, String>,
     /// Limits on the state of each source, if the pack keeps state.
@@ -53,6 +54,25 @@ pub struct Manifest {
     pub flows: Vec<RouteName>,
     /// Set if the pack has no component, and runs the built-in forwarding flow instead.
     pub forward: Option<Forward>,
+}
+
+/// What a pack says about a destination that it uses. The operator creates the destination itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeclaredDestination {
+    /// Name of the destination.
+    pub name: DestinationName,
+    /// The API's public base URL. A request for a URL below it goes to the base URL that the operator has set.
+    pub url: Option<Uri>,
+    /// Other hosts that requests and redirects may go to. They get no credential.
+    pub hosts: Vec<HostPattern>,
+    /// Time that one attempt of a step may take, instead of the destination's deadline.
+    pub timeout: Option<Duration>,
+}
+
+impl From<DestinationName> for DeclaredDestination {
+    fn from(name: DestinationName) -> Self {
+        Self { name, url: None, hosts: Vec::new(), timeout: None }
+    }
 }
 
 /// Settings of the built-in flow that copies each event to all of its pack's destinations.
@@ -176,6 +196,8 @@ pub struct GuestLimits {
     pub steps: u32,
     /// Maximum size of a step's response body, of a signal and of a run's result, in bytes.
     pub response_bytes: u64,
+    /// Maximum size of a response body that becomes a blob, in bytes. With 0, the pack has no blobs.
+    pub blob_bytes: u64,
     /// Maximum total size of a flow's requests and responses, in bytes.
     pub journal_bytes: u64,
     /// Age of a flow at which its unfinished steps expire.
@@ -198,6 +220,7 @@ impl GuestLimits {
         concurrency: 1_024,
         steps: 100_000,
         response_bytes: 1024 * 1024,
+        blob_bytes: 1024 * 1024 * 1024,
         journal_bytes: 256 * 1024 * 1024,
         flow_age: Duration::from_secs(90 * 86_400),
         child_depth: 16,

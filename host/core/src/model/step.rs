@@ -1,14 +1,19 @@
 //! Steps: the operations that a flow starts and awaits, and their outcomes.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use http::Method;
 use macro_rules_attribute::apply;
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use super::blob::{Attachment, Blob};
 use super::event::Header;
 use super::names::{DestinationName, RouteName};
 use super::signal::SignalAddress;
 use super::time::Due;
+use super::url::HostPattern;
 use crate::named_enum;
 
 /// What a step does. It has been validated against the manifest.
@@ -174,10 +179,15 @@ impl Operation {
         };
         [self.kind().as_str(), self.target()].into_iter().chain(self.key()).for_each(|text| add(text.as_bytes()));
         add(self.body());
-        if let Self::Request(StepRequest { method, content_type, report_uncertain, .. }) = self {
+        if let Self::Request(StepRequest { method, content_type, report_uncertain, options, .. }) = self {
             add(method.as_str().as_bytes());
             add(content_type.as_bytes());
-            add(&[u8::from(*report_uncertain)]);
+            // The timeout is left out, so that a replay can raise it.
+            add(&[*report_uncertain, options.manual_redirect, options.store].map(u8::from));
+            for Attachment { position, blob, offset, length } in &options.attachments {
+                add(blob.as_bytes());
+                add([position, offset, length].map(|number| number.to_be_bytes()).as_flattened());
+            }
         }
         if let Self::Respond(response) = self {
             add(&response.status.to_be_bytes());
@@ -205,7 +215,8 @@ pub struct StepRequest {
     pub destination: DestinationName,
     /// HTTP method.
     pub method: Method,
-    /// Path and query to append to the base URL: empty, or starting with `/` or `?`. Has no dot segments.
+    /// An absolute URL, or the path and query to append to the base URL, which are empty or start with `/` or `?`.
+    /// Has no dot segments.
     pub path: String,
     /// Value of the `content-type` header, empty if there is none.
     pub content_type: String,
@@ -215,6 +226,28 @@ pub struct StepRequest {
     pub body: Bytes,
     /// Whether an uncertain attempt ends the step with [`StepErrorKind::Uncertain`] instead of being repeated.
     pub report_uncertain: bool,
+    /// How the host carries the request out.
+    pub options: RequestOptions,
+}
+
+/// The longest timeout that a pack can declare.
+pub const TIMEOUT_MAX: Duration = Duration::from_secs(15 * 60);
+
+/// The options of a request that only the publisher needs. Most requests have the default, which is not stored.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RequestOptions {
+    /// Time that one attempt may take, instead of the destination's deadline.
+    pub timeout: Option<Duration>,
+    /// Whether a redirect is the step's response, instead of being followed.
+    pub manual_redirect: bool,
+    /// Whether the body of a 2xx response becomes a blob whatever its size.
+    pub store: bool,
+    /// Ranges of blobs to insert into the body, in the order of their positions.
+    pub attachments: Vec<Attachment>,
+    /// Hosts outside the base URL that the request may go to, without a credential. They come from the manifest, so
+    /// only a [`StepCall`] has them.
+    pub hosts: Vec<HostPattern>,
 }
 
 /// Marks a message as a step. Holds what the timeline needs to know about it.
@@ -231,16 +264,20 @@ pub struct StepTag {
 }
 
 /// The step-specific fields of a message's payload. A timer uses only the tag.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StepCall {
     /// Link to the journal, and delivery options.
     pub tag: StepTag,
     /// HTTP method.
     pub method: Method,
-    /// Path and query to append to the destination's URL.
+    /// See [`StepRequest::path`].
     pub path: String,
-    /// Maximum size of the response body.
+    /// Maximum size of a response body in the journal.
     pub response_bytes_max: u64,
+    /// Maximum size of a response body that becomes a blob.
+    pub blob_bytes_max: u64,
+    /// The request's options, completed with what the manifest declares for its destination.
+    pub options: RequestOptions,
 }
 
 /// An HTTP response. It is also the form in which the other operations succeed, with the status 200.
@@ -250,19 +287,28 @@ pub struct StepResponse {
     pub status: u16,
     /// Response headers.
     pub headers: Vec<Header>,
-    /// Response body.
+    /// Response body. Empty if it is in `blob`.
     pub body: Bytes,
+    /// The body, if it is in the object store.
+    pub blob: Option<Blob>,
+    /// The target of the last redirect that the host followed: a path below the base URL, or else an absolute URL.
+    pub redirected_to: Option<String>,
 }
 
 impl StepResponse {
+    /// Creates a response that holds its body and was not redirected.
+    pub fn new(status: u16, headers: Vec<Header>, body: impl Into<Bytes>) -> Self {
+        Self { status, headers, body: body.into(), blob: None, redirected_to: None }
+    }
+
     /// Returns the outcome of an operation other than a request.
     pub fn ok(body: impl Into<Bytes>) -> Self {
-        Self { status: 200, headers: Vec::new(), body: body.into() }
+        Self::new(200, Vec::new(), body)
     }
 }
 
 /// A step that ended without a response for the flow.
-#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct StepError {
     /// Classification.
     pub kind: StepErrorKind,

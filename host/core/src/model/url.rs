@@ -3,10 +3,14 @@
 //! The configuration and the HTTP client share these rules, so a URL accepted at startup is called as written. Errors
 //! quote at most the host, because the rest of a URL may contain a token.
 
+use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
+use std::str::FromStr;
 
 use http::Uri;
 use http::uri::Scheme;
+
+use crate::text::{string_schema, text_form};
 
 /// Maximum length of a DNS name (RFC 1035).
 const NAME_LENGTH_MAX: usize = 253;
@@ -65,6 +69,43 @@ impl Host {
         if is_dns_name(text) { Ok(Host::Name(text.to_ascii_lowercase())) } else { Err(error()) }
     }
 }
+
+/// Hosts that a pack may call without a credential: a name or address, `*.DOMAIN` for its subdomains, or `*` for all.
+///
+/// A pattern matches any scheme and port. The address guard applies as well.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HostPattern(String);
+
+/// Error returned when parsing a malformed [`HostPattern`].
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("expected a host such as `files.example.com` or `*.example.com`, without a scheme, port or path")]
+pub struct HostPatternError;
+
+impl HostPattern {
+    /// Returns `true` if the pattern covers the host of `url`.
+    pub fn matches(&self, url: &Uri) -> bool {
+        let host = url.host().unwrap_or_default().to_ascii_lowercase();
+        self.0.strip_prefix('*').map_or(host == self.0, |suffix| host.ends_with(suffix))
+    }
+}
+
+impl FromStr for HostPattern {
+    type Err = HostPatternError;
+
+    fn from_str(text: &str) -> Result<Self, HostPatternError> {
+        let is_host = || parse(&format!("http://{text}/")).is_ok_and(|url| url.host() == Some(text));
+        let is_valid = text == "*" || text.strip_prefix("*.").map_or_else(is_host, is_dns_name);
+        is_valid.then(|| Self(text.to_ascii_lowercase())).ok_or(HostPatternError)
+    }
+}
+
+impl fmt::Display for HostPattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+text_form!(HostPattern, string_schema());
 
 /// Returns the explicit port of `url`, or the default port of its scheme.
 pub fn port_or_default(url: &Uri) -> Result<u16, UrlError> {
@@ -158,6 +199,35 @@ pub fn join(base: &Uri, path_and_query: &str) -> Result<Uri, PathError> {
     Uri::from_parts(parts).map_err(|_| PathError::Malformed)
 }
 
+/// Returns `true` if a guest has given an absolute URL rather than a path.
+pub fn is_absolute(path_or_url: &str) -> bool {
+    path_or_url.split_once(':').is_some_and(|(scheme, _)| {
+        ["http", "https"].iter().any(|supported| scheme.eq_ignore_ascii_case(supported))
+    })
+}
+
+/// Returns the path and query that lead from `base` to `url`, or `None` unless `url` is below `base`.
+///
+/// This is the inverse of [`join`]. A parameter that repeats one of the base exactly is left out, as is one that was
+/// masked in a response (CRD-9), because `join` adds it again.
+pub fn relative_to(base: &Uri, url: &Uri) -> Option<String> {
+    let origin = |url: &Uri| Some((url.scheme()?.clone(), Host::from_url(url).ok()?, port_or_default(url).ok()?));
+    if origin(base)? != origin(url)? {
+        return None;
+    }
+    let path = if url.path() == base.path() { "" } else { url.path().strip_prefix(base.path().trim_end_matches('/'))? };
+    if path.is_empty() && url.path() != base.path() {
+        return None;
+    }
+    let is_fixed = |pair: &str| {
+        let mut fixed = base.query().into_iter().flat_map(|query| query.split('&'));
+        fixed.any(|fixed| fixed == pair || fixed.len() == pair.len() && pair.bytes().all(|byte| byte == b'*'))
+    };
+    let query = Vec::from_iter(url.query().unwrap_or_default().split('&').filter(|pair| !is_fixed(pair))).join("&");
+    let relative = if query.is_empty() { path.to_owned() } else { format!("{path}?{query}") };
+    check_path(&relative).ok().map(|()| relative)
+}
+
 fn split_query(path_and_query: &str) -> (&str, &str) {
     path_and_query.split_once('?').unwrap_or((path_and_query, ""))
 }
@@ -226,6 +296,46 @@ mod tests {
         ] {
             let base = parse(&format!("https://a.example{base}")).unwrap();
             assert_eq!(join(&base, path).unwrap().to_string(), format!("https://a.example{expected}"));
+        }
+    }
+
+    // CRD-3
+    #[test]
+    fn url_is_relative_only_to_a_base_above_it() {
+        let base = parse("https://a.example/api?key=secret").unwrap();
+        let relative = |url: &str| relative_to(&base, &parse(url).unwrap());
+        for (url, expected) in [
+            ("https://a.example/api", ""),
+            ("https://A.example:443/api/", "/"),
+            ("https://a.example/api/v1?page=2&key=secret", "/v1?page=2"),
+            ("https://a.example/api/v1?**********&page=2", "/v1?page=2"),
+        ] {
+            assert_eq!(relative(url).as_deref(), Some(expected), "{url}");
+        }
+        for url in [
+            "http://a.example/api",
+            "https://a.example:444/api",
+            "https://a.example.b.example/api",
+            "https://a.example/api-admin",
+            "https://a.example/",
+            "https://a.example/api/../admin",
+            "https://a.example/api/%2e%2e/admin",
+            "https://a.example/api//b.example",
+        ] {
+            assert_eq!(relative(url), None, "{url}");
+        }
+    }
+
+    #[test]
+    fn host_pattern_matches_whole_labels() {
+        let matches = |pattern: &str, host: &str| {
+            pattern.parse::<HostPattern>().unwrap().matches(&parse(&format!("https://{host}:8443/")).unwrap())
+        };
+        assert!(matches("*.a.example", "x.y.A.example") && matches("a.example", "a.example") && matches("*", "[::1]"));
+        assert!(!matches("*.a.example", "a.example") && !matches("*.a.example", "xa.example"));
+        assert!(!matches("a.example", "x.a.example") && !matches("*.a.example", "x.a.example.b.example"));
+        for pattern in ["", "*a.example", "a.*.example", "https://a.example", "a.example:1", "a.example/x", "*.0.0.1"] {
+            assert_eq!(pattern.parse::<HostPattern>(), Err(HostPatternError), "{pattern}");
         }
     }
 

@@ -164,6 +164,11 @@ section! {
         #[serde(rename = "response_kib", with = "Kib")]
         #[schemars(range(min = 1, max = 4_096))]
         response_bytes: usize = GuestLimits::DEFAULT.response_bytes as usize,
+        /// Size of a response body that is kept in the object store, because it exceeds `response_kib` or the step asks
+        /// for that. With `0`, a response above `response_kib` fails its step.
+        #[serde(rename = "blob_mib", with = "Mib")]
+        #[schemars(range(min = 0, max = 65_536))]
+        blob_bytes: usize = GuestLimits::DEFAULT.blob_bytes as usize,
         /// Total size of a flow's requests and responses.
         #[serde(rename = "journal_kib", with = "Kib")]
         #[schemars(range(min = 1, max = 4_194_304))]
@@ -275,6 +280,7 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
             concurrency: raw.limits.concurrency,
             steps: raw.limits.steps,
             response_bytes: raw.limits.response_bytes as u64,
+            blob_bytes: raw.limits.blob_bytes as u64,
             journal_bytes: raw.limits.journal_bytes as u64,
             flow_age: raw.limits.flow_age,
             child_depth: raw.limits.child_depth,
@@ -282,7 +288,7 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
         },
         routes: collect("routes", raw.routes.into_iter().map(check_route), report),
         readers: collect("readers", raw.readers.into_iter().map(RawReader::check), report),
-        destinations: raw.destinations.into_iter().map(|name| name.0).collect(),
+        destinations: raw.destinations.into_iter().map(|name| name.0.into()).collect(),
         settings: raw.settings,
         state,
         schedules: collect("schedules", raw.schedules.into_iter().map(RawSchedule::check), report),
