@@ -304,12 +304,18 @@ CREATE TABLE step (
     -- The signal that a wait has consumed.
     signal_id        BLOB,
     report_uncertain INTEGER NOT NULL,
+    -- The other options of a request as JSON, unless they are the default.
+    request_options  TEXT,
     -- NULL while the step is outstanding. Afterwards it has either an error or a response.
     finished_at      INTEGER,
     outcome_bytes    INTEGER NOT NULL,
     error_kind       TEXT,
     error            TEXT,
     status           INTEGER,
+    -- The blob that holds the body of the response.
+    blob_id          BLOB,
+    blob_bytes       INTEGER,
+    redirected_to    TEXT,
     content_type     TEXT NOT NULL,
     request_headers  BLOB NOT NULL,
     request_body     BLOB NOT NULL,
@@ -538,6 +544,8 @@ CREATE TABLE message_payload (
     method          TEXT,
     path            TEXT,
     response_max    INTEGER,
+    blob_max        INTEGER,
+    request_options TEXT,
     -- The W3C trace context, if there is one.
     traceparent     TEXT,
     content_type    TEXT NOT NULL,

@@ -108,5 +108,5 @@ pub(super) fn check_destinations(pack: &PackFile, destinations: &Destinations) -
         }
         Some(_) => None,
     };
-    pack.manifest.destinations.iter().filter_map(check).collect()
+    pack.manifest.destination_names().filter_map(check).collect()
 }

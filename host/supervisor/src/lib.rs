@@ -475,7 +475,7 @@ impl Supervisor {
         for (pack, number) in self.shared.routes.routed() {
             if let Some(flow) = self.shared.generations.get(&pack, number) {
                 destinations
-                    .extend(flow.manifest().destinations.iter().map(|destination| (pack.clone(), destination.clone())));
+                    .extend(flow.manifest().destination_names().map(|destination| (pack.clone(), destination.clone())));
             }
         }
         destinations

@@ -16,7 +16,7 @@ use super::contract::{PACKAGE, VERSION, WIT, WORLD};
 pub(super) const COMPONENT_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Imports that need no manifest entry of their own. Steps are limited by `destinations`.
-const IMPLICIT_IMPORTS: [&str; 4] = ["types", "steps", "utf8", "diagnostics"];
+const IMPLICIT_IMPORTS: [&str; 4] = ["types", "steps", "codecs", "diagnostics"];
 
 /// A component's imports and exports. The imports determine its capabilities.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

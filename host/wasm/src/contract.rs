@@ -11,7 +11,7 @@ use forebay_core::model::reading::Reading;
 use forebay_core::model::step::StepErrorKind;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
-pub(super) use self::bindings::forebay::connector::{clock, config, diagnostics, log, random, steps, types, utf8};
+pub(super) use self::bindings::forebay::connector::{clock, codecs, config, diagnostics, log, random, steps, types};
 pub(super) use self::bindings::{Connector, ConnectorPre};
 use crate::Invocation;
 
@@ -98,10 +98,12 @@ pub(super) fn lower_readings(readings: &[Reading]) -> Vec<types::Reading> {
 
 pub(super) fn lower_completion(completion: Completion) -> steps::Completion {
     let outcome = match completion.outcome {
-        Ok(response) => steps::Outcome::Response(types::HttpResponse {
+        Ok(response) => steps::Outcome::Response(steps::Response {
             status: response.status,
             headers: lower_headers(&response.headers),
             body: response.body.into(),
+            blob: response.blob.map(|blob| steps::Blob { id: blob.id.to_string(), size: blob.size }),
+            redirected_to: response.redirected_to,
         }),
         Err(error) => steps::Outcome::Error(steps::StepError {
             kind: match error.kind {

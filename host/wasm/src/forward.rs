@@ -28,7 +28,7 @@ pub(super) fn run(forward: &Forward, manifest: &Manifest, event: &Event) -> Resu
     let is_serial = manifest.routes.iter().any(|route| route.path == event.route && route.ordering == Ordering::Route);
     let ordering_key = if is_serial { Some(event.route.to_string()) } else { event.source_key.clone() };
     let headers = headers(event);
-    let messages = manifest.destinations.iter().map(|destination| EmittedMessage {
+    let messages = manifest.destination_names().map(|destination| EmittedMessage {
         destination: destination.clone(),
         body: event.body.clone(),
         content_type: event.content_type.clone(),

@@ -17,7 +17,8 @@ use wasmtime::Engine;
 use wasmtime::component::{Component, HasSelf, Linker};
 
 use super::call::Preemption;
-use super::contract::{ConnectorPre, clock, config, diagnostics, log, random, types, utf8};
+use super::codecs::add_codecs_to_linker;
+use super::contract::{ConnectorPre, clock, config, diagnostics, log, random, types};
 use super::instance::{StepState, add_steps_to_linker};
 use super::limits::MemoryLimiter;
 use super::{Invocation, LogBuffer};
@@ -182,7 +183,7 @@ pub(super) fn link(
     let linker = &mut Linker::new(engine);
     types::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
     add_steps_to_linker(linker)?;
-    utf8::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
+    add_codecs_to_linker(linker)?;
     diagnostics::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
     for import in declared {
         match import {
@@ -245,16 +246,10 @@ impl random::Host for CallState {
     fn next(&mut self) -> u64 {
         self.random.next()
     }
-}
 
-impl utf8::Host for CallState {
-    fn decode(&mut self, bytes: Vec<u8>) -> String {
-        // Strict validation is several times faster, and does not copy.
-        String::from_utf8(bytes).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
-    }
-
-    fn encode(&mut self, text: String) -> Vec<u8> {
-        text.into_bytes()
+    fn secure_bytes(&mut self, length: u32) -> Vec<u8> {
+        // TODO(engine): seed this from a stored secret, and bound the length.
+        (0..length).map(|_| self.random.next().to_le_bytes()[0]).collect()
     }
 }
 

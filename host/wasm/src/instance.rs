@@ -207,6 +207,8 @@ pub(super) fn add_steps_to_linker(linker: &mut Linker<CallState>) -> wasmtime::R
         let CallState { steps, manifest, .. } = store.data_mut();
         Ok(steps.as_mut().ok_or_else(outside_run)?.withdraw(handle, manifest).map_err(Stop)?)
     })?;
+    // TODO(blobs): read from the object store.
+    interface.func_wrap("read-blob", |_, _: (String, u64, u32)| Ok((Vec::<u8>::new(),)))?;
     interface.func_wrap_async("next", |store, (): ()| Box::new(next(store)))
 }
 

@@ -11,6 +11,7 @@ mod build;
 mod cache;
 mod call;
 mod check;
+mod codecs;
 mod contract;
 mod dry_run;
 mod engine;

@@ -1,13 +1,16 @@
 //! Validates the steps that a guest starts, and describes them in error messages.
 
+use std::time::Duration;
+
 use data_encoding::HEXLOWER;
+use forebay_core::model::blob::Attachment;
 use forebay_core::model::event::KEY_BYTES_MAX;
 use forebay_core::model::failure::Failure;
 use forebay_core::model::message::limits::check_content_type;
 use forebay_core::model::names::{RouteName, SignalName};
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::signal::{CALLBACK_SIGNAL, CallbackToken, SignalAddress};
-use forebay_core::model::step::{ChildRun, Operation, StepRequest, StepResponse};
+use forebay_core::model::step::{ChildRun, Operation, RequestOptions, StepRequest, StepResponse, TIMEOUT_MAX};
 use forebay_core::model::time::{Due, Timestamp};
 use forebay_core::model::url::check_path;
 use sha2::{Digest, Sha256};
@@ -17,6 +20,9 @@ use crate::output::{
     METHODS, PATH_BYTES_MAX, bad_output, validate_destination, validate_due, validate_headers, validate_json,
 };
 use crate::response::check_response;
+
+/// Maximum number of ranges of blobs in the body of one request.
+const ATTACHMENTS_MAX: usize = 256;
 
 /// Validates an argument of `steps.start`, in a flow that began at `since`.
 pub(super) fn validate_step(step: steps::Step, manifest: &Manifest, since: Timestamp) -> Result<Operation, Failure> {
@@ -46,7 +52,7 @@ pub(super) fn validate_step(step: steps::Step, manifest: &Manifest, since: Times
 
 fn validate_request(step: steps::Request, manifest: &Manifest) -> Result<StepRequest, Failure> {
     let types::HttpRequest { method, path, mut headers, body } = step.request;
-    let destination = validate_destination(&step.destination, manifest)?;
+    let destination = validate_destination(&step.destination.unwrap_or_default(), manifest)?;
     let invalid = |problem: &str| bad_output(format!("the request to `{destination}` {problem}"));
     let method = METHODS.into_iter().find(|allowed| allowed.as_str() == method);
     let method = method.ok_or_else(|| invalid("must use GET, HEAD, OPTIONS, POST, PUT, PATCH or DELETE"))?;
@@ -62,8 +68,30 @@ fn validate_request(step: steps::Request, manifest: &Manifest) -> Result<StepReq
     if headers.iter().any(|header| header.name == "authorization") {
         return Err(invalid("sets the reserved header `authorization`: give the destination a credential instead"));
     }
-    let report_uncertain = step.report_uncertain;
-    Ok(StepRequest { destination, method, path, content_type, headers, body: body.into(), report_uncertain })
+    let report_uncertain = step.options.as_ref().is_some_and(|options| options.report_uncertain);
+    let options = step.options.map(|options| validate_options(options, body.len())).transpose();
+    let options = options.map_err(|problem| invalid(&problem))?.unwrap_or_default();
+    Ok(StepRequest { destination, method, path, content_type, headers, body: body.into(), report_uncertain, options })
+}
+
+fn validate_options(options: steps::RequestOptions, body_bytes: usize) -> Result<RequestOptions, String> {
+    let steps::RequestOptions { timeout, manual_redirect, store, attachments, .. } = options;
+    let timeout = timeout.map(Duration::from_millis);
+    if timeout.is_some_and(|timeout| timeout.is_zero() || timeout > TIMEOUT_MAX) {
+        return Err(format!("must have a timeout of 1 to {} ms", TIMEOUT_MAX.as_millis()));
+    }
+    if attachments.len() > ATTACHMENTS_MAX {
+        return Err(format!("has {} blobs in its body (maximum {ATTACHMENTS_MAX})", attachments.len()));
+    }
+    if !attachments.iter().map(|attachment| attachment.position).chain([body_bytes as u64]).is_sorted() {
+        return Err("has attachments that are out of order, or beyond the end of its body".to_owned());
+    }
+    let validate_attachment = |steps::Attachment { position, blob, offset, length }| {
+        let blob = blob.parse().map_err(|error| format!("has an invalid attachment: {error}"))?;
+        Ok::<_, String>(Attachment { position, blob, offset, length })
+    };
+    let attachments = attachments.into_iter().map(validate_attachment).collect::<Result<_, _>>()?;
+    Ok(RequestOptions { timeout, manual_redirect, store, attachments, hosts: Vec::new() })
 }
 
 fn validate_address(steps::Address { name, key }: steps::Address) -> Result<SignalAddress, Failure> {

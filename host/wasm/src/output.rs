@@ -188,10 +188,10 @@ fn validate_message(message: types::Message, manifest: &Manifest, since: Timesta
 }
 
 pub(super) fn validate_destination(name: &str, manifest: &Manifest) -> Result<DestinationName, Failure> {
-    match manifest.destinations.iter().find(|declared| declared.as_str() == name) {
+    match manifest.destination_names().find(|declared| declared.as_str() == name) {
         Some(declared) => Ok(declared.clone()),
         None => {
-            let declared: Vec<&str> = manifest.destinations.iter().map(DestinationName::as_str).collect();
+            let declared: Vec<&str> = manifest.destination_names().map(DestinationName::as_str).collect();
             let truncated: String = name.chars().take(80).collect();
             Err(bad_output(format!(
                 "emitted a message to `{truncated}`, which is not in the manifest's `destinations` [{}]",

@@ -41,7 +41,7 @@ pub(super) fn check_response(
         ));
     }
     let headers = headers.into_iter().map(|(name, value)| check_header(&name, value)).collect::<Result<_, _>>()?;
-    Ok(StepResponse { status, headers, body: body.into() })
+    Ok(StepResponse::new(status, headers, body))
 }
 
 fn check_header(name: &str, value: Vec<u8>) -> Result<Header, String> {

@@ -31,6 +31,7 @@ pub struct Segment {
 
 /// A call to the `steps` interface that does not wait.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "nearly all commands are starts")]
 pub enum Command {
     /// Starts the step with the next number.
     Start(Operation),

@@ -76,7 +76,9 @@ impl StepHost for ImportedSteps {
     fn next(&mut self) -> (u32, StepResult) {
         let steps::Completion { handle, outcome } = steps::next();
         match outcome {
-            steps::Outcome::Response(response) => (handle, Ok(response.into())),
+            steps::Outcome::Response(steps::Response { status, headers, body, .. }) => {
+                (handle, Ok(wire::HttpResponse { status, headers, body }.into()))
+            }
             steps::Outcome::Error(error) => (handle, Err((error.kind.into(), error.message))),
         }
     }

@@ -34,7 +34,7 @@ impl<'a> Destination<'a> {
     /// Starts a request with an uppercase method.
     pub fn request(self, method: &str, path: impl Into<String>) -> Request<'a> {
         let request = HttpRequest { method: method.to_owned(), ..HttpRequest::get(path) }.into();
-        let draft = steps::Request { destination: self.name.to_owned(), request, report_uncertain: false };
+        let draft = steps::Request { destination: Some(self.name.to_owned()), request, options: None };
         Request { step: StepFuture::new(self.queue, draft), allowed: Vec::new() }
     }
 
@@ -119,7 +119,13 @@ impl Request<'_> {
     ///
     /// Use it for writes to APIs without idempotency keys, and look for the result before trying again.
     pub fn report_uncertain(mut self) -> Self {
-        self.step.draft().report_uncertain = true;
+        self.step.draft().options = Some(steps::RequestOptions {
+            report_uncertain: true,
+            timeout: None,
+            manual_redirect: false,
+            store: false,
+            attachments: Vec::new(),
+        });
         self
     }
 }
@@ -129,7 +135,7 @@ impl Future for Request<'_> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Self::Output> {
         let build = |draft: steps::Request| {
-            let label = format!("{} to `{}`", draft.request.method, draft.destination);
+            let label = format!("{} to `{}`", draft.request.method, draft.destination.as_deref().unwrap_or_default());
             (Step::Request(draft), label)
         };
         let (index, HttpResponse { status, headers, body }) = ready!(self.step.poll(cx, build))?;

@@ -44,7 +44,7 @@ export class Destination {
     const destination = this.#name;
     try {
       const request = toRequest(method, path, options);
-      const val = { destination, request, reportUncertain: !!options.reportUncertain };
+      const val = { destination, request, options: options.reportUncertain ? { reportUncertain: true, timeout: null, manualRedirect: false, store: false, attachments: [] } : null };
       const sent = { method, destination, allow: options.allow };
       return this.#steps.start({ tag: "request", val }, readResponse, sent);
     } catch (error) {

@@ -21,7 +21,7 @@ pub(super) const TENANT: &str = "default";
 /// Returns the destinations that a pack sends to or reads from.
 pub(super) fn destinations(manifest: &Manifest) -> impl Iterator<Item = String> {
     let read = manifest.readers.iter().map(|reader| &reader.destination);
-    manifest.destinations.iter().chain(read).map(ToString::to_string)
+    manifest.destination_names().chain(read).map(ToString::to_string)
 }
 
 /// Returns a configuration that points all destinations at `receiver`.

@@ -105,7 +105,7 @@ impl Report {
             component_bytes: report.component_bytes,
             sha256: data_encoding::HEXLOWER.encode(&report.digest),
             routes: manifest.routes.iter().map(|route| route.path.to_string()).collect(),
-            destinations: manifest.destinations.iter().map(ToString::to_string).collect(),
+            destinations: manifest.destination_names().map(ToString::to_string).collect(),
             readers: manifest
                 .readers
                 .iter()

@@ -313,7 +313,16 @@ impl<'a> StepContext<'a> {
         now: Timestamp,
     ) -> Self {
         let Manifest { name: pack, limits, destinations, .. } = manifest;
-        Self { work_item, pack, limits, destinations, expire_at: now + limits.flow_age, public_url, entropy: [0; 32], now }
+        Self {
+            work_item,
+            pack,
+            limits,
+            destinations,
+            expire_at: now + limits.flow_age,
+            public_url,
+            entropy: [0; 32],
+            now,
+        }
     }
 
     fn message_id(self, number: u32, retries: u32) -> MessageId {
@@ -376,7 +385,8 @@ impl<'a> StepContext<'a> {
         request: StepRequest,
         Pacing { delay, throttles_lane }: Pacing,
     ) -> NewMessage {
-        let StepRequest { destination, method, path, content_type, headers, body, report_uncertain, mut options } = request;
+        let StepRequest { destination, method, path, content_type, headers, body, report_uncertain, mut options } =
+            request;
         if let Some(declared) = self.destinations.iter().find(|declared| declared.name == destination) {
             options.timeout = options.timeout.or(declared.timeout);
             options.hosts.clone_from(&declared.hosts);

@@ -150,6 +150,11 @@ pub struct Reader {
 }
 
 impl Manifest {
+    /// Iterates over the names of the declared destinations.
+    pub fn destination_names(&self) -> impl Iterator<Item = &DestinationName> {
+        self.destinations.iter().map(|destination| &destination.name)
+    }
+
     /// Returns the schedule called `name`.
     pub fn schedule(&self, name: &RouteName) -> Option<&Schedule> {
         self.schedules.iter().find(|schedule| schedule.name == *name)

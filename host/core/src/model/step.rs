@@ -250,6 +250,13 @@ pub struct RequestOptions {
     pub hosts: Vec<HostPattern>,
 }
 
+impl RequestOptions {
+    /// Returns the options if they have to be stored.
+    pub fn unless_default(&self) -> Option<&Self> {
+        (*self != Self::default()).then_some(self)
+    }
+}
+
 /// Marks a message as a step. Holds what the timeline needs to know about it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct StepTag {

@@ -201,9 +201,9 @@ pub fn join(base: &Uri, path_and_query: &str) -> Result<Uri, PathError> {
 
 /// Returns `true` if a guest has given an absolute URL rather than a path.
 pub fn is_absolute(path_or_url: &str) -> bool {
-    path_or_url.split_once(':').is_some_and(|(scheme, _)| {
-        ["http", "https"].iter().any(|supported| scheme.eq_ignore_ascii_case(supported))
-    })
+    path_or_url
+        .split_once(':')
+        .is_some_and(|(scheme, _)| ["http", "https"].iter().any(|supported| scheme.eq_ignore_ascii_case(supported)))
 }
 
 /// Returns the path and query that lead from `base` to `url`, or `None` unless `url` is below `base`.
@@ -215,7 +215,8 @@ pub fn relative_to(base: &Uri, url: &Uri) -> Option<String> {
     if origin(base)? != origin(url)? {
         return None;
     }
-    let path = if url.path() == base.path() { "" } else { url.path().strip_prefix(base.path().trim_end_matches('/'))? };
+    let path =
+        if url.path() == base.path() { "" } else { url.path().strip_prefix(base.path().trim_end_matches('/'))? };
     if path.is_empty() && url.path() != base.path() {
         return None;
     }

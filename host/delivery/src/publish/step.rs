@@ -34,9 +34,7 @@ pub(super) async fn read(
     let (status, limit) = (head.status.as_u16(), call.response_bytes_max);
     let body = Limited::new(body, usize::try_from(limit).unwrap_or(usize::MAX));
     let outcome: StepOutcome = match timeout_at(deadline, body.collect()).await {
-        Ok(Ok(body)) => {
-            Ok(StepResponse { status, headers: visible_headers(&head.headers), body: access.mask(body.to_bytes()) })
-        }
+        Ok(Ok(body)) => Ok(StepResponse::new(status, visible_headers(&head.headers), access.mask(body.to_bytes()))),
         Ok(Err(error)) if error.is::<LengthLimitError>() => Err(StepError {
             kind: StepErrorKind::TooLarge,
             message: format!("the body of the HTTP {status} response exceeds `limits.response_kib` ({limit} bytes)"),

@@ -151,7 +151,7 @@ mod tests {
         let lanes = HostLanes { shards: Arc::new([]), store: fixture.store.clone(), reply_wait: REPLY_WAIT_MAX };
         for (is_timer, shards) in [(false, 1), (true, 0)] {
             let tag = StepTag { is_timer, ..StepTag::default() };
-            let step = Some(StepCall { tag, method: http::Method::GET, path: String::new(), response_bytes_max: 0 });
+            let step = Some(StepCall { tag, ..StepCall::default() });
             let steps = [NewMessage { due_after: Some(Duration::ZERO), step, ..fixture.message("ok", START) }];
             assert_eq!(lanes.candidates(&tenant(), &steps).len(), shards);
         }
@@ -167,7 +167,7 @@ mod tests {
         let shards = Arc::new([ShardHandle { status, done: watch::channel(()).1 }]);
         let lanes = HostLanes { shards, store: fixture.store.clone(), reply_wait: REPLY_WAIT_MAX };
         let tag = StepTag::default();
-        let step = Some(StepCall { tag, method: http::Method::GET, path: String::new(), response_bytes_max: 1 });
+        let step = Some(StepCall { tag, response_bytes_max: 1, ..StepCall::default() });
         let steps = [NewMessage { due_after: Some(Duration::ZERO), step, ..fixture.message("ok", START) }];
         let tenant = tenant();
         let claim = || lanes.claim(&tenant, WorkItemId::from_bytes([0; 16]), &steps, &[]);

@@ -152,11 +152,13 @@ impl Execution {
         journal: &dyn JournalSource,
         host: HostContext<'_>,
     ) -> Result<ExecutionOutcome, Failure> {
-        let limits = self.manifest.limits;
+        let manifest = Arc::clone(&self.manifest);
+        let limits = manifest.limits;
         let mut context = StepContext {
             work_item: item.id,
             pack: &event.pack,
             limits: &limits,
+            destinations: &manifest.destinations,
             expire_at: self.seen.started_at + limits.flow_age,
             public_url: host.public_url,
             entropy: [0; 32],

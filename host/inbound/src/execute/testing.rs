@@ -94,7 +94,7 @@ pub fn manifest(failed_head: FailedHeadPolicy) -> Manifest {
             handshake: None,
         }],
         readers: Vec::new(),
-        destinations: vec!["sink".parse().unwrap()],
+        destinations: vec!["sink".parse::<forebay_core::model::names::DestinationName>().unwrap().into()],
         settings: std::collections::BTreeMap::new(),
         state: None,
         forward: None,

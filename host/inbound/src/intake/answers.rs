@@ -78,8 +78,8 @@ impl Answers {
         };
         let permit = self.bytes.acquire(tenant, bytes as usize).map_err(|_| Fallback::Full)?;
         match self.store.steps(run, step..step + 1).await?.pop().map(|step| step.operation) {
-            Some(Operation::Respond(StepResponse { status, headers, body })) => {
-                Ok(StepResponse { status, headers, body: Bytes::from_owner(Counted { body, _permit: permit }) })
+            Some(Operation::Respond(StepResponse { status, headers, body, .. })) => {
+                Ok(StepResponse::new(status, headers, Bytes::from_owner(Counted { body, _permit: permit })))
             }
             // The run has just been deleted.
             _ => Err(Fallback::Ended),

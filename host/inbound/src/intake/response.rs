@@ -185,7 +185,7 @@ pub(super) fn accepted(accepted: &Accepted) -> Response<Full<Bytes>> {
 }
 
 /// Builds a response that a manifest or a flow has chosen (ANS-1). It was validated then.
-pub(super) fn chosen(StepResponse { status, headers, body }: &StepResponse) -> Response<Full<Bytes>> {
+pub(super) fn chosen(StepResponse { status, headers, body, .. }: &StepResponse) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::new(body.clone()));
     *response.status_mut() = StatusCode::from_u16(*status).unwrap_or_default();
     response.headers_mut().extend(headers.iter().filter_map(|header| {

@@ -8,11 +8,13 @@ use bytes::Bytes;
 use forebay_api::RunStatus;
 use forebay_core::model::event::Header;
 use forebay_core::model::failure::FailureClass;
-use forebay_core::model::ids::{AuditId, EventId, HostId, LeaseToken, MessageId, ReceiptId, ShardId, WorkItemId};
+use forebay_core::model::ids::{
+    AuditId, BlobId, EventId, HostId, LeaseToken, MessageId, ReceiptId, ShardId, WorkItemId,
+};
 use forebay_core::model::lane::Blockers;
 use forebay_core::model::names::{DestinationName, PackName, RouteName, SignalName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
-use forebay_core::model::step::StepErrorKind;
+use forebay_core::model::step::{RequestOptions, StepErrorKind};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
 use metrics::counter;
@@ -317,6 +319,7 @@ impl_column! {
     EventId as &'r [u8]: |stored| bytes(stored, "id").map(Self::from_bytes);
     WorkItemId as &'r [u8]: |stored| bytes(stored, "id").map(Self::from_bytes);
     MessageId as &'r [u8]: |stored| bytes(stored, "id").map(Self::from_bytes);
+    BlobId as &'r [u8]: |stored| bytes(stored, "id").map(Self::from_bytes);
     LeaseToken as &'r [u8]: |stored| bytes(stored, "lease token").map(Self::from_bytes);
     HostId as &'r [u8]: |stored| bytes(stored, "id").map(Self::from_bytes);
     AuditId as &'r [u8]: |stored| bytes(stored, "id").map(Self::from_bytes);
@@ -332,6 +335,7 @@ impl_column! {
     http::Method as &'r str: |stored| stored.parse().map_err(|_| corrupt("HTTP method", stored));
     FailureClass as &'r str: |stored| failure_class(stored).ok_or_else(|| corrupt("failure class", stored));
     TraceContext as &'r str: |stored| Self::parse(stored).ok_or_else(|| corrupt("trace context", stored));
+    RequestOptions as &'r str: |stored| serde_json::from_str(stored).map_err(|error| corrupt("request options", error));
     Vec<Header> as Vec<u8>: |stored| headers(stored);
     Sum as i64: |stored| Ok(Self::clamped(stored));
 }

@@ -3,10 +3,13 @@
 use bytes::Bytes;
 use forebay_core::model::event::Header;
 use forebay_core::model::failure::FailureClass;
-use forebay_core::model::ids::{AuditId, EventId, HostId, LeaseToken, MessageId, ReceiptId, ShardId, WorkItemId};
+use forebay_core::model::ids::{
+    AuditId, BlobId, EventId, HostId, LeaseToken, MessageId, ReceiptId, ShardId, WorkItemId,
+};
 use forebay_core::model::lane::Blockers;
 use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::step::RequestOptions;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
 use sqlx::Arguments as _;
@@ -106,6 +109,7 @@ impl_into_value! {
     &DestinationName as Text: |name| name.as_str().to_owned();
     FailureClass as Text: |class| class.as_str().to_owned();
     TraceContext as Text: |context| context.to_string();
+    &RequestOptions as Text: |options| serde_json::json!(options).to_string();
     &[u8] as Blob: |bytes| bytes.to_vec();
     Vec<u8> as Blob: |bytes| bytes;
     // Reuses the allocation if it is not shared, which avoids copying bodies.
@@ -115,6 +119,7 @@ impl_into_value! {
     EventId as Blob: |id| id.as_bytes().to_vec();
     WorkItemId as Blob: |id| id.as_bytes().to_vec();
     MessageId as Blob: |id| id.as_bytes().to_vec();
+    BlobId as Blob: |id| id.as_bytes().to_vec();
     LeaseToken as Blob: |token| token.as_bytes().to_vec();
     HostId as Blob: |id| id.as_bytes().to_vec();
     AuditId as Blob: |id| id.as_bytes().to_vec();

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_core::model::blob::Blob;
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::event::Header;
 use forebay_core::model::ids::WorkItemId;
@@ -31,12 +32,13 @@ use crate::{Store, StoreError};
 const STEPS: &str = "
     SELECT number, retries, inherited, started_after, completion, message_id, idempotency_key, kind, started_at, target,
         method, path, delay_ms, due_at, answer_status, content_type, request_headers, request_body, report_uncertain,
-        finished_at, error_kind, error, status, response_headers, response_body
+        request_options, finished_at, error_kind, error, status, blob_id, blob_bytes, redirected_to, response_headers,
+        response_body
     FROM step WHERE work_item_id = :id AND number >= :start AND number < :end ORDER BY number";
 
 pub(crate) const ENTRIES: &str = "
     SELECT work_item_id, number, completion, message_id, idempotency_key, kind, is_write, digest, finished_at,
-        outcome_bytes, error_kind, error, status,
+        outcome_bytes, error_kind, error, status, blob_id, blob_bytes, redirected_to,
         CASE WHEN outcome_bytes <= :bytes_max THEN response_headers END AS response_headers,
         CASE WHEN outcome_bytes <= :bytes_max THEN response_body END AS response_body
     FROM step WHERE work_item_id = :id AND number >= :start AND number < :end {union_all}";
@@ -72,8 +74,8 @@ const REPLAY_BASIS: &str = "
 const INSERT_STEP: &str = "
     INSERT INTO step (work_item_id, number, retries, inherited, started_after, completion, digest, message_id,
         idempotency_key, kind, is_write, started_at, target, method, path, delay_ms, due_at, answer_status, content_type,
-        request_headers, request_body, report_uncertain, finished_at, outcome_bytes, error_kind, error, status,
-        response_headers, response_body)
+        request_headers, request_body, report_uncertain, request_options, finished_at, outcome_bytes, error_kind, error,
+        status, blob_id, blob_bytes, redirected_to, response_headers, response_body)
     VALUES {batch}";
 
 const DELETE_STEP: &str = "DELETE FROM step WHERE work_item_id = :id AND number = :number";
@@ -93,12 +95,12 @@ const TRUNCATE: &str = "DELETE FROM step WHERE work_item_id = :id AND number >= 
 const INHERIT: &str = "
     INSERT INTO step (work_item_id, number, retries, inherited, started_after, completion, digest, message_id,
         idempotency_key, kind, is_write, started_at, target, method, path, delay_ms, due_at, answer_status, content_type,
-        request_headers, request_body, report_uncertain, finished_at, outcome_bytes, error_kind, error, status,
-        response_headers, response_body, signal_id)
+        request_headers, request_body, report_uncertain, request_options, finished_at, outcome_bytes, error_kind, error,
+        status, blob_id, blob_bytes, redirected_to, response_headers, response_body, signal_id)
     SELECT :child, number, 0, 1, started_after, completion, digest, message_id,
         idempotency_key, kind, is_write, started_at, target, method, path, delay_ms, due_at, answer_status, content_type,
-        request_headers, request_body, report_uncertain, finished_at, outcome_bytes, error_kind, error, status,
-        response_headers, response_body, signal_id
+        request_headers, request_body, report_uncertain, request_options, finished_at, outcome_bytes, error_kind, error,
+        status, blob_id, blob_bytes, redirected_to, response_headers, response_body, signal_id
     FROM step AS parent WHERE parent.work_item_id = :parent";
 
 /// What a run would pass on to a replay that takes over its steps.
@@ -310,11 +312,15 @@ fn insert_step(work_item_id: WorkItemId, step: Step) -> Query {
         request_headers = operation.headers(),
         request_body = operation.body(),
         report_uncertain = request.is_some_and(|request| request.report_uncertain),
+        request_options = request.and_then(|request| request.options.unless_default()),
         finished_at,
         outcome_bytes = outcome.bytes,
         error_kind = outcome.error_kind,
         error = outcome.error,
         status = outcome.status,
+        blob_id = outcome.blob.map(|blob| blob.id),
+        blob_bytes = outcome.blob.map(|blob| blob.size),
+        redirected_to = outcome.redirected_to,
         response_headers = outcome.response_headers.as_deref(),
         response_body = outcome.response_body,
     )
@@ -327,6 +333,8 @@ pub(super) struct OutcomeColumns {
     pub(super) error_kind: Option<&'static str>,
     pub(super) error: Option<String>,
     pub(super) status: Option<u16>,
+    pub(super) blob: Option<Blob>,
+    pub(super) redirected_to: Option<String>,
     pub(super) response_headers: Option<Vec<Header>>,
     pub(super) response_body: Option<Bytes>,
 }
@@ -335,8 +343,10 @@ impl From<StepOutcome> for OutcomeColumns {
     fn from(outcome: StepOutcome) -> Self {
         let bytes = outcome_bytes(&outcome);
         match outcome {
-            Ok(StepResponse { status, headers, body }) => Self {
+            Ok(StepResponse { status, headers, body, blob, redirected_to }) => Self {
                 bytes,
+                blob,
+                redirected_to,
                 status: Some(status),
                 response_headers: Some(headers),
                 response_body: Some(body),
@@ -363,7 +373,18 @@ pub(super) fn decode_error(row: &Row) -> Result<Option<StepError>, sqlx::Error> 
     Ok(Some(StepError { kind, message: row.get::<Option<String>>("error")?.unwrap_or_default() }))
 }
 
-from_row!(|row| StepResponse { status, headers: row.get("response_headers")?, body: row.get("response_body")? });
+from_row!(|row| StepResponse {
+    status,
+    headers: row.get("response_headers")?,
+    body: row.get("response_body")?,
+    blob: decode_blob(row)?,
+    redirected_to,
+});
+
+fn decode_blob(row: &Row) -> Result<Option<Blob>, sqlx::Error> {
+    let Some(id) = row.get("blob_id")? else { return Ok(None) };
+    Ok(Some(Blob { id, size: row.get("blob_bytes")? }))
+}
 
 fn decode_operation(row: &Row) -> Result<Operation, sqlx::Error> {
     let delay = row.get::<Option<u64>>("delay_ms")?.map(Duration::from_millis);
@@ -381,11 +402,11 @@ fn decode_operation(row: &Row) -> Result<Operation, sqlx::Error> {
             is_awaited: kind == StepKind::Call,
         }),
         StepKind::Signal => Operation::Signal { address: address()?, body: row.get("request_body")? },
-        StepKind::Respond => Operation::Respond(StepResponse {
-            status: row.get("answer_status")?,
-            headers: row.get("request_headers")?,
-            body: row.get("request_body")?,
-        }),
+        StepKind::Respond => Operation::Respond(StepResponse::new(
+            row.get("answer_status")?,
+            row.get("request_headers")?,
+            row.get::<Bytes>("request_body")?,
+        )),
     })
 }
 
@@ -397,6 +418,7 @@ from_row!(|row| StepRequest {
     headers: row.get("request_headers")?,
     body: row.get("request_body")?,
     report_uncertain,
+    options: row.get::<Option<_>>("request_options")?.unwrap_or_default(),
 });
 
 from_row!(|row| Step {

@@ -53,7 +53,8 @@ pub(crate) const OUTSTANDING: &str = "
 pub(crate) const RECORD: &str = "
     UPDATE step {index:PRIMARY}
     SET finished_at = :finished_at, completion = :completion, outcome_bytes = :outcome_bytes, error_kind = :error_kind,
-        error = :error, status = :status, response_headers = :response_headers, response_body = :response_body
+        error = :error, status = :status, blob_id = :blob_id, blob_bytes = :blob_bytes, redirected_to = :redirected_to,
+        response_headers = :response_headers, response_body = :response_body
     FROM {batch} WHERE (work_item_id = :work_item AND number = :number) AND message_id = :message";
 
 /// A resumed flow continues the same attempt, so this takes back the increment that the next claim will make.
@@ -206,7 +207,8 @@ impl FinishedStep {
     /// Returns the write of the outcome, and of its position if the flow has received it.
     pub(crate) fn record(self, completion: Option<u32>) -> Query {
         let Self { work_item, number, message, outcome, at } = self;
-        let OutcomeColumns { bytes, error_kind, error, status, response_headers, response_body } = outcome.into();
+        let OutcomeColumns { bytes, error_kind, error, status, blob, redirected_to, response_headers, response_body } =
+            outcome.into();
         query!(
             RECORD,
             work_item,
@@ -218,6 +220,9 @@ impl FinishedStep {
             error_kind,
             error,
             status,
+            blob_id = blob.map(|blob| blob.id),
+            blob_bytes = blob.map(|blob| blob.size),
+            redirected_to,
             response_headers = response_headers.as_deref(),
             response_body,
         )

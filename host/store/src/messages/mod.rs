@@ -271,7 +271,7 @@ const ENTRIES: &str = "
 
 const PAYLOADS: &str = "
     SELECT id, failed_attempts, step, idempotency_key, content_type, headers, codec, body, traceparent, method, path,
-        response_max, work_item_id
+        response_max, blob_max, request_options, work_item_id
     FROM {batch} {join} message ON id = :id {join} message_payload AS payload ON payload.ordinal = message.ordinal";
 
 /// Decodes a sequence number. A negative one is the placeholder of a message that is not in the feed.
@@ -317,5 +317,7 @@ fn decode_call(row: &Row) -> Result<Option<StepCall>, sqlx::Error> {
         method: row.get("method")?,
         path: row.get("path")?,
         response_bytes_max: row.get("response_max")?,
+        blob_bytes_max: row.get("blob_max")?,
+        options: row.get::<Option<_>>("request_options")?.unwrap_or_default(),
     }))
 }

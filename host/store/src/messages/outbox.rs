@@ -29,7 +29,7 @@ const INSERT: &str = "
 
 const INSERT_PAYLOAD: &str = "
     INSERT INTO message_payload (ordinal, idempotency_key, content_type, headers, body_bytes, codec, body, method, path,
-        response_max, traceparent)
+        response_max, blob_max, request_options, traceparent)
     VALUES {batch}";
 
 /// Inserts messages, skipping ids that already exist.
@@ -186,6 +186,8 @@ fn insert_payload(connection: &mut Connection<'_>, emitted: EmittedMessage, ordi
         method = step.map(|step| step.method.as_str()),
         path = step.map(|step| step.path.as_str()),
         response_max = step.map(|step| step.response_bytes_max),
+        blob_max = step.map(|step| step.blob_bytes_max),
+        request_options = step.and_then(|step| step.options.unless_default()),
         traceparent = message.trace,
     )
 }

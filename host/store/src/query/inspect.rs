@@ -238,7 +238,8 @@ const MESSAGE: &str = "
             AS event_type,
         admitted_at, status, error, uncertain_attempts, failed_attempts, action, action_pack, action_generation,
         (SELECT id FROM work_item WHERE work_item.handoff_action = message.ordinal) AS action_run,
-        idempotency_key, content_type, headers, codec, body, traceparent, method, path, response_max
+        idempotency_key, content_type, headers, codec, body, traceparent, method, path, response_max, blob_max,
+        request_options
     FROM message {join} message_payload ON message_payload.ordinal = message.ordinal
     WHERE message.id = :id";
 

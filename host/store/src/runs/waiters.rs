@@ -282,9 +282,7 @@ impl Progress {
 
     fn response(&self) -> Option<RunResponse> {
         Some(match self.body.clone() {
-            Some(body) => {
-                RunResponse::Loaded(StepResponse { status: self.status?, headers: self.headers.clone()?, body })
-            }
+            Some(body) => RunResponse::Loaded(StepResponse::new(self.status?, self.headers.clone()?, body)),
             None => RunResponse::Large { step: self.response_step?, bytes: self.body_bytes? },
         })
     }

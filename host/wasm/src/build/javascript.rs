@@ -61,7 +61,7 @@ pub(super) fn compile(
     let work_dir = tempfile::tempdir_in(&tools_dir).map_err(io_error)?;
     drop(lock);
     let declared = manifest.imports.iter().map(|import| import.as_str());
-    let imports: Vec<&str> = declared.chain(["steps", "utf8", "diagnostics"]).collect();
+    let imports: Vec<&str> = declared.chain(["steps", "codecs", "diagnostics"]).collect();
     let world = generate_world(&imports);
     let wit = [("forebay-connector.wit", contract::WIT), ("pack.wit", world.as_str())];
     for (directory, files) in [("", SCRIPTS), ("sdk", TYPESCRIPT_SDK), ("wit", &wit[..])] {

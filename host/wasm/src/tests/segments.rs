@@ -43,7 +43,7 @@ async fn start(generation: &LoadedGeneration) -> Segment {
 
 async fn resume(segment: Segment, timeout: Duration) -> Segment {
     let SegmentEnd::Awaits(instance) = segment.end else { panic!("{:?}", ended(segment)) };
-    let outcome = Ok(StepResponse { status: 200, headers: Vec::new(), body: Bytes::new() });
+    let outcome = Ok(StepResponse::new(200, Vec::new(), Bytes::new()));
     instance.resume(Completion { number: 0, outcome, at: Timestamp::default() }, false, deadline(timeout)).await
 }
 

@@ -72,7 +72,7 @@ impl<'a> TestFlow<'a> {
     /// Records a response that arrives one second after the previous one.
     fn respond(&mut self, number: u32, body: &'static str) {
         self.now = self.now + Duration::from_secs(1);
-        let response = StepResponse { status: 200, headers: Vec::new(), body: body.into() };
+        let response = StepResponse::new(200, Vec::new(), body);
         self.journal[number as usize].finished = Some((Ok(response), self.now));
     }
 
@@ -81,6 +81,7 @@ impl<'a> TestFlow<'a> {
             work_item: WorkItemId::from_bytes([3; 16]),
             pack: &self.event.pack,
             limits: &self.generation.manifest().limits,
+            destinations: &[],
             expire_at: Timestamp::MAX,
             public_url: None,
             entropy: [0; 32],

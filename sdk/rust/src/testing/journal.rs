@@ -133,12 +133,12 @@ impl<'a> Journal<'a> {
         let (at, result) = match self.entries[handle as usize].step.clone() {
             Step::Request(step) => {
                 let request = HttpRequest::from(step.request);
-                let Some(Queued { result, latency, .. }) =
-                    self.host.take(&Target::Destination(step.destination.clone()))
+                let destination = step.destination.unwrap_or_default();
+                let Some(Queued { result, latency, .. }) = self.host.take(&Target::Destination(destination.clone()))
                 else {
-                    panic!("no response is queued for {} {} to `{}`", request.method, request.path, step.destination)
+                    panic!("no response is queued for {} {} to `{}`", request.method, request.path, destination)
                 };
-                self.host.requests.push((step.destination, request));
+                self.host.requests.push((destination, request));
                 (self.now + latency, result)
             }
             Step::Sleep(due) => (due_time(due.into(), self.now), Ok(ok(""))),

@@ -22,6 +22,7 @@ fn context(item: u8) -> StepContext<'static> {
         work_item: WorkItemId::from_bytes([item; 16]),
         pack: &PACK,
         limits: &LIMITS,
+        destinations: &[],
         expire_at: NOW + LIMITS.flow_age,
         public_url: Some("https://hooks.example"),
         entropy: [item; 32],
@@ -38,6 +39,7 @@ fn request(name: impl std::fmt::Display) -> Operation {
         headers: Vec::new(),
         body: Bytes::new(),
         report_uncertain: false,
+        options: Default::default(),
     })
 }
 
@@ -48,7 +50,7 @@ fn address(key: impl std::fmt::Display) -> SignalAddress {
 fn outcome(status: u16) -> StepOutcome {
     match status {
         ERROR => Err(StepError { kind: StepErrorKind::Uncertain, message: String::new() }),
-        _ => Ok(StepResponse { status, headers: Vec::new(), body: Bytes::new() }),
+        _ => Ok(StepResponse::new(status, Vec::new(), Bytes::new())),
     }
 }
 

@@ -34,7 +34,7 @@ impl Harness {
 
     fn step(&self, destination: &str) -> NewMessage {
         let tag = StepTag::default();
-        let call = StepCall { tag, method: http::Method::POST, path: String::new(), response_bytes_max: 1_024 };
+        let call = StepCall { tag, method: http::Method::POST, response_bytes_max: 1_024, ..StepCall::default() };
         NewMessage { due_after: Some(Duration::ZERO), step: Some(call), ..self.message(destination, self.now()) }
     }
 

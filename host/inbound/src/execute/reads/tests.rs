@@ -147,6 +147,7 @@ impl Flow for ReadingFlow {
                 headers: Vec::new(),
                 body: Bytes::new(),
                 report_uncertain: false,
+                options: Default::default(),
             };
             let end = SegmentEnd::Awaits(Box::new(EndsWith(outcome)));
             return async { Segment { commands: vec![forebay_wasm::Command::Start(step.into())], end, fuel: 0 } }

@@ -34,6 +34,7 @@ fn segment(paths: Vec<String>, latch: Arc<Semaphore>) -> Segment {
         headers: Vec::new(),
         body: Bytes::new(),
         report_uncertain: false,
+        options: Default::default(),
     };
     let end = SegmentEnd::Awaits(Box::new(ProbeInstance(latch)));
     Segment { commands: paths.into_iter().map(|path| Command::Start(request(path).into())).collect(), end, fuel: 0 }
@@ -112,7 +113,7 @@ impl TestEnv {
         let id = store.steps(self.id, number..number + 1).await.unwrap()[0].message;
         store.admit(self.lease, vec![AdmissionRequest { id, generation: 1 }], self.harness.now()).await.unwrap();
         self.harness.clock.advance(SHORT_DELAY);
-        let response = StepResponse { status: 200, headers: Vec::new(), body: body.into() };
+        let response = StepResponse::new(200, Vec::new(), body);
         OutcomeRecord {
             id,
             generation: 1,

@@ -211,6 +211,7 @@ fn post(body: &'static str) -> Operation {
         headers: Vec::new(),
         body: body.into(),
         report_uncertain: false,
+        options: Default::default(),
     })
 }
 

@@ -15,7 +15,7 @@ const NEVER: Duration = Duration::from_secs(3_600);
 
 fn xml(status: u16, body: &str) -> StepResponse {
     let headers = vec![Header { name: "content-type".to_owned(), value: "text/xml".into() }];
-    StepResponse { status, headers, body: body.to_owned().into() }
+    StepResponse::new(status, headers, body.to_owned())
 }
 
 fn setup(deadline: Duration) -> Setup {

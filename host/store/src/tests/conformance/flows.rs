@@ -36,6 +36,7 @@ pub(super) fn request() -> StepRequest {
         headers: Vec::new(),
         body: "request".into(),
         report_uncertain: true,
+        options: Default::default(),
     }
 }
 
@@ -45,7 +46,7 @@ pub(super) fn input() -> RecordedInput {
 }
 
 pub(super) fn response() -> StepResponse {
-    StepResponse { status: 201, headers: Vec::new(), body: "response".into() }
+    StepResponse::new(201, Vec::new(), "response")
 }
 
 fn source() -> SourceId {
@@ -77,6 +78,7 @@ pub(super) fn context(fixture: &Fixture, work_item: WorkItemId) -> StepContext<'
         work_item,
         pack: &PACK,
         limits: &LIMITS,
+        destinations: &[],
         expire_at: fixture.now() + LEASE * 4,
         public_url: None,
         entropy: [0; 32],

@@ -9,11 +9,7 @@ use futures_util::poll;
 use super::*;
 
 fn response(body: impl Into<bytes::Bytes>) -> StepResponse {
-    StepResponse {
-        status: 201,
-        headers: vec![Header { name: "x-id".to_owned(), value: "7".into() }],
-        body: body.into(),
-    }
+    StepResponse::new(201, vec![Header { name: "x-id".to_owned(), value: "7".into() }], body)
 }
 
 async fn claimed(fixture: &Fixture, key: &str) -> ClaimedWorkItem {

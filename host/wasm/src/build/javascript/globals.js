@@ -1,11 +1,11 @@
 // Installs the globals that a pack sees. This module is evaluated before the author's code.
 
 import clock from "host:clock";
+import codecs from "host:codecs";
 import config from "host:config";
 import log from "host:log";
 import random from "host:random";
 import stepHost from "host:steps";
-import utf8 from "host:utf8";
 
 import { QueuedPromise, createPromise, queueMicrotask, runAsync, settle } from "./promise.js";
 import { provideSettings } from "./sdk/config.js";
@@ -24,7 +24,7 @@ let building = true;
 /** Connects the globals to the host. Called last before the snapshot is taken. */
 export function finishBuilding() {
   building = false;
-  Object.assign(codec, { encode: utf8.encode, decode: utf8.decode });
+  Object.assign(codec, { encode: codecs.encodeUtf8, decode: codecs.decodeUtf8 });
   provideSettings((name) => config.get(toText(name)) ?? undefined);
   // If a garbage collection is nearly due, it happens now. Otherwise it could double the cost of every call.
   void [new ArrayBuffer(CALL_HEAP_BYTES), {}];
@@ -69,7 +69,7 @@ console.log = console.info;
 // The engine has no UTF-8 codec. Its URI functions can stand in for the host's, but cost 800 units of fuel per byte.
 class TextEncoder {
   encode(text = "") {
-    if (!building) return utf8.encode(toText(text));
+    if (!building) return codecs.encodeUtf8(toText(text));
     return Uint8Array.fromBase64(btoa(unescape(encodeURIComponent(toText(text)))));
   }
 }
@@ -86,7 +86,7 @@ class TextDecoder {
       input instanceof Uint8Array
         ? input
         : new Uint8Array(input?.buffer ?? input, input?.byteOffset, input?.byteLength);
-    const text = building || this.fatal ? decodeStrictly(bytes) : utf8.decode(bytes);
+    const text = building || this.fatal ? decodeStrictly(bytes) : codecs.decodeUtf8(bytes);
     return text[0] === "\ufeff" ? text.slice(1) : text;
   }
 }
