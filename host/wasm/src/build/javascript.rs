@@ -20,20 +20,11 @@ use crate::contract;
 const PACKAGE: &str = include_str!("javascript/package.json");
 const LOCK: &str = include_str!("javascript/package-lock.json");
 
-macro_rules! embed {
-    ($directory:literal: $($name:literal)+) => {
-        &[$(($name, include_str!(concat!($directory, $name)))),+]
-    };
-}
-
 /// The build script and the runtime that it bundles.
-const SCRIPTS: &[(&str, &str)] = embed!("javascript/": "build.js" "exports.js" "globals.js" "promise.js" "stack.js");
+const SCRIPTS: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/scripts.rs"));
 
 /// Names and contents of the TypeScript SDK's source files.
-pub const TYPESCRIPT_SDK: &[(&str, &str)] = embed!("../../../../sdk/typescript/src/":
-    "config.ts" "connector.ts" "context.ts" "destination.ts" "duration.ts" "failure.ts" "http.ts" "index.ts" "race.ts"
-    "steps.ts" "test-execution.ts" "test-run.ts" "test-world.ts" "testing.ts" "virtual.ts"
-);
+pub const TYPESCRIPT_SDK: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/sdk.rs"));
 
 /// Relative to the target directory.
 const TOOLS_DIR: &str = "javascript";
@@ -88,8 +79,11 @@ fn required_flows(manifest: &Manifest) -> serde_json::Value {
 }
 
 fn write_files(directory: &Path, files: &[(&str, &str)]) -> io::Result<()> {
-    std::fs::create_dir_all(directory)?;
-    files.iter().try_for_each(|(name, text)| std::fs::write(directory.join(name), text))
+    files.iter().try_for_each(|(name, text)| {
+        let file = directory.join(name);
+        std::fs::create_dir_all(file.parent().unwrap_or(directory))?;
+        std::fs::write(file, text)
+    })
 }
 
 /// Installs the tools unless the locked versions are already installed.

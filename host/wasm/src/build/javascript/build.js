@@ -11,6 +11,7 @@ import { fileURLToPath } from "node:url";
 import { componentize } from "componentize-qjs";
 import { build } from "esbuild";
 
+import { selectFeatures } from "./select.js";
 import { mapStack } from "./stack.js";
 
 const [entry, version, ...imports] = process.argv.slice(2);
@@ -39,39 +40,53 @@ const modules = {
   },
 };
 
+/** Whether a file of the source map is generated, or belongs to the runtime or to the packages that it uses. */
+const isRuntime = (file) => /^\w+:/.test(file) || resolve(file).startsWith(resolve(here, ".."));
+
 /** Reduces a source map to the table that `mapStack` needs, which is small enough to ship in the component. */
 function tabulate(code, map) {
   const files = [];
   const lines = code.split("\n").map((text, line) => {
     const { generatedLine, originalSource: file, originalLine } = map.findEntry(line, text.length);
-    if (generatedLine !== line || !file || file.startsWith("undeclared:") || resolve(file).startsWith(here)) return "";
+    if (generatedLine !== line || !file || isRuntime(file)) return "";
     if (!files.includes(file)) files.push(file);
     return `${files.indexOf(file)}:${originalLine + 1}`;
   });
   return { files, lines: lines.join() };
 }
 
-const { outputFiles } = await build({
+/** Bundles with the options that feature selection and the final build have in common. */
+function bundle({ plugins, ...options }) {
+  return build({
+    plugins: [...plugins, modules],
+    bundle: true,
+    format: "esm",
+    target: "es2023",
+    define: { "process.env.NODE_ENV": '"production"', global: "globalThis" },
+    // See promise.js.
+    supported: { "async-await": false, "async-generator": false, "for-await": false, "top-level-await": false },
+    outfile: "bundle.js",
+    write: false,
+    ...options,
+  }).catch((error) => {
+    // esbuild has printed its own errors.
+    if (!error.errors) throw error;
+    if (error.message.includes("Could not resolve")) {
+      console.error("Install npm packages with `npm install` in the pack's directory.");
+    }
+    process.exit(1);
+  });
+}
+
+const features = await selectFeatures(bundle);
+if (features.names.length > 0) console.error(`including ${features.names.join(", ")}`);
+
+const { outputFiles } = await bundle({
   entryPoints: [`${here}exports.js`],
-  plugins: [modules],
-  bundle: true,
-  format: "esm",
-  target: "es2023",
-  define: { "process.env.NODE_ENV": '"production"', global: "globalThis" },
-  // See promise.js.
-  supported: { "async-await": false, "async-generator": false, "for-await": false, "top-level-await": false },
-  // `__async` is esbuild's helper for them, and the first user of that name in the bundle.
+  plugins: [features.plugin],
+  // `__async` is esbuild's helper for `async` functions, and the first user of that name in the bundle.
   footer: { js: "__async = globalThis.forebayRunAsync;" },
   sourcemap: "external",
-  outfile: "bundle.js",
-  write: false,
-}).catch((error) => {
-  // esbuild has printed its own errors.
-  if (!error.errors) throw error;
-  if (error.message.includes("Could not resolve")) {
-    console.error("Install npm packages with `npm install` in the pack's directory. Node.js modules are not available.");
-  }
-  process.exit(1);
 });
 const output = (extension) => outputFiles.find(({ path }) => path.endsWith(extension)).text;
 const sourceLines = tabulate(output(".js"), new SourceMap(JSON.parse(output(".map"))));

@@ -2,6 +2,8 @@
 
 import { finishBuilding, steps } from "./globals.js";
 
+import "pack:features";
+
 import diagnostics from "host:diagnostics";
 import stepHost from "host:steps";
 import * as pack from "pack:entry";

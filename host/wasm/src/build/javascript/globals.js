@@ -18,8 +18,8 @@ import { virtualDate, virtualRandom } from "./sdk/virtual.js";
 /** Roughly what a short call allocates. */
 const CALL_HEAP_BYTES = 64 * 1024;
 
-// Top-level code runs at build time, where the host's imports do not exist.
-let building = true;
+/** Whether top-level code is running. That happens at build time, where the host's imports do not exist. */
+export let building = true;
 
 /** Connects the globals to the host. Called last before the snapshot is taken. */
 export function finishBuilding() {

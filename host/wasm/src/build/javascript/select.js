@@ -1,0 +1,75 @@
+// Finds the features that a pack needs. See features.js.
+
+import { dirname, resolve, sep } from "node:path";
+import { fileURLToPath } from "node:url";
+
+import { transform } from "esbuild";
+
+import { FEATURES } from "./features.js";
+
+const here = fileURLToPath(new URL(".", import.meta.url));
+
+const lastPart = (name) => name.split(".").at(-1);
+const WORDS = [...new Set(Object.values(FEATURES).flat().map(lastPart))];
+
+const importFeatures = (names) => names.map((name) => `import "./features/${name}.js";\n`).join("");
+
+/** Leaves out the SDK and the part of the runtime that every pack has. */
+const withoutCore = {
+  name: "without-core",
+  setup({ onResolve }) {
+    onResolve({ filter: /^forebay-sdk$/ }, () => ({ external: true }));
+    onResolve({ filter: /^\./ }, ({ path, resolveDir }) => {
+      const directory = dirname(resolve(resolveDir, path)) + sep;
+      return directory === here || directory === `${here}sdk${sep}` ? { external: true } : undefined;
+    });
+  },
+};
+
+/** Returns the words that `code` uses as a global variable, a property or a whole string. */
+async function findWords(code) {
+  const { code: marked, mangleCache: properties } = await transform(code, {
+    define: Object.fromEntries(WORDS.map((word) => [word, `forebayGlobal$${word}`])),
+    mangleProps: new RegExp(`^(${WORDS.join("|")})$`),
+    mangleCache: {},
+    minifyWhitespace: true,
+    legalComments: "none",
+  });
+  const others = Array.from(marked.matchAll(/forebayGlobal\$(\w+)|["`](\w+)(?=["`])/g), (match) => match[1] ?? match[2]);
+  return new Set([...Object.keys(properties), ...others]);
+}
+
+/** Returns the names of the features that the pack needs, and a plugin that provides them as `pack:features`. */
+export async function selectFeatures(bundle) {
+  const selected = new Set();
+  for (let contents = 'export * as pack from "pack:entry";'; contents; ) {
+    const { outputFiles } = await bundle({
+      stdin: { contents, resolveDir: here },
+      plugins: [withoutCore],
+      // The final build reports the warnings.
+      logLevel: "error",
+    });
+    const words = await findWords(outputFiles[0].text);
+    const isMentioned = (feature) => FEATURES[feature].some((name) => words.has(lastPart(name)));
+    const added = Object.keys(FEATURES).filter((feature) => !selected.has(feature) && isMentioned(feature));
+    for (const feature of added) selected.add(feature);
+    contents = importFeatures(added);
+  }
+
+  const names = Object.keys(FEATURES).filter((feature) => selected.has(feature));
+  const omitted = Object.keys(FEATURES)
+    .flatMap((feature) => (selected.has(feature) ? [] : FEATURES[feature]))
+    .filter((name) => !name.startsWith("."));
+  const sources = {
+    "pack:features": `import "pack:omitted";\n${importFeatures(names)}`,
+    "pack:omitted": `import { omit } from "./install.js";\nomit(${JSON.stringify(omitted.join())});`,
+  };
+  const plugin = {
+    name: "features",
+    setup({ onResolve, onLoad }) {
+      onResolve({ filter: /^pack:(features|omitted)$/ }, ({ path }) => ({ path, namespace: "generated" }));
+      onLoad({ filter: /./, namespace: "generated" }, ({ path }) => ({ contents: sources[path], resolveDir: here }));
+    },
+  };
+  return { names, plugin };
+}
