@@ -40,7 +40,7 @@ impl Connector for Backfill {
             let put = |it: &Customer| crm.put(format!("/contacts/{}", escape(&it.id))).json(it).allow(422);
             let mut responses = stream::iter(&page.data).map(put).buffer_unordered(IN_FLIGHT_MAX);
             while let Some(response) = responses.try_next().await? {
-                match response.status {
+                match response.status().as_u16() {
                     422 => summary.rejected += 1,
                     _ => summary.copied += 1,
                 }

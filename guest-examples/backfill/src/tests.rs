@@ -22,7 +22,7 @@ fn all_pages_are_copied_ten_customers_at_a_time() {
     let status = |index| if index == 7 { 422 } else { 200 };
     let mut host = (0..130).fold(host, |host, index| host.respond("crm", status(index), &()).after(LATENCY));
     assert_eq!(run(&mut host), Ok(json!({ "copied": 129, "rejected": 1 })));
-    assert_eq!(host.requests()[101].1.path, "/v1/customers?starting_after=cus_99&limit=100");
+    assert_eq!(host.requests()[101].path, "/v1/customers?starting_after=cus_99&limit=100");
     assert_eq!(host.elapsed(), LATENCY * 13);
 }
 

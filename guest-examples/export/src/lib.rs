@@ -33,8 +33,10 @@ impl Connector for Export {
         loop {
             let page = salesforce.get(&path).await?;
             pages += 1;
-            ctx.destination("warehouse").put(format!("/{id}/{pages}.csv")).body("text/csv", &*page.body).await?;
-            match page.header("sforce-locator") {
+            let locator = page.header("sforce-locator").map(str::to_owned);
+            // A large page is a blob, and does not pass through the flow's memory.
+            ctx.destination("warehouse").put(format!("/{id}/{pages}.csv")).body("text/csv", page.into_body()).await?;
+            match locator.as_deref() {
                 None | Some("null") => return ctx.set_result(&json!({ "job": id, "pages": pages })),
                 Some(next) => path = format!("{job}/results?maxRecords=1000&locator={}", escape(next)),
             }

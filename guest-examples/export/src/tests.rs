@@ -22,7 +22,7 @@ fn job_is_polled_and_its_pages_are_copied() {
     }
     assert_eq!(run(&mut host), Ok(json!({ "job": "750", "pages": 2 })));
     assert_eq!(host.elapsed(), Duration::from_secs(1 + 2 + 4));
-    let [.., (_, fetch), (_, upload)] = host.requests() else { panic!("too few requests") };
+    let [.., fetch, upload] = host.requests() else { panic!("too few requests") };
     assert!(fetch.path.ends_with("&locator=MTAw"));
     assert_eq!((upload.path.as_str(), upload.body.as_slice()), ("/750/2.csv", b"Id\n2\n".as_slice()));
 }
@@ -37,5 +37,5 @@ fn failed_or_endless_job_fails_the_run() {
 fn cancellation_aborts_the_job() {
     let mut host = host(&["InProgress", "Aborted"]).cancel().after(Duration::from_secs(2));
     assert!(run(&mut host).unwrap_err().is_cancelled());
-    assert_eq!(host.requests()[2].1.body, br#"{"state":"Aborted"}"#);
+    assert_eq!(host.requests()[2].body, br#"{"state":"Aborted"}"#);
 }

@@ -38,7 +38,7 @@ impl Connector for Bot {
             Some(id) => {
                 // Somebody may have deleted the comment.
                 let edit = forge.patch(format!("{repo}/issues/comments/{id}")).json(&comment).allow(404);
-                call(edit).await?.status != 404
+                call(edit).await?.status() != 404
             }
             None => false,
         };
@@ -70,7 +70,7 @@ async fn post_once(forge: Destination<'_>, repo: &str, pr: &PullRequest, comment
 async fn call(request: Request<'_>) -> Result<Response, Failure> {
     let response = request.allow(403).await?;
     let limited = response.header("x-ratelimit-remaining") == Some("0") || response.header("retry-after").is_some();
-    match response.status {
+    match response.status().as_u16() {
         403 if limited => Err(response.retry_after(Duration::from_secs(300), "rate limited")),
         403 => Err(Failure::reject("status 403: the token needs write access to pull requests")),
         _ => Ok(response),

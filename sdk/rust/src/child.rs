@@ -8,7 +8,7 @@ use futures_util::future::FusedFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::event::{read_json, read_text};
+use crate::decode::{read_json, read_text};
 use crate::export::bindings::forebay::connector::steps::Child;
 use crate::step::{Step, StepFuture};
 use crate::{Context, Failure, Trigger};
@@ -97,7 +97,7 @@ impl Future for Start<'_> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Self::Output> {
         let (_, response) = ready!(self.0.poll(cx, |child| labelled(Step::Start, child)))?;
-        Poll::Ready(read_text("the run ID", &response.body).map(str::to_owned))
+        Poll::Ready(read_text("the run ID", None, &response.body).map(String::from))
     }
 }
 

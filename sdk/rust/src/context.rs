@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::event::read_json;
+use crate::decode::read_json;
 use crate::step::StepQueue;
 use crate::wait::UnreadSignals;
 use crate::{Destination, Due, Event, Failure, Message, Output, Reading, StateChange, Timer, Trigger};

@@ -1,11 +1,11 @@
 //! Incoming events.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
 
-use percent_encoding::percent_decode_str;
 use serde::de::DeserializeOwned;
 
-use crate::{Failure, Timestamp};
+use crate::decode::{charset, read_json_body, read_text};
+use crate::{Failure, Form, Timestamp};
 
 /// The input of a flow. Only `attempt` changes between retries.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,68 +71,37 @@ impl Event {
         find_header(&self.headers, name)
     }
 
-    /// Deserializes the body as JSON.
+    /// Deserializes the body as JSON, with the charset rules of [`Self::text`].
     ///
     /// # Errors
     ///
     /// Returns [`Failure::InvalidInput`] with the position of the error. The message never quotes the body.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Failure> {
-        read_json("body", &self.body)
+        read_json_body("body", || Some(&self.content_type), &self.body)
     }
 
-    /// Returns the body as text.
+    /// Returns the body as text. If it is not UTF-8, its byte order mark or the `charset` of its content type applies.
     ///
     /// # Errors
     ///
-    /// Returns [`Failure::InvalidInput`] if it is not UTF-8.
-    pub fn text(&self) -> Result<&str, Failure> {
-        read_text("body", &self.body)
+    /// Returns [`Failure::InvalidInput`] if the body is not valid in that charset.
+    pub fn text(&self) -> Result<Cow<'_, str>, Failure> {
+        read_text("body", charset(&self.content_type), &self.body)
     }
 
-    /// Parses the body as a URL-encoded form. A repeated field keeps its first value.
-    pub fn form(&self) -> BTreeMap<String, String> {
-        read_form(&self.body)
+    /// Parses the body as a URL-encoded form.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Failure::InvalidInput`] if it is multipart, or is neither UTF-8 nor in a charset that it declares.
+    pub fn form(&self) -> Result<Form, Failure> {
+        Form::parse("body", &self.content_type, &self.body)
     }
-}
-
-pub(crate) fn read_text<'a>(label: &str, bytes: &'a [u8]) -> Result<&'a str, Failure> {
-    std::str::from_utf8(bytes).map_err(|_| Failure::InvalidInput(format!("invalid UTF-8 in {label}")))
-}
-
-pub(crate) fn read_form(bytes: &[u8]) -> BTreeMap<String, String> {
-    let decode = |text: &str| percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned();
-    let mut fields = BTreeMap::new();
-    for field in String::from_utf8_lossy(bytes).split('&').filter(|field| !field.is_empty()) {
-        let (name, value) = field.split_once('=').unwrap_or((field, ""));
-        fields.entry(decode(name)).or_insert_with(|| decode(value));
-    }
-    fields
 }
 
 pub(crate) fn find_header<'a>(headers: &'a [Header], name: &str) -> Option<&'a str> {
     let header = headers.iter().find(|header| header.name.eq_ignore_ascii_case(name))?;
     std::str::from_utf8(&header.value).ok()
-}
-
-/// Deserializes untrusted JSON. `label` names the input in the error message.
-pub(crate) fn read_json<T: DeserializeOwned>(label: &str, bytes: &[u8]) -> Result<T, Failure> {
-    serde_json::from_slice(bytes)
-        .map_err(|error| Failure::InvalidInput(format!("invalid JSON in {label}: {}", redact_json_error(&error))))
-}
-
-/// Formats a JSON error without the input values that serde would quote.
-pub(crate) fn redact_json_error(error: &serde_json::Error) -> String {
-    let text = error.to_string();
-    if text.starts_with("missing field") {
-        return text;
-    }
-    let kind = match error.classify() {
-        serde_json::error::Category::Io => "I/O error",
-        serde_json::error::Category::Syntax => "syntax error",
-        serde_json::error::Category::Data => "unexpected type or value",
-        serde_json::error::Category::Eof => "unexpected end of input",
-    };
-    format!("{kind} at line {} column {}", error.line(), error.column())
 }
 
 #[cfg(test)]
@@ -161,13 +130,6 @@ mod tests {
         assert!(wrong_type.ends_with("unexpected type or value at line 1 column 19"), "{wrong_type}");
         assert!(parse_error("{").contains("unexpected end of input"));
         assert!(parse_error("?").contains("syntax error"));
-    }
-
-    #[test]
-    fn form_is_decoded() {
-        let form = event(&[], "From=%2B1+555&&flag&From=other&sum=1=1").form();
-        let fields = Vec::from_iter(form.iter().map(|(name, value)| (name.as_str(), value.as_str())));
-        assert_eq!(fields, [("From", "+1 555"), ("flag", ""), ("sum", "1=1")]);
     }
 
     #[test]

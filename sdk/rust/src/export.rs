@@ -76,9 +76,7 @@ impl StepHost for ImportedSteps {
     fn next(&mut self) -> (u32, StepResult) {
         let steps::Completion { handle, outcome } = steps::next();
         match outcome {
-            steps::Outcome::Response(steps::Response { status, headers, body, .. }) => {
-                (handle, Ok(wire::HttpResponse { status, headers, body }.into()))
-            }
+            steps::Outcome::Response(response) => (handle, Ok(response)),
             steps::Outcome::Error(error) => (handle, Err((error.kind.into(), error.message))),
         }
     }
@@ -141,13 +139,6 @@ impl From<wire::Reading> for Reading {
 impl From<HttpRequest> for wire::HttpRequest {
     fn from(request: HttpRequest) -> Self {
         let headers = request.headers.into_iter().map(wire::Header::from).collect();
-        Self { method: request.method, path: request.path, headers, body: request.body }
-    }
-}
-
-impl From<wire::HttpRequest> for HttpRequest {
-    fn from(request: wire::HttpRequest) -> Self {
-        let headers = request.headers.into_iter().map(Header::from).collect();
         Self { method: request.method, path: request.path, headers, body: request.body }
     }
 }
@@ -243,7 +234,7 @@ impl From<Failure> for wire::Failure {
             Failure::RetryStep { index, delay, reason } => {
                 wire::Failure::RetryStep((index, wire::Retry { delay: Some(millis(delay)), reason }))
             }
-            Failure::Step { kind: StepErrorKind::Cancelled, reason } => wire::Failure::Cancelled(reason),
+            Failure::Step { kind: StepErrorKind::Cancelled, reason, .. } => wire::Failure::Cancelled(reason),
             Failure::Reject(reason) | Failure::Step { reason, .. } => wire::Failure::Reject(reason),
             Failure::InvalidInput(reason) => wire::Failure::InvalidInput(reason),
             Failure::Other(reason) => wire::Failure::Other(reason),
@@ -252,7 +243,7 @@ impl From<Failure> for wire::Failure {
 }
 
 /// Rounds up, so that a sleep never ends early.
-fn millis(duration: Duration) -> u64 {
+pub(crate) fn millis(duration: Duration) -> u64 {
     let millis = u64::from(duration.subsec_nanos().div_ceil(1_000_000));
     duration.as_secs().saturating_mul(1_000).saturating_add(millis)
 }

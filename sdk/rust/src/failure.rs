@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::StepErrorKind;
+use crate::{Response, StepErrorKind};
 
 /// Error returned by a connector. Reasons are shown to operators and must not contain payloads or secrets.
 ///
@@ -30,6 +30,8 @@ pub enum Failure {
         kind: StepErrorKind,
         /// Human-readable reason.
         reason: String,
+        /// The response, if `kind` is a status.
+        response: Option<Box<Response>>,
     },
     /// Send a step again. Created by [`Response::retry_after`](crate::Response::retry_after).
     #[non_exhaustive]
@@ -44,6 +46,26 @@ pub enum Failure {
 }
 
 impl Failure {
+    /// Returns the response, if this is a request that failed because of its status.
+    ///
+    /// ```
+    /// # use forebay_sdk::{Context, Failure};
+    /// # use serde_json::Value;
+    /// # async fn flow(ctx: &Context) -> Result<(), Failure> {
+    /// let Err(failure) = ctx.destination("billing").post("/charges").await else { return Ok(()) };
+    /// match failure.response() {
+    ///     Some(response) if response.json::<Value>()?["code"] == "card_declined" => ctx.set_result(&"declined"),
+    ///     _ => Err(failure),
+    /// }
+    /// # }
+    /// ```
+    pub fn response(&self) -> Option<&Response> {
+        match self {
+            Self::Step { response, .. } => response.as_deref(),
+            _ => None,
+        }
+    }
+
     /// Returns whether this is a step that may or may not have taken effect.
     pub fn is_uncertain(&self) -> bool {
         matches!(self, Self::Step { kind: StepErrorKind::Uncertain, .. })

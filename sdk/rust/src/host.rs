@@ -2,6 +2,10 @@
 
 #[cfg(target_arch = "wasm32")]
 use crate::export::bindings::forebay::connector as wire;
+#[cfg(target_arch = "wasm32")]
+pub(crate) use crate::export::bindings::forebay::connector::{codecs::decode_text, steps::read_blob};
+#[cfg(not(target_arch = "wasm32"))]
+pub(crate) use crate::testing::{decode_text, read_blob};
 
 /// Logging. Output beyond the manifest's limit is truncated and counted.
 pub mod log {
@@ -99,15 +103,54 @@ pub mod clock {
     }
 }
 
-/// Deterministic random numbers, seeded by the event and the pack generation.
+/// Random numbers that are the same on every attempt and replay.
 ///
-/// Every attempt gets the same sequence. It is predictable, so do not use it for secrets.
+/// With the SDK's `getrandom` feature, [`secure_bytes`](random::secure_bytes) also backs crates such as `rand` and `uuid`.
 pub mod random {
-    /// Returns the next 64 random bits.
+    /// The most that the host returns at a time.
+    const SECURE_BYTES_MAX: usize = 65_536;
+
+    /// Returns the next 64 bits of a sequence that is seeded by the event and the pack generation.
+    ///
+    /// It is predictable, so do not use it for secrets.
     pub fn next() -> u64 {
         #[cfg(target_arch = "wasm32")]
         return super::wire::random::next();
         #[cfg(not(target_arch = "wasm32"))]
         crate::testing::random()
     }
+
+    /// Returns the next bytes of a sequence that is seeded by a stored secret of the run. Outsiders cannot predict it.
+    pub fn secure_bytes(length: usize) -> Vec<u8> {
+        let mut bytes = Vec::with_capacity(length);
+        for start in (0..length).step_by(SECURE_BYTES_MAX) {
+            let count = (length - start).min(SECURE_BYTES_MAX) as u32;
+            #[cfg(target_arch = "wasm32")]
+            bytes.extend(super::wire::random::secure_bytes(count));
+            #[cfg(not(target_arch = "wasm32"))]
+            bytes.extend((0..count).map(|_| crate::testing::random() as u8));
+        }
+        bytes
+    }
+}
+
+/// Backends for `getrandom`. They are behind a feature because they keep the `random` import even if nothing calls them.
+#[cfg(all(feature = "getrandom", target_arch = "wasm32"))]
+mod getrandom_backends {
+    use super::random::secure_bytes;
+
+    /// Serves versions 0.3 and 0.4, for which `forebay pack build` selects the custom backend.
+    #[unsafe(no_mangle)]
+    unsafe extern "Rust" fn __getrandom_v03_custom(buffer: *mut u8, length: usize) -> Result<(), getrandom::Error> {
+        // SAFETY: `getrandom` passes a buffer that is valid for `length` bytes of writes.
+        unsafe { buffer.copy_from_nonoverlapping(secure_bytes(length).as_ptr(), length) };
+        Ok(())
+    }
+
+    fn fill(buffer: &mut [u8]) -> Result<(), getrandom02::Error> {
+        buffer.copy_from_slice(&secure_bytes(buffer.len()));
+        Ok(())
+    }
+
+    getrandom02::register_custom_getrandom!(fill);
 }

@@ -24,7 +24,7 @@
 //!
 //! let mut host = TestHost::new().respond("warehouse", 201, &json!({ "id": 42 }));
 //! host.flow::<Orders>(&event(&[], r#"{"id":7}"#)).unwrap();
-//! assert_eq!(host.requests()[0].1.body, br#"{"order":7}"#);
+//! assert_eq!(host.requests()[0].body, br#"{"order":7}"#);
 //! assert_eq!(host.state(), Some(42));
 //! ```
 //!
@@ -50,6 +50,8 @@
 //! | To | Await | It returns |
 //! |---|---|---|
 //! | Call an API | [`ctx.destination(name).get(path)`](Context::destination) | [`Response`] |
+//! | Request an absolute URL | [`ctx.request(method, url)`](Context::request) | [`Response`] |
+//! | Send an [`http::Request`] | [`ctx.fetch(request)`](Context::fetch) | [`http::Response`] |
 //! | Sleep | [`ctx.sleep(duration)`](Context::sleep), [`ctx.sleep_until(time)`](Context::sleep_until) | `()` |
 //! | Wait for a signal | [`ctx.wait_for(name, key)`](Context::wait_for) | [`Signal`] |
 //! | Wait with a timeout | [`ctx.wait_for(name, key).timeout(duration)`](Wait::timeout) | `Option<Signal>` |
@@ -60,19 +62,30 @@
 //! | Answer the request | [`ctx.respond(response)`](Context::respond) | `()` |
 //!
 //! [`Context::flow`] and [`Context::handle`] dispatch the runs that the API or a parent has started.
+//!
+//! # Numbers
+//!
+//! JSON numbers are exact in a field of an integer type, up to 128 bits. A `serde_json::Value` is exact for 64-bit integers,
+//! and keeps any other number as the nearest `f64`. To pass on a longer decimal unchanged, use a `Box<RawValue>` field.
 
+mod blob;
+mod body;
 mod child;
 mod combinators;
 mod context;
+mod decode;
 mod event;
 #[doc(hidden)]
 pub mod export;
 mod failure;
+mod form;
 mod host;
+mod multipart;
 mod output;
 mod reads;
 mod request;
 mod respond;
+mod response;
 mod step;
 #[cfg(not(target_arch = "wasm32"))]
 pub mod testing;
@@ -84,17 +97,24 @@ mod wait;
 pub use futures_util::future::{Either, join, join_all, try_join};
 #[doc(no_inline)]
 pub use futures_util::{future, stream};
+#[doc(no_inline)]
+pub use http;
 
+pub use self::blob::{Blob, BlobReader};
+pub use self::body::Body;
 pub use self::child::{Call, Start};
 pub use self::combinators::{race, try_join_all};
 pub use self::context::Context;
 pub use self::event::{Event, Header, Trigger};
 pub use self::failure::Failure;
+pub use self::form::{Form, escape};
 pub use self::host::{clock, config, log, random};
+pub use self::multipart::Multipart;
 pub use self::output::{Due, Message, Output, StateChange, Timer};
 pub use self::reads::{HttpRequest, HttpResponse, Read, Reading};
-pub use self::request::{Destination, Request, Response, escape};
+pub use self::request::{Destination, Request};
 pub use self::respond::Respond;
+pub use self::response::{RedirectedTo, Response};
 pub use self::step::StepErrorKind;
 pub use self::time::Timestamp;
 pub use self::wait::{Callback, SendSignal, Signal, Sleep, Timeout, Wait};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::event::read_json;
+use crate::decode::read_json;
 use crate::{Failure, Header, Timestamp};
 
 /// The effects of a flow. The host stores them atomically with the event's completion.

@@ -7,6 +7,8 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::decode::read_json_body;
+use crate::event::find_header;
 use crate::{Failure, Header};
 
 /// A request to fetch records before `run`.
@@ -41,7 +43,7 @@ pub struct Reading {
     pub value: Option<Vec<u8>>,
 }
 
-/// An HTTP request of a step or reader. The host adds the credentials and sends it.
+/// The HTTP request of a reader. The host adds the credentials and sends it. It converts from an [`http::Request`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpRequest {
     /// Uppercase HTTP method.
@@ -55,9 +57,14 @@ pub struct HttpRequest {
 }
 
 impl HttpRequest {
+    /// Creates a request without a body. `path` may include a query.
+    pub fn new(method: impl AsRef<str>, path: impl Into<String>) -> Self {
+        Self { method: method.as_ref().to_owned(), path: path.into(), headers: Vec::new(), body: Vec::new() }
+    }
+
     /// Creates a `GET` request. `path` may include a query.
     pub fn get(path: impl Into<String>) -> Self {
-        Self { method: "GET".to_owned(), path: path.into(), headers: Vec::new(), body: Vec::new() }
+        Self::new("GET", path)
     }
 
     /// Creates a `POST` request with a JSON body.
@@ -78,6 +85,8 @@ impl HttpRequest {
 }
 
 /// A provider's response to an [`HttpRequest`], or a flow's [answer](crate::Context::respond) to its event.
+///
+/// It converts from an [`http::Response`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpResponse {
     /// HTTP status code.
@@ -112,8 +121,33 @@ impl HttpResponse {
 
     /// Deserializes the body as JSON. Errors are retryable and never quote the body.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Failure> {
-        serde_json::from_slice(&self.body).map_err(|error| {
-            Failure::Other(format!("invalid JSON in response: {}", crate::event::redact_json_error(&error)))
-        })
+        match read_json_body("response", || find_header(&self.headers, "content-type"), &self.body) {
+            Err(Failure::InvalidInput(reason)) => Err(Failure::Other(reason)),
+            result => result,
+        }
     }
+}
+
+impl<B: Into<Vec<u8>>> From<http::Request<B>> for HttpRequest {
+    fn from(request: http::Request<B>) -> Self {
+        let (head, body) = request.into_parts();
+        let mut headers = convert_headers(&head.headers);
+        // Some clients add this header themselves. The host refuses it, so it is kept only if it asks for another server.
+        let authority = head.uri.authority().map(|authority| authority.as_str().as_bytes());
+        headers.retain(|header| header.name != "host" || Some(header.value.as_slice()) != authority);
+        Self { method: head.method.to_string(), path: head.uri.to_string(), headers, body: body.into() }
+    }
+}
+
+impl<B: Into<Vec<u8>>> From<http::Response<B>> for HttpResponse {
+    fn from(response: http::Response<B>) -> Self {
+        let (head, body) = response.into_parts();
+        Self { status: head.status.as_u16(), headers: convert_headers(&head.headers), body: body.into() }
+    }
+}
+
+/// Omits `content-length`, which the host derives from the body.
+fn convert_headers(headers: &http::HeaderMap) -> Vec<Header> {
+    let kept = headers.iter().filter(|(name, _)| **name != http::header::CONTENT_LENGTH);
+    kept.map(|(name, value)| Header { name: name.to_string(), value: value.as_bytes().to_vec() }).collect()
 }

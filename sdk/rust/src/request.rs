@@ -1,29 +1,47 @@
 //! HTTP requests to destinations.
 
-use std::fmt::Display;
+use std::marker::PhantomData;
 use std::pin::Pin;
 use std::task::{self, Poll, ready};
 use std::time::Duration;
 
 use futures_util::future::FusedFuture;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
 
-use crate::event::{find_header, read_json};
-use crate::export::bindings::forebay::connector::steps;
+use crate::export::bindings::forebay::connector::{steps, types as wire};
+use crate::export::millis;
 use crate::step::{Step, StepFuture, StepQueue};
-use crate::{Failure, Header, HttpRequest, HttpResponse, StepErrorKind};
+use crate::{Body, Context, Failure, Header, HttpRequest, Multipart, Response, StepErrorKind, form};
 
-/// Percent-encodes a value for use as one path segment.
-pub fn escape(value: impl Display) -> String {
-    const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
-    utf8_percent_encode(&value.to_string(), RESERVED).to_string()
+impl Context {
+    /// Starts a request to an absolute URL. The host selects the destination by the `url` and `hosts` in `pack.toml`.
+    ///
+    /// A URL that belongs to no destination fails with [`StepErrorKind::Refused`].
+    pub fn request(&self, method: impl AsRef<str>, url: impl Into<String>) -> Request<'_> {
+        Request::new(&self.steps, None, HttpRequest::new(method, url))
+    }
+
+    /// Sends an [`http::Request`] with an absolute URI, and returns an [`http::Response`] with any final status.
+    ///
+    /// This is the transport for client crates that build requests and parse responses, but do no I/O themselves.
+    ///
+    /// ```
+    /// # use forebay_sdk::{Context, Failure, http};
+    /// # async fn flow(ctx: &Context) -> Result<(), Failure> {
+    /// let request = http::Request::get("https://api.github.com/zen").header("user-agent", "orders").body(())?;
+    /// let response: http::Response<Vec<u8>> = ctx.fetch(request).await?.map(Vec::from);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn fetch(&self, request: http::Request<impl Into<Body>>) -> Request<'_, http::Response<Body>> {
+        Request::from_http(&self.steps, None, request.map(Into::into))
+    }
 }
 
 /// A client for a destination. The operator supplies its base URL and credential.
 ///
-/// A path is empty or starts with `/`. Pass untrusted segments through [`escape`].
+/// A path is empty or starts with `/`. Pass untrusted segments through [`escape`](crate::escape). It may also be an
+/// absolute URL that is below the base URL, such as that of the next page, or matches the destination's `hosts`.
 #[derive(Clone, Copy)]
 pub struct Destination<'a> {
     pub(crate) queue: &'a StepQueue,
@@ -31,11 +49,14 @@ pub struct Destination<'a> {
 }
 
 impl<'a> Destination<'a> {
-    /// Starts a request with an uppercase method.
-    pub fn request(self, method: &str, path: impl Into<String>) -> Request<'a> {
-        let request = HttpRequest { method: method.to_owned(), ..HttpRequest::get(path) }.into();
-        let draft = steps::Request { destination: Some(self.name.to_owned()), request, options: None };
-        Request { step: StepFuture::new(self.queue, draft), allowed: Vec::new() }
+    /// Starts a request with an [`http::Method`] or an uppercase string as its method.
+    pub fn request(self, method: impl AsRef<str>, path: impl Into<String>) -> Request<'a> {
+        Request::new(self.queue, Some(self.name), HttpRequest::new(method, path))
+    }
+
+    /// Like [`Context::fetch`], for this destination. The URI may be a path.
+    pub fn fetch(self, request: http::Request<impl Into<Body>>) -> Request<'a, http::Response<Body>> {
+        Request::from_http(self.queue, Some(self.name), request.map(Into::into))
     }
 
     /// Starts a `GET` request.
@@ -64,127 +85,190 @@ impl<'a> Destination<'a> {
     }
 }
 
-/// A request that is sent when it is awaited.
+/// A request that is sent when it is awaited, and returns `R`.
 ///
-/// The host retries transport errors and the statuses 401, 429 and 5xx. Any other status outside 2xx is a
-/// [`Failure::Step`], unless it is [allowed](Self::allow).
+/// The host follows redirects, and retries transport errors, rate limits and the statuses 401 and 5xx. A final status
+/// outside 2xx is a [`Failure`] that [has the response](Failure::response), unless the status is [allowed](Self::allow)
+/// or the request comes from [`fetch`](Context::fetch).
 ///
 /// Once the flow has waited with the request pending, dropping its future does not cancel it. The response is ignored.
 #[must_use = "a request is not sent unless it is awaited"]
-pub struct Request<'a> {
+pub struct Request<'a, R = Response> {
     step: StepFuture<'a, steps::Request>,
     allowed: Vec<u16>,
+    output: PhantomData<fn() -> R>,
 }
 
-impl Request<'_> {
-    /// Appends a query parameter, percent-encoding it.
-    pub fn query(mut self, name: &str, value: impl Display) -> Self {
-        let path = &mut self.step.draft().request.path;
-        let separator = if path.contains('?') { '&' } else { '?' };
-        path.push_str(&format!("{separator}{}={}", escape(name), escape(value)));
+impl<'a, R> Request<'a, R> {
+    fn new(queue: &'a StepQueue, destination: Option<&str>, request: HttpRequest) -> Self {
+        let draft =
+            steps::Request { destination: destination.map(str::to_owned), request: request.into(), options: None };
+        Self { step: StepFuture::new(queue, draft), allowed: Vec::new(), output: PhantomData }
+    }
+
+    fn from_http(queue: &'a StepQueue, destination: Option<&str>, request: http::Request<Body>) -> Self {
+        let (head, body) = request.into_parts();
+        Self::new(queue, destination, http::Request::from_parts(head, Vec::new()).into()).with_body(body)
+    }
+
+    /// Appends a query parameter, encoded like a field of a [form](Self::form).
+    pub fn query(mut self, name: &str, value: impl Serialize) -> Self {
+        let encoded = self.step.or_fail(form::encode(&[(name, value)]));
+        if !encoded.is_empty() {
+            let path = &mut self.step.draft().request.path;
+            // A fragment is never sent, and would hide what follows it.
+            path.truncate(path.find('#').unwrap_or(path.len()));
+            path.push(if path.contains('?') { '&' } else { '?' });
+            path.push_str(&encoded);
+        }
         self
     }
 
-    /// Adds a header. Credentials are added by the host.
+    /// Adds a header, or replaces the `content-type`. Credentials are added by the host.
     pub fn header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
-        self.step.draft().request.headers.push(Header::new(name, value).into());
+        let header = Header::new(name, value).into();
+        let headers = &mut self.step.draft().request.headers;
+        if is_content_type(&header) {
+            headers.retain(|header| !is_content_type(header));
+        }
+        headers.push(header);
         self
     }
 
-    /// Sets the body.
-    pub fn body(mut self, content_type: &str, body: impl Into<Vec<u8>>) -> Self {
-        self.step.draft().request.body = body.into();
-        self.header("content-type", content_type)
+    /// Sets the body, which may be a [`Blob`](crate::Blob).
+    pub fn body(self, content_type: &str, body: impl Into<Body>) -> Self {
+        self.with_body(body.into()).header("content-type", content_type)
     }
 
-    /// Sets a JSON body.
+    /// Sets a JSON body, and the `content-type` unless there is one.
     pub fn json(mut self, value: &impl Serialize) -> Self {
         let body = self.step.serialize(value);
-        self.body("application/json", body)
+        self.with_body(body.into()).with_default_type("application/json")
     }
 
-    /// Sets a URL-encoded form as the body.
-    pub fn form(self, fields: &[(&str, &str)]) -> Self {
-        let pairs: Vec<_> = fields.iter().map(|(name, value)| format!("{}={}", escape(name), escape(value))).collect();
-        self.body("application/x-www-form-urlencoded", pairs.join("&"))
+    /// Sets a URL-encoded form as the body, and the `content-type` unless there is one.
+    ///
+    /// `fields` is a struct, a map or a list of pairs, in which a name may be repeated. Nested values get brackets, as in
+    /// `metadata[order]=7&expand[0]=customer`. `None` and empty collections are omitted.
+    pub fn form(mut self, fields: &impl Serialize) -> Self {
+        let body = self.step.or_fail(form::encode(fields));
+        self.with_body(body.into()).with_default_type("application/x-www-form-urlencoded")
     }
 
-    /// Returns responses with this status to the flow instead of failing.
-    pub fn allow(mut self, status: u16) -> Self {
-        self.allowed.push(status);
-        self
+    /// Sets a multipart body.
+    pub fn multipart(self, multipart: Multipart) -> Self {
+        let (content_type, body) = multipart.encode();
+        self.body(&content_type, body)
     }
 
     /// Fails with [`StepErrorKind::Uncertain`] instead of repeating an attempt that may have taken effect.
     ///
     /// Use it for writes to APIs without idempotency keys, and look for the result before trying again.
     pub fn report_uncertain(mut self) -> Self {
-        self.step.draft().options = Some(steps::RequestOptions {
-            report_uncertain: true,
+        self.options().report_uncertain = true;
+        self
+    }
+
+    /// Sets the time that each attempt may take, at most 15 minutes, in place of the destination's.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.options().timeout = Some(millis(timeout));
+        self
+    }
+
+    /// Returns a redirect to the flow as a response, instead of following it.
+    pub fn manual_redirect(mut self) -> Self {
+        self.options().manual_redirect = true;
+        self.allowed.extend([301, 302, 303, 307, 308]);
+        self
+    }
+
+    /// Makes the body of a 2xx response a [`Blob`](crate::Blob) whatever its size, which keeps it out of the database.
+    pub fn store(mut self) -> Self {
+        self.options().store = true;
+        self
+    }
+
+    fn options(&mut self) -> &mut steps::RequestOptions {
+        self.step.draft().options.get_or_insert(steps::RequestOptions {
+            report_uncertain: false,
             timeout: None,
             manual_redirect: false,
             store: false,
             attachments: Vec::new(),
-        });
+        })
+    }
+
+    fn with_body(mut self, Body { bytes, blobs }: Body) -> Self {
+        self.step.draft().request.body = bytes;
+        if !blobs.is_empty() || self.step.draft().options.is_some() {
+            let attachments = blobs.into_iter().filter(|(_, blob)| blob.size > 0).map(|(position, blob)| {
+                steps::Attachment { position: position as u64, blob: blob.id, offset: blob.offset, length: blob.size }
+            });
+            self.options().attachments = attachments.collect();
+        }
         self
     }
+
+    fn with_default_type(mut self, content_type: &str) -> Self {
+        let headers = &mut self.step.draft().request.headers;
+        if !headers.iter().any(is_content_type) {
+            headers.push(Header::new("content-type", content_type).into());
+        }
+        self
+    }
+
+    fn poll_response(&mut self, cx: &task::Context<'_>) -> Poll<Result<(u32, Response), Failure>> {
+        let build = |draft: steps::Request| {
+            let label = match &draft.destination {
+                Some(destination) => format!("{} to `{destination}`", draft.request.method),
+                None => draft.request.method.clone(),
+            };
+            (Step::Request(draft), label)
+        };
+        self.step.poll(cx, build).map_ok(|(index, response)| (index, Response::new(index, response)))
+    }
+}
+
+impl Request<'_> {
+    /// Returns responses with this status to the flow instead of failing.
+    pub fn allow(mut self, status: u16) -> Self {
+        self.allowed.push(status);
+        self
+    }
+}
+
+fn is_content_type(header: &wire::Header) -> bool {
+    header.name.eq_ignore_ascii_case("content-type")
 }
 
 impl Future for Request<'_> {
     type Output = Result<Response, Failure>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Self::Output> {
-        let build = |draft: steps::Request| {
-            let label = format!("{} to `{}`", draft.request.method, draft.destination.as_deref().unwrap_or_default());
-            (Step::Request(draft), label)
-        };
-        let (index, HttpResponse { status, headers, body }) = ready!(self.step.poll(cx, build))?;
-        Poll::Ready(if status / 100 == 2 || self.allowed.contains(&status) {
-            Ok(Response { status, headers, body, index })
-        } else {
-            Err(self.step.failure(index, StepErrorKind::Status(status), &format!("status {status}")))
-        })
+        let (index, response) = ready!(self.poll_response(cx))?;
+        let status = response.status().as_u16();
+        if response.status().is_success() || self.allowed.contains(&status) {
+            return Poll::Ready(Ok(response));
+        }
+        let reason = self.step.reason(index, &format!("status {status}"));
+        Poll::Ready(Err(Failure::Step { kind: StepErrorKind::Status(status), reason, response: Some(response.into()) }))
     }
 }
 
-impl FusedFuture for Request<'_> {
+impl Future for Request<'_, http::Response<Body>> {
+    type Output = Result<http::Response<Body>, Failure>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Self::Output> {
+        self.poll_response(cx).map_ok(|(_, response)| response.into())
+    }
+}
+
+impl<R> FusedFuture for Request<'_, R>
+where
+    Self: Future,
+{
     fn is_terminated(&self) -> bool {
         self.step.is_terminated()
-    }
-}
-
-/// The recorded response to a [`Request`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Response {
-    /// HTTP status code.
-    pub status: u16,
-    /// Response headers.
-    pub headers: Vec<Header>,
-    /// Response body.
-    pub body: Vec<u8>,
-    index: u32,
-}
-
-impl Response {
-    /// Returns the first header with the given name, or `None` if it is missing or not UTF-8.
-    pub fn header(&self, name: &str) -> Option<&str> {
-        find_header(&self.headers, name)
-    }
-
-    /// Deserializes the body as JSON.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Failure::InvalidInput`] with the position of the error. The message never quotes the body.
-    pub fn json<T: DeserializeOwned>(&self) -> Result<T, Failure> {
-        read_json(&format!("the response to step {}", self.index), &self.body)
-    }
-
-    /// Creates a failure that makes the host throttle the destination for `delay` and then send the request again.
-    ///
-    /// Return it from the flow before any of its branches awaits a new request.
-    pub fn retry_after(&self, delay: Duration, reason: impl Into<String>) -> Failure {
-        Failure::RetryStep { index: self.index, delay, reason: reason.into() }
     }
 }
 
@@ -194,7 +278,8 @@ mod tests {
 
     use super::*;
     use crate::testing::{TestHost, event};
-    use crate::{Connector, Context, clock, future, stream, try_join_all};
+    use crate::tests::run;
+    use crate::{Connector, HttpResponse, RedirectedTo, clock, future, stream, try_join_all};
 
     /// Runs as many concurrent chains of two requests as the body says.
     struct Chains;
@@ -247,7 +332,7 @@ mod tests {
     }
 
     fn paths(host: &TestHost) -> Vec<&str> {
-        host.requests().iter().map(|(_, request)| request.path.as_str()).collect()
+        host.requests().iter().map(|request| request.path.as_str()).collect()
     }
 
     fn note<C: Connector>(host: &mut TestHost) -> String {
@@ -292,9 +377,75 @@ mod tests {
     }
 
     #[test]
-    fn unexpected_status_fails_the_flow() {
-        let failure = TestHost::new().respond("api", 404, &()).flow::<Chains>(&event(&[], "1")).unwrap_err();
-        let reason = "step 0 (GET to `api`) failed: status 404".to_owned();
-        assert_eq!(failure, Failure::Step { kind: StepErrorKind::Status(404), reason });
+    fn unexpected_status_fails_with_the_response() {
+        let failure = TestHost::new().respond("api", 400, &"why").flow::<Chains>(&event(&[], "1")).unwrap_err();
+        assert_eq!(failure.response().unwrap().json(), Ok("why".to_owned()));
+        assert!(!format!("{failure:?}").contains("why"));
+        let Failure::Step { kind, reason, .. } = failure else { panic!("{failure:?}") };
+        assert_eq!((kind, &*reason), (StepErrorKind::Status(400), "step 0 (GET to `api`) failed: status 400"));
+    }
+
+    #[test]
+    fn fetch_takes_and_returns_http_types() {
+        let teapot = http::Response::builder().status(418).header("link", "a").header("link", "b").body("tea").unwrap();
+        let host = TestHost::new().respond_with("https://a.test/", Ok(teapot.into())).redirected_to("/new");
+        let mut host = host.respond("api", 200, &());
+        let result = run!(host, |ctx| {
+            let request = http::Request::put("https://a.test/x?y=1").header("host", "a.test").header("x-a", "1");
+            let response = ctx.fetch(request.header("content-length", 2).body("hi")?).await?;
+            assert_eq!(response.extensions().get(), Some(&RedirectedTo("/new".to_owned())));
+            assert_eq!(Vec::from_iter(response.headers().get_all("link")), ["a", "b"]);
+            let status = response.status().as_u16();
+            ctx.destination("api")
+                .fetch(http::Request::post("/z").body(response.into_body())?)
+                .timeout(Duration::from_secs(45))
+                .await?;
+            status
+        });
+        assert_eq!(result.as_deref(), Ok("418"));
+        let [first, second] = host.requests() else { panic!() };
+        assert_eq!((first.destination.as_deref(), &*first.method, &*first.path), (None, "PUT", "https://a.test/x?y=1"));
+        assert_eq!((&*first.headers, &*first.body), (&[Header::new("x-a", "1")][..], &b"hi"[..]));
+        assert_eq!((&*second.path, &*second.body, second.timeout), ("/z", &b"tea"[..], Some(Duration::from_secs(45))));
+    }
+
+    #[test]
+    fn large_response_is_read_like_any_other() {
+        let large = "x".repeat(5 << 20);
+        let result = run!(TestHost::new().respond("api", 200, &large), |ctx| {
+            let response = ctx.destination("api").get("").await?;
+            (response.blob().map(crate::Blob::size), response.json::<String>()?.len(), response.text()?.len())
+        });
+        assert_eq!(result.as_deref(), Ok("[5242882,5242880,5242882]"));
+    }
+
+    #[test]
+    fn stored_response_is_sent_by_reference() {
+        let mut host = TestHost::new().respond("api", 200, &12345).respond("api", 200, &());
+        run!(host, |ctx| {
+            let api = ctx.destination("api");
+            let stored = api.get("").store().await?;
+            let mut body = Body::from("<");
+            body.append(stored.blob().unwrap().range(1..4));
+            body.append(">");
+            api.put("").body("text/plain", body).await.map(drop)?
+        })
+        .unwrap();
+        assert_eq!(host.requests()[1].body, b"<234>");
+    }
+
+    #[test]
+    fn builder_keeps_one_content_type_and_a_valid_query() {
+        let mut host = TestHost::new().respond_with("api", Ok(HttpResponse::empty(302)));
+        run!(host, |ctx| {
+            let request =
+                ctx.destination("api").post("/a#b").query("id", serde_json::json!("x")).query("no", None::<u8>);
+            let request = request.header("content-type", "a/b").header("Content-Type", "c/d+json").json(&1);
+            request.query("created", serde_json::json!({ "gt": 5 })).manual_redirect().await.map(drop)?
+        })
+        .unwrap();
+        let request = &host.requests()[0];
+        assert_eq!(request.path, "/a?id=x&created%5Bgt%5D=5");
+        assert_eq!(request.headers, [Header::new("Content-Type", "c/d+json")]);
     }
 }

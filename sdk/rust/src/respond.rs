@@ -17,7 +17,7 @@ impl Context {
     /// # use forebay_sdk::{Context, Failure, HttpResponse};
     /// # async fn flow(ctx: &Context) -> Result<(), Failure> {
     /// ctx.respond(HttpResponse::new(200, "text/xml", "<Response><Say>Hello</Say></Response>"));
-    /// ctx.destination("crm").post("/calls").json(&ctx.event().form()).await?;
+    /// ctx.destination("crm").post("/calls").json(&ctx.event().form()?).await?;
     /// # Ok(())
     /// # }
     /// ```

@@ -12,8 +12,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{self, Poll, Wake, Waker};
 
+use crate::export::bindings::forebay::connector::steps::Response;
 pub(crate) use crate::export::bindings::forebay::connector::steps::Step;
-use crate::{Connector, Context, Failure, HttpResponse, Output};
+use crate::{Connector, Context, Failure, Output};
 
 /// The reason why a step did not succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,21 +23,21 @@ pub enum StepErrorKind {
     Status(u16),
     /// The request may or may not have taken effect.
     Uncertain,
-    /// The attempts are exhausted, the request cannot be sent, or the child has failed.
+    /// No attempt got a response, the request cannot be sent, or the child has failed.
     Failed,
     /// The flow is older than `limits.flow_age_seconds`.
     Expired,
     /// An operator cancelled the run, the step or the child.
     Cancelled,
-    /// The response or signal exceeds `limits.response_kib`.
+    /// The response exceeds `limits.blob_mib` or the tenant's quota, or the signal exceeds `limits.response_kib`.
     TooLarge,
     /// A wait without a timeout has reached `limits.flow_age_seconds`.
     TimedOut,
-    /// The host does not allow the step, which had no effect. An example is a child beyond `limits.child_depth`.
+    /// The host does not allow the step, which had no effect. An example is a URL that belongs to no destination.
     Refused,
 }
 
-pub(crate) type StepResult = Result<HttpResponse, (StepErrorKind, String)>;
+pub(crate) type StepResult = Result<Response, (StepErrorKind, String)>;
 
 impl Step {
     /// Returns `true` if the step only waits, so that the flow can give it up.
@@ -114,9 +115,14 @@ impl<'a, D> StepFuture<'a, D> {
 
     /// Serializes a part of the draft. If that fails, so does the future.
     pub(crate) fn serialize(&mut self, value: &impl serde::Serialize) -> Vec<u8> {
-        serde_json::to_vec(value).unwrap_or_else(|error| {
-            self.error = Some(error.into());
-            Vec::new()
+        self.or_fail(serde_json::to_vec(value).map_err(Failure::from))
+    }
+
+    /// Returns a part of the draft, or a placeholder if it is an error, with which the future then fails.
+    pub(crate) fn or_fail<T: Default>(&mut self, part: Result<T, Failure>) -> T {
+        part.unwrap_or_else(|failure| {
+            self.error = Some(failure);
+            T::default()
         })
     }
 
@@ -140,7 +146,7 @@ impl<'a, D> StepFuture<'a, D> {
         &mut self,
         cx: &task::Context<'_>,
         build: impl FnOnce(D) -> (Step, String),
-    ) -> Poll<Result<(u32, HttpResponse), Failure>> {
+    ) -> Poll<Result<(u32, Response), Failure>> {
         if let Some(draft) = self.draft.take() {
             if let Some(error) = self.error.take() {
                 return Poll::Ready(Err(error));
@@ -153,15 +159,18 @@ impl<'a, D> StepFuture<'a, D> {
     }
 
     /// Takes the result if the executor has received it.
-    pub(crate) fn take_result(&mut self) -> Option<Result<(u32, HttpResponse), Failure>> {
+    pub(crate) fn take_result(&mut self) -> Option<Result<(u32, Response), Failure>> {
         let slot = self.slot.as_ref()?;
         let (handle, result) = (slot.handle.get()?, slot.result.take()?);
         self.slot = None;
-        Some(result.map(|response| (handle, response)).map_err(|(kind, message)| self.failure(handle, kind, &message)))
+        Some(match result {
+            Ok(response) => Ok((handle, response)),
+            Err((kind, message)) => Err(Failure::Step { kind, reason: self.reason(handle, &message), response: None }),
+        })
     }
 
-    pub(crate) fn failure(&self, handle: u32, kind: StepErrorKind, message: &str) -> Failure {
-        Failure::Step { kind, reason: format!("step {handle} ({}) failed: {message}", self.label) }
+    pub(crate) fn reason(&self, handle: u32, message: &str) -> String {
+        format!("step {handle} ({}) failed: {message}", self.label)
     }
 }
 

@@ -34,10 +34,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use self::journal::{Journal, Occurrence, Timeline};
+use crate::export::bindings::forebay::connector::codecs::DecodedText;
+use crate::export::bindings::forebay::connector::steps::Response;
 use crate::log::Level;
 use crate::step::{StepResult, drive};
 use crate::{
-    Connector, Context, Due, Event, Failure, Header, HttpRequest, HttpResponse, Output, Read, Reading, Signal,
+    Blob, Connector, Context, Due, Event, Failure, Header, HttpRequest, HttpResponse, Output, Read, Reading, Signal,
     StateChange, StepErrorKind, Timestamp, Trigger,
 };
 
@@ -66,6 +68,16 @@ pub fn start_event(flow: &str, input: &impl Serialize) -> Event {
     Event { route: flow.to_owned(), trigger: Trigger::Start, ..event(&[], json(input).body) }
 }
 
+/// Creates a blob, for example for the input of a child. It can be read on the current thread.
+pub fn blob(bytes: impl Into<Vec<u8>>) -> Blob {
+    let bytes = bytes.into();
+    BLOBS.with_borrow_mut(|blobs| {
+        let blob = Blob { id: format!("blob_{:032x}", blobs.len()), offset: 0, size: bytes.len() as u64 };
+        blobs.insert(blob.id.clone(), bytes);
+        blob
+    })
+}
+
 /// A mock host for the events of one source. It keeps state, timers and signals between flows, and enforces no limits.
 #[derive(Debug, Clone, Default)]
 pub struct TestHost {
@@ -80,12 +92,29 @@ pub struct TestHost {
     timeline: Timeline,
     /// The number of callback URLs so far.
     callbacks: u32,
-    requests: Vec<(String, HttpRequest)>,
+    requests: Vec<SentRequest>,
     children: Vec<StartedChild>,
     signals: Vec<SentSignal>,
     answer: Option<HttpResponse>,
     state: Option<Vec<u8>>,
     timers: BTreeMap<String, (Timestamp, Event)>,
+}
+
+/// A request that a flow has sent.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SentRequest {
+    /// Name of its destination, unless the flow has left the choice to the host.
+    pub destination: Option<String>,
+    /// Its method.
+    pub method: String,
+    /// Its path and query, or its absolute URL.
+    pub path: String,
+    /// Its headers.
+    pub headers: Vec<Header>,
+    /// Its body, including the content of blobs.
+    pub body: Vec<u8>,
+    /// The [timeout](crate::Request::timeout) that the flow has set.
+    pub timeout: Option<Duration>,
 }
 
 /// A child that a flow has started or called.
@@ -120,6 +149,7 @@ struct Queued {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Target {
+    /// The name of a destination, or the start of an absolute URL.
     Destination(String),
     Flow(String),
     Callback,
@@ -139,6 +169,7 @@ type Provider = fn(&str, &HttpRequest) -> HttpResponse;
 
 thread_local! {
     static HOST: RefCell<Imports> = RefCell::default();
+    static BLOBS: RefCell<HashMap<String, Vec<u8>>> = RefCell::default();
 }
 
 impl TestHost {
@@ -165,7 +196,9 @@ impl TestHost {
         self
     }
 
-    /// Queues a JSON response for the next step to `destination`.
+    /// Queues a JSON response for the next step to `destination`, which may also be the start of an absolute URL.
+    ///
+    /// The body becomes a blob if the request asks for that, or if it exceeds the default of `limits.response_kib`.
     pub fn respond(self, destination: &str, status: u16, body: &impl Serialize) -> Self {
         self.respond_with(destination, Ok(HttpResponse { status, ..json(body) }))
     }
@@ -173,6 +206,17 @@ impl TestHost {
     /// Queues any result for the next step to `destination`.
     pub fn respond_with(self, destination: &str, result: Result<HttpResponse, StepErrorKind>) -> Self {
         self.queue(Target::Destination(destination.to_owned()), result)
+    }
+
+    /// Marks the response that was queued last as having come from the target of a redirect.
+    ///
+    /// # Panics
+    ///
+    /// Panics if there is no such response.
+    pub fn redirected_to(mut self, target: &str) -> Self {
+        let last = self.queued.back_mut().and_then(|queued| queued.result.as_mut().ok());
+        last.expect("`redirected_to` should follow a response").redirected_to = Some(target.to_owned());
+        self
     }
 
     /// Queues the result of the next [call](Context::call) to `flow`.
@@ -199,14 +243,14 @@ impl TestHost {
 
     /// Sends a JSON signal when the next flow starts.
     pub fn signal(self, name: &str, key: &str, body: &impl Serialize) -> Self {
-        self.schedule(Occurrence::Signal((name.to_owned(), key.to_owned()), json(body)))
+        self.schedule(Occurrence::Signal((name.to_owned(), key.to_owned()), response(json(body))))
     }
 
     /// Sends any signal when the next flow starts.
     pub fn signal_with(self, name: &str, key: &str, Signal { headers, body }: Signal) -> Self {
         self.schedule(Occurrence::Signal(
             (name.to_owned(), key.to_owned()),
-            HttpResponse { status: 200, headers, body },
+            response(HttpResponse { status: 200, headers, body }),
         ))
     }
 
@@ -234,7 +278,7 @@ impl TestHost {
     }
 
     fn queue(mut self, target: Target, result: Result<HttpResponse, StepErrorKind>) -> Self {
-        let result = result.map_err(|kind| (kind, format!("{kind:?}")));
+        let result = result.map(response).map_err(|kind| (kind, format!("{kind:?}")));
         self.queued.push_back(Queued { target, result, latency: Duration::ZERO });
         self.has_just_scheduled = false;
         self
@@ -272,8 +316,8 @@ impl TestHost {
         Duration::from_millis(millis.try_into().unwrap_or(0))
     }
 
-    /// Returns the destination and request of every HTTP step so far.
-    pub fn requests(&self) -> &[(String, HttpRequest)] {
+    /// Returns the requests that flows have sent so far.
+    pub fn requests(&self) -> &[SentRequest] {
         &self.requests
     }
 
@@ -348,10 +392,14 @@ impl TestHost {
         }
     }
 
-    fn take(&mut self, target: &Target) -> Option<Queued> {
-        let index = self.queued.iter().position(|queued| queued.target == *target)?;
+    fn take(&mut self, is_wanted: impl Fn(&Target) -> bool) -> Option<Queued> {
+        let index = self.queued.iter().position(|queued| is_wanted(&queued.target))?;
         self.queued.remove(index)
     }
+}
+
+fn response(HttpResponse { status, headers, body }: HttpResponse) -> Response {
+    Response { status, headers: headers.into_iter().map(Into::into).collect(), body, blob: None, redirected_to: None }
 }
 
 fn json(body: &impl Serialize) -> HttpResponse {
@@ -384,6 +432,20 @@ fn resolve_reads<C: Connector>(
         }
     }
     Ok(readings)
+}
+
+pub(crate) fn read_blob(id: &str, offset: u64, length: u32) -> Vec<u8> {
+    BLOBS.with_borrow(|blobs| {
+        let bytes = blobs.get(id).expect("the blob should come from a response or from `testing::blob`");
+        let rest = bytes.get(offset as usize..).unwrap_or_default();
+        rest[..rest.len().min(length as usize)].to_vec()
+    })
+}
+
+pub(crate) fn decode_text(label: &str, bytes: &[u8]) -> Option<DecodedText> {
+    let encoding = encoding_rs::Encoding::for_label_no_replacement(label.as_bytes())?;
+    let (text, is_lossy) = encoding.decode_without_bom_handling(bytes);
+    Some(DecodedText { encoding: encoding.name().to_ascii_lowercase(), text: text.into_owned(), is_lossy })
 }
 
 pub(crate) fn log(level: Level, message: &str) {

@@ -29,6 +29,7 @@ macro_rules! run {
         output.map(|output| String::from_utf8(output.unwrap().value.unwrap()).unwrap())
     }};
 }
+pub(crate) use run;
 
 async fn receive(ctx: &Context, seconds: u32) -> Result<Option<u32>, Failure> {
     ctx.wait_for("n", "k").timeout(SECOND * seconds).await?.map(|signal| signal.json()).transpose()
@@ -63,7 +64,7 @@ fn signals_are_consumed_once_and_in_order() {
 fn wait_without_a_timeout_fails_at_the_maximum_age() {
     let failure = run!(TestHost::new(), |ctx| ctx.wait_for("n", "k").await?.body).unwrap_err();
     let reason = "step 0 (wait for `n`) failed: no signal arrived in time".to_owned();
-    assert_eq!(failure, Failure::Step { kind: StepErrorKind::TimedOut, reason });
+    assert_eq!(failure, Failure::Step { kind: StepErrorKind::TimedOut, reason, response: None });
 }
 
 // SIG-3
@@ -120,7 +121,7 @@ fn callback_can_be_awaited_again_after_a_timeout() {
         let callback = ctx.callback().await?;
         assert_eq!(callback.wait().timeout(SECOND).await?, None);
         let request = callback.wait().await?;
-        (request.header("x-kind").map(str::to_owned), request.form())
+        (request.header("x-kind").map(str::to_owned), request.form()?)
     });
     assert_eq!(result.as_deref(), Ok(r#"["done",{"a":"1"}]"#));
 }
@@ -233,6 +234,6 @@ fn cancellation_follows_requests_in_flight_and_allows_compensation() {
         outcome?
     });
     assert!(matches!(failure.unwrap_err().into(), wire::Failure::Cancelled(_)));
-    assert_eq!(Vec::from_iter(host.requests().iter().map(|(_, request)| &*request.path)), ["/hold", "/release"]);
+    assert_eq!(Vec::from_iter(host.requests().iter().map(|request| &*request.path)), ["/hold", "/release"]);
     assert_eq!(host.elapsed(), SECOND * 5);
 }

@@ -1,7 +1,7 @@
 //! Sleeps, signals and callback URLs.
 
+use std::borrow::Cow;
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{self, Poll};
@@ -11,10 +11,11 @@ use futures_util::future::FusedFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::event::{find_header, read_form, read_json, read_text};
-use crate::export::bindings::forebay::connector::steps::Address;
+use crate::decode::{charset, read_json_body, read_text};
+use crate::event::find_header;
+use crate::export::bindings::forebay::connector::steps::{Address, Response};
 use crate::step::{Step, StepFuture};
-use crate::{Context, Due, Failure, Header, HttpResponse, StepErrorKind, Timestamp};
+use crate::{Context, Due, Failure, Form, Header, StepErrorKind, Timestamp};
 
 impl Context {
     /// Waits for `duration`, counted from when the future is first awaited. The run needs no memory meanwhile.
@@ -61,7 +62,7 @@ impl Context {
     pub async fn callback(&self) -> Result<Callback<'_>, Failure> {
         let mut step = StepFuture::new(&self.steps, ());
         let (_, response) = poll_fn(|cx| step.poll(cx, |()| (Step::CreateCallback, "callback".to_owned()))).await?;
-        Ok(Callback { ctx: self, url: read_text("the callback URL", &response.body)?.to_owned() })
+        Ok(Callback { ctx: self, url: read_text("the callback URL", None, &response.body)?.into_owned() })
     }
 
     /// Sends a signal with a JSON body to whichever run of this tenant and pack waits for it, now or within seven days.
@@ -89,21 +90,21 @@ impl Signal {
 
     /// Deserializes the body, like [`Event::json`](crate::Event::json).
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Failure> {
-        read_json("the signal", &self.body)
+        read_json_body("the signal", || self.header("content-type"), &self.body)
     }
 
     /// Returns the body as text, like [`Event::text`](crate::Event::text).
-    pub fn text(&self) -> Result<&str, Failure> {
-        read_text("the signal", &self.body)
+    pub fn text(&self) -> Result<Cow<'_, str>, Failure> {
+        read_text("the signal", self.header("content-type").and_then(charset), &self.body)
     }
 
     /// Parses the body as a form, like [`Event::form`](crate::Event::form).
-    pub fn form(&self) -> BTreeMap<String, String> {
-        read_form(&self.body)
+    pub fn form(&self) -> Result<Form, Failure> {
+        Form::parse("the signal", self.header("content-type").unwrap_or_default(), &self.body)
     }
 
-    fn from_step((_, HttpResponse { headers, body, .. }): (u32, HttpResponse)) -> Self {
-        Self { headers, body }
+    fn from_step((_, Response { headers, body, .. }): (u32, Response)) -> Self {
+        Self { headers: headers.into_iter().map(Header::from).collect(), body }
     }
 }
 

@@ -6,14 +6,17 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::{HOST, Queued, SentSignal, StartedChild, Target, TestHost, due_time};
-use crate::export::bindings::forebay::connector::steps::{Address, Child};
+use super::{HOST, Queued, SentRequest, SentSignal, StartedChild, Target, TestHost, blob, due_time, response};
+use crate::export::bindings::forebay::connector::steps::{self, Address, Child, Response};
 use crate::export::bindings::forebay::connector::types::Due;
 use crate::step::{Step, StepHost, StepResult};
-use crate::{Header, HttpRequest, HttpResponse, StepErrorKind, Timestamp};
+use crate::{Blob, Body, Header, HttpResponse, StepErrorKind, Timestamp};
 
 /// The default of `limits.flow_age_seconds`, at which a wait without a timeout ends.
 const FLOW_AGE: Duration = Duration::from_secs(90 * 86_400);
+
+/// The default of `limits.response_kib`, in bytes. A larger body becomes a blob.
+const RESPONSE_BYTES_MAX: usize = 1024 * 1024;
 
 /// A signal's name and key. The request to a callback URL is a signal named `callback`, with the URL as its key.
 pub(super) type SignalAddress = (String, String);
@@ -23,7 +26,7 @@ type Moment = (Timestamp, u64);
 
 #[derive(Debug, Clone)]
 pub(super) enum Occurrence {
-    Signal(SignalAddress, HttpResponse),
+    Signal(SignalAddress, Response),
     Cancellation,
     /// Ends a step, unless something else has ended it.
     End(u32, StepResult),
@@ -34,7 +37,7 @@ pub(super) enum Occurrence {
 pub(super) struct Timeline {
     entries: BTreeMap<Moment, Occurrence>,
     sequence: u64,
-    signals: BTreeMap<SignalAddress, BTreeMap<Moment, HttpResponse>>,
+    signals: BTreeMap<SignalAddress, BTreeMap<Moment, Response>>,
 }
 
 impl Timeline {
@@ -131,23 +134,16 @@ impl<'a> Journal<'a> {
             return self.end(handle, cancelled());
         }
         let (at, result) = match self.entries[handle as usize].step.clone() {
-            Step::Request(step) => {
-                let request = HttpRequest::from(step.request);
-                let destination = step.destination.unwrap_or_default();
-                let Some(Queued { result, latency, .. }) = self.host.take(&Target::Destination(destination.clone()))
-                else {
-                    panic!("no response is queued for {} {} to `{}`", request.method, request.path, destination)
-                };
-                self.host.requests.push((destination, request));
-                (self.now + latency, result)
-            }
+            Step::Request(step) => self.send(step),
             Step::Sleep(due) => (due_time(due.into(), self.now), Ok(ok(""))),
             Step::Wait((Address { name, key }, timeout)) => return self.wait(handle, (name, key), timeout),
             Step::WaitCallback((url, timeout)) => return self.wait(handle, callback_address(url), timeout),
             Step::CreateCallback => {
                 self.host.callbacks += 1;
                 let url = format!("https://forebay.test/callbacks/{}", self.host.callbacks);
-                if let Some(Queued { result: Ok(request), latency, .. }) = self.host.take(&Target::Callback) {
+                if let Some(Queued { result: Ok(request), latency, .. }) =
+                    self.host.take(|target| *target == Target::Callback)
+                {
                     self.host
                         .timeline
                         .add(self.now + latency, Occurrence::Signal(callback_address(url.clone()), request));
@@ -159,15 +155,15 @@ impl<'a> Journal<'a> {
                 (self.now, Ok(ok(format!("run_{:032x}", self.host.children.len()))))
             }
             Step::Call(child) => {
-                let Some(Queued { result, latency, .. }) = self.host.take(&Target::Flow(child.flow.clone())) else {
+                let flow = Target::Flow(child.flow.clone());
+                let Some(Queued { result, latency, .. }) = self.host.take(|target| *target == flow) else {
                     panic!("no result is queued for the child `{}`", child.flow)
                 };
                 self.record_child(child);
                 (self.now + latency, result)
             }
             Step::Signal((Address { name, key }, body)) => {
-                let signal =
-                    HttpResponse { headers: vec![Header::new("content-type", "application/json")], ..ok(&*body) };
+                let signal = response(HttpResponse::new(200, "application/json", &*body));
                 self.host.timeline.add(self.now, Occurrence::Signal((name.clone(), key.clone()), signal));
                 self.host.signals.push(SentSignal { name, key, body });
                 (self.now, Ok(ok("")))
@@ -178,6 +174,40 @@ impl<'a> Journal<'a> {
             }
         };
         self.host.timeline.add(at, Occurrence::End(handle, result));
+    }
+
+    /// Records a request, and returns the time and result of its end.
+    fn send(&mut self, steps::Request { destination, request, options }: steps::Request) -> (Timestamp, StepResult) {
+        let is_wanted = |target: &Target| match target {
+            Target::Destination(prefix) if prefix.contains("://") => request.path.starts_with(prefix),
+            Target::Destination(name) => destination.as_ref() == Some(name),
+            Target::Flow(_) | Target::Callback => false,
+        };
+        let Some(Queued { mut result, latency, .. }) = self.host.take(is_wanted) else {
+            let to = destination.map(|name| format!(" to `{name}`")).unwrap_or_default();
+            panic!("no response is queued for {} {}{to}", request.method, request.path)
+        };
+        if let Ok(response) = &mut result {
+            let is_stored = options.as_ref().is_some_and(|options| options.store) && response.status / 100 == 2;
+            if is_stored || response.body.len() > RESPONSE_BYTES_MAX {
+                let Blob { id, size, .. } = blob(std::mem::take(&mut response.body));
+                response.blob = Some(steps::Blob { id, size });
+            }
+        }
+        let timeout = options.as_ref().and_then(|options| options.timeout).map(Duration::from_millis);
+        let attachments = options.into_iter().flat_map(|options| options.attachments);
+        let blobs = attachments.map(|steps::Attachment { position, blob, offset, length }| {
+            (position as usize, Blob { id: blob, offset, size: length })
+        });
+        self.host.requests.push(SentRequest {
+            destination,
+            method: request.method,
+            path: request.path,
+            headers: request.headers.into_iter().map(Header::from).collect(),
+            body: Body { bytes: request.body, blobs: blobs.collect() }.into(),
+            timeout,
+        });
+        (self.now + latency, result)
     }
 
     fn record_child(&mut self, Child { flow, input, source_key }: Child) {
@@ -302,8 +332,8 @@ fn callback_address(url: String) -> SignalAddress {
     ("callback".to_owned(), url)
 }
 
-fn ok(body: impl Into<Vec<u8>>) -> HttpResponse {
-    HttpResponse { body: body.into(), ..HttpResponse::empty(200) }
+fn ok(body: impl Into<Vec<u8>>) -> Response {
+    response(HttpResponse { body: body.into(), ..HttpResponse::empty(200) })
 }
 
 fn cancelled() -> StepResult {

@@ -32,21 +32,46 @@
 //! `repeat` replaces `{index}` anywhere in its branch. Within `try`, the first step that fails ends `ops` and adds
 //! `error KIND`. Then `catch` runs, and unless `recover` is set, the flow returns the step's failure as `?` would.
 //!
+//! A `call` goes to the destination `to`, which is `api` by default. Its `path` may be an absolute URL. With `url` in place of
+//! `path`, it names no destination. It may have a `method`, `headers`, `timeout_ms`, `manual_redirect`, `store` and
+//! `report_uncertain`, and one of these bodies:
+//!
+//! - `"body": TEXT`
+//! - `"blob": RANGE`
+//! - `"multipart": [{"name": "n", "file_name"?: NAME, "text": TEXT}, {"name": "n", "file_name"?: NAME, "blob": RANGE}, ..]`
+//!
+//! A response that is a blob gives `STATUS blob SIZE`, and becomes the *latest blob*. With `show`, the result has something
+//! else in place of the body: `"text"` (decoded, and read if it is a blob), `"redirected_to"` or `{"header": NAME}`.
+//!
+//! A `RANGE` is `{"offset"?: 0, "length"?: REST}`, within the latest blob. A child inherits its parent's latest blob, and a
+//! script can start with one: `{"blob": {"id": ID, "offset": 0, "size": N}, "ops": ..}`.
+//!
+//! | Operation | Result |
+//! |---|---|
+//! | `{"read_blob": RANGE}` | `read TEXT` |
+//! | `{"hash_blob": RANGE}`, which reads 1 MiB at a time and takes about 70 units of fuel per byte | `sha256 HEX` |
+//! | `"blob_id"` | `id ID` |
+//! | `{"secure_bytes": N}` | `bytes HEX` |
+//!
 //! `{"result": JSON}` sets the run's result, and `"return_results"` sets it to the results so far. [`Op`] describes the
 //! remaining operations, which are not steps or only make requests.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::io::BufRead;
 use std::time::Duration;
 
 use forebay_sdk::future::{self, FutureExt, LocalBoxFuture};
 use forebay_sdk::stream::{self, StreamExt, TryStreamExt};
 use forebay_sdk::{
-    Callback, Connector, Context, Failure, Header, HttpResponse, Message, StepErrorKind, Timestamp, Trigger, Wait,
-    clock, config, log, random, try_join_all,
+    Blob, Body, Callback, Connector, Context, Failure, Header, HttpResponse, Message, Multipart, StepErrorKind,
+    Timestamp, Trigger, Wait, clock, config, log, random, try_join_all,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+const BINARY: &str = "application/octet-stream";
 
 struct Scripted;
 
@@ -54,6 +79,7 @@ forebay_sdk::export!(Scripted);
 
 #[derive(Deserialize)]
 struct Script {
+    blob: Option<Blob>,
     ops: Vec<Op>,
 }
 
@@ -102,6 +128,10 @@ enum Op {
     Start(Child),
     Child(Child),
     Respond(Answer),
+    ReadBlob(Range),
+    HashBlob(Range),
+    BlobId,
+    SecureBytes(usize),
     Result(Value),
     ReturnResults,
     Forever(Call),
@@ -165,13 +195,45 @@ struct Call {
     /// May contain `{attempt}`, `{random}`, `{now}`, `{state}`, `{setting}`, and `{last}`: the previous result after its
     /// first word.
     path: String,
+    /// Like `path`.
+    url: Option<String>,
     headers: BTreeMap<String, String>,
     /// May contain `{callback}`, the latest callback URL.
     body: Option<String>,
+    blob: Option<Range>,
+    multipart: Vec<Part>,
     report_uncertain: bool,
+    timeout_ms: Option<u64>,
+    manual_redirect: bool,
+    store: bool,
+    show: Option<Show>,
     /// Responses that contain this text are retried after `retry_ms`.
     retry_on: Option<String>,
     retry_ms: u64,
+}
+
+#[derive(Clone, Copy, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Range {
+    offset: u64,
+    length: Option<u64>,
+}
+
+#[derive(Clone, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Part {
+    name: String,
+    file_name: Option<String>,
+    text: String,
+    blob: Option<Range>,
+}
+
+#[derive(Clone, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Show {
+    Text,
+    RedirectedTo,
+    Header(String),
 }
 
 impl Connector for Scripted {
@@ -181,8 +243,10 @@ impl Connector for Scripted {
             Trigger::Webhook | Trigger::Timer(_) | Trigger::Start => ctx.event().json()?,
         };
         let callback = RefCell::default();
+        let blob = RefCell::new(script.blob);
         let mut results = Vec::new();
-        let scope = Scope { ctx, callback: &callback, is_failing: &Cell::new(false), is_within_try: false };
+        let scope =
+            Scope { ctx, callback: &callback, blob: &blob, is_failing: &Cell::new(false), is_within_try: false };
         scope.sequence(&script.ops, &mut results).await?;
         ctx.note(serde_json::to_string(&results)?);
         Ok(())
@@ -194,6 +258,8 @@ struct Scope<'a, 'ctx> {
     ctx: &'ctx Context,
     /// The latest one.
     callback: &'a RefCell<Option<Callback<'ctx>>>,
+    /// The latest one.
+    blob: &'a RefCell<Option<Blob>>,
     /// Set while a failure propagates from a `try`.
     is_failing: &'a Cell<bool>,
     is_within_try: bool,
@@ -305,12 +371,12 @@ impl Scope<'_, '_> {
                 results.push("sent".to_owned());
             }
             Op::Start(child) => {
-                let start = ctx.start(child.flow(), &child.input(ctx)?);
+                let start = ctx.start(child.flow(), &self.input(child)?);
                 let id = child.source_key.iter().fold(start, |start, key| start.source_key(key)).await?;
                 results.push(format!("started {id}"));
             }
             Op::Child(child) => {
-                let call = ctx.call::<Value>(child.flow(), &child.input(ctx)?);
+                let call = ctx.call::<Value>(child.flow(), &self.input(child)?);
                 let result = child.source_key.iter().fold(call, |call, key| call.source_key(key)).await?;
                 results.push(format!("result {result}"));
             }
@@ -323,6 +389,12 @@ impl Scope<'_, '_> {
                 }
                 results.push("responded".to_owned());
             }
+            Op::ReadBlob(range) => {
+                results.push(format!("read {}", String::from_utf8_lossy(&self.range(*range)?.read())))
+            }
+            Op::HashBlob(range) => results.push(format!("sha256 {}", sha256(&self.range(*range)?)?)),
+            Op::BlobId => results.push(format!("id {}", self.range(Range::default())?.id())),
+            Op::SecureBytes(length) => results.push(format!("bytes {}", hex(&random::secure_bytes(*length)))),
             Op::Result(value) => ctx.set_result(value)?,
             Op::ReturnResults => ctx.set_result(results)?,
             Op::Forever(call) => loop {
@@ -367,44 +439,95 @@ impl Scope<'_, '_> {
         Ok(())
     }
 
+    /// Returns a range of the latest blob.
+    fn range(&self, Range { offset, length }: Range) -> Result<Blob, Failure> {
+        let blob = self.blob.borrow();
+        let blob = blob.as_ref().ok_or_else(|| Failure::invalid_input("no response has been a blob"))?;
+        Ok(blob.range(offset..).range(..length.unwrap_or(u64::MAX)))
+    }
+
+    fn input(&self, child: &Child) -> Result<Value, Failure> {
+        let mut input = child.ops.as_ref().map_or_else(|| self.ctx.event().json(), |ops| Ok(json!({ "ops": ops })))?;
+        if let Some(blob) = &*self.blob.borrow() {
+            input["blob"] = json!(blob);
+        }
+        Ok(input)
+    }
+
+    fn multipart(&self, parts: &[Part]) -> Result<Multipart, Failure> {
+        parts.iter().try_fold(Multipart::new(), |multipart, Part { name, file_name, text, blob }| {
+            let body = blob.map_or_else(|| Ok(Body::from(text.as_str())), |range| self.range(range).map(Body::from))?;
+            Ok(match (file_name, blob) {
+                (Some(file_name), _) => multipart.file(name, file_name, BINARY, body),
+                (None, Some(_)) => multipart.part(name, BINARY, body),
+                (None, None) => multipart.text(name, text),
+            })
+        })
+    }
+
     /// Returns `STATUS BODY`.
     async fn send(&self, call: &Call, results: &[String]) -> Result<String, Failure> {
         let ctx = self.ctx;
         let path = call
-            .path
+            .url
+            .as_ref()
+            .unwrap_or(&call.path)
             .replace("{attempt}", &ctx.event().attempt.to_string())
             .replace("{random}", &random::next().to_string())
             .replace("{now}", &clock::now().as_millis().to_string())
             .replace("{last}", last_body(results))
             .replace("{state}", &state(ctx)?)
             .replace("{setting}", &config::get("value").unwrap_or_default());
-        let destination = ctx.destination(call.to.as_deref().unwrap_or("api"));
-        let mut request = destination.request(call.method.as_deref().unwrap_or("GET"), path);
+        let method = call.method.as_deref().unwrap_or("GET");
+        let mut request = match call.url {
+            Some(_) => ctx.request(method, path),
+            None => ctx.destination(call.to.as_deref().unwrap_or("api")).request(method, path),
+        };
         request = (300..600).fold(request, |request, status| request.allow(status));
-        request = call.headers.iter().fold(request, |request, (name, value)| request.header(name, value));
         if let Some(body) = &call.body {
             let body = body.replace("{callback}", self.callback.borrow().as_ref().map_or("", Callback::url));
             request = request.body("text/plain", body);
+        }
+        if let Some(range) = call.blob {
+            request = request.body(BINARY, self.range(range)?);
+        }
+        if !call.multipart.is_empty() {
+            request = request.multipart(self.multipart(&call.multipart)?);
+        }
+        request = call.headers.iter().fold(request, |request, (name, value)| request.header(name, value));
+        if let Some(ms) = call.timeout_ms {
+            request = request.timeout(Duration::from_millis(ms));
+        }
+        if call.manual_redirect {
+            request = request.manual_redirect();
+        }
+        if call.store {
+            request = request.store();
         }
         if call.report_uncertain {
             request = request.report_uncertain();
         }
         let response = request.await?;
-        let body = String::from_utf8_lossy(&response.body);
+        if let Some(blob) = response.blob() {
+            self.blob.replace(Some(blob.clone()));
+        }
+        let body = match (&call.show, response.blob()) {
+            (Some(Show::Text), _) => response.text()?,
+            (Some(Show::RedirectedTo), _) => response.redirected_to().unwrap_or_default().to_owned(),
+            (Some(Show::Header(name)), _) => response.header(name).unwrap_or_default().to_owned(),
+            (None, Some(blob)) => format!("blob {}", blob.size()),
+            (None, None) => String::from_utf8_lossy(&response.bytes()).into_owned(),
+        };
         if call.retry_on.as_ref().is_some_and(|text| body.contains(text)) {
             return Err(response.retry_after(Duration::from_millis(call.retry_ms), "scripted step retry"));
         }
-        Ok(format!("{} {body}", response.status))
+        Ok(format!("{} {body}", response.status().as_u16()))
     }
 }
 
 impl Child {
     fn flow(&self) -> &str {
         self.flow.as_deref().unwrap_or("child")
-    }
-
-    fn input(&self, ctx: &Context) -> Result<Value, Failure> {
-        self.ops.as_ref().map_or_else(|| ctx.event().json(), |ops| Ok(json!({ "ops": ops })))
     }
 }
 
@@ -418,6 +541,24 @@ async fn receive(wait: Wait<'_>, timeout_ms: Option<u64>, header: Option<&str>) 
         (Some(signal), None) => format!("signal {}", String::from_utf8_lossy(&signal.body)),
         (None, _) => "timeout".to_owned(),
     })
+}
+
+fn sha256(blob: &Blob) -> Result<String, Failure> {
+    let mut hasher = Sha256::new();
+    let mut reader = blob.reader();
+    loop {
+        let chunk = reader.fill_buf()?;
+        if chunk.is_empty() {
+            return Ok(hex(&hasher.finalize()));
+        }
+        hasher.update(chunk);
+        let length = chunk.len();
+        reader.consume(length);
+    }
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn describe_error(kind: StepErrorKind) -> String {
@@ -465,6 +606,23 @@ mod tests {
     }
 
     #[test]
+    fn script_reads_sends_and_passes_on_blobs() {
+        let mut host =
+            TestHost::new().respond("https://a.test/", 200, &"abc").respond("api", 200, &1).child("child", &2);
+        let ops = json!([
+            {"call": {"url": "https://a.test/file", "store": true}},
+            {"read_blob": {"offset": 2}},
+            {"hash_blob": {"offset": 1, "length": 3}},
+            {"call": {"method": "PUT", "blob": {"length": 2}}},
+            {"child": {"ops": []}},
+        ]);
+        let hash = "sha256 ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
+        assert_eq!(run(&mut host, ops), Ok(json!(["200 blob 5", "read bc\"", hash, "200 1", "result 2"])));
+        assert_eq!(host.requests()[1].body, b"\"a");
+        assert_eq!(serde_json::from_slice::<Script>(&host.children()[0].input).unwrap().blob.unwrap().size(), 5);
+    }
+
+    #[test]
     fn failure_propagates_only_from_try() {
         let sleep = json!({"sleep": 5});
         assert_eq!(run(&mut TestHost::new().cancel(), json!([sleep, sleep])), Ok(json!(["error cancelled", "slept"])));
@@ -472,6 +630,6 @@ mod tests {
         let mut host = TestHost::new().respond("api", 200, &1).cancel();
         let failure = run(&mut host, json!([{"try": {"ops": [sleep], "catch": [{"call": {"path": "/undo"}}]}}]));
         assert!(failure.unwrap_err().is_cancelled());
-        assert_eq!(host.requests()[0].1.path, "/undo");
+        assert_eq!(host.requests()[0].path, "/undo");
     }
 }

@@ -1,0 +1,124 @@
+//! Decoding of untrusted text and JSON. Nothing is replaced silently, and errors never quote the input.
+//!
+//! Valid UTF-8 is UTF-8 whatever its label, because servers often declare a default charset that they do not use.
+//! Otherwise a byte order mark applies, or else the declared charset.
+
+use std::borrow::Cow;
+
+use serde::de::DeserializeOwned;
+
+use crate::Failure;
+use crate::host::decode_text;
+
+const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
+
+/// Returns the `charset` parameter of a content type.
+pub(crate) fn charset(content_type: &str) -> Option<&str> {
+    let mut parameters = content_type.split(';').skip(1).filter_map(|parameter| parameter.split_once('='));
+    let (_, value) = parameters.find(|(name, _)| name.trim_ascii().eq_ignore_ascii_case("charset"))?;
+    let value = value.trim_ascii();
+    Some(value.strip_prefix('"').and_then(|value| value.strip_suffix('"')).unwrap_or(value))
+}
+
+/// Decodes text, without its byte order mark. `label` names the input in the error message.
+pub(crate) fn read_text<'a>(label: &str, charset: Option<&str>, bytes: &'a [u8]) -> Result<Cow<'a, str>, Failure> {
+    let (charset, bytes) = match bytes {
+        [0xef, 0xbb, 0xbf, rest @ ..] => (None, rest),
+        [0xff, 0xfe, rest @ ..] => return transcode(label, "utf-16le", rest).map(Cow::Owned),
+        [0xfe, 0xff, rest @ ..] => return transcode(label, "utf-16be", rest).map(Cow::Owned),
+        _ => (charset, bytes),
+    };
+    match (std::str::from_utf8(bytes), charset) {
+        (Ok(text), _) if !charset.is_some_and(|charset| only_resembles_utf8(charset, bytes)) => Ok(Cow::Borrowed(text)),
+        (_, Some(charset)) => transcode(label, charset, bytes).map(Cow::Owned),
+        (_, None) => Err(Failure::InvalidInput(format!("invalid UTF-8 in {label}"))),
+    }
+}
+
+/// Recognizes UTF-16 and ISO-2022-JP, which are often valid UTF-8 too, by their control characters.
+fn only_resembles_utf8(charset: &str, bytes: &[u8]) -> bool {
+    let is = |prefix: &str| charset.get(..prefix.len()).is_some_and(|start| start.eq_ignore_ascii_case(prefix));
+    (is("utf-16") && bytes.contains(&0)) || (is("iso-2022") && bytes.contains(&0x1b))
+}
+
+fn transcode(label: &str, charset: &str, bytes: &[u8]) -> Result<String, Failure> {
+    match decode_text(charset, bytes) {
+        Some(decoded) if !decoded.is_lossy => Ok(decoded.text),
+        Some(decoded) => Err(Failure::InvalidInput(format!("invalid {} in {label}", decoded.encoding))),
+        None => Err(Failure::InvalidInput(format!("invalid UTF-8 in {label}, whose charset is unknown"))),
+    }
+}
+
+/// Deserializes JSON in UTF-8. `label` names the input in the error message.
+pub(crate) fn read_json<T: DeserializeOwned>(label: &str, bytes: &[u8]) -> Result<T, Failure> {
+    serde_json::from_slice(bytes).map_err(|error| invalid_json(label, &error))
+}
+
+/// Deserializes a JSON body in any charset. UTF-8 is tried first, and needs neither `content_type` nor a second pass.
+pub(crate) fn read_json_body<'a, T: DeserializeOwned>(
+    label: &str,
+    content_type: impl FnOnce() -> Option<&'a str>,
+    bytes: &[u8],
+) -> Result<T, Failure> {
+    read_json(label, bytes.strip_prefix(UTF8_BOM).unwrap_or(bytes)).or_else(|failure| {
+        match read_text(label, content_type().and_then(charset), bytes)? {
+            Cow::Borrowed(_) => Err(failure),
+            Cow::Owned(text) => read_json(label, text.as_bytes()),
+        }
+    })
+}
+
+/// Describes a JSON error without the input values that serde would quote.
+fn invalid_json(label: &str, error: &serde_json::Error) -> Failure {
+    let mut text = error.to_string();
+    if !text.starts_with("missing field") {
+        let kind = match error.classify() {
+            serde_json::error::Category::Io => "I/O error",
+            serde_json::error::Category::Syntax => "syntax error",
+            serde_json::error::Category::Data => "unexpected type or value",
+            serde_json::error::Category::Eof => "unexpected end of input",
+        };
+        text = format!("{kind} at line {} column {}", error.line(), error.column());
+    }
+    Failure::InvalidInput(format!("invalid JSON in {label}: {text}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+    use serde_json::value::RawValue;
+
+    use super::*;
+
+    #[test]
+    fn text_and_json_follow_the_same_charset_rules() {
+        let cases: [(&str, &[u8], Option<&str>); 11] = [
+            ("text/plain; charset=iso-8859-1", "\"é\"".as_bytes(), Some("é")),
+            ("text/plain; a=b;Charset=\"ISO-8859-1\"", b"\"\xe9\x80\"", Some("é€")),
+            ("text/plain; charset=shift_jis", b"\"\x95\x5c\"", Some("表")),
+            ("text/plain; charset=iso-2022-jp", b"\"\x1b$BF|\x1b(B\"", Some("日")),
+            ("text/plain; charset=UTF-16BE", b"\0\"\0a\0\"", Some("a")),
+            ("text/plain; charset=utf-16", b"\"a\"", Some("a")),
+            ("text/plain; charset=iso-8859-1", b"\xff\xfe\"\0\xe9\0\"\0", Some("é")),
+            ("", b"\xef\xbb\xbf\"a\"", Some("a")),
+            ("", b"\"\xe9\"", None),
+            ("text/plain; charset=utf-8", b"\"\xe9\"", None),
+            ("text/plain; charset=unheard-of", b"\"\xe9\"", None),
+        ];
+        for (content_type, bytes, expected) in cases {
+            let text = read_text("body", charset(content_type), bytes).ok();
+            assert_eq!(text.as_deref().map(|text| &text[1..text.len() - 1]), expected, "{content_type}");
+            let json = read_json_body::<String>("body", || Some(content_type), bytes).ok();
+            assert_eq!(json.as_deref(), expected, "{content_type}");
+        }
+    }
+
+    #[test]
+    fn numbers_survive_a_round_trip() {
+        let json = "[8202522731445525542,-9007199254740993,19.99,51.248178375505404,-93.31137037688033]";
+        assert_eq!(read_json::<Value>("body", json.as_bytes()).unwrap().to_string(), json);
+        let json = "[340282366920938463463374607431768211455,0.100000000000000000010]";
+        let exact: (u128, Box<RawValue>) = read_json("body", json.as_bytes()).unwrap();
+        assert_eq!(serde_json::to_string(&exact).unwrap(), json);
+    }
+}
