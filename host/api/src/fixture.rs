@@ -11,7 +11,7 @@ use forebay_core::model::ids::{EventId, MessageId};
 use forebay_core::model::journal::Step;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::GenerationNumber;
-use forebay_core::model::step::{Operation, StepErrorKind};
+use forebay_core::model::step::{Operation, StepErrorKind, StepRequest};
 use forebay_core::model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -163,7 +163,7 @@ pub struct StoredEvent {
 /// Returns the key in `responses` for a step: its destination, `flow:NAME` for a child, or else `step:KIND`.
 pub fn stub_name(operation: &Operation) -> String {
     match operation {
-        Operation::Request(request) => request.destination.to_string(),
+        Operation::Request(StepRequest { destination: Some(name), .. }) => name.to_string(),
         Operation::Child(child) => format!("flow:{}", child.flow),
         _ => format!("step:{}", operation.kind()),
     }

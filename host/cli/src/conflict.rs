@@ -15,6 +15,7 @@ pub(super) fn format_conflict(StepConflict { run_id, reason, recorded, requested
     let summary =
         recorded.as_ref().map_or_else(String::new, |step| match (&step.request, &step.destination, step.kind) {
             (Some(request), Some(destination), _) => format!("  {request} to {destination}\n"),
+            (Some(request), None, _) => format!("  {request}\n"),
             (.., Some(kind)) => format!("  {kind} {}\n", step.name.as_deref().unwrap_or_default()),
             _ => String::new(),
         });

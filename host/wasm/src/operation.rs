@@ -7,12 +7,12 @@ use forebay_core::model::blob::Attachment;
 use forebay_core::model::event::KEY_BYTES_MAX;
 use forebay_core::model::failure::Failure;
 use forebay_core::model::message::limits::check_content_type;
-use forebay_core::model::names::{RouteName, SignalName};
+use forebay_core::model::names::{DestinationName, RouteName, SignalName};
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::signal::{CALLBACK_SIGNAL, CallbackToken, SignalAddress};
 use forebay_core::model::step::{ChildRun, Operation, RequestOptions, StepRequest, StepResponse, TIMEOUT_MAX};
 use forebay_core::model::time::{Due, Timestamp};
-use forebay_core::model::url::check_path;
+use forebay_core::model::{url, url_mapping};
 use sha2::{Digest, Sha256};
 
 use crate::contract::{steps, types};
@@ -52,14 +52,10 @@ pub(super) fn validate_step(step: steps::Step, manifest: &Manifest, since: Times
 
 fn validate_request(step: steps::Request, manifest: &Manifest) -> Result<StepRequest, Failure> {
     let types::HttpRequest { method, path, mut headers, body } = step.request;
-    let destination = validate_destination(&step.destination.unwrap_or_default(), manifest)?;
-    let invalid = |problem: &str| bad_output(format!("the request to `{destination}` {problem}"));
+    let (destination, path) = validate_target(step.destination, path, manifest)?;
+    let invalid = |problem: &str| invalid_request(destination.as_ref(), &path, problem);
     let method = METHODS.into_iter().find(|allowed| allowed.as_str() == method);
     let method = method.ok_or_else(|| invalid("must use GET, HEAD, OPTIONS, POST, PUT, PATCH or DELETE"))?;
-    if path.len() > PATH_BYTES_MAX {
-        return Err(invalid(&format!("has a path of {} bytes (maximum {PATH_BYTES_MAX})", path.len())));
-    }
-    check_path(&path).map_err(|error| invalid(&format!("is invalid: {error}")))?;
     let content_type = match headers.extract_if(.., |header| header.name.eq_ignore_ascii_case("content-type")).last() {
         Some(header) => check_content_type(String::from_utf8(header.value).unwrap_or_default()).map_err(bad_output)?,
         None => String::new(),
@@ -72,6 +68,39 @@ fn validate_request(step: steps::Request, manifest: &Manifest) -> Result<StepReq
     let options = step.options.map(|options| validate_options(options, body.len())).transpose();
     let options = options.map_err(|problem| invalid(&problem))?.unwrap_or_default();
     Ok(StepRequest { destination, method, path, content_type, headers, body: body.into(), report_uncertain, options })
+}
+
+/// Returns the destination and the path of a request, as far as the manifest determines them.
+fn validate_target(
+    destination: Option<String>,
+    mut path: String,
+    manifest: &Manifest,
+) -> Result<(Option<DestinationName>, String), Failure> {
+    let named = destination.map(|name| validate_destination(&name, manifest)).transpose()?;
+    let invalid = |problem: String| invalid_request(named.as_ref(), "", &problem);
+    let check_length = |path: &str| match path.len() {
+        ..=PATH_BYTES_MAX => Ok(()),
+        bytes => Err(invalid(format!("has a URL of {bytes} bytes (maximum {PATH_BYTES_MAX})"))),
+    };
+    check_length(&path)?;
+    if named.is_some() && !url::is_absolute(&path) {
+        url::check_path(&path).map_err(|error| invalid(format!("is invalid: {error}")))?;
+        return Ok((named, path));
+    }
+    path = url::normalize(&path).map_err(|error| invalid(format!("is invalid: its URL {error}")))?;
+    check_length(&path)?;
+    Ok(match url_mapping::map(&manifest.destinations, named.as_ref(), &path) {
+        Some((destination, relative)) => (Some(destination.clone()), relative),
+        None => (named, path),
+    })
+}
+
+fn invalid_request(destination: Option<&DestinationName>, path: &str, problem: &str) -> Failure {
+    bad_output(match (destination, url::split_origin(path)) {
+        (Some(destination), _) => format!("the request to `{destination}` {problem}"),
+        (None, ("", _)) => format!("the request {problem}"),
+        (None, (origin, _)) => format!("the request to {origin:.300} {problem}"),
+    })
 }
 
 fn validate_options(options: steps::RequestOptions, body_bytes: usize) -> Result<RequestOptions, String> {
@@ -138,7 +167,6 @@ fn validate_response(response: types::HttpResponse, manifest: &Manifest) -> Resu
 
 /// Formats an operation for an error message. The parts that carry payload data appear only as digests.
 pub fn describe_operation(operation: &Operation) -> String {
-    let digest = |bytes: &[u8]| HEXLOWER.encode(&Sha256::digest(bytes)[..4]);
     let (target, body) = (operation.target(), digest(operation.body()));
     let key = operation.key().map_or("none".to_owned(), |key| digest(key.as_bytes()));
     let end = match operation.due() {
@@ -147,11 +175,16 @@ pub fn describe_operation(operation: &Operation) -> String {
         None => String::new(),
     };
     match operation {
-        Operation::Request(StepRequest { method, path, content_type, headers, report_uncertain, .. }) => {
+        Operation::Request(request) => {
+            let StepRequest { method, path, content_type, headers, .. } = request;
             let (path, query) = path.split_once('?').unwrap_or((path, ""));
-            let options = format!("{content_type}{headers:?}{report_uncertain}");
-            let (query, options) = (digest(query.as_bytes()), digest(options.as_bytes()));
-            format!("`{method} {path:.200}` to `{target}` (query {query}, headers {options}, body {body})")
+            let (query, headers) = (digest(query.as_bytes()), digest(format!("{content_type}{headers:?}").as_bytes()));
+            let details = format!("query {query}, headers {headers}, body {body}{}", describe_options(request));
+            match url::split_origin(path) {
+                ("", _) => format!("`{method} {path:.200}` to `{target}` ({details})"),
+                // The path of a callback or a pre-signed URL can be its secret.
+                (origin, path) => format!("`{method} {origin:.300}` (path {}, {details})", digest(path.as_bytes())),
+            }
         }
         Operation::Sleep(_) => format!("a sleep{end}"),
         Operation::Wait { .. } => format!("a wait{end} for `{target}` (key {key})"),
@@ -165,4 +198,21 @@ pub fn describe_operation(operation: &Operation) -> String {
             format!("a {status} response (headers {}, body {body})", digest(format!("{headers:?}").as_bytes()))
         }
     }
+}
+
+/// Lists the options that are set and that a replay compares, each after a comma.
+fn describe_options(StepRequest { report_uncertain, options, .. }: &StepRequest) -> String {
+    let RequestOptions { manual_redirect, store, attachments, .. } = options;
+    let blobs = format!(", blobs {}", digest(format!("{attachments:?}").as_bytes()));
+    let parts = [
+        (*report_uncertain, ", report-uncertain"),
+        (*manual_redirect, ", manual-redirect"),
+        (*store, ", store"),
+        (!attachments.is_empty(), &blobs),
+    ];
+    parts.into_iter().filter_map(|(is_set, text)| is_set.then_some(text)).collect()
+}
+
+fn digest(bytes: &[u8]) -> String {
+    HEXLOWER.encode(&Sha256::digest(bytes)[..4])
 }

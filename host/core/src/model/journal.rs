@@ -29,12 +29,17 @@ use super::step::{
 };
 use super::time::{Due, Timestamp};
 use super::trace::TraceContext;
+use super::url;
+use super::url_mapping::{self, BaseUrls};
 
 /// Maximum number of steps in one page of a journal.
 pub const PAGE_STEPS: u32 = 256;
 
 /// A page includes the outcomes of at most this many bytes. Larger ones are read when the flow needs them.
 pub const PAGE_OUTCOME_BYTES_MAX: u64 = 8 * 1_024;
+
+/// Approximate size of a stored attachment.
+const ATTACHMENT_BYTES: usize = 96;
 
 /// The result of a step, as the flow receives it.
 pub type StepOutcome = Result<StepResponse, StepError>;
@@ -211,6 +216,8 @@ pub struct StepContext<'a> {
     pub limits: &'a GuestLimits,
     /// The destinations that the pack declares.
     pub destinations: &'a [DeclaredDestination],
+    /// The tenant's base URLs for them. Only needed if [`Cursor::needs_base_urls`].
+    pub base_urls: &'a BaseUrls,
     /// Time at which the flow reaches its maximum age.
     pub expire_at: Timestamp,
     /// The URL under which providers reach this host, if it is configured.
@@ -318,6 +325,7 @@ impl<'a> StepContext<'a> {
             pack,
             limits,
             destinations,
+            base_urls: &[],
             expire_at: now + limits.flow_age,
             public_url,
             entropy: [0; 32],
@@ -332,6 +340,18 @@ impl<'a> StepContext<'a> {
             .chain_update(retries.to_be_bytes())
             .finalize();
         MessageId::new(self.now, std::array::from_fn(|index| digest[index]))
+    }
+
+    /// Gives a request for an absolute URL its destination, or else returns the error that ends its step.
+    fn resolve(self, operation: &mut Operation) -> Result<(), StepError> {
+        if let Operation::Request(StepRequest { destination, path, .. }) = operation
+            && url::is_absolute(path)
+        {
+            let resolved = url_mapping::resolve(self.destinations, self.base_urls, destination.as_ref(), path)
+                .map_err(|error| StepError { kind: StepErrorKind::Refused, message: error.to_string() })?;
+            *destination = Some(resolved.clone());
+        }
+        Ok(())
     }
 
     /// Returns the outcome of an operation that ends as soon as it is stored.
@@ -387,6 +407,7 @@ impl<'a> StepContext<'a> {
     ) -> NewMessage {
         let StepRequest { destination, method, path, content_type, headers, body, report_uncertain, mut options } =
             request;
+        let destination = destination.expect("a request without a destination is refused");
         if let Some(declared) = self.destinations.iter().find(|declared| declared.name == destination) {
             options.timeout = options.timeout.or(declared.timeout);
             options.hosts.clone_from(&declared.hosts);
@@ -448,15 +469,17 @@ pub fn timer_outcome(kind: StepKind) -> StepOutcome {
 
 /// Returns the number of bytes that an outcome adds to the journal.
 pub fn outcome_bytes(outcome: &StepOutcome) -> u64 {
-    outcome.as_ref().map_or(0, |response| (header_bytes(&response.headers) + response.body.len()) as u64)
+    let Ok(StepResponse { headers, body, redirected_to, .. }) = outcome else { return 0 };
+    (header_bytes(headers) + body.len() + redirected_to.as_ref().map_or(0, String::len)) as u64
 }
 
 /// Returns the number of bytes that an operation adds to the journal. It is never zero, so that the size of a journal
-/// tells whether it has steps.
+/// tells whether it has steps. Operations with the same digest have the same size, so a timeout does not count.
 pub fn operation_bytes(operation: &Operation) -> u64 {
     let verb = operation.request().map_or(operation.kind().as_str(), |request| request.method.as_str());
     let key = operation.key().unwrap_or_default();
-    (verb.len() + key.len() + header_bytes(operation.headers()) + operation.body().len()) as u64
+    let attachments = operation.request().map_or(0, |request| request.options.attachments.len() * ATTACHMENT_BYTES);
+    (verb.len() + key.len() + header_bytes(operation.headers()) + operation.body().len() + attachments) as u64
 }
 
 fn header_bytes(headers: &[Header]) -> usize {

@@ -41,5 +41,6 @@ pub mod tenant;
 pub mod time;
 pub mod trace;
 pub mod url;
+pub mod url_mapping;
 pub mod verification;
 pub mod work_item;

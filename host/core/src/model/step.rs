@@ -13,7 +13,7 @@ use super::event::Header;
 use super::names::{DestinationName, RouteName};
 use super::signal::SignalAddress;
 use super::time::Due;
-use super::url::HostPattern;
+use super::url::{self, HostPattern};
 use crate::named_enum;
 
 /// What a step does. It has been validated against the manifest.
@@ -112,6 +112,11 @@ impl Operation {
         if let Self::Request(request) = self { Some(request) } else { None }
     }
 
+    /// Returns the URL of a request, unless it is relative to a destination.
+    pub fn absolute_url(&self) -> Option<&str> {
+        self.request().map(|request| request.path.as_str()).filter(|path| url::is_absolute(path))
+    }
+
     /// Returns the end of a sleep, or the timeout of a wait.
     pub fn due(&self) -> Option<Due> {
         match self {
@@ -124,7 +129,7 @@ impl Operation {
     /// Returns the name of the destination, signal or flow. It is empty if the operation has none.
     pub fn target(&self) -> &str {
         match self {
-            Self::Request(request) => request.destination.as_str(),
+            Self::Request(request) => request.destination.as_ref().map_or("", DestinationName::as_str),
             Self::Wait { address, .. } | Self::Signal { address, .. } => address.name.as_str(),
             Self::Child(child) => child.flow.as_str(),
             Self::Sleep(_) | Self::Callback | Self::Respond(_) => "",
@@ -177,7 +182,9 @@ impl Operation {
             digest.update((part.len() as u64).to_be_bytes());
             digest.update(part);
         };
-        [self.kind().as_str(), self.target()].into_iter().chain(self.key()).for_each(|text| add(text.as_bytes()));
+        // The destination of an absolute URL depends on the operator's configuration, which a replay must not.
+        let target = if self.absolute_url().is_some() { "" } else { self.target() };
+        [self.kind().as_str(), target].into_iter().chain(self.key()).for_each(|text| add(text.as_bytes()));
         add(self.body());
         if let Self::Request(StepRequest { method, content_type, report_uncertain, options, .. }) = self {
             add(method.as_str().as_bytes());
@@ -211,12 +218,13 @@ impl From<StepRequest> for Operation {
 /// A validated request of a flow. It contains no credentials.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StepRequest {
-    /// Destination that supplies the base URL and the credential.
-    pub destination: DestinationName,
+    /// Destination that supplies the base URL and the credential. An absolute URL may have none until its step is stored,
+    /// and still has none if the step was refused.
+    pub destination: Option<DestinationName>,
     /// HTTP method.
     pub method: Method,
-    /// An absolute URL, or the path and query to append to the base URL, which are empty or start with `/` or `?`.
-    /// Has no dot segments.
+    /// A [normalized](url::normalize) absolute URL, or the path and query to append to the base URL, which are empty or
+    /// start with `/` or `?`. Has no dot segments.
     pub path: String,
     /// Value of the `content-type` header, empty if there is none.
     pub content_type: String,

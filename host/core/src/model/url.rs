@@ -87,6 +87,11 @@ impl HostPattern {
         let host = url.host().unwrap_or_default().to_ascii_lowercase();
         self.0.strip_prefix('*').map_or(host == self.0, |suffix| host.ends_with(suffix))
     }
+
+    /// Orders the patterns that match one host, from the widest to the narrowest.
+    pub fn specificity(&self) -> usize {
+        self.0.trim_start_matches('*').len()
+    }
 }
 
 impl FromStr for HostPattern {
@@ -141,6 +146,45 @@ pub fn parse(text: &str) -> Result<Uri, UrlError> {
     Host::from_url(&url)?;
     port_or_default(&url)?;
     Ok(url)
+}
+
+/// Returns the URL that `fetch` would request for `text`, according to the WHATWG URL Standard.
+///
+/// The result is printable ASCII, and has no fragment or dot segments. It still has to pass [`parse`]. A user and a
+/// password become `***`, so that the URL can be stored and is then refused.
+pub fn normalize(text: &str) -> Result<String, UrlError> {
+    let mut url = ::url::Url::parse(text).map_err(|error| match error {
+        ::url::ParseError::RelativeUrlWithoutBase => UrlError::Scheme,
+        ::url::ParseError::EmptyHost => UrlError::NoHost,
+        ::url::ParseError::InvalidPort => UrlError::Port,
+        _ => UrlError::Malformed,
+    })?;
+    if !matches!(url.scheme(), "http" | "https") {
+        return Err(UrlError::Scheme);
+    }
+    if !url.username().is_empty() || url.password().is_some() {
+        url.set_password(None).and(url.set_username("***")).map_err(|()| UrlError::UserInfo)?;
+    }
+    url.set_fragment(None);
+    Ok(url.into())
+}
+
+/// Returns the scheme, host and port of `url`. Unlike the rest of a URL, they may appear in errors.
+pub fn origin(url: &Uri) -> String {
+    let port = url.port().map(|port| format!(":{port}")).unwrap_or_default();
+    format!("{}://{}{port}", url.scheme_str().unwrap_or_default(), url.host().unwrap_or_default())
+}
+
+/// Returns `true` if both URLs are valid, and have the same scheme, host and port.
+pub fn is_same_origin(left: &Uri, right: &Uri) -> bool {
+    let origin = |url: &Uri| Some((url.scheme()?.clone(), Host::from_url(url).ok()?, port_or_default(url).ok()?));
+    origin(left).is_some_and(|left| Some(left) == origin(right))
+}
+
+/// Splits the path of a step into its origin, which is empty unless it is a normalized absolute URL, and the rest.
+pub fn split_origin(path_or_url: &str) -> (&str, &str) {
+    let slash = path_or_url.match_indices('/').nth(2).map_or(path_or_url.len(), |(offset, _)| offset);
+    path_or_url.split_at(if is_absolute(path_or_url) { slash } else { 0 })
 }
 
 /// Reason why a guest's path is invalid. Messages never quote the path.
@@ -211,8 +255,7 @@ pub fn is_absolute(path_or_url: &str) -> bool {
 /// This is the inverse of [`join`]. A parameter that repeats one of the base exactly is left out, as is one that was
 /// masked in a response (CRD-9), because `join` adds it again.
 pub fn relative_to(base: &Uri, url: &Uri) -> Option<String> {
-    let origin = |url: &Uri| Some((url.scheme()?.clone(), Host::from_url(url).ok()?, port_or_default(url).ok()?));
-    if origin(base)? != origin(url)? {
+    if !is_same_origin(base, url) {
         return None;
     }
     let path =

@@ -25,6 +25,7 @@ use forebay_wasm::{Invocation, JournalSource, LogBuffer, Run, RunOutcome, Segmen
 
 use super::input::Input;
 use super::outcome::ExecutionOutcome;
+use super::reads::ReadTransport;
 
 /// A run stays in memory for a sleep or timeout of at most this length.
 const BRIEF_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -62,6 +63,8 @@ pub(super) struct HostContext<'a> {
     pub(super) public_url: Option<&'a str>,
     /// Source of their secrets.
     pub(super) entropy: &'a dyn Entropy,
+    /// Source of the tenant's base URLs.
+    pub(super) transport: &'a (dyn ReadTransport + 'static),
 }
 
 /// Returns the state and settings that the flow of `input` sees.
@@ -154,11 +157,19 @@ impl Execution {
     ) -> Result<ExecutionOutcome, Failure> {
         let manifest = Arc::clone(&self.manifest);
         let limits = manifest.limits;
+        // A retry that the flow requests is stored like a new step.
+        let may_retry = matches!(self.run.outcome(), Some(Ok(RunOutcome::RetryStep { .. })));
+        let base_urls = if may_retry || self.run.cursor.needs_base_urls() {
+            host.transport.base_urls(&event.tenant, &manifest)
+        } else {
+            Vec::new()
+        };
         let mut context = StepContext {
             work_item: item.id,
             pack: &event.pack,
             limits: &limits,
             destinations: &manifest.destinations,
+            base_urls: &base_urls,
             expire_at: self.seen.started_at + limits.flow_age,
             public_url: host.public_url,
             entropy: [0; 32],

@@ -93,7 +93,7 @@ impl From<&TracedStep> for api::RequestedStep {
             ..Self::default()
         };
         if let Some(request) = operation.request() {
-            step.destination = Some(request.destination.clone());
+            step.destination.clone_from(&request.destination);
             step.request = Some(format!("{} {}", request.method, request.path).trim_end().to_owned());
             step.report_uncertain = request.report_uncertain;
             if !request.content_type.is_empty() {

@@ -127,8 +127,9 @@ impl FlowRunner {
 
     /// Returns what this host contributes to new steps at this moment.
     pub(super) fn host(&self) -> HostContext<'_> {
-        let ExecutorDeps { env, options, .. } = &*self.deps;
-        HostContext { now: env.now(), public_url: options.public_url.as_deref(), entropy: &*env.entropy }
+        let ExecutorDeps { env, options, transport, .. } = &*self.deps;
+        let public_url = options.public_url.as_deref();
+        HostContext { now: env.now(), public_url, entropy: &*env.entropy, transport: &**transport }
     }
 
     /// Returns the state and settings that a failed flow saw, unless they are already recorded.

@@ -411,7 +411,7 @@ fn decode_operation(row: &Row) -> Result<Operation, sqlx::Error> {
 }
 
 from_row!(|row| StepRequest {
-    destination: row.get("target")?,
+    destination: if row.get::<String>("target")?.is_empty() { None } else { row.get("target")? },
     method,
     path,
     content_type,

@@ -35,9 +35,9 @@ const SELECT: &str = "
         AND (:only_children = 0 OR step.kind IN ({step_start}, {step_call}))
     ORDER BY step.number LIMIT :limit {union_all}";
 
-/// Has a row for each destination, and one for all steps that are not requests.
+/// Has a row for each destination, and one for all steps that have none.
 const TOTALS: &str = "
-    SELECT work_item_id, CASE WHEN kind = {step_request} THEN target END AS destination,
+    SELECT work_item_id, CASE WHEN kind = {step_request} AND target <> '' THEN target END AS destination,
         count(*) AS steps, count(finished_at) AS finished,
         count(CASE WHEN kind IN ({step_start}, {step_call}) AND coalesce(error_kind, '') <> 'refused' THEN 1 END)
             AS children,

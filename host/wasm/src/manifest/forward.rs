@@ -1,7 +1,7 @@
 //! `[forward]`: selects the built-in forwarding flow.
 
 use forebay_core::model::names::TypePattern;
-use forebay_core::model::pack::{AckResponse, Forward, Manifest, Route};
+use forebay_core::model::pack::{AckResponse, DeclaredDestination, Forward, Manifest, Route};
 use http::header::CONTENT_ENCODING;
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -66,6 +66,15 @@ pub(super) fn check_route(mut route: Route) -> Result<Route, Invalid> {
         route.keep_headers.push(CONTENT_ENCODING);
     }
     Ok(route)
+}
+
+/// Checks that a destination has no keys that apply only to steps.
+pub(super) fn check_destination(destination: DeclaredDestination) -> Result<DeclaredDestination, Invalid> {
+    let step_keys = [("hosts", !destination.hosts.is_empty()), ("timeout_ms", destination.timeout.is_some())];
+    match step_keys.into_iter().find(|(_, is_set)| *is_set) {
+        Some((key, _)) => invalid(key, "has no effect with `[forward]`, which takes no steps: remove it"),
+        None => Ok(destination),
+    }
 }
 
 impl From<RawForward> for Forward {

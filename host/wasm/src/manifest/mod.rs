@@ -7,6 +7,7 @@
 //! - Nothing is silently ignored: unknown keys and keys that would have no effect are errors.
 //! - Errors include the line number and suggest a fix.
 
+mod destination;
 mod forward;
 mod presets;
 mod reader;
@@ -23,7 +24,7 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use forebay_core::model::names::{DestinationName, PackName, RouteName};
+use forebay_core::model::names::{PackName, RouteName};
 use forebay_core::model::pack::{GuestLimits, HeadPolicy, ImportName, Manifest, Ordering, Route, StatePolicy};
 use forebay_settings::units::{Kib, Mib, Millis, Seconds};
 use forebay_settings::{Report, schema, section, validate};
@@ -31,6 +32,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::Value;
 
+use self::destination::DestinationEntry;
 use self::forward::RawForward;
 pub use self::presets::PRESETS;
 use self::reader::RawReader;
@@ -87,10 +89,10 @@ struct RawManifest {
     #[serde(default)]
     #[schemars(length(max = 16))]
     readers: Vec<RawReader>,
-    /// Destinations that the pack may send to.
+    /// Destinations that the pack may send to. Each is a name or a table.
     #[serde(default)]
     #[schemars(length(max = 64))]
-    destinations: Vec<Parsed<DestinationName>>,
+    destinations: Vec<DestinationEntry>,
     /// Values exposed through the `config` import.
     #[serde(default)]
     #[schemars(extend("maxProperties" = 256))]
@@ -253,10 +255,16 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
         Language::Javascript => BuildRule::JavaScript { path: path.unwrap_or_else(|| "src/pack.js".into()) },
     };
     let mut imports = raw.imports;
-    // The TypeScript SDK reads the clock to keep the deadline of a sleep or wait that has lost a race.
-    if matches!(build, BuildRule::JavaScript { .. }) && !imports.contains(&ImportName::Clock) {
-        imports.push(ImportName::Clock);
+    // These back `Date`, `Math.random`, `crypto` and `console`, which any library may use.
+    if matches!(build, BuildRule::JavaScript { .. }) {
+        let implicit = [ImportName::Clock, ImportName::Random, ImportName::Log];
+        imports.extend(Vec::from_iter(implicit.into_iter().filter(|import| !imports.contains(import))));
     }
+    let mut urls = Vec::new();
+    let check_destination = |entry: DestinationEntry| match &raw.forward {
+        Some(_) => forward::check_destination(entry.check(&mut urls)?),
+        None => entry.check(&mut urls),
+    };
     let state = raw.state.map(|state| StatePolicy {
         bytes_max: u64::from(state.max_kib) * 1024,
         ttl: state.ttl_seconds.map(Duration::from_secs),
@@ -288,7 +296,7 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
         },
         routes: collect("routes", raw.routes.into_iter().map(check_route), report),
         readers: collect("readers", raw.readers.into_iter().map(RawReader::check), report),
-        destinations: raw.destinations.into_iter().map(|name| name.0.into()).collect(),
+        destinations: collect("destinations", raw.destinations.into_iter().map(check_destination), report),
         settings: raw.settings,
         state,
         schedules: collect("schedules", raw.schedules.into_iter().map(RawSchedule::check), report),
@@ -344,12 +352,12 @@ impl RawManifest {
             return invalid("flows", format!("must not contain `{name}`, which names a route or a schedule"));
         }
         unique("readers", self.readers.iter().map(|reader| &reader.name.0))?;
-        let destinations = unique("destinations", self.destinations.iter().map(|name| &name.0))?;
+        let destinations = unique("destinations", self.destinations.iter().map(DestinationEntry::name))?;
         if let Some(name) = destinations.iter().find(|name| name.is_timer()) {
             return invalid("destinations", format!("must not contain `{name}`: timers do not need a destination"));
         }
-        let read = self.readers.iter().map(|reader| &reader.destination);
-        if let Some(name) = self.destinations.iter().chain(read).map(|name| &name.0).find(|name| name.is_owned()) {
+        let read = self.readers.iter().map(|reader| &reader.destination.0);
+        if let Some(name) = destinations.into_iter().chain(read).find(|name| name.is_owned()) {
             return invalid(
                 "destinations",
                 format!("must not name `{name}`, which one tenant owns: emit to `type:TYPE` instead"),

@@ -651,3 +651,47 @@ fn signals_and_responses_are_validated() {
         assert!(parse_manifest(&text).unwrap_err().to_string().contains("with `[forward]`"));
     }
 }
+
+// URL-1
+#[test]
+fn destination_is_a_name_or_a_table() {
+    let keys = "name = 'b'\nurl = 'HTTPS://Bücher.example:443/v1'\nhosts = ['*.cdn.example']\ntimeout_ms = 900000";
+    let expected = DeclaredDestination {
+        name: "b".parse().unwrap(),
+        url: Some("https://xn--bcher-kva.example/v1".parse().unwrap()),
+        hosts: vec!["*.cdn.example".parse().unwrap()],
+        timeout: Some(forebay_core::model::step::TIMEOUT_MAX),
+    };
+    let inline = format!("destinations = ['a', {{ {} }}]", keys.replace('\n', ", "));
+    for text in [inline, format!("[[destinations]]\nname = 'a'\n[[destinations]]\n{keys}")] {
+        let manifest = parse_manifest(&format!("{PREAMBLE}flows = ['f']\n{text}")).unwrap();
+        assert_eq!((&manifest.destinations[0].url, &manifest.destinations[1]), (&None, &expected));
+    }
+}
+
+#[test]
+fn invalid_destination_is_reported_with_its_line() {
+    for (keys, expected) in [
+        ("url = 'api.example'", "`destinations[1].url` must begin with http:// or https://"),
+        ("url = 'https://me:secret@b.example'", "`destinations[1].url` must not contain a user or a password"),
+        ("url = 'https://b.example?key=secret'", "`destinations[1].url` must not contain a query"),
+        ("url = 'https://{shop}.example'", "`destinations[1].url` must be one literal URL"),
+        ("url = 'https://A.example:443/v1/'", "`destinations[1].url` is also the URL of `a`"),
+        ("hosts = ['https://b.example']", "`destinations[1].hosts[0]` is invalid: expected a host such as"),
+        ("hosts = ['b.example', 'B.example']", "`destinations[1].hosts` contains `b.example` twice"),
+        ("timeout_ms = 900001", "`destinations[1].timeout_ms` must be an integer from 1 to 900000"),
+        ("host = 'b.example'", "`destinations[1].host` is not a known key; did you mean `destinations[1].hosts`?"),
+        ("timeout_ms = 1\n[forward]", "`destinations[1].timeout_ms` has no effect with `[forward]`"),
+    ] {
+        let first = "[[destinations]]\nname = 'a'\nurl = 'https://a.example/v1'";
+        let text = format!("{MINIMAL}{first}\n[[destinations]]\nname = 'b'\n{keys}");
+        let error = parse_manifest(&text).unwrap_err().to_string();
+        assert!(error.starts_with(&format!("pack.toml line 12: {expected}")) && !error.contains("secret"), "{error}");
+    }
+}
+
+#[test]
+fn javascript_has_implicit_imports() {
+    let text = format!("imports = ['log']\nbuild = {{ kind = 'typescript' }}{MINIMAL}");
+    assert_eq!(parse_manifest(&text).unwrap().imports, [ImportName::Log, ImportName::Clock, ImportName::Random]);
+}

@@ -82,6 +82,7 @@ impl<'a> TestFlow<'a> {
             pack: &self.event.pack,
             limits: &self.generation.manifest().limits,
             destinations: &[],
+            base_urls: &[],
             expire_at: Timestamp::MAX,
             public_url: None,
             entropy: [0; 32],

@@ -505,6 +505,11 @@ impl Cursor {
         self.unsent().any(|(_, operation)| *operation == Operation::Callback)
     }
 
+    /// Returns `true` if storing the new steps uses [`StepContext::base_urls`].
+    pub fn needs_base_urls(&self) -> bool {
+        self.unsent().any(|(_, operation)| operation.absolute_url().is_some())
+    }
+
     /// Fails if a new step would begin or end after the flow's maximum age.
     pub fn check_age(&self, context: StepContext<'_>) -> Result<(), Failure> {
         let mut effective = self.unsent.iter().filter(|unsent| unsent.error.is_none());
@@ -563,10 +568,12 @@ impl Cursor {
         let mut messages = Vec::with_capacity(count);
         for unsent in self.unsent.iter().take(count) {
             let message = context.message_id(unsent.number, unsent.retries);
-            let outcome =
-                unsent.error.clone().map(Err).or_else(|| context.immediate_outcome(unsent.number, &unsent.operation));
-            update.bytes +=
-                (operation_bytes(&unsent.operation) + outcome.as_ref().map_or(0, outcome_bytes)).cast_signed();
+            let mut operation = unsent.operation.clone();
+            let refusal = context.resolve(&mut operation).err();
+            let error = unsent.error.clone().or(refusal);
+            let takes_effect = error.is_none();
+            let outcome = error.map(Err).or_else(|| context.immediate_outcome(unsent.number, &operation));
+            update.bytes += (operation_bytes(&operation) + outcome.as_ref().map_or(0, outcome_bytes)).cast_signed();
             let step = Step {
                 number: unsent.number,
                 started_after: unsent.started_after,
@@ -575,11 +582,11 @@ impl Cursor {
                 idempotency_key: unsent.idempotency_key.unwrap_or(message),
                 retries: unsent.retries,
                 inherited: false,
-                operation: unsent.operation.clone(),
+                operation,
                 started_at: context.now,
                 finished: outcome.map(|outcome| (outcome, context.now)),
             };
-            if unsent.error.is_none() {
+            if takes_effect {
                 messages.extend(context.message(&step, unsent.pacing));
                 update.effects.extend(context.effect(&step));
             }

@@ -23,6 +23,7 @@ fn context(item: u8) -> StepContext<'static> {
         pack: &PACK,
         limits: &LIMITS,
         destinations: &[],
+        base_urls: &[],
         expire_at: NOW + LIMITS.flow_age,
         public_url: Some("https://hooks.example"),
         entropy: [item; 32],
@@ -32,7 +33,7 @@ fn context(item: u8) -> StepContext<'static> {
 
 fn request(name: impl std::fmt::Display) -> Operation {
     Operation::Request(StepRequest {
-        destination: "api".parse().unwrap(),
+        destination: Some("api".parse().unwrap()),
         method: Method::POST,
         path: format!("/{name}"),
         content_type: String::new(),

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::model::destination::{Destination, Destinations};
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::pack::Reader;
 use forebay_core::model::url;
 use forebay_platform::env;
@@ -14,7 +15,7 @@ use forebay_wasm::{ReadRequest, ReadResponse};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::header::{HeaderValue, USER_AGENT};
-use http::{Request, StatusCode};
+use http::{Request, StatusCode, Uri};
 use http_body_util::Full;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -89,6 +90,12 @@ impl ReadTransport for DestinationTransport {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<ReadResponse, ReadCallError>> {
         self.send(call, deadline).boxed()
+    }
+
+    fn base_url(&self, tenant: &TenantName, destination: &DestinationName) -> Option<Uri> {
+        let binding = self.tenants.resources().binding(tenant, destination).ok()?;
+        let bound = binding.and_then(|binding| binding.url.clone());
+        bound.or_else(|| Some(self.destinations.borrow().get(destination)?.url.clone()))
     }
 }
 

@@ -140,7 +140,7 @@ impl Flow for ReadingFlow {
         let outcome = RunOutcome::Completed(FlowOutput { note: Some(note), ..FlowOutput::EMPTY });
         if invocation.event.body == "step" {
             let step = StepRequest {
-                destination: "sink".parse().unwrap(),
+                destination: Some("sink".parse().unwrap()),
                 method: Method::GET,
                 path: String::new(),
                 content_type: String::new(),

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use forebay_core::model::failure::{Failure, FailureClass};
-use forebay_core::model::names::TenantName;
-use forebay_core::model::pack::Reader;
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::pack::{Manifest, Reader};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::outbound::parse_retry_after;
 use forebay_wasm::{ReadRequest, ReadResponse};
 use futures_util::future::BoxFuture;
-use http::StatusCode;
 use http::header::HeaderMap;
+use http::{StatusCode, Uri};
 use strum::IntoStaticStr;
 use tokio::time::Instant;
 
@@ -24,6 +24,18 @@ pub trait ReadTransport: Send + Sync {
         call: ReaderCall<'a>,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<ReadResponse, ReadCallError>>;
+
+    /// Returns the base URL at which a tenant reaches a destination, if it has one. Reads and steps share it.
+    fn base_url(&self, _tenant: &TenantName, _destination: &DestinationName) -> Option<Uri> {
+        None
+    }
+}
+
+impl dyn ReadTransport {
+    /// Returns the base URLs of a pack's destinations, for resolving the absolute URLs of a tenant's steps.
+    pub fn base_urls(&self, tenant: &TenantName, manifest: &Manifest) -> Vec<(DestinationName, Uri)> {
+        manifest.destination_names().filter_map(|name| Some((name.clone(), self.base_url(tenant, name)?))).collect()
+    }
 }
 
 /// A reader request and its context.

@@ -191,7 +191,12 @@ impl Simulation {
         let SimulatedRun { item, trigger, journal, .. } = &mut self.runs[index];
         let (event, retry) = (trigger.event.clone(), ExecuteOptions::default().retry);
         execution.run.advance(&*journal).await;
-        let host = HostContext { now: self.now, public_url: Some(PUBLIC_URL), entropy: &NoEntropy };
+        let host = HostContext {
+            now: self.now,
+            public_url: Some(PUBLIC_URL),
+            entropy: &NoEntropy,
+            transport: &*self.transport,
+        };
         let concluded = execution.conclude(item, &event, &*journal, host).await;
         let (outcome, ending) = match concluded
             .map(|outcome| disposition(outcome, item, &event, FailedHeadPolicy::DEFAULT, &retry, self.now))

@@ -27,7 +27,7 @@ struct ProbeInstance(Arc<Semaphore>);
 
 fn segment(paths: Vec<String>, latch: Arc<Semaphore>) -> Segment {
     let request = |path| StepRequest {
-        destination: "sink".parse().unwrap(),
+        destination: Some("sink".parse().unwrap()),
         method: http::Method::GET,
         path,
         content_type: String::new(),

@@ -204,7 +204,7 @@ fn wait() -> Operation {
 
 fn post(body: &'static str) -> Operation {
     Operation::Request(StepRequest {
-        destination: "sink".parse().unwrap(),
+        destination: Some("sink".parse().unwrap()),
         method: http::Method::POST,
         path: "/charges".to_owned(),
         content_type: String::new(),

@@ -29,7 +29,7 @@ struct WaitingFlow {
 
 pub(super) fn request() -> StepRequest {
     StepRequest {
-        destination: "api".parse().unwrap(),
+        destination: Some("api".parse().unwrap()),
         method: http::Method::PUT,
         path: "/a?b".to_owned(),
         content_type: "text/plain".to_owned(),
@@ -79,6 +79,7 @@ pub(super) fn context(fixture: &Fixture, work_item: WorkItemId) -> StepContext<'
         pack: &PACK,
         limits: &LIMITS,
         destinations: &[],
+        base_urls: &[],
         expire_at: fixture.now() + LEASE * 4,
         public_url: None,
         entropy: [0; 32],
@@ -104,7 +105,7 @@ async fn suspend(fixture: &Fixture, count: usize) -> WaitingFlow {
     assert_eq!(fixture.finish(&item, wait.clone()).await, FinishOutcome::Applied);
     assert_eq!(fixture.finish(&item, wait).await, FinishOutcome::LeaseLost);
     assert_eq!(fixture.store.payloads(&steps[..1]).await.unwrap()[0].step, call);
-    let lease = acquire(fixture, fixture.store.shard_of(&tenant(), &request().destination).0).await;
+    let lease = acquire(fixture, fixture.store.shard_of(&tenant(), &request().destination.unwrap()).0).await;
     WaitingFlow { item, successor, steps, lease }
 }
 

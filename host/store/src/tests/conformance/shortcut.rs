@@ -31,7 +31,7 @@ impl Resident {
         fixture.deliver("first", Some("s")).await;
         fixture.deliver("second", Some("s")).await;
         let item = fixture.claim(1).await.remove(0);
-        let lease = acquire(fixture, fixture.store.shard_of(&tenant(), &request().destination).0).await;
+        let lease = acquire(fixture, fixture.store.shard_of(&tenant(), &request().destination.unwrap()).0).await;
         let cursor = Cursor::new(Origin::Own, Vec::new());
         Self { item, lease, steps: Vec::new(), cursor, update: JournalUpdate::default() }
     }

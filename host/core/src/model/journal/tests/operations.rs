@@ -224,3 +224,29 @@ fn no_step_may_outlast_the_flow() {
         assert!(check(operation, now, Cancellation::None).unwrap_err().message.contains("limits.flow_age_seconds"));
     }
 }
+
+// URL-1
+#[test]
+fn absolute_url_is_resolved_only_when_its_step_is_stored() {
+    let get = |url: &str| {
+        let Operation::Request(request) = request("") else { unreachable!() };
+        Operation::Request(StepRequest { destination: None, path: url.to_owned(), ..request })
+    };
+    let operations = [get("https://shop.example/api/orders"), get("https://other.example/")];
+    let name: DestinationName = "shop".parse().unwrap();
+    let base_urls = [(name.clone(), "https://shop.example/api".parse().unwrap())];
+    let context = StepContext { destinations: &[name.clone().into()], base_urls: &base_urls, ..context(1) };
+    let mut cursor = open(Origin::Own, &[]);
+    start_all(&mut cursor, &operations);
+    assert!(cursor.needs_base_urls());
+
+    let (update, messages) = cursor.suspension(context);
+    assert_eq!(error_kinds(&update), [None, Some(StepErrorKind::Refused)]);
+    assert_eq!(Vec::from_iter(messages.iter().map(|message| &message.destination)), [&name]);
+    assert_eq!(Vec::from_iter(update.steps.iter().map(|step| step.operation.target())), ["shop", ""]);
+    assert!(update.can_continue);
+
+    let mut replay = open(Origin::Own, &update.steps);
+    start_all(&mut replay, &operations);
+    assert!(!replay.needs_base_urls());
+}

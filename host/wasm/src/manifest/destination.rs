@@ -1,0 +1,73 @@
+//! `destinations`: the APIs that a pack may call.
+
+use std::time::Duration;
+
+use forebay_core::model::names::DestinationName;
+use forebay_core::model::pack::DeclaredDestination;
+use forebay_core::model::url::{self, HostPattern};
+use http::Uri;
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+use super::values::{Invalid, NameOr, Parsed, invalid, unique};
+
+/// An entry of `destinations`.
+pub(super) type DestinationEntry = NameOr<Parsed<DestinationName>, RawDestination>;
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct RawDestination {
+    /// Name of the destination, which the operator creates.
+    #[schemars(example = &"github")]
+    name: Parsed<DestinationName>,
+    /// The API's public base URL. A request for a URL below it goes to this destination, and so to the base URL that the
+    /// operator has set.
+    #[schemars(example = &"https://api.github.com")]
+    url: Option<String>,
+    /// Other hosts that requests and redirects may go to, without the credential: a name, `*.DOMAIN` or `*`.
+    #[serde(default)]
+    #[schemars(length(max = 32))]
+    hosts: Vec<Parsed<HostPattern>>,
+    /// Time that one attempt of a step may take, instead of the destination's deadline.
+    #[schemars(range(min = 1, max = 900_000))]
+    timeout_ms: Option<u64>,
+}
+
+impl DestinationEntry {
+    pub(super) fn name(&self) -> &DestinationName {
+        match self {
+            Self::Name(name) | Self::Table(RawDestination { name, .. }) => &name.0,
+        }
+    }
+
+    /// `urls` holds the URLs of the entries before this one, and receives its own.
+    pub(super) fn check(self, urls: &mut Vec<(DestinationName, String)>) -> Result<DeclaredDestination, Invalid> {
+        let RawDestination { name: Parsed(name), url, hosts, timeout_ms } = match self {
+            Self::Name(name) => return Ok(name.0.into()),
+            Self::Table(table) => table,
+        };
+        let url = url.as_deref().map(check_url).transpose()?;
+        if let Some(url) = &url {
+            let text = url.to_string().trim_end_matches('/').to_owned();
+            if let Some((other, _)) = urls.iter().find(|(_, other)| *other == text) {
+                let reason = format!("is also the URL of `{other}`: remove one, and call that destination by its name");
+                return invalid("url", reason);
+            }
+            urls.push((name.clone(), text));
+        }
+        let hosts = unique("hosts", hosts.into_iter().map(|pattern| pattern.0))?;
+        Ok(DeclaredDestination { name, url, hosts, timeout: timeout_ms.map(Duration::from_millis) })
+    }
+}
+
+/// Normalizes the URL like those that it is compared with.
+fn check_url(text: &str) -> Result<Uri, Invalid> {
+    if text.contains(['?', '#']) {
+        return invalid("url", "must not contain a query or a fragment: the operator can add parameters");
+    }
+    // Operators copy it into a shell.
+    if text.contains(|character: char| "*{}<>$'\"`;&|()!".contains(character)) {
+        return invalid("url", "must be one literal URL: omit it if each tenant has its own, and let them bind that");
+    }
+    url::normalize(text).and_then(|url| url::parse(&url)).or_else(|error| invalid("url", error.to_string()))
+}
