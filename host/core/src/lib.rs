@@ -2,6 +2,7 @@
 
 pub mod compat;
 pub mod health;
+pub mod http;
 pub mod lanes;
 pub mod model;
 pub mod share;

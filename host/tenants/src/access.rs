@@ -8,8 +8,9 @@ use forebay_core::model::destination::Destination;
 use forebay_core::model::message::fold_header;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::tenant::TenantState;
-use http::header::ACCEPT_ENCODING;
-use http::{HeaderMap, HeaderValue, Uri};
+use forebay_core::model::url::decode_fully;
+use http::{HeaderMap, HeaderName, HeaderValue, Uri};
+use memchr::memmem;
 use metrics::counter;
 
 use crate::credentials::{ActiveCredential, CredentialId};
@@ -18,8 +19,6 @@ use crate::{TenantError, Tenants, Traffic};
 
 /// Longest hold, and thus the delay before a held request notices an operator's change.
 const HOLD_MAX: Duration = Duration::from_secs(2);
-/// Shorter secrets are not masked, because they would also match ordinary data.
-const MASKED_BYTES_MIN: usize = 12;
 
 /// Permission for one request. The default adds nothing to it.
 #[derive(Clone, Default)]
@@ -135,6 +134,8 @@ impl Tenants {
 impl Access {
     /// Header that marks a message as deliverable only while its tenant has a binding (ACC-3). It is never sent.
     pub const REQUIRES_BINDING: &str = "forebay-requires-binding";
+    /// Shorter secrets are not masked, because they would also match ordinary data.
+    pub(crate) const MASKED_BYTES_MIN: usize = 12;
 
     /// Returns `true` if the tenant has a binding for the destination.
     pub fn is_bound(&self) -> bool {
@@ -146,30 +147,48 @@ impl Access {
         self.url.as_ref().unwrap_or(&destination.url)
     }
 
-    /// Adds the credential to a request's headers. Removes `accept-encoding`, because a compressed response cannot be
-    /// masked.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the guest has set `authorization` or the credential's header, or if a required binding is gone.
-    pub fn authenticate(&self, headers: &mut HeaderMap) -> Result<(), String> {
+    /// Removes [`Self::REQUIRES_BINDING`], and fails if it was there although the binding is gone.
+    pub(crate) fn check_binding(&self, headers: &mut HeaderMap) -> Result<(), String> {
         if headers.remove(Self::REQUIRES_BINDING).is_some() && !self.is_bound {
             return Err("the tenant is not bound to this destination: bind it, then redrive the message".to_owned());
         }
-        let Some((name, value)) = self.credential.as_ref().and_then(|credential| credential.header.as_ref()) else {
-            return Ok(());
-        };
-        let reserved = [fold_header(name.as_str()), "authorization".into()];
-        if let Some(name) = headers.keys().find(|name| reserved.contains(&fold_header(name.as_str()))) {
-            return Err(format!("header `{name}` is reserved for the destination's credential"));
-        }
-        headers.remove(ACCEPT_ENCODING);
-        headers.insert(name, value.clone());
         Ok(())
     }
 
+    /// Returns `true` if there is a credential, and a server could take the header `name` for it (ACC-12).
+    pub fn is_credential_header(&self, name: &HeaderName) -> bool {
+        self.header().is_some_and(|(own, _)| {
+            let folded = fold_header(name.as_str());
+            folded == "authorization" || folded == fold_header(own.as_str())
+        })
+    }
+
+    /// Adds the credential to a request's headers, in place of any placeholder.
+    pub(crate) fn authenticate(&self, headers: &mut HeaderMap) {
+        let Some((name, value)) = self.header() else { return };
+        while let Some(placeholder) = headers.keys().find(|name| self.is_credential_header(name)).cloned() {
+            headers.remove(placeholder);
+        }
+        headers.insert(name, value.clone());
+    }
+
+    fn header(&self) -> Option<&(HeaderName, HeaderValue)> {
+        self.credential.as_ref()?.header.as_ref()
+    }
+
+    /// Returns `true` if `url` contains a secret, whether or not it is percent-encoded.
+    pub(crate) fn is_disclosed_by(&self, url: &Uri) -> bool {
+        let decoded = decode_fully(&url.to_string());
+        self.secrets().any(|secret| memmem::find(&decoded, &decode_fully(secret)).is_some())
+    }
+
+    /// Returns the length of the longest secret that is masked.
+    pub(crate) fn secret_bytes_max(&self) -> usize {
+        self.secrets().map(str::len).max().unwrap_or(0)
+    }
+
     /// Reports a `401` response. Returns `true` if the next request will use a new access token.
-    pub fn report_unauthorized(&self) -> bool {
+    pub(crate) fn report_unauthorized(&self) -> bool {
         if let Some(credential) = self.credential.as_ref().filter(|_| self.is_renewable) {
             credential.reject();
         }
@@ -177,31 +196,25 @@ impl Access {
     }
 
     /// Overwrites verbatim copies of the credential, and of the base URL's query parameters, with asterisks.
-    pub fn mask(&self, mut body: Bytes) -> Bytes {
+    pub(crate) fn mask(&self, mut body: Bytes) -> Bytes {
         for secret in self.secrets() {
-            // String search takes linear time, even if the server chooses both the token and the body.
-            let (mut masked, mut offset) = (None, 0);
-            for chunk in body.utf8_chunks() {
-                let text = chunk.valid();
-                if text.len() >= secret.len() {
-                    for (start, _) in text.match_indices(secret) {
-                        masked.get_or_insert_with(|| body.to_vec())[offset + start..][..secret.len()].fill(b'*');
-                    }
-                }
-                offset += text.len() + chunk.invalid().len();
+            // The search takes linear time, even if the server chooses both the token and the body.
+            let mut masked = None;
+            for start in memmem::find_iter(&body, secret) {
+                masked.get_or_insert_with(|| body.to_vec())[start..][..secret.len()].fill(b'*');
             }
             body = masked.map_or(body, Bytes::from);
         }
         body
     }
 
-    /// Like [`Access::mask`], for a short excerpt that may end in the middle of the credential.
+    /// Masks the secrets in a short excerpt, which may end in the middle of one.
     ///
     /// A guest must never see the result. By having its guesses echoed, it could learn the credential byte by byte.
     pub fn mask_excerpt(&self, excerpt: Bytes) -> Bytes {
         let mut masked = Vec::from(self.mask(excerpt));
         for secret in self.secrets() {
-            let mut starts = 0..masked.len().saturating_sub(MASKED_BYTES_MIN - 1);
+            let mut starts = 0..masked.len().saturating_sub(Self::MASKED_BYTES_MIN - 1);
             if let Some(start) = starts.find(|start| secret.as_bytes().starts_with(&masked[*start..])) {
                 masked[start..].fill(b'*');
             }
@@ -214,11 +227,11 @@ impl Access {
     fn secrets(&self) -> impl Iterator<Item = &str> {
         let secrets = self.credential.iter().flat_map(|credential| &credential.secrets);
         let parameters = self.url.iter().filter_map(Uri::query).flat_map(|query| query.split('&'));
-        secrets.map(String::as_str).chain(parameters).filter(|secret| secret.len() >= MASKED_BYTES_MIN)
+        secrets.map(String::as_str).chain(parameters).filter(|secret| secret.len() >= Self::MASKED_BYTES_MIN)
     }
 
     /// Like [`Access::mask`], for response headers.
-    pub fn mask_headers(&self, headers: &mut HeaderMap) {
+    pub(crate) fn mask_headers(&self, headers: &mut HeaderMap) {
         if self.secrets().next().is_some() {
             for value in headers.values_mut() {
                 let masked = self.mask(Bytes::copy_from_slice(value.as_bytes()));

@@ -93,7 +93,7 @@ impl Cluster {
     /// Returns the header value that the second host would send, or the reason for its hold.
     fn header(&self) -> String {
         let mut headers = HeaderMap::new();
-        match self.access(1).map(|access| access.authenticate(&mut headers).unwrap()) {
+        match self.access(1).map(|access| access.authenticate(&mut headers)) {
             Ok(()) => headers.values().next().unwrap().to_str().unwrap().to_owned(),
             Err(hold) => hold.reason.to_string(),
         }
@@ -145,7 +145,8 @@ async fn static_credentials_are_sent_protected_and_masked() {
     for name in ["x-key", "x_key", "authorization"] {
         let mut headers = HeaderMap::new();
         headers.insert(name, "mine".parse().unwrap());
-        assert!(access.authenticate(&mut headers).unwrap_err().contains("is reserved"));
+        access.authenticate(&mut headers);
+        assert_eq!((headers.len(), &headers["x-key"]), (1, &TOKEN.parse().unwrap()), "{name}");
     }
     assert_eq!(
         access.mask_excerpt(format!("a {TOKEN} b {}", &TOKEN[..13]).into()),
@@ -167,10 +168,6 @@ async fn guest_cannot_probe_or_evade_masking() {
     assert_eq!(access.mask(guess.into()), guess, "masking a prefix would confirm the guess");
     let binary = |text: &str| [b"a\xff".as_slice(), text.as_bytes(), b"\xe2\x82".as_slice(), text.as_bytes()].concat();
     assert_eq!(access.mask(binary(TOKEN).into()), binary(&"*".repeat(TOKEN.len())));
-    let mut headers = HeaderMap::new();
-    headers.insert("accept-encoding", "gzip".parse().unwrap());
-    access.authenticate(&mut headers).unwrap();
-    assert!(!headers.contains_key("accept-encoding"));
 }
 
 // CRD-4, CRD-8

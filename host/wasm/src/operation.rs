@@ -61,9 +61,6 @@ fn validate_request(step: steps::Request, manifest: &Manifest) -> Result<StepReq
         None => String::new(),
     };
     let headers = validate_headers(headers)?;
-    if headers.iter().any(|header| header.name == "authorization") {
-        return Err(invalid("sets the reserved header `authorization`: give the destination a credential instead"));
-    }
     let report_uncertain = step.options.as_ref().is_some_and(|options| options.report_uncertain);
     let options = step.options.map(|options| validate_options(options, body.len())).transpose();
     let options = options.map_err(|problem| invalid(&problem))?.unwrap_or_default();

@@ -20,11 +20,10 @@ use http::{Method, header};
 use super::contract::{GuestResult, types};
 use super::output::{METHODS, PATH_BYTES_MAX, bad_output, check_output_size, convert_failure};
 
-/// Returns `true` for a header that a guest may not set. The destination supplies the credential, and unlike a message,
-/// a read has no other way to state its content type or user agent.
+/// Returns `true` for a header that a guest may not set. Unlike a message, a read has no other way to state its content
+/// type.
 fn is_reserved(name: &HeaderName) -> bool {
-    name == header::AUTHORIZATION
-        || (is_reserved_header(name.as_str()) && name != header::CONTENT_TYPE && name != header::USER_AGENT)
+    is_reserved_header(name.as_str()) && name != header::CONTENT_TYPE
 }
 
 /// The context available to a guest while it encodes or decodes a batch read.

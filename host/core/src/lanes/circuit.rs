@@ -105,7 +105,7 @@ pub enum AttemptHealth {
     Invalid,
     /// A message that had failed before got an error or no response again.
     Repeated,
-    /// The destination is throttling.
+    /// The destination is throttling, or the failure was that of another host.
     Inconclusive,
     /// No request was sent.
     NotCalled,

@@ -96,11 +96,6 @@ impl TimerKey {
     }
 }
 
-/// Returns `true` if the host retries a step that receives `status`. Any other response goes to the flow.
-pub const fn is_retried_status(status: u16) -> bool {
-    matches!(status, 401 | 429 | 500..=599)
-}
-
 /// Returns the JSON body of the Event for a schedule's tick. `tick` is written in Unix milliseconds.
 pub fn tick_body(schedule: &RouteName, tick: Timestamp) -> Bytes {
     format!(r#"{{"schedule":"{schedule}","tick":{}}}"#, tick.as_millis()).into()

@@ -282,7 +282,7 @@ fn parameter_names(query: &str) -> impl Iterator<Item = Vec<u8>> {
 }
 
 /// Percent-decodes `text` until no escape is left, in linear time.
-fn decode_fully(text: &str) -> Vec<u8> {
+pub fn decode_fully(text: &str) -> Vec<u8> {
     let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
     let mut decoded = Vec::with_capacity(text.len());
     for byte in text.bytes() {

@@ -4,12 +4,13 @@
 //! |----------------------------------------|---------------------|--------------|
 //! | 2xx                                    | published           | healthy      |
 //! | one of `permanent_statuses`            | permanent           | healthy      |
-//! | 429, or 403 or 503 with `Retry-After`  | retriable, refunded | inconclusive |
+//! | told not to retry                      | permanent           | healthy      |
+//! | throttled                              | retriable, refunded | inconclusive |
 //! | 410 (also pauses the lane)             | retriable, refunded | inconclusive |
 //! | 502, 504                               | unknown             | rejected*    |
 //! | no response after sending              | unknown             | rejected*    |
 //! | 400, 409, 413, 415, 422                | retriable           | invalid*     |
-//! | any other status, including redirects  | retriable           | rejected*    |
+//! | any other status                       | retriable           | rejected*    |
 //! | DNS, connect, proxy or TLS failure     | retriable           | failed       |
 //! | address denied by the guard            | retriable           | failed       |
 //! | invalid message                        | permanent           | not called   |
@@ -19,22 +20,25 @@
 //! The message itself may cause the results marked `*`, so after its first attempt they count as `repeated`.
 //! Otherwise the retries of a few poison messages would open the circuit of a healthy destination.
 //!
+//! A failure of a host outside the base URL is inconclusive, and delays only its own step.
+//!
 //! Only the response head matters. A slow, truncated or endless body does not change the result. Steps differ; see
 //! `step`.
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_core::http::{Hop, Verdict};
 use forebay_core::lanes;
+use forebay_core::model::destination::DeliveryPolicy;
 use forebay_core::model::failure;
 use forebay_core::model::journal::StepOutcome;
-use forebay_core::model::message::Outcome;
+use forebay_core::model::message::{AfterAttempt, Outcome, UncertainPolicy, after_attempt};
 use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::time::Timestamp;
-use forebay_platform::outbound::{ConnectError, parse_retry_after};
-use http::StatusCode;
-use http::header::HeaderMap;
+use forebay_platform::outbound::ConnectError;
 
+use super::message::ClaimedMessage;
 use super::request::BuildRequestError;
 use super::send_deadline::DeadlineExceeded;
 
@@ -47,13 +51,80 @@ const INVALID_CONTENT: [u16; 5] = [400, 409, 413, 415, 422];
 pub(super) struct AttemptReport {
     pub(super) result: AttemptResult,
     pub(super) response: Bytes,
-    /// Set if the attempt completed a step.
+    /// What a step ends with if the attempt was accepted, or else if no attempt is left.
     pub(super) step_outcome: Option<StepOutcome>,
+    /// Time for which the server has asked to hold back this message.
+    pub(super) delay: Option<Duration>,
+    /// Whether the result is that of a host outside the base URL, and so says nothing about the destination.
+    pub(super) is_outside: bool,
+    /// Whether the message must not be retried, even if it has attempts left.
+    pub(super) is_last: bool,
 }
 
 impl From<AttemptResult> for AttemptReport {
     fn from(result: AttemptResult) -> Self {
-        Self { result, response: Bytes::new(), step_outcome: None }
+        Self { result, response: Bytes::new(), step_outcome: None, delay: None, is_outside: false, is_last: false }
+    }
+}
+
+impl AttemptReport {
+    /// Attributes a failure to `hop`.
+    pub(super) fn at(self, hop: &Hop) -> Self {
+        let report = Self { is_outside: hop.is_outside, ..self };
+        if hop.is_retrieval { report.after_write() } else { report }
+    }
+
+    /// Reclassifies the failure to retrieve the result of a write. Another attempt would repeat that write.
+    pub(super) fn after_write(self) -> Self {
+        let cause = self.result.error().unwrap_or_default();
+        let error = format!("the request was answered with a redirect to its result, which could not be read: {cause}");
+        Self { result: AttemptResult::Unknown { status: self.result.status(), error }, is_last: true, ..self }
+    }
+
+    /// Returns the backoff for the whole lane. See [`AttemptResult::lane_delay`].
+    pub(super) fn lane_delay(&self, retry: &RetryPolicy) -> Option<Duration> {
+        self.result.lane_delay(retry).filter(|_| !self.is_outside)
+    }
+
+    /// Returns the health signal for the destination's circuit. See [`AttemptResult::health`].
+    pub(super) fn health(&self, attempt: u32) -> lanes::AttemptHealth {
+        if self.is_outside { lanes::AttemptHealth::Inconclusive } else { self.result.health(attempt) }
+    }
+
+    /// Decides the transition of `message`. Afterwards, `step_outcome` is set only if the step ends with it.
+    ///
+    /// `failed_attempts` includes the refunded ones, unlike `attempt`.
+    pub(super) fn decide(
+        &mut self,
+        message: &ClaimedMessage,
+        attempt: u32,
+        failed_attempts: u32,
+        policy: &DeliveryPolicy,
+        now: Timestamp,
+    ) -> AfterAttempt {
+        let mut retry = policy.retry;
+        if self.is_last {
+            retry.failures_max = 1;
+        } else if !self.result.consumes_attempt() {
+            // A refunded attempt must not exhaust the retry budget.
+            retry.failures_max = u32::MAX;
+        }
+        // Refunds keep the attempt number low, but the backoff must grow if the destination names no delay.
+        let is_unpaced = matches!(self.result, AttemptResult::Busy { retry_after: None, .. });
+        let failures = if is_unpaced { failed_attempts + 1 } else { attempt };
+        let outcome = self.result.outcome();
+        let reports_doubt = outcome == Outcome::Unknown && policy.uncertain == UncertainPolicy::End;
+        match after_attempt(message.id, failures, message.expire_at, &outcome, &retry, policy.uncertain, now) {
+            AfterAttempt::Published => AfterAttempt::Published,
+            AfterAttempt::Dead if self.step_outcome.is_some() && !reports_doubt => AfterAttempt::HandedOff,
+            after => {
+                self.step_outcome = None;
+                let (AfterAttempt::RetryAt(at), Some(delay)) = (after, self.delay) else { return after };
+                let at = at.max(now + delay.min(retry.max));
+                let is_too_late = message.expire_at.is_some_and(|expire_at| expire_at <= at);
+                if is_too_late { AfterAttempt::Expired } else { AfterAttempt::RetryAt(at) }
+            }
+        }
     }
 }
 
@@ -84,32 +155,28 @@ pub(super) enum AttemptResult {
 
 impl AttemptResult {
     /// Classifies an HTTP response.
-    pub(super) fn from_response(
-        status: StatusCode,
-        headers: &HeaderMap,
-        permanent_statuses: &[u16],
-        now: Timestamp,
-    ) -> Self {
-        let status = status.as_u16();
-        let retry_after = || parse_retry_after(headers, now);
+    pub(super) fn from_response(status: u16, verdict: Verdict, permanent_statuses: &[u16]) -> Self {
         let error = || format!("destination returned HTTP {status}");
-        match status {
-            200..=299 => AttemptResult::Accepted(Some(status)),
+        match (verdict, status) {
+            (Verdict::Success, _) => AttemptResult::Accepted(Some(status)),
             _ if permanent_statuses.contains(&status) => {
                 AttemptResult::Permanent { status: Some(status), error: error() }
             }
-            300..=399 => AttemptResult::Failed {
-                status: Some(status),
-                error: format!("destination returned HTTP {status}: redirects are not followed"),
-            },
-            403 | 503 if retry_after().is_some() => AttemptResult::Busy { status, retry_after: retry_after() },
-            429 => AttemptResult::Busy { status, retry_after: retry_after() },
+            (Verdict::Throttled(retry_after), _) => AttemptResult::Busy { status, retry_after },
             // A gateway error does not reveal whether the upstream server accepted the message.
-            502 | 504 => AttemptResult::Unknown { status: Some(status), error: error() },
-            GONE => AttemptResult::Gone,
+            (_, 502 | 504) => AttemptResult::Unknown { status: Some(status), error: error() },
+            (Verdict::Refused, _) => {
+                AttemptResult::Permanent { status: Some(status), error: format!("{} and forbids a retry", error()) }
+            }
+            (_, GONE) => AttemptResult::Gone,
             // Includes non-standard status codes.
             _ => AttemptResult::Failed { status: Some(status), error: error() },
         }
+    }
+
+    /// Reclassifies a failure after which the request may have taken effect.
+    pub(super) fn into_unknown(self) -> Self {
+        AttemptResult::Unknown { status: self.status(), error: self.error().unwrap_or_default() }
     }
 
     /// Classifies a connection failure.
@@ -193,7 +260,10 @@ impl AttemptResult {
     pub(super) fn error(&self) -> Option<String> {
         match self {
             AttemptResult::Accepted(_) | AttemptResult::HandedOff => None,
-            AttemptResult::Busy { status, .. } => Some(format!("destination returned HTTP {status}")),
+            AttemptResult::Busy { status, retry_after } => Some(match retry_after.filter(|delay| !delay.is_zero()) {
+                Some(delay) => format!("destination returned HTTP {status} and asks to wait {} ms", delay.as_millis()),
+                None => format!("destination returned HTTP {status}"),
+            }),
             AttemptResult::Gone => Some(format!("destination returned HTTP {GONE} Gone; lane paused")),
             AttemptResult::Failed { error, .. }
             | AttemptResult::Unknown { error, .. }

@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::ids::MessageId;
-use forebay_core::model::message::{MessageEntry, MessageState, Outcome, UncertainPolicy, after_attempt};
+use forebay_core::model::message::{MessageEntry, MessageState, Outcome, UncertainPolicy};
 use forebay_platform::env::{self, Env};
 use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_store::{
@@ -258,7 +258,7 @@ impl Engine {
         if payload.as_ref().is_some_and(Payload::reports_uncertain) {
             policy.uncertain = UncertainPolicy::End;
         }
-        let AttemptReport { result, response, step_outcome } = match send_deadline.remaining() {
+        let mut report = match send_deadline.remaining() {
             Ok(_) => claim.route.adapter.attempt(&claim.message, &claim.access, payload, &send_deadline).await,
             // The lease or the message expired during admission or payload loading. In the latter case a retry would be
             // too late as well, so `after_attempt` expires the message.
@@ -266,29 +266,18 @@ impl Engine {
         };
         drop(send_deadline);
         let elapsed = self.env.clock.monotonic().saturating_sub(started_at);
-        claim.route.metrics.record_attempt(&result, elapsed);
+        claim.route.metrics.record_attempt(&report.result, elapsed);
         let finished_at = latest.now(&*self.env.clock);
         let message = &claim.message;
-        if result == AttemptResult::Gone {
+        let gone = report.result == AttemptResult::Gone;
+        if gone {
             self.pause(lease, message).await;
         }
-        let mut retry = policy.retry;
-        if !result.consumes_attempt() {
-            // A refunded attempt must not exhaust the retry budget.
-            retry.failures_max = u32::MAX;
-        }
-        // Refunds keep the attempt number low, but the backoff must grow if the destination names no delay.
-        let is_unpaced = matches!(result, AttemptResult::Busy { retry_after: None, .. });
-        let failures = if is_unpaced { failed_attempts + 1 } else { attempt };
+        let after = report.decide(message, attempt, failed_attempts, &policy, finished_at);
+        let backoff_until = report.lane_delay(&policy.retry).map(|delay| finished_at + delay);
+        let claim_result = ClaimResult::Outcome { after, backoff_until, health: report.health(attempt), gone };
+        let AttemptReport { result, response, step_outcome, .. } = report;
         let outcome = result.outcome();
-        let after =
-            after_attempt(message.id, failures, message.expire_at, &outcome, &retry, policy.uncertain, finished_at);
-        let claim_result = ClaimResult::Outcome {
-            after,
-            backoff_until: result.lane_delay(&policy.retry).map(|delay| finished_at + delay),
-            health: result.health(attempt),
-            gone: result == AttemptResult::Gone,
-        };
         let record = OutcomeRecord {
             id: message.id,
             generation: message.generation,
@@ -310,8 +299,9 @@ impl Engine {
         span.conclude(&outcome, &record);
         let mut finished =
             FinishedAttempt { claim, lease, record, may_be_recorded: false, claim_result, finished_at, span };
-        // Only an accepted attempt has a response for its run. One that backs off or counts against the circuit has none.
-        if let Some((work_item, number)) = step.filter(|_| finished.record.step_outcome.is_some())
+        // The short cut takes the attempt to be healthy, which the last of a series of failures is not.
+        if let Some((work_item, number)) =
+            step.filter(|_| outcome == Outcome::Published && finished.record.step_outcome.is_some())
             && self.offers.offer(work_item, number, &mut finished).await
         {
             return finished.settle();

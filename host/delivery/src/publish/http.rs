@@ -1,42 +1,53 @@
 //! HTTP delivery: sends one payload and classifies the result as an [`AttemptResult`].
 //!
 //! Invariants:
-//! - One timeout covers DNS, connect, TLS, response head and body.
+//! - One timeout covers DNS, connect, TLS, redirects, response head and body.
 //! - A request is never started after its send deadline. The deadline cancels DNS, connect and TLS, and is checked
 //!   again just before the first write.
-//! - Redirects are not followed, and bodies are not decompressed.
+//! - A request outside the base URL uses the address guard of tenants' URLs.
 //! - Responses are read only up to the configured limit. The first KiB of the body goes to the attempt log.
 //! - A failure before sending is retriable; a later one has an unknown outcome. If unsure, assume that the request was
 //!   sent.
 
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_core::http::{Hop, Redirects, Verdict};
 use forebay_core::model::destination::Destination;
 use forebay_core::model::message::UncertainPolicy;
 use forebay_core::model::names::TenantName;
+use forebay_core::model::step::StepCall;
 use forebay_platform::env::{self, Env};
-use forebay_platform::outbound::{Channels, ConnectError, Dialer, Pool, PoolLimits, find_cause, root_cause};
+use forebay_platform::outbound::{
+    Channels, ConnectError, DecodedBody, Dialer, Pool, PoolLimits, find_cause, root_cause,
+};
 use forebay_platform::secrets::Secret;
 use forebay_store::{AttemptTrace, Payload};
-use forebay_tenants::Access;
-use http::{StatusCode, Uri};
-use http_body_util::BodyExt;
-use hyper::body::Incoming;
+use forebay_tenants::{Access, Exchange, ExchangeError, Reply};
+use http::header::LOCATION;
+use http::{HeaderMap, Method, Response, Uri};
+use http_body_util::Full;
 use hyper_util::client::legacy::Error;
 use hyper_util::client::legacy::connect::{CaptureConnection, capture_connection};
 use rustls::ClientConfig;
 use tokio::time::{Instant, timeout_at};
 
 use super::attempt_result::{AttemptReport, AttemptResult};
+use super::request::{self, Identity};
 use super::send_deadline::{DeadlineBody, DeadlineExceeded, SendDeadline};
-use super::{request, step};
+use super::step;
 
 /// Maximum number of bytes to read of a response that no flow awaits.
-const RESPONSE_BYTES_MAX: usize = 64 * 1024;
+const RESPONSE_BYTES_MAX: u64 = 64 * 1024;
+/// Number of uncertain attempts after which a step's write is not repeated if it times out. The server has probably
+/// carried out each of them, and another would time out as well.
+const TIMED_OUT_WRITES_MAX: u32 = 3;
+/// Number of attempts after which a step gives up on an outside host that has no allowed address.
+const UNRESOLVED_ATTEMPTS_MAX: u32 = 5;
 /// Minimum interval between timer-driven checks of the send deadline. It is also checked on every poll.
 const DEADLINE_RECHECK_MIN: Duration = Duration::from_millis(5);
 
@@ -47,7 +58,21 @@ pub(super) struct HttpAdapter {
     /// from one that was processed, so it would be held or dropped although the destination is healthy.
     single_use: Pool<DeadlineBody>,
     dialer: Dialer,
+    /// The client for requests outside the base URL, unless that is this one.
+    outside: Option<Arc<HttpAdapter>>,
     env: Env,
+}
+
+/// One attempt in progress.
+pub(super) struct Attempt<'a> {
+    pub(super) destination: &'a Destination,
+    /// Time by which the response must have been read.
+    pub(super) deadline: Instant,
+    timeout: Duration,
+    access: &'a Access,
+    identity: Identity<'a>,
+    payload: &'a Payload,
+    send_deadline: &'a SendDeadline,
 }
 
 impl HttpAdapter {
@@ -55,7 +80,12 @@ impl HttpAdapter {
     pub(super) fn new(dialer: Dialer, tls: ClientConfig, limits: PoolLimits, env: Env) -> Self {
         let keep_alive = Pool::new(dialer.clone(), tls.clone(), limits);
         let single_use = Pool::new(dialer.clone(), tls, PoolLimits { idle_connections_max: 0, ..limits });
-        Self { keep_alive, single_use, dialer, env }
+        Self { keep_alive, single_use, dialer, outside: None, env }
+    }
+
+    /// Sends the requests that are outside their destination's base URL through `outside`.
+    pub(super) fn with_outside(self, outside: Arc<Self>) -> Self {
+        Self { outside: Some(outside), ..self }
     }
 
     /// Keeps at most `connections_max` idle connections.
@@ -88,56 +118,142 @@ impl HttpAdapter {
         payload: Payload,
         send_deadline: &SendDeadline,
     ) -> AttemptReport {
-        let deadline = env::deadline(destination.deadline);
-        let (url, is_first_attempt) = (access.base_url(destination), payload.failed_attempts == 0);
-        let (step, reports_uncertain) = (payload.step.clone(), payload.reports_uncertain());
-        let mut request =
-            match request::build(url, &destination.idempotency_header, tenant, payload, secrets, self.env.now()) {
-                Ok(request) => request,
-                Err(error) => return AttemptResult::from_build_error(&error).into(),
+        let call = payload.step.as_ref();
+        let timeout = call.and_then(|call| call.options.timeout).unwrap_or(destination.deadline);
+        let attempt = Attempt {
+            destination,
+            deadline: env::deadline(timeout),
+            timeout,
+            access,
+            identity: Identity { tenant, idempotency_header: &destination.idempotency_header, secrets },
+            payload: &payload,
+            send_deadline,
+        };
+        let exchange = match attempt.exchange() {
+            Ok(exchange) => exchange,
+            Err(result) => return result.into(),
+        };
+        let mut reply =
+            match exchange.run(destination, access, |hop, headers| self.send_hop(&attempt, hop, headers)).await {
+                Ok(reply) => reply,
+                Err(ExchangeError::Invalid(error)) => return AttemptResult::Permanent { status: None, error }.into(),
+                Err(ExchangeError::Send(report)) => return *report,
             };
-        if let Err(error) = access.authenticate(request.headers_mut()) {
-            return AttemptResult::Permanent { status: None, error }.into();
+        // An outdated token is not the message's fault. Refunding only once keeps the attempts bounded.
+        if reply.renews_token && payload.failed_attempts == 0 && !reply.hop.is_retrieval {
+            return AttemptResult::Busy { status: 401, retry_after: Some(Duration::ZERO) }.into();
         }
-        let mut request = DeadlineBody::wrap(request, send_deadline.clone());
+        let verdict = Verdict::of(reply.status, &reply.headers, self.env.now());
+        if let Some(call) = call {
+            return step::conclude(&attempt, call, reply, verdict).await;
+        }
+        // The head has decided the outcome. Reading the body lets the connection be reused, unless it is long or slow.
+        let _ = timeout_at(attempt.deadline, reply.body.fill(RESPONSE_BYTES_MAX)).await;
+        attempt.report(&reply, verdict)
+    }
+
+    /// Sends one request of an attempt, and returns its response as soon as the head has arrived.
+    async fn send_hop(
+        &self,
+        attempt: &Attempt<'_>,
+        hop: Hop,
+        mut headers: HeaderMap,
+    ) -> Result<Response<DecodedBody>, Box<AttemptReport>> {
+        let Attempt { destination, identity, payload, send_deadline, .. } = attempt;
+        let fail = |report: AttemptReport| Box::new(report.at(&hop));
+        let signed = identity.add_to(&mut headers, &hop, payload, self.env.now());
+        signed.map_err(|error| fail(AttemptResult::from_build_error(&error).into()))?;
+        let body = Full::new(if hop.is_retrieval { Bytes::new() } else { payload.body.clone() });
+        let mut request = DeadlineBody::wrap(hop.clone().into_request(headers, body), (*send_deadline).clone());
         let connection = capture_connection(&mut request);
-        let retries_uncertain = destination.uncertain == UncertainPolicy::Retry && !reports_uncertain;
-        let pool = if retries_uncertain { &self.keep_alive } else { &self.single_use };
+        let client = self.outside.as_deref().filter(|_| hop.is_outside).unwrap_or(self);
+        let retries_uncertain = destination.uncertain == UncertainPolicy::Retry && !payload.reports_uncertain();
+        let pool = if retries_uncertain { &client.keep_alive } else { &client.single_use };
         let response_future =
-            with_send_deadline(pool.request(Some(tenant), request), send_deadline, || was_sent(&connection));
-        let result = match timeout_at(deadline, response_future).await {
-            Ok(Ok(Ok(mut response))) => {
-                access.mask_headers(response.headers_mut());
-                // An outdated token is not the message's fault. Refunding only once keeps the attempts bounded.
-                if response.status() == StatusCode::UNAUTHORIZED && access.report_unauthorized() && is_first_attempt {
-                    return AttemptResult::Busy { status: 401, retry_after: Some(Duration::ZERO) }.into();
-                }
-                if let Some(call) = step.filter(|_| step::is_final(response.status(), destination)) {
-                    return step::read(response, &call, access, deadline).await;
-                }
-                let (status, headers) = (response.status(), response.headers());
-                let result =
-                    AttemptResult::from_response(status, headers, &destination.permanent_statuses, self.env.now());
-                let result = if reports_uncertain { step::doubt_server_error(result) } else { result };
-                let response = drain(response.into_body(), RESPONSE_BYTES_MAX, deadline).await;
-                return AttemptReport {
-                    result,
-                    response: mask_url(access.mask_excerpt(response.into()).into(), url),
-                    step_outcome: None,
-                };
+            with_send_deadline(pool.request(Some(identity.tenant), request), send_deadline, || was_sent(&connection));
+        let report = match timeout_at(attempt.deadline, response_future).await {
+            Ok(Ok(Ok(response))) => return Ok(DecodedBody::wrap(response)),
+            Ok(Ok(Err(error))) => {
+                // No operator will correct such a URL. A name gets a few attempts whether it is denied or unknown,
+                // because a tenant must not be able to tell which (ACC-11).
+                let is_unresolved = find_cause::<ConnectError>(&error).is_some_and(|error| error.detail().is_some());
+                let is_hopeless =
+                    || payload.failed_attempts + 1 >= UNRESOLVED_ATTEMPTS_MAX || client.check(&hop.url).is_err();
+                let is_last = hop.is_outside && is_unresolved && is_hopeless();
+                AttemptReport { is_last, ..classify_error(&error, &connection).into() }
             }
-            Ok(Ok(Err(error))) => classify_error(&error, &connection),
-            Ok(Err(reason)) => AttemptResult::deadline_exceeded(reason),
+            Ok(Err(reason)) => AttemptResult::deadline_exceeded(reason).into(),
+            Err(_elapsed) if was_sent(&connection) => attempt.timed_out(None),
             Err(_elapsed) => {
-                let error = format!("no response within {} ms", destination.deadline.as_millis());
-                if was_sent(&connection) { AttemptResult::no_response(error) } else { AttemptResult::not_sent(error) }
+                AttemptResult::not_sent(format!("no connection within {} ms", attempt.timeout.as_millis())).into()
             }
         };
         if was_sent(&connection) {
-            pool.retire(url);
+            pool.retire(&hop.url);
         }
-        result.into()
+        Err(fail(report))
     }
+}
+
+impl Attempt<'_> {
+    fn exchange(&self) -> Result<Exchange<'_>, AttemptResult> {
+        let headers = request::sender_headers(self.payload).map_err(|error| AttemptResult::from_build_error(&error))?;
+        if let Some(StepCall { method, path, options, .. }) = &self.payload.step {
+            let redirects = if options.manual_redirect { Redirects::Manual } else { Redirects::All };
+            return Ok(Exchange { method: method.clone(), target: path, headers, hosts: &options.hosts, redirects });
+        }
+        // No API client builds a message, so this is not a placeholder.
+        if let Some(name) = headers.keys().find(|name| self.access.is_credential_header(name)) {
+            let error = format!("header `{name}` is reserved for the destination's credential");
+            return Err(AttemptResult::Permanent { status: None, error });
+        }
+        Ok(Exchange { method: Method::POST, target: "", headers, hosts: &[], redirects: Redirects::Repeating })
+    }
+
+    /// Returns the report for a response that no flow receives now. What has been read of its body goes to the log.
+    pub(super) fn report(&self, reply: &Reply<'_>, verdict: Verdict) -> AttemptReport {
+        let status = reply.status.as_u16();
+        let (result, excerpt) = match reply.unfollowed {
+            None => (
+                AttemptResult::from_response(status, verdict, &self.destination.permanent_statuses),
+                reply.body.excerpt(AttemptTrace::RESPONSE_BYTES_MAX),
+            ),
+            Some(error) => {
+                let error = format!("destination returned HTTP {status}, which was not followed because {error}");
+                (AttemptResult::Failed { status: Some(status), error }, describe_location(&reply.headers))
+            }
+        };
+        AttemptReport {
+            response: mask_url(excerpt.into(), self.access.base_url(self.destination)),
+            delay: verdict.delay(),
+            is_outside: reply.hop.is_outside,
+            ..result.into()
+        }
+    }
+
+    /// Returns the report for a request that was sent, but whose response did not arrive, or not all of it.
+    pub(super) fn timed_out(&self, status: Option<u16>) -> AttemptReport {
+        let call = self.payload.step.as_ref();
+        let setting = match call {
+            None => "the destination's `deadline_ms`",
+            Some(_) => {
+                "the step's `timeout`, or else the destination's `timeout_ms` in pack.toml or its `deadline_ms` on the host"
+            }
+        };
+        let missing = if status.is_some() { "complete response" } else { "response" };
+        let error =
+            format!("no {missing} within {} ms: if the call is slow, raise {setting}", self.timeout.as_millis());
+        let is_write = call.is_some_and(|call| !call.method.is_safe());
+        let is_last = is_write && self.payload.uncertain_attempts + 1 >= TIMED_OUT_WRITES_MAX;
+        AttemptReport { is_last, ..AttemptResult::Unknown { status, error }.into() }
+    }
+}
+
+/// Tells the operator where a redirect leads, which an error must not (ACC-11). The query may be a signature.
+fn describe_location(headers: &HeaderMap) -> Bytes {
+    let location =
+        headers.get(LOCATION).into_iter().flat_map(|value| value.as_bytes()).take_while(|byte| **byte != b'?');
+    b"location: ".iter().chain(location).copied().take(AttemptTrace::RESPONSE_BYTES_MAX).collect()
 }
 
 /// Drives `call`, aborting it if the send deadline passes before the request is sent.
@@ -188,25 +304,6 @@ fn classify_error(error: &Error, connection: &CaptureConnection) -> AttemptResul
 /// Returns `true` once the request has been assigned a connection, after which it may have been sent.
 fn was_sent(connection: &CaptureConnection) -> bool {
     connection.connection_metadata().is_some()
-}
-
-/// Reads a response body so that the connection can be reused, and returns its start. An oversized or slow body closes
-/// the connection instead.
-async fn drain(mut body: Incoming, bytes_max: usize, deadline: Instant) -> Vec<u8> {
-    let mut start = Vec::new();
-    let read = async {
-        let mut total = 0;
-        while total <= bytes_max
-            && let Some(Ok(frame)) = body.frame().await
-        {
-            let Some(data) = frame.data_ref() else { continue };
-            start.extend(data.iter().take(AttemptTrace::RESPONSE_BYTES_MAX - start.len()));
-            total += data.len();
-        }
-    };
-    // The status has already decided the outcome.
-    let _ = timeout_at(deadline, read).await;
-    start
 }
 
 /// Overwrites verbatim copies of the URL's path and query, which may hold a token. Error pages often echo them.

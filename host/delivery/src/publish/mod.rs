@@ -74,7 +74,7 @@ pub struct PublishOptions {
     pub in_flight_bytes_max: u64,
     /// Settings for connections to destinations.
     pub outbound: ClientOptions,
-    /// Replaces `outbound.allow_networks` for tenants' own destinations.
+    /// Replaces `outbound.allow_networks` for tenants' own destinations, and for the `hosts` of packs.
     pub tenant_networks: Vec<String>,
     /// Maximum number of idle connections to tenants' own destinations.
     pub tenant_connections_max: usize,
@@ -138,8 +138,8 @@ impl Publisher {
             let dialer = Dialer::new(guard, proxy.clone());
             Ok::<_, PublishError>(HttpAdapter::new(dialer, tls.clone(), *pool, env.clone()))
         };
-        let shared = Arc::new(client(allow_networks)?);
         let owned = Arc::new(client(&options.tenant_networks)?.with_connections_max(options.tenant_connections_max));
+        let shared = Arc::new(client(allow_networks)?.with_outside(Arc::clone(&owned)));
         let (http, tenant_http) = (Arc::clone(&shared), Arc::clone(&owned));
         let make_adapter = move |destination: &Arc<Destination>| {
             adapter(Arc::clone(if destination.name.is_owned() { &owned } else { &shared }), Arc::clone(destination))

@@ -1,20 +1,17 @@
-//! Builds the HTTP request for a message and validates the headers set by its flow.
+//! The headers of a message's request: those that its flow has set, and those that the host adds.
 
 use std::borrow::Cow;
 
-use bytes::Bytes;
+use forebay_core::http::Hop;
 use forebay_core::model::event::Header;
 use forebay_core::model::message::is_reserved_header;
 use forebay_core::model::message::limits::HEADERS_MAX;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::url::join;
 use forebay_platform::secrets::Secret;
 use forebay_platform::trace;
 use forebay_store::Payload;
-use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, USER_AGENT};
-use http::{Method, Request, Uri};
-use http_body_util::Full;
+use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 
 use super::sign::{InvalidSecret, sign};
 
@@ -22,7 +19,8 @@ const TENANT: HeaderName = HeaderName::from_static("forebay-tenant");
 const WEBHOOK_ID: HeaderName = HeaderName::from_static("webhook-id");
 const WEBHOOK_TIMESTAMP: HeaderName = HeaderName::from_static("webhook-timestamp");
 const WEBHOOK_SIGNATURE: HeaderName = HeaderName::from_static("webhook-signature");
-const USER_AGENT_VALUE: HeaderValue = HeaderValue::from_static(concat!("forebay/", env!("CARGO_PKG_VERSION")));
+/// Number of headers that the host may add to a request.
+const HOST_HEADERS_MAX: usize = 9;
 
 /// Error returned when a request cannot be built.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -36,58 +34,67 @@ pub(super) enum BuildRequestError {
     Secret(#[from] InvalidSecret),
 }
 
-/// Builds the request for `payload`, signed at `now`. It is unsigned if `secrets` is empty.
-pub(super) fn build(
-    url: &Uri,
-    idempotency_header: &HeaderName,
-    tenant: &TenantName,
-    payload: Payload,
-    secrets: &[Secret],
-    now: Timestamp,
-) -> Result<Request<Full<Bytes>>, BuildRequestError> {
+/// Validates and returns the headers that the sender of `payload` has set.
+pub(super) fn sender_headers(payload: &Payload) -> Result<HeaderMap, BuildRequestError> {
     if payload.headers.len() > HEADERS_MAX {
         return Err(invalid_message(format!("message has more than {HEADERS_MAX} headers")));
     }
-    let seconds = now.as_millis().div_euclid(1_000);
-    let mut headers = HeaderMap::with_capacity(payload.headers.len() + 7);
-    headers.insert(USER_AGENT, USER_AGENT_VALUE);
-    headers.insert(TENANT, HeaderValue::from_str(tenant.as_str()).expect("tenants are printable ASCII"));
+    let mut headers = HeaderMap::with_capacity(payload.headers.len() + HOST_HEADERS_MAX);
     if !payload.content_type.is_empty() {
-        let content_type = HeaderValue::try_from(payload.content_type);
+        let content_type = HeaderValue::try_from(&payload.content_type);
         headers.insert(
             CONTENT_TYPE,
             content_type.map_err(|_| invalid_message("content type is not a valid header value"))?,
         );
     }
-    headers.insert(WEBHOOK_TIMESTAMP, HeaderValue::from(seconds));
-    if !secrets.is_empty() {
-        headers.insert(WEBHOOK_SIGNATURE, sign(secrets, &payload.idempotency_key, seconds, &payload.body)?);
-    }
-    let key = webhook_id(payload.idempotency_key)?;
-    for header in payload.headers {
+    for header in &payload.headers {
         let (name, value) = guest_header(header)?;
         headers.append(name, value);
     }
-    let (method, url) = match payload.step {
-        None => (Method::POST, url.clone()),
-        Some(step) => {
-            headers.entry(idempotency_header).or_insert_with(|| key.clone());
-            (step.method, join(url, &step.path).map_err(|error| invalid_message(format!("invalid path: {error}")))?)
+    Ok(headers)
+}
+
+/// What the host tells a destination about a request, and tells no other host.
+pub(super) struct Identity<'a> {
+    pub(super) tenant: &'a TenantName,
+    pub(super) idempotency_header: &'a HeaderName,
+    /// The request is unsigned if there are none.
+    pub(super) secrets: &'a [Secret],
+}
+
+impl Identity<'_> {
+    /// Adds the host's headers to a hop of `payload`, and signs it at `now`.
+    pub(super) fn add_to(
+        &self,
+        headers: &mut HeaderMap,
+        hop: &Hop,
+        payload: &Payload,
+        now: Timestamp,
+    ) -> Result<(), BuildRequestError> {
+        if hop.is_outside {
+            return Ok(());
         }
-    };
-    headers.insert(WEBHOOK_ID, key);
-    trace::inject(payload.trace, &mut headers);
-    let mut request = Request::new(Full::new(payload.body));
-    *request.method_mut() = method;
-    *request.uri_mut() = url;
-    *request.headers_mut() = headers;
-    Ok(request)
+        let seconds = now.as_millis().div_euclid(1_000);
+        headers.insert(TENANT, HeaderValue::from_str(self.tenant.as_str()).expect("tenants are printable ASCII"));
+        headers.insert(WEBHOOK_TIMESTAMP, HeaderValue::from(seconds));
+        if !self.secrets.is_empty() {
+            let body = if hop.is_retrieval { &[] } else { &payload.body[..] };
+            headers.insert(WEBHOOK_SIGNATURE, sign(self.secrets, &payload.idempotency_key, seconds, body)?);
+        }
+        let key = webhook_id(&payload.idempotency_key)?;
+        if payload.step.is_some() && !hop.is_retrieval {
+            headers.entry(self.idempotency_header).or_insert_with(|| key.clone());
+        }
+        headers.insert(WEBHOOK_ID, key);
+        trace::inject(payload.trace, headers);
+        Ok(())
+    }
 }
 
 /// Validates the idempotency key as a header value.
 ///
 /// Receivers may trim surrounding spaces or decode non-ASCII bytes differently, which would break the signature.
-fn webhook_id(key: String) -> Result<HeaderValue, BuildRequestError> {
+fn webhook_id(key: &str) -> Result<HeaderValue, BuildRequestError> {
     let invalid_key =
         || invalid_message("invalid idempotency key: use printable ASCII without leading or trailing spaces");
     let is_printable = key.bytes().all(|byte| byte == b' ' || byte.is_ascii_graphic());
@@ -97,14 +104,14 @@ fn webhook_id(key: String) -> Result<HeaderValue, BuildRequestError> {
     HeaderValue::try_from(key).map_err(|_| invalid_key())
 }
 
-fn guest_header(header: Header) -> Result<(HeaderName, HeaderValue), BuildRequestError> {
+fn guest_header(header: &Header) -> Result<(HeaderName, HeaderValue), BuildRequestError> {
     let bad_name = |_| invalid_message("message has an invalid header name");
     let name = HeaderName::from_bytes(header.name.as_bytes()).map_err(bad_name)?;
     if is_reserved_header(name.as_str()) {
         return Err(invalid_message(format!("header `{name}` is reserved by the host")));
     }
     let bad_value = |_| invalid_message(format!("header `{name}` has an invalid value"));
-    let value = HeaderValue::from_maybe_shared(header.value).map_err(bad_value)?;
+    let value = HeaderValue::from_maybe_shared(header.value.clone()).map_err(bad_value)?;
     Ok((name, value))
 }
 

@@ -1,64 +1,80 @@
-//! Reads the response to a step.
+//! Concludes an attempt of a step.
 //!
-//! Unlike an ordinary message, a step needs the whole response. Any status that the host does not retry completes it,
+//! Unlike an ordinary message, a step needs the whole response. Any response that the host does not retry completes it,
 //! and a broken body leaves its outcome unknown.
 
 use bytes::Bytes;
-use forebay_core::model::destination::Destination;
+use forebay_core::http::Verdict;
 use forebay_core::model::event::Header;
-use forebay_core::model::flow::is_retried_status;
 use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::step::{StepCall, StepError, StepErrorKind, StepResponse};
-use forebay_tenants::Access;
-use http::header::{HeaderMap, SET_COOKIE};
-use http::{Response, StatusCode};
-use http_body_util::{BodyExt, LengthLimitError, Limited};
-use hyper::body::Incoming;
-use tokio::time::{Instant, timeout_at};
+use forebay_platform::outbound::BodyError;
+use forebay_tenants::Reply;
+use http::header::SET_COOKIE;
+use tokio::time::timeout_at;
 
 use super::attempt_result::{AttemptReport, AttemptResult};
+use super::http::Attempt;
 
-/// Returns `true` if a response with this status goes to the flow.
-pub(super) fn is_final(status: StatusCode, destination: &Destination) -> bool {
-    !is_retried_status(status.as_u16()) || destination.permanent_statuses.contains(&status.as_u16())
+/// Returns the report for the final response of an attempt.
+pub(super) async fn conclude(
+    attempt: &Attempt<'_>,
+    call: &StepCall,
+    mut reply: Reply<'_>,
+    verdict: Verdict,
+) -> AttemptReport {
+    let status = reply.status;
+    // A server may fail after doing the work.
+    let is_doubtful = call.tag.report_uncertain && status.is_server_error();
+    // The host has no credential for another host, so there is none that an operator could correct.
+    let is_retried = verdict.is_retried() && !(reply.hop.is_outside && matches!(verdict, Verdict::Unauthorized(_)));
+    let is_permanent = attempt.destination.permanent_statuses.contains(&status.as_u16());
+    if is_permanent || !(is_retried || is_doubtful || reply.unfollowed.is_some()) {
+        return read(attempt, call, reply).await;
+    }
+    let body = timeout_at(attempt.deadline, reply.body.fill(call.response_bytes_max)).await;
+    let mut report = attempt.report(&reply, verdict);
+    report.is_last = reply.unfollowed.is_some();
+    if reply.hop.is_retrieval || reply.unfollowed.is_some() && reply.hop.becomes_get(status) {
+        return report.after_write();
+    }
+    if is_doubtful && !matches!(report.result, AttemptResult::Busy { .. }) {
+        report.result = report.result.into_unknown();
+    } else if is_retried && body == Ok(Ok(true)) {
+        report.step_outcome = Some(Ok(buffered_response(reply)));
+    }
+    report
 }
 
 /// Reads a response that goes to the flow.
-pub(super) async fn read(
-    response: Response<Incoming>,
-    call: &StepCall,
-    access: &Access,
-    deadline: Instant,
-) -> AttemptReport {
-    let (head, body) = response.into_parts();
-    let (status, limit) = (head.status.as_u16(), call.response_bytes_max);
-    let body = Limited::new(body, usize::try_from(limit).unwrap_or(usize::MAX));
-    let outcome: StepOutcome = match timeout_at(deadline, body.collect()).await {
-        Ok(Ok(body)) => Ok(StepResponse::new(status, visible_headers(&head.headers), access.mask(body.to_bytes()))),
-        Ok(Err(error)) if error.is::<LengthLimitError>() => Err(StepError {
+async fn read(attempt: &Attempt<'_>, call: &StepCall, mut reply: Reply<'_>) -> AttemptReport {
+    let (status, limit) = (reply.status.as_u16(), call.response_bytes_max);
+    let outcome: StepOutcome = match timeout_at(attempt.deadline, reply.body.fill(limit)).await {
+        Ok(Ok(true)) => Ok(buffered_response(reply)),
+        Ok(Ok(false)) => Err(StepError {
             kind: StepErrorKind::TooLarge,
             message: format!("the body of the HTTP {status} response exceeds `limits.response_kib` ({limit} bytes)"),
         }),
-        Ok(Err(_)) | Err(_) => {
-            let error = format!("the body of the HTTP {status} response was cut off or timed out");
-            return AttemptResult::Unknown { status: Some(status), error }.into();
+        Ok(Err(error @ (BodyError::Corrupt(_) | BodyError::Unsupported))) => Err(StepError {
+            kind: if call.method.is_safe() { StepErrorKind::Failed } else { StepErrorKind::Uncertain },
+            message: format!("destination returned HTTP {status}, but {error}"),
+        }),
+        Ok(Err(error @ BodyError::Interrupted(_))) => {
+            let error = format!("destination returned HTTP {status}, but {error}");
+            return AttemptReport::from(AttemptResult::Unknown { status: Some(status), error }).at(&reply.hop);
         }
+        Err(_elapsed) => return attempt.timed_out(Some(status)).at(&reply.hop),
     };
     AttemptReport { step_outcome: Some(outcome), ..AttemptResult::Accepted(Some(status)).into() }
 }
 
-/// Omits cookies, because a session cookie is as good as the credential that obtained it.
-fn visible_headers(headers: &HeaderMap) -> Vec<Header> {
-    let visible = headers.iter().filter(|(name, _)| **name != SET_COOKIE);
-    visible
+/// Converts a reply whose whole body has been buffered.
+fn buffered_response(reply: Reply<'_>) -> StepResponse {
+    // A session cookie is as good as the credential that obtained it.
+    let visible = reply.headers.iter().filter(|(name, _)| **name != SET_COOKIE);
+    let headers = visible
         .map(|(name, value)| Header { name: name.to_string(), value: Bytes::copy_from_slice(value.as_bytes()) })
-        .collect()
-}
-
-/// Reclassifies the result of a step that must not be repeated blindly. A server may fail after doing the work.
-pub(super) fn doubt_server_error(result: AttemptResult) -> AttemptResult {
-    match result {
-        AttemptResult::Failed { status: status @ Some(500..=599), error } => AttemptResult::Unknown { status, error },
-        other => other,
-    }
+        .collect();
+    let response = StepResponse::new(reply.status.as_u16(), headers, reply.body.into_bytes());
+    StepResponse { redirected_to: reply.redirected_to, ..response }
 }

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MessageEntry, MessageState};
+use forebay_core::model::step::TIMEOUT_MAX;
 use forebay_core::model::time::Timestamp;
 use forebay_core::watchdog::{CLOCK_TOLERANCE, Overdue, ROUND_INTERVAL, RepairBackoff, STALL_AFTER, Stage, Stopwatch};
 use forebay_store::{MessageScan, Overview, ShardId, ShardProgress, Store, StoreError, WatchedMessage};
@@ -30,8 +31,8 @@ use super::{REQUEST_TIMEOUT, Timeline};
 const BACKLOG_ROWS: u32 = 1_024;
 /// Number of messages in any other page, and of suspects per shard.
 const PAGE_ROWS: u32 = 64;
-/// Longest life of an attempt: the highest `deadline_ms`, and time to record the outcome.
-const ATTEMPT_TIME_MAX: Duration = Duration::from_secs(360);
+/// Longest life of an attempt: the highest timeout of a step, and time to record the outcome.
+const ATTEMPT_TIME_MAX: Duration = TIMEOUT_MAX.saturating_add(Duration::from_secs(60));
 
 /// Watches the shards of one host.
 pub struct ShardWatchdog {

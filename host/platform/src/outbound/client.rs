@@ -5,13 +5,15 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use forebay_core::model::names::TenantName;
-use http::header::HeaderMap;
-use http::{Request, StatusCode};
-use http_body_util::{BodyExt, Full};
-use hyper::body::{Body, Incoming};
+use http::header::{CONTENT_LENGTH, HeaderMap};
+use http::{Method, Request, StatusCode};
+use http_body_util::Full;
+use hyper::body::Body;
 use tokio::time::{Instant, timeout_at};
 
-use super::{ConnectError, Dialer, Guard, Pool, PoolLimits, Proxy, client_config, find_cause, root_cause};
+use super::{
+    BodyError, ConnectError, DecodedBody, Dialer, Guard, Pool, PoolLimits, Proxy, client_config, find_cause, root_cause,
+};
 
 /// Configuration of a [`Client`].
 #[derive(Debug, Clone)]
@@ -46,7 +48,7 @@ pub struct Response {
     pub status: StatusCode,
     /// Response headers.
     pub headers: HeaderMap,
-    /// Raw body, not decompressed.
+    /// Response body, without its content codings.
     pub body: Bytes,
 }
 
@@ -59,7 +61,7 @@ pub enum CallFailure {
     /// No connection could be established.
     #[error("{0}")]
     Unreachable(String),
-    /// The connection failed after it was established.
+    /// The connection failed after it was established, or the body cannot be decoded.
     #[error("{0}")]
     Interrupted(String),
     /// The deadline passed.
@@ -89,18 +91,38 @@ impl Client {
         body_bytes_max: usize,
         deadline: Instant,
     ) -> Result<Response, CallFailure> {
+        let (head, body) = self.send(tenant, request, deadline).await?.into_parts();
+        let body = timeout_at(deadline, read_body(body, body_bytes_max)).await.map_err(|_| CallFailure::TimedOut)??;
+        Ok(Response { status: head.status, headers: head.headers, body })
+    }
+
+    /// Like [`Client::call`], but leaves it to the caller to read the body, and to bound its size and duration.
+    pub async fn send(
+        &self,
+        tenant: Option<&TenantName>,
+        mut request: Request<Full<Bytes>>,
+        deadline: Instant,
+    ) -> Result<http::Response<DecodedBody>, CallFailure> {
+        // hyper would omit the length, to which some servers respond with 411.
+        if request.body().is_end_stream() && matches!(*request.method(), Method::POST | Method::PUT | Method::PATCH) {
+            request.headers_mut().insert(CONTENT_LENGTH, 0.into());
+        }
         let url = request.uri().clone();
-        let exchange = async {
-            let response = self.pool.request(tenant, request).await.map_err(|error| classify_error(&error))?;
-            let (head, body) = response.into_parts();
-            let body = read_body(body, body_bytes_max).await?;
-            Ok(Response { status: head.status, headers: head.headers, body })
+        let failure = match timeout_at(deadline, self.pool.request(tenant, request)).await {
+            Ok(Ok(response)) => return Ok(DecodedBody::wrap(response)),
+            Ok(Err(error)) => classify_error(&error),
+            Err(_elapsed) => CallFailure::TimedOut,
         };
-        let result = timeout_at(deadline, exchange).await.unwrap_or(Err(CallFailure::TimedOut));
-        if matches!(result, Err(CallFailure::Interrupted(_) | CallFailure::TimedOut)) {
+        if matches!(failure, CallFailure::Interrupted(_) | CallFailure::TimedOut) {
             self.pool.retire(&url);
         }
-        result
+        Err(failure)
+    }
+}
+
+impl From<BodyError> for CallFailure {
+    fn from(error: BodyError) -> Self {
+        Self::Interrupted(error.to_string())
     }
 }
 
@@ -113,20 +135,16 @@ fn classify_error(error: &hyper_util::client::legacy::Error) -> CallFailure {
 }
 
 /// Reads a body of at most `bytes_max` bytes. The declared length is used only to fail early.
-async fn read_body(mut body: Incoming, bytes_max: usize) -> Result<Bytes, CallFailure> {
-    if body.size_hint().lower() > bytes_max as u64 {
+async fn read_body(mut body: DecodedBody, bytes_max: usize) -> Result<Bytes, CallFailure> {
+    if body.remaining_bytes() > Some(bytes_max as u64) {
         return Err(CallFailure::TooLong { bytes_max });
     }
     let mut buffer = BytesMut::new();
-    while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|error| {
-            CallFailure::Interrupted(format!("failed to read response body: {}", root_cause(&error)))
-        })?;
-        let Some(data) = frame.data_ref() else { continue };
-        if buffer.len() + data.len() > bytes_max {
+    while let Some(chunk) = body.chunk().await? {
+        if buffer.len() + chunk.len() > bytes_max {
             return Err(CallFailure::TooLong { bytes_max });
         }
-        buffer.extend_from_slice(data);
+        buffer.extend_from_slice(&chunk);
     }
     Ok(buffer.freeze())
 }

@@ -24,6 +24,7 @@ use http::Uri;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder, MaybeHttpsStream};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 use tower::Service;
@@ -43,6 +44,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const DIAL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Head start of each address before the next one is tried as well (RFC 8305, 5).
 const DIAL_STAGGER: Duration = Duration::from_millis(250);
+/// Silence after which a connection is probed. NAT gateways forget one within minutes, and would lose a slow response.
+const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
 /// Maximum number of addresses tried per name.
 const ADDRESSES_MAX: usize = 8;
 
@@ -254,6 +257,9 @@ async fn connect_tcp(address: SocketAddr) -> Result<TcpStream, ConnectError> {
     let stream = connected.map_err(io::Error::from).flatten().map_err(ConnectError::Dial)?;
     // Requests are written in one go, so Nagle's algorithm would only add latency.
     stream.set_nodelay(true).map_err(ConnectError::Dial)?;
+    SockRef::from(&stream)
+        .set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_AFTER))
+        .map_err(ConnectError::Dial)?;
     Ok(stream)
 }
 

@@ -2,9 +2,10 @@
 //!
 //! Invariants:
 //! - Every connection's actual address is checked when it is dialled.
-//! - Redirects are not followed, bodies are not decompressed, and only an explicitly configured proxy is used.
+//! - Redirects are left to the caller, and only an explicitly configured proxy is used.
 //! - Every call has a response size limit and a deadline that covers DNS, connect, TLS, response head and body.
 
+mod body;
 mod channel;
 mod client;
 mod connect;
@@ -12,7 +13,6 @@ mod guard;
 mod pool;
 mod proxy;
 mod resolver;
-mod retry_after;
 mod tls;
 
 #[cfg(any(test, feature = "test-util"))]
@@ -21,14 +21,19 @@ pub mod testing;
 
 use std::error::Error as StdError;
 
+use http::HeaderValue;
+
+pub use self::body::{BodyError, DecodedBody};
 pub use self::channel::Channels;
 pub use self::client::{CallFailure, Client, ClientError, ClientOptions, Response};
 pub use self::connect::{ConnectError, Dialer};
 pub use self::guard::Guard;
 pub use self::pool::{Pool, PoolLimits};
 pub use self::proxy::Proxy;
-pub use self::retry_after::parse_retry_after;
 pub use self::tls::{check_ca_file, client_config};
+
+/// The `user-agent` of a request that sets none.
+pub const USER_AGENT: HeaderValue = HeaderValue::from_static(concat!("forebay/", env!("CARGO_PKG_VERSION")));
 
 /// Returns the first error of type `T` in the source chain.
 pub fn find_cause<'a, T: StdError + 'static>(error: &'a (dyn StdError + 'static)) -> Option<&'a T> {

@@ -95,6 +95,8 @@ pub struct Payload {
     pub body: Bytes,
     /// Number of unsuccessful attempts so far, including refunded ones and earlier generations.
     pub failed_attempts: u32,
+    /// Number of those attempts that may have taken effect.
+    pub uncertain_attempts: u32,
     /// Set if a flow is waiting for the response.
     pub step: Option<StepCall>,
     /// The WorkItem that emitted the message, if any.
@@ -113,6 +115,7 @@ impl Payload {
             headers: message.headers.clone(),
             body: message.body.clone(),
             failed_attempts: 0,
+            uncertain_attempts: 0,
             step: message.step.clone(),
             work_item_id: Some(work_item_id),
             trace: message.trace,
@@ -271,7 +274,7 @@ const ENTRIES: &str = "
 
 const PAYLOADS: &str = "
     SELECT id, failed_attempts, step, idempotency_key, content_type, headers, codec, body, traceparent, method, path,
-        response_max, blob_max, request_options, work_item_id
+        response_max, blob_max, request_options, work_item_id, uncertain_attempts
     FROM {batch} {join} message ON id = :id {join} message_payload AS payload ON payload.ordinal = message.ordinal";
 
 /// Decodes a sequence number. A negative one is the placeholder of a message that is not in the feed.
@@ -305,6 +308,7 @@ from_row!(|row| Payload {
     headers,
     body: bodies::first_part(row)?,
     failed_attempts,
+    uncertain_attempts,
     trace: row.get("traceparent")?,
     step: decode_call(row)?,
     work_item_id,

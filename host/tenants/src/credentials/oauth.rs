@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use forebay_api::{ClientAuth, OAuth2Spec};
 use forebay_core::model::names::TenantName;
-use forebay_platform::outbound::{Client, Response};
+use forebay_platform::outbound::{self, Client, Response};
 use futures_util::future::BoxFuture;
-use http::HeaderValue;
 use http::header::USER_AGENT;
 use http_body_util::Full;
 use oauth2::basic::BasicClient;
@@ -138,9 +137,7 @@ impl<'c> AsyncHttpClient<'c> for TokenEndpoint {
     type Future = BoxFuture<'c, Result<HttpResponse, TokenError>>;
 
     fn call(&'c self, mut request: HttpRequest) -> Self::Future {
-        request
-            .headers_mut()
-            .insert(USER_AGENT, HeaderValue::from_static(concat!("forebay/", env!("CARGO_PKG_VERSION"))));
+        request.headers_mut().insert(USER_AGENT, outbound::USER_AGENT);
         if !self.extra_fields.is_empty() {
             request.body_mut().extend(format!("&{}", self.extra_fields).bytes());
         }

@@ -120,7 +120,7 @@ async fn encoded_request_is_validated() {
     );
     assert_fails(
         encode(&generation, &["encode-secret"]).await,
-        expect!["bad_output: the request for reader `records` sets the reserved header `authorization`"],
+        expect!["bad_output: the request for reader `records` sets the reserved header `proxy-authorization`"],
     );
     assert_fails(
         encode(&generation, &["encode-trace"]).await,

@@ -261,7 +261,7 @@ async fn steps_and_state_are_validated() {
     for (op, expected) in [
         (json!({ "call": { "to": "other" } }), "`destinations`"),
         (json!({ "call": { "method": "TRACE" } }), "must use GET"),
-        (json!({ "call": { "headers": { "Authorization": "mine" } } }), "reserved header `authorization`"),
+        (json!({ "call": { "headers": { "Host": "mine" } } }), "reserved header `host`"),
         (json!({ "call": { "headers": { "host": "evil.example" } } }), "reserved header `host`"),
         (json!({ "call": { "body": "x".repeat(101) } }), "`limits.journal_kib`"),
         (json!({ "set_state": "x".repeat(1_024) }), "`state.max_kib`"),

@@ -110,7 +110,7 @@ impl Connector for Hostile {
             Some("panic") => panic!("{reader} cannot be encoded"),
             Some("reject") => Err(Failure::reject("unsupported key")),
             Some("host") => Ok(request.header("host", "elsewhere.example")),
-            Some("secret") => Ok(request.header("authorization", "Bearer mine")),
+            Some("secret") => Ok(request.header("proxy-authorization", "Bearer mine")),
             Some("trace") => Ok(HttpRequest { method: "TRACE".to_owned(), ..request }),
             Some("path") => Ok(HttpRequest { path: "http://127.0.0.1/".to_owned(), ..request }),
             Some("large") => Ok(HttpRequest { body: vec![b'x'; 10 * 1024 * 1024], ..request }),

@@ -46,7 +46,7 @@ pub const MESSAGE_BYTES_MAX: u32 = 64 << 20;
 pub const TYPE_HEADER: &str = "forebay-event-type";
 
 /// Headers that the host sets itself, and hop-by-hop headers (RFC 9110, 7.6.1).
-pub const RESERVED_HEADERS: [&str; 13] = [
+pub const RESERVED_HEADERS: [&str; 12] = [
     "connection",
     "content-length",
     "content-type",
@@ -59,7 +59,6 @@ pub const RESERVED_HEADERS: [&str; 13] = [
     "trailer",
     "transfer-encoding",
     "upgrade",
-    "user-agent",
 ];
 /// Header name prefixes reserved in addition to [`RESERVED_HEADERS`].
 const RESERVED_HEADER_PREFIXES: [&str; 2] = ["proxy-", "webhook-"];
@@ -89,10 +88,13 @@ pub fn is_reserved_header(name: &str) -> bool {
 }
 
 /// Like [`is_reserved_header`], for a name that a tenant can choose. A pack is the operator's code, and may also set
-/// the type of a message or override its method.
+/// the type of a message or its user agent, or override its method.
 pub fn is_privileged_header(name: &str) -> bool {
     let folded = fold_header(name);
-    is_reserved_header(name) || folded.starts_with(OWN_HEADER_PREFIX) || METHOD_OVERRIDE_HEADERS.contains(&&*folded)
+    is_reserved_header(name)
+        || folded == "user-agent"
+        || folded.starts_with(OWN_HEADER_PREFIX)
+        || METHOD_OVERRIDE_HEADERS.contains(&&*folded)
 }
 
 /// State of a message.

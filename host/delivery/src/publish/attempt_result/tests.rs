@@ -1,7 +1,7 @@
 use std::io;
 
-use http::HeaderValue;
 use http::header::RETRY_AFTER;
+use http::{HeaderMap, HeaderValue, StatusCode};
 
 use super::*;
 
@@ -18,7 +18,11 @@ fn classify_with(status: u16, retry_after: Option<&'static str>, permanent_statu
     if let Some(value) = retry_after {
         headers.insert(RETRY_AFTER, HeaderValue::from_static(value));
     }
-    AttemptResult::from_response(StatusCode::from_u16(status).unwrap(), &headers, permanent_statuses, NOW)
+    AttemptResult::from_response(
+        status,
+        Verdict::of(StatusCode::from_u16(status).unwrap(), &headers, NOW),
+        permanent_statuses,
+    )
 }
 
 // TL-6

@@ -58,6 +58,7 @@ fn payload() -> Payload {
         headers: Vec::new(),
         body: Bytes::from_static(br#"{"a":1}"#),
         failed_attempts: 0,
+        uncertain_attempts: 0,
         step: None,
         work_item_id: None,
         trace: None,
@@ -79,12 +80,8 @@ async fn response_status_determines_result() {
         let result = adapter
             .send(&destination, &[], Payload { headers: vec![status_header], ..payload() }, &no_deadline())
             .await;
-        let expected = AttemptResult::from_response(
-            StatusCode::from_u16(status).unwrap(),
-            &HeaderMap::new(),
-            &[],
-            Env::system().now(),
-        );
+        let verdict = Verdict::of(StatusCode::from_u16(status).unwrap(), &HeaderMap::new(), Env::system().now());
+        let expected = AttemptResult::from_response(status, verdict, &[]);
         assert_eq!(result, expected);
     }
 }
@@ -120,7 +117,7 @@ fn signature(key: &[u8], received: &SinkRequest) -> String {
 }
 
 #[tokio::test]
-async fn redirects_are_not_followed() {
+async fn message_follows_no_redirect_to_another_origin() {
     let target = Sink::start(|_| SinkResponse::status(200)).await;
     let location = format!("HTTP/1.1 307 Go\r\nlocation: http://{}/\r\ncontent-length: 0\r\n\r\n", target.address);
     let result = result_for(SinkResponse::Raw(location)).await;

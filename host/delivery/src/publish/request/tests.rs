@@ -1,5 +1,8 @@
+use bytes::Bytes;
+use forebay_core::http::{Redirects, Scope};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::RESERVED_HEADERS;
+use http::Method;
 
 use super::*;
 
@@ -16,31 +19,30 @@ fn payload(headers: &[(&str, &[u8])]) -> Payload {
             .collect(),
         body: Bytes::from_static(b"{}"),
         failed_attempts: 0,
+        uncertain_attempts: 0,
         step: None,
         work_item_id: None,
         trace: None,
     }
 }
 
-fn build_one(payload: Payload) -> Result<Request<Full<Bytes>>, BuildRequestError> {
-    build(
-        &"http://sink.example/hook?token=hidden".parse().unwrap(),
-        &"x-key".parse().unwrap(),
-        &"acme".parse().unwrap(),
-        payload,
-        &[],
-        NOW,
-    )
+fn build(payload: &Payload, secrets: &[Secret]) -> Result<HeaderMap, BuildRequestError> {
+    let scope = Scope { base: &"http://sink.example/".parse().unwrap(), hosts: &[], redirects: Redirects::Repeating };
+    let identity =
+        Identity { tenant: &"acme".parse().unwrap(), idempotency_header: &"x-key".parse().unwrap(), secrets };
+    let mut headers = sender_headers(payload)?;
+    identity.add_to(&mut headers, &scope.first(Method::POST, "").unwrap(), payload, NOW)?;
+    Ok(headers)
+}
+
+fn build_one(payload: Payload) -> Result<HeaderMap, BuildRequestError> {
+    build(&payload, &[])
 }
 
 #[test]
 fn request_has_host_and_custom_headers() {
-    let request = build_one(payload(&[("x-a", b"1"), ("x-a", b"2"), ("x-bytes", &[0xff])])).unwrap();
-    assert_eq!(request.method(), Method::POST);
-    assert_eq!(request.uri().path_and_query().unwrap().as_str(), "/hook?token=hidden");
-    let headers = request.headers();
+    let headers = build_one(payload(&[("x-a", b"1"), ("x-a", b"2"), ("x-bytes", &[0xff])])).unwrap();
     assert_eq!(headers["content-type"], "application/json");
-    assert_eq!(headers["user-agent"], concat!("forebay/", env!("CARGO_PKG_VERSION")));
     assert_eq!(headers["forebay-tenant"], "acme");
     assert_eq!(headers["webhook-id"], "msg_1");
     assert_eq!(headers["webhook-timestamp"], "1649367553");
@@ -91,13 +93,6 @@ fn header_injection_is_rejected_without_leaking_values() {
 #[test]
 fn invalid_secret_fails_instead_of_sending_unsigned() {
     let secrets = [Secret::new(b"whsec_not base64".to_vec())];
-    let result = build(
-        &"http://sink.example/".parse().unwrap(),
-        &"x-key".parse().unwrap(),
-        &"acme".parse().unwrap(),
-        payload(&[]),
-        &secrets,
-        NOW,
-    );
+    let result = build(&payload(&[]), &secrets);
     assert_eq!(result.unwrap_err(), BuildRequestError::Secret(InvalidSecret));
 }

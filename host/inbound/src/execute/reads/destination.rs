@@ -4,26 +4,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_core::http::{Hop, Redirects};
 use forebay_core::model::destination::{Destination, Destinations};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::pack::Reader;
-use forebay_core::model::url;
 use forebay_platform::env;
 use forebay_platform::outbound::{CallFailure, Client};
-use forebay_tenants::{Access, Hold, HoldReason, Tenants, Traffic};
+use forebay_tenants::{Access, Exchange, ExchangeError, Hold, HoldReason, Tenants, Traffic};
 use forebay_wasm::{ReadRequest, ReadResponse};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use http::header::{HeaderValue, USER_AGENT};
-use http::{Request, StatusCode, Uri};
+use http::Uri;
 use http_body_util::Full;
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::bisect::SuspectedCause;
-use super::transport::{CallOutcome, ReadCallError, ReadTransport, ReaderCall};
-
-const DEFAULT_USER_AGENT: HeaderValue = HeaderValue::from_static(concat!("forebay/", env!("CARGO_PKG_VERSION")));
+use super::transport::{CallOutcome, ReadCallError, ReadTransport, ReaderCall, is_decoded};
 
 /// Longest wait for a token or a rate limit. After that, the events release their executors and are retried.
 const WAIT_MAX: Duration = Duration::from_secs(2);
@@ -48,17 +45,35 @@ impl DestinationTransport {
             ReadCallError::transient(CallOutcome::Denied, reader, None, reason)
         })?;
         let access = self.access(&call, destination, deadline).await?;
-        let tenant = call.tenant;
-        let request = build_request(call, destination, &access)?;
         let deadline = reader.timeout.map_or(deadline, |timeout| env::deadline(timeout).min(deadline));
-        let bytes_max = usize::try_from(reader.response_bytes_max).unwrap_or(usize::MAX);
-        let result = self.client.call(Some(tenant), request, bytes_max, deadline).await;
-        let mut response = result.map_err(|failure| classify(failure, reader))?;
-        if response.status == StatusCode::UNAUTHORIZED {
-            access.report_unauthorized();
+        let ReadRequest { method, path, headers, body } = call.request;
+        let send = |hop: Hop, headers| {
+            let body = if hop.is_retrieval { Bytes::new() } else { body.clone() };
+            self.client.send(Some(call.tenant), hop.into_request(headers, Full::new(body)), deadline)
+        };
+        let exchange = Exchange { method, target: path.as_str(), headers, hosts: &[], redirects: Redirects::All };
+        let mut reply = exchange.run(destination, &access, send).await.map_err(|error| match error {
+            ExchangeError::Invalid(reason) => {
+                ReadCallError::permanent(CallOutcome::Denied, reader, reason).with_cause(SuspectedCause::Key)
+            }
+            ExchangeError::Send(failure) => classify(failure, reader),
+        })?;
+        let status = reply.status;
+        if let Some(error) = reply.unfollowed.filter(|_| !is_decoded(reader, status)) {
+            let reason = format!("provider returned HTTP {}, which was not followed because {error}", status.as_u16());
+            return Err(ReadCallError::transient(CallOutcome::Redirected, reader, None, reason));
         }
-        access.mask_headers(&mut response.headers);
-        Ok(ReadResponse { status: response.status, headers: response.headers, body: access.mask(response.body) })
+        if is_decoded(reader, status) && reply.body.remaining_bytes() > Some(reader.response_bytes_max) {
+            return Err(ReadCallError::too_large(reader));
+        }
+        match timeout_at(deadline, reply.body.fill(reader.response_bytes_max)).await {
+            Ok(Ok(true)) => Ok(ReadResponse { status, headers: reply.headers, body: reply.body.into_bytes() }),
+            // The page of an error is not decoded, so it must not decide how the call has failed.
+            _ if !is_decoded(reader, status) => Ok(ReadResponse { status, headers: reply.headers, body: Bytes::new() }),
+            Ok(Ok(false)) => Err(ReadCallError::too_large(reader)),
+            Ok(Err(error)) => Err(classify(error.into(), reader)),
+            Err(_elapsed) => Err(classify(CallFailure::TimedOut, reader)),
+        }
     }
 
     async fn access(
@@ -97,25 +112,6 @@ impl ReadTransport for DestinationTransport {
         let bound = binding.and_then(|binding| binding.url.clone());
         bound.or_else(|| Some(self.destinations.borrow().get(destination)?.url.clone()))
     }
-}
-
-/// Adds the base URL and the credential to the guest's request.
-fn build_request(
-    call: ReaderCall<'_>,
-    destination: &Destination,
-    access: &Access,
-) -> Result<Request<Full<Bytes>>, ReadCallError> {
-    let ReadRequest { method, path, mut headers, body } = call.request;
-    let denied = |reason: String| ReadCallError::permanent(CallOutcome::Denied, call.reader, reason);
-    let uri = url::join(access.base_url(destination), path.as_str())
-        .map_err(|error| denied(error.to_string()).with_cause(SuspectedCause::Key))?;
-    headers.entry(USER_AGENT).or_insert(DEFAULT_USER_AGENT);
-    access.authenticate(&mut headers).map_err(denied)?;
-    let mut request = Request::new(Full::new(body));
-    *request.method_mut() = method;
-    *request.uri_mut() = uri;
-    *request.headers_mut() = headers;
-    Ok(request)
 }
 
 fn classify(failure: CallFailure, reader: &Reader) -> ReadCallError {

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use forebay_core::http::Verdict;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::pack::{Manifest, Reader};
 use forebay_core::model::time::Timestamp;
-use forebay_platform::outbound::parse_retry_after;
 use forebay_wasm::{ReadRequest, ReadResponse};
 use futures_util::future::BoxFuture;
 use http::header::HeaderMap;
@@ -57,15 +57,15 @@ pub enum CallOutcome {
     Success,
     /// The guest failed to encode the request or decode the response.
     GuestError,
-    /// HTTP 429, or 403 with `Retry-After`.
+    /// The provider, or the destination's own rate limit, asks for a pause.
     Throttled,
-    /// HTTP 408 or 5xx.
+    /// HTTP 408, 425 or 5xx, or another status with which the provider asks for a retry.
     Unavailable,
     /// HTTP 401, 403 or 407.
     Unauthorized,
     /// Any other HTTP 4xx.
     Rejected,
-    /// HTTP 3xx.
+    /// A redirect that cannot be followed, or another HTTP 3xx.
     Redirected,
     /// The target URL is not allowed.
     Denied,
@@ -162,44 +162,45 @@ impl ReadCallError {
     }
 }
 
-/// Returns `Ok` if the guest should decode a response with this status, and the classified error otherwise.
+/// Returns `true` if the guest decodes a response with this status.
+pub(super) fn is_decoded(reader: &Reader, status: StatusCode) -> bool {
+    status.is_success() || reader.decoded_statuses.contains(&status.as_u16())
+}
+
+/// Returns `Ok` if the guest should decode a response with this head, and the classified error otherwise.
 pub(super) fn check_status(
     reader: &Reader,
     status: StatusCode,
     headers: &HeaderMap,
     now: Timestamp,
 ) -> Result<(), ReadCallError> {
-    let code = status.as_u16();
-    if status.is_success() || reader.decoded_statuses.contains(&code) {
+    let (code, verdict) = (status.as_u16(), Verdict::of(status, headers, now));
+    // A guest that decodes `403` as a missing record would take a rate limit for one.
+    if is_decoded(reader, status) && (code == 429 || !matches!(verdict, Verdict::Throttled(_))) {
         return Ok(());
     }
-    let delay = parse_retry_after(headers, now);
     let summary = format!("provider returned HTTP {code}");
-    Err(match code {
-        429 => ReadCallError::transient(CallOutcome::Throttled, reader, delay, summary),
-        403 if delay.is_some() => ReadCallError::transient(CallOutcome::Throttled, reader, delay, summary),
-        503 => ReadCallError::transient(CallOutcome::Unavailable, reader, delay, summary),
-        408 => ReadCallError::transient(CallOutcome::Unavailable, reader, None, summary),
+    let transient = |outcome, message: &str| ReadCallError::transient(outcome, reader, verdict.delay(), message);
+    Err(match (verdict, code) {
+        (Verdict::Throttled(_) | Verdict::Transient(_), 408 | 503) => transient(CallOutcome::Unavailable, &summary),
+        (Verdict::Throttled(_), _) => transient(CallOutcome::Throttled, &summary),
         // A single record may have caused the error.
-        500..=599 => ReadCallError::transient(CallOutcome::Unavailable, reader, None, summary)
-            .with_cause(SuspectedCause::KeyOrProvider),
+        (Verdict::Transient(_), _) => {
+            transient(CallOutcome::Unavailable, &summary).with_cause(SuspectedCause::KeyOrProvider)
+        }
         // Retryable, because the operator can fix the credential in the meantime. A 403 can also be caused by one
         // forbidden record, which fails every batch that contains it.
-        401 | 403 | 407 => {
+        (_, 401 | 403 | 407) => {
             let cause = if code == 403 { SuspectedCause::KeyOrProvider } else { SuspectedCause::Systemic };
             let message = format!("{summary}: check that the destination's credential is still valid");
-            ReadCallError::transient(CallOutcome::Unauthorized, reader, None, message).with_cause(cause)
+            transient(CallOutcome::Unauthorized, &message).with_cause(cause)
         }
-        300..=399 => ReadCallError::transient(
-            CallOutcome::Redirected,
-            reader,
-            None,
-            format!("{summary}: redirects are not followed"),
-        ),
+        (_, 300..=399) => transient(CallOutcome::Redirected, &summary),
         // These blame the request, which is the same on every retry.
-        400 | 410 | 413 | 414 | 422 => {
-            ReadCallError::permanent(CallOutcome::Rejected, reader, summary).with_cause(SuspectedCause::Key)
+        (Verdict::Refused, _) | (_, 400 | 410 | 413 | 414 | 422) => {
+            let message = format!("{summary}: to read its explanation, add the status to `decoded_statuses`");
+            ReadCallError::permanent(CallOutcome::Rejected, reader, message).with_cause(SuspectedCause::Key)
         }
-        _ => ReadCallError::transient(CallOutcome::Rejected, reader, None, summary).with_cause(SuspectedCause::Key),
+        _ => transient(CallOutcome::Rejected, &summary).with_cause(SuspectedCause::Key),
     })
 }

@@ -1,0 +1,11 @@
+//! The rules of outbound HTTP that steps, messages and batch reads share.
+//!
+//! [`Scope`] decides where a request and its redirects may go, and [`Verdict`] what a response means. The loop that
+//! applies them is `forebay_tenants::exchange`.
+
+mod delay;
+mod scope;
+mod verdict;
+
+pub use self::scope::{Hop, REDIRECTS_MAX, RedirectError, Redirects, Scope, TargetError};
+pub use self::verdict::Verdict;

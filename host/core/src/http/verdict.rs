@@ -1,0 +1,119 @@
+//! What a response says about repeating its request.
+
+use std::time::Duration;
+
+use http::{HeaderMap, StatusCode};
+
+use super::delay::{exhausted_quota, retry_after};
+use crate::model::time::Timestamp;
+
+/// Statuses under which APIs report a limit on the caller as a whole, rather than a problem of one request.
+const THROTTLING: [u16; 8] = [400, 403, 420, 429, 430, 503, 509, 529];
+/// Statuses that point to a wrong URL or credential, which an operator can correct (LAN-5).
+const MISCONFIGURED: [u16; 4] = [403, 404, 405, 407];
+
+/// The meaning of a response's status and headers. Delays are unbounded, so the caller must cap them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    /// A 2xx status. The request is never repeated, whatever the headers say.
+    Success,
+    /// The caller is over a rate limit, so its other requests should wait as well.
+    Throttled(Option<Duration>),
+    /// The same request may succeed later.
+    Transient(Option<Duration>),
+    /// The credential was not accepted.
+    Unauthorized(Option<Duration>),
+    /// The server has said that the request must not be repeated.
+    Refused,
+    /// Any other answer, such as `404`. A step receives it.
+    Answer,
+}
+
+impl Verdict {
+    /// Judges a response that has arrived at `now`.
+    pub fn of(status: StatusCode, headers: &HeaderMap, now: Timestamp) -> Self {
+        let code = status.as_u16();
+        match code {
+            200..=299 => return Self::Success,
+            ..=399 | 410 => return Self::Answer,
+            401 => return Self::Unauthorized(retry_after(headers, now)),
+            _ => {}
+        }
+        let should_retry = should_retry(headers);
+        if should_retry == Some(false) {
+            return if MISCONFIGURED.contains(&code) { Self::Answer } else { Self::Refused };
+        }
+        // Every response reports the quota, so a `404` that has used up the last of it is still a `404`.
+        let may_blame_quota = THROTTLING.contains(&code) || matches!(code, 409 | 423 | 500..=599);
+        let reset = may_blame_quota.then(|| exhausted_quota(headers, now)).flatten();
+        let requested = retry_after(headers, now).or(reset);
+        let delay = requested.filter(|delay| !delay.is_zero());
+        if code == 429 || requested.is_some() && THROTTLING.contains(&code) {
+            Self::Throttled(delay)
+        } else if requested.is_some() || should_retry == Some(true) || matches!(code, 408 | 425 | 500..=599) {
+            Self::Transient(delay)
+        } else {
+            Self::Answer
+        }
+    }
+
+    /// Returns `true` if the host repeats a step with this response, instead of passing the response to its flow.
+    pub const fn is_retried(self) -> bool {
+        matches!(self, Self::Throttled(_) | Self::Transient(_) | Self::Unauthorized(_))
+    }
+
+    /// Returns how long the server has asked the caller to wait.
+    pub const fn delay(self) -> Option<Duration> {
+        match self {
+            Self::Throttled(delay) | Self::Transient(delay) | Self::Unauthorized(delay) => delay,
+            Self::Success | Self::Refused | Self::Answer => None,
+        }
+    }
+}
+
+/// Reads a header such as `x-should-retry`, whatever its prefix.
+fn should_retry(headers: &HeaderMap) -> Option<bool> {
+    let (_, value) = headers.iter().find(|(name, _)| name.as_str().ends_with("should-retry"))?;
+    value.to_str().ok()?.to_ascii_lowercase().parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Verdict::{Answer, Refused, Success, Throttled, Transient, Unauthorized};
+    use super::*;
+
+    const WAIT: Option<Duration> = Some(Duration::from_secs(30));
+    const SPENT: &str = "x-ratelimit-remaining: 0\nx-ratelimit-reset: 30";
+
+    fn verdict(status: u16, headers: &str) -> Verdict {
+        let headers = headers.lines().filter_map(|line| line.split_once(": "));
+        let headers = headers.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
+        Verdict::of(StatusCode::from_u16(status).unwrap(), &headers, Timestamp::from_millis(1_700_000_000_000))
+    }
+
+    // HTP-4, STP-5
+    #[test]
+    fn status_and_headers_decide_the_verdict() {
+        for (statuses, headers, expected) in [
+            (&[200, 202][..], "retry-after: 30\nx-should-retry: true", Success),
+            (&[304, 400, 403, 404, 409, 410, 420, 422], "", Answer),
+            (&[408, 425, 500, 503, 529], "", Transient(None)),
+            (&[429], "", Throttled(None)),
+            (&[401], "x-should-retry: false", Unauthorized(None)),
+            (&[400, 403, 420, 429, 503, 529], "retry-after: 30", Throttled(WAIT)),
+            (&[404, 409, 413, 423, 500, 502], "retry-after: 30", Transient(WAIT)),
+            (&[403, 404], "retry-after: 0", Answer),
+            (&[400, 403, 420, 429, 503], SPENT, Throttled(WAIT)),
+            (&[409, 423, 500], SPENT, Transient(WAIT)),
+            (&[304, 404, 422], SPENT, Answer),
+            (&[403], "x-ratelimit-remaining: 0\nx-ratelimit-reset: 1699999999", Throttled(None)),
+            (&[400, 409], "acme-should-retry: true", Transient(None)),
+            (&[400, 429, 500], "x-should-retry: false\nretry-after: 30", Refused),
+            (&[403, 404], "x-should-retry: false\nretry-after: 30", Answer),
+        ] {
+            for status in statuses {
+                assert_eq!(verdict(*status, headers), expected, "{status} {headers}");
+            }
+        }
+    }
+}

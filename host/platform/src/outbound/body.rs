@@ -1,0 +1,178 @@
+//! Response bodies without their content codings.
+//!
+//! A body is decoded only as fast as it is read, so the reader's limit on decoded bytes also bounds the work. Decoders
+//! have bounded windows, and yield to the runtime after every chunk.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use async_compression::tokio::bufread::{BrotliDecoder, DeflateDecoder, GzipDecoder, ZlibDecoder, ZstdDecoder};
+use async_compression::zstd::DParameter;
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use http::header::{CONTENT_ENCODING, CONTENT_LENGTH};
+use http::{HeaderMap, Response};
+use http_body_util::BodyExt;
+use hyper::body::{Body, Incoming};
+use tokio::io::{AsyncBufReadExt, AsyncRead};
+use tokio_util::io::{ReaderStream, StreamReader};
+
+use super::root_cause;
+
+/// Maximum number of codings applied on top of each other.
+const CODINGS_MAX: usize = 3;
+/// Maximum size of a decoded chunk, and thus of the work between two yields.
+const CHUNK_BYTES_MAX: usize = 32 * 1024;
+/// The window of the `zstd` coding is at most 8 MiB (RFC 9659). That of `br` is at most 16 MiB by its format.
+const ZSTD_WINDOW_LOG_MAX: u32 = 23;
+/// Number of bytes that a decoder may consume beyond twice its output. Empty blocks could otherwise keep it busy.
+const PADDING_BYTES_MAX: u64 = 1 << 20;
+
+type Chunks = BoxStream<'static, Result<Bytes, BodyError>>;
+
+/// A response body that is decoded while it is read.
+pub struct DecodedBody(Source);
+
+enum Source {
+    Plain(Incoming),
+    Encoded(Chunks),
+}
+
+/// Reason why a body cannot be read. Messages never quote the response.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum BodyError {
+    /// The connection failed.
+    #[error("the response body was cut off: {0}")]
+    Interrupted(String),
+    /// The body is not in the coding that its header names.
+    #[error("the response body is not valid `{0}`, although its `content-encoding` says so")]
+    Corrupt(&'static str),
+    /// The header names an unknown coding, or too many.
+    #[error(
+        "the response's `content-encoding` is not supported: expected up to {CODINGS_MAX} of gzip, deflate, br and zstd"
+    )]
+    Unsupported,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
+enum Coding {
+    Gzip,
+    Deflate,
+    Br,
+    Zstd,
+}
+
+impl DecodedBody {
+    /// Wraps the body of `response`. If it is encoded, removes the headers that describe the encoded form.
+    pub fn wrap(response: Response<Incoming>) -> Response<Self> {
+        let (mut head, body) = response.into_parts();
+        // The headers of a response to `HEAD`, or of a `304`, describe a body that is not there.
+        if body.is_end_stream() || !head.headers.contains_key(CONTENT_ENCODING) {
+            return Response::from_parts(head, Self(Source::Plain(body)));
+        }
+        let chunks = body.into_data_stream().map_err(interrupted).boxed();
+        let chunks = match parse_codings(&head.headers) {
+            Some(codings) => codings.into_iter().rev().fold(chunks, decode),
+            None => chunks.map(|_| Err(BodyError::Unsupported)).boxed(),
+        };
+        head.headers.remove(CONTENT_ENCODING);
+        head.headers.remove(CONTENT_LENGTH);
+        Response::from_parts(head, Self(Source::Encoded(chunks)))
+    }
+
+    /// Returns the number of bytes that are left, if the server has announced it and the body is not encoded.
+    pub fn remaining_bytes(&self) -> Option<u64> {
+        match &self.0 {
+            Source::Plain(body) => body.size_hint().exact(),
+            Source::Encoded(_) => None,
+        }
+    }
+
+    /// Returns the next chunk, or `None` at the end. Nothing is lost if the future is dropped.
+    pub async fn chunk(&mut self) -> Result<Option<Bytes>, BodyError> {
+        match &mut self.0 {
+            Source::Plain(body) => {
+                let frame = body.frame().await.transpose().map_err(interrupted)?;
+                // Only trailers are not data, and they come last.
+                Ok(frame.and_then(|frame| frame.into_data().ok()))
+            }
+            Source::Encoded(chunks) => chunks.try_next().await,
+        }
+    }
+}
+
+fn interrupted(error: hyper::Error) -> BodyError {
+    BodyError::Interrupted(root_cause(&error).to_string())
+}
+
+/// Returns the codings in the order in which they were applied, or `None` if they cannot be undone.
+fn parse_codings(headers: &HeaderMap) -> Option<Vec<Coding>> {
+    let mut codings = Vec::new();
+    for value in headers.get_all(CONTENT_ENCODING) {
+        for name in value.to_str().ok()?.to_ascii_lowercase().split(',') {
+            codings.push(match name.trim() {
+                "gzip" | "x-gzip" => Coding::Gzip,
+                "deflate" => Coding::Deflate,
+                "br" => Coding::Br,
+                "zstd" => Coding::Zstd,
+                // Servers send these with bodies that are not encoded. Object stores repeat what the uploader sent.
+                "" | "identity" | "none" | "binary" | "utf-8" | "utf8" | "aws-chunked" => continue,
+                _ => return None,
+            });
+        }
+    }
+    (codings.len() <= CODINGS_MAX).then_some(codings)
+}
+
+/// Undoes one coding.
+fn decode(encoded: Chunks, coding: Coding) -> Chunks {
+    let corrupt = move || BodyError::Corrupt(coding.into());
+    let produced = Arc::new(AtomicU64::new(0));
+    let (output_bytes, mut input_bytes) = (Arc::clone(&produced), 0);
+    let input = encoded.map(move |chunk| {
+        let chunk = chunk.map_err(io::Error::other)?;
+        input_bytes += chunk.len() as u64;
+        let is_padded = input_bytes > 2 * output_bytes.load(Ordering::Relaxed) + PADDING_BYTES_MAX;
+        if is_padded { Err(io::Error::other(corrupt())) } else { Ok(chunk) }
+    });
+    stream::once(decoder(input.boxed(), coding))
+        .map_ok(|decoder| ReaderStream::with_capacity(decoder, CHUNK_BYTES_MAX))
+        .try_flatten()
+        .map_err(move |error| error.downcast::<BodyError>().unwrap_or_else(|_| corrupt()))
+        .inspect_ok(move |chunk| _ = produced.fetch_add(chunk.len() as u64, Ordering::Relaxed))
+        .then(|chunk| async {
+            tokio::task::yield_now().await;
+            chunk
+        })
+        .boxed()
+}
+
+async fn decoder(
+    input: BoxStream<'static, io::Result<Bytes>>,
+    coding: Coding,
+) -> io::Result<Pin<Box<dyn AsyncRead + Send>>> {
+    let mut input = StreamReader::new(input.fuse());
+    let Some(&first_byte) = input.fill_buf().await?.first() else { return Ok(Box::pin(tokio::io::empty())) };
+    Ok(match coding {
+        Coding::Gzip => {
+            let mut decoder = GzipDecoder::new(input);
+            decoder.multiple_members(true);
+            Box::pin(decoder)
+        }
+        // `deflate` means the zlib format (RFC 1950), but some servers omit its header.
+        Coding::Deflate if first_byte & 0x8f == 0x08 => Box::pin(ZlibDecoder::new(input)),
+        Coding::Deflate => Box::pin(DeflateDecoder::new(input)),
+        Coding::Br => Box::pin(BrotliDecoder::new(input)),
+        Coding::Zstd => {
+            let mut decoder = ZstdDecoder::with_params(input, &[DParameter::window_log_max(ZSTD_WINDOW_LOG_MAX)]);
+            decoder.multiple_members(true);
+            Box::pin(decoder)
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,67 @@
+use async_compression::tokio::bufread::{BrotliEncoder, DeflateEncoder, GzipEncoder, ZlibEncoder, ZstdEncoder};
+use tokio::io::AsyncReadExt;
+
+use super::*;
+
+const TEXT: &[u8] = b"The same words, the same words, and the same words again.";
+
+async fn read(mut reader: impl AsyncRead + Unpin) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    reader.read_to_end(&mut bytes).await.unwrap();
+    bytes
+}
+
+/// Decodes `body`, which arrives in pieces of `piece_bytes`.
+async fn decoded(header: &str, body: &[u8], piece_bytes: usize) -> Result<Vec<u8>, BodyError> {
+    let codings = parse_codings(&HeaderMap::from_iter([(CONTENT_ENCODING, header.parse().unwrap())]));
+    let pieces = Vec::from_iter(body.chunks(piece_bytes).map(|piece| Ok(Bytes::copy_from_slice(piece))));
+    let chunks = codings.ok_or(BodyError::Unsupported)?.into_iter().rev().fold(stream::iter(pieces).boxed(), decode);
+    Ok(chunks.try_collect::<Vec<_>>().await?.concat())
+}
+
+// HTP-3
+#[tokio::test]
+async fn every_coding_is_decoded_and_truncation_is_noticed() {
+    let gzip = read(GzipEncoder::new(TEXT)).await;
+    let (start, end) = TEXT.split_at(9);
+    for (header, body) in [
+        ("gzip", gzip.clone()),
+        ("X-GZIP, identity", gzip.clone()),
+        ("gzip", [read(GzipEncoder::new(start)).await, read(GzipEncoder::new(end)).await].concat()),
+        ("deflate", read(ZlibEncoder::new(TEXT)).await),
+        ("deflate", read(DeflateEncoder::new(TEXT)).await),
+        ("br", read(BrotliEncoder::new(TEXT)).await),
+        ("zstd", [read(ZstdEncoder::new(start)).await, read(ZstdEncoder::new(end)).await].concat()),
+        ("gzip, br", read(BrotliEncoder::new(&gzip[..])).await),
+    ] {
+        for piece_bytes in [1, 1_000] {
+            assert_eq!(decoded(header, &body, piece_bytes).await.as_deref(), Ok(TEXT), "{header}");
+        }
+        assert_eq!(decoded(header, b"", 1).await, Ok(Vec::new()), "{header}");
+        let truncated = decoded(header, &body[..body.len() - 4], 1_000).await;
+        assert!(matches!(truncated, Err(BodyError::Corrupt(_))), "{header}: {truncated:?}");
+    }
+}
+
+// HTP-3
+#[tokio::test]
+async fn hostile_bodies_are_rejected() {
+    assert_eq!(decoded("gzip", TEXT, 100).await, Err(BodyError::Corrupt("gzip")));
+    for header in ["compress", "gzip, gzip, gzip, gzip"] {
+        assert_eq!(decoded(header, TEXT, 100).await, Err(BodyError::Unsupported));
+    }
+    // An empty frame whose window is 8 MiB, and one whose window is 128 MiB.
+    let frame = |window_log: u8| [0x28, 0xb5, 0x2f, 0xfd, 0, (window_log - 10) << 3, 1, 0, 0];
+    assert_eq!(decoded("zstd", &frame(23), 100).await, Ok(Vec::new()));
+    assert_eq!(decoded("zstd", &frame(27), 100).await, Err(BodyError::Corrupt("zstd")));
+    // A skippable frame of 2 MiB.
+    let padding = [&[0x50, 0x2a, 0x4d, 0x18, 0, 0, 0x20, 0][..], &vec![0; 2 << 20]].concat();
+    assert_eq!(decoded("zstd", &padding, 1 << 16).await, Err(BodyError::Corrupt("zstd")));
+}
+
+#[tokio::test]
+async fn broken_connection_is_not_mistaken_for_corruption() {
+    let error = BodyError::Interrupted("reset".to_owned());
+    let chunks = stream::iter([Ok(Bytes::from_static(&[0x1f, 0x8b])), Err(error.clone())]).boxed();
+    assert_eq!(decode(chunks, Coding::Gzip).try_next().await, Err(error));
+}

@@ -1,0 +1,184 @@
+//! One attempt of a step, message or batch read: its request, the redirects that follow, and the final response.
+//!
+//! The rules are those of [`forebay_core::http`]. The caller supplies the connection and the body of each hop.
+//!
+//! Invariants:
+//! - Only a hop below the base URL carries the credential, or can invalidate it.
+//! - A response is decoded and then masked before the caller sees any of it (CRD-1).
+
+use bytes::{Bytes, BytesMut};
+use forebay_core::http::{Hop, RedirectError, Redirects, Scope};
+use forebay_core::model::destination::Destination;
+use forebay_core::model::message::fold_header;
+use forebay_core::model::url::{self, HostPattern};
+use forebay_platform::outbound::{BodyError, DecodedBody, USER_AGENT};
+use http::{HeaderMap, Method, Response, StatusCode, header};
+
+use crate::Access;
+
+/// A request of a guest or an application, without its body.
+pub struct Exchange<'a> {
+    /// HTTP method.
+    pub method: Method,
+    /// An absolute URL, or the path and query to append to the base URL.
+    pub target: &'a str,
+    /// The sender's own headers. A placeholder for the credential is replaced.
+    pub headers: HeaderMap,
+    /// Hosts outside the base URL that may be called.
+    pub hosts: &'a [HostPattern],
+    /// The redirects to follow.
+    pub redirects: Redirects,
+}
+
+/// The final response of an [`Exchange`].
+pub struct Reply<'a> {
+    /// Status code.
+    pub status: StatusCode,
+    /// Response headers, masked.
+    pub headers: HeaderMap,
+    /// Response body, of which nothing has been read.
+    pub body: ReplyBody<'a>,
+    /// The request that it answers.
+    pub hop: Hop,
+    /// The target of the last redirect, as a guest may see it: a path below the base URL, or else an absolute URL.
+    pub redirected_to: Option<String>,
+    /// Set if the response is a redirect that could not be followed.
+    pub unfollowed: Option<RedirectError>,
+    /// Whether the response has rejected an access token, which the next request will replace.
+    pub renews_token: bool,
+}
+
+/// Reason why an [`Exchange`] has no response.
+#[derive(Debug)]
+pub enum ExchangeError<E> {
+    /// The request can never be sent. The message says why.
+    Invalid(String),
+    /// The caller failed to send a hop.
+    Send(E),
+}
+
+impl Exchange<'_> {
+    /// Calls `send` with each hop and its headers, until a response is final.
+    ///
+    /// `send` adds the body unless the hop [is a retrieval](Hop::is_retrieval). For a hop that [is
+    /// outside](Hop::is_outside), it must add nothing else, and must use the address guard of tenants' URLs.
+    pub async fn run<'a, F, E>(
+        mut self,
+        destination: &Destination,
+        access: &'a Access,
+        send: impl Fn(Hop, HeaderMap) -> F,
+    ) -> Result<Reply<'a>, ExchangeError<E>>
+    where
+        F: Future<Output = Result<Response<DecodedBody>, E>>,
+    {
+        let scope = Scope { base: access.base_url(destination), hosts: self.hosts, redirects: self.redirects };
+        access.check_binding(&mut self.headers).map_err(ExchangeError::Invalid)?;
+        self.headers.entry(header::USER_AGENT).or_insert(USER_AGENT);
+        let mut hop =
+            scope.first(self.method, self.target).map_err(|error| ExchangeError::Invalid(error.to_string()))?;
+        let (response, unfollowed) = loop {
+            let headers = headers_for(&hop, &self.headers, access);
+            let response = send(hop.clone(), headers).await.map_err(ExchangeError::Send)?;
+            if destination.permanent_statuses.contains(&response.status().as_u16()) {
+                break (response, None);
+            }
+            match scope.follow(&hop, response.status(), response.headers()) {
+                Ok(Some(next)) if next.is_outside && access.is_disclosed_by(&next.url) => {
+                    break (response, Some(RedirectError::Disclosure));
+                }
+                Ok(Some(next)) => hop = next,
+                Ok(None) => break (response, None),
+                Err(error) => break (response, Some(error)),
+            }
+        };
+        let (mut head, source) = response.into_parts();
+        access.mask_headers(&mut head.headers);
+        Ok(Reply {
+            status: head.status,
+            headers: head.headers,
+            body: ReplyBody { source, access, buffer: BytesMut::new(), is_complete: false },
+            redirected_to: (hop.redirects > 0).then(|| visible_target(&hop, scope, access)),
+            unfollowed,
+            renews_token: head.status == StatusCode::UNAUTHORIZED && !hop.is_outside && access.report_unauthorized(),
+            hop,
+        })
+    }
+}
+
+fn headers_for(hop: &Hop, own: &HeaderMap, access: &Access) -> HeaderMap {
+    let mut headers = own.clone();
+    if hop.is_retrieval || hop.is_diverted {
+        for name in own.keys() {
+            let folded = fold_header(name.as_str());
+            let is_secret = matches!(&*folded, "authorization" | "cookie") || access.is_credential_header(name);
+            if hop.is_diverted && is_secret || hop.is_retrieval && folded.starts_with("content-") {
+                headers.remove(name);
+            }
+        }
+    }
+    if !hop.is_outside {
+        access.authenticate(&mut headers);
+    }
+    headers
+}
+
+/// Returns the URL of `hop` without the base URL's path and query, which may hold a token.
+fn visible_target(hop: &Hop, scope: Scope<'_>, access: &Access) -> String {
+    let target = url::relative_to(scope.base, &hop.url).unwrap_or_else(|| {
+        let (url, path) = (hop.url.to_string(), scope.base.path().trim_end_matches('/'));
+        if path.len() < Access::MASKED_BYTES_MIN { url } else { url.replace(path, "/*") }
+    });
+    String::from_utf8_lossy(&access.mask(target.into())).into_owned()
+}
+
+/// A decoded and masked response body, which can be buffered up to a limit and then streamed.
+pub struct ReplyBody<'a> {
+    source: DecodedBody,
+    access: &'a Access,
+    /// Bytes that have been read but not returned. They are masked on their way out.
+    buffer: BytesMut,
+    is_complete: bool,
+}
+
+impl ReplyBody<'_> {
+    /// Buffers the body until it ends or exceeds `bytes_max`, and returns `true` if all of it fits.
+    ///
+    /// What has been read stays in the buffer, also after an error or if the future is dropped.
+    pub async fn fill(&mut self, bytes_max: u64) -> Result<bool, BodyError> {
+        while !self.is_complete && self.buffer.len() as u64 <= bytes_max {
+            match self.source.chunk().await? {
+                Some(chunk) => self.buffer.extend_from_slice(&chunk),
+                None => self.is_complete = true,
+            }
+        }
+        Ok(self.buffer.len() as u64 <= bytes_max)
+    }
+
+    /// Returns the size of the buffered and the unread part together, if the server has announced it.
+    pub fn remaining_bytes(&self) -> Option<u64> {
+        self.source.remaining_bytes()?.checked_add(self.buffer.len() as u64)
+    }
+
+    /// Returns the whole body, once [`Self::fill`] has returned `true`.
+    pub fn into_bytes(self) -> Bytes {
+        assert!(self.is_complete, "a partial body may end in a partial secret");
+        self.access.mask(self.buffer.freeze())
+    }
+
+    /// Returns the next part of the body, starting with the buffered one, or `None` at the end.
+    pub async fn chunk(&mut self) -> Result<Option<Bytes>, BodyError> {
+        // A secret that begins in the last bytes may continue in the next chunk.
+        let held_bytes = self.access.secret_bytes_max().saturating_sub(1);
+        self.fill(held_bytes as u64).await?;
+        let mut masked = self.access.mask(self.buffer.split().freeze());
+        if !self.is_complete {
+            self.buffer.extend_from_slice(&masked.split_off(masked.len() - held_bytes));
+        }
+        Ok(Some(masked).filter(|masked| !masked.is_empty()))
+    }
+
+    /// Returns the start of the buffered bytes, for an operator. See [`Access::mask_excerpt`].
+    pub fn excerpt(&self, bytes_max: usize) -> Bytes {
+        self.access.mask_excerpt(Bytes::copy_from_slice(&self.buffer[..self.buffer.len().min(bytes_max)]))
+    }
+}
