@@ -9,6 +9,7 @@ pub mod keys;
 pub mod manifests;
 pub mod pack_files;
 pub mod signatures;
+pub mod url_mapping;
 pub mod urls;
 
 use std::path::Path;

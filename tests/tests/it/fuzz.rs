@@ -35,6 +35,12 @@ fn urls_match_a_reference_parser() {
     run(&forebay_fuzz::urls::TARGET, 20_000);
 }
 
+// CRD-3, URL-1
+#[test]
+fn mapped_urls_stay_below_their_base() {
+    run(&forebay_fuzz::url_mapping::TARGET, 10_000);
+}
+
 fn run(target: &Target, mutations: usize) {
     let check = |input: &[u8]| {
         catch_unwind(|| (target.check)(input)).unwrap_or_else(|_| panic!("input: b\"{}\"", input.escape_ascii()))
