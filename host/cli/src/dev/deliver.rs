@@ -28,7 +28,7 @@ pub(super) struct FixtureSender {
     /// The host's public URL, for signatures that cover it.
     pub(super) public_url: Option<String>,
     pub(super) tenant: String,
-    /// Whether fixtures may be simulated instead of sent. False with `--config`.
+    /// Whether fixtures may be simulated instead of sent. False with `--destination` or `--config`.
     pub(super) may_simulate: bool,
     pub(super) env: Env,
 }
@@ -53,7 +53,7 @@ impl FixtureSender {
                 (Some(webhook), _) => self.send_webhook(webhook).await?,
                 (None, EntryKind::Flow(flow)) => self.start(flow, entry, manifest).await?,
                 (None, EntryKind::Signal(signal)) => self.signal(signal, entry, manifest).await?,
-                (None, _) => "skipped an entry; with --config, only webhooks, flows and signals are sent".to_owned(),
+                (None, _) => "skipped an entry; only webhooks, flows and signals are sent to a real host".to_owned(),
             };
             text += &format!("> {name}: {report}\n");
         }

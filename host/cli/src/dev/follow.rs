@@ -173,6 +173,7 @@ impl Follower {
 fn format_step(step: &api::Step) -> Option<String> {
     let (target, path) = (&step.target, step.path.as_deref().unwrap_or_default());
     let title = match step.kind {
+        StepKind::Request if target.is_empty() => format!("{} {path}", display_or(&step.method, "")),
         StepKind::Request => format!("to {target}: {} {path}", display_or(&step.method, "")),
         StepKind::Wait if target == CALLBACK_SIGNAL => "wait for the callback".to_owned(),
         StepKind::Wait => format!("wait for {target} {path}"),

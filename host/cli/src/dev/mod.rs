@@ -6,6 +6,7 @@
 
 mod build;
 mod deliver;
+mod destinations;
 mod follow;
 mod keypair;
 mod server;
@@ -34,6 +35,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use self::build::{ActivePack, Builder};
 use self::deliver::FixtureSender;
+use self::destinations::{DestinationArguments, DevDestinations};
 use self::follow::Follower;
 use self::server::LocalServer;
 use self::state::{Action, DevEvent, DevState, FixtureName, PackIndex};
@@ -47,8 +49,8 @@ use super::serve::ShutdownSignals;
 const HELP: &str = "\
 Runs an in-process host, in a temporary data directory unless --data is given. Without --config, it generates secrets \
 to sign fixtures with, and prints emitted messages as they reach a local receiver. Scenarios, fixtures with stubbed \
-\"responses\" and packs with state are simulated afresh each time, as in `pack test`. With --config, steps and readers \
-call the real destinations.
+\"responses\" and packs with state are simulated afresh each time, as in `pack test`. With --destination or --config, \
+nothing is simulated, and steps and readers call the destinations that you have chosen.
 
 Steps, children and results are printed as they happen, also for runs from `forebay run start`. A run that waits is shown \
 with the command that sends its signal.
@@ -63,6 +65,8 @@ Interactive commands (followed by Enter):
 Examples:
   forebay dev orders
   forebay dev orders billing --send new-order
+  forebay dev orders --destination github=http://localhost:3000/api/v1
+  forebay dev orders --destination github --bearer github=GITHUB_TOKEN
   forebay dev orders --config forebay.toml --secrets secrets";
 
 /// The address at which other commands look for the admin API.
@@ -86,6 +90,8 @@ pub(super) struct Arguments {
     /// Fixture to send after each build; defaults to the first one
     #[arg(long, value_name = "NAME")]
     send: Option<String>,
+    #[command(flatten)]
+    destinations: DestinationArguments,
     /// Configuration file to use instead of the generated one
     #[arg(long, value_name = "FILE", requires = "secrets")]
     config: Option<PathBuf>,
@@ -162,12 +168,12 @@ impl DevSession {
         let data = args.data.clone().unwrap_or_else(|| dir.path().join("data"));
         let secrets = args.secrets.clone().unwrap_or_else(|| dir.path().join("secrets"));
         let manifests = || packs.iter().filter_map(|pack| pack.manifest.as_ref());
-        let destinations = manifests().flat_map(|manifest| setup::destinations(manifest)).collect();
+        let destinations = DevDestinations::new(&Vec::from_iter(manifests().map(Arc::as_ref)), &args.destinations)?;
         let (document, receiver) = match &args.config {
             Some(_) => (None, None),
             None => {
                 let receiver = LocalServer::start(print_delivery).await?;
-                (Some(setup::config(&destinations, receiver.address)), Some(receiver))
+                (Some(destinations.config(receiver.address)), Some(receiver))
             }
         };
         if args.secrets.is_none() {
@@ -195,13 +201,17 @@ impl DevSession {
             "host started: webhooks at http://{intake}/in/{tenant}/ROUTE, admin API at http://{}",
             running.admin_addr()
         ));
+        if args.config.is_none() {
+            destinations.store_tokens(&client).await?;
+            destinations.describe().for_each(|line| print_line(&line));
+        }
         let sender = FixtureSender {
             intake,
             client: client.clone(),
             secrets,
             public_url,
             tenant,
-            may_simulate: args.config.is_none(),
+            may_simulate: args.config.is_none() && destinations.are_local(),
             env: env.clone(),
         };
         let send_lock = Arc::new(Mutex::new(()));
@@ -213,7 +223,7 @@ impl DevSession {
         let generates_secrets = args.secrets.is_none();
         let session = Self {
             packs,
-            destinations,
+            destinations: destinations.names(),
             sender,
             builder,
             send_lock,
@@ -342,7 +352,7 @@ impl DevSession {
         {
             print_line(&format!("failed to create the pack's secrets: {error}"));
         }
-        for name in setup::destinations(&manifest).filter(|name| !self.destinations.contains(name)) {
+        for name in destinations::names(&manifest).filter(|name| !self.destinations.contains(name)) {
             print_line(&format!("new destination `{name}`: restart forebay dev to use it"));
         }
         self.packs[index].manifest = Some(manifest);

@@ -1,9 +1,7 @@
-//! Generates the configuration and secrets for a dev host.
+//! Generates the secrets for a dev host.
 
-use std::collections::BTreeSet;
 use std::fs::OpenOptions;
 use std::io::{self, Write};
-use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
@@ -11,30 +9,11 @@ use data_encoding::BASE64;
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::verification::Verification;
 use forebay_platform::env::Env;
-use serde_json::{Value, json};
 
 use super::keypair;
 
 /// The tenant in the generated configuration.
 pub(super) const TENANT: &str = "default";
-
-/// Returns the destinations that a pack sends to or reads from.
-pub(super) fn destinations(manifest: &Manifest) -> impl Iterator<Item = String> {
-    let read = manifest.readers.iter().map(|reader| &reader.destination);
-    manifest.destination_names().chain(read).map(ToString::to_string)
-}
-
-/// Returns a configuration that points all destinations at `receiver`.
-pub(super) fn config(destinations: &BTreeSet<String>, receiver: SocketAddr) -> Value {
-    let mut document = json!({
-        "tenants": [TENANT],
-        "publish": { "allow_networks": ["127.0.0.0/8"] },
-    });
-    for name in destinations {
-        document["destinations"][name] = json!({ "url": format!("http://{receiver}/{name}") });
-    }
-    document
-}
 
 /// Generates any missing secrets for the pack's routes. Returns the names of the new files.
 pub(super) fn generate_secrets(manifest: &Manifest, dir: &Path, env: &Env) -> io::Result<Vec<String>> {
@@ -76,19 +55,9 @@ fn new_secret(verification: Option<&Verification>, dir: &Path, name: &str, env: 
 
 #[cfg(test)]
 mod tests {
-    use forebay_server::{Config, Sources};
     use forebay_wasm::parse_manifest;
 
     use super::*;
-
-    #[test]
-    fn generated_config_is_valid() {
-        let destinations = ["ledger", "ware-house"].map(str::to_owned).into();
-        let document = Some(config(&destinations, "127.0.0.1:9".parse().unwrap()));
-        let config = Config::load(&Sources { document, ..Sources::default() }).unwrap();
-        assert_eq!(config.tenants[0].as_str(), TENANT);
-        assert_eq!(config.destinations.len(), 2);
-    }
 
     #[test]
     fn existing_secrets_are_not_overwritten() {
