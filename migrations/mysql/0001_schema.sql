@@ -541,7 +541,8 @@ CREATE TABLE commit_witness (
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE store_identity (
-    id BINARY(16) NOT NULL PRIMARY KEY
+    id         BINARY(16) NOT NULL PRIMARY KEY,
+    random_key BINARY(32)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 INSERT INTO store_identity (id) VALUES (UNHEX(REPLACE(UUID(), '-', '')));

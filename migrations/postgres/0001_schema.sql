@@ -551,7 +551,8 @@ CREATE TABLE commit_witness (
 ) WITH (fillfactor = 20, vacuum_truncate = off);
 
 CREATE TABLE store_identity (
-    id BYTEA NOT NULL PRIMARY KEY
+    id         BYTEA NOT NULL PRIMARY KEY,
+    random_key BYTEA
 );
 
 INSERT INTO store_identity (id) VALUES (uuid_send(gen_random_uuid()));

@@ -705,7 +705,9 @@ CREATE TABLE commit_witness (
 
 -- Unique id of this store. Prefixes its shard checkpoints in the object store.
 CREATE TABLE store_identity (
-    id BLOB NOT NULL PRIMARY KEY
+    id         BLOB NOT NULL PRIMARY KEY,
+    -- Secret from which the secure random bytes of runs are derived. The first host sets it.
+    random_key BLOB
 ) STRICT, WITHOUT ROWID;
 
 INSERT INTO store_identity (id) VALUES (randomblob(16));

@@ -7,6 +7,8 @@
 //! A result and a response are what a flow has chosen to give to the tenant, so they are not hidden.
 //!
 //! A callback URL is a credential for sending a signal. It is masked for every token that may only read (ACC-14).
+//!
+//! So is the absolute URL of a request, often. A token that may not read gets only its origin (URL-2).
 
 use std::ops::Range;
 
@@ -17,6 +19,7 @@ use forebay_api::fixture::Scenario;
 use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::signal::CallbackToken;
 use forebay_core::model::step::{StepError, StepErrorKind, StepKind};
+use forebay_core::model::url::split_origin;
 use forebay_store::MessageDetail;
 use forebay_supervisor::Recording;
 
@@ -42,6 +45,11 @@ pub(crate) fn message(caller: &Caller, message: MessageDetail) -> api::MessageDe
 }
 
 pub(crate) fn run(deps: &AdminDeps, caller: &Caller, run: &mut api::Run) {
+    if !caller.has_role(Role::Read) {
+        for step in run.steps.iter_mut().filter(|step| step.kind == StepKind::Request) {
+            step.path.iter_mut().chain(&mut step.redirected_to).for_each(keep_origin);
+        }
+    }
     if caller.tenant.is_none() {
         return;
     }
@@ -56,6 +64,7 @@ pub(crate) fn run(deps: &AdminDeps, caller: &Caller, run: &mut api::Run) {
         let is_shared = is_shared_request(caller, step.kind, &step.target);
         if is_shared {
             step.failed_attempts.iter_mut().for_each(|attempt| attempt.response.clear());
+            step.redirected_to = None;
         }
         // If the flow has asked for retries, the error ends with its reason.
         let hides = |error: &&mut StepError| (is_shared && step.retries > 0) || is_child_failure(step.kind, error);
@@ -85,7 +94,16 @@ pub(crate) fn run_detail(deps: &AdminDeps, caller: &Caller, detail: &mut api::Ru
         if let Some(response) = step.response.as_mut().filter(|_| is_shared) {
             response.headers.clear();
             response.body.withhold();
+            response.redirected_to = None;
         }
+    }
+}
+
+/// Removes the path and query of an absolute URL.
+fn keep_origin(path_or_url: &mut String) {
+    let (origin, _) = split_origin(path_or_url);
+    if !origin.is_empty() {
+        *path_or_url = format!("{origin}/…");
     }
 }
 
@@ -101,7 +119,10 @@ fn may_quote_shared(deps: &AdminDeps, caller: &Caller, run: &api::Run, lacks_rea
 }
 
 fn is_shared_request(caller: &Caller, kind: StepKind, target: &str) -> bool {
-    kind == StepKind::Request && !target.parse().is_ok_and(|destination| caller.manages(&destination))
+    // A request without a destination was refused.
+    kind == StepKind::Request
+        && !target.is_empty()
+        && !target.parse().is_ok_and(|destination| caller.manages(&destination))
 }
 
 /// Such an error quotes the failure of the child, which may have seen a shared destination.

@@ -9,7 +9,7 @@ use data_encoding::BASE64;
 use forebay_core::model::event::Header;
 use forebay_core::model::ids::{EventId, MessageId};
 use forebay_core::model::journal::Step;
-use forebay_core::model::names::TenantName;
+use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::step::{Operation, StepErrorKind, StepRequest};
 use forebay_core::model::time::Timestamp;
@@ -67,6 +67,9 @@ pub struct Scenario {
     pub tenant: Option<TenantName>,
     /// Overrides of the pack's settings.
     pub settings: BTreeMap<String, String>,
+    /// The tenant's base URLs by destination, for absolute URLs that the manifest does not cover.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub base_urls: BTreeMap<DestinationName, String>,
     /// Initial state by source key.
     pub state: BTreeMap<String, Content>,
     /// The fixture's steps, in order.
@@ -133,10 +136,12 @@ with_body! {
         position: u32,
         /// Response headers.
         headers: BTreeMap<String, String>,
+        /// Target of a redirect that the host has followed to get this response.
+        redirected_to: String,
     }
 }
 
-/// Values that the host assigned to an event. The IDs and the generation seed the guest's random numbers.
+/// Values that the host assigned to an event. The IDs and the generation seed the guest's predictable random numbers.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StoredEvent {
@@ -155,6 +160,9 @@ pub struct StoredEvent {
     /// Message ID of the timer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timer_id: Option<MessageId>,
+    /// Seed of the run's secure random bytes, in hexadecimal. It reveals nothing about those of other events.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub random_seed: Option<String>,
     /// Whether the run ended because it was cancelled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cancelled: bool,
@@ -183,6 +191,7 @@ impl From<Step> for Response {
             Ok(response) => Self {
                 status: operation.request().map(|_| response.status),
                 headers: Some(header_map(response.headers)).filter(|headers| !headers.is_empty()),
+                redirected_to: response.redirected_to,
                 ..if response.body.is_empty() { Self::default() } else { Self::with_bytes(&response.body) }
             },
             Err(error) if error.kind == StepErrorKind::Withdrawn => return Self::pending(),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use forebay_core::model::blob::{Attachment, Blob};
 use forebay_core::model::flow::{SourceId, SourceState};
 use forebay_core::model::ids::{EventId, MessageId};
 use forebay_core::model::journal;
@@ -27,7 +28,8 @@ pub struct Step {
     pub target: String,
     /// HTTP method of a request.
     pub method: Option<String>,
-    /// Path and query of a request, key of a signal or source key of a child.
+    /// Path and query of a request, key of a signal or source key of a child. The query of an absolute URL is often a
+    /// signature, so it is shortened to `?…`. A token that may not read gets only the origin of such a URL.
     pub path: Option<String>,
     /// ID of the latest message that carried the request. Cancelling it resumes the flow with an error.
     pub message_id: Option<MessageId>,
@@ -43,6 +45,10 @@ pub struct Step {
     pub status: Option<u16>,
     /// Size of the response, signal or result that ended the step.
     pub response_bytes: u64,
+    /// The response body, if it is in the object store.
+    pub blob: Option<Blob>,
+    /// Target of the last redirect that the host followed, shortened like `path`.
+    pub redirected_to: Option<String>,
     /// The error that the flow received if the step has failed or was cancelled.
     pub error: Option<StepError>,
     /// When the step was stored.
@@ -140,7 +146,7 @@ pub struct JournalStep {
     pub target: String,
     /// HTTP method of a request.
     pub method: Option<String>,
-    /// Path and query of a request, key of a signal or source key of a child.
+    /// Path and query or absolute URL of a request, key of a signal or source key of a child.
     pub path: Option<String>,
     /// Content type of the request, empty if it has none.
     pub content_type: String,
@@ -148,6 +154,8 @@ pub struct JournalStep {
     pub headers: Vec<HeaderValue>,
     /// Request body.
     pub body: Body,
+    /// Ranges of blobs that the host inserts into the request body.
+    pub attachments: Vec<Attachment>,
     /// The response, or null if the step failed or has not finished.
     pub response: Option<StepResponse>,
     /// The error that the flow received instead of a response.
@@ -163,8 +171,12 @@ pub struct StepResponse {
     pub status: u16,
     /// Response headers.
     pub headers: Vec<HeaderValue>,
-    /// Response body.
+    /// Response body. Empty if it is in `blob`.
     pub body: Body,
+    /// The body, if it is in the object store.
+    pub blob: Option<Blob>,
+    /// Target of the last redirect that the host followed: a path below the base URL, or else an absolute URL.
+    pub redirected_to: Option<String>,
 }
 
 /// The state of a source in a listing.
@@ -226,6 +238,7 @@ impl From<journal::Step> for JournalStep {
             content_type: request.map(|request| request.content_type.clone()).unwrap_or_default(),
             headers: operation.headers().iter().cloned().map(Into::into).collect(),
             body: Body::complete(operation.body()),
+            attachments: request.map(|request| request.options.attachments.clone()).unwrap_or_default(),
             response,
             error: outcome.and_then(Result::err),
             finished_at,
@@ -239,6 +252,8 @@ impl From<&step::StepResponse> for StepResponse {
             status: response.status,
             headers: response.headers.iter().cloned().map(Into::into).collect(),
             body: Body::complete(&response.body),
+            blob: response.blob,
+            redirected_to: response.redirected_to.clone(),
         }
     }
 }

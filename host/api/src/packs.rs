@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use forebay_core::model::generation::GenerationStage;
-use forebay_core::model::names::PackName;
-use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::names::{DestinationName, PackName};
+use forebay_core::model::pack::{self, GenerationNumber};
 use forebay_core::model::time::Timestamp;
 use forebay_core::named_enum;
 use macro_rules_attribute::apply;
@@ -40,6 +40,35 @@ pub struct Generation {
     /// Counts of the generation's unfinished runs by state, plus actions that are not yet due under the key
     /// `action`. Zero counts are omitted.
     pub unfinished: BTreeMap<String, u64>,
+    /// The destinations that the manifest declares.
+    pub destinations: Vec<DeclaredDestination>,
+}
+
+/// A destination that a pack declares.
+#[apply(response!)]
+pub struct DeclaredDestination {
+    /// Destination name.
+    pub name: DestinationName,
+    /// The API's public base URL. Requests for URLs below it go to the base URL that the operator has set.
+    pub url: Option<String>,
+    /// Patterns of other hosts that the pack may call, without the credential.
+    pub hosts: Vec<String>,
+    /// Time that one attempt of a step may take, instead of the destination's deadline.
+    pub timeout_ms: Option<u64>,
+    /// If the host has no such destination, the command that creates it.
+    pub create_with: Option<String>,
+}
+
+impl From<&pack::DeclaredDestination> for DeclaredDestination {
+    fn from(declared: &pack::DeclaredDestination) -> Self {
+        Self {
+            name: declared.name.clone(),
+            url: declared.url.as_ref().map(ToString::to_string),
+            hosts: declared.hosts.iter().map(ToString::to_string).collect(),
+            timeout_ms: declared.timeout.map(|timeout| timeout.as_millis() as u64),
+            create_with: None,
+        }
+    }
 }
 
 /// Response to `POST /api/v1/packs`.
@@ -53,6 +82,8 @@ pub struct InstallResponse {
     pub new: bool,
     /// Result of the activation, if one was requested.
     pub activation: Option<Activation>,
+    /// The destinations that the manifest declares.
+    pub destinations: Vec<DeclaredDestination>,
 }
 
 /// Result of changing a pack's active generation.

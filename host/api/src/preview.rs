@@ -2,6 +2,7 @@
 
 use std::ops::AddAssign;
 
+use forebay_core::model::blob::Attachment;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{DestinationName, PackName, RouteName};
 use forebay_core::model::pack::GenerationNumber;
@@ -151,6 +152,18 @@ pub struct RequestedStep {
     /// Whether the flow handles an uncertain attempt itself.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub report_uncertain: bool,
+    /// Time that the flow allows for one attempt of the request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout_ms: Option<u64>,
+    /// Whether the flow handles a redirect itself.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub manual_redirect: bool,
+    /// Whether the flow asks for the response body as a blob.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub store: bool,
+    /// Ranges of blobs that the host inserts into the body.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub attachments: Vec<Attachment>,
     /// How the step ended, if it did: the status of a request, `ok` for other steps, or the kind of error.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub result: Option<String>,

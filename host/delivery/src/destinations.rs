@@ -23,6 +23,7 @@ use forebay_core::health::{self, Finding};
 use forebay_core::model::destination::{Destination, Destinations, OWNED_ORDERING};
 use forebay_core::model::destination_lane::Ordering;
 use forebay_core::model::names::{DestinationName, PackName, TenantName};
+use forebay_core::model::pack::DeclaredDestination;
 use forebay_platform::env::{self, TaskDisabled};
 use forebay_platform::secrets::Secrets;
 use forebay_store::{DestinationRow, Store, StoreError};
@@ -230,14 +231,14 @@ impl DestinationRegistry {
     }
 
     /// Runs [`check`] on the shared destinations, and looks for those that packs emit to, which `referenced` lists.
-    pub async fn findings(&self, referenced: Vec<(PackName, DestinationName)>) -> Result<Vec<Finding>, StoreError> {
+    pub async fn findings(&self, referenced: Vec<(PackName, DeclaredDestination)>) -> Result<Vec<Finding>, StoreError> {
         let DestinationDeps { configured, configured_tenants, in_flight_max, secrets, store, .. } = &self.shared.deps;
         let stored = store.destinations(None).await?;
         let mut findings = check(configured, &stored, *in_flight_max, configured_tenants, secrets);
         let current = self.shared.current.borrow();
-        for (pack, name) in referenced.into_iter().filter(|(_, name)| current.get(name).is_none()) {
-            let detail = format!("pack `{pack}` emits to unknown destination `{name}`");
-            let remedy = format!("its messages are queued until you run: forebay destination set {name} url=https://…");
+        for (pack, declared) in referenced.into_iter().filter(|(_, declared)| current.get(&declared.name).is_none()) {
+            let detail = format!("pack `{pack}` emits to unknown destination `{}`", declared.name);
+            let remedy = format!("its messages are queued until you run: {}", declared.creation_command());
             findings.push(Finding::warning(CHECK, detail).with_remedy(remedy));
         }
         Ok(findings)

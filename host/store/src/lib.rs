@@ -26,6 +26,7 @@ mod incidents;
 mod messages;
 mod packs;
 mod quotas;
+mod random_key;
 mod rate_limits;
 mod request_shares;
 mod resources;
@@ -199,6 +200,7 @@ pub struct Store {
     guard: Arc<RewindGuard>,
     shards: u16,
     lease_clock: LeaseClock,
+    random_key: Arc<[u8; 32]>,
 }
 
 impl Store {
@@ -221,6 +223,7 @@ impl Store {
     async fn open_file(dir: DataDir, options: &StoreOptions, env: Env) -> Result<Self, StoreError> {
         let mut connection = schema::open(&dir).await?;
         let shards = shards::layout::open(&mut Connection::sqlite(&mut connection), options.shards).await?;
+        let random_key = Arc::new(random_key::open(&mut Connection::sqlite(&mut connection), &env).await?);
         let guard = RewindGuard::create(&mut Connection::sqlite(&mut connection), 1, options, &env).await?;
         let path = dir.database_path();
         let read_pool = ReadPool::for_file(path.clone(), options.read_connections, options.read_timeout, env.clone())?;
@@ -230,7 +233,7 @@ impl Store {
             WriterDeps { dir, shards, read_pool: Arc::clone(&read_pool), witness: Arc::clone(&guard.witness), env };
         let writer = Arc::new(Writer::for_file(deps, writer_connection, options)?);
         let lease_clock = options.lease_clock;
-        Ok(Self { writer, read_pool, guard, shards, lease_clock })
+        Ok(Self { writer, read_pool, guard, shards, lease_clock, random_key })
     }
 
     async fn open_server(
@@ -243,6 +246,7 @@ impl Store {
         let server = Server::open(url, options.timeouts).await?;
         let mut session = server.connect(Isolation::ReadCommitted).await?;
         let shards = shards::layout::open(&mut session.connection(), options.shards).await?;
+        let random_key = Arc::new(random_key::open(&mut session.connection(), &env).await?);
         let slots = writer::class::connections_max(options.writers);
         let guard = RewindGuard::create(&mut session.connection(), slots, options, &env).await?;
         session.close().await;
@@ -263,7 +267,7 @@ impl Store {
             writer.spawn("store-monitor", monitor.run());
         }
         let lease_clock = options.lease_clock;
-        let store = Self { writer, read_pool, guard, shards, lease_clock };
+        let store = Self { writer, read_pool, guard, shards, lease_clock, random_key };
         if let Err(error) = store.write("fold_counters", |tx| Box::pin(transaction::counter_stripes::fold(tx))).await {
             tracing::warn!(%error, "failed to fold counter stripes; the next start will try again");
         }

@@ -13,6 +13,7 @@ use std::time::Duration;
 use forebay_api::PREVIEW_EVENTS_MAX;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
+use forebay_inbound::execute::ReadTransport;
 use forebay_platform::env::Env;
 use forebay_platform::semaphore::FairSemaphore;
 use forebay_store::{EventDetail, EventFilter, PageRequest, Store, StoreError};
@@ -37,6 +38,8 @@ const REHEARSALS_MAX: usize = 2;
 pub struct DryRunner {
     pub(super) store: Store,
     pub(super) resources: Option<Arc<ResourceCache>>,
+    /// Supplies base URLs. A dry run makes no calls.
+    pub(super) transport: Arc<dyn ReadTransport>,
     pub(super) env: Env,
     pub(super) guest_runtime: Handle,
     pub(super) loader: Loader,
@@ -50,6 +53,7 @@ impl DryRunner {
         Self {
             store: deps.store.clone(),
             resources: deps.resources.clone(),
+            transport: Arc::clone(&deps.caller),
             env: deps.env.clone(),
             guest_runtime: deps.guest_runtime.clone(),
             loader,

@@ -55,8 +55,8 @@ pub use self::start::CONFIGURED_VERSION;
 pub use dry_run::DryRunner;
 use forebay_core::health::{Finding, Severity};
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::names::{DestinationName, PackName, TenantName};
-use forebay_core::model::pack::{GenerationNumber, Manifest};
+use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::pack::{DeclaredDestination, GenerationNumber, Manifest};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_inbound::claim::{ClaimOptions, ManualClaimResult, PressureProbes, ProbeStatus};
@@ -470,12 +470,12 @@ impl Supervisor {
     }
 
     /// Returns the destinations declared by active, loaded packs, each paired with the declaring pack.
-    pub fn declared_destinations(&self) -> Vec<(PackName, DestinationName)> {
+    pub fn declared_destinations(&self) -> Vec<(PackName, DeclaredDestination)> {
         let mut destinations = Vec::new();
         for (pack, number) in self.shared.routes.routed() {
             if let Some(flow) = self.shared.generations.get(&pack, number) {
                 destinations
-                    .extend(flow.manifest().destination_names().map(|destination| (pack.clone(), destination.clone())));
+                    .extend(flow.manifest().destinations.iter().map(|destination| (pack.clone(), destination.clone())));
             }
         }
         destinations

@@ -17,6 +17,7 @@ use forebay_core::model::journal::{Step, StepContext, StepOutcome, operation_byt
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::step::{Operation, StepErrorKind, StepKind, StepResponse};
 use forebay_core::model::time::Timestamp;
+use forebay_core::model::url_mapping::BaseUrls;
 use forebay_inbound::execute::{FlowTrace, StepResult, TracedStep};
 use forebay_store::{Store, StoreError};
 use forebay_wasm::{Outcome, Run, RunOutcome};
@@ -115,10 +116,17 @@ impl<'a> Playback<'a> {
     }
 
     /// Drives a run with an empty journal for as long as there are outcomes. Reports its steps from number `start` on.
-    pub(super) async fn play(&self, run: &mut Run, manifest: &Manifest, start: usize) -> Result<Played, StoreError> {
+    pub(super) async fn play(
+        &self,
+        run: &mut Run,
+        manifest: &Manifest,
+        base_urls: &BaseUrls,
+        start: usize,
+    ) -> Result<Played, StoreError> {
         let mut played = Played { start, ..Played::from(Ok(RunOutcome::Unanswered)) };
         let (mut unused, mut outstanding) = (Unused::new(&self.steps), BTreeMap::new());
-        let mut context = StepContext::unstored(self.run, manifest, Some(PUBLIC_URL), self.started_at);
+        let mut context =
+            StepContext { base_urls, ..StepContext::unstored(self.run, manifest, Some(PUBLIC_URL), self.started_at) };
         played.outcome = loop {
             run.advance(&Vec::<Step>::new()).await;
             while run.cursor.unsent().next().is_some() && !matches!(run.outcome(), Some(Err(_))) {
@@ -127,7 +135,12 @@ impl<'a> Playback<'a> {
                 run.cursor.confirm(&update);
                 for (step, immediate) in update.steps.into_iter().zip(immediate) {
                     let digest = step.operation.digest();
-                    let result = match unused.take(&step.operation, digest) {
+                    // A URL that this manifest does not cover is refused, even if the past run got a response.
+                    let is_refused = step.operation.request().is_some() && immediate.is_some();
+                    let is_comparable = |index: &usize| {
+                        !is_refused || matches!(self.steps[*index].finished, Some((Err(StepErrorKind::Refused), _)))
+                    };
+                    let result = match unused.take(&step.operation, digest).filter(is_comparable) {
                         Some(index) => {
                             let RecordedStep { position, finished, .. } = self.steps[index];
                             let arrival = finished.filter(|(result, _)| *result != Err(StepErrorKind::Withdrawn));

@@ -204,7 +204,8 @@ impl DryRunner {
         let started_at = self.env.clock.monotonic();
         let first = generation.start_dry_run(invocation, &recording.reads, env::deadline(limits.deadline)).await;
         let mut run = Run::new(Cursor::new(Origin::Own, Vec::new()), first, limits);
-        let played = playback.play(&mut run, manifest, start).await?;
+        let base_urls = self.transport.base_urls(&recording.event.tenant, manifest);
+        let played = playback.play(&mut run, manifest, &base_urls, start).await?;
         let time_us = self.env.clock.monotonic().saturating_sub(started_at).as_micros().try_into().unwrap_or(u64::MAX);
         *cost += Cost { fuel: run.fuel, time_us, failures: played.outcome.is_err().into() };
         Ok(played)

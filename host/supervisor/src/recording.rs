@@ -9,14 +9,19 @@ use forebay_api::{Run, RunStatus, hex};
 use forebay_core::model::event::Event;
 use forebay_core::model::flow::SourceId;
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::journal::outcome_bytes;
+use forebay_core::model::journal::{Step, outcome_bytes};
 use forebay_core::model::message::DueAction;
+use forebay_core::model::names::DestinationName;
 use forebay_core::model::reading::{RecordedReads, RunRecord};
+use forebay_core::model::step::StepErrorKind;
 use forebay_core::model::time::Timestamp;
+use forebay_core::model::url;
 use forebay_core::model::work_item::{WorkState, WorkType};
 use forebay_store::{Store, StoreError};
 use forebay_tenants::{ResourceCache, Settings};
-use forebay_wasm::Invocation;
+use forebay_wasm::{Invocation, RandomSeed};
+
+use super::DryRunner;
 
 /// Allowance for the fields of a fixture's response, besides its headers and body.
 const RESPONSE_OVERHEAD_BYTES: u64 = 256;
@@ -32,6 +37,8 @@ pub struct Recording {
     pub attempt: u32,
     /// The timer that fired, if one started the run.
     pub timer: Option<DueAction>,
+    /// The secret of the Event or timer.
+    pub seed: RandomSeed,
     /// The source's state when the run started.
     pub state: Option<Bytes>,
     /// The tenant's settings when the run started.
@@ -79,7 +86,19 @@ impl Recording {
             RecordedReads::Retained(stored.readings)
         };
         let (run, attempt, step_count) = (item.id, item.attempt.max(1), item.step_count);
-        Ok(Some(Self { run, event: event.clone(), attempt, timer, state, settings, reads, step_count, is_cancelled }))
+        let seed = RandomSeed::derive(store.random_key(), event, timer.as_ref());
+        Ok(Some(Self {
+            run,
+            event: event.clone(),
+            attempt,
+            timer,
+            seed,
+            state,
+            settings,
+            reads,
+            step_count,
+            is_cancelled,
+        }))
     }
 
     /// Returns what a replay of the run would see if it began now.
@@ -97,6 +116,7 @@ impl Recording {
     pub(super) fn invocation(&self) -> Invocation<'_> {
         Invocation {
             timer: self.timer.as_ref(),
+            seed: self.seed,
             state: self.state.as_deref(),
             settings: self.settings.as_ref(),
             ..Invocation::new(&self.event, self.attempt)
@@ -104,13 +124,15 @@ impl Recording {
     }
 
     /// Returns a fixture that repeats the run, or `None` if its responses exceed [`Self::FIXTURE_BYTES_MAX`].
-    pub async fn to_fixture(&self, store: &Store) -> Result<Option<Scenario>, StoreError> {
+    pub async fn to_fixture(&self, runner: &DryRunner) -> Result<Option<Scenario>, StoreError> {
+        let (store, mut base_urls) = (&runner.store, BTreeMap::new());
         let mut responses = BTreeMap::<String, Vec<Response>>::new();
         let (mut start, mut bytes) = (0, 0);
         while start < self.step_count {
             let page = store.step_page(self.run, start).await?;
             start = page.last().ok_or_else(journal_changed)?.number + 1;
-            for step in page {
+            for step in page.into_iter().filter(|step| !is_unresolved(step)) {
+                base_urls.extend(self.base_url(&step, runner));
                 bytes +=
                     RESPONSE_OVERHEAD_BYTES + step.finished.as_ref().map_or(0, |(outcome, _)| outcome_bytes(outcome));
                 // A run that was cancelled by force must stop where it did.
@@ -122,11 +144,19 @@ impl Recording {
                 return Ok(None);
             }
         }
-        Ok(Some(self.clone().into_scenario(responses)))
+        Ok(Some(Scenario { base_urls, ..self.clone().into_scenario(responses) }))
+    }
+
+    /// Returns the base URL that a step's absolute URL is below. Without its query, it reveals no more than that URL.
+    fn base_url(&self, step: &Step, runner: &DryRunner) -> Option<(DestinationName, String)> {
+        let requested = url::parse(step.operation.absolute_url()?).ok()?;
+        let destination = step.operation.request()?.destination.clone()?;
+        let base = runner.transport.base_url(&self.event.tenant, &destination)?;
+        url::relative_to(&base, &requested).map(|_| (destination, url::origin(&base) + base.path()))
     }
 
     fn into_scenario(self, responses: BTreeMap<String, Vec<Response>>) -> Scenario {
-        let Self { event, attempt, timer, state, settings, reads, is_cancelled, .. } = self;
+        let Self { event, attempt, timer, seed, state, settings, reads, is_cancelled, .. } = self;
         let stored = StoredEvent {
             id: event.id,
             generation: event.generation,
@@ -135,6 +165,7 @@ impl Recording {
             content_type: event.content_type,
             received_at: event.received_at,
             timer_id: timer.as_ref().map(|timer| timer.id),
+            random_seed: Some(hex(seed.0)),
             cancelled: is_cancelled,
         };
         let mut entry = Entry {
@@ -158,8 +189,15 @@ impl Recording {
             settings: settings.as_deref().cloned().unwrap_or_default(),
             state: event.source_key.zip(state.as_deref().map(Content::with_bytes)).into_iter().collect(),
             scenario: vec![entry],
+            ..Scenario::default()
         }
     }
+}
+
+/// Returns `true` for a request that was refused as it was stored. A simulation refuses it too, so it needs no stub.
+fn is_unresolved(step: &Step) -> bool {
+    let is_refused = matches!(&step.finished, Some((Err(error), at)) if error.kind == StepErrorKind::Refused && *at == step.started_at);
+    is_refused && step.operation.absolute_url().is_some()
 }
 
 /// Returns the state of an event's source and its tenant's settings.

@@ -1,52 +1,44 @@
 //! The `codecs` import: text encodings and digests, which would be slow or large inside an interpreter.
 //!
 //! Every function is pure. Its work is charged to the guest's fuel, so a loop of calls is bounded like any other.
+//! Wasmtime bounds the arguments of a call (see `call`), and a result is at most three times as large.
 
 use hmac::digest::{Digest, block_api::EagerHash};
 use hmac::{Hmac, KeyInit, Mac};
-use wasmtime::StoreContextMut;
 use wasmtime::component::Linker;
 
+use super::call::charge_fuel;
 use super::contract::codecs::{Algorithm, DecodedText};
 use super::contract::{PACKAGE, VERSION};
 use super::imports::CallState;
 
-/// Roughly the number of instructions that the slowest of the functions takes for a byte.
-const FUEL_PER_BYTE: u64 = 8;
+/// Fuel for a byte of UTF-8, which takes about as long to validate as to copy.
+const UTF8_FUEL: u64 = 1;
+/// Fuel for a byte that is decoded from another encoding or hashed.
+const TRANSFORM_FUEL: u64 = 8;
+/// An HMAC of nothing still hashes this many bytes.
+const DIGEST_OVERHEAD_BYTES: usize = 512;
 
 pub(super) fn add_codecs_to_linker(linker: &mut Linker<CallState>) -> wasmtime::Result<()> {
     let mut interface = linker.instance(&format!("{PACKAGE}/codecs@{VERSION}"))?;
-    interface.func_wrap("decode-utf8", |store, (bytes,): (Vec<u8>,)| {
-        charge(store, bytes.len())?;
+    interface.func_wrap("decode-utf8", |mut store, (bytes,): (Vec<u8>,)| {
+        charge_fuel(&mut store, bytes.len() as u64 * UTF8_FUEL)?;
         // Strict validation is several times faster, and does not copy.
         Ok((String::from_utf8(bytes).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()),))
     })?;
-    interface.func_wrap("encode-utf8", |store, (text,): (String,)| {
-        charge(store, text.len())?;
+    interface.func_wrap("encode-utf8", |mut store, (text,): (String,)| {
+        charge_fuel(&mut store, text.len() as u64 * UTF8_FUEL)?;
         Ok((text.into_bytes(),))
     })?;
-    interface.func_wrap("decode-text", |store, (label, bytes): (String, Vec<u8>)| {
-        charge(store, bytes.len())?;
+    interface.func_wrap("decode-text", |mut store, (label, bytes): (String, Vec<u8>)| {
+        charge_fuel(&mut store, (label.len() + bytes.len()) as u64 * TRANSFORM_FUEL)?;
         Ok((decode_text(&label, &bytes),))
     })?;
-    interface.func_wrap("digest", |store, (algorithm, key, bytes): (Algorithm, Option<Vec<u8>>, Vec<u8>)| {
-        charge(store, key.as_ref().map_or(0, Vec::len) + bytes.len())?;
-        let function = match algorithm {
-            Algorithm::Md5 => digest::<md5::Md5>,
-            Algorithm::Sha1 => digest::<sha1::Sha1>,
-            Algorithm::Sha224 => digest::<sha2::Sha224>,
-            Algorithm::Sha256 => digest::<sha2::Sha256>,
-            Algorithm::Sha384 => digest::<sha2::Sha384>,
-            Algorithm::Sha512 => digest::<sha2::Sha512>,
-        };
-        Ok((function(key.as_deref(), &bytes),))
+    interface.func_wrap("digest", |mut store, (algorithm, key, bytes): (Algorithm, Option<Vec<u8>>, Vec<u8>)| {
+        let hashed = DIGEST_OVERHEAD_BYTES + key.as_ref().map_or(0, Vec::len) + bytes.len();
+        charge_fuel(&mut store, hashed as u64 * TRANSFORM_FUEL)?;
+        Ok((digest(algorithm, key.as_deref(), &bytes),))
     })
-}
-
-/// Takes fuel for processing `bytes`. If none is left, the guest traps as soon as it continues.
-fn charge(mut store: StoreContextMut<'_, CallState>, bytes: usize) -> wasmtime::Result<()> {
-    let fuel = store.get_fuel()?;
-    store.set_fuel(fuel.saturating_sub(bytes as u64 * FUEL_PER_BYTE))
 }
 
 fn decode_text(label: &str, bytes: &[u8]) -> Option<DecodedText> {
@@ -55,8 +47,60 @@ fn decode_text(label: &str, bytes: &[u8]) -> Option<DecodedText> {
     Some(DecodedText { encoding: encoding.name().to_ascii_lowercase(), text: text.into_owned(), is_lossy })
 }
 
-fn digest<Hash: EagerHash + Digest>(key: Option<&[u8]>, bytes: &[u8]) -> Vec<u8> {
+fn digest(algorithm: Algorithm, key: Option<&[u8]>, bytes: &[u8]) -> Vec<u8> {
+    match algorithm {
+        Algorithm::Md5 => digest_with::<md5::Md5>(key, bytes),
+        Algorithm::Sha1 => digest_with::<sha1::Sha1>(key, bytes),
+        Algorithm::Sha224 => digest_with::<sha2::Sha224>(key, bytes),
+        Algorithm::Sha256 => digest_with::<sha2::Sha256>(key, bytes),
+        Algorithm::Sha384 => digest_with::<sha2::Sha384>(key, bytes),
+        Algorithm::Sha512 => digest_with::<sha2::Sha512>(key, bytes),
+    }
+}
+
+fn digest_with<Hash: EagerHash + Digest>(key: Option<&[u8]>, bytes: &[u8]) -> Vec<u8> {
     let Some(key) = key else { return Hash::digest(bytes).to_vec() };
     let hmac = Hmac::<Hash>::new_from_slice(key).expect("HMAC accepts a key of any length");
     hmac.chain_update(bytes).finalize().into_bytes().to_vec()
+}
+
+#[cfg(test)]
+mod tests {
+    use data_encoding::HEXLOWER;
+
+    use super::*;
+
+    /// The first 16 bytes of the digests of `abc` (RFC 1321, FIPS 180), and of HMAC test case 2 (RFCs 2202 and 4231).
+    #[test]
+    fn digests_match_published_vectors() {
+        for (algorithm, plain, keyed, length) in [
+            (Algorithm::Md5, "900150983cd24fb0d6963f7d28e17f72", "750c783e6ab0b503eaa86e310a5db738", 16),
+            (Algorithm::Sha1, "a9993e364706816aba3e25717850c26c", "effcdf6ae5eb2fa2d27416d5f184df9c", 20),
+            (Algorithm::Sha224, "23097d223405d8228642a477bda255b3", "a30e01098bc6dbbf45690f3a7e9e6d0f", 28),
+            (Algorithm::Sha256, "ba7816bf8f01cfea414140de5dae2223", "5bdcc146bf60754e6a042426089575c7", 32),
+            (Algorithm::Sha384, "cb00753f45a35e8bb5a03d699ac65007", "af45d2e376484031617f78d2b58a6b1b", 48),
+            (Algorithm::Sha512, "ddaf35a193617abacc417349ae204131", "164b7a7bfcf819e2e395fbe73b56e0a3", 64),
+        ] {
+            let hmac = digest(algorithm, Some(b"Jefe"), b"what do ya want for nothing?");
+            let actual =
+                [digest(algorithm, None, b"abc"), hmac].map(|bytes| (HEXLOWER.encode(&bytes[..16]), bytes.len()));
+            assert_eq!(actual, [(plain.to_owned(), length), (keyed.to_owned(), length)]);
+            assert_ne!(digest(algorithm, Some(b""), b"abc"), digest(algorithm, None, b"abc"));
+        }
+    }
+
+    #[test]
+    fn text_is_decoded_by_the_labels_of_the_encoding_standard() {
+        for (label, bytes, encoding, text, is_lossy) in [
+            (" Latin1 ", &b"\x80\xe4"[..], "windows-1252", "€ä", false),
+            ("sjis", b"\x93\xfa\x96\x7b", "shift_jis", "日本", false),
+            ("utf-16", b"\xff\xfea\0", "utf-16le", "\u{feff}a", false),
+            ("windows-1252", b"\xef\xbb\xbf", "windows-1252", "ï»¿", false),
+            ("utf8", b"a\xe2\x82", "utf-8", "a\u{fffd}", true),
+        ] {
+            let decoded = decode_text(label, bytes).unwrap();
+            assert_eq!((&*decoded.encoding, &*decoded.text, decoded.is_lossy), (encoding, text, is_lossy));
+        }
+        assert!(["utf-7", "iso-2022-kr", ""].iter().all(|label| decode_text(label, b"").is_none()));
+    }
 }

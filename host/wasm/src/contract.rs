@@ -11,7 +11,7 @@ use forebay_core::model::reading::Reading;
 use forebay_core::model::step::StepErrorKind;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
-pub(super) use self::bindings::forebay::connector::{clock, codecs, config, diagnostics, log, random, steps, types};
+pub(super) use self::bindings::forebay::connector::{clock, codecs, config, diagnostics, log, steps, types};
 pub(super) use self::bindings::{Connector, ConnectorPre};
 use crate::Invocation;
 

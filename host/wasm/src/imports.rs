@@ -18,9 +18,10 @@ use wasmtime::component::{Component, HasSelf, Linker};
 
 use super::call::Preemption;
 use super::codecs::add_codecs_to_linker;
-use super::contract::{ConnectorPre, clock, config, diagnostics, log, random, types};
+use super::contract::{ConnectorPre, clock, config, diagnostics, log, types};
 use super::instance::{StepState, add_steps_to_linker};
 use super::limits::MemoryLimiter;
+use super::random::{RandomSeed, Sequences, add_random_to_linker};
 use super::{Invocation, LogBuffer};
 
 /// The export being called. Each export has its own random sequence.
@@ -63,7 +64,7 @@ pub(super) struct CallState {
     setting_overrides: Option<Arc<BTreeMap<String, String>>>,
     origin: LogOrigin,
     now: Timestamp,
-    random: DeterministicRng,
+    pub(super) random: Sequences,
     log: LogBudget,
 }
 
@@ -88,9 +89,8 @@ impl CallState {
             event: event.id.to_string(),
             call: entry.into(),
         };
-        let generation = event.generation.0;
-        let seed = *invocation.timer.map_or(event.id.as_bytes(), |timer| timer.id.as_bytes());
-        let random = DeterministicRng { seed, generation, call: entry.into(), counter: 0 };
+        let id = *invocation.timer.map_or(event.id.as_bytes(), |timer| timer.id.as_bytes());
+        let random = Sequences::new(entry.into(), id, event.generation.0, Some(invocation.seed));
         Self {
             is_replay: entry == EntryPoint::Run && invocation.is_replay,
             logging,
@@ -123,18 +123,18 @@ impl CallState {
         }
         let mut seed = [0; 16];
         seed.copy_from_slice(&digest.finalize()[..16]);
-        let random = DeterministicRng { seed, generation: number.0, call: entry.into(), counter: 0 };
+        let random = Sequences::new(entry.into(), seed, number.0, None);
         Self { setting_overrides: context.settings.clone(), ..Self::new(manifest, origin, context.now, random) }
     }
 
     /// Creates the state for a trial instantiation, in which no export is called.
     pub(super) fn for_trial(manifest: &Arc<Manifest>) -> Self {
         let origin = LogOrigin { generation: manifest.name.to_string(), event: String::new(), call: "load" };
-        let random = DeterministicRng { seed: [0; 16], generation: 0, call: origin.call, counter: 0 };
+        let random = Sequences::new(origin.call, [0; 16], 0, Some(RandomSeed(RandomSeed::TEST_KEY)));
         Self::new(manifest, origin, Timestamp::default(), random)
     }
 
-    fn new(manifest: &Arc<Manifest>, origin: LogOrigin, now: Timestamp, random: DeterministicRng) -> Self {
+    fn new(manifest: &Arc<Manifest>, origin: LogOrigin, now: Timestamp, random: Sequences) -> Self {
         Self {
             memory: MemoryLimiter::new(manifest.limits.memory_bytes),
             panic: None,
@@ -190,7 +190,7 @@ pub(super) fn link(
             ImportName::Log => log::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?,
             ImportName::Config => config::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?,
             ImportName::Clock => clock::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?,
-            ImportName::Random => random::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?,
+            ImportName::Random => add_random_to_linker(linker)?,
         }
     }
     ConnectorPre::new(linker.instantiate_pre(component)?)
@@ -242,17 +242,6 @@ impl clock::Host for CallState {
     }
 }
 
-impl random::Host for CallState {
-    fn next(&mut self) -> u64 {
-        self.random.next()
-    }
-
-    fn secure_bytes(&mut self, length: u32) -> Vec<u8> {
-        // TODO(engine): seed this from a stored secret, and bound the length.
-        (0..length).map(|_| self.random.next().to_le_bytes()[0]).collect()
-    }
-}
-
 impl diagnostics::Host for CallState {
     /// Records the panic message that a guest reports before it traps.
     fn panicked(&mut self, mut message: String) {
@@ -291,31 +280,6 @@ impl LogBudget {
         self.lines_truncated += 1;
         self.bytes_truncated += excess as u64;
         (prefix_len > 0).then_some(&line[..prefix_len])
-    }
-}
-
-/// Random sequence determined by a seed, the generation and the export.
-///
-/// Uses SHA-256 in counter mode, so that a dependency upgrade cannot change the sequence.
-struct DeterministicRng {
-    seed: [u8; 16],
-    generation: u32,
-    call: &'static str,
-    counter: u64,
-}
-
-impl DeterministicRng {
-    fn next(&mut self) -> u64 {
-        let block = Sha256::new()
-            .chain_update(self.seed)
-            .chain_update(self.generation.to_be_bytes())
-            .chain_update(self.counter.to_be_bytes())
-            .chain_update(self.call)
-            .finalize();
-        self.counter += 1;
-        let mut number = [0; 8];
-        number.copy_from_slice(&block[..8]);
-        u64::from_be_bytes(number)
     }
 }
 

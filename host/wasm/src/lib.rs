@@ -27,6 +27,7 @@ mod manifest;
 mod operation;
 mod output;
 mod package;
+mod random;
 mod reads;
 mod response;
 mod run;
@@ -63,6 +64,7 @@ pub use self::long_calls::long_calls_max;
 pub use self::manifest::{MANIFEST_SCHEMA, PRESETS, latest_tick, next_tick, parse_manifest, verify_names};
 pub use self::operation::describe_operation;
 pub use self::package::PACK_BYTES_MAX;
+pub use self::random::RandomSeed;
 pub use self::reads::{DecodedRecords, ReadContext, ReadRequest, replay_reads};
 pub use self::run::{Command, Instance, JournalSource, Run, Segment, SegmentEnd};
 pub use self::waiting::{WaitingCalls, WaitingGuard};
@@ -98,6 +100,8 @@ pub struct Invocation<'a> {
     pub attempt: u32,
     /// The timer that triggered the flow, if any.
     pub timer: Option<&'a DueAction>,
+    /// The secret of the event or timer.
+    pub seed: RandomSeed,
     /// State of the event's source.
     pub state: Option<&'a [u8]>,
     /// The tenant's overrides of the manifest's settings.
@@ -109,9 +113,18 @@ pub struct Invocation<'a> {
 }
 
 impl<'a> Invocation<'a> {
-    /// Creates an invocation of a new run with no timer, state or overrides.
+    /// Creates an invocation of a new run with no timer, state or overrides, and with a seed that is no secret.
     pub fn new(event: &'a Event, attempt: u32) -> Self {
-        Self { event, attempt, timer: None, state: None, settings: None, is_replay: false, log: None }
+        Self {
+            event,
+            attempt,
+            timer: None,
+            seed: RandomSeed(RandomSeed::TEST_KEY),
+            state: None,
+            settings: None,
+            is_replay: false,
+            log: None,
+        }
     }
 
     /// Returns the time on the guest's clock before the first step.

@@ -129,7 +129,7 @@ async fn export_fixture(
     let recording =
         Recording::load(&deps.store, Some(services.resources()), &detail.event, item, deps.env.now()).await?;
     let recording = recording.ok_or_else(no_run)?;
-    let fixture = recording.to_fixture(&deps.store).await?.ok_or_else(|| {
+    let fixture = recording.to_fixture(services.supervisor.dry_runner()).await?.ok_or_else(|| {
         ApiError::Unprocessable(format!(
             "the responses of run {0} exceed {1} MiB, the limit for a fixture: read them in pages from \
              /api/v1/runs/{0}?journal=true, or check the run with `forebay event verify` or `forebay pack preview`",

@@ -6,6 +6,7 @@ use axum::Json;
 use axum::extract::State;
 use forebay_api::{self as api, ActivationKeyword, ActivationTarget};
 use forebay_core::model::names::PackName;
+use forebay_core::model::pack::DeclaredDestination;
 use forebay_inbound::execute::SERVED_WORK_TYPES;
 use forebay_store::{GenerationStatus, PEEK_ROWS_MAX, PeekRequest};
 use forebay_supervisor::InstalledPack;
@@ -13,6 +14,7 @@ use forebay_wasm::parse_manifest;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
+use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::error_codes::{self as codes, Code};
 use crate::extract::{Count, Deps, JsonBody, PackUpload, Path, Query, Reply};
@@ -63,7 +65,7 @@ struct Filter {
 
 async fn list(State(deps): Deps, Query(Filter { pack }): Query<Filter>) -> Reply<api::Packs> {
     let generations = deps.store.list_generations(pack.as_ref()).await?;
-    Ok(Json(api::Packs { items: generations.into_iter().map(describe).collect() }))
+    Ok(Json(api::Packs { items: generations.into_iter().map(|status| describe(&deps, status)).collect() }))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -82,13 +84,20 @@ async fn install(
     let supervisor = &deps.services()?.supervisor;
     let permit = supervisor.rollouts().try_acquire_upload()?;
     let file = upload.read(&deps, &permit).await?;
-    let InstalledPack { pack, installed } = supervisor.rollouts().install(file, &permit).await?;
+    let InstalledPack { pack, installed, destinations } = supervisor.rollouts().install(file, &permit).await?;
     drop(permit);
     let activation = match activate {
         true => Some(supervisor.rollouts().activate(&pack, installed.number, None).await?),
         false => None,
     };
-    Ok(Json(api::InstallResponse { pack, generation: installed.number, new: installed.is_new, activation }))
+    let destinations = describe_destinations(&deps, &destinations);
+    Ok(Json(api::InstallResponse {
+        pack,
+        generation: installed.number,
+        new: installed.is_new,
+        activation,
+        destinations,
+    }))
 }
 
 async fn activate(
@@ -135,19 +144,35 @@ async fn peek(State(deps): Deps, Path(pack): Path<PackName>, Query(options): Que
     Ok(Json(deps.store.peek(&request).await?))
 }
 
-fn describe(status: GenerationStatus) -> api::Generation {
+fn describe(deps: &AdminDeps, status: GenerationStatus) -> api::Generation {
     let stage = status.stage();
     let GenerationStatus { generation, unfinished, actions } = status;
     let actions = (actions > 0).then(|| ("action".to_owned(), actions));
+    let (version, destinations) =
+        parse_manifest(&generation.manifest).ok().map(|manifest| (manifest.version, manifest.destinations)).unzip();
     api::Generation {
         pack: generation.pack,
         generation: generation.number,
         stage,
-        version: parse_manifest(&generation.manifest).ok().map(|manifest| manifest.version),
+        version,
+        destinations: describe_destinations(deps, &destinations.unwrap_or_default()),
         sha256: api::hex(generation.digest),
         component_bytes: generation.component_bytes,
         installed_at: generation.installed_at,
         activated_at: generation.activated_at,
         unfinished: unfinished.into_iter().map(|(state, count)| (state.to_string(), count)).chain(actions).collect(),
     }
+}
+
+fn describe_destinations(deps: &AdminDeps, declared: &[DeclaredDestination]) -> Vec<api::DeclaredDestination> {
+    let is_missing = |name| {
+        deps.services().is_ok_and(|services| {
+            !services.destinations.is_configured(name) && !services.resources().has_destination(name)
+        })
+    };
+    let described = declared.iter().map(|declared| api::DeclaredDestination {
+        create_with: is_missing(&declared.name).then(|| declared.creation_command()),
+        ..declared.into()
+    });
+    described.collect()
 }

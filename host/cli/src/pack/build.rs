@@ -3,9 +3,11 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use forebay_api::DeclaredDestination;
 use forebay_wasm::{InstantiationCheck, PackBuildOptions, PackReport, build_pack, check_pack_file};
 use serde::Serialize;
 
+use super::format_destination;
 use crate::exit::CliError;
 use crate::output::{format_fields, optional, print, print_as};
 
@@ -67,7 +69,7 @@ struct Report {
     component_bytes: usize,
     sha256: String,
     routes: Vec<String>,
-    destinations: Vec<String>,
+    destinations: Vec<DeclaredDestination>,
     /// Each reader and its destination.
     readers: Vec<String>,
     schedules: Vec<String>,
@@ -105,7 +107,7 @@ impl Report {
             component_bytes: report.component_bytes,
             sha256: data_encoding::HEXLOWER.encode(&report.digest),
             routes: manifest.routes.iter().map(|route| route.path.to_string()).collect(),
-            destinations: manifest.destination_names().map(ToString::to_string).collect(),
+            destinations: manifest.destinations.iter().map(Into::into).collect(),
             readers: manifest
                 .readers
                 .iter()
@@ -131,7 +133,7 @@ fn print_report(report: Report, json: bool) -> Result<(), CliError> {
         ("component", Some(&format!("{} bytes", report.component_bytes))),
         ("sha256", Some(&report.sha256)),
         ("routes", Some(&report.routes.join(", "))),
-        ("destinations", Some(&report.destinations.join(", "))),
+        ("destinations", Some(&Vec::from_iter(report.destinations.iter().map(format_destination)).join(", "))),
         ("readers", optional(&readers)),
         ("schedules", optional(&schedules)),
         ("imports", Some(&report.imports.join(", "))),

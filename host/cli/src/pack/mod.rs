@@ -103,3 +103,12 @@ impl FromStr for GenerationName {
 fn read_file(file: &std::path::Path) -> Result<Vec<u8>, CliError> {
     read_pack_file(file).map_err(|error| CliError::Failed(format!("{}: {error}", file.display())))
 }
+
+/// Formats a destination with what its pack declares, as in `crm (url https://crm.example/; timeout 60000 ms)`.
+fn format_destination(destination: &forebay_api::DeclaredDestination) -> String {
+    let forebay_api::DeclaredDestination { name, url, hosts, timeout_ms, .. } = destination;
+    let mut details = Vec::from_iter(url.iter().map(|url| format!("url {url}")));
+    details.extend((!hosts.is_empty()).then(|| format!("without a credential: {}", hosts.join(" "))));
+    details.extend(timeout_ms.map(|timeout| format!("timeout {timeout} ms")));
+    if details.is_empty() { name.to_string() } else { format!("{name} ({})", details.join("; ")) }
+}

@@ -4,10 +4,11 @@ use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
 use forebay_api::{self as api, ActivationTarget};
+use forebay_core::model::generation::GenerationStage;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 
-use super::{GenerationName, read_file};
+use super::{GenerationName, format_destination, read_file};
 use crate::bulk::progress;
 use crate::client::{Client, HostArguments, Query};
 use crate::conflict::format_conflict;
@@ -131,13 +132,14 @@ pub(super) async fn install(args: InstallArguments) -> Result<(), CliError> {
     let file = read_file(&args.file)?;
     let response = client.post_file(&format!("/api/v1/packs?activate={}", args.activate), file).await?;
     response.print(&args.host, |installed: api::InstallResponse| {
-        let api::InstallResponse { pack, generation, new, activation } = installed;
+        let api::InstallResponse { pack, generation, new, activation, destinations } = installed;
+        let destinations = format_destinations(&destinations);
         let status = if new { "installed" } else { "already installed" };
         let next = match activation {
             Some(activation) => format!("\n{}", format_activation(&activation)),
             None => format!("\nnext: forebay pack activate {pack}@{generation}"),
         };
-        format!("{pack}@{generation} {status}{next}\n")
+        format!("{pack}@{generation} {status}{destinations}{next}\n")
     })?;
     if args.activate { print_warnings(&args.host).await } else { Ok(()) }
 }
@@ -147,7 +149,12 @@ pub(super) async fn show(args: ShowArguments) -> Result<(), CliError> {
     let response = Client::new(&args.host)?.get(query.as_str()).await?;
     response.print(&args.host, |packs: api::Packs| {
         let mut table = Table::new(["GENERATION", "STAGE", "VERSION", "INSTALLED", "ACTIVATED", "UNFINISHED WORK"]);
+        let mut notes = String::new();
         for item in packs.items {
+            let destinations = format_destinations(&item.destinations);
+            if item.stage != GenerationStage::Retired && !destinations.is_empty() {
+                notes += &format!("\n{}{destinations}\n", format_generation(&item.pack, item.generation));
+            }
             let unfinished: Vec<String> =
                 item.unfinished.iter().map(|(state, count)| format!("{count} {state}")).collect();
             let unfinished = if unfinished.is_empty() { NONE.to_owned() } else { unfinished.join(", ") };
@@ -160,7 +167,7 @@ pub(super) async fn show(args: ShowArguments) -> Result<(), CliError> {
                 &unfinished,
             ]);
         }
-        table.render()
+        table.render() + &notes
     })
 }
 
@@ -227,6 +234,20 @@ fn format_drain(pack: &PackName, request: &api::Drain, report: &api::DrainReport
     ] {
         if count > 0 {
             text += &format!("{} {what}\n", plural(count, "run"));
+        }
+    }
+    text
+}
+
+/// Formats what an operator approves by activating a pack, and what is left to do. Each line begins with a line break.
+fn format_destinations(destinations: &[api::DeclaredDestination]) -> String {
+    let mut text = String::new();
+    for destination in destinations {
+        let description = format_destination(destination);
+        match &destination.create_with {
+            Some(command) => text += &format!("\n  destination {description} does not exist yet: {command}"),
+            None if description == destination.name.as_str() => {}
+            None => text += &format!("\n  destination {description}"),
         }
     }
     text

@@ -118,7 +118,8 @@ fn format_wait(api::Wait { kind, target, key, .. }: &api::Wait) -> String {
 /// Formats what a step does. Further lines have its outcome or what it is waiting for, and its failed attempts.
 fn format_step(step: &api::Step) -> String {
     let verb = step.method.as_deref().unwrap_or(step.kind.as_str());
-    let title = [verb, &step.target, step.path.as_deref().unwrap_or_default()].join(" ");
+    let words = [verb, &step.target, step.path.as_deref().unwrap_or_default()];
+    let title = Vec::from_iter(words.into_iter().filter(|word| !word.is_empty())).join(" ");
     let reused = if step.reused { " (from the previous run)" } else { "" };
     let mut text = format!("step {:<3} {}{reused}\n", step.number, sanitize(title.trim_end()));
     let _ = writeln!(text, "         {}", sanitize(&format_outcome(step)));
@@ -135,6 +136,8 @@ fn format_outcome(step: &api::Step) -> String {
         (.., Some(waiting)) => format_pending(step, waiting),
         (state, ..) => state.as_str().replace('_', " "),
     }];
+    parts.extend(step.redirected_to.as_ref().map(|target| format!("redirected to {target}")));
+    parts.extend(step.blob.map(|blob| format!("body in {} ({} bytes)", blob.id, blob.size)));
     if let Some(finished_at) = step.finished_at {
         parts.push(format!(
             "started {}, took {}",

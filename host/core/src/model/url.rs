@@ -187,6 +187,14 @@ pub fn split_origin(path_or_url: &str) -> (&str, &str) {
     path_or_url.split_at(if is_absolute(path_or_url) { slash } else { 0 })
 }
 
+/// Replaces the query of an absolute URL, which is often a signature, with an ellipsis. A path is returned unchanged.
+pub fn elide_query(path_or_url: String) -> String {
+    match path_or_url.split_once('?') {
+        Some((url, _)) if is_absolute(url) => format!("{url}?…"),
+        Some(_) | None => path_or_url,
+    }
+}
+
 /// Reason why a guest's path is invalid. Messages never quote the path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PathError {

@@ -87,9 +87,13 @@ async fn config_overrides_stored_and_invalid_ones_are_reported() {
     assert_eq!(harness.names(), ["crm", "fixed"]);
     let fixed = harness.registry.subscribe().borrow().get(&"fixed".parse().unwrap()).unwrap().url.clone();
     assert_eq!(fixed, "https://fixed.example/");
-    let referenced =
-        vec![("github".parse().unwrap(), "crm".parse().unwrap()), ("github".parse().unwrap(), "none".parse().unwrap())];
-    let findings = harness.registry.findings(referenced).await.unwrap();
+    let declare = |name: &str| DeclaredDestination {
+        url: Some("https://api.example/v1".parse().unwrap()),
+        ..name.parse::<DestinationName>().unwrap().into()
+    };
+    let referenced = ["crm", "none"].map(|name| ("github".parse().unwrap(), declare(name)));
+    let findings = harness.registry.findings(referenced.into()).await.unwrap();
+    assert!(findings[3].to_string().contains("forebay destination set none url=https://api.example/v1"));
     let warnings: Vec<String> = findings.into_iter().map(|finding| finding.detail).collect();
     assert_eq!(warnings.len(), 4, "{warnings:?}");
     assert!(warnings[0].contains("`fixed` is defined both in the configuration and through the API"), "{warnings:?}");

@@ -18,10 +18,13 @@ use forebay_core::model::pack::{GuestLimits, Manifest};
 use forebay_core::model::reading::{Reading, RecordedReads, RunRecord};
 use forebay_core::model::step::{Operation, StepKind};
 use forebay_core::model::time::Timestamp;
+use forebay_core::model::url_mapping;
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_platform::env::Entropy;
 use forebay_tenants::Settings;
-use forebay_wasm::{Invocation, JournalSource, LogBuffer, Run, RunOutcome, Segment, StateChange, describe_operation};
+use forebay_wasm::{
+    Invocation, JournalSource, LogBuffer, RandomSeed, Run, RunOutcome, Segment, StateChange, describe_operation,
+};
 
 use super::input::Input;
 use super::outcome::ExecutionOutcome;
@@ -117,8 +120,14 @@ impl Start {
     }
 
     /// Returns the arguments for the guest.
-    pub(super) fn invocation<'a>(&'a self, item: &ClaimedWorkItem, input: &'a Input) -> Invocation<'a> {
+    pub(super) fn invocation<'a>(
+        &'a self,
+        item: &ClaimedWorkItem,
+        input: &'a Input,
+        seed: RandomSeed,
+    ) -> Invocation<'a> {
         Invocation {
+            seed,
             timer: input.action.as_ref(),
             state: self.seen.state.as_deref(),
             settings: self.seen.settings.as_ref(),
@@ -200,6 +209,20 @@ impl Execution {
             return Err(failure);
         }
         Ok(ExecutionOutcome::Cancelled { reason: failure.message, journal: self.run.cursor.abandonment(context) })
+    }
+
+    /// Returns `true` if a new step has an absolute URL that the tenant's current base URLs leave without a destination.
+    pub(super) fn has_unresolved_url(&self, event: &Event, host: HostContext<'_>) -> bool {
+        let (cursor, manifest) = (&self.run.cursor, &self.manifest);
+        if !cursor.needs_base_urls() {
+            return false;
+        }
+        let base_urls = host.transport.base_urls(&event.tenant, manifest);
+        let mut requests =
+            cursor.unsent().filter_map(|(_, operation)| operation.request().zip(operation.absolute_url()));
+        requests.any(|(request, url)| {
+            url_mapping::resolve(&manifest.destinations, &base_urls, request.destination.as_ref(), url).is_err()
+        })
     }
 
     /// Returns `true` if the guest can go on from where it is.

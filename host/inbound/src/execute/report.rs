@@ -96,6 +96,9 @@ impl From<&TracedStep> for api::RequestedStep {
             step.destination.clone_from(&request.destination);
             step.request = Some(format!("{} {}", request.method, request.path).trim_end().to_owned());
             step.report_uncertain = request.report_uncertain;
+            step.timeout_ms = request.options.timeout.map(|timeout| timeout.as_millis() as u64);
+            (step.manual_redirect, step.store) = (request.options.manual_redirect, request.options.store);
+            step.attachments.clone_from(&request.options.attachments);
             if !request.content_type.is_empty() {
                 step.headers.insert(0, format!("content-type: {}", request.content_type));
             }

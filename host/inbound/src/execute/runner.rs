@@ -14,7 +14,7 @@ use forebay_platform::env;
 use forebay_platform::trace::Span;
 use forebay_store::Disposition;
 use forebay_tenants::Settings;
-use forebay_wasm::LogBuffer;
+use forebay_wasm::{LogBuffer, RandomSeed};
 use futures_util::FutureExt;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -209,6 +209,13 @@ impl FlowRunner {
         let journal = StoredJournal::new(self.deps.service.repository.clone(), item.id);
         execution.run.advance(&journal).await;
         times.run += self.monotonic().saturating_sub(run_start);
+        // A refusal is final, and this host may not have seen a new binding yet.
+        if let Some(resources) = &self.deps.resources
+            && execution.has_unresolved_url(&input.event, self.host())
+            && Box::pin(resources.sync()).await.is_err()
+        {
+            return Ok((ExecutionOutcome::Released, None));
+        }
         let outcome = execution.conclude(item, &input.event, &journal, self.host()).await?;
         let is_suspended = matches!(outcome, ExecutionOutcome::Suspended { .. });
         Ok((outcome, is_suspended.then_some(execution)))
@@ -226,6 +233,7 @@ impl FlowRunner {
     ) -> Result<Execution, Failure> {
         let limit = flow.manifest().limits.deadline.min(self.deps.options.deadline_max);
         let deadline = env::deadline(limit);
+        let seed = RandomSeed::derive(self.deps.service.repository.random_key(), &input.event, input.action.as_ref());
         let execution = async {
             let prepare_start = self.monotonic();
             let settings = self.settings(&input.event)?;
@@ -235,7 +243,7 @@ impl FlowRunner {
                 self.metrics.resumed_by_replay.increment(1);
                 std::mem::take(&mut input.journal.readings)
             } else {
-                let reads = flow.prepare(start.invocation(item, input), deadline).await;
+                let reads = flow.prepare(start.invocation(item, input, seed), deadline).await;
                 let prepared_at = self.monotonic();
                 times.prepare = prepared_at.saturating_sub(prepare_start);
                 let readings = self.read(flow, item, &input.event, ticket, reads?, deadline).await;
@@ -244,7 +252,7 @@ impl FlowRunner {
                 readings?
             };
             let run_start = self.monotonic();
-            let first = flow.run(start.invocation(item, input), &readings, deadline).await;
+            let first = flow.run(start.invocation(item, input, seed), &readings, deadline).await;
             times.run = self.monotonic().saturating_sub(run_start);
             Ok(start.execution(first, readings, GuestLimits { deadline: limit, ..flow.manifest().limits }))
         };

@@ -26,7 +26,7 @@ use forebay_core::model::step::Operation;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_tenants::Settings;
-use forebay_wasm::{Invocation, LoadedGeneration, replay_reads};
+use forebay_wasm::{Invocation, LoadedGeneration, RandomSeed, replay_reads};
 use tokio::time::Instant;
 
 use self::effects::Signals;
@@ -51,6 +51,8 @@ pub struct Trigger {
     pub timer: Option<DueAction>,
     /// Attempt number that the guest sees.
     pub attempt: u32,
+    /// The seed of the run that this one repeats.
+    pub recorded_seed: Option<RandomSeed>,
     /// Records to use instead of calling the readers.
     pub reads: Option<RecordedReads>,
     /// Whether this repeats a run that ended as cancelled. Its stubs say which steps failed for that reason.
@@ -60,7 +62,12 @@ pub struct Trigger {
 impl Trigger {
     /// Creates the trigger for the first attempt of an event.
     pub fn new(event: Event) -> Self {
-        Self { event, timer: None, attempt: 1, reads: None, was_cancelled: false }
+        Self { event, timer: None, attempt: 1, recorded_seed: None, reads: None, was_cancelled: false }
+    }
+
+    fn seed(&self) -> RandomSeed {
+        self.recorded_seed
+            .unwrap_or_else(|| RandomSeed::derive(&RandomSeed::TEST_KEY, &self.event, self.timer.as_ref()))
     }
 }
 
@@ -315,8 +322,9 @@ impl Simulation {
         for &run in runs {
             let Trigger { event, timer, attempt, reads: recorded, .. } = self.runs[run].trigger.clone();
             let (timer, state, settings) = (timer.as_ref(), self.state(&event), self.settings.as_ref());
+            let seed = self.runs[run].trigger.seed();
             let invocation =
-                Invocation { timer, state: state.as_deref(), settings, ..Invocation::new(&event, attempt) };
+                Invocation { timer, seed, state: state.as_deref(), settings, ..Invocation::new(&event, attempt) };
             let deadline = self.deadline();
             known.push(match (self.flow.prepare(invocation, deadline).await, &recorded) {
                 (Err(failure), _) => Some(Err(failure)),

@@ -381,7 +381,7 @@ from_row!(|row| StepResponse {
     redirected_to,
 });
 
-fn decode_blob(row: &Row) -> Result<Option<Blob>, sqlx::Error> {
+pub(super) fn decode_blob(row: &Row) -> Result<Option<Blob>, sqlx::Error> {
     let Some(id) = row.get("blob_id")? else { return Ok(None) };
     Ok(Some(Blob { id, size: row.get("blob_bytes")? }))
 }

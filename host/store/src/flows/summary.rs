@@ -8,8 +8,9 @@ use forebay_core::model::journal;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::step::{StepErrorKind, StepKind};
+use forebay_core::model::url::elide_query;
 
-use super::journal::decode_error;
+use super::journal::{decode_blob, decode_error};
 use crate::engine::{Connection, Query, ReadBatch, Row, columns, from_row, query, row_struct};
 use crate::{LoggedAttempt, SCAN_ROWS_MAX, Store, StoreError};
 
@@ -27,8 +28,9 @@ const STEPS_WITH_ATTEMPTS_MAX: usize = 2 * PAGE_STEPS_MAX as usize;
 const SELECT: &str = "
     SELECT step.work_item_id, step.number, step.kind, step.message_id, step.idempotency_key, step.target, step.method,
         step.path, step.inherited, step.retries, step.started_at, step.finished_at, step.status, step.answer_status,
-        step.outcome_bytes, step.error_kind, step.error, step.signal_id, message.state AS message_state,
-        message.eligible_at, message.error AS attempt_error, message.failed_attempts, message.success_duration_ms
+        step.outcome_bytes, step.error_kind, step.error, step.signal_id, step.blob_id, step.blob_bytes,
+        step.redirected_to, message.state AS message_state, message.eligible_at, message.error AS attempt_error,
+        message.failed_attempts, message.success_duration_ms
     FROM step LEFT JOIN message ON message.id = step.message_id
     WHERE step.work_item_id = :id AND step.number >= :start AND step.number < :end
         AND (:only_pending = 0 OR step.finished_at IS NULL)
@@ -257,7 +259,7 @@ from_row!(|row| Step {
     state: state(row)?,
     target,
     method,
-    path,
+    path: if is_request(row)? { Some(elide_query(row.get("path")?)) } else { row.get("path")? },
     message_id: if is_request(row)? { row.get("message_id")? } else { None },
     reused: row.get("inherited")?,
     attempts: attempts(row)?,
@@ -265,6 +267,8 @@ from_row!(|row| Step {
     retries,
     status: if is_request(row)? { row.get("status")? } else { row.get("answer_status")? },
     response_bytes: row.get("outcome_bytes")?,
+    blob: decode_blob(row)?,
+    redirected_to: row.get::<Option<String>>("redirected_to")?.map(elide_query),
     error: if matches!(state(row)?, StepState::Failed | StepState::Cancelled) { decode_error(row)? } else { None },
     started_at,
     finished_at,

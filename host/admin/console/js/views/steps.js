@@ -251,6 +251,8 @@ function stepDetails(item, step) {
       ["Finished", time(step.finished_at)],
       [due, waiting?.state === "publishing" ? null : time(waiting?.eligible_at)],
       ["Received", step.response_bytes > 0 ? bytes(step.response_bytes) : null],
+      ["Redirected to", step.redirected_to && h("code", null, step.redirected_to)],
+      ["Stored body", step.blob && [h("code", null, step.blob.id), ` (${bytes(step.blob.size)})`]],
       ["Message", idLink(step.message_id)],
       ["Signal", idLink(step.signal_id)],
       ["Child", child && [idLink(child.id), " ", badge(child.status)]],
@@ -296,7 +298,7 @@ async function exchange(item, { number }) {
     body(content.body, type),
   ];
   const [sent, received] = {
-    request: [`Request to ${step.target}`, `Response ${step.response?.status}`],
+    request: [step.target ? `Request to ${step.target}` : "Request", `Response ${step.response?.status}`],
     wait: [null, "Signal"],
     callback: [null, "URL"],
     start: ["Input", null],

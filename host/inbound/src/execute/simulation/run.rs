@@ -249,11 +249,11 @@ impl Simulation {
     /// Starts a guest at the beginning of the run's journal.
     async fn start(&mut self, index: RunIndex) -> Result<Execution, Failure> {
         let (manifest, deadline) = (self.flow.manifest(), self.deadline());
-        let SimulatedRun { item, input, readings, journal, .. } = &mut self.runs[index];
+        let SimulatedRun { item, trigger, input, readings, journal, .. } = &mut self.runs[index];
         let readings = readings.clone().unwrap_or(Ok(Vec::new()))?;
         input.journal.steps = journal.page(0).await?;
         let start = Start::new(item, input, manifest, self.settings.clone(), self.now)?;
-        let first = self.flow.run(start.invocation(item, input), &readings, deadline).await;
+        let first = self.flow.run(start.invocation(item, input, trigger.seed()), &readings, deadline).await;
         Ok(start.execution(first, readings, manifest.limits))
     }
 
@@ -270,7 +270,13 @@ impl Simulation {
 
         let RecordedInput { state, settings, .. } = execution.seen().clone();
         let (timer, state, settings) = (trigger.timer.as_ref(), state.as_deref(), settings.as_ref());
-        let invocation = Invocation { timer, state, settings, ..Invocation::new(&trigger.event, trigger.attempt) };
+        let invocation = Invocation {
+            timer,
+            seed: trigger.seed(),
+            state,
+            settings,
+            ..Invocation::new(&trigger.event, trigger.attempt)
+        };
         let reads = RecordedReads::Retained(readings.clone()?.ok()?);
         let replayed = self.flow.dry_run(invocation, &reads, &journal, manifest.limits.deadline).await.outcome;
         let timed_out =
