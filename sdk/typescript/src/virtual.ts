@@ -4,7 +4,11 @@
 export function virtualDate(now: () => number): DateConstructor {
   return new Proxy(Date, {
     apply: (real) => new real(now()).toString(),
-    construct: (real, args, target) => Reflect.construct(real, args.length > 0 ? args : [now()], target),
+    construct(real, args, target) {
+      // The sandbox replaces `parse`, which the engine's constructor would not call.
+      if (args.length === 1 && typeof args[0] === "string") args = [real.parse(args[0])];
+      return Reflect.construct(real, args.length > 0 ? args : [now()], target);
+    },
     get: (real, key) => (key === "now" ? now : Reflect.get(real, key)),
   });
 }

@@ -74,7 +74,7 @@ async fn typescript_pack_has_the_whole_guest_interface() {
 
 async fn check_globals(generation: &LoadedGeneration) {
     let globals = note(&case(generation, "globals", b"\xc3\xa9%41\xff\xf0\x9f\x98\x80")).await;
-    assert_eq!(globals, "0 true ü,2023-11-14T22:13:20.000Z,22,set,É%41\u{fffd}😀");
+    assert_eq!(globals, "1700000000000 true ü,2023-11-14T22:13:20.000Z,22,set,É%41\u{fffd}😀");
     assert_eq!(note(&case(generation, "promises", b"")).await, "rejected,4,5");
     assert_eq!(note(&case(generation, "order", b"")).await, "3,4,5,2,lazy", "callbacks run in the order of Node.js");
     assert_eq!(note(&case(generation, "length", &[b'x'; 200_000])).await, "200000", "decoding should take little fuel");

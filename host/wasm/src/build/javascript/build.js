@@ -11,6 +11,8 @@ import { fileURLToPath } from "node:url";
 import { componentize } from "componentize-qjs";
 import { build } from "esbuild";
 
+import { nodeModules } from "./node-modules.js";
+import { repair } from "./repair.js";
 import { selectFeatures } from "./select.js";
 import { mapStack } from "./stack.js";
 
@@ -22,6 +24,7 @@ const modules = {
   setup({ onResolve, onLoad }) {
     onResolve({ filter: /^pack:entry$/ }, () => ({ path: entry }));
     onResolve({ filter: /^forebay-sdk$/ }, () => ({ path: `${here}sdk/index.ts` }));
+    onResolve({ filter: /^tr46$/ }, ({ importer }) => (isRuntime(importer) ? { path: `${here}idna.cjs` } : undefined));
     onResolve({ filter: /^host:/ }, ({ path }) => {
       const name = path.slice("host:".length);
       return imports.includes(name)
@@ -40,7 +43,7 @@ const modules = {
   },
 };
 
-/** Whether a file of the source map is generated, or belongs to the runtime or to the packages that it uses. */
+/** Whether a file is generated, or belongs to the runtime or to the packages that it uses. */
 const isRuntime = (file) => /^\w+:/.test(file) || resolve(file).startsWith(resolve(here, ".."));
 
 /** Reduces a source map to the table that `mapStack` needs, which is small enough to ship in the component. */
@@ -58,10 +61,12 @@ function tabulate(code, map) {
 /** Bundles with the options that feature selection and the final build have in common. */
 function bundle({ plugins, ...options }) {
   return build({
-    plugins: [...plugins, modules],
+    plugins: [...plugins, modules, nodeModules],
     bundle: true,
     format: "esm",
     target: "es2023",
+    // Builds for workers use `fetch` and need no DOM. esbuild adds `browser` for the packages that have none.
+    conditions: ["worker", "module"],
     define: { "process.env.NODE_ENV": '"production"', global: "globalThis" },
     // See promise.js.
     supported: { "async-await": false, "async-generator": false, "for-await": false, "top-level-await": false },
@@ -74,33 +79,67 @@ function bundle({ plugins, ...options }) {
     if (error.message.includes("Could not resolve")) {
       console.error("Install npm packages with `npm install` in the pack's directory.");
     }
+    if (error.message.includes("Top-level await")) {
+      console.error("A pack cannot wait while it loads: move the `await` into a flow.");
+    }
     process.exit(1);
   });
+}
+
+/** Provides the pack's module, which is evaluated either before the snapshot or on demand. See load-time.js. */
+function loader({ isDeferred }) {
+  const load = isDeferred
+    ? 'export const loadPack = () => require("pack:entry");'
+    : 'import * as pack from "pack:entry"; export const loadPack = () => pack;';
+  return {
+    name: "loader",
+    setup({ onResolve, onLoad }) {
+      onResolve({ filter: /^pack:loader$/ }, ({ path }) => ({ path, namespace: "loader" }));
+      onLoad({ filter: /./, namespace: "loader" }, () => ({
+        contents: `${load} export const isDeferred = ${isDeferred};`,
+      }));
+    },
+  };
+}
+
+/** Returns the component, or else the message and the source lines of the error that its top-level code has thrown. */
+async function snapshot(plugins) {
+  const { outputFiles } = await bundle({
+    entryPoints: [`${here}exports.js`],
+    plugins,
+    // `__async` is esbuild's helper for `async` functions, and the first user of that name in the bundle.
+    footer: { js: "__async = globalThis.forebayRunAsync;" },
+    sourcemap: "external",
+  });
+  const output = (extension) => outputFiles.find(({ path }) => path.endsWith(extension)).text;
+  const map = new SourceMap(JSON.parse(output(".map")));
+  const sourceLines = tabulate(output(".js"), map);
+  return componentize({
+    jsSource: `${repair(output(".js"), map)}globalThis.forebaySourceLines = ${JSON.stringify(sourceLines)};`,
+    witPath: `${here}wit`,
+    world: "pack",
+    stubWasi: true,
+    sync: true,
+  }).catch(({ message }) => ({
+    message: message.replace(/^.*module evaluation: /, "").split(/\n +at /)[0],
+    frames: mapStack(message, sourceLines),
+  }));
 }
 
 const features = await selectFeatures(bundle);
 if (features.names.length > 0) console.error(`including ${features.names.join(", ")}`);
 
-const { outputFiles } = await bundle({
-  entryPoints: [`${here}exports.js`],
-  plugins: [features.plugin],
-  // `__async` is esbuild's helper for `async` functions, and the first user of that name in the bundle.
-  footer: { js: "__async = globalThis.forebayRunAsync;" },
-  sourcemap: "external",
-});
-const output = (extension) => outputFiles.find(({ path }) => path.endsWith(extension)).text;
-const sourceLines = tabulate(output(".js"), new SourceMap(JSON.parse(output(".map"))));
-
-try {
-  const { component } = await componentize({
-    jsSource: `${output(".js")}globalThis.forebaySourceLines = ${JSON.stringify(sourceLines)};`,
-    witPath: `${here}wit`,
-    world: "pack",
-    stubWasi: true,
-    sync: true,
-  });
-  await writeFile(`${here}component.wasm`, component);
-} catch (error) {
-  console.error(mapStack(error.message.replace(/^.*module evaluation: /, ""), sourceLines));
+let result = await snapshot([features.plugin, loader({ isDeferred: false })]);
+const need = /forebay:needs-host\((.*?)\)/.exec(result.message)?.[1];
+if (need) {
+  console.error(
+    `note: top-level code ${need}, so all of it will run at the start of every call instead of once, now. To make ` +
+      `calls faster, move this into a flow, or load its package there with \`await import(..)\`:${result.frames}`,
+  );
+  result = await snapshot([features.plugin, loader({ isDeferred: true })]);
+}
+if (!result.component) {
+  console.error(result.message + result.frames);
   process.exit(1);
 }
+await writeFile(`${here}component.wasm`, result.component);

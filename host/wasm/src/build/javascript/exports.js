@@ -6,7 +6,7 @@ import "pack:features";
 
 import diagnostics from "host:diagnostics";
 import stepHost from "host:steps";
-import * as pack from "pack:entry";
+import { isDeferred, loadPack } from "pack:loader";
 
 import manifest from "./manifest.json";
 import { runJobs, unhandledRejections } from "./promise.js";
@@ -17,11 +17,9 @@ import { Failure } from "./sdk/failure.js";
 import { Payload, encodeJson, toRequest, toResponse, toText } from "./sdk/http.js";
 import { mapStack } from "./stack.js";
 
-const connector = Reflect.get(pack, "default");
-checkConnector();
+let connector;
 const run = (ctx) => dispatch(connector, ctx);
-runJobs();
-for (const error of unhandledRejections()) throw error;
+if (!isDeferred) load();
 finishBuilding();
 
 export const flow = {
@@ -48,6 +46,14 @@ export const flow = {
     return lowerOutput(ctx.output, ctx.encodeResult(steps.finish(unhandledRejections())));
   }),
 };
+
+/** Completes the evaluation of the pack's modules. See load-time.js. */
+function load() {
+  connector = Reflect.get(loadPack(), "default");
+  checkConnector();
+  runJobs();
+  for (const error of unhandledRejections()) throw error;
+}
 
 /** Fails the build unless the module has the flows that the manifest needs, and no others. */
 function checkConnector() {
@@ -76,10 +82,11 @@ function createContext(event, state, readings) {
 function guarded(call) {
   return (...args) => {
     try {
+      if (!connector) load();
       return call(...args);
     } catch (error) {
       // `build.js` appends the table to the bundle.
-      const frames = mapStack(String(error?.stack ?? ""), globalThis.forebaySourceLines).trimEnd();
+      const frames = mapStack(error?.stack, globalThis.forebaySourceLines);
       if (error instanceof Failure) throw lowerFailure(error, frames.split("\n")[1]?.trim());
       diagnostics.panicked(toText(error) + frames);
       throw new Error("uncaught exception");

@@ -9,13 +9,42 @@
 // - `.form` only selects the feature, for example because the SDK's method of that name needs it.
 
 export const FEATURES = {
+  // Differences between the engine and Node.js.
+  dates: [".Date"],
+  "regexp-statics": [".$1", ".$2", ".$3", ".lastMatch", ".lastParen", ".leftContext", ".rightContext"],
+  "weak-ref": [".WeakRef"],
+  "async-generators": [".__asyncGenerator"],
+  "async-functions": [".AsyncFunction"],
+
   // Text and data.
+  encoding: ["TextDecoder", "TextEncoder"],
+  url: ["URL", "URLSearchParams"],
+  clone: ["structuredClone"],
+  crypto: ["crypto", "Crypto", "CryptoKey", "SubtleCrypto"],
+  navigator: ["navigator"],
 
   // Events and streams.
+  events: ["CustomEvent", "Event", "EventTarget"],
+  streams: [
+    "ByteLengthQueuingStrategy",
+    "CountQueuingStrategy",
+    "ReadableByteStreamController",
+    "ReadableStream",
+    "ReadableStreamBYOBReader",
+    "ReadableStreamDefaultController",
+    "ReadableStreamDefaultReader",
+    "TransformStream",
+    "WritableStream",
+    "WritableStreamDefaultWriter",
+  ],
+  "text-streams": ["TextDecoderStream", "TextEncoderStream"],
+  compression: ["CompressionStream", "DecompressionStream"],
 
   // Requests and timers.
 
   // Locales and time zones.
 
   // Node.js.
+  buffer: ["Buffer"],
+  process: ["process"],
 };

@@ -3,10 +3,11 @@
 import clock from "host:clock";
 import codecs from "host:codecs";
 import config from "host:config";
-import log from "host:log";
 import random from "host:random";
 import stepHost from "host:steps";
 
+import { console } from "./console.js";
+import { building, finishLoading, needHost } from "./load-time.js";
 import { QueuedPromise, createPromise, queueMicrotask, runAsync, settle } from "./promise.js";
 import { provideSettings } from "./sdk/config.js";
 import { StepError } from "./sdk/failure.js";
@@ -14,16 +15,18 @@ import { codec, toText } from "./sdk/http.js";
 import { watchedCombinators } from "./sdk/race.js";
 import { Steps } from "./sdk/steps.js";
 import { virtualDate, virtualRandom } from "./sdk/virtual.js";
+import { decodeUtf8, encodeUtf8 } from "./utf8.js";
 
 /** Roughly what a short call allocates. */
 const CALL_HEAP_BYTES = 64 * 1024;
 
-/** Whether top-level code is running. That happens at build time, where the host's imports do not exist. */
-export let building = true;
+export { building };
+
+Object.assign(codec, { encode: encodeUtf8, decode: decodeUtf8 });
 
 /** Connects the globals to the host. Called last before the snapshot is taken. */
 export function finishBuilding() {
-  building = false;
+  finishLoading();
   Object.assign(codec, { encode: codecs.encodeUtf8, decode: codecs.decodeUtf8 });
   provideSettings((name) => config.get(toText(name)) ?? undefined);
   // If a garbage collection is nearly due, it happens now. Otherwise it could double the cost of every call.
@@ -48,56 +51,33 @@ export const steps = new Steps({
 });
 Object.assign(QueuedPromise, watchedCombinators(QueuedPromise, (losers) => steps.dismiss(losers)));
 
-const now = () => (building ? 0 : Number(clock.now()));
+function now() {
+  if (!building) return Number(clock.now());
+  needHost("reads the clock");
+  return 0;
+}
+
 const buildRandom = virtualRandom();
-Math.random = () => (building ? buildRandom() : Number(random.next() >> 11n) / 2 ** 53);
+Math.random = () => {
+  if (!building) return Number(random.next() >> 11n) / 2 ** 53;
+  needHost("draws random numbers");
+  return buildRandom();
+};
 
-function inspect(value) {
-  try {
-    return typeof value === "object" && !(value instanceof Error) ? JSON.stringify(value) : String(value);
-  } catch {
-    return Object.prototype.toString.call(value);
-  }
-}
-
-const console = {};
-for (const level of ["trace", "debug", "info", "warn", "error"]) {
-  console[level] = (...values) => void (building || log.write(level, toText(values.map(inspect).join(" "))));
-}
-console.log = console.info;
-
-// The engine has no UTF-8 codec. Its URI functions can stand in for the host's, but cost 800 units of fuel per byte.
-class TextEncoder {
-  encode(text = "") {
-    if (!building) return codecs.encodeUtf8(toText(text));
-    return Uint8Array.fromBase64(btoa(unescape(encodeURIComponent(toText(text)))));
-  }
-}
-
-class TextDecoder {
-  constructor(label = "utf-8", options) {
-    if (label !== "utf-8" && !/^utf-?8$/i.test(label)) throw new RangeError("only UTF-8 is supported");
-    this.fatal = Boolean(options?.fatal);
-  }
-
-  decode(input, options) {
-    if (options?.stream) throw new RangeError("streaming is not supported");
-    const bytes =
-      input instanceof Uint8Array
-        ? input
-        : new Uint8Array(input?.buffer ?? input, input?.byteOffset, input?.byteLength);
-    const text = building || this.fatal ? decodeStrictly(bytes) : codecs.decodeUtf8(bytes);
-    return text[0] === "\ufeff" ? text.slice(1) : text;
-  }
-}
-
-function decodeStrictly(bytes) {
-  try {
-    return decodeURIComponent(escape(atob(bytes.toBase64())));
-  } catch (error) {
-    throw error instanceof URIError ? new TypeError("the data is not UTF-8") : error;
-  }
-}
+// The engine's stacks have only frames, so code that logs `error.stack` would lose the message.
+const { captureStackTrace } = Error;
+const stack = Object.getOwnPropertyDescriptor(Error.prototype, "stack");
+const withMessage = (error, frames) =>
+  /^(?: +at |$)/.test(frames) ? `${Error.prototype.toString.call(error)}\n${frames}`.trimEnd() : frames;
+Object.defineProperty(Error.prototype, "stack", {
+  get() {
+    return withMessage(this, stack.get.call(this));
+  },
+});
+Error.captureStackTrace = function capture(error, above = capture) {
+  captureStackTrace(error, above);
+  if (typeof error.stack === "string") error.stack = withMessage(error, error.stack);
+};
 
 const unavailable = (name, alternative) => () => {
   throw new Error(`${name} is not available in a pack: use ${alternative}`);
@@ -106,8 +86,6 @@ const unavailable = (name, alternative) => () => {
 Object.assign(globalThis, {
   Date: (Date.prototype.constructor = virtualDate(now)),
   Promise: QueuedPromise,
-  TextDecoder,
-  TextEncoder,
   console,
   fetch: unavailable("fetch", "ctx.destination"),
   forebayRunAsync: runAsync,

@@ -12,11 +12,25 @@ const unhandled = new Map();
 const SETTLED_HERE = Symbol();
 const invoke = (callback) => callback();
 
-export const queueMicrotask = (callback) => void jobs.push(invoke, callback);
+export function queueMicrotask(callback) {
+  if (typeof callback !== "function") throw new TypeError("the callback must be a function");
+  jobs.push(invoke, callback);
+}
+
+/** Callbacks that run when there are no jobs left. */
+let lateJobs = [];
+
+/** Queues a callback as `process.nextTick` does in an `async` function. */
+export const afterJobs = (callback) => void lateJobs.push(callback);
 
 /** Runs callbacks until there are none left. */
 export function runJobs() {
-  while (jobs.length > 0) {
+  while (jobs.length > 0 || lateJobs.length > 0) {
+    if (jobs.length === 0) {
+      // The loop also visits the callbacks that are added meanwhile.
+      for (const callback of lateJobs) callback();
+      lateJobs = [];
+    }
     const batch = jobs;
     jobs = [];
     for (let index = 0; index < batch.length; index += 2) (0, batch[index])(batch[index + 1]);
@@ -52,7 +66,9 @@ export class QueuedPromise {
   #result;
 
   constructor(executor) {
-    if (executor !== SETTLED_HERE) follow(this, executor);
+    if (executor === SETTLED_HERE) return;
+    if (typeof executor !== "function") throw new TypeError("the executor must be a function");
+    follow(this, executor);
   }
 
   then(onFulfilled, onRejected) {
@@ -66,11 +82,13 @@ export class QueuedPromise {
         settle(derived, true, error);
       }
     });
-    return derived;
+    if (this.constructor === QueuedPromise) return derived;
+    const Species = this.constructor[Symbol.species] ?? QueuedPromise;
+    return new Species((fulfill, reject) => derived.then(fulfill, reject));
   }
 
   static resolve(value) {
-    return value instanceof this ? value : new this((fulfill) => fulfill(value));
+    return value?.constructor === this ? value : new this((fulfill) => fulfill(value));
   }
 
   /** Unlike the built-in version, this allocates nothing per promise, which a large fan-out depends on. */
@@ -154,3 +172,9 @@ export class QueuedPromise {
 // `race`, `catch`, `finally` and the others are specified in terms of the constructor and `then`.
 Object.setPrototypeOf(QueuedPromise, Promise);
 Object.setPrototypeOf(QueuedPromise.prototype, Promise.prototype);
+Object.defineProperty(QueuedPromise, "name", { value: "Promise" });
+
+// Only code that the build has not seen can obtain one of the engine's promises, which would never settle.
+Promise.prototype.then = () => {
+  throw new Error("`async` code from `eval` or `new Function` cannot run in a pack: generate it before the build");
+};

@@ -30,13 +30,15 @@ const withoutCore = {
 async function findWords(code) {
   const { code: marked, mangleCache: properties } = await transform(code, {
     define: Object.fromEntries(WORDS.map((word) => [word, `forebayGlobal$${word}`])),
-    mangleProps: new RegExp(`^(${WORDS.join("|")})$`),
+    mangleProps: new RegExp(`^(${WORDS.join("|").replaceAll("$", "\\$")})$`),
     mangleCache: {},
     minifyWhitespace: true,
     legalComments: "none",
   });
-  const others = Array.from(marked.matchAll(/forebayGlobal\$(\w+)|["`](\w+)(?=["`])/g), (match) => match[1] ?? match[2]);
-  return new Set([...Object.keys(properties), ...others]);
+  const others = marked.match(/(?<=forebayGlobal\$)\w+|(?<=["`])\w+(?=["`])/g) ?? [];
+  // esbuild's helpers count as words too.
+  const helpers = code.match(/(?<=^var )__\w+/gm) ?? [];
+  return new Set([...Object.keys(properties), ...others, ...helpers]);
 }
 
 /** Returns the names of the features that the pack needs, and a plugin that provides them as `pack:features`. */

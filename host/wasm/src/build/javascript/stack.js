@@ -1,12 +1,13 @@
 /**
- * Rewrites the stack frames in `text` to the author's source lines, and drops all other frames.
+ * Returns the frames of a stack as the author's source lines, each after a line break, and drops all other frames.
  *
  * `sourceLines` has the `files` of the bundle, and `lines` with a comma-separated `FILE_INDEX:LINE` per bundle line.
  */
-export function mapStack(text, sourceLines) {
+export function mapStack(stack, sourceLines) {
   const lines = sourceLines.lines.split(",");
-  return text.replace(/\n? +at .*/g, (frame) => {
-    const [file, line] = lines[/:(\d+):\d+\)?$/.exec(frame)?.[1] - 1]?.split(":") ?? [];
+  const frames = Array.from(String(stack).matchAll(/^ +at .*:(\d+):\d+\)?$/gm), ([, bundleLine]) => {
+    const [file, line] = lines[bundleLine - 1]?.split(":") ?? [];
     return line ? `\n  at ${sourceLines.files[file]}:${line}` : "";
   });
+  return frames.join("");
 }

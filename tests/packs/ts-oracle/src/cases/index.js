@@ -1,8 +1,26 @@
 // The corpus. A subject maps names to functions, whose results must not depend on the time or on the Node.js version.
+import concurrency from "./concurrency.js";
+import httpClients from "./http-clients.js";
+import identifiers from "./identifiers.js";
 import language from "./language.js";
+import nodeModules from "./node-modules.js";
+import parsing from "./parsing.js";
 import promises from "./promises.js";
+import templating from "./templating.js";
+import utilities from "./utilities.js";
+import validation from "./validation.js";
+import web from "./web.js";
 
 export default {
+  concurrency,
+  "http-clients": httpClients,
+  identifiers,
   language,
+  "node-modules": nodeModules,
+  parsing,
   promises,
+  templating,
+  utilities,
+  validation,
+  web,
 };

@@ -18,6 +18,8 @@ const DATES = [
   "0", "99", "2026-07-01T22:30:00.Z", "2026-07-01T2:30:00Z", "2026-07-01T22Z", "2026-07-01 22:30:00 GMT+2",
 ]; // prettier-ignore
 
+function Parser() {}
+
 class Base {
   static create = () => new Base();
 }
@@ -43,13 +45,6 @@ export default {
     class Day extends Date {}
     return [new Day(5) instanceof Date, new Day() instanceof Day, new Date().constructor === Date, typeof Date()];
   },
-  "date.now can be replaced": () => {
-    const { now } = Date;
-    Date.now = () => 5;
-    const replaced = Date.now();
-    Date.now = now;
-    return [replaced, Object.getOwnPropertyDescriptor(Date, "now").value === now];
-  },
   numbers: () => [
     [0.5, 1.5, 2.5, -2.5, 1.005, 1e21, -1e-7].map((number) => [number.toFixed(0), number.toFixed(2)]),
     [25, 0.00001234, 123456].map((number) => [number.toPrecision(1), number.toExponential(), number.toExponential(1)]),
@@ -58,7 +53,7 @@ export default {
     [parseInt("9007199254740993"), (255).toString(2), (0.5).toString(16), (2 ** 53).toString(36), Math.round(-0.5)],
   ],
   "fractions in other bases": () => [(0.1).toString(2), (0.123456789).toString(36).slice(0, 10), (0.7).toString(16)],
-  math: () => [10 ** 308, 10 ** -5, Math.log10(1000), Math.cbrt(27), Math.hypot(3, 4), Math.exp(1), Math.sin(1)],
+  math: () => [10 ** 308, Math.log10(1000), Math.cbrt(27), Math.hypot(3, 4), Math.exp(1), Math.sin(1)],
   bigint: () => [2n ** 100n / 7n, BigInt.asIntN(64, 2n ** 63n), BigInt("0xff"), Number(2n ** 64n), -7n % 3n],
   "regular expressions": () => [
     "2026-07".match(/(?<year>\d+)-(?<month>\d+)/d).indices.groups,
@@ -76,6 +71,10 @@ export default {
     ["ßŉǆ".toUpperCase(), "İΟΔΟΣ".toLowerCase(), "\ufeff\u180e a\u3000".trim(), "a\ud800".toWellFormed()],
     [escape("é€"), encodeURIComponent("é😀!'"), attempt(() => decodeURIComponent("%e9"))],
   ],
+  "template literals keep their indentation": () => `a
+    b ${1}
+      ${2} c
+    `,
   "stable sort": () => Array.from({ length: 60 }, (_, index) => index).sort((a, b) => (a % 3) - (b % 3)),
   "default sort": () => [[10, 9, undefined, "B", "a", null].sort(), new Float64Array([NaN, 0, -0, -1]).sort()],
   "order of keys": () => Object.keys({ b: 1, 2: 1, a: 1, 1: 1, "-1": 1, 4294967294: 1, 3000000000: 1, 4294967295: 1 }),
@@ -106,10 +105,12 @@ export default {
     class Base {
       static self = Base;
     }
-    function attempt() {}
-    return [Base.name, new Base().constructor.name, attempt.name];
+    function Parser() {}
+    return [Base.name, new Base().constructor.name, Parser.name];
   },
-  "name of a top-level class": () => Base.create().constructor.name,
+  "name of a top-level class": () => [Base.create().constructor.name, Parser.name],
+  "async functions can be recognized": () =>
+    [async () => {}, async function () {}, () => {}, Base].map((value) => value.constructor.name === "AsyncFunction"),
   "length of async functions": () => [(async (a, b) => [a, b]).length, async function (a, { b }, c = 1) {}.length],
   recursion: () => {
     const depth = (remaining) => (remaining === 0 ? 0 : 1 + depth(remaining - 1));

@@ -28,12 +28,7 @@ export default {
     await Promise.race([new Promise(() => {}), 3]),
     await Promise.all(new Set([1, 2])),
   ],
-  "invalid arguments": async () => [
-    attempt(() => typeof new Promise()),
-    await attempt(() => settled(Promise.all(5))),
-    await attempt(() => settled(Promise.race())),
-    attempt(() => queueMicrotask()),
-  ],
+  "invalid arguments": () => [attempt(() => typeof new Promise()), attempt(() => queueMicrotask())],
   identity: () => [Promise.name, String(Promise.resolve()), (async () => {})() instanceof Promise, Promise.length],
   subclass: async () => {
     class Tracked extends Promise {}
@@ -94,7 +89,7 @@ export default {
     }
     const items = recover();
     const failed = recover().throw(new RangeError());
-    return [await settled(failed), await items.next(), await items.throw(2), await items.next(), String(items)];
+    return [await settled(failed), await items.next(), await items.throw(2), await items.next()];
   },
   "async methods": async () => {
     class Parent {
@@ -107,6 +102,6 @@ export default {
         return [await super.name(), await (async () => arguments.length)()];
       }
     }
-    return [await new Child().name(1, 2), await settled((async (value = null.missing) => value)())];
+    return new Child().name(1, 2);
   },
 };

@@ -1,0 +1,79 @@
+// Drives `async` generators, which the build has turned into ordinary ones. See promise.js.
+//
+// `repair.js` puts these functions in place of esbuild's helpers. When a loop ends early, those skip the rest of a
+// `finally` block after its first `await`.
+
+/** What a generator yields for `yield*`. */
+class Delegation {
+  constructor(iterable) {
+    this.isAsync = Boolean(iterable[Symbol.asyncIterator]);
+    this.iterator = iterable[this.isAsync ? Symbol.asyncIterator : Symbol.iterator]();
+  }
+
+  async forward(method, argument) {
+    if (!this.iterator[method]) {
+      if (method === "return") return { value: argument, done: true };
+      await this.iterator.return?.();
+      throw new TypeError("the iterator has no `throw` method");
+    }
+    const { value, done } = await this.iterator[method](argument);
+    return { value: this.isAsync ? value : await value, done };
+  }
+}
+
+function* delegate(iterable) {
+  return yield new Delegation(iterable);
+}
+
+/** Returns the iterator of a generator, which yields an `Await` for each `await`. */
+function generate(Await, receiver, args, body) {
+  const generator = body.apply(receiver, args);
+  let delegation;
+  /** Settles when the latest call has, unless that has happened. */
+  let busy;
+
+  async function resume(method, argument) {
+    for (;;) {
+      if (delegation) {
+        try {
+          const result = await delegation.forward(method, argument);
+          if (!result.done) return result;
+          [method, argument] = [method === "return" ? method : "next", result.value];
+        } catch (error) {
+          [method, argument] = ["throw", error];
+        }
+        delegation = undefined;
+      }
+      const { value, done } = generator[method](argument);
+      if (done) return { value: await value, done };
+      method = "next";
+      argument = undefined;
+      try {
+        if (value instanceof Delegation) delegation = value;
+        else if (value instanceof Await) argument = await value[0];
+        else return { value: await value, done };
+      } catch (error) {
+        [method, argument] = ["throw", error];
+      }
+    }
+  }
+
+  const enqueue = (method) => (argument) => {
+    const result = busy ? busy.then(() => resume(method, argument)) : resume(method, argument);
+    const release = () => void (busy === turn && (busy = undefined));
+    const turn = (busy = result.then(release, release));
+    return result;
+  };
+
+  return {
+    next: enqueue("next"),
+    return: enqueue("return"),
+    throw: enqueue("throw"),
+    [Symbol.asyncIterator]() {
+      return this;
+    },
+    [Symbol.toStringTag]: "AsyncGenerator",
+  };
+}
+
+globalThis.forebayGenerators = { delegate, generate };

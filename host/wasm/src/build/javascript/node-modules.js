@@ -1,0 +1,40 @@
+// Resolves Node's built-in modules to the files in `node/`.
+//
+// The pack's own code cannot import the others. Its packages can, because many import more than they use. They get a
+// module that throws when it is used.
+
+import { existsSync } from "node:fs";
+import { isBuiltin } from "node:module";
+import { fileURLToPath } from "node:url";
+
+const directory = fileURLToPath(new URL("node/", import.meta.url));
+
+function remedy(name) {
+  if (/^(https?|http2|net|tls|dgram|dns)\b/.test(name)) return "use `fetch`, or configure the client to use it";
+  if (/^fs\b/.test(name)) return "a pack has no files. Import data as JSON, or keep it in `ctx.state`";
+  return "use a package that runs in browsers";
+}
+
+export const nodeModules = {
+  name: "node-modules",
+  setup({ onResolve, onLoad, resolve }) {
+    // With a slash, this is a package that imitates the module with timers.
+    onResolve({ filter: /^process\/(browser(\.js)?)?$/ }, () => ({ path: `${directory}process.cjs` }));
+
+    onResolve({ filter: /^(node:)?\w+(\/\w+)?$/ }, async ({ path, importer, kind, resolveDir, pluginData }) => {
+      if (!isBuiltin(path) || pluginData) return undefined;
+      const name = path.replace("node:", "");
+      if (existsSync(`${directory}${name}.cjs`)) return { path: `${directory}${name}.cjs` };
+      // A package may have installed a replacement, or have mapped the module to one in its `browser` field.
+      const { errors } = await resolve(path, { importer, kind, resolveDir, pluginData: true });
+      if (errors.length === 0) return undefined;
+      if (importer.includes("/node_modules/")) return { path: name, namespace: "unsupported" };
+      return { errors: [{ text: `node:${name} is not available in a pack: ${remedy(name)}` }] };
+    });
+
+    onLoad({ filter: /./, namespace: "unsupported" }, ({ path }) => ({
+      contents: `module.exports = require("./unsupported.cjs")("${path}", {}, ${JSON.stringify(remedy(path))});`,
+      resolveDir: directory,
+    }));
+  },
+};

@@ -1,0 +1,1 @@
+module.exports = require("./unsupported.cjs")("os", { EOL: "\n" });

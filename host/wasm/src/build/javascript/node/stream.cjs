@@ -1,0 +1,8 @@
+// Node's own streams, from readable-stream, which leaves out the conversions to and from web streams.
+
+const Stream = require("readable-stream/lib/stream.js");
+
+Stream.Readable.fromWeb = (stream, options) => Stream.Readable.from(stream, { objectMode: false, ...options });
+Stream.Readable.toWeb = (stream) => ReadableStream.from(stream);
+
+module.exports = Stream;

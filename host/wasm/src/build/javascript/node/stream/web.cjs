@@ -1,0 +1,1 @@
+module.exports = { ...require("../../features/streams.js"), TextDecoderStream, TextEncoderStream };

@@ -1,0 +1,3 @@
+const promises = require("./timers/promises.cjs");
+
+module.exports = { clearImmediate, clearInterval, clearTimeout, promises, setImmediate, setInterval, setTimeout };

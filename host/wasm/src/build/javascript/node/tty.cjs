@@ -1,0 +1,1 @@
+module.exports = require("./unsupported.cjs")("tty", { isatty: () => false });

@@ -1,0 +1,1 @@
+module.exports = { EventEmitter: require("events"), Stream: require("stream"), Buffer: require("node:buffer").Buffer };
