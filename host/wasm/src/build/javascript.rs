@@ -36,6 +36,7 @@ pub(super) fn compile(
     manifest: &Manifest,
     pack_dir: &Path,
     entry: &Path,
+    locales: &[String],
     target_directory: &Path,
     progress: &mut dyn FnMut(&str),
 ) -> Result<Vec<u8>, LoadError> {
@@ -58,7 +59,9 @@ pub(super) fn compile(
     for (directory, files) in [("", SCRIPTS), ("sdk", TYPESCRIPT_SDK), ("wit", &wit[..])] {
         write_files(&work_dir.path().join(directory), files).map_err(io_error)?;
     }
-    std::fs::write(work_dir.path().join("manifest.json"), required_flows(manifest).to_string()).map_err(io_error)?;
+    let mut settings = required_flows(manifest);
+    settings["locales"] = locales.into();
+    std::fs::write(work_dir.path().join("manifest.json"), settings.to_string()).map_err(io_error)?;
     progress("bundling the module and creating the engine snapshot");
     let mut command = Command::new("node");
     command.arg(work_dir.path().join("build.js")).arg(&entry).arg(contract::VERSION).args(imports);

@@ -102,8 +102,8 @@ pub fn build_pack(options: PackBuildOptions<'_>, progress: &mut dyn FnMut(&str))
         BuildRule::BuiltIn => Vec::new(),
         BuildRule::Rust { path } => componentize(&compile(&options.dir.join(path), &target_directory, progress)?)?,
         BuildRule::Prebuilt { path } => read_prebuilt(&options.dir.join(path))?,
-        BuildRule::JavaScript { path } => {
-            javascript::compile(&manifest, options.dir, &path, &target_directory, progress)?
+        BuildRule::JavaScript { path, locales } => {
+            javascript::compile(&manifest, options.dir, &path, &locales, &target_directory, progress)?
         }
     };
     progress("checking the component");

@@ -120,6 +120,9 @@ struct RawBuild {
     /// The crate's directory (default `.`), the module (`src/pack.ts` or `src/pack.js`) or the component
     /// (`component.wasm`).
     path: Option<PathBuf>,
+    /// Locales for `Intl` in a TypeScript or JavaScript pack, besides `en-US` and those that its code names.
+    #[serde(default)]
+    locales: Vec<String>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -201,7 +204,7 @@ pub(super) enum BuildRule {
     /// Build the crate in this directory with cargo.
     Rust { path: PathBuf },
     /// Bundle this TypeScript or JavaScript module with an engine.
-    JavaScript { path: PathBuf },
+    JavaScript { path: PathBuf, locales: Vec<String> },
     /// The pack has no component.
     BuiltIn,
     /// Use this WebAssembly file.
@@ -246,13 +249,17 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
     if let Err(Invalid { key, reason }) = raw.check() {
         report.reject(key, reason);
     }
-    let RawBuild { kind, path } = raw.build.unwrap_or(RawBuild { kind: Language::Rust, path: None });
+    let RawBuild { kind, path, locales } =
+        raw.build.unwrap_or(RawBuild { kind: Language::Rust, path: None, locales: Vec::new() });
+    if !locales.is_empty() && matches!(kind, Language::Rust | Language::Component) {
+        report.reject("build.locales", "only TypeScript and JavaScript packs have locales; remove the key");
+    }
     let build = match kind {
         _ if raw.forward.is_some() => BuildRule::BuiltIn,
         Language::Rust => BuildRule::Rust { path: path.unwrap_or_else(|| ".".into()) },
         Language::Component => BuildRule::Prebuilt { path: path.unwrap_or_else(|| "component.wasm".into()) },
-        Language::Typescript => BuildRule::JavaScript { path: path.unwrap_or_else(|| "src/pack.ts".into()) },
-        Language::Javascript => BuildRule::JavaScript { path: path.unwrap_or_else(|| "src/pack.js".into()) },
+        Language::Typescript => BuildRule::JavaScript { path: path.unwrap_or_else(|| "src/pack.ts".into()), locales },
+        Language::Javascript => BuildRule::JavaScript { path: path.unwrap_or_else(|| "src/pack.js".into()), locales },
     };
     let mut imports = raw.imports;
     // These back `Date`, `Math.random`, `crypto` and `console`, which any library may use.

@@ -11,6 +11,7 @@ import { fileURLToPath } from "node:url";
 import { componentize } from "componentize-qjs";
 import { build } from "esbuild";
 
+import { intlData } from "./intl/extract/index.js";
 import { nodeModules } from "./node-modules.js";
 import { repair } from "./repair.js";
 import { selectFeatures } from "./select.js";
@@ -129,14 +130,17 @@ async function snapshot(plugins) {
 const features = await selectFeatures(bundle);
 if (features.names.length > 0) console.error(`including ${features.names.join(", ")}`);
 
-let result = await snapshot([features.plugin, loader({ isDeferred: false })]);
+const { locales = [] } = JSON.parse(await readFile(`${here}manifest.json`, "utf8"));
+const intl = intlData(features.pack, locales, resolve(here, "../intl-cache"));
+
+let result = await snapshot([features.plugin, intl, loader({ isDeferred: false })]);
 const need = /forebay:needs-host\((.*?)\)/.exec(result.message)?.[1];
 if (need) {
   console.error(
     `note: top-level code ${need}, so all of it will run at the start of every call instead of once, now. To make ` +
       `calls faster, move this into a flow, or load its package there with \`await import(..)\`:${result.frames}`,
   );
-  result = await snapshot([features.plugin, loader({ isDeferred: true })]);
+  result = await snapshot([features.plugin, intl, loader({ isDeferred: true })]);
 }
 if (!result.component) {
   console.error(result.message + result.frames);

@@ -43,6 +43,22 @@ export const FEATURES = {
   // Requests and timers.
 
   // Locales and time zones.
+  intl: ["Intl"],
+  "intl-canonical-locales": [".getCanonicalLocales"],
+  "intl-collator": [".Collator"],
+  "intl-date-time-format": [".DateTimeFormat"],
+  "intl-display-names": [".DisplayNames"],
+  "intl-list-format": [".ListFormat"],
+  "intl-locale": [".Locale"],
+  "intl-number-format": [".NumberFormat"],
+  "intl-plural-rules": [".PluralRules"],
+  "intl-relative-time-format": [".RelativeTimeFormat"],
+  "intl-segmenter": [".Segmenter"],
+  "intl-supported-values": [".supportedValuesOf"],
+  "locale-case": ["String.prototype.toLocaleLowerCase", "String.prototype.toLocaleUpperCase"],
+  "locale-compare": ["String.prototype.localeCompare"],
+  "locale-date": ["Date.prototype.toLocaleDateString", "Date.prototype.toLocaleTimeString"],
+  "locale-string": ["Array", "BigInt", "Date", "Number"].map((type) => `${type}.prototype.toLocaleString`),
 
   // Node.js.
   buffer: ["Buffer"],

@@ -19,6 +19,7 @@ const withoutCore = {
   name: "without-core",
   setup({ onResolve }) {
     onResolve({ filter: /^forebay-sdk$/ }, () => ({ external: true }));
+    onResolve({ filter: /^intl:/ }, () => ({ external: true }));
     onResolve({ filter: /^\./ }, ({ path, resolveDir }) => {
       const directory = dirname(resolve(resolveDir, path)) + sep;
       return directory === here || directory === `${here}sdk${sep}` ? { external: true } : undefined;
@@ -28,7 +29,9 @@ const withoutCore = {
 
 /** Returns the words that `code` uses as a global variable, a property or a whole string. */
 async function findWords(code) {
-  const { code: marked, mangleCache: properties } = await transform(code, {
+  // Defining a method is not a use of it. `Buffer` has its own `toLocaleString`, for example.
+  const uses = code.replace(/(?<=\.prototype\.)\w+(?= = )/g, "_");
+  const { code: marked, mangleCache: properties } = await transform(uses, {
     define: Object.fromEntries(WORDS.map((word) => [word, `forebayGlobal$${word}`])),
     mangleProps: new RegExp(`^(${WORDS.join("|").replaceAll("$", "\\$")})$`),
     mangleCache: {},
@@ -41,16 +44,22 @@ async function findWords(code) {
   return new Set([...Object.keys(properties), ...others, ...helpers]);
 }
 
-/** Returns the names of the features that the pack needs, and a plugin that provides them as `pack:features`. */
+/**
+ * Returns the names of the features that the pack needs, a plugin that provides them as `pack:features`, and the
+ * pack's own bundled code with the files that it was made from.
+ */
 export async function selectFeatures(bundle) {
   const selected = new Set();
+  let pack;
   for (let contents = 'export * as pack from "pack:entry";'; contents; ) {
-    const { outputFiles } = await bundle({
+    const { outputFiles, metafile } = await bundle({
       stdin: { contents, resolveDir: here },
       plugins: [withoutCore],
       // The final build reports the warnings.
       logLevel: "error",
+      metafile: true,
     });
+    pack ??= { code: outputFiles[0].text, files: Object.keys(metafile.inputs) };
     const words = await findWords(outputFiles[0].text);
     const isMentioned = (feature) => FEATURES[feature].some((name) => words.has(lastPart(name)));
     const added = Object.keys(FEATURES).filter((feature) => !selected.has(feature) && isMentioned(feature));
@@ -73,5 +82,5 @@ export async function selectFeatures(bundle) {
       onLoad({ filter: /./, namespace: "generated" }, ({ path }) => ({ contents: sources[path], resolveDir: here }));
     },
   };
-  return { names, plugin };
+  return { names, plugin, pack };
 }

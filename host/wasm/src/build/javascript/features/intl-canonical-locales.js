@@ -1,0 +1,4 @@
+import { install } from "../install.js";
+import { canonicalNames } from "../intl/negotiation.js";
+
+install({ getCanonicalLocales: canonicalNames }, Intl);

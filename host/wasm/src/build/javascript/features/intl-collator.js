@@ -1,0 +1,5 @@
+import { install } from "../install.js";
+import { Collator } from "../intl/collator.js";
+import { callable } from "../intl/options.js";
+
+install({ Collator: callable(Collator) }, Intl);

@@ -1,0 +1,4 @@
+import { install } from "../install.js";
+import { PluralRules } from "../intl/plural-rules.js";
+
+install({ PluralRules }, Intl);

@@ -1,0 +1,4 @@
+import { install } from "../install.js";
+import { RelativeTimeFormat } from "../intl/relative-time-format.js";
+
+install({ RelativeTimeFormat }, Intl);

@@ -1,0 +1,4 @@
+import { install } from "../install.js";
+import { Segmenter } from "../intl/segmenter.js";
+
+install({ Segmenter }, Intl);

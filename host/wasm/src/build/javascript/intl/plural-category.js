@@ -1,0 +1,12 @@
+// Applies CLDR's plural rules.
+
+import { rules } from "intl:plurals";
+
+import { unsupported } from "./options.js";
+
+/** Returns the category of a rounded decimal. `type` is `cardinal` or `ordinal`. */
+export function pluralCategory(localeKey, type, { integer, fraction }) {
+  const rule = rules[localeKey][type];
+  if (!rule) throw unsupported(`choosing a plural form in "${localeKey}"`, "build with another release of Node.js");
+  return rule(fraction ? `${integer}.${fraction}` : integer);
+}
