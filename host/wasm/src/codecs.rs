@@ -14,7 +14,7 @@ use super::imports::CallState;
 
 /// Fuel for a byte of UTF-8, which takes about as long to validate as to copy.
 const UTF8_FUEL: u64 = 1;
-/// Fuel for a byte that is decoded from another encoding or hashed.
+/// Fuel for a byte that is decoded from another encoding, scanned or hashed.
 const TRANSFORM_FUEL: u64 = 8;
 /// An HMAC of nothing still hashes this many bytes.
 const DIGEST_OVERHEAD_BYTES: usize = 512;
@@ -34,6 +34,10 @@ pub(super) fn add_codecs_to_linker(linker: &mut Linker<CallState>) -> wasmtime::
         charge_fuel(&mut store, (label.len() + bytes.len()) as u64 * TRANSFORM_FUEL)?;
         Ok((decode_text(&label, &bytes),))
     })?;
+    interface.func_wrap("decode-plain-json", |mut store, (bytes,): (Vec<u8>,)| {
+        charge_fuel(&mut store, bytes.len() as u64 * TRANSFORM_FUEL)?;
+        Ok((String::from_utf8(bytes).ok().filter(|text| is_plain_json(text)),))
+    })?;
     interface.func_wrap("digest", |mut store, (algorithm, key, bytes): (Algorithm, Option<Vec<u8>>, Vec<u8>)| {
         let hashed = DIGEST_OVERHEAD_BYTES + key.as_ref().map_or(0, Vec::len) + bytes.len();
         charge_fuel(&mut store, hashed as u64 * TRANSFORM_FUEL)?;
@@ -45,6 +49,18 @@ fn decode_text(label: &str, bytes: &[u8]) -> Option<DecodedText> {
     let encoding = encoding_rs::Encoding::for_label_no_replacement(label.as_bytes())?;
     let (text, is_lossy) = encoding.decode_without_bom_handling(bytes);
     Some(DecodedText { encoding: encoding.name().to_ascii_lowercase(), text: text.into_owned(), is_lossy })
+}
+
+/// Digits within a string may be taken for a number, which only costs the guest time.
+fn is_plain_json(text: &str) -> bool {
+    /// 2^53 - 1, above which doubles no longer tell all integers apart.
+    const SAFE_MAX: &[u8] = b"9007199254740991";
+    let is_unsafe = |token: &[u8]| {
+        let digits = token.strip_prefix(b"-").unwrap_or(token);
+        (digits.len(), digits) > (SAFE_MAX.len(), SAFE_MAX) && digits.iter().all(u8::is_ascii_digit)
+    };
+    let mut tokens = text.as_bytes().split(|byte| matches!(byte, b':' | b',' | b'[' | b']' | b'}' | ..=b' '));
+    !text.starts_with('\u{feff}') && !text.contains(['\0', '\x1b']) && !tokens.any(is_unsafe)
 }
 
 fn digest(algorithm: Algorithm, key: Option<&[u8]>, bytes: &[u8]) -> Vec<u8> {

@@ -1,4 +1,4 @@
-import type { Context } from "./context.js";
+import type { Context, Key } from "./context.js";
 import { Failure } from "./failure.js";
 import type { HttpResponse, RequestOptions } from "./http.js";
 
@@ -17,13 +17,13 @@ export interface Connector<State = unknown> {
    * Returns the keys, by reader, to fetch in a batch with those of other events. `run` gets the results from
    * `ctx.record`. Called only if `pack.toml` declares readers.
    */
-  prepare?(ctx: Pick<Context<State>, "event" | "timer" | "state">): Record<string, string[]>;
+  prepare?(ctx: Pick<Context<State>, "event" | "timer" | "state">): Record<string, Key[]>;
 
   /** Builds the batch read request for `keys`. */
   encodeRead?(reader: string, keys: string[]): ReadRequest;
 
   /** Parses a batch read response into pairs of key and JSON record, omitting keys that were not found. */
-  decodeRead?(reader: string, keys: string[], response: HttpResponse): [string, unknown][];
+  decodeRead?(reader: string, keys: string[], response: HttpResponse): [Key, unknown][];
 }
 
 /** The request of a batch read. */

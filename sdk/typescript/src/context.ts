@@ -1,8 +1,12 @@
 import { Destination } from "./destination.js";
 import { type Due, checkDue } from "./duration.js";
 import { Failure, StepError } from "./failure.js";
-import { type Content, Payload, decode, decodeJson, encode, encodeJson, toPayload, toText } from "./http.js";
+import { type Content, Payload, toPayload } from "./http.js";
 import type { Child, HostResponse, Outcome, Steps } from "./steps.js";
+import { decode, decodeJson, encode, encodeJson, stringifyJson, toKey, toText } from "./text.js";
+
+/** Identifies an object. IDs above 2^53 are a `BigInt` in the SDK's JSON. */
+export type Key = string | number | bigint;
 
 /** The cause of a flow. `start` means that the API or another run has started it. */
 export type Trigger = "webhook" | "timer" | "schedule" | "start";
@@ -50,7 +54,7 @@ export interface Callback {
 /** The options of a child run. */
 export interface ChildOptions {
   /** Orders the child with the other runs of this source, whose state it shares. */
-  sourceKey?: string;
+  sourceKey?: Key;
 }
 
 /** The answer to the request that caused a run. */
@@ -62,9 +66,9 @@ export interface RespondOptions extends Content {
 /** The content and delivery options of a message. */
 export interface MessageOptions extends Content {
   /** Messages with the same key are sent in order, if the destination is ordered. */
-  orderingKey?: string;
+  orderingKey?: Key;
   /** Key that the receiver uses to detect duplicates. Defaults to the message ID. */
-  idempotencyKey?: string;
+  idempotencyKey?: Key;
   /** Defaults to immediately. A delay counts from the end of the flow. */
   due?: Due;
   /** The message is not sent at or after this time. */
@@ -126,16 +130,16 @@ export class Context<State = unknown> {
   }
 
   /** Waits for a signal with this name and key, and consumes it. One that arrived in the last seven days counts too. */
-  waitFor(name: string, key: string | number): Promise<Signal>;
-  waitFor(name: string, key: string | number, options: WaitOptions): Promise<Signal | undefined>;
-  waitFor(name: string, key: string | number, { timeout }: WaitOptions = {}): Promise<Signal | undefined> {
+  waitFor(name: string, key: Key): Promise<Signal>;
+  waitFor(name: string, key: Key, options: WaitOptions): Promise<Signal | undefined>;
+  waitFor(name: string, key: Key, { timeout }: WaitOptions = {}): Promise<Signal | undefined> {
     const address = { name: toText(name), key: toKey(key) };
     const read = timeout === undefined ? readSignal : readSignalOrTimeout;
     return this.#steps.wait(timeout, (due) => ({ tag: "wait", val: [address, due] }), read, `wait for \`${name}\``);
   }
 
   /** Sends a signal with a JSON body to a run of this pack and tenant that waits for it, now or later. */
-  signal(name: string, key: string | number, body?: unknown): Promise<void> {
+  signal(name: string, key: Key, body?: unknown): Promise<void> {
     const address = { name: toText(name), key: toKey(key) };
     return this.#steps.start({ tag: "signal", val: [address, encodeJson(body)] }, readNothing, `signal \`${name}\``);
   }
@@ -176,12 +180,14 @@ export class Context<State = unknown> {
 
   /** Whether a step of this flow has failed with `cancelled`. Use it in `finally`, and `isCancelled` in `catch`. */
   get cancelled(): boolean {
-    return this.#steps.isCancelled;
+    return this.#steps.cancellations > 0;
   }
 
   /** Posts a message to a destination's URL after the flow has finished. */
   send(destination: string, options: MessageOptions): void {
-    const { orderingKey, idempotencyKey, due, expireAt } = options;
+    const { due, expireAt } = options;
+    const orderingKey = options.orderingKey == null ? undefined : toKey(options.orderingKey);
+    const idempotencyKey = options.idempotencyKey == null ? undefined : toKey(options.idempotencyKey);
     checkDue(due ?? 0);
     checkDue(expireAt ?? 0);
     const delivery = { destination, orderingKey, idempotencyKey, due, expireAt };
@@ -206,17 +212,18 @@ export class Context<State = unknown> {
   /** Runs a flow for this source after a delay or at a time, replacing its pending timer of the same name. */
   setTimer(name: string, due: Due, payload?: unknown): void {
     checkDue(due);
-    this.output.timers.set(name, { due, body: encodeJson(payload) });
+    this.output.timers.set(toKey(name), { due, body: encodeJson(payload) });
   }
 
   /** Cancels a timer of this source, if it is pending. */
   cancelTimer(name: string): void {
-    this.output.timers.set(name, null);
+    this.output.timers.set(toKey(name), null);
   }
 
   /** Returns a record that `prepare` requested, or `undefined` if it was not found. */
-  record<T = unknown>(reader: string, key: string): T | undefined {
-    const value = this.#readings.find((reading) => reading.reader === reader && reading.key === key)?.value;
+  record<T = unknown>(reader: string, key: Key): T | undefined {
+    const text = toKey(key);
+    const value = this.#readings.find((reading) => reading.reader === reader && reading.key === text)?.value;
     return value ? decodeJson(value, "record") : undefined;
   }
 
@@ -239,19 +246,13 @@ export class Context<State = unknown> {
   encodeResult(value: unknown): Uint8Array | null {
     if (value === undefined || this.output.ignored) return null;
     try {
-      const json = JSON.stringify(value);
+      const json = stringifyJson(value);
       return json === undefined ? null : encode(json);
     } catch (error) {
       if (!(error instanceof TypeError)) throw error;
-      throw Failure.reject("the flow's return value is its result and must be JSON: remove cycles and BigInts");
+      throw Failure.reject("the flow's return value is its result and must be JSON: remove its cycles");
     }
   }
-}
-
-/** A missing field of the event must not become the key `undefined`, which unrelated runs would share. */
-function toKey(key: string | number): string {
-  if (typeof key === "string" || Number.isFinite(key)) return toText(key);
-  throw Failure.reject(`a key must be a string or a finite number, but has the type ${typeof key}`);
 }
 
 function toChild(flow: string, input: unknown, options: ChildOptions | undefined): Child {

@@ -1,20 +1,25 @@
-import { Failure, StepError, type StepErrorKind } from "./failure.js";
-import { type HttpResponse, Payload, type RequestOptions, toRequest } from "./http.js";
+import { ambient } from "./ambient.js";
+import { Failure, StepError } from "./failure.js";
+import { type DeliveryOptions, type HttpResponse, Payload, type RequestOptions } from "./http.js";
+import { REDIRECT_STATUSES, toHostOptions, toRequest } from "./http.js";
+import { type Part, partsOf, readParts } from "./parts.js";
 import type { HostResponse, Outcome, Steps } from "./steps.js";
 
 /** The options of a step. */
-export interface StepOptions extends RequestOptions {
+export interface StepOptions extends RequestOptions, DeliveryOptions {
   /** Statuses outside 2xx to return to the flow instead of throwing. */
   allow?: number[];
-  /**
-   * Throw a `StepError` with the code `uncertain` instead of repeating an attempt that may have taken effect. Use it
-   * for writes to APIs without idempotency keys, and look for the result before trying again.
-   */
-  reportUncertain?: boolean;
+  /** With `manual`, a redirect is returned instead of being followed. */
+  redirect?: "follow" | "manual";
 }
 
-/** The recorded response to a step. */
+/** The recorded response to a step. If its body is in the object store, `body`, `text` and `json` read it. */
 export interface Response extends HttpResponse {
+  /** The body. If it is in the object store, it can be sliced and sent without being read. */
+  readonly blob: Blob;
+  /** The target of the last redirect that the host followed: a path below the base URL, or else an absolute URL. */
+  readonly redirectedTo: string | undefined;
+
   /**
    * Creates a failure that makes the host throttle the destination for `delayMs` and then send the request again. Throw
    * it before starting another step.
@@ -25,9 +30,10 @@ export interface Response extends HttpResponse {
 /**
  * A client for a destination. The operator supplies its base URL and credential.
  *
- * A path is empty or starts with `/`. Pass untrusted segments through `encodeURIComponent`. The host retries transport
- * errors and the statuses 401, 429 and 5xx. Any other status outside 2xx throws a `StepError`, unless it is allowed.
- * Requests are sent concurrently, and each one completes as soon as its response is recorded.
+ * A path is empty, starts with `/`, or is an absolute URL that belongs to the destination, such as that of a next page.
+ * Pass untrusted segments through `encodeURIComponent`. The host retries transport errors, rate limits and the statuses
+ * 401 and 5xx. A final status outside 2xx throws a `StepError`, unless it is allowed. Requests are sent concurrently,
+ * and each one completes as soon as its response is recorded.
  */
 export class Destination {
   readonly #name: string;
@@ -40,40 +46,43 @@ export class Destination {
   }
 
   /** Sends a request. */
-  request(method: string, path: string, options: StepOptions = {}): Promise<Response> {
+  request(method: string, path: string | URL, options: StepOptions = {}): Promise<Response> {
     const destination = this.#name;
     try {
-      const request = toRequest(method, path, options);
-      const val = { destination, request, options: options.reportUncertain ? { reportUncertain: true, timeout: null, manualRedirect: false, store: false, attachments: [] } : null };
-      const sent = { method, destination, allow: options.allow };
-      return this.#steps.start({ tag: "request", val }, readResponse, sent);
+      const { allow, redirect, body } = options;
+      const isManual = redirect !== undefined && isManualRedirect(redirect);
+      const attachments = body === undefined ? undefined : [];
+      const request = toRequest(method, path, options, attachments);
+      const step = { destination, request, options: toHostOptions(options, isManual, attachments) };
+      const sent = { method, destination, allow: isManual ? [...REDIRECT_STATUSES, ...(allow ?? [])] : allow };
+      return this.#steps.request(step, readResponse, sent);
     } catch (error) {
       return Promise.reject(error);
     }
   }
 
   /** Sends a `GET` request. */
-  get(path: string, options?: StepOptions): Promise<Response> {
+  get(path: string | URL, options?: StepOptions): Promise<Response> {
     return this.request("GET", path, options);
   }
 
   /** Sends a `POST` request. */
-  post(path: string, options?: StepOptions): Promise<Response> {
+  post(path: string | URL, options?: StepOptions): Promise<Response> {
     return this.request("POST", path, options);
   }
 
   /** Sends a `PUT` request. */
-  put(path: string, options?: StepOptions): Promise<Response> {
+  put(path: string | URL, options?: StepOptions): Promise<Response> {
     return this.request("PUT", path, options);
   }
 
   /** Sends a `PATCH` request. */
-  patch(path: string, options?: StepOptions): Promise<Response> {
+  patch(path: string | URL, options?: StepOptions): Promise<Response> {
     return this.request("PATCH", path, options);
   }
 
   /** Sends a `DELETE` request. */
-  delete(path: string, options?: StepOptions): Promise<Response> {
+  delete(path: string | URL, options?: StepOptions): Promise<Response> {
     return this.request("DELETE", path, options);
   }
 }
@@ -85,26 +94,48 @@ interface Sent {
   allow: number[] | undefined;
 }
 
+function isManualRedirect(redirect: string): boolean {
+  if (redirect !== "follow" && redirect !== "manual") throw Failure.reject("`redirect` must be follow or manual");
+  return redirect === "manual";
+}
+
 function readResponse(outcome: Outcome, handle: number, sent: Sent): Response {
-  let code: StepErrorKind, message: string;
-  if (outcome.tag === "response") {
-    code = outcome.val.status;
-    if ((code >= 200 && code <= 299) || sent.allow?.includes(code)) return new StepResponse(outcome.val, handle);
-    message = `status ${code}`;
-  } else {
-    ({ kind: code, message } = outcome.val);
-  }
-  throw new StepError(code, `step ${handle} (${sent.method} to \`${sent.destination}\`) failed: ${message}`);
+  if (outcome.tag === "error") throw new StepError(outcome.val.kind, describe(handle, sent, outcome.val.message));
+  const { status } = outcome.val;
+  const response = new StepResponse(outcome.val, handle);
+  if ((status >= 200 && status <= 299) || sent.allow?.includes(status)) return response;
+  throw new StepError(status, describe(handle, sent, `status ${status}; see \`run show\` for the response`), response);
+}
+
+function describe(handle: number, { method, destination }: Sent, problem: string): string {
+  return `step ${handle} (${method} to \`${destination}\`) failed: ${problem}`;
+}
+
+/** Makes the `body` of a response read the object store when it is first needed. */
+function readLazily(response: Payload, parts: Part[]): void {
+  let body: Uint8Array | undefined;
+  Object.defineProperty(response, "body", { get: () => (body ??= readParts(parts)), enumerable: false });
 }
 
 class StepResponse extends Payload implements Response {
   declare readonly status: number;
+  readonly #recorded: HostResponse;
   readonly #handle: number;
 
-  constructor({ status, headers, body }: HostResponse, handle: number) {
-    super(headers, body);
-    this.status = status;
+  constructor(recorded: HostResponse, handle: number) {
+    super(recorded.headers, recorded.body);
+    this.status = recorded.status;
+    this.#recorded = recorded;
     this.#handle = handle;
+    if (recorded.blob) readLazily(this, partsOf(recorded));
+  }
+
+  get blob(): Blob {
+    return ambient.createBlob(partsOf(this.#recorded), this.declaredType() ?? "");
+  }
+
+  get redirectedTo(): string | undefined {
+    return this.#recorded.redirectedTo ?? undefined;
   }
 
   retryAfter(delayMs: number, reason: string): Failure {

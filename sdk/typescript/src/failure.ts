@@ -1,3 +1,5 @@
+import type { Response } from "./destination.js";
+
 /** How the host treats a {@link Failure}. */
 export type FailureKind = "retry" | "retry-step" | "reject" | "invalid-input" | "cancelled";
 
@@ -42,10 +44,10 @@ export class Failure extends Error {
  *
  * - A number: the response has this status, which is neither 2xx nor allowed.
  * - `uncertain`: the request may or may not have taken effect.
- * - `failed`: the attempts are exhausted, the request cannot be sent, or the child has failed.
+ * - `failed`: no attempt got a response, the request cannot be sent, or the child has failed.
  * - `expired`: the flow is older than `limits.flow_age_seconds`.
  * - `cancelled`: an operator cancelled the run, the step or the child.
- * - `too-large`: the response or signal exceeds `limits.response_kib`.
+ * - `too-large`: the response or signal exceeds the pack's limits, or the tenant's quota for blobs.
  * - `timed-out`: a wait without a timeout has lasted until the flow's maximum age.
  * - `refused`: the host does not allow the step, such as a child that is nested too deeply. It had no effect.
  */
@@ -67,22 +69,53 @@ export class StepError extends Failure {
   constructor(
     readonly code: StepErrorKind,
     reason: string,
+    /** The response, if the code is a status. */
+    readonly response?: Response,
   ) {
     super(code === "cancelled" ? "cancelled" : "reject", reason);
   }
 }
 
-/** Returns `true` if `error` comes from a step that was cancelled. Compensate, and then throw it again. */
+/**
+ * Returns `true` if `error` comes from a step that was cancelled, even if `fetch` and a client have wrapped it.
+ * Compensate, and then throw it again.
+ */
 export function isCancelled(error: unknown): boolean {
   return findCancellation(error) !== undefined;
 }
 
+/** The number of errors to look at in search of a failure. */
+const WRAPPED_ERRORS_MAX = 1_000;
+
+/** Returns the failures within `error`. Libraries keep the original error in `cause`, or in a property of their own. */
+function findFailures(error: unknown): Failure[] {
+  const failures = [];
+  const errors = new Set([error]);
+  for (const next of errors) {
+    if (next instanceof Failure) failures.push(next);
+    if (!(next instanceof Error) || next instanceof Failure || errors.size > WRAPPED_ERRORS_MAX) continue;
+    const values = Object.values(Object.getOwnPropertyDescriptors(next)).flatMap(({ value }) => value);
+    for (const value of values) if (value instanceof Error) errors.add(value);
+  }
+  return failures;
+}
+
+/** @internal */
+export function findCancellation(error: unknown): Failure | undefined {
+  return findFailures(error).find(({ kind }) => kind === "cancelled");
+}
+
 /**
- * Also looks into the errors of `Promise.any`.
+ * Returns what a flow that has thrown `error` fails with. Running it again cannot change the outcome of a step, so an
+ * error that wraps a `StepError` is as permanent as that.
  *
  * @internal
  */
-export function findCancellation(error: unknown): Failure | undefined {
-  if (error instanceof AggregateError) return error.errors.map(findCancellation).find(Boolean);
-  return error instanceof Failure && error.kind === "cancelled" ? error : undefined;
+export function unwrapFailure(error: unknown): unknown {
+  const failure = findCancellation(error) ?? findFailures(error).find((failure) => failure instanceof StepError);
+  if (!failure || failure === error) return error;
+  // The wrapper's stack leads to the author's code. Its message may contain a payload.
+  const frames = (error as Error).stack?.match(/^ +at .*/gm)?.join("\n");
+  if (frames) failure.stack = `${failure}\n${frames}`;
+  return failure;
 }

@@ -1,41 +1,8 @@
 import { Failure } from "./failure.js";
-
-/**
- * Converts UTF-8. A pack replaces these functions with the host's, which saves the detour through the standard classes.
- *
- * @internal
- */
-export const codec = {
-  encode: (text: string): Uint8Array => new TextEncoder().encode(text),
-  decode: (bytes: Uint8Array): string => new TextDecoder("utf-8", { ignoreBOM: true }).decode(bytes),
-};
-
-/**
- * Converts a value to a string that can cross the component boundary.
- *
- * @internal
- */
-export const toText = (value: unknown): string => String(value).toWellFormed();
-/** @internal */
-export const encode = (text: string): Uint8Array => codec.encode(toText(text));
-/** @internal */
-export const encodeJson = (value: unknown): Uint8Array => codec.encode(JSON.stringify(value) ?? "null");
-
-/** @internal */
-export function decode(bytes: Uint8Array): string {
-  const text = codec.decode(bytes);
-  return text[0] === "\ufeff" ? text.slice(1) : text;
-}
-
-/** @internal */
-export function decodeJson<T>(bytes: Uint8Array, label: string): T {
-  try {
-    return JSON.parse(decode(bytes));
-  } catch (error) {
-    // The parser's message may quote the input.
-    throw error instanceof SyntaxError ? Failure.invalidInput(`the ${label} is not JSON`) : error;
-  }
-}
+import { type Fields, entriesOf, urlDecode, urlEncode } from "./fields.js";
+import { attachParts, extract, readParts, tagOf } from "./parts.js";
+import type { Attachment, HostOptions } from "./steps.js";
+import { codec, decode, decodeBody, decodeJson, encode, encodeJson, encodeLatin1, toScalar } from "./text.js";
 
 /** An HTTP header. The name is lowercase, and the value is not necessarily UTF-8. */
 export interface Header {
@@ -59,14 +26,17 @@ export class Payload {
     return header && decode(header.value);
   }
 
-  /** Decodes the body as UTF-8. */
+  /** Decodes the body as UTF-8 if it is valid, and otherwise by its byte order mark or declared charset. */
   text(): string {
-    return decode(this.body);
+    return decodeBody(this.body, this);
   }
 
-  /** Parses the body as JSON, or throws a permanent failure. `T` is not checked. */
+  /**
+   * Parses the body as JSON, or throws a permanent failure. An integer that a number cannot hold exactly becomes a
+   * `BigInt`. `T` is not checked.
+   */
   json<T = unknown>(): T {
-    return decodeJson(this.body, "body");
+    return decodeJson(this.body, "body", this);
   }
 
   /**
@@ -74,13 +44,32 @@ export class Payload {
    * not checked.
    */
   form<T = Record<string, string | undefined>>(): T {
-    return Object.fromEntries(this.text().split("&").filter(Boolean).map(decodeField)) as T;
+    if (/^multipart\//i.test(this.declaredType() ?? "")) {
+      throw Failure.invalidInput("the body is a multipart form: read it with `new Response(body, init).formData()`");
+    }
+    return Object.fromEntries(urlDecode(this.text(), (component) => decodeComponent(component, this))) as T;
   }
 
   /** Leaves out the headers and the body, so that a flow that happens to return a response does not store it again. */
   toJSON(): object {
     return { ...this, headers: undefined, body: undefined };
   }
+
+  /** @internal */
+  declaredType(): string | undefined {
+    return (this as { contentType?: string }).contentType || this.header("content-type");
+  }
+}
+
+function decodeComponent(component: string, source: Payload): string {
+  try {
+    return decodeURIComponent(component);
+  } catch (error) {
+    if (!(error instanceof URIError)) throw error;
+  }
+  const text = /%(?![\da-f]{2})|[^\0-\x7f]/i.test(component) || decodeBody(encodeLatin1(unescape(component)), source);
+  if (text === true || text.includes("\ufffd")) throw Failure.invalidInput("the body is not a URL-encoded form");
+  return text;
 }
 
 /** A provider's response. */
@@ -89,19 +78,16 @@ export type HttpResponse = Payload & { readonly status: number };
 /** A request as the host receives it. The path includes the query. */
 export type HttpRequest = Payload & { readonly method: string; readonly path: string };
 
-/** Fields to URL-encode. An array repeats its name, and `undefined` is omitted. */
-export type Fields = Record<string, string | number | boolean | undefined | (string | number)[]>;
-
 /** Headers and at most one of `json`, `form` and `body`. */
 export interface Content {
-  /** Additional headers. Credentials are added by the host. */
-  headers?: Record<string, string>;
-  /** A body to serialize as JSON. */
+  /** Additional headers. `undefined` and `null` are omitted. Credentials are added by the host. */
+  headers?: Record<string, string | number | bigint | boolean | null | undefined> | Iterable<[string, string]>;
+  /** A body to serialize as JSON. A `BigInt` is written as a number. */
   json?: unknown;
   /** A body to send as a URL-encoded form. */
   form?: Fields;
-  /** A raw body. Describe it with a `content-type` header. */
-  body?: string | Uint8Array;
+  /** Any other body. Describe text and bytes with a `content-type` header. */
+  body?: string | ArrayBufferView | ArrayBuffer | Blob | FormData | URLSearchParams;
 }
 
 /** The parts of a request besides its method and path. */
@@ -110,45 +96,105 @@ export interface RequestOptions extends Content {
   query?: Fields;
 }
 
-function contentType(value: string): Header {
-  return { name: "content-type", value: Uint8Array.from(value, (character) => character.charCodeAt(0)) };
+/** How the host carries out a request. */
+export interface DeliveryOptions {
+  /** The milliseconds that each attempt may take, at most 15 minutes. Overrides `pack.toml` and the destination. */
+  timeout?: number;
+  /**
+   * Fail with the code `uncertain` instead of repeating an attempt that may have taken effect. Use it for writes to
+   * APIs without idempotency keys, and look for the result before trying again.
+   */
+  reportUncertain?: boolean;
+  /** Keep the body of a 2xx response in the object store, even if it is within `limits.response_kib`. */
+  store?: boolean;
 }
+
+declare global {
+  interface RequestInit {
+    /** How Forebay carries out this `fetch`. */
+    forebay?: DeliveryOptions;
+  }
+}
+
+/** @internal */
+export const REDIRECT_STATUSES = [301, 302, 303, 307, 308];
+
+const contentType = (value: string): Header => ({ name: "content-type", value: encodeLatin1(value) });
 
 const EMPTY = new Uint8Array();
 const JSON_TYPE = contentType("application/json");
 const FORM_TYPE = contentType("application/x-www-form-urlencoded");
 
-/** @internal */
-export function toPayload({ headers, json, form, body = "" }: Content): Payload {
-  let all: Header[] = [];
+/**
+ * The stored parts of a blob are added to `attachments`. Without those, they are read.
+ *
+ * @internal
+ */
+export function toPayload({ headers, json, form, body }: Content, attachments?: Attachment[]): Payload {
+  if (json === undefined ? form !== undefined && body !== undefined : form !== undefined || body !== undefined) {
+    throw Failure.reject("set only one of `json`, `form` and `body`");
+  }
+  let all: Header[];
+  let bytes: Uint8Array;
   if (json !== undefined) {
     all = [JSON_TYPE];
-    body = encodeJson(json);
+    bytes = encodeJson(json);
   } else if (form !== undefined) {
     all = [FORM_TYPE];
-    body = urlEncode(form);
+    bytes = encode(urlEncode(form));
+  } else if (body == null || typeof body === "string") {
+    all = [];
+    bytes = body ? encode(body) : EMPTY;
+  } else {
+    const extracted = extract(body);
+    if (!extracted) throw Failure.reject("`body` must be a string, bytes, a Blob or FormData: use `json` for objects");
+    all = extracted.type ? [contentType(extracted.type)] : [];
+    bytes = attachments ? attachParts(extracted.parts, attachments) : readParts(extracted.parts);
   }
-  if (typeof body === "string") body = body ? encode(body) : EMPTY;
-  if (!(body instanceof Uint8Array)) throw new TypeError("`body` must be a string or bytes: use `json` for objects");
-  if (headers !== undefined) {
-    for (const key of Object.keys(headers)) {
+  if (headers != null) {
+    for (const [key, value] of entriesOf(headers)) {
+      if (value == null) continue;
       const name = key.toLowerCase();
       const position = all.findIndex((header) => header.name === name);
-      all[position < 0 ? all.length : position] = { name, value: encode(headers[key]) };
+      all[position < 0 ? all.length : position] = { name, value: codec.encode(toScalar(value, `header \`${name}\``)) };
     }
   }
-  return new Payload(all, body);
+  return new Payload(all, bytes);
 }
 
 type Writable<T> = { -readonly [Key in keyof T]: T[Key] };
 
 /** @internal */
-export function toRequest(method: string, path: string, options: RequestOptions): HttpRequest {
-  const query = options.query ? urlEncode(options.query) : "";
-  const request = toPayload(options) as Writable<HttpRequest>;
+export function toRequest(method: string, path: string | URL, options: RequestOptions, attachments?: Attachment[]) {
+  if (typeof path !== "string") path = tagOf(path) === "URL" ? path.href : toScalar(path, "a path");
+  const query = options.query && urlEncode(options.query);
+  const request = toPayload(options, attachments) as Writable<HttpRequest>;
   request.method = method.toUpperCase();
-  request.path = path.concat(query && (path.includes("?") ? "&" : "?") + query);
-  return request;
+  request.path = query ? path.replace(/#.*|$/s, () => (/^[^#]*\?/.test(path) ? "&" : "?") + query) : path;
+  return request as HttpRequest;
+}
+
+/**
+ * Returns `null` if all options have their defaults.
+ *
+ * @internal
+ */
+export function toHostOptions(
+  { timeout, reportUncertain, store }: DeliveryOptions,
+  manualRedirect: boolean,
+  attachments: Attachment[] | undefined,
+): HostOptions | null {
+  if (timeout === undefined && !reportUncertain && !store && !manualRedirect && !attachments?.length) return null;
+  if (timeout !== undefined && !(timeout > 0 && timeout <= Number.MAX_SAFE_INTEGER)) {
+    throw Failure.reject("`timeout` must be a positive number of milliseconds");
+  }
+  return {
+    reportUncertain: Boolean(reportUncertain),
+    timeout: timeout === undefined ? null : BigInt(Math.ceil(timeout)),
+    manualRedirect,
+    store: Boolean(store),
+    attachments: attachments ?? [],
+  };
 }
 
 /** @internal */
@@ -156,20 +202,4 @@ export function toResponse({ status, headers, body }: Pick<HttpResponse, "status
   const response = new Payload(headers, body) as Writable<HttpResponse>;
   response.status = status;
   return response;
-}
-
-function urlEncode(fields: Fields): string {
-  const pairs = Object.entries(fields).flatMap(([name, values]) =>
-    [values ?? []].flat().map((value) => `${encodeURIComponent(name)}=${encodeURIComponent(value)}`),
-  );
-  return pairs.join("&");
-}
-
-function decodeField(field: string): [string, string] {
-  const [name, ...value] = field.replaceAll("+", " ").split("=");
-  try {
-    return [decodeURIComponent(name), decodeURIComponent(value.join("="))];
-  } catch (error) {
-    throw error instanceof URIError ? Failure.invalidInput("the body is not a URL-encoded form") : error;
-  }
 }

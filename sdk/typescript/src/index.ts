@@ -8,14 +8,18 @@
  * @module
  */
 
+export { blobFromJson } from "./blob.js";
+export type { BlobJson } from "./blob.js";
 export { config } from "./config.js";
 export { connector } from "./connector.js";
 export type { Connector, Flow, ReadRequest } from "./connector.js";
-export type { Context, Event, Message, MessageOptions, Output, Trigger } from "./context.js";
+export type { Context, Event, Key, Message, MessageOptions, Output, Trigger } from "./context.js";
 export type { Callback, ChildOptions, RespondOptions, Signal, WaitOptions } from "./context.js";
 export type { Destination, Response, StepOptions } from "./destination.js";
 export { days, hours, minutes, seconds } from "./duration.js";
 export type { Due } from "./duration.js";
 export { Failure, StepError, isCancelled } from "./failure.js";
 export type { FailureKind, StepErrorKind } from "./failure.js";
-export type { Content, HttpResponse, Payload, RequestOptions } from "./http.js";
+export type { Fields } from "./fields.js";
+export type { Content, DeliveryOptions, HttpResponse, Payload, RequestOptions } from "./http.js";
+export { parseJson, stringifyJson } from "./text.js";

@@ -1,12 +1,39 @@
 // Connects a flow's promises to the contract's `steps` interface, and decides when the flow has ended.
 
 import { type Due, type HostDue, checkDue, toHostDue } from "./duration.js";
-import { Failure, type StepErrorKind, findCancellation } from "./failure.js";
+import { Failure, StepError, type StepErrorKind, findCancellation, unwrapFailure } from "./failure.js";
 import type { HttpRequest, HttpResponse } from "./http.js";
 import { Watched } from "./race.js";
 
 /** @internal */
-export type HostResponse = Pick<HttpResponse, "status" | "headers" | "body">;
+export interface HostResponse extends Pick<HttpResponse, "status" | "headers" | "body"> {
+  blob?: { id: string; size: bigint | number } | null;
+  redirectedTo?: string | null;
+}
+
+/** @internal */
+export interface Attachment {
+  position: bigint;
+  blob: string;
+  offset: bigint;
+  length: bigint;
+}
+
+/** @internal */
+export interface HostOptions {
+  reportUncertain: boolean;
+  timeout: bigint | null;
+  manualRedirect: boolean;
+  store: boolean;
+  attachments: Attachment[];
+}
+
+/** @internal */
+export interface HostRequest {
+  destination: string | null;
+  request: Pick<HttpRequest, "method" | "path" | "headers" | "body">;
+  options: HostOptions | null;
+}
 
 /** @internal */
 export interface Address {
@@ -23,7 +50,7 @@ export interface Child {
 
 /** @internal */
 export type Step =
-  | { tag: "request"; val: { destination: string; request: HttpRequest; reportUncertain: boolean } }
+  | { tag: "request"; val: HostRequest }
   | { tag: "sleep"; val: HostDue }
   | { tag: "wait"; val: [Address, HostDue | null] }
   | { tag: "create-callback" }
@@ -53,10 +80,30 @@ export interface Completion {
 export interface StepHost {
   start(step: Step): number;
   withdraw(handle: number): void;
+  now(): number;
   createPromise(): Promise<unknown>;
   fulfill(promise: Promise<unknown>, value: unknown): void;
   /** Also points the error's stack at the author's code. */
   reject(promise: Promise<unknown>, error: unknown): void;
+}
+
+/**
+ * The timers of a flow. A pack has their code only if it sets one.
+ *
+ * @internal
+ */
+export interface TimerQueue {
+  /** The flow starts. */
+  begin(): void;
+  /** Returns the callback of a timer that is due. If there is none, it may start or withdraw a sleep. */
+  poll(): (() => void) | undefined;
+  onCompletion(): void;
+  /** The pending timers may have lost a race. */
+  dismiss(): void;
+  /** Whether a flow that has returned should wait for a timer. */
+  keepsAlive(): boolean;
+  /** The flow has succeeded. */
+  end(): void;
 }
 
 /**
@@ -66,6 +113,7 @@ export interface StepHost {
 type Reader<T, C> = (outcome: Outcome, handle: number, context: C) => T;
 
 const HANDLE = Symbol("handle");
+const REQUEST = Symbol("request");
 const READER = Symbol("reader");
 const CONTEXT = Symbol("context");
 
@@ -73,6 +121,8 @@ const CONTEXT = Symbol("context");
 type StepPromise<T = unknown> = Promise<T> & {
   /** Set if the step was required when it started, until it loses a race. */
   [HANDLE]?: number;
+  /** The handle, if the step is a request. */
+  [REQUEST]?: number;
   [READER]: Reader<T, any>;
   [CONTEXT]: unknown;
 };
@@ -96,7 +146,9 @@ export class Steps {
   readonly #host: StepHost;
   /** By handle. A `Map` would take linear time, because the engine of packs hashes small integers badly. */
   readonly #inFlight: Record<number, StepPromise> = {};
-  #inFlightCount = 0;
+  inFlightCount = 0;
+  /** The number of requests in flight. */
+  requestCount = 0;
   /** The number of required steps in flight. */
   #required = 0;
   #latestRequired = -1;
@@ -107,18 +159,76 @@ export class Steps {
   /** The handle of the response, while it is in flight. */
   #response?: number;
   #result?: { value: unknown } | { error: unknown };
-  /** Whether a step has ended with `cancelled`. */
-  isCancelled = false;
-  /** Whether that happened before the flow's promise had settled. */
+  /** The number of steps that have ended with `cancelled`. */
+  cancellations = 0;
+  /** Whether one did before the flow's promise had settled. */
   #wasCancelledInTime = false;
+  /** An error that the flow has yet to receive, and the steps that will bring it instead of being started. */
+  #interruption?: { handle: number; outcome: Outcome & { tag: "error" }; refused: StepPromise[] };
+  /** Whether the flow's function has been called. */
+  hasStarted = false;
+  timers?: TimerQueue;
+  /** If `mustWait` has set this, the caller must call it instead of waiting for a completion. */
+  task?: () => void;
 
   constructor(host: StepHost) {
     this.#host = host;
   }
 
-  /** Starts a step that is never withdrawn. */
+  now(): number {
+    return this.#host.now();
+  }
+
+  /** Starts a request. */
+  request<T, C>(val: HostRequest, read: Reader<T, C>, context: C): Promise<T> {
+    const promise = this.#createPromise(read, context);
+    if (this.#interruption) return this.#refuse(promise);
+    this.#latestRequired = promise[HANDLE] = promise[REQUEST] = this.#begin({ tag: "request", val }, promise);
+    this.#required++;
+    this.requestCount++;
+    return promise;
+  }
+
+  /** Rejects the promise of a request. The host goes on with the step, but the flow disregards it. */
+  abandon(request: Promise<unknown>, reason: unknown): void {
+    const promise = request as StepPromise;
+    const handle = promise[REQUEST];
+    if (handle === undefined || !(handle in this.#inFlight)) return;
+    this.#end(handle);
+    this.#release(promise);
+    this.requestCount--;
+    this.#host.reject(promise, reason);
+  }
+
+  /** Starts the sleep that timers wait for, and returns its handle. */
+  startAlarm<C>(delayMs: number, read: Reader<void, C>, context: C): number {
+    return this.#begin({ tag: "sleep", val: toHostDue(delayMs) }, this.#createPromise(read, context));
+  }
+
+  withdraw(handle: number): void {
+    this.#host.withdraw(handle);
+    this.#end(handle);
+  }
+
+  /** Makes the flow's next steps end like an alarm, as the host does until a flow has received its cancellation. */
+  interrupt(handle: number, outcome: Outcome & { tag: "error" }): void {
+    this.#interruption = { handle, outcome, refused: [] };
+  }
+
+  get isInterrupted(): boolean {
+    return this.#interruption !== undefined;
+  }
+
+  throwIfInterrupted(): void {
+    if (!this.#interruption) return;
+    const { handle, outcome } = this.#interruption;
+    throw new StepError(outcome.val.kind, `step ${handle} (timer) failed: ${outcome.val.message}`);
+  }
+
+  /** Starts another step that is never withdrawn. */
   start<T, C>(step: Step, read: Reader<T, C>, context: C): Promise<T> {
     const promise = this.#createPromise(read, context);
+    if (this.#interruption) return this.#refuse(promise);
     const handle = this.#begin(step, promise);
     if (step.tag === "respond") {
       this.#response = handle;
@@ -139,6 +249,7 @@ export class Steps {
     if (due !== undefined) checkDue(due);
     const deadline = due === undefined ? null : toHostDue(due instanceof Date ? due : new Date(Date.now() + +due));
     const promise = this.#createPromise(read, context);
+    if (this.#interruption) return this.#refuse(promise);
     const step = toStep(due === undefined ? null : toHostDue(due));
     const handle = this.#begin(step, promise);
     if (step.tag === "sleep") return promise;
@@ -157,12 +268,15 @@ export class Steps {
       } else {
         this.#latestDismissed = this.#latestRequired;
         this.#required = 0;
+        this.timers?.dismiss();
       }
     }
   }
 
   /** Calls the flow's function and observes its result. */
   follow<C>(flow: (ctx: C) => unknown, ctx: C): void {
+    this.hasStarted = true;
+    this.timers?.begin();
     try {
       Promise.resolve(flow(ctx)).then(this.#succeed, this.#fail);
     } catch (error) {
@@ -171,17 +285,19 @@ export class Steps {
   }
 
   readonly #succeed = (value: unknown) => void (this.#result = { value });
-  readonly #fail = (error: unknown) => void (this.#result = { error: findCancellation(error) ?? error });
+  readonly #fail = (error: unknown) => void (this.#result = { error: unwrapFailure(error) });
 
   /**
-   * Returns `true` if the flow needs another completion, and `false` if it has ended.
+   * Returns `true` if the flow needs another completion or has a {@link task}, and `false` if it has ended.
    *
    * All promise callbacks must have run before each call.
    */
   mustWait(): boolean {
     if (this.#result && !this.#outlives(this.#result)) return false;
     if (this.#changed) this.#updateWaits(this.#changed);
-    if (this.#inFlightCount === 0) {
+    if (this.timers) this.task = this.#interruption?.refused.length ? this.#failRefused : this.timers.poll();
+    if (this.inFlightCount === 0 && !this.task) {
+      this.throwIfInterrupted();
       throw Failure.reject("the flow awaits something other than a step; use `ctx.sleep` or `ctx.waitFor` to wait");
     }
     return true;
@@ -190,13 +306,46 @@ export class Steps {
   /** Settles the promise of a step. */
   complete({ handle, outcome }: Completion): void {
     const promise = this.#inFlight[handle];
+    this.timers?.onCompletion();
+    // The request was abandoned.
+    if (!promise) return;
     this.#end(handle);
     this.#release(promise);
-    if (handle === this.#response) this.#response = undefined;
+    if (promise[REQUEST] !== undefined) this.requestCount--;
+    else if (handle === this.#response) this.#response = undefined;
     if (outcome.tag === "error" && outcome.val.kind === "cancelled") {
-      this.isCancelled = true;
+      this.cancellations++;
       this.#wasCancelledInTime ||= !this.#result;
     }
+    this.#settle(promise, outcome, handle);
+  }
+
+  /** Returns the value of a flow that has ended, or throws its error or the first of its `unhandled` rejections. */
+  finish(unhandled: Iterable<unknown>): unknown {
+    const result = this.#result!;
+    this.throwIfInterrupted();
+    if ("error" in result) throw result.error;
+    for (const error of unhandled) {
+      // A cancellation fails all pending steps, and the flow has already decided what to do about it.
+      if (!this.#wasCancelledInTime || !findCancellation(error)) throw unwrapFailure(error);
+    }
+    this.timers?.end();
+    return result.value;
+  }
+
+  /** Returns `true` if steps keep the flow going although its promise has settled. */
+  #outlives(result: { value: unknown } | { error: unknown }): boolean {
+    if (!("error" in result)) return this.#hasWork();
+    const kind = result.error instanceof Failure && result.error.kind;
+    // The host drops the steps that a failing flow has not waited for. Other branches may still be compensating.
+    return (kind !== "retry-step" && this.#response !== undefined) || (kind === "cancelled" && this.#hasWork());
+  }
+
+  #hasWork(): boolean {
+    return this.#required > 0 || (this.timers?.keepsAlive() ?? false);
+  }
+
+  #settle(promise: StepPromise, outcome: Outcome, handle: number): void {
     try {
       this.#host.fulfill(promise, promise[READER](outcome, handle, promise[CONTEXT]));
     } catch (error) {
@@ -204,24 +353,16 @@ export class Steps {
     }
   }
 
-  /** Returns the value of a flow that has ended, or throws its error or the first of its `unhandled` rejections. */
-  finish(unhandled: Iterable<unknown>): unknown {
-    const result = this.#result!;
-    if ("error" in result) throw result.error;
-    for (const error of unhandled) {
-      // A cancellation fails all pending steps, and the flow has already decided what to do about it.
-      if (!this.#wasCancelledInTime || !findCancellation(error)) throw error;
-    }
-    return result.value;
+  #refuse<T>(promise: StepPromise<T>): Promise<T> {
+    this.#interruption!.refused.push(promise);
+    return promise;
   }
 
-  /** Returns `true` if steps keep the flow going although its promise has settled. */
-  #outlives(result: { value: unknown } | { error: unknown }): boolean {
-    if (!("error" in result)) return this.#required > 0;
-    const kind = result.error instanceof Failure && result.error.kind;
-    // The host drops the steps that a failing flow has not waited for. Other branches may still be compensating.
-    return (kind !== "retry-step" && this.#response !== undefined) || (kind === "cancelled" && this.#required > 0);
-  }
+  readonly #failRefused = () => {
+    const { handle, outcome, refused } = this.#interruption!;
+    this.#interruption = undefined;
+    for (const promise of refused) this.#settle(promise, outcome, handle);
+  };
 
   #updateWaits(changed: Map<Wait, boolean>): void {
     this.#changed = undefined;
@@ -229,8 +370,7 @@ export class Steps {
       if (wait.handle === undefined) {
         if (isWanted) wait.handle = this.#begin(wait.restart(), wait.promise);
       } else if (!isWanted && wait.handle in this.#inFlight) {
-        this.#host.withdraw(wait.handle);
-        this.#end(wait.handle);
+        this.withdraw(wait.handle);
         wait.handle = undefined;
       }
     }
@@ -246,13 +386,13 @@ export class Steps {
   #begin(step: Step, promise: StepPromise): number {
     const handle = this.#host.start(step);
     this.#inFlight[handle] = promise;
-    this.#inFlightCount++;
+    this.inFlightCount++;
     return handle;
   }
 
   #end(handle: number): void {
     delete this.#inFlight[handle];
-    this.#inFlightCount--;
+    this.inFlightCount--;
   }
 
   /** Stops requiring a step. */

@@ -4,11 +4,11 @@ import { dispatch } from "./connector.js";
 import { Context, type Event, type Output, type Reading } from "./context.js";
 import { type HostDue, days } from "./duration.js";
 import { Failure, StepError, type StepErrorKind } from "./failure.js";
-import { type HttpRequest, type HttpResponse, Payload } from "./http.js";
-import { decodeJson, encode, encodeJson, toPayload, toRequest, toResponse } from "./http.js";
-import type { Address, Child, Outcome, Step } from "./steps.js";
+import { type HttpResponse, Payload, toPayload, toRequest, toResponse } from "./http.js";
+import type { Address, Child, HostRequest, Outcome, Step } from "./steps.js";
 import { Execution } from "./test-execution.js";
-import { Source, type World, callbackAddress } from "./test-world.js";
+import { Source, type World, callbackAddress, targetOf } from "./test-world.js";
+import { decodeJson, encode, encodeJson, toKey } from "./text.js";
 
 /** The defaults of `limits.flow_age_seconds` and `limits.child_depth`. */
 const FLOW_AGE_MS = days(90);
@@ -139,7 +139,7 @@ export class TestRun {
    */
   obstacle(): Error {
     for (const { step } of this.#outstanding) {
-      if (step.tag === "request") return missingResponse(step.val.destination, step.val.request);
+      if (step.tag === "request") return missingResponse(step.val);
       if (step.tag === "wait") return new Error(`no signal \`${step.val[0].name}\` has the key ${step.val[0].key}`);
       if (step.tag === "wait-callback") return new Error(`no request was made to ${step.val[0]}`);
     }
@@ -162,6 +162,10 @@ export class TestRun {
     const current = (this.#current ??= await this.#execute());
     const { execution, ctx } = current;
     while (execution.steps.mustWait()) {
+      if (execution.steps.task) {
+        await execution.enter(execution.steps.task);
+        continue;
+      }
       this.#sendSteps();
       const entry = this.#received[current.position] ?? this.#receive();
       if (!entry) return;
@@ -179,19 +183,20 @@ export class TestRun {
 
   /** Calls the flow from its start. */
   async #execute() {
-    const { connector, settings } = this.#world;
+    const { connector } = this.#world;
     let started = 0;
     const start = (step: Step) => {
       if (started === this.#journal.length) this.#add(step);
       return started++;
     };
     const withdraw = (handle: number) => this.#withdraw(this.#journal[handle]);
-    const execution = new Execution({ start, withdraw }, this.#admittedAt, settings);
+    const execution = new Execution({ start, withdraw }, this.#admittedAt, this.#world);
     const createContext = (readings: Reading[]) =>
       new Context(this.event, this.#timer, this.#source.state, readings, execution.steps);
     const ctx = await execution.enter(() => {
       const reads = () => Object.entries(connector.prepare?.(createContext([])) ?? {});
-      const ctx = createContext((this.#readings ??= reads().flatMap(([reader, keys]) => this.#read(reader, keys))));
+      this.#readings ??= reads().flatMap(([reader, keys]) => this.#read(reader, keys.map(toKey)));
+      const ctx = createContext(this.#readings);
       execution.steps.follow((ctx) => dispatch(connector, ctx), ctx);
       return ctx;
     });
@@ -202,12 +207,13 @@ export class TestRun {
     if (keys.length === 0) return [];
     const { connector } = this.#world;
     const options = connector.encodeRead!(reader, keys);
-    const request = toRequest(options.method, options.path, options);
-    const outcome = this.#world.send(reader, request)?.outcome;
-    if (!outcome) throw missingResponse(reader, request);
+    const step = { destination: reader, request: toRequest(options.method, options.path, options), options: null };
+    const outcome = this.#world.send(step)?.outcome;
+    if (!outcome) throw missingResponse(step);
     if (outcome.tag === "error") throw Failure.retry(outcome.val.message);
+    if (outcome.val.blob) throw Failure.reject("the response of the reader is too large");
     const records = connector.decodeRead!(reader, keys, toResponse(outcome.val));
-    return records.map(([key, value]) => ({ reader, key, value: encodeJson(value) }));
+    return records.map(([key, value]) => ({ reader, key: toKey(key), value: encodeJson(value) }));
   }
 
   #add(step: Step): void {
@@ -253,7 +259,7 @@ export class TestRun {
     const { step } = entry;
     switch (step.tag) {
       case "request": {
-        const response = this.#world.send(step.val.destination, step.val.request);
+        const response = this.#world.send(step.val);
         entry.isInFlight = response !== undefined;
         if (response) this.#finishStepAt(this.#world.now + delayMs + response.delayMs, entry, response.outcome);
         return;
@@ -406,6 +412,7 @@ function jsonPayload(body: Uint8Array): Payload {
   return toPayload({ body, headers: { "content-type": "application/json" } });
 }
 
-function missingResponse(to: string, { method, path }: HttpRequest): Error {
-  return new Error(`no response is queued for ${method} ${path} to ${to}`);
+function missingResponse(step: HostRequest): Error {
+  const { to, path } = targetOf(step);
+  return new Error(`no response is queued for ${step.request.method} ${path} to ${to}`);
 }

@@ -3,12 +3,15 @@
 import type { Connector } from "./connector.js";
 import { days } from "./duration.js";
 import { type HttpRequest, Payload } from "./http.js";
-import type { Address, Outcome } from "./steps.js";
+import { type Part, readParts } from "./parts.js";
+import type { Address, HostRequest, Outcome } from "./steps.js";
 import type { TestRun } from "./test-run.js";
 
 /** @internal */
 export const START = 1_700_000_000_000;
 const SIGNAL_LIFETIME_MS = days(7);
+/** The default of `limits.response_kib`. */
+const RESPONSE_BYTES_MAX = 1024 * 1024;
 
 /** @internal */
 export const callbackAddress = (url: string): Address => ({ name: "callback", key: url });
@@ -71,6 +74,7 @@ export class World {
   readonly #agenda: Scheduled[] = [];
   readonly #sources = new Map<string | undefined, Source>();
   readonly #mailboxes = new Map<string, Mailbox>();
+  readonly #blobs = new Map<string, Uint8Array>();
 
   constructor(
     readonly connector: Connector<any>,
@@ -116,10 +120,53 @@ export class World {
       .map(({ name, key, payload }) => Object.assign(new Payload(payload.headers, payload.body), { name, key }));
   }
 
+  readonly readBlob = (id: string, offset: number, length: number): Uint8Array => {
+    const blob = this.#blobs.get(id);
+    if (!blob) throw new Error(`there is no blob ${id}`);
+    return blob.slice(offset, offset + length);
+  };
+
   /** Records a request, and takes the response that is queued for it. */
-  send(to: string, request: HttpRequest): { outcome: Outcome; delayMs: number } | undefined {
-    this.requests.push(Object.assign(request, { to }));
-    const position = this.responses.findIndex((response) => response.to === to);
-    return position < 0 ? undefined : this.responses.splice(position, 1)[0];
+  send(step: HostRequest): { outcome: Outcome; delayMs: number } | undefined {
+    const { to, path } = targetOf(step);
+    const { method, headers } = step.request;
+    this.requests.push(Object.assign(new Payload(headers, this.#bodyOf(step)), { method, path, to }));
+    const matches = (queued: { to: string }) => (step.destination ? queued.to === to : isBelow(to + path, queued.to));
+    const position = this.responses.findIndex(matches);
+    if (position < 0) return undefined;
+
+    const [{ outcome, delayMs }] = this.responses.splice(position, 1);
+    if (outcome.tag === "error") return { outcome, delayMs };
+    const { status, body } = outcome.val;
+    if (body.length <= RESPONSE_BYTES_MAX && !(step.options?.store && status < 300)) return { outcome, delayMs };
+    const blob = { id: `blob_${this.#blobs.size.toString(16).padStart(32, "0")}`, size: body.length };
+    this.#blobs.set(blob.id, body);
+    return { outcome: { tag: "response", val: { ...outcome.val, body: new Uint8Array(), blob } }, delayMs };
   }
+
+  /** Returns the body with its attachments. */
+  #bodyOf({ request: { body }, options }: HostRequest): Uint8Array {
+    const parts: Part[] = [];
+    let start = 0;
+    for (const { position, blob, offset, length } of options?.attachments ?? []) {
+      parts.push(body.subarray(start, Number(position)), this.readBlob(blob, Number(offset), Number(length)));
+      start = Number(position);
+    }
+    return readParts([...parts, body.subarray(start)]);
+  }
+}
+
+/**
+ * The test host has no manifest, so a `fetch` goes to the origin of its URL.
+ *
+ * @internal
+ */
+export function targetOf({ destination, request }: HostRequest): { to: string; path: string } {
+  if (destination) return { to: destination, path: request.path };
+  const url = new URL(request.path);
+  return { to: url.origin, path: url.pathname + url.search };
+}
+
+function isBelow(url: string, prefix: string): boolean {
+  return url.startsWith(prefix) && (prefix.endsWith("/") || /^([/?&]|$)/.test(url.slice(prefix.length)));
 }

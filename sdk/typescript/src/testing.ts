@@ -5,12 +5,13 @@
  */
 
 import type { Connector } from "./connector.js";
-import type { Event, Output } from "./context.js";
+import type { Event, Key, Output } from "./context.js";
 import type { StepErrorKind } from "./failure.js";
-import { type Content, type HttpRequest, type Payload, decodeJson, toPayload } from "./http.js";
+import { type Content, type HttpRequest, type Payload, toPayload } from "./http.js";
 import type { Outcome } from "./steps.js";
 import { TestRun } from "./test-run.js";
 import { START, World, callbackAddress } from "./test-world.js";
+import { decodeJson, toKey } from "./text.js";
 
 export type { RunStatus, TestRun } from "./test-run.js";
 
@@ -39,8 +40,8 @@ export function event(content: Content, fields: Partial<Omit<Event, keyof Payloa
  * A mock host with a mock clock. It keeps state, timers and signals between flows, and runs their children. It retries
  * no failed flow, and enforces no limits on size or fuel.
  *
- * While a flow executes, it replaces `Date`, `Math.random`, the combinators of `Promise` and the handlers of unhandled
- * rejections. Await each call before making the next.
+ * While a flow executes, it replaces `fetch` and its classes, the timers, `Date`, `Math.random`, the combinators of
+ * `Promise` and the handlers of unhandled rejections. Await each call before making the next.
  */
 export class TestHost<State = unknown> {
   readonly #world: World;
@@ -50,7 +51,7 @@ export class TestHost<State = unknown> {
     this.#world = new World(connector, settings);
   }
 
-  /** Every request and batch read so far. `to` names the destination or reader. */
+  /** Every request and batch read so far. `to` is the destination, the reader or the origin of a `fetch`. */
   get requests(): (HttpRequest & { to: string })[] {
     return this.#world.requests;
   }
@@ -66,7 +67,8 @@ export class TestHost<State = unknown> {
   }
 
   /**
-   * Queues a status, or an error such as `uncertain`, for the next request to a destination or reader.
+   * Queues a status, or an error such as `uncertain`, for the next request to a destination or reader. For `fetch`,
+   * `to` is the URL or a prefix of it, such as `https://api.github.com`.
    *
    * A step completes `delayMs` after its start on the mock clock, so delays choose the order of completions. Steps that
    * end at the same time complete in the order in which they started. A request that finds no response never completes.
@@ -81,8 +83,8 @@ export class TestHost<State = unknown> {
   }
 
   /** Sends a signal, now or after `delayMs`. A run that it wakes continues when the host next runs anything. */
-  signal(name: string, key: string | number, options: Delayed = {}): this {
-    const send = () => this.#world.signal({ name, key: String(key) }, toPayload(options));
+  signal(name: string, key: Key, options: Delayed = {}): this {
+    const send = () => this.#world.signal({ name, key: toKey(key) }, toPayload(options));
     if (options.delayMs) this.#world.schedule(this.#world.now + options.delayMs, send);
     else send();
     return this;

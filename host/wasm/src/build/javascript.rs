@@ -59,7 +59,7 @@ pub(super) fn compile(
     for (directory, files) in [("", SCRIPTS), ("sdk", TYPESCRIPT_SDK), ("wit", &wit[..])] {
         write_files(&work_dir.path().join(directory), files).map_err(io_error)?;
     }
-    let mut settings = required_flows(manifest);
+    let mut settings = describe_manifest(manifest);
     settings["locales"] = locales.into();
     std::fs::write(work_dir.path().join("manifest.json"), settings.to_string()).map_err(io_error)?;
     progress("bundling the module and creating the engine snapshot");
@@ -74,11 +74,13 @@ pub(super) fn compile(
     std::fs::read(work_dir.path().join("component.wasm")).map_err(io_error)
 }
 
-/// Describes the flows that the module must export. `exports.js` checks them while the snapshot is taken.
-fn required_flows(manifest: &Manifest) -> serde_json::Value {
+/// Describes the flows that the module must export, which `exports.js` checks, and the URLs that `fetch` may reach.
+fn describe_manifest(manifest: &Manifest) -> serde_json::Value {
     let needs_run = !manifest.schedules.is_empty() || manifest.routes.iter().any(|route| route.signal.is_none());
     let flows = Vec::from_iter(manifest.flows.iter().map(|flow| flow.as_str()));
-    serde_json::json!({ "needsRun": needs_run, "flows": flows })
+    let urls = manifest.destinations.iter().filter_map(|destination| destination.url.as_ref());
+    let base_urls = Vec::from_iter(urls.map(|url| url.to_string().trim_end_matches('/').to_owned()));
+    serde_json::json!({ "needsRun": needs_run, "flows": flows, "baseUrls": base_urls })
 }
 
 fn write_files(directory: &Path, files: &[(&str, &str)]) -> io::Result<()> {

@@ -94,7 +94,10 @@ async fn check_steps(generation: &LoadedGeneration) {
     assert_eq!(flow.answer("done").await, ["/next/1700000001000", "/next/1700000002000"]);
     assert_eq!(note(&flow).await, "done,done");
     flow.journal[3].finished.as_mut().unwrap().0.as_mut().unwrap().status = 404;
-    flow.assert_fails("rejected: step 3 (POST to `sink`) failed: status 404 (at pack.ts:17)").await;
+    flow.assert_fails(
+        "rejected: step 3 (POST to `sink`) failed: status 404; see `run show` for the response (at pack.ts:17)",
+    )
+    .await;
 }
 
 async fn check_completion_order(generation: &LoadedGeneration) {

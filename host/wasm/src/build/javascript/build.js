@@ -25,6 +25,10 @@ const modules = {
   setup({ onResolve, onLoad }) {
     onResolve({ filter: /^pack:entry$/ }, () => ({ path: entry }));
     onResolve({ filter: /^forebay-sdk$/ }, () => ({ path: `${here}sdk/index.ts` }));
+    // A module of the SDK is bundled only if one of its exports is used.
+    onResolve({ filter: /^\.\/[\w-]+\.js$/ }, ({ path, importer }) => {
+      if (importer.startsWith(`${here}sdk`)) return { path: `${here}sdk/${path.slice(2, -3)}.ts`, sideEffects: false };
+    });
     onResolve({ filter: /^tr46$/ }, ({ importer }) => (isRuntime(importer) ? { path: `${here}idna.cjs` } : undefined));
     onResolve({ filter: /^host:/ }, ({ path }) => {
       const name = path.slice("host:".length);

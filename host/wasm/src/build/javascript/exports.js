@@ -14,7 +14,8 @@ import { dispatch } from "./sdk/connector.js";
 import { Context } from "./sdk/context.js";
 import { toHostDue, toMillis } from "./sdk/duration.js";
 import { Failure } from "./sdk/failure.js";
-import { Payload, encodeJson, toRequest, toResponse, toText } from "./sdk/http.js";
+import { Payload, toRequest, toResponse } from "./sdk/http.js";
+import { encodeJson, toKey, toText } from "./sdk/text.js";
 import { mapStack } from "./stack.js";
 
 let connector;
@@ -26,7 +27,7 @@ export const flow = {
   prepare: guarded((event, state) => {
     const reads = connector.prepare?.(createContext(event, state, [])) ?? {};
     if (reads instanceof Promise) throw new TypeError("`prepare` must not be async");
-    return Object.entries(reads).map(([reader, keys]) => ({ reader, keys: keys.map(toText) }));
+    return Object.entries(reads).map(([reader, keys]) => ({ reader, keys: keys.map(toKey) }));
   }),
 
   encodeRead: guarded((reader, keys) => {
@@ -36,13 +37,16 @@ export const flow = {
   }),
 
   decodeRead: guarded((reader, keys, response) =>
-    connector.decodeRead(reader, keys, toResponse(response)).map(([key, value]) => [toText(key), encodeJson(value)]),
+    connector.decodeRead(reader, keys, toResponse(response)).map(([key, value]) => [toKey(key), encodeJson(value)]),
   ),
 
   run: guarded((event, state, readings) => {
     const ctx = createContext(event, state, readings);
     steps.follow(run, ctx);
-    for (runJobs(); steps.mustWait(); runJobs()) steps.complete(stepHost.next());
+    for (runJobs(); steps.mustWait(); runJobs()) {
+      if (steps.task) steps.task();
+      else steps.complete(stepHost.next());
+    }
     return lowerOutput(ctx.output, ctx.encodeResult(steps.finish(unhandledRejections())));
   }),
 };
@@ -117,15 +121,15 @@ function lowerMessage(message) {
     body: message.body,
     contentType: message.header("content-type") ?? "application/octet-stream",
     headers: message.headers.filter(({ name }) => name !== "content-type"),
-    orderingKey: optional(message.orderingKey, toText),
-    idempotencyKey: optional(message.idempotencyKey, toText),
+    orderingKey: message.orderingKey ?? null,
+    idempotencyKey: message.idempotencyKey ?? null,
     due: optional(message.due, toHostDue) ?? { tag: "now" },
     expireAt: optional(message.expireAt, toMillis),
   };
 }
 
 function lowerTimer([name, timer]) {
-  return { name: toText(name), body: timer?.body ?? [], due: timer && toHostDue(timer.due) };
+  return { name, body: timer?.body ?? [], due: timer && toHostDue(timer.due) };
 }
 
 const optional = (value, convert) => (value === undefined || value === null ? null : convert(value));

@@ -41,6 +41,12 @@ export const FEATURES = {
   compression: ["CompressionStream", "DecompressionStream"],
 
   // Requests and timers.
+  timers: ["setTimeout", "setInterval", "setImmediate", "clearTimeout", "clearInterval", "clearImmediate"],
+  abort: ["AbortController", "AbortSignal"],
+  blob: ["Blob", "File", "FormData", ".blob"],
+  fetch: ["fetch", "Headers", "Response"],
+  request: ["Request"],
+  "body-stream": [".getReader", ".pipeThrough", ".pipeTo", ".tee"],
 
   // Locales and time zones.
   intl: ["Intl"],

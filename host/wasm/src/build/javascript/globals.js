@@ -9,11 +9,12 @@ import stepHost from "host:steps";
 import { console } from "./console.js";
 import { building, finishLoading, needHost } from "./load-time.js";
 import { QueuedPromise, createPromise, queueMicrotask, runAsync, settle } from "./promise.js";
+import { ambient } from "./sdk/ambient.js";
 import { provideSettings } from "./sdk/config.js";
 import { StepError } from "./sdk/failure.js";
-import { codec, toText } from "./sdk/http.js";
 import { watchedCombinators } from "./sdk/race.js";
 import { Steps } from "./sdk/steps.js";
+import { codec, isUnsafeInteger, toText } from "./sdk/text.js";
 import { virtualDate, virtualRandom } from "./sdk/virtual.js";
 import { decodeUtf8, encodeUtf8 } from "./utf8.js";
 
@@ -22,12 +23,31 @@ const CALL_HEAP_BYTES = 64 * 1024;
 
 export { building };
 
-Object.assign(codec, { encode: encodeUtf8, decode: decodeUtf8 });
+Object.assign(codec, {
+  encode: encodeUtf8,
+  decode: decodeUtf8,
+  decodeText() {
+    throw needHost("reads a body");
+  },
+  fingerprint() {
+    throw needHost("encodes a form");
+  },
+  parseExactly: (text) =>
+    JSON.parse(text, (_, value, { source }) =>
+      typeof value === "number" && isUnsafeInteger(value, source) ? BigInt(source) : value,
+    ),
+});
 
 /** Connects the globals to the host. Called last before the snapshot is taken. */
 export function finishBuilding() {
   finishLoading();
-  Object.assign(codec, { encode: codecs.encodeUtf8, decode: codecs.decodeUtf8 });
+  Object.assign(codec, {
+    encode: codecs.encodeUtf8,
+    decode: codecs.decodeUtf8,
+    decodeText: codecs.decodeText,
+    decodePlainJson: codecs.decodePlainJson,
+    fingerprint: (bytes) => codecs.digest("sha256", null, bytes).subarray(0, 16).toHex(),
+  });
   provideSettings((name) => config.get(toText(name)) ?? undefined);
   // If a garbage collection is nearly due, it happens now. Otherwise it could double the cost of every call.
   void [new ArrayBuffer(CALL_HEAP_BYTES), {}];
@@ -37,18 +57,30 @@ export function finishBuilding() {
 export const steps = new Steps({
   start: stepHost.start,
   withdraw: stepHost.withdraw,
+  now,
   createPromise,
   fulfill: (promise, value) => settle(promise, false, value),
-  reject(promise, error) {
-    // The engine gives an error without a stack that of the `await` which throws it. Capturing the caller's stack
-    // instead would make every step a sixth slower.
-    const { prepareStackTrace } = Error;
-    Error.prepareStackTrace = () => undefined;
-    const unlocated = error instanceof StepError ? new StepError(error.code, error.message) : error;
-    Error.prepareStackTrace = prepareStackTrace;
-    settle(promise, true, unlocated);
-  },
+  reject: (promise, error) => settle(promise, true, withoutStack(error)),
 });
+ambient.steps = steps;
+ambient.readBlob = (id, offset, length) => stepHost.readBlob(id, BigInt(offset), length);
+
+/**
+ * The engine gives an error without a stack that of the `await` which throws it. Capturing the caller's stack instead
+ * would make every step a sixth slower.
+ */
+function withoutStack(error) {
+  const { prepareStackTrace } = Error;
+  Error.prepareStackTrace = () => undefined;
+  if (error instanceof StepError) {
+    error = new StepError(error.code, error.message, error.response);
+  } else if (error instanceof TypeError && error.cause instanceof StepError) {
+    error = new TypeError(error.message, { cause: error.cause });
+  }
+  Error.prepareStackTrace = prepareStackTrace;
+  return error;
+}
+
 Object.assign(QueuedPromise, watchedCombinators(QueuedPromise, (losers) => steps.dismiss(losers)));
 
 function now() {
@@ -79,20 +111,14 @@ Error.captureStackTrace = function capture(error, above = capture) {
   if (typeof error.stack === "string") error.stack = withMessage(error, error.stack);
 };
 
-const unavailable = (name, alternative) => () => {
-  throw new Error(`${name} is not available in a pack: use ${alternative}`);
-};
-
 Object.assign(globalThis, {
   Date: (Date.prototype.constructor = virtualDate(now)),
   Promise: QueuedPromise,
   console,
-  fetch: unavailable("fetch", "ctx.destination"),
   forebayRunAsync: runAsync,
   performance: { now, timeOrigin: 0 },
   queueMicrotask,
   self: globalThis,
-  setTimeout: unavailable("setTimeout", "ctx.sleep"),
 });
 
 // The built-in version returns one of the engine's promises, which would never settle.

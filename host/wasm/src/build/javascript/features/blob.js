@@ -1,0 +1,7 @@
+import { install } from "../install.js";
+import { ambient } from "../sdk/ambient.js";
+import { PartsBlob, PartsFile, createBlob } from "../sdk/blob.js";
+import { PartsFormData } from "../sdk/form-data.js";
+
+ambient.createBlob = createBlob;
+install({ Blob: PartsBlob, File: PartsFile, FormData: PartsFormData });

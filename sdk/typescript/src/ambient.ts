@@ -1,0 +1,29 @@
+import type { Part } from "./parts.js";
+import type { Steps } from "./steps.js";
+
+/**
+ * What code that has no `ctx`, such as `fetch`, needs of the host. A pack sets it once, and the test host for each flow.
+ *
+ * @internal
+ */
+export const ambient = {} as {
+  steps: Steps;
+  readBlob(id: string, offset: number, length: number): Uint8Array;
+  /** Set if the pack has the class `Blob`. */
+  createBlob(parts: Part[], type: string): Blob;
+  /** The `url`s of the manifest's destinations, without trailing slashes. */
+  baseUrls?: string[];
+};
+
+/**
+ * Returns a global that a pack has only if its code mentions it.
+ *
+ * @internal
+ */
+export function optionalGlobal<Name extends "ReadableStream" | "URL">(name: Name) {
+  try {
+    return globalThis[name];
+  } catch {
+    return undefined;
+  }
+}

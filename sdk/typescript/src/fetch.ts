@@ -1,0 +1,121 @@
+// The durable `fetch`. Each call is one step, whose URL the host maps to a destination.
+//
+// Existing implementations cannot be used: they are built on sockets or `XMLHttpRequest`, parse every URL, and pass
+// every body through a stream, which costs many times the fuel of the step and would read blobs into memory.
+
+import { ambient } from "./ambient.js";
+import { StepError } from "./failure.js";
+import { FetchHeaders } from "./headers.js";
+import { REDIRECT_STATUSES, toHostOptions } from "./http.js";
+import { type Part, attachParts } from "./parts.js";
+import { type RequestState, toRequestState } from "./request.js";
+import { FetchResponse } from "./response.js";
+import type { Attachment, HostRequest, Outcome, Steps } from "./steps.js";
+import { codec, decodeLatin1, encode, encodeLatin1 } from "./text.js";
+
+/** A request in flight. */
+interface Sent extends RequestState {
+  step?: HostRequest;
+  onAbort?(): void;
+}
+
+const NO_BODY = new Uint8Array();
+const NO_OPTIONS = {};
+
+/**
+ * The errors of a flow's cancelled requests, by {@link identify}.
+ *
+ * The host carries out the steps that follow a cancellation, so that a flow can compensate. A client would use that to
+ * repeat the very request that was cancelled.
+ */
+let cancelled: WeakMap<Steps, Map<string, StepError>> | undefined;
+
+function identify({ request, options }: HostRequest): string {
+  const blobs = options?.attachments.map(({ blob, offset }) => blob + offset);
+  return `${request.method} ${request.path} ${codec.fingerprint(request.body)} ${blobs}`;
+}
+
+/** @internal */
+export function durableFetch(input: unknown, init?: RequestInit | null): Promise<FetchResponse> {
+  try {
+    const state = toRequestState(input, init);
+    if (state.signal?.aborted) throw state.signal.reason;
+    if (!state.url.startsWith("https://") && !/^\s*https?:/i.test(state.url)) return Promise.resolve(fetchData(state));
+    if (!ambient.steps?.hasStarted) {
+      throw new Error("fetch works only in a flow, and not at the top level of a module, in `prepare` or in a reader");
+    }
+    const parts = state.source?.take();
+    return parts === undefined || Array.isArray(parts) ? send(state, parts) : sendWhenBuffered(state, parts);
+  } catch (error) {
+    return Promise.reject(error);
+  }
+}
+
+function send(sent: Sent, parts: Part[] | undefined): Promise<FetchResponse> {
+  const { steps } = ambient;
+  const attachments: Attachment[] = [];
+  const body = parts ? attachParts(parts, attachments) : NO_BODY;
+  const request = { method: sent.method, path: sent.url, headers: FetchHeaders.toHost(sent.headers), body };
+  const options = toHostOptions(sent.forebay ?? NO_OPTIONS, sent.redirect !== "follow", attachments);
+  sent.step = { destination: null, request, options };
+  const cancellation = cancelled?.get(steps)?.get(identify(sent.step));
+  if (cancellation) throw toNetworkError(cancellation);
+
+  const promise = steps.request(sent.step, readResponse, sent);
+  if (sent.signal) listenForAbort(sent, steps, promise);
+  return promise;
+}
+
+function listenForAbort(sent: Sent, steps: Steps, promise: Promise<unknown>): void {
+  sent.onAbort = () => steps.abandon(promise, sent.signal!.reason);
+  sent.signal!.addEventListener("abort", sent.onAbort);
+}
+
+function sendWhenBuffered(state: RequestState, parts: Promise<Part[]>): Promise<FetchResponse> {
+  const { signal } = state;
+  return new Promise((resolve, reject) => {
+    const onAbort = () => reject(signal!.reason);
+    signal?.addEventListener("abort", onAbort);
+    const onBuffered = (parts: Part[]) => signal?.aborted || resolve(send(state, parts));
+    const stopListening = () => signal?.removeEventListener("abort", onAbort);
+    parts.then(onBuffered).catch(reject).then(stopListening);
+  });
+}
+
+function readResponse(outcome: Outcome, handle: number, sent: Sent): FetchResponse {
+  if (sent.onAbort) sent.signal!.removeEventListener("abort", sent.onAbort);
+  if (outcome.tag === "response") {
+    if (sent.redirect === "error" && REDIRECT_STATUSES.includes(outcome.val.status)) {
+      throw new TypeError("fetch failed", { cause: new Error("unexpected redirect") });
+    }
+    return FetchResponse.fromHost(outcome.val, sent);
+  }
+  const error = new StepError(outcome.val.kind, `step ${handle} (fetch, ${sent.method}) failed: ${outcome.val.message}`);
+  if (error.code === "cancelled") {
+    cancelled ??= new WeakMap();
+    const requests = cancelled.get(ambient.steps) ?? new Map();
+    cancelled.set(ambient.steps, requests.set(identify(sent.step!), error));
+  }
+  throw toNetworkError(error);
+}
+
+/** Libraries retry a `TypeError` if it has exactly the message of Node.js, so only a failure of the network gets it. */
+function toNetworkError(cause: StepError): TypeError {
+  return new TypeError(cause.code === "failed" ? "fetch failed" : `fetch failed: ${cause.message}`, { cause });
+}
+
+/** Answers a `data:` URL, which needs no step. */
+function fetchData(state: RequestState): FetchResponse {
+  const match = /^\s*data:\s*([^,#]*?)(;\s*base64)?\s*,([^#]*)/i.exec(state.url);
+  if (!match) throw new TypeError("fetch needs an absolute URL that starts with https:, http: or data:");
+  const [, type, isBase64, data] = match;
+  let text = decodeLatin1(encode(data)).replace(/%[\da-f]{2}/gi, unescape);
+  try {
+    if (isBase64) text = atob(text);
+  } catch (cause) {
+    throw new TypeError("fetch failed: the data is not base64", { cause });
+  }
+  const value = encode(type ? type.replace(/^;/, "text/plain;") : "text/plain;charset=US-ASCII");
+  const headers = [{ name: "content-type", value }];
+  return FetchResponse.fromHost({ status: 200, headers, body: encodeLatin1(text) }, state);
+}

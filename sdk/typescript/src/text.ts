@@ -1,0 +1,169 @@
+// Converts between bytes, text and JSON.
+
+import { Failure } from "./failure.js";
+
+const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
+const INTEGER_KEY = "\0integer";
+
+/**
+ * The functions that a pack replaces with the host's or the engine's. These versions serve Node.js and top-level code.
+ *
+ * @internal
+ */
+export const codec = {
+  encode: (text: string): Uint8Array => new TextEncoder().encode(text),
+  decode: (bytes: Uint8Array): string => new TextDecoder("utf-8", { ignoreBOM: true }).decode(bytes),
+
+  /** Returns `null` if the label is unknown. */
+  decodeText(label: string, bytes: Uint8Array): { text: string; isLossy: boolean } | null {
+    const decode = (fatal: boolean) => new TextDecoder(label, { fatal, ignoreBOM: true }).decode(bytes);
+    try {
+      return { text: decode(true), isLossy: false };
+    } catch (error) {
+      return error instanceof RangeError ? null : { text: decode(false), isLossy: true };
+    }
+  },
+
+  /** Returns the text of a document if it is known to need no more than `JSON.parse`. */
+  decodePlainJson: (_bytes: Uint8Array): string | null => null,
+
+  /** Parses JSON with large integers. Node.js 20 does not pass the source of a number to a reviver. */
+  parseExactly(text: string): unknown {
+    const wrap = (token: string) =>
+      isUnsafeInteger(Number(token), token) ? JSON.stringify({ [INTEGER_KEY]: token }) : token;
+    const unwrap = (_: string, value: any) => (value?.[INTEGER_KEY] ? BigInt(value[INTEGER_KEY]) : value);
+    return JSON.parse(text.replace(JSON_TOKEN, wrap), unwrap);
+  },
+
+  /** Returns 32 hex digits that identify `bytes`. Only a pack's version resists an attacker. */
+  fingerprint(bytes: Uint8Array): string {
+    const hash = bytes.reduce((hash, byte) => Math.imul(hash ^ byte, 16_777_619) >>> 0, 2_166_136_261);
+    return hash.toString(16).padStart(32, "0");
+  },
+};
+
+/**
+ * Converts a value to a string that can cross the component boundary.
+ *
+ * @internal
+ */
+export const toText = (value: unknown): string => String(value).toWellFormed();
+/** @internal */
+export const encode = (text: string): Uint8Array => codec.encode(toText(text));
+
+const withoutMark = (text: string) => (text[0] === "\ufeff" ? text.slice(1) : text);
+
+/** @internal */
+export const decode = (bytes: Uint8Array): string => withoutMark(codec.decode(bytes));
+
+/**
+ * Whatever knows the content type of a body. Looking it up takes time, and is rarely necessary.
+ *
+ * @internal
+ */
+export interface Labelled {
+  declaredType(): string | undefined;
+}
+
+/**
+ * Decodes a body. Valid UTF-8 is taken as such, because servers often mislabel it.
+ *
+ * @internal
+ */
+export function decodeBody(bytes: Uint8Array, source?: Labelled): string {
+  const { text, isLossy } = codec.decodeText("utf-8", bytes)!;
+  // UTF-16 and ISO-2022-JP can be valid UTF-8 too, but then have NUL or ESC.
+  if (!isLossy && !bytes.includes(0) && !bytes.includes(0x1b)) return withoutMark(text);
+  const marked = { 0xefbb: "utf-8", 0xfeff: "utf-16be", 0xfffe: "utf-16le" }[(bytes[0] << 8) | bytes[1]];
+  const label = marked ?? /;\s*charset\s*=\s*"?([^\s";]+)/i.exec(source?.declaredType() ?? "")?.[1];
+  const applies = label && (isLossy || /utf-16|2022/i.test(label));
+  return withoutMark((applies ? codec.decodeText(label, bytes)?.text : undefined) ?? text);
+}
+
+/**
+ * Returns `true` if the JSON number `source` is an integer that `value` may have rounded.
+ *
+ * @internal
+ */
+export const isUnsafeInteger = (value: number, source: string): boolean =>
+  Math.abs(value) > Number.MAX_SAFE_INTEGER && /^-?[1-9]\d*$/.test(source);
+
+/** Like `JSON.parse`, but an integer that a number cannot hold exactly becomes a `BigInt`. `T` is not checked. */
+export function parseJson<T = unknown>(text: string): T {
+  return (/\d{16}/.test(text) ? codec.parseExactly(text) : JSON.parse(text)) as T;
+}
+
+/** Like `JSON.stringify`, but writes a `BigInt` as a number. */
+export function stringifyJson(value: unknown): string | undefined {
+  try {
+    return JSON.stringify(value);
+  } catch (error) {
+    if (!(error instanceof TypeError)) throw error;
+  }
+  // Integers are written as marked strings, and then unquoted. The mark grows until no other string has it.
+  for (let mark = "integer:"; ; mark += mark) {
+    let surplus = 0;
+    const quote = (_: string, value: unknown) => (typeof value === "bigint" ? (surplus--, mark + value) : value);
+    const unquote = (_: string, digits: string) => (surplus++, digits);
+    const text = JSON.stringify(value, quote).replace(new RegExp(`"${mark}(-?\\d+)"`, "g"), unquote);
+    if (surplus === 0) return text;
+  }
+}
+
+/** @internal */
+export const encodeJson = (value: unknown): Uint8Array => codec.encode(stringifyJson(value) ?? "null");
+
+/** @internal */
+export function decodeJson<T>(bytes: Uint8Array, label: string, source?: Labelled): T {
+  try {
+    const plain = codec.decodePlainJson(bytes);
+    return plain ? JSON.parse(plain) : parseJson(decodeBody(bytes, source));
+  } catch (error) {
+    // The parser's message may quote the input.
+    throw error instanceof SyntaxError ? Failure.invalidInput(`the ${label} is not JSON`) : error;
+  }
+}
+
+/**
+ * Converts a key, a header or a field to text. It must never become `undefined` or `[object Object]`.
+ *
+ * @internal
+ */
+export function toScalar(value: unknown, label: string): string {
+  if (typeof value === "string") return value.toWellFormed();
+  if (Number.isFinite(value) || typeof value === "bigint" || typeof value === "boolean") return String(value);
+  const found = typeof value === "number" || value == null ? value : `of type ${typeof value}`;
+  throw Failure.reject(`${label} must be a string or a finite number, but is ${found}`);
+}
+
+/**
+ * A missing or rounded field of the event must not become a key that unrelated runs would share.
+ *
+ * @internal
+ */
+export function toKey(key: unknown): string {
+  if (typeof key === "number" && Number.isInteger(key) && !Number.isSafeInteger(key)) {
+    throw Failure.reject("a key above 2^53 may have been rounded: pass a string or a BigInt");
+  }
+  return toScalar(key, "a key");
+}
+
+/** The number of arguments that every engine accepts in one call. */
+const ARGUMENTS_MAX = 8_192;
+
+/**
+ * Returns a string with one character for each byte.
+ *
+ * @internal
+ */
+export function decodeLatin1(bytes: Uint8Array): string {
+  if (bytes.length <= ARGUMENTS_MAX) return Reflect.apply(String.fromCharCode, null, bytes);
+  let text = "";
+  for (let start = 0; start < bytes.length; start += ARGUMENTS_MAX) {
+    text += decodeLatin1(bytes.subarray(start, start + ARGUMENTS_MAX));
+  }
+  return text;
+}
+
+/** @internal */
+export const encodeLatin1 = (text: string): Uint8Array => Uint8Array.from(text, (character) => character.charCodeAt(0));
