@@ -126,7 +126,7 @@ class Timers implements TimerQueue {
   }
 
   begin(): void {
-    // The clock was 0 when top-level code set these.
+    // Top-level code has set these. They count from the start of each flow.
     for (const timer of this.#delayed) timer.due = this.#now() + timer.delay;
   }
 
@@ -165,7 +165,7 @@ class Timers implements TimerQueue {
   }
 
   #now(): number {
-    return Math.max(this.#steps.now(), this.#reached);
+    return this.#steps.hasStarted ? Math.max(this.#steps.now(), this.#reached) : 0;
   }
 
   #pending(): Timer[] {

@@ -184,7 +184,9 @@ test("the result is JSON, without the bodies of responses", async () => {
   assert.equal(await result(() => new Date(0)), "1970-01-01T00:00:00.000Z");
   assert.deepEqual(await result((ctx) => Promise.all([ctx.destination("api").get("")])), [{ status: 200 }]);
   assert.equal(await result((ctx) => (ctx.ignore("no"), 1)), undefined);
-  await assert.rejects(result(() => 1n), { kind: "reject" });
+  const cycle = [];
+  cycle.push(cycle);
+  await assert.rejects(result(() => cycle), { kind: "reject" });
 });
 
 // ANS-1

@@ -1,0 +1,213 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import { StepError, blobFromJson, hours, isCancelled } from "forebay-sdk";
+import { TestHost, event } from "forebay-sdk/testing";
+
+const API = "https://api.test";
+const resultOf = async (host) => (await host.flow(event({}))).result;
+const describe = (request) => `${request.method} ${request.to}${request.path} ${request.text()}`.trim();
+const delay = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+
+/** Like that of a client that is created at the top level of a module. */
+const capturedFetch = fetch;
+
+/** Retries and wraps errors as API clients do. */
+async function client(path, body) {
+  for (let attempt = 0; ; attempt++) {
+    try {
+      const response = await capturedFetch(API + path, { method: "POST", body });
+      if (response.status !== 409) return response;
+    } catch (error) {
+      if (attempt === 2) throw Object.assign(new Error("connection error"), { detail: error });
+    }
+    await delay(hours(1));
+  }
+}
+
+// GST-7
+test("fetch resolves with any status, and drops the headers of the connection", async () => {
+  const host = new TestHost({
+    async run() {
+      const headers = { "Content-Length": 99, Host: "other", Connection: "close", "X-Name": " é ", "User-Agent": "me" };
+      const response = await fetch(new URL("/a?b#c", API), { method: "patch", headers, body: "ü" });
+      const { status, ok, statusText, url, redirected } = response;
+      const copy = response.clone();
+      return [status, ok, statusText, url, redirected, response.headers.get("X-Id"), await response.json(), await copy.text()];
+    },
+  });
+  host.respond(`${API}/other`, 200).respond(`${API}/a`, 404, { json: [1], headers: { "x-id": 7 } });
+  assert.deepEqual(await resultOf(host), [404, false, "Not Found", `${API}/a?b`, false, "7", [1], "[1]"]);
+  assert.equal(describe(host.requests[0]), `PATCH ${API}/a?b ü`);
+  assert.deepEqual(
+    host.requests[0].headers.map(({ name, value }) => `${name}: ${Buffer.from(value).toString("latin1")}`),
+    ["x-name: é", "user-agent: me", "content-type: text/plain;charset=UTF-8"],
+  );
+});
+
+test("the classes of fetch behave as those of Node.js", async () => {
+  const form = () => {
+    const form = new FormData();
+    form.append('a"\nb', "x\ny");
+    form.append("file", new File(["é", new Uint8Array([13, 10, 45, 45])], "ü.txt", { type: "Text/Plain" }));
+    form.append("set", "1");
+    form.append("blob", new Blob([]));
+    form.set("set", 2);
+    return form;
+  };
+  const fields = (form) =>
+    Promise.all([...form].map(async ([name, value]) => [name, value.name, value.type, await (value.text?.() ?? value)]));
+  const stream = (...chunks) => ReadableStream.from(chunks.map((chunk) => new TextEncoder().encode(chunk)));
+  const post = (body) => new Request("HTTPS://API.test:443/a/../b", { method: "post", body, duplex: "half" });
+  const cases = [
+    () => [...new Headers([["B", "1"], ["a", " 2 "], ["b", "3"], ["Set-Cookie", "a,b"], ["set-cookie", "c"]])],
+    () => new Headers({ "a b": "1" }),
+    () => new Headers({ a: "1\n2" }),
+    () => new Headers({ a: "€" }),
+    () => new Headers([["a"]]),
+    () => new Blob(["abc", new Blob(["def"]), new Uint16Array([103]).buffer]).slice(1, -3).slice(-3, 9).text(),
+    () => [`${new File([], "a")}`, `${form()}`, `${new Response()}`, new Blob([], { type: "é" }).type],
+    async () => fields(await new Response(form()).formData()),
+    async () => fields(await new Response(new URLSearchParams("a=b+%C3%A9&a=%25")).formData()),
+    () => new Response("a").formData(),
+    () => new Response("a", { status: 204 }),
+    () => new Response(null, { status: 99 }),
+    () => new Response("").json(),
+    () => [new Response().body, Response.error().type, Response.redirect(API, 307).headers.get("location")],
+    async () => [[...Response.json(1).headers], await Response.json({ a: 1 }).text()],
+    async () => (await new Response(new Blob(["a"], { type: "a/b" })).blob()).type,
+    async (response = new Response("a")) => [await response.text(), response.bodyUsed, response.body.locked],
+    async (response = new Response("a")) => [await response.text(), await response.text()],
+    (response = new Response("a")) => response.body.getReader() && response.clone(),
+    (response = new Response(stream("a", "b"))) => Promise.all([response.clone().text(), response.text()]),
+    async () => (await new Response("abc").body.getReader({ mode: "byob" }).read(new Uint8Array(2))).value.join(),
+    async () => (await new Response("é").body.pipeThrough(new TextDecoderStream()).getReader().read()).value,
+    async (request = post("a")) => [request.url, request.method, await request.clone().text(), request.bodyUsed],
+    async (request = post(stream("a"))) => [await new Request(request).text(), request.bodyUsed, request.mode],
+    () => new Request(API, { body: "a" }),
+    () => new Request("/relative"),
+    () => fetch("/relative"),
+    () => fetch("data:text/html;base64,w6k=").then(async (got) => [got.headers.get("content-type"), await got.text()]),
+    () => fetch("data:,a%20b").then(async (got) => [got.status, got.headers.get("content-type"), await got.text()]),
+    () => fetch("data:,").then((response) => response.headers.set("a", "b")),
+    () => fetch(API, { signal: AbortSignal.abort() }),
+    (controller = new AbortController(), any = AbortSignal.any([controller.signal]), seen = []) => {
+      controller.signal.onabort = (event) => seen.push(event.type, event.target.aborted);
+      any.addEventListener("abort", () => seen.push(any.reason));
+      controller.abort("why");
+      controller.abort("again");
+      return seen;
+    },
+  ];
+  for (const run of cases) {
+    const attempt = async () => run();
+    const outcome = () => attempt().catch((error) => `throws ${error.name}`);
+    const expected = JSON.parse(JSON.stringify(await outcome()));
+    assert.deepEqual(await resultOf(new TestHost({ run: outcome })), expected, `${run}`);
+  }
+});
+
+test("fetch honours its options", async () => {
+  const attempt = (init, status) => {
+    const run = () => fetch(API, init).then(({ status, body }) => [status, body], (error) => error.name);
+    return resultOf(new TestHost({ run }).respond(API, status, { body: "" }));
+  };
+  assert.deepEqual(await attempt({ redirect: "manual", method: "HEAD" }, 302), [302, null]);
+  assert.deepEqual(await attempt({ redirect: "error" }, 304), [304, null]);
+  assert.equal(await attempt({ redirect: "error" }, 302), "TypeError");
+  assert.equal(await attempt({ method: "POST", body: { a: 1 } }, 200), "TypeError");
+  let early;
+  await resultOf(new TestHost({ prepare: () => void fetch(API).catch((error) => (early = error)), run() {} }));
+  assert.match(early.message, /only in a flow/);
+});
+
+// GST-7
+test("a failed step is the cause of a TypeError, and stays permanent when it is wrapped", async () => {
+  const run = () => fetch(API).catch((error) => [error.name, error.message, error.cause.code]);
+  assert.deepEqual(await resultOf(new TestHost({ run }).respond(API, "failed")), ["TypeError", "fetch failed", "failed"]);
+  const host = new TestHost({ run: () => client("/a") });
+  for (let attempt = 0; attempt < 3; attempt++) host.respond(API, "refused");
+  await assert.rejects(resultOf(host), (error) => error instanceof StepError && error.kind === "reject");
+});
+
+// GST-7
+test("an abort rejects at once, and the flow does not wait for the request", async () => {
+  const host = new TestHost({
+    async run(ctx) {
+      const controller = new AbortController();
+      const get = (path) => fetch(API + path, { signal: controller.signal }).catch((error) => error.name);
+      const requests = [get("/never"), get("/late")];
+      await ctx.sleep(5);
+      controller.abort();
+      await delay(20);
+      return [await Promise.all(requests), Date.now() - ctx.event.receivedAt];
+    },
+  });
+  host.respond(`${API}/late`, "failed", { delayMs: 10 });
+  assert.deepEqual(await resultOf(host), [["AbortError", "AbortError"], 25]);
+});
+
+// CAN-3, GST-7
+test("a client cannot repeat a cancelled request, and the flow can compensate", async () => {
+  // The run is cancelled while the request is outstanding, or during the client's backoff.
+  for (const status of [undefined, 409]) {
+    const host = new TestHost({
+      async run() {
+        try {
+          await client("/order", "create");
+        } catch (error) {
+          if (isCancelled(error)) await client("/order", "undo");
+          throw error;
+        }
+      },
+    });
+    if (status) host.respond(API, status);
+    const run = await host.begin(event({}));
+    host.respond(API, 200).respond(API, 200);
+    await assert.rejects(run.cancel().finish(), { code: "cancelled" });
+    assert.equal(run.status, "cancelled");
+    assert.deepEqual(host.requests.map((request) => request.text()), ["create", "undo"]);
+  }
+});
+
+// GST-7
+test("a stored body is passed on without being read", async () => {
+  const put = (body) => fetch(`${API}/copy`, { method: "PUT", body });
+  const host = new TestHost({
+    async run(ctx) {
+      const response = await fetch(`${API}/file`, { forebay: { store: true } });
+      await put(response.clone().body);
+      const blob = await response.blob();
+      await put(new Blob(["<", blob.slice(2, -2), ">"]));
+      const form = new FormData();
+      form.append("file", new File([blob], "a.txt"));
+      await ctx.destination("api").post("", { body: form });
+      const stored = await ctx.destination("api").get("", { store: true });
+      const blobs = [new File(["é", blob.slice(8)], "b"), stored.blob];
+      return [JSON.stringify(blobs).match(/blob_/g).length, await ctx.call("child", blobs), stored.json()];
+    },
+    flows: { child: (ctx) => Promise.all(ctx.event.json().map((json) => blobFromJson(json).text())) },
+  });
+  host.respond(`${API}/file`, 200, { body: "0123456789" }).respond(API, 200).respond(API, 200);
+  host.respond("api", 200).respond("api", 200, { json: [5] });
+  assert.deepEqual(await resultOf(host), [2, ["é89", "[5]"], [5]]);
+  const [, whole, slice, multipart] = host.requests;
+  assert.deepEqual([whole.text(), slice.text()], ["0123456789", "<234567>"]);
+  const headers = { "content-type": multipart.header("content-type") };
+  const file = (await new Response(multipart.body, { headers }).formData()).get("file");
+  assert.deepEqual([file.name, await file.text()], ["a.txt", "0123456789"]);
+});
+
+test("a large response is read in chunks, and a streamed request is buffered", async () => {
+  const host = new TestHost({
+    async run() {
+      const { body } = await fetch(API);
+      async function* sizes() {
+        for await (const chunk of body) yield `${chunk.length};`;
+      }
+      await fetch(API, { method: "POST", body: sizes(), duplex: "half" });
+    },
+  });
+  await resultOf(host.respond(API, 200, { body: new Uint8Array(2 ** 21 + 5) }).respond(API, 204));
+  assert.equal(host.requests[1].text(), "1048576;1048576;5;");
+});
