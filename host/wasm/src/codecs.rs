@@ -105,6 +105,18 @@ mod tests {
         }
     }
 
+    // GST-8
+    #[test]
+    fn json_with_an_integer_that_a_double_may_round_is_not_plain() {
+        for text in ["9007199254740992", r#"{"a":-10000000000000000}"#, "[1,\n9007199254740993\t]", "\u{feff}1", "1\0"]
+        {
+            assert!(!is_plain_json(text), "{text}");
+        }
+        for text in ["[-9007199254740991]", r#"["9007199254740993"]"#, "0.90071992547409930", "9007199254740993e0"] {
+            assert!(is_plain_json(text), "{text}");
+        }
+    }
+
     #[test]
     fn text_is_decoded_by_the_labels_of_the_encoding_standard() {
         for (label, bytes, encoding, text, is_lossy) in [

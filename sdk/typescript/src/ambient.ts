@@ -2,7 +2,7 @@ import type { Part } from "./parts.js";
 import type { Steps } from "./steps.js";
 
 /**
- * What code that has no `ctx`, such as `fetch`, needs of the host. A pack sets it once, and the test host for each flow.
+ * What code that has no `ctx`, such as `fetch`, needs of the host. A pack sets it once, the test host per flow.
  *
  * @internal
  */

@@ -27,7 +27,7 @@ export class BodySource {
     this.#stream = stream;
   }
 
-  /** Returns `undefined` if `value` is not a stream. That of another body is recognized, so that it need not be read. */
+  /** Returns `undefined` if `value` is not a stream. That of another body is recognized, and need not be read. */
   static fromStream(value: Stream): BodySource | undefined {
     if (!value.getReader && !value[Symbol.asyncIterator]) return undefined;
     const source = value[SOURCE] ?? new BodySource(undefined, value);

@@ -90,8 +90,9 @@ function readResponse(outcome: Outcome, handle: number, sent: Sent): FetchRespon
     }
     return FetchResponse.fromHost(outcome.val, sent);
   }
-  const error = new StepError(outcome.val.kind, `step ${handle} (fetch, ${sent.method}) failed: ${outcome.val.message}`);
-  if (error.code === "cancelled") {
+  const { kind, message } = outcome.val;
+  const error = new StepError(kind, `step ${handle} (fetch, ${sent.method}) failed: ${message}`);
+  if (kind === "cancelled") {
     cancelled ??= new WeakMap();
     const requests = cancelled.get(ambient.steps) ?? new Map();
     cancelled.set(ambient.steps, requests.set(identify(sent.step!), error));

@@ -132,7 +132,7 @@ export function copyParts(parts: Part[]): Uint8Array<ArrayBuffer> {
 }
 
 /**
- * Returns the bytes that are in memory, and adds the others to `attachments`, which the host inserts when it sends them.
+ * Returns the bytes that are in memory, and adds the others to `attachments`, which the host inserts later.
  *
  * @internal
  */

@@ -35,7 +35,8 @@ const INERT_OPTIONS = {
 };
 
 /** An HTTP URL that the URL Standard would leave as it is. */
-const NORMAL_URL = /^https?:\/\/(?:[a-z\d-]+\.)*[a-z][a-z\d-]*(?:\/(?!\.|%2e|%2E)[\w.~%:@,+=-]*)+(?:\?[!$-&(-;=?-~]*)?$/;
+const NORMAL_URL =
+  /^https?:\/\/(?:[a-z\d-]+\.)*[a-z][a-z\d-]*(?:\/(?!\.|%2e|%2E)[\w.~%:@,+=-]*)+(?:\?[!$-&(-;=?-~]*)?$/;
 
 /**
  * Normalizes a URL, unless the pack has no URL parser. That is a matter of spelling, and the host normalizes it anyway.

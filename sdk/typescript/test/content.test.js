@@ -37,17 +37,17 @@ test("large integers are exact wherever the SDK handles JSON", async () => {
 
 // GST-8
 test("fields are nested with brackets, and nothing becomes [object Object]", async () => {
-  const form = { metadata: { order: 7, no: null }, items: [{ at: new Date(0) }], id: [1, 2], no: null, a: { b: [true] } };
+  const form = { metadata: { order: 7, no: null }, items: [{ at: new Date(0) }], id: [1, 2], a: { b: [true] } };
   assert.equal(
-    decodeURIComponent((await send({ form })).text()),
+    decodeURIComponent((await send({ form: { ...form, no: null } })).text()),
     "metadata[order]=7&items[0][at]=1970-01-01T00:00:00.000Z&id=1&id=2&a[b][0]=true",
   );
   assert.equal((await send({ query: new URLSearchParams("a=1&a=$'") }, "/?b#c")).path, "/?b&a=1&a=%24'");
   assert.deepEqual((await send({ headers: { a: 1, b: undefined } })).headers.map(({ name }) => name), ["a"]);
   assert.equal((await send({ headers: new Headers({ a: "b" }) })).header("a"), "b");
   const values = [NaN, new Date(NaN), new Map([[1, 2]]), () => {}, [undefined], { a: Infinity }];
-  const invalid = [{ headers: { a: {} } }, { json: 1, body: "" }, { json: 1, form: {} }, { body: {} }, { timeout: NaN }];
-  for (const options of [...values.map((a) => ({ form: { a } })), ...invalid]) {
+  const invalid = [{ headers: { a: {} } }, { json: 1, body: "" }, { json: 1, form: {} }, { body: {} }];
+  for (const options of [...values.map((a) => ({ form: { a } })), ...invalid, { timeout: NaN }]) {
     await assert.rejects(send(options), { kind: "reject" });
   }
   for (const orderingKey of [{}, NaN, Number(ID)]) {

@@ -4,6 +4,8 @@ import { test } from "node:test";
 import { StepError, blobFromJson, hours, isCancelled } from "forebay-sdk";
 import { TestHost, event } from "forebay-sdk/testing";
 
+import cases from "../../../tests/packs/ts-oracle/src/cases/fetch.js";
+
 const API = "https://api.test";
 const resultOf = async (host) => (await host.flow(event({}))).result;
 const describe = (request) => `${request.method} ${request.to}${request.path} ${request.text()}`.trim();
@@ -33,7 +35,8 @@ test("fetch resolves with any status, and drops the headers of the connection", 
       const response = await fetch(new URL("/a?b#c", API), { method: "patch", headers, body: "ü" });
       const { status, ok, statusText, url, redirected } = response;
       const copy = response.clone();
-      return [status, ok, statusText, url, redirected, response.headers.get("X-Id"), await response.json(), await copy.text()];
+      const contents = [response.headers.get("X-Id"), await response.json(), await copy.text()];
+      return [status, ok, statusText, url, redirected, ...contents];
     },
   });
   host.respond(`${API}/other`, 200).respond(`${API}/a`, 404, { json: [1], headers: { "x-id": 7 } });
@@ -46,64 +49,9 @@ test("fetch resolves with any status, and drops the headers of the connection", 
 });
 
 test("the classes of fetch behave as those of Node.js", async () => {
-  const form = () => {
-    const form = new FormData();
-    form.append('a"\nb', "x\ny");
-    form.append("file", new File(["é", new Uint8Array([13, 10, 45, 45])], "ü.txt", { type: "Text/Plain" }));
-    form.append("set", "1");
-    form.append("blob", new Blob([]));
-    form.set("set", 2);
-    return form;
-  };
-  const fields = (form) =>
-    Promise.all([...form].map(async ([name, value]) => [name, value.name, value.type, await (value.text?.() ?? value)]));
-  const stream = (...chunks) => ReadableStream.from(chunks.map((chunk) => new TextEncoder().encode(chunk)));
-  const post = (body) => new Request("HTTPS://API.test:443/a/../b", { method: "post", body, duplex: "half" });
-  const cases = [
-    () => [...new Headers([["B", "1"], ["a", " 2 "], ["b", "3"], ["Set-Cookie", "a,b"], ["set-cookie", "c"]])],
-    () => new Headers({ "a b": "1" }),
-    () => new Headers({ a: "1\n2" }),
-    () => new Headers({ a: "€" }),
-    () => new Headers([["a"]]),
-    () => new Blob(["abc", new Blob(["def"]), new Uint16Array([103]).buffer]).slice(1, -3).slice(-3, 9).text(),
-    () => [`${new File([], "a")}`, `${form()}`, `${new Response()}`, new Blob([], { type: "é" }).type],
-    async () => fields(await new Response(form()).formData()),
-    async () => fields(await new Response(new URLSearchParams("a=b+%C3%A9&a=%25")).formData()),
-    () => new Response("a").formData(),
-    () => new Response("a", { status: 204 }),
-    () => new Response(null, { status: 99 }),
-    () => new Response("").json(),
-    () => [new Response().body, Response.error().type, Response.redirect(API, 307).headers.get("location")],
-    async () => [[...Response.json(1).headers], await Response.json({ a: 1 }).text()],
-    async () => (await new Response(new Blob(["a"], { type: "a/b" })).blob()).type,
-    async (response = new Response("a")) => [await response.text(), response.bodyUsed, response.body.locked],
-    async (response = new Response("a")) => [await response.text(), await response.text()],
-    (response = new Response("a")) => response.body.getReader() && response.clone(),
-    (response = new Response(stream("a", "b"))) => Promise.all([response.clone().text(), response.text()]),
-    async () => (await new Response("abc").body.getReader({ mode: "byob" }).read(new Uint8Array(2))).value.join(),
-    async () => (await new Response("é").body.pipeThrough(new TextDecoderStream()).getReader().read()).value,
-    async (request = post("a")) => [request.url, request.method, await request.clone().text(), request.bodyUsed],
-    async (request = post(stream("a"))) => [await new Request(request).text(), request.bodyUsed, request.mode],
-    () => new Request(API, { body: "a" }),
-    () => new Request("/relative"),
-    () => fetch("/relative"),
-    () => fetch("data:text/html;base64,w6k=").then(async (got) => [got.headers.get("content-type"), await got.text()]),
-    () => fetch("data:,a%20b").then(async (got) => [got.status, got.headers.get("content-type"), await got.text()]),
-    () => fetch("data:,").then((response) => response.headers.set("a", "b")),
-    () => fetch(API, { signal: AbortSignal.abort() }),
-    (controller = new AbortController(), any = AbortSignal.any([controller.signal]), seen = []) => {
-      controller.signal.onabort = (event) => seen.push(event.type, event.target.aborted);
-      any.addEventListener("abort", () => seen.push(any.reason));
-      controller.abort("why");
-      controller.abort("again");
-      return seen;
-    },
-  ];
-  for (const run of cases) {
-    const attempt = async () => run();
-    const outcome = () => attempt().catch((error) => `throws ${error.name}`);
-    const expected = JSON.parse(JSON.stringify(await outcome()));
-    assert.deepEqual(await resultOf(new TestHost({ run: outcome })), expected, `${run}`);
+  for (const [name, run] of Object.entries(cases)) {
+    const expected = JSON.parse(JSON.stringify(await run()));
+    assert.deepEqual(await resultOf(new TestHost({ run: () => run() })), expected, name);
   }
 });
 
@@ -124,7 +72,8 @@ test("fetch honours its options", async () => {
 // GST-7
 test("a failed step is the cause of a TypeError, and stays permanent when it is wrapped", async () => {
   const run = () => fetch(API).catch((error) => [error.name, error.message, error.cause.code]);
-  assert.deepEqual(await resultOf(new TestHost({ run }).respond(API, "failed")), ["TypeError", "fetch failed", "failed"]);
+  const caught = await resultOf(new TestHost({ run }).respond(API, "failed"));
+  assert.deepEqual(caught, ["TypeError", "fetch failed", "failed"]);
   const host = new TestHost({ run: () => client("/a") });
   for (let attempt = 0; attempt < 3; attempt++) host.respond(API, "refused");
   await assert.rejects(resultOf(host), (error) => error instanceof StepError && error.kind === "reject");

@@ -39,7 +39,8 @@ test("a timeout around a request neither fires nor takes a step", async () => {
   const flow = async (ctx) => {
     const controller = new AbortController();
     const timer = setTimeout(() => controller.abort(), 80);
-    const { status } = await fetch(API, { signal: AbortSignal.any([controller.signal, AbortSignal.timeout(hours(2))]) });
+    const signal = AbortSignal.any([controller.signal, AbortSignal.timeout(hours(2))]);
+    const { status } = await fetch(API, { signal });
     await delay(0);
     clearTimeout(timer);
     await ctx.sleep(days(1));

@@ -3,6 +3,7 @@
 use std::fs;
 
 use forebay_core::model::ids::MessageId;
+use forebay_core::model::step::{StepError, StepErrorKind};
 use forebay_testkit::optional;
 
 use super::steps::TestFlow;
@@ -12,7 +13,7 @@ const MANIFEST: &str = r#"
     name = "probe"
     version = "1"
     imports = ["log", "config", "random"]
-    destinations = ["sink"]
+    destinations = [{ name = "sink", url = "https://sink.test/v1" }]
     flows = ["child"]
     build = { kind = "typescript", path = "pack.ts" }
     limits = { fuel = 50_000_000 }
@@ -44,7 +45,7 @@ async fn note(flow: &TestFlow<'_>) -> String {
     completed(flow.run().await.unwrap()).note.unwrap()
 }
 
-// GST-1, GST-2, GST-3, GST-4, GST-5, STP-12, STP-13
+// GST-1, GST-2, GST-3, GST-4, GST-5, GST-7, GST-8, SLP-2, STP-12, STP-13
 #[tokio::test]
 async fn typescript_pack_has_the_whole_guest_interface() {
     if !target_directory().join("packs/ts-hello.fpk").exists() {
@@ -57,14 +58,15 @@ async fn typescript_pack_has_the_whole_guest_interface() {
     check_steps(&generation).await;
     check_completion_order(&generation).await;
     check_waits_and_children(&generation).await;
-    check_cost_per_step(&generation).await;
+    check_fetch_and_timers(&generation).await;
+    check_cost_per_step(&generation, "sequence", 220_000).await;
+    check_cost_per_step(&generation, "fetchSequence", 400_000).await;
     check_reads_and_effects(&generation).await;
     for (name, body, expected) in [
         ("throws", "{}", "panic: TypeError: cannot read property 'b' of undefined\n  at pack.ts:10"),
         ("throws", "{", "invalid_input: the body is not JSON (at pack.ts:10)"),
         ("unawaited", "", "rejected: lost"),
         ("stuck", "", "use `ctx.sleep`"),
-        ("fetch", "", "use ctx.destination"),
         ("loop", "", "`limits.fuel`"),
         ("allocate", "", "`limits.memory_mib`"),
     ] {
@@ -140,16 +142,31 @@ async fn check_waits_and_children(generation: &LoadedGeneration) {
     assert_eq!((output.result, output.steps), (Some(r#"{"a":"b c"}"#.into()), 1), "the response needs no suspension");
 }
 
-async fn check_cost_per_step(generation: &LoadedGeneration) {
+async fn check_fetch_and_timers(generation: &LoadedGeneration) {
+    let mut flow = case(generation, "fetch", br#"{"id":8202522731445525542}"#);
+    assert_eq!(flow.answer("[-9007199254740993]").await, ["/8202522731445525542"]);
+    flow.start().await;
+    let steps = Vec::from_iter(flow.journal.iter().map(|step| (step.operation.body(), step.operation.due())));
+    let [(request, None), (_, Some(backoff))] = steps[..] else { panic!("the timeout is no step: {steps:?}") };
+    assert_eq!((request, backoff), (&b"8202522731445525542"[..], Due::After(Duration::from_millis(500))));
+    let mut run = flow.replay().await;
+    assert_eq!(completed(flow.complete(&mut run, 1, "").await.unwrap()).note.unwrap(), "200,-9007199254740993,é");
+
+    let error = StepError { kind: StepErrorKind::Failed, message: "no route".to_owned() };
+    flow.journal.truncate(1);
+    flow.journal[0].finished.as_mut().unwrap().0 = Err(error);
+    flow.assert_fails("rejected: step 0 (fetch, POST) failed: no route (at pack.ts:81)").await;
+}
+
+async fn check_cost_per_step(generation: &LoadedGeneration, name: &str, fuel_max: u64) {
     const STEPS: u32 = 300;
-    const STEP_FUEL_MAX: u64 = 220_000;
-    let mut flow = case(generation, "sequence", b"");
+    let mut flow = case(generation, name, b"");
     let mut run = flow.start().await;
     let mut memory = Vec::new();
     for number in 0..STEPS {
         let before = run.fuel;
         drop(flow.complete(&mut run, number, "{}").await);
-        assert!(run.fuel - before < STEP_FUEL_MAX, "step {number} took {} units of fuel", run.fuel - before);
+        assert!(run.fuel - before < fuel_max, "{name}: step {number} took {} units of fuel", run.fuel - before);
         memory.push(run.memory_bytes() - run.cursor.memory_bytes());
     }
     assert_eq!(memory.first(), memory.last());

@@ -1,5 +1,5 @@
 // Exercises the TypeScript runtime. The event's `case` header selects a function, whose result becomes the note.
-import { type Context, Failure, config, connector } from "forebay-sdk";
+import { type Context, Failure, config, connector, stringifyJson } from "forebay-sdk";
 import shout from "shout";
 
 const built = `${Date.now()} ${Math.random() < 1} ${new TextDecoder().decode(new TextEncoder().encode("ü"))}`;
@@ -73,7 +73,21 @@ const cases: Record<string, (ctx: Context) => unknown> = {
   random: () => Math.random(),
   unawaited: () => void Promise.reject(Failure.reject("lost")),
   stuck: () => new Promise(() => {}),
-  fetch: () => fetch("https://example.com"),
+  async fetch(ctx) {
+    const { id } = ctx.event.json<{ id: bigint }>();
+    const controller = new AbortController();
+    const timeout = setTimeout(() => controller.abort(), 5);
+    const init = { method: "POST", body: stringifyJson(id), signal: controller.signal };
+    const response = await fetch(`https://SINK.test/v1/${id}`, init);
+    clearTimeout(timeout);
+    await new Promise((resolve) => setTimeout(resolve, 500));
+    const headers = { "content-type": "text/plain; charset=latin1" };
+    return [response.status, await response.json(), await new Response(new Uint8Array([0xe9]), { headers }).text()];
+  },
+  async fetchSequence() {
+    const init = { method: "POST", headers: { "content-type": "application/json" } };
+    for (;;) await (await fetch("https://sink.test/v1", { ...init, body: JSON.stringify({ step: true }) })).json();
+  },
   loop() {
     for (;;);
   },
