@@ -6,8 +6,7 @@
 /** What a generator yields for `yield*`. */
 class Delegation {
   constructor(iterable) {
-    this.isAsync = Boolean(iterable[Symbol.asyncIterator]);
-    this.iterator = iterable[this.isAsync ? Symbol.asyncIterator : Symbol.iterator]();
+    this.iterator = iterable[Symbol.asyncIterator]();
   }
 
   async forward(method, argument) {
@@ -16,12 +15,16 @@ class Delegation {
       await this.iterator.return?.();
       throw new TypeError("the iterator has no `throw` method");
     }
-    const { value, done } = await this.iterator[method](argument);
-    return { value: this.isAsync ? value : await value, done };
+    return this.iterator[method](argument);
   }
 }
 
-function* delegate(iterable) {
+/** esbuild also calls this in ordinary generators, which nothing drives. They can only delegate to their own kind. */
+function delegate(iterable) {
+  return iterable[Symbol.asyncIterator] ? delegateAsync(iterable) : iterable;
+}
+
+function* delegateAsync(iterable) {
   return yield new Delegation(iterable);
 }
 
