@@ -165,6 +165,7 @@ CREATE TABLE work_item (
     parent_id             BINARY(16),
     parent_step           BIGINT,
     lineage               BLOB,
+    family_id             BINARY(16),
     family_size           BIGINT NOT NULL DEFAULT 0,
     result                LONGBLOB,
     ready_tenant          VARCHAR(63) AS (CASE WHEN state = 1 THEN tenant ELSE '' END) STORED,
@@ -187,6 +188,7 @@ CREATE TABLE work_item (
     UNIQUE KEY work_item_active_projection (active_projection),
     UNIQUE KEY work_item_action (handoff_action),
     KEY work_item_replays (replay_event),
+    KEY work_item_family (family_id),
     KEY work_item_dead (dead_event),
     KEY work_item_retention (retention_key)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
@@ -235,6 +237,23 @@ CREATE TABLE step (
     response_body    LONGBLOB,
     PRIMARY KEY (work_item_id, number) /*T![clustered_index] NONCLUSTERED */
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
+
+CREATE TABLE stored_blob (
+    id              BINARY(16) NOT NULL PRIMARY KEY,
+    tenant          VARCHAR(63) NOT NULL,
+    pack            VARCHAR(63) NOT NULL,
+    family_id       BINARY(16) NOT NULL,
+    work_item_id    BINARY(16) NOT NULL,
+    step            BIGINT NOT NULL,
+    message_id      BINARY(16) NOT NULL,
+    failed_attempts BIGINT NOT NULL,
+    state           BIGINT NOT NULL,
+    bytes           BIGINT NOT NULL,
+    upload_id       TEXT,
+    KEY stored_blob_message (message_id),
+    KEY stored_blob_tenant (tenant, state),
+    KEY stored_blob_discarded (state, id)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE deleted_journal (
     work_item_id BINARY(16) NOT NULL,
@@ -445,6 +464,7 @@ CREATE TABLE usage_counter (
     stored_rows  BIGINT NOT NULL,
     stored_bytes BIGINT NOT NULL,
     backlog      BIGINT NOT NULL,
+    blob_bytes   BIGINT NOT NULL,
     PRIMARY KEY (tenant, stripe)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
@@ -541,8 +561,9 @@ CREATE TABLE commit_witness (
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE store_identity (
-    id         BINARY(16) NOT NULL PRIMARY KEY,
-    random_key BINARY(32)
+    id          BINARY(16) NOT NULL PRIMARY KEY,
+    original_id BINARY(16),
+    random_key  BINARY(32)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 INSERT INTO store_identity (id) VALUES (UNHEX(REPLACE(UUID(), '-', '')));

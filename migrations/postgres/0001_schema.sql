@@ -162,6 +162,7 @@ CREATE TABLE work_item (
     parent_id             BYTEA,
     parent_step           BIGINT,
     lineage               BYTEA,
+    family_id             BYTEA,
     family_size           BIGINT NOT NULL DEFAULT 0,
     result                BYTEA,
     ready_tenant          TEXT COLLATE "C" GENERATED ALWAYS AS (
@@ -193,6 +194,7 @@ CREATE UNIQUE INDEX work_item_child ON work_item (replay_of) WHERE replay_of IS 
 CREATE UNIQUE INDEX work_item_active_projection ON work_item (source_lane_id) WHERE projection_active_key IS NOT NULL;
 CREATE UNIQUE INDEX work_item_action ON work_item (handoff_action) WHERE handoff_action IS NOT NULL;
 CREATE INDEX work_item_replays ON work_item (replay_event) WHERE replay_event IS NOT NULL;
+CREATE INDEX work_item_family ON work_item (family_id) WHERE family_id IS NOT NULL;
 CREATE INDEX work_item_dead ON work_item (dead_event) WHERE dead_event IS NOT NULL;
 CREATE INDEX work_item_retention ON work_item (retention_key, ordinal) WHERE retention_key IS NOT NULL;
 
@@ -240,6 +242,24 @@ CREATE TABLE step (
     response_body    BYTEA,
     PRIMARY KEY (work_item_id, number)
 );
+
+CREATE TABLE stored_blob (
+    id              BYTEA NOT NULL PRIMARY KEY,
+    tenant          TEXT COLLATE "C" NOT NULL,
+    pack            TEXT COLLATE "C" NOT NULL,
+    family_id       BYTEA NOT NULL,
+    work_item_id    BYTEA NOT NULL,
+    step            BIGINT NOT NULL,
+    message_id      BYTEA NOT NULL,
+    failed_attempts BIGINT NOT NULL,
+    state           BIGINT NOT NULL,
+    bytes           BIGINT NOT NULL,
+    upload_id       TEXT
+);
+
+CREATE INDEX stored_blob_message ON stored_blob (message_id);
+CREATE INDEX stored_blob_tenant ON stored_blob (tenant, state);
+CREATE INDEX stored_blob_discarded ON stored_blob (state, id) WHERE state = 2;
 
 CREATE TABLE deleted_journal (
     work_item_id BYTEA NOT NULL PRIMARY KEY
@@ -453,6 +473,7 @@ CREATE TABLE usage_counter (
     stored_rows  BIGINT NOT NULL,
     stored_bytes BIGINT NOT NULL,
     backlog      BIGINT NOT NULL,
+    blob_bytes   BIGINT NOT NULL,
     PRIMARY KEY (tenant, stripe)
 ) WITH (fillfactor = 20, vacuum_truncate = off);
 
@@ -551,8 +572,9 @@ CREATE TABLE commit_witness (
 ) WITH (fillfactor = 20, vacuum_truncate = off);
 
 CREATE TABLE store_identity (
-    id         BYTEA NOT NULL PRIMARY KEY,
-    random_key BYTEA
+    id          BYTEA NOT NULL PRIMARY KEY,
+    original_id BYTEA,
+    random_key  BYTEA
 );
 
 INSERT INTO store_identity (id) VALUES (uuid_send(gen_random_uuid()));

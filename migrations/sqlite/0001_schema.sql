@@ -217,6 +217,8 @@ CREATE TABLE work_item (
     parent_id             BLOB,
     parent_step           INTEGER,
     lineage               BLOB,
+    -- For a child: the Event from which its family descends. The family's blobs are kept while it has a member.
+    family_id             BLOB,
     -- Number of children that the item and its descendants have started, if it has no parent itself.
     family_size           INTEGER NOT NULL DEFAULT 0,
     -- The flow's result, as JSON.
@@ -260,6 +262,7 @@ CREATE UNIQUE INDEX work_item_action ON work_item (handoff_action) WHERE handoff
 
 -- For listings and retention.
 CREATE INDEX work_item_replays ON work_item (replay_event) WHERE replay_event IS NOT NULL;
+CREATE INDEX work_item_family ON work_item (family_id) WHERE family_id IS NOT NULL;
 CREATE INDEX work_item_dead ON work_item (dead_event) WHERE dead_event IS NOT NULL;
 CREATE INDEX work_item_retention ON work_item (retention_key) WHERE retention_key IS NOT NULL;
 
@@ -323,6 +326,30 @@ CREATE TABLE step (
     response_body    BLOB,
     PRIMARY KEY (work_item_id, number)
 ) STRICT;
+
+-- Response bodies in the object store. See host/store/src/blobs.rs.
+CREATE TABLE stored_blob (
+    id              BLOB NOT NULL PRIMARY KEY,
+    tenant          TEXT NOT NULL,
+    pack            TEXT NOT NULL,
+    -- The Event from which the family of its run descends.
+    family_id       BLOB NOT NULL,
+    -- The step, and the attempt of its message, whose response this is.
+    work_item_id    BLOB NOT NULL,
+    step            INTEGER NOT NULL,
+    message_id      BLOB NOT NULL,
+    failed_attempts INTEGER NOT NULL,
+    -- 0 writing, 1 stored, 2 discarded.
+    state           INTEGER NOT NULL,
+    -- Its size, or the size that is reserved while it is being written.
+    bytes           INTEGER NOT NULL,
+    -- Its multipart upload, if it is written to a bucket in parts.
+    upload_id       TEXT
+) STRICT, WITHOUT ROWID;
+
+CREATE INDEX stored_blob_message ON stored_blob (message_id);
+CREATE INDEX stored_blob_tenant ON stored_blob (tenant, state);
+CREATE INDEX stored_blob_discarded ON stored_blob (state, id) WHERE state = 2;
 
 -- Deleted WorkItems whose steps are too many for one transaction, and are being deleted in pages.
 CREATE TABLE deleted_journal (
@@ -590,6 +617,8 @@ CREATE TABLE usage_counter (
     stored_rows  INTEGER NOT NULL,
     stored_bytes INTEGER NOT NULL,
     backlog      INTEGER NOT NULL,
+    -- The part of `stored_bytes` that is in blobs.
+    blob_bytes   INTEGER NOT NULL,
     PRIMARY KEY (tenant, stripe)
 ) STRICT, WITHOUT ROWID;
 
@@ -705,9 +734,11 @@ CREATE TABLE commit_witness (
 
 -- Unique id of this store. Prefixes its shard checkpoints in the object store.
 CREATE TABLE store_identity (
-    id         BLOB NOT NULL PRIMARY KEY,
+    id          BLOB NOT NULL PRIMARY KEY,
+    -- The id before the first `restore`, if there was one. It goes on prefixing the blobs.
+    original_id BLOB,
     -- Secret from which the secure random bytes of runs are derived. The first host sets it.
-    random_key BLOB
+    random_key  BLOB
 ) STRICT, WITHOUT ROWID;
 
 INSERT INTO store_identity (id) VALUES (randomblob(16));

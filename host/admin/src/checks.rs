@@ -64,6 +64,7 @@ impl Checks {
                 let Services { supervisor, timeline, destinations, intake, .. } = &*services;
                 findings.extend(supervisor.findings());
                 findings.extend(check_timeline(timeline));
+                findings.extend(services.blobs.check());
                 findings.extend(destinations.check_polling());
                 findings.extend(services.resources().check_quotas());
                 // These read the store and the secrets but are never critical, so a load balancer's probe skips them.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::retention::DAY;
+use forebay_delivery::blobs::Blobs;
 use forebay_delivery::destinations::DestinationRegistry;
 use forebay_delivery::publish::Publisher;
 use forebay_delivery::timeline::Timeline;
@@ -54,6 +55,8 @@ pub struct Services {
     pub timeline: Timeline,
     /// Delivers messages to destinations.
     pub publisher: Publisher,
+    /// The blobs, for their health check.
+    pub blobs: Arc<Blobs>,
     /// Where webhooks are received.
     pub intake: IntakeRoutes,
     /// Registry of known destinations.

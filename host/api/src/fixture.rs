@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use data_encoding::BASE64;
+use forebay_core::model::blob::Blob;
 use forebay_core::model::event::Header;
 use forebay_core::model::ids::{EventId, MessageId};
 use forebay_core::model::journal::Step;
@@ -138,6 +139,8 @@ with_body! {
         headers: BTreeMap<String, String>,
         /// Target of a redirect that the host has followed to get this response.
         redirected_to: String,
+        /// The blob that held a recorded body. The body itself is needed only if the flow reads it.
+        blob: Blob,
     }
 }
 
@@ -192,6 +195,7 @@ impl From<Step> for Response {
                 status: operation.request().map(|_| response.status),
                 headers: Some(header_map(response.headers)).filter(|headers| !headers.is_empty()),
                 redirected_to: response.redirected_to,
+                blob: response.blob,
                 ..if response.body.is_empty() { Self::default() } else { Self::with_bytes(&response.body) }
             },
             Err(error) if error.kind == StepErrorKind::Withdrawn => return Self::pending(),

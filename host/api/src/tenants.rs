@@ -31,12 +31,14 @@ pub struct Tenant {
 #[apply(response!)]
 #[derive(Copy, Eq)]
 pub struct TenantStorage {
-    /// Number of events, variants, runs, lanes, messages, logged attempts, source states and audit entries.
+    /// Number of events, variants, runs, lanes, messages, logged attempts, source states, audit entries and blobs.
     pub rows: u64,
     /// Quota of rows, or null if there is none.
     pub rows_max: Option<u64>,
-    /// Uncompressed size of their bodies, headers, journals and documents.
+    /// Uncompressed size of their bodies, headers, journals, documents and contents.
     pub bytes: u64,
+    /// The part of `bytes` that is in blobs, and so in the object store.
+    pub blob_bytes: u64,
     /// Quota of bytes, or null if there is none.
     pub bytes_max: Option<u64>,
     /// Unfinished messages from the send API. Without a quota of rows, the limit is 10,000,000.

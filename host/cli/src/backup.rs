@@ -13,8 +13,9 @@ use super::output::print_as;
 use super::store::StoreArguments;
 
 pub(super) const BACKUP_HELP: &str = "\
-Writes a consistent snapshot to a new file and verifies it. The host can keep running. The configuration and the \
-secrets directory are not included: back them up separately, above all `credentials.key`.
+Writes a consistent snapshot to a new file and verifies it. The host can keep running. Blobs in the data \
+directory are copied to the directory FILE.blobs. The configuration and the secrets directory are not included: \
+back them up separately, above all `credentials.key`.
 
 Example:
   forebay backup --data /var/lib/forebay /backup/monday.sqlite";
@@ -41,9 +42,11 @@ pub(super) async fn backup(Arguments { file, store }: Arguments) -> Result<(), C
         return Err(CliError::Usage("pass the name of a new file, not `-` or a directory".to_owned()));
     }
     let bytes = forebay_store::backup(embedded(&store)?, &file, report).await?;
-    let file = file.to_string_lossy();
-    let text = format!("wrote {file} ({bytes} bytes); back up the secrets directory separately\n");
-    Ok(print_as(store.json, &json!({ "file": file, "bytes": bytes }), &text)?)
+    let blobs = Some(forebay_store::backup_blobs_path(&file)).filter(|path| path.exists());
+    let (file, blobs) = (file.to_string_lossy(), blobs.as_deref().map(Path::to_string_lossy));
+    let with_blobs = blobs.as_ref().map(|blobs| format!(" and {blobs}")).unwrap_or_default();
+    let text = format!("wrote {file} ({bytes} bytes){with_blobs}; back up the secrets directory separately\n");
+    Ok(print_as(store.json, &json!({ "file": file, "bytes": bytes, "blobs": blobs }), &text)?)
 }
 
 pub(super) async fn restore(Arguments { file, store }: Arguments) -> Result<(), CliError> {

@@ -1,5 +1,6 @@
 //! Pack fixtures: sample webhooks and scenarios stored next to the manifest.
 
+mod blobs;
 pub(super) mod scenario;
 mod stubs;
 #[cfg(test)]

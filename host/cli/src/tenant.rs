@@ -188,6 +188,7 @@ fn format_tenant(tenant: Tenant) -> String {
         ("weight", Some(&tenant.weight)),
         ("packs", Some(&format_packs(&tenant))),
         ("stored MiB", Some(&mib)),
+        ("of which blobs", Some(&format_mib(tenant.storage.blob_bytes))),
         ("stored rows", Some(&rows)),
         ("quota", Some(&tenant.storage.level)),
         ("unfinished sends", Some(&tenant.storage.backlog)),
@@ -199,11 +200,14 @@ fn format_tenant(tenant: Tenant) -> String {
 /// Formats the MiB and the rows that are stored, each with its limit.
 fn format_storage(storage: &TenantStorage) -> [String; 2] {
     let limit = |max: Option<u64>| max.map(|max| format!(" of {max}")).unwrap_or_default();
-    let mib = storage.bytes as f64 / f64::from(1 << 20);
     [
-        format!("{mib:.1}{}", limit(storage.bytes_max.map(|bytes| bytes >> 20))),
+        format!("{}{}", format_mib(storage.bytes), limit(storage.bytes_max.map(|bytes| bytes >> 20))),
         format!("{}{}", storage.rows, limit(storage.rows_max)),
     ]
+}
+
+fn format_mib(bytes: u64) -> String {
+    format!("{:.1}", bytes as f64 / f64::from(1 << 20))
 }
 
 fn origin(tenant: &Tenant) -> &'static str {

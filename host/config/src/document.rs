@@ -21,8 +21,8 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::admin::{AdminConfig, RawAdmin, check_admin};
-use super::checkpoints::{CheckpointsConfig, RawCheckpoints};
 use super::forward::{RawForward, check_destinations};
+use super::objects::{CheckpointsConfig, ObjectsConfig, RawObjects};
 use super::operational_events::RawOperationalEvents;
 use super::sections::{
     FlowConfig, InboundConfig, IntakeConfig, LogConfig, MemoryConfig, PublishConfig, QuotaConfig, RetentionConfig,
@@ -49,7 +49,8 @@ pub(super) struct RawConfig {
     database: RawDatabase,
     store: StoreConfig,
     timeline: TimelineConfig,
-    checkpoints: RawCheckpoints,
+    checkpoints: CheckpointsConfig,
+    objects: RawObjects,
     publish: PublishConfig,
     proxy: RawProxy,
     retention: RetentionConfig,
@@ -113,6 +114,8 @@ pub struct Config {
     pub timeline: TimelineConfig,
     /// Shard checkpoint settings.
     pub checkpoints: CheckpointsConfig,
+    /// The object store.
+    pub objects: ObjectsConfig,
     /// Outbound delivery settings.
     pub publish: PublishConfig,
     /// Egress proxy for messages and reads.
@@ -196,7 +199,7 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
     let shard_weights = check_shard_weights(&raw.timeline.shard_weights, raw.store.shards, &mut report);
     let admin = check_admin(raw.admin, &mut report);
     let operational_events = raw.operational_events.check(&tenants, &mut report);
-    let checkpoints = raw.checkpoints.check(&mut report);
+    let objects = raw.objects.check(&mut report);
     let limits = in_flight_max(&raw.publish, &raw.memory);
     let destinations =
         raw.destinations.into_iter().filter_map(|(name, raw)| raw.check(&name, limits, &mut report)).collect();
@@ -219,7 +222,8 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
         database_url: raw.database.url.map(|url| Secret::new(url.into_bytes())),
         store: raw.store,
         timeline: raw.timeline,
-        checkpoints,
+        checkpoints: raw.checkpoints,
+        objects,
         publish: raw.publish,
         proxy,
         retention: raw.retention,

@@ -11,9 +11,9 @@
 //! - Only the CLI and `server` depend on this crate. Other crates define their own options structs.
 
 mod admin;
-mod checkpoints;
 mod document;
 mod forward;
+mod objects;
 mod operational_events;
 mod reference;
 mod sections;
@@ -22,9 +22,9 @@ mod sources;
 mod tests;
 
 pub use admin::{AdminConfig, TOKEN_BYTES_MIN, TokenSource};
-pub use checkpoints::{CheckpointStorageConfig, CheckpointsConfig};
 pub use document::{Config, ConfigError, SCHEMA};
 pub use forebay_delivery::destinations::parse_destination_value;
+pub use objects::{CheckpointsConfig, ObjectsConfig};
 pub use reference::reference;
 pub use sections::{
     FlowConfig, InboundConfig, IntakeConfig, LogConfig, LogFormat, LogLevel, MemoryConfig, PublishConfig, QuotaConfig,

@@ -43,7 +43,7 @@ fn empty_file_uses_defaults() {
 fn invalid_urls_are_reported_with_line() {
     let file = "[destinations.a]\nurl = 'http://127.1:19900/'\n[destinations.b]\nurl = 'http://127.0.0.9:99999/ok'\n\
                 [destinations.c]\nurl = 'http://c.example:0/'\n[destinations.d]\nurl = 'http://256.1.1.1'\n\
-                [checkpoints]\nlocation = 's3://b'\nendpoint = 'https://s3.example:70000'\naccess_key_id = 'i'\n\
+                [objects]\nlocation = 's3://b'\nendpoint = 'https://s3.example:70000'\naccess_key_id = 'i'\n\
                 secret_access_key = 's'\n";
     assert_rejected(
         file,
@@ -54,7 +54,7 @@ fn invalid_urls_are_reported_with_line() {
               forebay.toml line 4: `destinations.b.url` must have a port between 1 and 65535
               forebay.toml line 6: `destinations.c.url` must have a port between 1 and 65535
               forebay.toml line 8: `destinations.d.url` has the host `256.1.1.1`, which is neither a canonical IP address nor a DNS name
-              forebay.toml line 11: `checkpoints.endpoint` must have a port between 1 and 65535 (example: https://s3.example.com:9000)"#]],
+              forebay.toml line 11: `objects.endpoint` must have a port between 1 and 65535 (example: https://s3.example.com:9000)"#]],
     );
 }
 
@@ -177,7 +177,7 @@ fn no_key_echoes_a_credential() {
 #[test]
 fn debug_output_omits_credentials() {
     let file = "admin.token = 'hunter2-hunter2-hunter2'\ndatabase.url = 'mysql://u:hunter2@db/a'\n\
-                checkpoints = { location = 's3://b', access_key_id = 'i', secret_access_key = 'hunter2' }\n\
+                objects = { location = 's3://b', access_key_id = 'i', secret_access_key = 'hunter2' }\n\
                 destinations.a.url = 'https://a.example/hunter2?key=hunter2'";
     let config = format!("{:?}", load(file, &[("FOREBAY_ADMIN_TOKNE", "hunter2")]).unwrap());
     assert!(!config.contains("hunter2"), "{config}");
@@ -342,35 +342,36 @@ fn non_loopback_admin_listener_requires_token() {
 }
 
 #[test]
-fn checkpoint_bucket_must_be_complete() {
+fn bucket_must_be_complete() {
     assert_rejected(
-        "[checkpoints]\nlocation = '/mnt/checkpoints'\nendpoint = 'https://s3.example.com'\n",
+        "[objects]\nlocation = '/mnt/checkpoints'\nendpoint = 'https://s3.example.com'\n",
         &[],
         expect![[r#"
             invalid configuration:
-              forebay.toml line 3: `checkpoints.endpoint` requires an `s3://` URL as `checkpoints.location`"#]],
+              forebay.toml line 3: `objects.endpoint` requires an `s3://` URL as `objects.location`"#]],
     );
     assert_rejected(
-        "[checkpoints]\nlocation = 's3://'\nendpoint = 's3.example.com'\n",
-        &[("FOREBAY_CHECKPOINTS_ACCESS_KEY_ID", "key-id")],
+        "[objects]\nlocation = 's3://'\nendpoint = 's3.example.com'\n",
+        &[("FOREBAY_OBJECTS_ACCESS_KEY_ID", "key-id")],
         expect![[r#"
             invalid configuration:
-              forebay.toml line 1: `checkpoints.secret_access_key` is required for a bucket
-              forebay.toml line 2: `checkpoints.location` must name a bucket, as in `s3://BUCKET`
-              forebay.toml line 3: `checkpoints.endpoint` must begin with http:// or https:// (example: https://s3.example.com:9000)"#]],
+              forebay.toml line 1: `objects.secret_access_key` is required for a bucket
+              forebay.toml line 2: `objects.location` must name a bucket, as in `s3://BUCKET`
+              forebay.toml line 3: `objects.endpoint` must begin with http:// or https:// (example: https://s3.example.com:9000)"#]],
     );
-    let keys = [("FOREBAY_CHECKPOINTS_ACCESS_KEY_ID", "key-id"), ("FOREBAY_CHECKPOINTS_SECRET_ACCESS_KEY", "letters")];
-    let config = load("[checkpoints]\nlocation = 's3://backups/a/b'\ninterval_seconds = 0\n", &keys).unwrap();
-    let CheckpointStorageConfig::Bucket(bucket) = &config.checkpoints.storage else { panic!("expected a bucket") };
+    let keys = [("FOREBAY_OBJECTS_ACCESS_KEY_ID", "key-id"), ("FOREBAY_OBJECTS_SECRET_ACCESS_KEY", "letters")];
+    let config = load("[objects]\nlocation = 's3://backups/a/b'\n", &keys).unwrap();
+    let Some(forebay_delivery::objects::ObjectLocation::S3(bucket)) = &config.objects.location else {
+        panic!("expected a bucket")
+    };
     assert_eq!([&bucket.bucket, &bucket.prefix, &bucket.region], ["backups", "a/b", "us-east-1"]);
-    assert_eq!(config.checkpoints.interval, None);
 }
 
 #[test]
-fn mistyped_checkpoint_url_is_not_a_directory() {
-    let keys = [("FOREBAY_CHECKPOINTS_ACCESS_KEY_ID", "key-id"), ("FOREBAY_CHECKPOINTS_SECRET_ACCESS_KEY", "letters")];
+fn mistyped_bucket_url_is_not_a_directory() {
+    let keys = [("FOREBAY_OBJECTS_ACCESS_KEY_ID", "key-id"), ("FOREBAY_OBJECTS_SECRET_ACCESS_KEY", "letters")];
     let error = |location: &str, variables: &[(&str, &str)]| {
-        load(&format!("[checkpoints]\nlocation = '{location}'\n"), variables).expect_err(location).to_string()
+        load(&format!("[objects]\nlocation = '{location}'\n"), variables).expect_err(location).to_string()
     };
     for location in ["gs://backups", "S3://backups", "s3:/backups", "s3:backups", "file:///mnt/backups"] {
         assert!(error(location, &[]).contains("must be a directory or an `s3://` URL"), "{location}");
@@ -379,7 +380,7 @@ fn mistyped_checkpoint_url_is_not_a_directory() {
         let error = error(location, &keys);
         assert!(error.contains("must name a bucket") && !error.contains("letters"), "{error}");
     }
-    load("[checkpoints]\nlocation = './backups:daily'\n", &[]).unwrap();
+    load("[objects]\nlocation = './backups:daily'\n", &[]).unwrap();
 }
 
 // OBS-3
@@ -387,8 +388,8 @@ fn mistyped_checkpoint_url_is_not_a_directory() {
 fn debug_output_redacts_secrets() {
     let config = load("[admin]\ntoken = 'a-token-of-20-letters'\n", &[]).unwrap();
     assert!(!format!("{config:?}").contains("letters"));
-    let keys = [("FOREBAY_CHECKPOINTS_ACCESS_KEY_ID", "key-id"), ("FOREBAY_CHECKPOINTS_SECRET_ACCESS_KEY", "letters")];
-    let config = load("[checkpoints]\nlocation = 's3://backups'\n", &keys).unwrap();
+    let keys = [("FOREBAY_OBJECTS_ACCESS_KEY_ID", "key-id"), ("FOREBAY_OBJECTS_SECRET_ACCESS_KEY", "letters")];
+    let config = load("[objects]\nlocation = 's3://backups'\n", &keys).unwrap();
     assert!(!format!("{config:?}").contains("letters"));
 }
 

@@ -28,6 +28,13 @@ const GUARANTEE_DIVISOR: u128 = 2;
 /// A request that no holder's guarantee covers may take the total up to this multiple of the capacity.
 const OVERDRAFT_MAX: u64 = 2;
 
+/// Returns `true` if a holder may hold `held` of a resource of which `free` then remains.
+///
+/// This is the first ground alone, for a resource that cannot be overdrawn and whose holders are not all known.
+pub fn leaves_spare_capacity(held: u64, weight: u32, free: u64) -> bool {
+    u128::from(held) <= HELD_PER_FREE_MAX * u128::from(weight) * u128::from(free)
+}
+
 /// Records what each holder holds of one resource, and decides whether it may take more.
 #[derive(Debug, Clone)]
 pub struct Ledger<K> {

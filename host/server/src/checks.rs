@@ -4,18 +4,19 @@
 //! |---|---|---|
 //! | [`configuration`] | the environment, and the files that the configuration names | `forebay config --check` |
 //! | `startup` | the descriptor limit, and signs of a lost database | [`App::start`](crate::App::start) |
-//! | [`doctor`] | packs, secrets, directories, the checkpoint bucket and the database | `forebay doctor` |
+//! | [`doctor`] | packs, secrets, directories, the bucket and the database | `forebay doctor` |
 //!
 //! Startup meets the doctor's other checks as it loads each thing, through the same functions. The checks of a running
 //! host are listed in the admin crate, which serves them at `/readyz`.
 
 use std::path::PathBuf;
 
-use forebay_config::{CheckpointStorageConfig, Config, ConfigError, RetentionConfig};
+use forebay_config::{Config, ConfigError, RetentionConfig};
 use forebay_core::health::{Finding, SECRETS_CHECK, Severity};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_delivery::destinations;
+use forebay_delivery::objects::ObjectLocation;
 use forebay_inbound::intake::{ActiveGeneration, RouteTable};
 use forebay_platform::env::Env;
 use forebay_platform::listener::Certificate;
@@ -39,7 +40,7 @@ pub fn configuration(config: &Config) -> Vec<Finding> {
     findings.extend(token::load(config).err());
     findings.extend(check_ca_files(config));
     findings.extend(load_certificates(config).into_iter().filter_map(Result::err));
-    findings.extend(check_checkpoint_directory(config));
+    findings.extend(check_object_directory(config));
     findings
 }
 
@@ -149,11 +150,11 @@ fn invalid_path(name: &str, config: &Config, key: &str, reason: &str) -> Finding
 }
 
 fn check_ca_files(config: &Config) -> Vec<Finding> {
-    let bucket_ca_file = match &config.checkpoints.storage {
-        CheckpointStorageConfig::Bucket(bucket) => bucket.ca_file.as_deref(),
-        CheckpointStorageConfig::Directory(_) => None,
+    let bucket_ca_file = match &config.objects.location {
+        Some(ObjectLocation::S3(bucket)) => bucket.ca_file.as_deref(),
+        Some(ObjectLocation::Directory(_)) | None => None,
     };
-    let files = [("publish.ca_file", config.publish.ca_file.as_deref()), ("checkpoints.ca_file", bucket_ca_file)];
+    let files = [("publish.ca_file", config.publish.ca_file.as_deref()), ("objects.ca_file", bucket_ca_file)];
     let problems = files.into_iter().filter_map(|(key, file)| {
         let file = file?;
         let reason = format!("refers to {}, which {}", file.display(), outbound::check_ca_file(file).err()?);
@@ -162,10 +163,10 @@ fn check_ca_files(config: &Config) -> Vec<Finding> {
     problems.collect()
 }
 
-fn check_checkpoint_directory(config: &Config) -> Option<Finding> {
-    let CheckpointStorageConfig::Directory(Some(directory)) = &config.checkpoints.storage else { return None };
+fn check_object_directory(config: &Config) -> Option<Finding> {
+    let Some(ObjectLocation::Directory(directory)) = &config.objects.location else { return None };
     let reason = format!("is invalid: {}", directories::check_writable(directory).err()?);
-    Some(invalid_path("checkpoints", config, "checkpoints.location", &reason))
+    Some(invalid_path("object store", config, "objects.location", &reason))
 }
 
 fn check_lost_database(config: &Config, launch: &LaunchOptions) -> Option<Finding> {
@@ -173,12 +174,10 @@ fn check_lost_database(config: &Config, launch: &LaunchOptions) -> Option<Findin
 }
 
 async fn check_bucket(config: &Config) -> Option<Finding> {
-    let CheckpointStorageConfig::Bucket(bucket) = &config.checkpoints.storage else { return None };
+    let Some(ObjectLocation::S3(bucket)) = &config.objects.location else { return None };
     Some(match bucket.clone().check().await {
-        Ok(()) => Finding::ok("checkpoints", format_args!("bucket {} is reachable", bucket.bucket)),
-        Err(error) => {
-            Finding::failure("checkpoints", error).with_remedy("create the bucket, or correct `[checkpoints]`")
-        }
+        Ok(()) => Finding::ok("object store", format_args!("bucket {} is reachable", bucket.bucket)),
+        Err(error) => Finding::failure("object store", error).with_remedy("create the bucket, or correct `[objects]`"),
     })
 }
 

@@ -22,7 +22,7 @@ const DEPTH_MAX: usize = 2;
 const MODE: u32 = 0o700;
 
 const TIMELINE: &str = "timeline";
-const CHECKPOINTS: &str = "checkpoints";
+pub(super) const CHECKPOINTS: &str = "checkpoints";
 
 /// Subdirectories of the data directory that are valid only for the database that they were built from.
 pub const DERIVED_DIRECTORIES: [&str; 2] = [TIMELINE, CHECKPOINTS];
@@ -35,6 +35,8 @@ pub(super) struct Directories {
     pub(super) timeline: PathBuf,
     /// Default location of index checkpoints.
     pub(super) checkpoints: PathBuf,
+    /// Default location of blobs. Unlike checkpoints, they cannot be rebuilt.
+    pub(super) blobs: PathBuf,
     /// Compiled pack cache. Safe to delete at any time.
     pub(super) cache: PathBuf,
     /// Secret files.
@@ -47,6 +49,7 @@ impl Directories {
         Self {
             timeline: data.join(TIMELINE),
             checkpoints: data.join(CHECKPOINTS),
+            blobs: data.join(forebay_store::BLOB_DIRECTORY),
             cache: data.join("cache"),
             secrets: launch.secrets.clone().unwrap_or_else(|| data.join("secrets")),
             data,
@@ -56,7 +59,7 @@ impl Directories {
     /// Checks the data directory and the subdirectories that the host writes to, without creating them.
     pub(super) fn check(&self) -> Vec<Finding> {
         let mut findings = vec![check_data_directory(&self.data)];
-        for path in [&self.timeline, &self.checkpoints, &self.cache] {
+        for path in [&self.timeline, &self.checkpoints, &self.blobs, &self.cache] {
             if path.symlink_metadata().is_ok()
                 && let Err(reason) = check_writable(path)
             {
@@ -94,8 +97,10 @@ fn find_denied(path: &Path, depth: usize) -> Option<PathBuf> {
 /// Creates missing directories and verifies that the data directory is writable.
 pub(super) fn prepare(launch: &LaunchOptions) -> Result<Directories, Finding> {
     let directories = Directories::new(launch);
-    let Directories { data, timeline, checkpoints, cache, secrets } = &directories;
-    for path in [data, timeline, checkpoints, cache].into_iter().chain(launch.secrets.is_none().then_some(secrets)) {
+    let Directories { data, timeline, checkpoints, blobs, cache, secrets } = &directories;
+    for path in
+        [data, timeline, checkpoints, blobs, cache].into_iter().chain(launch.secrets.is_none().then_some(secrets))
+    {
         DirBuilder::new().recursive(true).mode(MODE).create(path).map_err(|error| {
             Finding::critical(NAME, format_args!("{}: failed to create directory: {error}", path.display()))
                 .with_remedy(

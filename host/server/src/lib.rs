@@ -16,6 +16,7 @@
 //! - Shutdown never exceeds its timeout. Unfinished work is reclaimed when its leases expire.
 //! - This is the only module that sees all components. Only the CLI and tests import it.
 
+mod blobs;
 pub mod checks;
 mod descriptors;
 mod directories;
@@ -56,6 +57,7 @@ use tokio::net::{TcpListener, TcpSocket};
 use self::telemetry::TelemetryError;
 use forebay_admin::{self as admin, AdminOptions};
 pub use forebay_config::{Config, ConfigError, FlagOverride, Sources, reference};
+use forebay_delivery::blobs::Blobs;
 use forebay_delivery::destinations::DestinationRegistry;
 use forebay_supervisor::{self as supervise, RetentionTask, SuperviseError};
 
@@ -204,6 +206,7 @@ impl Launcher {
 fn describe_metrics() {
     admin::describe();
     claim::describe();
+    forebay_delivery::blobs::describe();
     execute::describe();
     intake::describe();
     listener::describe();
@@ -239,7 +242,10 @@ async fn start_services(
     let registry =
         DestinationRegistry::open(options::destinations(config, &secrets, running.store(), &tenants)).await?;
     let destinations = registry.subscribe();
-    running.start_publisher(options::publish(config, running.addresses()), registry, secrets.clone())?;
+    let blobs = Blobs::open(options::blobs(config, directories), running.store().clone(), env.clone()).await;
+    let blobs = blobs.map_err(|reason| Finding::critical("object store", reason))?;
+    guests.set_blobs(Arc::new(blobs::StoredBlobs(Arc::clone(&blobs))));
+    running.start_publisher(options::publish(config, running.addresses(), blobs), registry, secrets.clone())?;
     running.start_timeline(options::timeline(config, &directory, directories), host_id).await?;
     let routes = RouteTable::empty();
     let transport = Arc::new(DestinationTransport { client, destinations, tenants });

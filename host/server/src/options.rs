@@ -9,24 +9,24 @@ use forebay_core::health::Finding;
 use forebay_core::model::retention::{DAY, RetentionPeriods};
 use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::tenant::TenantDirectory;
+use forebay_delivery::blobs::{BlobOptions, Blobs};
 use forebay_delivery::destinations::DestinationDeps;
+use forebay_delivery::objects::ObjectLocation;
 use forebay_delivery::publish::PublishOptions;
-use forebay_delivery::timeline::{
-    CheckpointLocation, CheckpointOptions, PANIC_RESTART_POLICY, ResourceFloors, TimelineOptions,
-};
+use forebay_delivery::timeline::{CheckpointOptions, PANIC_RESTART_POLICY, ResourceFloors, TimelineOptions};
 use forebay_inbound::claim::ClaimOptions;
 use forebay_inbound::execute::{ExecuteOptions, ResidencyOptions, SLOTS_SAFE_MAX, rows_in_flight_max};
 use forebay_inbound::intake::IntakeOptions;
 use forebay_platform::outbound::{ClientOptions, PoolLimits};
 use forebay_platform::secrets::{Secret, Secrets};
-use forebay_store::{DatabaseUrl, LeaseClock, Store, StoreOptions, TransactionTimeouts};
+use forebay_store::{BLOB_DIRECTORY, DatabaseUrl, LeaseClock, Store, StoreOptions, TransactionTimeouts};
 use forebay_tenants::Tenants;
 use forebay_wasm::{GuestHost, GuestOptions, long_calls_max};
 
 use super::RunningApp;
 use super::descriptors::DescriptorBudget;
-use super::directories::Directories;
-use forebay_config::{CheckpointStorageConfig, Config, RetentionConfig};
+use super::directories::{CHECKPOINTS, Directories};
+use forebay_config::{Config, RetentionConfig};
 use forebay_supervisor::{RetentionOptions, SuperviseOptions};
 
 /// Fraction of the shutdown timeout given to running executions. The rest is for the later shutdown steps.
@@ -96,13 +96,14 @@ pub(super) fn residency(config: &Config) -> ResidencyOptions {
     ResidencyOptions { bytes_max: config.memory.resident_bytes as u64, replay_percent: config.inbound.replay_percent }
 }
 
-pub(super) fn publish(config: &Config, deny_addresses: [SocketAddr; 2]) -> PublishOptions {
+pub(super) fn publish(config: &Config, deny_addresses: [SocketAddr; 2], blobs: Arc<Blobs>) -> PublishOptions {
     PublishOptions {
         in_flight_max: config.publish.in_flight_max,
         in_flight_bytes_max: config.memory.publish_bytes() as u64,
         outbound: outbound(config, deny_addresses),
         tenant_networks: config.publish.tenant_networks.clone(),
         tenant_connections_max: super::descriptors::ConnectionLimits::current(config).tenant_destinations,
+        blobs: Some(blobs),
     }
 }
 
@@ -163,13 +164,20 @@ pub(super) fn timeline(config: &Config, tenants: &TenantDirectory, directories: 
 }
 
 fn checkpoints(config: &Config, directories: &Directories) -> CheckpointOptions {
-    let storage = match config.checkpoints.storage.clone() {
-        CheckpointStorageConfig::Directory(dir) => {
-            CheckpointLocation::Directory(dir.unwrap_or_else(|| directories.checkpoints.clone()))
-        }
-        CheckpointStorageConfig::Bucket(bucket) => CheckpointLocation::S3(bucket),
-    };
-    CheckpointOptions { location: storage, interval: config.checkpoints.interval, retained: CHECKPOINTS_RETAINED }
+    CheckpointOptions {
+        location: object_store(config, directories).join(CHECKPOINTS),
+        interval: Some(config.checkpoints.interval).filter(|interval| !interval.is_zero()),
+        retained: CHECKPOINTS_RETAINED,
+    }
+}
+
+pub(super) fn blobs(config: &Config, directories: &Directories) -> BlobOptions {
+    let location = object_store(config, directories).join(BLOB_DIRECTORY);
+    BlobOptions { location, disk_reserve_bytes: config.objects.reserve_bytes as u64 }
+}
+
+fn object_store(config: &Config, directories: &Directories) -> ObjectLocation {
+    config.objects.location.clone().unwrap_or_else(|| ObjectLocation::Directory(directories.data.clone()))
 }
 
 pub(super) fn intake(config: &Config, tenants: &TenantDirectory) -> IntakeOptions {

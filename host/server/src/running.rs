@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::model::ids::HostId;
+use forebay_delivery::blobs::Blobs;
 use forebay_delivery::publish::{PublishOptions, Publisher};
 use forebay_delivery::timeline::{Timeline, TimelineOptions};
 use forebay_inbound::execute::ReadTransport;
@@ -46,6 +47,7 @@ pub struct RunningApp {
     intake: Option<Service>,
     rejections: RejectionLog,
     publisher: Option<Publisher>,
+    blobs: Option<Arc<Blobs>>,
     credentials: Option<Service>,
     /// The registry follows changes in the store until the guard is dropped.
     destinations: Option<(DestinationRegistry, DropGuard)>,
@@ -141,6 +143,7 @@ impl RunningApp {
             intake: None,
             rejections: RejectionLog::default(),
             publisher: None,
+            blobs: None,
             credentials: None,
             destinations: None,
             timeline: None,
@@ -194,6 +197,7 @@ impl RunningApp {
         registry: DestinationRegistry,
         secrets: Secrets,
     ) -> Result<(), StartError> {
+        self.blobs.clone_from(&options.blobs);
         let destinations = registry.subscribe().borrow().clone();
         let tenants = registry.tenants().clone();
         self.credentials = Some(Service::spawn("credentials", |stop| Arc::clone(tenants.credentials()).run(stop)));
@@ -269,13 +273,15 @@ impl RunningApp {
         self.watchdog = Some(AbortOnDropHandle::new(env::spawn("watchdog", watchdog.run())));
     }
 
-    /// Starts the deletion of expired rows, the erasure of deleted tenants and the measurement of quotas.
+    /// Starts the deletion of expired rows and blobs, the erasure of deleted tenants and the measurement of quotas.
     pub(super) fn start_retention(&mut self, erasure_grace: Duration) {
         let (registry, _) = self.destinations.as_ref().expect("tenants must load before retention");
         let (resources, retention) = (Arc::clone(registry.tenants().resources()), self.retention.clone());
+        let blobs = self.blobs.clone().expect("the publisher must start before retention");
         self.retention_service = Some(Service::spawn("retention", |stop| async move {
             let quotas = Arc::clone(&resources).run_quotas(stop.clone());
-            tokio::join!(quotas, retention.run(stop.clone()), resources.run_erasure(erasure_grace, stop));
+            let blobs = blobs.run_cleanup(stop.clone());
+            tokio::join!(quotas, blobs, retention.run(stop.clone()), resources.run_erasure(erasure_grace, stop));
         }));
     }
 
@@ -297,12 +303,12 @@ impl RunningApp {
         let deps = IntakeDeps { store, routes, secrets, rejections: self.rejections.clone(), env };
         let sends = Arc::new(SendAdmission::new(options.clone(), self.store.clone()));
         self.intake = Some(Service::spawn("intake", |stop| intake::serve(listener, options, deps, stop)));
-        if let (Some(supervisor), Some((timeline, _)), Some(publisher), Some((destinations, _))) =
-            (&self.supervisor, &self.timeline, &self.publisher, &self.destinations)
+        if let (Some(supervisor), Some((timeline, _)), Some(publisher), Some(blobs), Some((destinations, _))) =
+            (&self.supervisor, &self.timeline, &self.publisher, &self.blobs, &self.destinations)
         {
             let (supervisor, timeline, publisher) = (supervisor.clone(), timeline.clone(), publisher.clone());
-            let destinations = destinations.clone();
-            let services = admin::Services { supervisor, timeline, publisher, intake, destinations, sends };
+            let (blobs, destinations) = (Arc::clone(blobs), destinations.clone());
+            let services = admin::Services { supervisor, timeline, publisher, blobs, intake, destinations, sends };
             self.stage.send_replace(Stage::Serving(Arc::new(services)));
         }
     }

@@ -126,7 +126,7 @@ fn preflight_reports_all_problems_with_lines() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("forebay.toml");
     let text = "[database]\nurl = 'mysql://'\n[admin]\ntoken_file = '/dev/zero'\n[publish]\nca_file = '/nope'\n\
-                [checkpoints]\nlocation = '/proc/x'\n";
+                [objects]\nlocation = '/proc/x'\n";
     std::fs::write(&file, text).unwrap();
     let config = Config::load(&Sources { file: Some(&file), ..Sources::default() }).unwrap();
     let error = list(&checks::configuration(&config)).replace(&file.display().to_string(), "forebay.toml");
@@ -134,11 +134,11 @@ fn preflight_reports_all_problems_with_lines() {
         (2, "`database.url` is invalid: "),
         (4, "`admin.token_file` is invalid: /dev/zero is not a regular file"),
         (6, "`publish.ca_file` refers to /nope, which cannot be read"),
-        (8, "`checkpoints.location` is invalid: /proc is not writable"),
+        (8, "`objects.location` is invalid: /proc is not writable"),
     ] {
         assert!(error.contains(&format!("forebay.toml line {line}: {expected}")), "{expected}\n{error}");
     }
-    let nul = super::tests::config(&[("checkpoints.location", "a\0b")]);
+    let nul = super::tests::config(&[("objects.location", "a\0b")]);
     assert!(list(&checks::configuration(&nul)).contains("NUL"));
     assert_eq!(checks::configuration(&super::tests::config(&[])), []);
 }

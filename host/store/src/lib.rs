@@ -19,6 +19,7 @@ mod health;
 mod monitor;
 
 mod audit;
+mod blobs;
 mod compat;
 mod flows;
 mod history;
@@ -55,6 +56,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use audit::AuditFilter;
+pub use blobs::{BlobOrigin, BlobReservation, BlobRoom, BlobRow};
 pub use compat::{CutoverStatus, LegacyAction, LegacyClaim, LegacyLease, LegacyOutcome, LegacyScan, SchedulerLease};
 pub use engine::migrate;
 pub use engine::migrations::MigrationReport;
@@ -71,7 +73,7 @@ use forebay_platform::env::{self, Env};
 use futures_util::future::BoxFuture;
 pub use history::{HistoryRange, SeriesCounts};
 pub use incidents::PendingIncidents;
-pub use maintenance::backup::{CopyProgress, RESTORE_DIRECTORY, backup, restore};
+pub use maintenance::backup::{BLOB_DIRECTORY, CopyProgress, RESTORE_DIRECTORY, backup, backup_blobs_path, restore};
 pub use maintenance::counters::CounterMismatch;
 pub use maintenance::coverage::{CoverageRepair, RouteRules, RouteRulesParser};
 pub use maintenance::doctor::{DATABASE_LOCK_CHECK, Inspection, RepairReport, inspect, repair};

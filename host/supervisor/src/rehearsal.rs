@@ -179,7 +179,13 @@ impl Rehearsal {
     fn of(run: &Run) -> Self {
         if let Some(Err(failure)) = run.outcome() {
             return match (failure.class, run.cursor.replaying()) {
-                (FailureClass::NotRun | FailureClass::Deadline | FailureClass::Host, _) => Self::Unknown,
+                (
+                    FailureClass::NotRun
+                    | FailureClass::Deadline
+                    | FailureClass::Host
+                    | FailureClass::ReadFailed { .. },
+                    _,
+                ) => Self::Unknown,
                 (class @ FailureClass::NonDeterministic, _) => Self::FallsShort(run.cursor.started(), class),
                 (class, Some(step)) => Self::FallsShort(step, class),
                 // A replay makes its own batch reads, which a rehearsal cannot.

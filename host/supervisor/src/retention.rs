@@ -150,6 +150,10 @@ impl RetentionTask {
                 let elapsed = self.shared.env.clock.monotonic().saturating_sub(monotonic);
                 if page.is_some_and(|page| self.record_page(category, &page)) {
                     self.record_oldest_ages().await;
+                    if let Err(error) = self.discard_unused_blobs().await {
+                        counter!(FAILED).increment(1);
+                        tracing::warn!(%error, "retention failed to discard unused blobs; the next pass will retry");
+                    }
                     return PASS_INTERVAL;
                 }
                 (elapsed * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX)
@@ -177,6 +181,19 @@ impl RetentionTask {
             }
         }
         store.purge(RetentionCategory::ALL[category], self.policy(), cursor, now).await.map(Some)
+    }
+
+    /// Ends a pass by discarding the blobs of the runs that are gone, and those that attempts have left behind.
+    async fn discard_unused_blobs(&self) -> Result<(), StoreError> {
+        let (clock, mut cursor) = (&self.shared.env.clock, None);
+        loop {
+            let started_at = clock.monotonic();
+            cursor = self.shared.store.discard_unused_blobs(cursor).await?;
+            if cursor.is_none() {
+                return Ok(());
+            }
+            env::sleep((clock.monotonic().saturating_sub(started_at) * PAUSE_FACTOR).min(PAUSE_MAX)).await;
+        }
     }
 
     /// Returns the current phase and counters.

@@ -89,7 +89,10 @@ impl DryRunner {
             return RunComparison::Unknown { reason: format!("the re-run took more than {} s", TIMEOUT.as_secs()) };
         };
         if let Err(failure) = &outcome
-            && matches!(failure.class, FailureClass::NotRun | FailureClass::Deadline | FailureClass::Host)
+            && matches!(
+                failure.class,
+                FailureClass::NotRun | FailureClass::Deadline | FailureClass::Host | FailureClass::ReadFailed { .. }
+            )
         {
             return RunComparison::Unknown { reason: format!("the re-run did not complete: {failure}") };
         }

@@ -10,7 +10,7 @@
 //!
 //! Fuel, the deadline and the log budget apply to a segment. Only `run` can have more than one (see `instance`).
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::names::TenantName;
@@ -20,6 +20,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use wasmtime::{AsContextMut, Engine, Store, StoreContextMut, Trap, UpdateDeadline};
 
+use super::blobs::BlobSource;
 use super::contract::Connector;
 use super::failure::{classify, deadline as deadline_failure};
 use super::imports::{CallState, LinkedComponent};
@@ -40,6 +41,7 @@ pub(super) struct InstancePool {
     pub(super) waiting: WaitingCalls,
     pub(super) ticker: Ticker,
     pub(super) long_calls: LongCallLimiter,
+    pub(super) blobs: OnceLock<Arc<dyn BlobSource>>,
 }
 
 /// Where the calls of one generation and tenant get their permits.
@@ -77,6 +79,14 @@ impl PermitSource {
 pub(super) struct Preemption {
     deadline: Instant,
     turn: Turn,
+}
+
+impl Preemption {
+    /// Gives up the guest's turn on a core before it waits for I/O. Returns the deadline of that wait.
+    pub(super) fn yield_turn(&self) -> Instant {
+        self.turn.release();
+        self.deadline
+    }
 }
 
 /// An instance that is ready to be called once.

@@ -32,7 +32,7 @@ use super::reads::{DecodedRecords, ReadContext, ReadRequest, replay_reads, valid
 use super::run::{JournalSource, Run, Segment};
 use super::ticker::Ticker;
 use super::waiting::WaitingCalls;
-use super::{GuestOptions, Invocation, LoadError, RunOutcome, check, engine, forward, instance};
+use super::{BlobSource, GuestOptions, Invocation, LoadError, RunOutcome, check, engine, forward, instance};
 
 /// Fuel limit for a trial instantiation, roughly one second of CPU time.
 const TRIAL_FUEL_MAX: u64 = 1_000_000_000;
@@ -74,6 +74,7 @@ impl GuestHost {
             waiting: WaitingCalls::default(),
             ticker: Ticker::start(&engine)?,
             long_calls: LongCallLimiter::new(options.long_calls_max),
+            blobs: Default::default(),
             engine,
         };
         let shared = SharedEngine {
@@ -86,6 +87,11 @@ impl GuestHost {
             pool: Arc::new(pool),
         };
         Ok(Self { shared: Arc::new(shared) })
+    }
+
+    /// Lets flows read blobs from `source`. Only the first call has an effect.
+    pub fn set_blobs(&self, source: Arc<dyn BlobSource>) {
+        self.shared.pool.blobs.get_or_init(|| source);
     }
 
     /// Returns a counter of the calls waiting for an instance.

@@ -1,7 +1,7 @@
 //! The host functions that guests import.
 //!
 //! Invariants:
-//! - Imports perform no I/O and return the same values on every attempt of an event (GST-5).
+//! - Imports return the same values on every attempt of an event (GST-5). Only `steps.read-blob` performs I/O.
 //! - A log line contains only the guest's message and its origin. The host adds no event content.
 
 use std::collections::BTreeMap;
@@ -16,6 +16,7 @@ use strum::IntoStaticStr;
 use wasmtime::Engine;
 use wasmtime::component::{Component, HasSelf, Linker};
 
+use super::blobs::BlobAccess;
 use super::call::Preemption;
 use super::codecs::add_codecs_to_linker;
 use super::contract::{ConnectorPre, clock, config, diagnostics, log, types};
@@ -52,6 +53,8 @@ pub(super) struct CallState {
     pub(super) panic: Option<String>,
     /// Present only in `run`.
     pub(super) steps: Option<StepState>,
+    /// Present only in `run`.
+    pub(super) blobs: Option<BlobAccess>,
     /// Absent in a trial instantiation.
     pub(super) preemption: Option<Preemption>,
     pub(super) manifest: Arc<Manifest>,
@@ -140,6 +143,7 @@ impl CallState {
             panic: None,
             logging: Logging::Enabled,
             steps: None,
+            blobs: None,
             preemption: None,
             is_replay: false,
             segment: 0,

@@ -21,6 +21,7 @@ use wasmtime::component::Linker;
 use wasmtime::{AsContextMut, StoreContextMut, WasmBacktrace};
 
 use crate::Invocation;
+use crate::blobs::{BlobAccess, read_blob};
 use crate::call::{Call, PermitSource, Permits, begin_segment, end_segment, with_deadline};
 use crate::contract::{PACKAGE, VERSION, lower_completion, lower_event, lower_readings, steps};
 use crate::failure::{Stop, classify, deadline as deadline_failure};
@@ -109,6 +110,8 @@ pub(super) async fn run(
         started_at,
         empty_backtrace: Some(WasmBacktrace::capture(&store)),
     });
+    let access = |blobs| BlobAccess::new(Arc::clone(blobs), invocation.event.tenant.clone());
+    store.data_mut().blobs = source.pool.blobs.get().map(access);
     let event = lower_event(invocation, &manifest);
     let state = invocation.state.map(<[u8]>::to_vec);
     let readings = lower_readings(readings);
@@ -143,7 +146,7 @@ impl Guest {
         self.is_paused = false;
         let stopped = poll_fn(|context| match self.call.poll_unpin(context) {
             Poll::Ready(last) => Poll::Ready(Err(last)),
-            // Without a pause, the guest has yielded at an epoch tick and will wake the task.
+            // Without a pause, the guest has yielded at an epoch tick or reads a blob, and will wake the task.
             Poll::Pending => self.mailbox.lock().pause.take().map_or(Poll::Pending, |pause| Poll::Ready(Ok(pause))),
         });
         match with_deadline(deadline, stopped).await {
@@ -207,8 +210,7 @@ pub(super) fn add_steps_to_linker(linker: &mut Linker<CallState>) -> wasmtime::R
         let CallState { steps, manifest, .. } = store.data_mut();
         Ok(steps.as_mut().ok_or_else(outside_run)?.withdraw(handle, manifest).map_err(Stop)?)
     })?;
-    // TODO(blobs): read from the object store.
-    interface.func_wrap("read-blob", |_, _: (String, u64, u32)| Ok((Vec::<u8>::new(),)))?;
+    interface.func_wrap_async("read-blob", |store, arguments| Box::new(read_blob(store, arguments)))?;
     interface.func_wrap_async("next", |store, (): ()| Box::new(next(store)))
 }
 

@@ -7,6 +7,7 @@
 //! - The same event, state, journal and generation always produce the same output.
 
 mod artifact;
+mod blobs;
 mod build;
 mod cache;
 mod call;
@@ -50,6 +51,7 @@ use forebay_core::model::names::{DestinationName, PackName};
 use forebay_core::model::pack::{GenerationNumber, Manifest};
 use forebay_core::model::time::{Due, Timestamp};
 
+pub use self::blobs::BlobSource;
 pub use self::build::{
     BuiltPack, InstantiationCheck, PackBuildOptions, PackReport, TYPESCRIPT_SDK, build_pack, check_pack_file,
     read_pack_file,

@@ -19,11 +19,10 @@ use forebay_core::model::reading::RunRecord;
 use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
+use forebay_delivery::objects::ObjectLocation;
 use forebay_delivery::publish::testing::StubDestination;
 use forebay_delivery::publish::{self, ClaimedMessage, Publisher};
-use forebay_delivery::timeline::{
-    CheckpointLocation, CheckpointOptions, PANIC_RESTART_POLICY, ResourceFloors, Timeline, TimelineOptions,
-};
+use forebay_delivery::timeline::{CheckpointOptions, PANIC_RESTART_POLICY, ResourceFloors, Timeline, TimelineOptions};
 use forebay_platform::env::{self, Env};
 use forebay_store::{CLAIM_ROWS_MAX, Disposition, Finish, FinishOutcome};
 use forebay_testkit::database::DatabaseServer;
@@ -254,7 +253,7 @@ impl TimelineHarness {
             shard_weights: BTreeMap::new(),
             clock_uncertainty_max: Duration::from_secs(1),
             checkpoints: CheckpointOptions {
-                location: CheckpointLocation::Directory(self.queue.dir().join("checkpoints")),
+                location: ObjectLocation::Directory(self.queue.dir().join("checkpoints")),
                 interval: None,
                 retained: 1,
             },

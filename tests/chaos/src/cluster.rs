@@ -104,8 +104,9 @@ impl Cluster {
         let mut settings = format!(
             "{SETTINGS}admin.token = '{ADMIN_TOKEN}'\n\
              operational_events = {{ destination = '{OPERATIONS}', interval_seconds = 1 }}\n\
-             checkpoints = {{ interval_seconds = 5, location = {:?} }}\n",
-            dir.join("checkpoints")
+             checkpoints.interval_seconds = 5\n\
+             objects.location = {:?}\n",
+            dir
         );
         for (name, ordering) in [("api", "none"), ("delayed", "none"), ("ordered", "exact"), (OPERATIONS, "none")] {
             let extra = format!("ordering = '{ordering}'\nretry_initial_ms = 300\nretry_max_ms = 600");

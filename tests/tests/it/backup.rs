@@ -89,7 +89,7 @@ async fn backup_under_load_is_consistent() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_ignores_newer_wal_index_and_checkpoints() -> anyhow::Result<()> {
     let checkpoints = tempfile::tempdir()?;
-    let settings = format!("[checkpoints]\nlocation = {:?}\n", checkpoints.path());
+    let settings = format!("[objects]\nlocation = {:?}\n", checkpoints.path());
     let mut harness = Harness::start_with(&["scripted"], &settings).await?;
     let (data, backup) = (harness.deployment.host.data.clone(), harness.deployment.path().join("backup"));
     operate(&harness, "lane set sink paused").await?;
@@ -121,7 +121,7 @@ async fn restore_ignores_newer_wal_index_and_checkpoints() -> anyhow::Result<()>
     assert_eq!(bodies, [r#"["1"]"#, r#"["2"]"#, r#"["1"]"#, r#"["2"]"#]);
     assert_eq!(received[0].id, received[2].id);
     operate(&harness, "shard checkpoint 0").await?;
-    let prefixes = async || Ok(fs::read_dir(checkpoints.path())?.count());
+    let prefixes = async || Ok(fs::read_dir(checkpoints.path().join("checkpoints"))?.count());
     wait::until("each store has its own checkpoints", prefixes, |count| *count == 2).await.map(drop)
 }
 

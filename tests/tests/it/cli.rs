@@ -312,9 +312,9 @@ async fn doctor_reports_the_missing_secret_of_an_installed_pack() -> anyhow::Res
 async fn doctor_lists_the_checkpoint_bucket() -> anyhow::Result<()> {
     let harness = Harness::prepare(&[], "").await?;
     let (config, endpoint) = (&harness.deployment.host.config, harness.sink.address());
-    let bucket = "[checkpoints]\nlocation = 's3://indexes'\naccess_key_id = 'a'\nsecret_access_key = 'b'";
+    let bucket = "[objects]\nlocation = 's3://indexes'\naccess_key_id = 'a'\nsecret_access_key = 'b'";
     std::fs::write(config, format!("{bucket}\nendpoint = 'http://{endpoint}'"))?;
-    for (status, expected) in [(404, "failure  checkpoints"), (200, "bucket indexes is reachable")] {
+    for (status, expected) in [(404, "failure  object store"), (200, "bucket indexes is reachable")] {
         let (status, headers) = (http::StatusCode::from_u16(status)?, http::HeaderMap::new());
         harness.sink.set_reply(Reply::Custom { status, headers, body: "<ListBucketResult/>".into() });
         let text = String::from_utf8(forebay(&harness, &["doctor", "--config", &config.to_string_lossy()]).stdout)?;

@@ -54,7 +54,8 @@ impl Cluster {
         let server = DatabaseServer::start(Backend::current().product().context("no server")?)?;
         let checkpoints = TempDir::new()?;
         let settings = format!(
-            "[database]\nurl = \"{}\"\n[store]\nshards = 8\n[checkpoints]\ninterval_seconds = 1\nlocation = \"{}\"\n",
+            "[database]\nurl = \"{}\"\n[store]\nshards = 8\n[checkpoints]\ninterval_seconds = 1\n\
+             [objects]\nlocation = \"{}\"\n",
             server.create_database()?,
             checkpoints.path().display(),
         );

@@ -58,8 +58,17 @@ async fn describe(deps: &AdminDeps, services: &Services, names: Vec<TenantName>)
 
 fn describe_storage(usage: Usage, quota: StorageQuota) -> api::TenantStorage {
     // A snapshot can show a decrement without the increment before it.
-    let [rows, bytes, backlog] = [usage.rows, usage.bytes, usage.backlog].map(|sum| u64::try_from(sum).unwrap_or(0));
-    api::TenantStorage { rows, rows_max: quota.rows, bytes, bytes_max: quota.bytes, backlog, level: quota.level(usage) }
+    let [rows, bytes, blob_bytes, backlog] =
+        [usage.rows, usage.bytes, usage.blob_bytes, usage.backlog].map(|sum| u64::try_from(sum).unwrap_or(0));
+    api::TenantStorage {
+        rows,
+        rows_max: quota.rows,
+        bytes,
+        blob_bytes,
+        bytes_max: quota.bytes,
+        backlog,
+        level: quota.level(usage),
+    }
 }
 
 async fn describe_one(deps: &AdminDeps, services: &Services, name: TenantName) -> Reply<api::Tenant> {

@@ -2,11 +2,10 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use anyhow::Context;
 use clap::Args;
-use forebay_wasm::{InstantiationCheck, LoadedGeneration, PackBuildOptions, PackFile, build_pack};
+use forebay_wasm::{InstantiationCheck, PackBuildOptions, PackFile, build_pack};
 use serde::Serialize;
 
 use super::diff::diff;
@@ -106,23 +105,23 @@ async fn run_fixtures(args: &Arguments) -> anyhow::Result<Report> {
     let built = build_pack(build, &mut |line| eprintln!("{line}"))?;
     let pack = PackFile::parse(&fs::read(&built.file)?)?;
     let cache = tempfile::tempdir()?;
-    let generation = scenario::load(pack, cache.path()).await?;
+    let loaded = scenario::load(pack, cache.path()).await?;
     let mut fixtures = Vec::with_capacity(names.len());
     for name in names {
-        let result = run_fixture(&args.dir.join(fixture::DIR), name, &generation, args.bless).await?;
+        let result = run_fixture(&args.dir.join(fixture::DIR), name, &loaded, args.bless).await?;
         fixtures.push(result);
     }
-    let pack = generation.manifest().name.to_string();
+    let pack = loaded.flow.manifest().name.to_string();
     Ok(Report { pack, file: built.file.display().to_string(), fixtures })
 }
 
 async fn run_fixture(
     dir: &Path,
     name: String,
-    generation: &Arc<LoadedGeneration>,
+    pack: &scenario::LoadedPack,
     bless: bool,
 ) -> anyhow::Result<FixtureResult> {
-    let transcript = scenario::play(generation, &fixture::read(dir, &name)?).await;
+    let transcript = scenario::play(pack, &fixture::read(dir, &name)?).await;
     let scenario::Transcript { text: actual, error } = transcript.with_context(|| format!("fixture {name}"))?;
     let expected_file = dir.join(format!("{name}{EXPECTED_SUFFIX}"));
     let expected = if expected_file.exists() { fixture::read_text(&expected_file)? } else { String::new() };

@@ -1,5 +1,7 @@
 //! Blobs: response bodies that are kept in the object store, and that flows pass on by reference.
 
+use std::ops::Range;
+
 use serde::{Deserialize, Serialize};
 
 use super::ids::BlobId;
@@ -13,6 +15,17 @@ pub struct Blob {
     pub size: u64,
 }
 
+/// The stages of a blob's life.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BlobState {
+    /// The object may be missing or incomplete.
+    Writing,
+    /// The object is complete and durable.
+    Stored,
+    /// Nothing uses the blob, and its object is to be deleted.
+    Discarded,
+}
+
 /// A range of a blob that the host inserts into the body of a request while it sends it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct Attachment {
@@ -24,4 +37,26 @@ pub struct Attachment {
     pub offset: u64,
     /// Length of the range, in bytes.
     pub length: u64,
+}
+
+impl Attachment {
+    /// Returns the blob and the range to send, given what the run finds under the blob's ID.
+    ///
+    /// The error is a message for the pack's author.
+    pub fn resolve(&self, found: Option<Blob>) -> Result<(Blob, Range<u64>), String> {
+        let Self { blob: id, offset, length, .. } = *self;
+        let blob = found.ok_or_else(|| unknown_blob(id))?;
+        match offset.checked_add(length).filter(|end| *end <= blob.size) {
+            Some(end) => Ok((blob, offset..end)),
+            None => Err(format!("cannot attach {length} bytes from offset {offset} of {id}, which has {}", blob.size)),
+        }
+    }
+}
+
+/// Returns the message for a blob that a run cannot use. It does not reveal whether another tenant has that blob.
+pub fn unknown_blob(id: BlobId) -> String {
+    format!(
+        "{id} does not exist in this tenant and pack. A blob is deleted with the run that received it, and with that \
+         run's parents and children"
+    )
 }

@@ -50,7 +50,8 @@ pub enum FailureClass {
     NonDeterministic,
     /// A replay might have repeated a write that had succeeded. Permanent.
     RepeatedWrite,
-    /// A batch read failed transiently: the provider timed out, was overloaded or returned an error.
+    /// A batch read failed transiently: the provider timed out, was overloaded or returned an error. Or the host
+    /// could not read a blob.
     ReadFailed {
         /// Delay requested by the provider, capped by the retry policy.
         delay: Option<Duration>,

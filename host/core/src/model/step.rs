@@ -295,6 +295,19 @@ pub struct StepCall {
     pub options: RequestOptions,
 }
 
+impl StepCall {
+    /// Names the setting that a response body has exceeded if it fits neither into the journal nor into a blob.
+    pub fn describe_size_limit(&self) -> String {
+        match (self.blob_bytes_max, self.options.store) {
+            (0, true) => "`limits.blob_mib`, which is 0".to_owned(),
+            (0, false) => {
+                format!("`limits.response_kib` ({} bytes), and `limits.blob_mib` is 0", self.response_bytes_max)
+            }
+            (bytes, _) => format!("`limits.blob_mib` ({bytes} bytes)"),
+        }
+    }
+}
+
 /// An HTTP response. It is also the form in which the other operations succeed, with the status 200.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StepResponse {

@@ -26,12 +26,14 @@ const RUNAWAY_BYTES_MIN: u64 = 256 << 20;
 /// What a tenant stores, or a change to it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Events, variants, runs, lanes, messages, logged attempts, source states and audit entries, in any state.
+    /// Events, variants, runs, lanes, messages, logged attempts, source states, audit entries and blobs, in any state.
     pub rows: i64,
-    /// Uncompressed size of their bodies, headers, journals and documents.
+    /// Uncompressed size of their bodies, headers, journals, documents and contents.
     pub bytes: i64,
     /// Unfinished messages from the send API. They are also among the `rows`.
     pub backlog: i64,
+    /// The part of `bytes` that is in the object store.
+    pub blob_bytes: i64,
 }
 
 impl Usage {
@@ -50,6 +52,11 @@ impl Usage {
         Self::rows(1) + Self::bytes(bytes)
     }
 
+    /// Returns the usage of a blob of this size.
+    pub fn blob(bytes: u64) -> Self {
+        Self { blob_bytes: bytes.cast_signed(), ..Self::row(bytes) }
+    }
+
     /// Returns a change of the backlog alone.
     pub fn backlog(backlog: i64) -> Self {
         Self { backlog, ..Self::default() }
@@ -60,7 +67,12 @@ impl Add for Usage {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
-        Self { rows: self.rows + other.rows, bytes: self.bytes + other.bytes, backlog: self.backlog + other.backlog }
+        Self {
+            rows: self.rows + other.rows,
+            bytes: self.bytes + other.bytes,
+            backlog: self.backlog + other.backlog,
+            blob_bytes: self.blob_bytes + other.blob_bytes,
+        }
     }
 }
 
@@ -74,7 +86,7 @@ impl Neg for Usage {
     type Output = Self;
 
     fn neg(self) -> Self {
-        Self { rows: -self.rows, bytes: -self.bytes, backlog: -self.backlog }
+        Self { rows: -self.rows, bytes: -self.bytes, backlog: -self.backlog, blob_bytes: -self.blob_bytes }
     }
 }
 
@@ -122,6 +134,11 @@ impl StorageQuota {
     /// whole quota could otherwise never succeed, although its refusal says to retry.
     pub fn admits(self, usage: Usage) -> bool {
         self.level(usage) < QuotaLevel::Reached
+    }
+
+    /// Returns the bytes that remain of the quota after `usage`, or `None` if that exceeds it.
+    pub fn room_after(self, usage: Usage) -> Option<u64> {
+        self.bytes.unwrap_or(u64::MAX).checked_sub(u64::try_from(usage.bytes).unwrap_or(0))
     }
 
     /// Like [`Self::admits`], for a send. Even a tenant without a quota has a limited backlog (SND-3).

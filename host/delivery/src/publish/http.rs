@@ -1,7 +1,8 @@
 //! HTTP delivery: sends one payload and classifies the result as an [`AttemptResult`].
 //!
 //! Invariants:
-//! - One timeout covers DNS, connect, TLS, redirects, response head and body.
+//! - One timeout covers DNS, connect, TLS, redirects, response head and body. Only the progress of a step's
+//!   transfer extends it (see `timer`).
 //! - A request is never started after its send deadline. The deadline cancels DNS, connect and TLS, and is checked
 //!   again just before the first write.
 //! - A request outside the base URL uses the address guard of tenants' URLs.
@@ -30,16 +31,18 @@ use forebay_store::{AttemptTrace, Payload};
 use forebay_tenants::{Access, Exchange, ExchangeError, Reply};
 use http::header::LOCATION;
 use http::{HeaderMap, Method, Response, Uri};
-use http_body_util::Full;
+use http_body_util::{Either, Full};
 use hyper_util::client::legacy::Error;
 use hyper_util::client::legacy::connect::{CaptureConnection, capture_connection};
 use rustls::ClientConfig;
-use tokio::time::{Instant, timeout_at};
 
 use super::attempt_result::{AttemptReport, AttemptResult};
-use super::request::{self, Identity};
+use super::request::{self, Identity, WEBHOOK_SIGNATURE};
 use super::send_deadline::{DeadlineBody, DeadlineExceeded, SendDeadline};
 use super::step;
+use super::timer::Timer;
+use super::upload::Upload;
+use crate::blobs::{AttachError, Blobs, Unavailable};
 
 /// Maximum number of bytes to read of a response that no flow awaits.
 const RESPONSE_BYTES_MAX: u64 = 64 * 1024;
@@ -60,18 +63,20 @@ pub(super) struct HttpAdapter {
     dialer: Dialer,
     /// The client for requests outside the base URL, unless that is this one.
     outside: Option<Arc<HttpAdapter>>,
+    blobs: Option<Arc<Blobs>>,
     env: Env,
 }
 
 /// One attempt in progress.
 pub(super) struct Attempt<'a> {
     pub(super) destination: &'a Destination,
-    /// Time by which the response must have been read.
-    pub(super) deadline: Instant,
-    timeout: Duration,
+    pub(super) timer: Timer,
+    pub(super) blobs: Option<&'a Arc<Blobs>>,
     access: &'a Access,
-    identity: Identity<'a>,
-    payload: &'a Payload,
+    pub(super) identity: Identity<'a>,
+    pub(super) payload: &'a Payload,
+    /// The request's body, if it has attachments.
+    upload: Option<Upload>,
     send_deadline: &'a SendDeadline,
 }
 
@@ -80,12 +85,17 @@ impl HttpAdapter {
     pub(super) fn new(dialer: Dialer, tls: ClientConfig, limits: PoolLimits, env: Env) -> Self {
         let keep_alive = Pool::new(dialer.clone(), tls.clone(), limits);
         let single_use = Pool::new(dialer.clone(), tls, PoolLimits { idle_connections_max: 0, ..limits });
-        Self { keep_alive, single_use, dialer, outside: None, env }
+        Self { keep_alive, single_use, dialer, outside: None, blobs: None, env }
     }
 
     /// Sends the requests that are outside their destination's base URL through `outside`.
     pub(super) fn with_outside(self, outside: Arc<Self>) -> Self {
         Self { outside: Some(outside), ..self }
+    }
+
+    /// Lets steps store their responses in `blobs`, and attach those to requests.
+    pub(super) fn with_blobs(self, blobs: Option<Arc<Blobs>>) -> Self {
+        Self { blobs, ..self }
     }
 
     /// Keeps at most `connections_max` idle connections.
@@ -120,15 +130,22 @@ impl HttpAdapter {
     ) -> AttemptReport {
         let call = payload.step.as_ref();
         let timeout = call.and_then(|call| call.options.timeout).unwrap_or(destination.deadline);
-        let attempt = Attempt {
+        let mut attempt = Attempt {
             destination,
-            deadline: env::deadline(timeout),
-            timeout,
+            timer: Timer::start(timeout),
+            blobs: self.blobs.as_ref(),
             access,
             identity: Identity { tenant, idempotency_header: &destination.idempotency_header, secrets },
             payload: &payload,
+            upload: None,
             send_deadline,
         };
+        if let Some(call) = call.filter(|call| !call.options.attachments.is_empty()) {
+            match Box::pin(attempt.attach(call)).await {
+                Ok(upload) => attempt.upload = Some(upload),
+                Err(report) => return *report,
+            }
+        }
         let exchange = match attempt.exchange() {
             Ok(exchange) => exchange,
             Err(result) => return result.into(),
@@ -139,6 +156,7 @@ impl HttpAdapter {
                 Err(ExchangeError::Invalid(error)) => return AttemptResult::Permanent { status: None, error }.into(),
                 Err(ExchangeError::Send(report)) => return *report,
             };
+        let _unfinished_body = attempt.upload.take().map(Upload::finish);
         // An outdated token is not the message's fault. Refunding only once keeps the attempts bounded.
         if reply.renews_token && payload.failed_attempts == 0 && !reply.hop.is_retrieval {
             return AttemptResult::Busy { status: 401, retry_after: Some(Duration::ZERO) }.into();
@@ -148,7 +166,7 @@ impl HttpAdapter {
             return step::conclude(&attempt, call, reply, verdict).await;
         }
         // The head has decided the outcome. Reading the body lets the connection be reused, unless it is long or slow.
-        let _ = timeout_at(attempt.deadline, reply.body.fill(RESPONSE_BYTES_MAX)).await;
+        let _ = attempt.timer.limit(reply.body.fill(RESPONSE_BYTES_MAX)).await;
         attempt.report(&reply, verdict)
     }
 
@@ -161,9 +179,17 @@ impl HttpAdapter {
     ) -> Result<Response<DecodedBody>, Box<AttemptReport>> {
         let Attempt { destination, identity, payload, send_deadline, .. } = attempt;
         let fail = |report: AttemptReport| Box::new(report.at(&hop));
-        let signed = identity.add_to(&mut headers, &hop, payload, self.env.now());
-        signed.map_err(|error| fail(AttemptResult::from_build_error(&error).into()))?;
-        let body = Full::new(if hop.is_retrieval { Bytes::new() } else { payload.body.clone() });
+        let signer = identity.add_to(&mut headers, &hop, payload, self.env.now());
+        let signer = signer.map_err(|error| fail(AttemptResult::from_build_error(&error).into()))?;
+        let upload = attempt.upload.as_ref().filter(|_| !hop.is_retrieval);
+        if let Some((upload, mut signer)) = upload.zip(signer) {
+            upload.sign(&mut signer, &attempt.timer).await.map_err(|cause| attempt.postponed(cause))?;
+            headers.insert(WEBHOOK_SIGNATURE, signer.finish());
+        }
+        let body = match upload {
+            Some(upload) => Either::Right(upload.open()),
+            None => Either::Left(Full::new(if hop.is_retrieval { Bytes::new() } else { payload.body.clone() })),
+        };
         let mut request = DeadlineBody::wrap(hop.clone().into_request(headers, body), (*send_deadline).clone());
         let connection = capture_connection(&mut request);
         let client = self.outside.as_deref().filter(|_| hop.is_outside).unwrap_or(self);
@@ -171,7 +197,14 @@ impl HttpAdapter {
         let pool = if retries_uncertain { &client.keep_alive } else { &client.single_use };
         let response_future =
             with_send_deadline(pool.request(Some(identity.tenant), request), send_deadline, || was_sent(&connection));
-        let report = match timeout_at(attempt.deadline, response_future).await {
+        let response = match upload {
+            None => attempt.timer.limit(response_future).await,
+            Some(upload) => match Box::pin(attempt.timer.limit(upload.send(response_future, &attempt.timer))).await {
+                Ok(sent) => Ok(sent.map_err(|cause| attempt.postponed(cause))?),
+                Err(elapsed) => Err(elapsed),
+            },
+        };
+        let report = match response {
             Ok(Ok(Ok(response))) => return Ok(DecodedBody::wrap(response)),
             Ok(Ok(Err(error))) => {
                 // No operator will correct such a URL. A name gets a few attempts whether it is denied or unknown,
@@ -185,7 +218,7 @@ impl HttpAdapter {
             Ok(Err(reason)) => AttemptResult::deadline_exceeded(reason).into(),
             Err(_elapsed) if was_sent(&connection) => attempt.timed_out(None),
             Err(_elapsed) => {
-                AttemptResult::not_sent(format!("no connection within {} ms", attempt.timeout.as_millis())).into()
+                AttemptResult::not_sent(format!("no connection within {} ms", attempt.timer.timeout.as_millis())).into()
             }
         };
         if was_sent(&connection) {
@@ -208,6 +241,27 @@ impl Attempt<'_> {
             return Err(AttemptResult::Permanent { status: None, error });
         }
         Ok(Exchange { method: Method::POST, target: "", headers, hosts: &[], redirects: Redirects::Repeating })
+    }
+
+    /// Checks the attachments of a step before anything is sent.
+    async fn attach(&self, call: &StepCall) -> Result<Upload, Box<AttemptReport>> {
+        let invalid = |error| Box::new(AttemptResult::Permanent { status: None, error }.into());
+        let (blobs, run) =
+            self.blobs.zip(self.payload.work_item_id).ok_or_else(|| invalid("there are no blobs".into()))?;
+        let _pause = self.timer.pause();
+        match blobs.splice(self.identity.tenant, run, self.payload.body.clone(), &call.options.attachments).await {
+            Ok(body) => Ok(Upload::new(body)),
+            Err(AttachError::Invalid(error)) => Err(invalid(error)),
+            Err(AttachError::Unavailable(cause)) => Err(self.postponed(cause)),
+        }
+    }
+
+    /// Returns the report for a failure of the host's storage, after which the request can safely be repeated (BLB-6).
+    ///
+    /// The attempt is refunded, and so needs a backoff of its own. The destination's longest delay caps it.
+    pub(super) fn postponed(&self, cause: Unavailable) -> Box<AttemptReport> {
+        let delay = Duration::from_secs(2_u32.saturating_pow(self.payload.failed_attempts).into());
+        Box::new(AttemptReport { delay: Some(delay), ..AttemptResult::aborted(cause.to_string()).into() })
     }
 
     /// Returns the report for a response that no flow receives now. What has been read of its body goes to the log.
@@ -242,7 +296,7 @@ impl Attempt<'_> {
         };
         let missing = if status.is_some() { "complete response" } else { "response" };
         let error =
-            format!("no {missing} within {} ms: if the call is slow, raise {setting}", self.timeout.as_millis());
+            format!("no {missing} within {} ms: if the call is slow, raise {setting}", self.timer.timeout.as_millis());
         let is_write = call.is_some_and(|call| !call.method.is_safe());
         let is_last = is_write && self.payload.uncertain_attempts + 1 >= TIMED_OUT_WRITES_MAX;
         AttemptReport { is_last, ..AttemptResult::Unknown { status, error }.into() }

@@ -21,11 +21,14 @@ mod shortcut;
 mod store_retry;
 
 mod attempt_result;
+mod download;
 mod http;
 mod request;
 mod send_deadline;
 mod sign;
 mod step;
+mod timer;
+mod upload;
 
 mod metrics;
 mod span;
@@ -65,6 +68,8 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_util::task::TaskTracker;
 
+use crate::blobs::Blobs;
+
 /// Configuration of a [`Publisher`].
 #[derive(Debug, Clone)]
 pub struct PublishOptions {
@@ -78,6 +83,8 @@ pub struct PublishOptions {
     pub tenant_networks: Vec<String>,
     /// Maximum number of idle connections to tenants' own destinations.
     pub tenant_connections_max: usize,
+    /// Where large responses go. With `None`, every pack behaves as if its `limits.blob_mib` were 0.
+    pub blobs: Option<Arc<Blobs>>,
 }
 
 /// Current resource usage of the publisher.
@@ -136,7 +143,9 @@ impl Publisher {
         let client = |networks: &[String]| {
             let guard = Guard::new(networks, deny_addresses).map_err(PublishError)?;
             let dialer = Dialer::new(guard, proxy.clone());
-            Ok::<_, PublishError>(HttpAdapter::new(dialer, tls.clone(), *pool, env.clone()))
+            Ok::<_, PublishError>(
+                HttpAdapter::new(dialer, tls.clone(), *pool, env.clone()).with_blobs(options.blobs.clone()),
+            )
         };
         let owned = Arc::new(client(&options.tenant_networks)?.with_connections_max(options.tenant_connections_max));
         let shared = Arc::new(client(allow_networks)?.with_outside(Arc::clone(&owned)));

@@ -13,12 +13,12 @@ use forebay_platform::trace;
 use forebay_store::Payload;
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 
-use super::sign::{InvalidSecret, sign};
+use super::sign::{InvalidSecret, Signer, sign};
 
 const TENANT: HeaderName = HeaderName::from_static("forebay-tenant");
 const WEBHOOK_ID: HeaderName = HeaderName::from_static("webhook-id");
 const WEBHOOK_TIMESTAMP: HeaderName = HeaderName::from_static("webhook-timestamp");
-const WEBHOOK_SIGNATURE: HeaderName = HeaderName::from_static("webhook-signature");
+pub(super) const WEBHOOK_SIGNATURE: HeaderName = HeaderName::from_static("webhook-signature");
 /// Number of headers that the host may add to a request.
 const HOST_HEADERS_MAX: usize = 9;
 
@@ -64,20 +64,26 @@ pub(super) struct Identity<'a> {
 
 impl Identity<'_> {
     /// Adds the host's headers to a hop of `payload`, and signs it at `now`.
+    ///
+    /// If the body has attachments, the caller must pass it to the returned signer and add the signature.
     pub(super) fn add_to(
         &self,
         headers: &mut HeaderMap,
         hop: &Hop,
         payload: &Payload,
         now: Timestamp,
-    ) -> Result<(), BuildRequestError> {
+    ) -> Result<Option<Signer>, BuildRequestError> {
         if hop.is_outside {
-            return Ok(());
+            return Ok(None);
         }
         let seconds = now.as_millis().div_euclid(1_000);
         headers.insert(TENANT, HeaderValue::from_str(self.tenant.as_str()).expect("tenants are printable ASCII"));
         headers.insert(WEBHOOK_TIMESTAMP, HeaderValue::from(seconds));
-        if !self.secrets.is_empty() {
+        let has_attachments = payload.step.as_ref().is_some_and(|step| !step.options.attachments.is_empty());
+        let mut signer = None;
+        if !self.secrets.is_empty() && has_attachments && !hop.is_retrieval {
+            signer = Some(Signer::new(self.secrets, &payload.idempotency_key, seconds)?);
+        } else if !self.secrets.is_empty() {
             let body = if hop.is_retrieval { &[] } else { &payload.body[..] };
             headers.insert(WEBHOOK_SIGNATURE, sign(self.secrets, &payload.idempotency_key, seconds, body)?);
         }
@@ -87,7 +93,7 @@ impl Identity<'_> {
         }
         headers.insert(WEBHOOK_ID, key);
         trace::inject(payload.trace, headers);
-        Ok(())
+        Ok(signer)
     }
 }
 

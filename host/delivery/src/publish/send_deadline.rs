@@ -4,6 +4,7 @@
 //! beyond its lease must not send: the next owner has marked the attempt uncertain, and an operator may have cancelled
 //! the message since. A message that expired during the stall must not be sent either.
 
+use std::error::Error;
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,8 +14,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use forebay_platform::env::Clock;
 use http::{Method, Request};
-use http_body_util::Full;
+use http_body_util::{Either, Full};
 use hyper::body::{Body, Frame, SizeHint};
+
+use super::upload::UploadBody;
 
 /// The earlier of a shard's lease deadline and a message's expiry, measured by [`Clock::monotonic`].
 ///
@@ -72,14 +75,17 @@ impl fmt::Debug for SendDeadline {
 /// hyper never polls an empty body. After the deadline, an empty body therefore reports itself as non-empty to force a
 /// poll. A `Content-Length` header would override that, so the request must not have one.
 pub(super) struct DeadlineBody {
-    body: Full<Bytes>,
+    body: Either<Full<Bytes>, UploadBody>,
     send_deadline: Option<SendDeadline>,
     /// Whether to send the length even of an empty body. Some servers respond with 411 otherwise.
     requires_length: bool,
 }
 
 impl DeadlineBody {
-    pub(super) fn wrap(request: Request<Full<Bytes>>, send_deadline: SendDeadline) -> Request<Self> {
+    pub(super) fn wrap(
+        request: Request<Either<Full<Bytes>, UploadBody>>,
+        send_deadline: SendDeadline,
+    ) -> Request<Self> {
         let requires_length = [Method::POST, Method::PUT, Method::PATCH].contains(request.method());
         request.map(|body| Self { body, send_deadline: Some(send_deadline), requires_length })
     }
@@ -91,19 +97,19 @@ impl DeadlineBody {
 
 impl Body for DeadlineBody {
     type Data = Bytes;
-    type Error = DeadlineExceeded;
+    type Error = Box<dyn Error + Send + Sync>;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, DeadlineExceeded>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         // Check only the first poll; afterwards the request is already being sent.
         if let Some(send_deadline) = self.send_deadline.take()
             && let Err(reason) = send_deadline.remaining()
         {
-            return Poll::Ready(Some(Err(reason)));
+            return Poll::Ready(Some(Err(reason.into())));
         }
-        Pin::new(&mut self.body).poll_frame(context).map_err(|never| match never {})
+        Pin::new(&mut self.body).poll_frame(context)
     }
 
     fn is_end_stream(&self) -> bool {

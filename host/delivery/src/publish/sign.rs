@@ -18,18 +18,37 @@ const SECRET_PREFIX: &[u8] = b"whsec_";
 #[error("a signing secret must be base64, with or without the prefix `whsec_`")]
 pub(super) struct InvalidSecret;
 
-/// Returns the `webhook-signature` value: one `v1,<signature>` per secret, separated by spaces.
-pub(super) fn sign(secrets: &[Secret], id: &str, seconds: i64, body: &[u8]) -> Result<HeaderValue, InvalidSecret> {
-    let head = format!("{id}.{seconds}.");
-    let mut value = String::new();
-    for secret in secrets {
-        let mut mac = Hmac::<Sha256>::new_from_slice(&key(secret)?).map_err(|_| InvalidSecret)?;
-        mac.update(head.as_bytes());
-        mac.update(body);
-        value.push_str(if value.is_empty() { "v1," } else { " v1," });
-        STANDARD.encode_string(mac.finalize().into_bytes(), &mut value);
+/// Computes the `webhook-signature` of a body that is read in parts.
+pub(super) struct Signer(Vec<Hmac<Sha256>>);
+
+impl Signer {
+    pub(super) fn new(secrets: &[Secret], id: &str, seconds: i64) -> Result<Self, InvalidSecret> {
+        let start = |secret| Hmac::new_from_slice(&key(secret)?).map_err(|_| InvalidSecret);
+        let mut signer = Self(secrets.iter().map(start).collect::<Result<_, _>>()?);
+        signer.update(format!("{id}.{seconds}.").as_bytes());
+        Ok(signer)
     }
-    HeaderValue::try_from(value).map_err(|_| InvalidSecret)
+
+    pub(super) fn update(&mut self, bytes: &[u8]) {
+        self.0.iter_mut().for_each(|mac| mac.update(bytes));
+    }
+
+    /// Returns one `v1,<signature>` per secret, separated by spaces.
+    pub(super) fn finish(self) -> HeaderValue {
+        let mut value = String::new();
+        for mac in self.0 {
+            value.push_str(if value.is_empty() { "v1," } else { " v1," });
+            STANDARD.encode_string(mac.finalize().into_bytes(), &mut value);
+        }
+        HeaderValue::try_from(value).expect("base64 is printable ASCII")
+    }
+}
+
+/// Returns the `webhook-signature` of `body`.
+pub(super) fn sign(secrets: &[Secret], id: &str, seconds: i64, body: &[u8]) -> Result<HeaderValue, InvalidSecret> {
+    let mut signer = Signer::new(secrets, id, seconds)?;
+    signer.update(body);
+    Ok(signer.finish())
 }
 
 fn key(secret: &Secret) -> Result<Vec<u8>, InvalidSecret> {

@@ -5,15 +5,16 @@
 
 use bytes::Bytes;
 use forebay_core::http::Verdict;
+use forebay_core::model::blob::Blob;
 use forebay_core::model::event::Header;
 use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::step::{StepCall, StepError, StepErrorKind, StepResponse};
 use forebay_platform::outbound::BodyError;
 use forebay_tenants::Reply;
 use http::header::SET_COOKIE;
-use tokio::time::timeout_at;
 
 use super::attempt_result::{AttemptReport, AttemptResult};
+use super::download::{ReadError, read_body};
 use super::http::Attempt;
 
 /// Returns the report for the final response of an attempt.
@@ -32,7 +33,7 @@ pub(super) async fn conclude(
     if is_permanent || !(is_retried || is_doubtful || reply.unfollowed.is_some()) {
         return read(attempt, call, reply).await;
     }
-    let body = timeout_at(attempt.deadline, reply.body.fill(call.response_bytes_max)).await;
+    let body = attempt.timer.limit(reply.body.fill(call.response_bytes_max)).await;
     let mut report = attempt.report(&reply, verdict);
     report.is_last = reply.unfollowed.is_some();
     if reply.hop.is_retrieval || reply.unfollowed.is_some() && reply.hop.becomes_get(status) {
@@ -41,40 +42,46 @@ pub(super) async fn conclude(
     if is_doubtful && !matches!(report.result, AttemptResult::Busy { .. }) {
         report.result = report.result.into_unknown();
     } else if is_retried && body == Ok(Ok(true)) {
-        report.step_outcome = Some(Ok(buffered_response(reply)));
+        report.step_outcome = Some(Ok(into_response(reply, None)));
     }
     report
 }
 
 /// Reads a response that goes to the flow.
 async fn read(attempt: &Attempt<'_>, call: &StepCall, mut reply: Reply<'_>) -> AttemptReport {
-    let (status, limit) = (reply.status.as_u16(), call.response_bytes_max);
-    let outcome: StepOutcome = match timeout_at(attempt.deadline, reply.body.fill(limit)).await {
-        Ok(Ok(true)) => Ok(buffered_response(reply)),
-        Ok(Ok(false)) => Err(StepError {
+    let status = reply.status.as_u16();
+    let outcome: StepOutcome = match read_body(attempt, call, &mut reply).await {
+        Ok(blob) => Ok(into_response(reply, blob)),
+        Err(ReadError::TooLarge(limit)) => Err(StepError {
             kind: StepErrorKind::TooLarge,
-            message: format!("the body of the HTTP {status} response exceeds `limits.response_kib` ({limit} bytes)"),
+            message: format!("the body of the HTTP {status} response exceeds {limit}"),
         }),
-        Ok(Err(error @ (BodyError::Corrupt(_) | BodyError::Unsupported))) => Err(StepError {
+        Err(ReadError::Unavailable(cause)) if call.method.is_safe() => return *attempt.postponed(cause),
+        // Another attempt would repeat the write.
+        Err(ReadError::Unavailable(cause)) => Err(StepError {
+            kind: StepErrorKind::Uncertain,
+            message: format!("destination returned HTTP {status}, but its body was not stored: {cause}"),
+        }),
+        Err(ReadError::Body(error @ (BodyError::Corrupt(_) | BodyError::Unsupported))) => Err(StepError {
             kind: if call.method.is_safe() { StepErrorKind::Failed } else { StepErrorKind::Uncertain },
             message: format!("destination returned HTTP {status}, but {error}"),
         }),
-        Ok(Err(error @ BodyError::Interrupted(_))) => {
+        Err(ReadError::Body(error @ BodyError::Interrupted(_))) => {
             let error = format!("destination returned HTTP {status}, but {error}");
             return AttemptReport::from(AttemptResult::Unknown { status: Some(status), error }).at(&reply.hop);
         }
-        Err(_elapsed) => return attempt.timed_out(Some(status)).at(&reply.hop),
+        Err(ReadError::TimedOut) => return attempt.timed_out(Some(status)).at(&reply.hop),
     };
     AttemptReport { step_outcome: Some(outcome), ..AttemptResult::Accepted(Some(status)).into() }
 }
 
-/// Converts a reply whose whole body has been buffered.
-fn buffered_response(reply: Reply<'_>) -> StepResponse {
+/// Converts a reply whose whole body has been buffered, or is in `blob`.
+fn into_response(reply: Reply<'_>, blob: Option<Blob>) -> StepResponse {
     // A session cookie is as good as the credential that obtained it.
     let visible = reply.headers.iter().filter(|(name, _)| **name != SET_COOKIE);
     let headers = visible
         .map(|(name, value)| Header { name: name.to_string(), value: Bytes::copy_from_slice(value.as_bytes()) })
         .collect();
-    let response = StepResponse::new(reply.status.as_u16(), headers, reply.body.into_bytes());
-    StepResponse { redirected_to: reply.redirected_to, ..response }
+    let body = if blob.is_some() { Bytes::new() } else { reply.body.into_bytes() };
+    StepResponse { status: reply.status.as_u16(), headers, body, blob, redirected_to: reply.redirected_to }
 }

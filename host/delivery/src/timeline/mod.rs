@@ -57,7 +57,7 @@ use std::time::Duration;
 
 pub use actor::PANIC_RESTART_POLICY;
 pub use capacity::ResourceFloors;
-pub use checkpoint::{CheckpointLocation, CheckpointOptions, S3Location};
+pub use checkpoint::CheckpointOptions;
 pub use context::TimelineOptions;
 use forebay_api::{FaultRecovery, LaneView, ShardFault, ShardView};
 use forebay_core::health::{Finding, Severity};

@@ -110,7 +110,7 @@ async fn reports_every_invalid_path() {
     for file in ["timeline", "cache"] {
         std::fs::write(directory.path().join(file), "").unwrap();
     }
-    let keys = [("publish.ca_file", "/nope"), ("checkpoints.location", "/proc/x")];
+    let keys = [("publish.ca_file", "/nope"), ("objects.location", "/proc/x")];
     let findings = doctor(Ok(config(&keys)), &launch(directory.path())).await;
     let results = details(&findings, "data directory");
     for file in ["timeline", "cache"] {
@@ -120,5 +120,5 @@ async fn reports_every_invalid_path() {
         );
     }
     assert_eq!(severity(&findings, "certificate authorities"), Severity::Critical);
-    assert_eq!(severity(&findings, "checkpoints"), Severity::Critical);
+    assert_eq!(severity(&findings, "object store"), Severity::Critical);
 }

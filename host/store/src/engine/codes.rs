@@ -2,6 +2,7 @@
 //!
 //! In a statement, `state = {ready}` stands for `state = 1`. An unknown name is a compile error.
 
+use forebay_core::model::blob::BlobState;
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::lane::LaneKind;
 use forebay_core::model::message::MessageState;
@@ -91,6 +92,11 @@ codes! {
         Call, "step_call" = 5;
         Signal, "step_signal" = 6;
         Respond, "step_respond" = 7;
+    }
+    BlobState, "blob state" {
+        Writing, "blob_writing" = 0;
+        Stored, "blob_stored" = 1;
+        Discarded, "blob_discarded" = 2;
     }
     LaneKind, "lane kind" {
         Source, "source_lane" = 1;

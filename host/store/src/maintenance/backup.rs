@@ -2,9 +2,12 @@
 //!
 //! A backup is a plain SQLite file. Both directions write a copy under a temporary name, verify and sync it, and then
 //! rename it. Every step of a restore before that rename leaves the old store usable (BAK-2).
+//!
+//! Blobs cannot be derived from the database, so those in the data directory are copied to a directory beside the file.
 
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
 use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -20,13 +23,19 @@ use crate::engine::schema::{self, APPLICATION_ID, DATABASE_FILE, DataDir, inheri
 /// Subdirectory of the data directory in which [`restore`] prepares the new database.
 pub const RESTORE_DIRECTORY: &str = "partial-restore";
 
+/// Subdirectory of the data directory that holds the blobs, unless they are configured to be elsewhere.
+pub const BLOB_DIRECTORY: &str = "blobs";
+
 /// Suffixes of the files that SQLite would apply to whichever database has their name.
 const JOURNAL_SUFFIXES: [&str; 3] = ["-wal", "-shm", "-journal"];
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The restored store reuses epochs and feed positions, so it must not share checkpoint paths with the original.
-const FORK: &str = "UPDATE store_identity SET id = randomblob(16); DELETE FROM shard_checkpoint";
+/// Its blobs stay where they are.
+const FORK: &str = "
+    UPDATE store_identity SET original_id = coalesce(original_id, id), id = randomblob(16);
+    DELETE FROM shard_checkpoint";
 
 /// State of a backup or restore, reported every few seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,23 +60,34 @@ pub async fn backup(data: &Path, target: &Path, progress: fn(CopyProgress)) -> R
             "no store found: pass the host's data directory, or use your database server's tools",
         ));
     }
-    if target.exists() {
-        return Err(failure(target, "already exists: choose a new file name"));
+    let blobs = backup_blobs_path(target);
+    if let Some(path) = [target, &blobs].into_iter().find(|path| path.exists()) {
+        return Err(failure(path, "already exists: choose a new file name"));
     }
     let io_error = |error: io::Error| failure(target, error);
     let directory = target.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let (file, connection) = verified_copy(&data.join(DATABASE_FILE), directory, progress).await?;
     connection.close().await?;
     file.as_file().sync_all().map_err(io_error)?;
+    // A blob is complete before a snapshot can name it, so the blobs come second.
+    let staging = Builder::new().prefix("forebay-").suffix(".partial").tempdir_in(directory).map_err(io_error)?;
+    if copy_blobs(&data.join(BLOB_DIRECTORY), staging.path()).map_err(|error| failure(&blobs, error))? > 0 {
+        fs::rename(staging.path(), &blobs).and_then(|()| sync_directory(directory)).map_err(io_error)?;
+    }
     let file = file.persist_noclobber(target).map_err(|error| io_error(error.error))?;
     sync_directory(directory).map_err(io_error)?;
     Ok(file.metadata().map_err(io_error)?.len())
 }
 
+/// Returns the directory that holds the blobs of the backup `file`, if it has any.
+pub fn backup_blobs_path(file: &Path) -> PathBuf {
+    file.with_added_extension("blobs")
+}
+
 /// Replaces the store in `data` with the backup `source`.
 ///
 /// The old database and the `derived` subdirectories move to a new subdirectory. Returns its path, or `None` if there
-/// was nothing to replace.
+/// was nothing to replace. The backup's blobs are added to those in `data`.
 ///
 /// # Errors
 ///
@@ -98,6 +118,9 @@ pub async fn restore(
     connection.close().await?;
     inherit_owner(file.path(), data);
     file.as_file().sync_all().map_err(io_error)?;
+
+    let blobs = backup_blobs_path(source);
+    copy_blobs(&blobs, &data.join(BLOB_DIRECTORY)).map_err(|error| failure(&blobs, error))?;
 
     merge_wal(&dir.database_path()).await?;
     let replaced = set_aside(data, derived)?;
@@ -137,6 +160,34 @@ async fn verified_copy(
         "ok" => Ok((file, connection)),
         problem => Err(failure(source, format!("is corrupt: {problem}"))),
     }
+}
+
+/// Adds the files below `source`, which may be missing, to `target`, and returns their number.
+///
+/// A blob only ever grows, so a copy is up to date unless it is shorter. Retention may delete some meanwhile.
+fn copy_blobs(source: &Path, target: &Path) -> io::Result<u64> {
+    if !source.exists() {
+        return Ok(0);
+    }
+    let parent = target.parent().unwrap_or(target);
+    DirBuilder::new().recursive(true).mode(0o700).create(target)?;
+    inherit_owner(target, parent);
+    let mut count = 0;
+    for entry in fs::read_dir(source)? {
+        let (from, to) = entry.map(|entry| (entry.path(), target.join(entry.file_name())))?;
+        let copied = match fs::metadata(&from) {
+            Ok(_) if from.ends_with("lost+found") => Ok(0),
+            Ok(metadata) if metadata.is_dir() => copy_blobs(&from, &to),
+            Ok(metadata) if fs::metadata(&to).is_ok_and(|copy| copy.len() >= metadata.len()) => Ok(1),
+            Ok(_) => fs::copy(&from, &to).and_then(|_| {
+                inherit_owner(&to, target);
+                File::open(&to)?.sync_all().map(|()| 1)
+            }),
+            Err(error) => Err(error),
+        };
+        count += if from.try_exists()? { copied? } else { 0 };
+    }
+    sync_directory(target).map(|()| count)
 }
 
 async fn with_progress<T>(work: impl Future<Output = T>, report: impl Fn()) -> T {

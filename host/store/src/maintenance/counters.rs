@@ -73,34 +73,38 @@ const MISMATCHES: &str = "
 /// Defines the usage of a tenant (QUO-1), and compares it with the counters.
 const USAGE: &str = "
     SELECT tenant, sum(counted_rows) AS counted_rows, sum(counted_bytes) AS counted_bytes,
-        sum(counted_backlog) AS counted_backlog, sum(stored_rows) AS stored_rows, sum(stored_bytes) AS stored_bytes,
-        sum(backlog) AS backlog
+        sum(counted_backlog) AS counted_backlog, sum(counted_blob_bytes) AS counted_blob_bytes,
+        sum(stored_rows) AS stored_rows, sum(stored_bytes) AS stored_bytes, sum(backlog) AS backlog,
+        sum(blob_bytes) AS blob_bytes
     FROM (
         SELECT tenant, stored_rows AS counted_rows, stored_bytes AS counted_bytes, backlog AS counted_backlog,
-            0 AS stored_rows, 0 AS stored_bytes, 0 AS backlog
+            blob_bytes AS counted_blob_bytes, 0 AS stored_rows, 0 AS stored_bytes, 0 AS backlog, 0 AS blob_bytes
         FROM usage_counter
         UNION ALL
-        SELECT tenant, 0, 0, 0, count(*), sum(body_bytes + header_bytes), 0 FROM event GROUP BY tenant
+        SELECT tenant, 0, 0, 0, 0, count(*), sum(body_bytes + header_bytes), 0, 0 FROM event GROUP BY tenant
         UNION ALL
-        SELECT tenant, 0, 0, 0, count(*), sum(variant.body_bytes), 0
+        SELECT tenant, 0, 0, 0, 0, count(*), sum(variant.body_bytes), 0, 0
         FROM event_duplicate AS variant {join} event ON event.ordinal = variant.ordinal
         WHERE fingerprint <> :exact AND part = 0 GROUP BY tenant
         UNION ALL
-        SELECT tenant, 0, 0, 0, count(*), sum(journal_bytes + input_bytes), 0 FROM work_item
+        SELECT tenant, 0, 0, 0, 0, count(*), sum(journal_bytes + input_bytes), 0, 0 FROM work_item
         WHERE work_type IN ({any_work_type}) GROUP BY tenant
         UNION ALL
-        SELECT tenant, 0, 0, 0, count(*), 0, 0 FROM lane GROUP BY tenant
+        SELECT tenant, 0, 0, 0, 0, count(*), 0, 0, 0 FROM lane GROUP BY tenant
         UNION ALL
-        SELECT tenant, 0, 0, 0, count(*), sum(bytes),
-            sum(CASE WHEN event_id IS NULL AND state < {message_published} THEN 1 ELSE 0 END)
+        SELECT tenant, 0, 0, 0, 0, count(*), sum(bytes),
+            sum(CASE WHEN event_id IS NULL AND state < {message_published} THEN 1 ELSE 0 END), 0
         FROM message GROUP BY tenant
         UNION ALL
-        SELECT tenant, 0, 0, 0, count(*), 0, 0
+        SELECT tenant, 0, 0, 0, 0, count(*), 0, 0, 0
         FROM message_attempt AS logged {join} message ON message.ordinal = logged.ordinal GROUP BY tenant
         UNION ALL
-        SELECT tenant, 0, 0, 0, count(*), sum(length(document)), 0 FROM source_state GROUP BY tenant
+        SELECT tenant, 0, 0, 0, 0, count(*), sum(length(document)), 0, 0 FROM source_state GROUP BY tenant
         UNION ALL
-        SELECT payer.name, 0, 0, 0, count(*), sum(bytes), 0
+        SELECT tenant, 0, 0, 0, 0, count(*), sum(bytes), 0, sum(bytes) FROM stored_blob
+        WHERE state < {blob_discarded} GROUP BY tenant
+        UNION ALL
+        SELECT payer.name, 0, 0, 0, 0, count(*), sum(bytes), 0, 0
         FROM audit_entry {join} tenant AS payer ON payer.name = audit_entry.tenant AND payer.created_at = charged_to
         GROUP BY payer.name
     ) AS parts GROUP BY tenant";
@@ -175,6 +179,7 @@ async fn compare(connection: &mut Connection<'_>) -> Result<Vec<(Counter, Counte
         Ok([
             (Counter::Rows(tenant.clone()), row.get("counted_rows")?, actual.rows),
             (Counter::Bytes(tenant.clone()), row.get("counted_bytes")?, actual.bytes),
+            (Counter::BlobBytes(tenant.clone()), row.get("counted_blob_bytes")?, actual.blob_bytes),
             (Counter::Backlog(tenant), row.get("counted_backlog")?, actual.backlog),
         ])
     })?;
@@ -192,6 +197,7 @@ enum Counter {
     Messages(MessageState),
     Rows(TenantName),
     Bytes(TenantName),
+    BlobBytes(TenantName),
     Backlog(TenantName),
 }
 
@@ -211,6 +217,7 @@ impl Counter {
             Self::Messages(state) => format!("{} messages", state.as_str()),
             Self::Rows(tenant) => format!("stored rows of tenant `{tenant}`"),
             Self::Bytes(tenant) => format!("stored bytes of tenant `{tenant}`"),
+            Self::BlobBytes(tenant) => format!("bytes in blobs of tenant `{tenant}`"),
             Self::Backlog(tenant) => format!("unfinished sent messages of tenant `{tenant}`"),
         }
     }
@@ -224,6 +231,7 @@ impl Counter {
             Self::Messages(state) => query!(COUNT_MESSAGES, state, stripe = STRIPE, count),
             Self::Rows(tenant) => usage::add(&tenant, STRIPE, Usage { rows: count, ..Usage::default() }),
             Self::Bytes(tenant) => usage::add(&tenant, STRIPE, Usage { bytes: count, ..Usage::default() }),
+            Self::BlobBytes(tenant) => usage::add(&tenant, STRIPE, Usage { blob_bytes: count, ..Usage::default() }),
             Self::Backlog(tenant) => usage::add(&tenant, STRIPE, Usage::backlog(count)),
         }
     }

@@ -5,7 +5,8 @@
 //!
 //! 1. Events and their WorkItems. A running flow loses its lease, and so emits nothing.
 //! 2. Messages. Live ones are first cancelled, so that the feed removes them from the shard indexes.
-//! 3. The steps of long journals, lanes and source state.
+//! 3. The steps of long journals, lanes, source state and blobs. Blobs are only discarded here, and the last stage waits
+//!    until their objects have been deleted.
 //! 4. The small tables, the resources and the tenant itself, atomically.
 //!
 //! Invariants:
@@ -30,7 +31,7 @@ use crate::engine::{Connection, Lock, columns, database_now, from_row, query, ro
 use crate::flows::state;
 use crate::shards::gates;
 use crate::transaction::Transaction;
-use crate::{Store, StoreError, resources};
+use crate::{Store, StoreError, blobs, resources};
 
 /// Maximum number of Events, messages, lanes, states or tenants per transaction.
 const PAGE_ROWS: usize = 128;
@@ -155,7 +156,8 @@ impl Store {
         let mut erased = Vec::new();
         for mut batch in batches(&deletions) {
             self.erase_stage(batch.clone(), Stage::Sources, allowance, env).await?;
-            batch.retain(|name, _| !allowance.large.contains(name));
+            let with_blobs = self.tenants_with_blobs(batch.keys().cloned().collect()).await?;
+            batch.retain(|name, _| !allowance.large.contains(name) && !with_blobs.contains(name));
             erased.extend(paced(env, self.write("erase_tenants", move |tx| Box::pin(finish(tx, batch)))).await?);
         }
         Ok(erased)
@@ -300,6 +302,7 @@ async fn delete_page(tx: &mut Transaction<'_>, deletions: Deletions, stage: Stag
             owners.extend(states.iter().map(|id| id.tenant.clone()));
             tx.connection.buffer(lanes.into_iter().map(|id| query!("DELETE FROM lane WHERE id IN {batch}", id)));
             state::delete(tx, states, |_| true).await?;
+            owners.extend(blobs::erase(tx, deletions.keys().cloned().collect(), limit).await?);
             record_progress(tx, &deletions, &[], &[]);
             owners
         }

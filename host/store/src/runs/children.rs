@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use bytes::Bytes;
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::failure::FailureClass;
-use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::lineage::{FamilyLimits, Lineage};
 use forebay_core::model::step::{ChildRun, StepError, StepErrorKind, StepResponse};
@@ -24,7 +24,11 @@ use crate::transaction::Transaction;
 use crate::work::replay;
 use crate::{Replay, ReplayOutcome, WebhookKind};
 
-const LINEAGES: &str = "SELECT id, lineage FROM {batch} {join} work_item {index:work_item_id} ON id = :id";
+/// A child's first run has the ID of its Event, and names the family. Any other Event is the origin of its own.
+const LINEAGES: &str = "
+    SELECT work_item.id, work_item.lineage, coalesce(original.family_id, work_item.event_id) AS family_id
+    FROM {batch} {join} work_item {index:work_item_id} ON work_item.id = :id
+    LEFT JOIN work_item AS original ON original.id = work_item.event_id";
 
 const LOCK_FAMILY: &str = "
     SELECT id, family_size FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
@@ -33,10 +37,11 @@ const SET_FAMILY_SIZE: &str = "
     UPDATE work_item {index:work_item_id} SET family_size = :family_size FROM {batch} WHERE id = :id";
 
 const ADOPT: &str = "
-    UPDATE work_item {index:work_item_id} SET parent_id = :parent_id, parent_step = :parent_step, lineage = :lineage
+    UPDATE work_item {index:work_item_id}
+    SET parent_id = :parent_id, parent_step = :parent_step, lineage = :lineage, family_id = :family_id
     FROM {batch} WHERE id = :id";
 
-const PARENT: &str = "SELECT parent_id, parent_step, lineage FROM work_item WHERE id = :id";
+const PARENT: &str = "SELECT parent_id, parent_step, lineage, family_id FROM work_item WHERE id = :id";
 
 const REPLAYS: &str = "SELECT replay_of, id FROM {batch} {join} work_item ON replay_of = :id";
 
@@ -69,6 +74,16 @@ row_struct! {
     }
 }
 
+row_struct! {
+    /// A run's place in its family. All fields are empty unless it is a child.
+    struct Parent {
+        parent_id: Option<WorkItemId>,
+        parent_step: Option<u32>,
+        lineage: Option<Lineage>,
+        family_id: Option<EventId>,
+    }
+}
+
 impl Column for Lineage {
     type Stored<'r> = &'r [u8];
 
@@ -96,7 +111,7 @@ pub(super) async fn start(
         // Only a step that takes the place of an inherited one can have a child already.
         let earlier = if new.id == new.replay_id { None } else { resume(tx, &new, now).await? };
         let (id, end) = earlier.clone().unwrap_or((new.id, None));
-        adoptions.push(adopt(id, &new, &lineage));
+        adoptions.push(adopt(id, &new, &lineage, families.lineages[&new.step.0].1));
         let outcome = if new.child.is_awaited { end } else { Some(Ok(StepResponse::ok(id.to_string()))) };
         outcomes.extend(outcome.map(|outcome| (new.step, outcome)));
         if earlier.is_none() {
@@ -111,9 +126,10 @@ pub(super) async fn start(
     finish(tx, outcomes, now).await
 }
 
-fn adopt(id: WorkItemId, new: &NewChild<'_>, lineage: &Lineage) -> Query {
+fn adopt(id: WorkItemId, new: &NewChild<'_>, lineage: &Lineage, family_id: EventId) -> Query {
     let (parent_id, number) = new.step;
-    query!(ADOPT, id, parent_id, parent_step = new.child.is_awaited.then_some(number), lineage = lineage.encode())
+    let parent_step = new.child.is_awaited.then_some(number);
+    query!(ADOPT, id, parent_id, parent_step, lineage = lineage.encode(), family_id)
 }
 
 /// Makes the parent of a locked run, if it has one, wait for the run's replay instead.
@@ -122,13 +138,12 @@ pub(crate) async fn hand_over(
     run: WorkItemId,
     replay: WorkItemId,
 ) -> Result<(), sqlx::Error> {
-    let rows = tx.connection.query(query!(PARENT, id = run)).await?;
-    let rows: Vec<(Option<WorkItemId>, Option<u32>, Option<Lineage>)> =
-        rows.all(columns!(parent_id, parent_step, lineage))?;
-    if let [(Some(parent_id), step, Some(lineage))] = &rows[..] {
-        tx.connection.buffer([(run, None), (replay, *step)].into_iter().map(|(id, parent_step)| {
-            query!(ADOPT, id, parent_id = *parent_id, parent_step, lineage = lineage.encode())
-        }));
+    let Parent { parent_id, parent_step, lineage, family_id } =
+        tx.connection.query_one(query!(PARENT, id = run)).await?;
+    if let (Some(parent_id), Some(lineage)) = (parent_id, lineage) {
+        let adopt =
+            |(id, parent_step)| query!(ADOPT, id, parent_id, parent_step, lineage = lineage.encode(), family_id);
+        tx.connection.buffer([(run, None), (replay, parent_step)].into_iter().map(adopt));
     }
     Ok(())
 }
@@ -214,24 +229,27 @@ impl Child {
 
 /// The lineages of some parents, and the sizes of their families, whose roots are locked.
 struct Families {
-    lineages: HashMap<WorkItemId, Lineage>,
+    /// Each with the Event from which the family descends.
+    lineages: HashMap<WorkItemId, (Lineage, EventId)>,
     sizes: BTreeMap<WorkItemId, u32>,
 }
 
 impl Families {
     async fn lock(tx: &mut Transaction<'_>, parents: BTreeSet<WorkItemId>) -> Result<Self, sqlx::Error> {
         let rows = tx.connection.query(parents.into_iter().map(|id| query!(LINEAGES, id))).await?;
-        let rows: Vec<(WorkItemId, Option<Lineage>)> = rows.all(columns!(id, lineage))?;
-        let lineages =
-            HashMap::from_iter(rows.into_iter().map(|(id, lineage)| (id, lineage.unwrap_or(Lineage::root(id)))));
-        let roots = BTreeSet::from_iter(lineages.values().map(|lineage: &Lineage| lineage.root));
+        let rows: Vec<(WorkItemId, Option<Lineage>, EventId)> = rows.all(columns!(id, lineage, family_id))?;
+        let lineages: HashMap<_, _> = rows
+            .into_iter()
+            .map(|(id, lineage, family)| (id, (lineage.unwrap_or(Lineage::root(id)), family)))
+            .collect();
+        let roots = BTreeSet::from_iter(lineages.values().map(|(lineage, _)| lineage.root));
         let sizes = tx.connection.query(roots.into_iter().map(|id| query!(LOCK_FAMILY, id))).await?;
         Ok(Self { lineages, sizes: BTreeMap::from_iter(sizes.all(columns!(id, family_size))?) })
     }
 
     /// Counts a new child and returns its lineage. If retention has deleted the root, only the depth is bounded.
     fn admit(&mut self, new: &NewChild<'_>) -> Result<Lineage, StepError> {
-        let parent = &self.lineages[&new.step.0];
+        let (parent, _) = &self.lineages[&new.step.0];
         let size = self.sizes.entry(parent.root).or_default();
         let lineage = parent.child(new.source.source_key.as_deref(), &new.child, *size, new.limits)?;
         *size += 1;

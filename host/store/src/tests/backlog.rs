@@ -83,7 +83,7 @@ impl RawConnection {
             ),
             format!("INSERT INTO work_item_counter VALUES ('github', 1, 1, {state}, 99, {rows})"),
             format!(
-                "INSERT INTO usage_counter SELECT tenant, 99, count(*) * {rows_each}, 0, 0 FROM work_item \
+                "INSERT INTO usage_counter SELECT tenant, 99, count(*) * {rows_each}, 0, 0, 0 FROM work_item \
                  WHERE ordinal >= {FIRST_ORDINAL} * {WORK_TYPES_PER_EVENT} GROUP BY tenant",
                 rows_each = if matches!(shape, BacklogShape::ManyLanes) { 2 } else { 1 },
             ),
@@ -113,7 +113,7 @@ impl RawConnection {
     /// Deletes all WorkItems and lanes, and corrects the counters. They must all belong to `acme`, and have no journals.
     pub(super) async fn delete_work_items(&mut self) {
         let rows = self.count("SELECT (SELECT count(*) FROM work_item) + (SELECT count(*) FROM lane)").await;
-        self.execute(&format!("INSERT INTO usage_counter VALUES ('acme', 97, -{rows}, 0, 0)")).await;
+        self.execute(&format!("INSERT INTO usage_counter VALUES ('acme', 97, -{rows}, 0, 0, 0)")).await;
         for table in ["work_item", "lane", "work_item_counter"] {
             self.execute(&format!("DELETE FROM {table}")).await;
         }
@@ -169,7 +169,7 @@ impl RawConnection {
                  FROM number WHERE n < {rows} ORDER BY n"
             ),
             format!("INSERT INTO message_counter VALUES (4, 99, {rows})"),
-            format!("INSERT INTO usage_counter VALUES ('acme', 98, {rows}, 2 * {rows}, 0)"),
+            format!("INSERT INTO usage_counter VALUES ('acme', 98, {rows}, 2 * {rows}, 0, 0)"),
         ];
         let mut connection = self.connection();
         connection.begin();

@@ -21,7 +21,8 @@ const MESSAGES: &str = "
     SELECT state, stripe, count FROM message_counter WHERE stripe <> 0 ORDER BY state, stripe LIMIT :limit";
 
 const USAGE: &str = "
-    SELECT tenant, stripe, stored_rows, stored_bytes, backlog FROM usage_counter WHERE stripe >= :shared_stripes
+    SELECT tenant, stripe, stored_rows, stored_bytes, backlog, blob_bytes
+    FROM usage_counter WHERE stripe >= :shared_stripes
     ORDER BY tenant, stripe LIMIT :limit";
 
 const DELETE_USAGE: &str = "

@@ -15,16 +15,17 @@ use crate::engine::{Connection, Query, ReadBatch, ReadHandle, ReadResults, colum
 pub(super) const STRIPES: i64 = 32;
 
 const SELECT: &str = "
-    SELECT tenant, stored_rows, stored_bytes, backlog FROM {batch} {join} usage_counter ON tenant = :tenant";
+    SELECT tenant, stored_rows, stored_bytes, backlog, blob_bytes FROM {batch} {join} usage_counter ON tenant = :tenant";
 
 const ADD: &str = "
-    INSERT INTO usage_counter (tenant, stripe, stored_rows, stored_bytes, backlog) VALUES {batch}
+    INSERT INTO usage_counter (tenant, stripe, stored_rows, stored_bytes, backlog, blob_bytes) VALUES {batch}
     ON CONFLICT (tenant, stripe) DO UPDATE
     SET stored_rows = usage_counter.stored_rows + excluded.stored_rows,
         stored_bytes = usage_counter.stored_bytes + excluded.stored_bytes,
-        backlog = usage_counter.backlog + excluded.backlog";
+        backlog = usage_counter.backlog + excluded.backlog,
+        blob_bytes = usage_counter.blob_bytes + excluded.blob_bytes";
 
-from_row!(|row| Usage { rows: row.get("stored_rows")?, bytes: row.get("stored_bytes")?, backlog });
+from_row!(|row| Usage { rows: row.get("stored_rows")?, bytes: row.get("stored_bytes")?, backlog, blob_bytes });
 
 /// The usage of some tenants, or a transaction's changes to it.
 #[derive(Debug, Default)]
@@ -77,6 +78,6 @@ impl UsageByTenant {
 }
 
 /// Returns the statement that adds to one stripe of a tenant's counter.
-pub(crate) fn add(tenant: &TenantName, stripe: i64, Usage { rows, bytes, backlog }: Usage) -> Query {
-    query!(ADD, tenant, stripe, stored_rows = rows, stored_bytes = bytes, backlog)
+pub(crate) fn add(tenant: &TenantName, stripe: i64, Usage { rows, bytes, backlog, blob_bytes }: Usage) -> Query {
+    query!(ADD, tenant, stripe, stored_rows = rows, stored_bytes = bytes, backlog, blob_bytes)
 }

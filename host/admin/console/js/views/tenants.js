@@ -91,7 +91,7 @@ export async function tenant({ id: tenant, path, query, get }) {
     activePacks(get, item),
   ]);
   const { level } = item.storage;
-  const stored = `Stored: ${storedBytes(item)} · Rows: ${storedRows(item)}`;
+  const stored = `Stored: ${storedBytes(item)} · In blobs: ${bytes(item.storage.blob_bytes)} · Rows: ${storedRows(item)}`;
   const related = ["/events", "/messages", "/lanes", "/credentials", "/tokens", "/audit"].filter(canOpen);
   return [
     heading(tenant, {

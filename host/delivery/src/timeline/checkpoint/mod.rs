@@ -22,10 +22,8 @@
 //!   older checkpoint is tried. If none is left, the index is rebuilt from SQL.
 //! - Checkpoints never block the shard's writer. A host buffers at most one upload part at a time.
 
-mod client;
 mod error;
 mod limiter;
-mod location;
 mod manifest;
 #[cfg(test)]
 mod tests;
@@ -42,7 +40,6 @@ use forebay_platform::env::Env;
 use forebay_store::{CheckpointRow, ShardId, ShardLease, Store, StoreError};
 use futures_util::TryStreamExt as _;
 pub(super) use limiter::describe;
-pub use location::{CheckpointLocation, S3Location};
 use object_store::path::Path as ObjectPath;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload};
 use sha2::{Digest as _, Sha256};
@@ -55,6 +52,7 @@ use self::manifest::{MANIFEST_BYTES_MAX, Manifest, ManifestFile};
 use super::database::{Database, IndexError};
 use super::keys::{self, ColumnFamily};
 use super::values::ShardState;
+use crate::objects::ObjectLocation;
 
 /// Buffer size for hashing files.
 const READ_BYTES: usize = 1 << 20;
@@ -73,7 +71,7 @@ pub(super) const CONNECTIONS_MAX: usize = limiter::requests_max();
 #[derive(Debug, Clone)]
 pub struct CheckpointOptions {
     /// Storage location.
-    pub location: CheckpointLocation,
+    pub location: ObjectLocation,
     /// Interval between checkpoints of a changing index. `None` creates checkpoints only on request.
     pub interval: Option<Duration>,
     /// Number of checkpoints retained per shard.
@@ -138,8 +136,8 @@ impl Checkpoints {
         env: Env,
     ) -> Self {
         let root = match &options.location {
-            CheckpointLocation::Directory(_) => HEXLOWER.encode(&identity),
-            CheckpointLocation::S3(location) => format!("{}{}", location.prefix(), HEXLOWER.encode(&identity)),
+            ObjectLocation::Directory(_) => HEXLOWER.encode(&identity),
+            ObjectLocation::S3(location) => format!("{}{}", location.prefix(), HEXLOWER.encode(&identity)),
         };
         let permits = Semaphore::new(CONCURRENCY);
         let limiter = RequestLimiter::new();

@@ -1,8 +1,5 @@
 //! Checkpoint tests against in-memory, local and S3 object stores, with a real SQL store.
 
-mod fake_s3;
-mod moto;
-
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,6 +14,7 @@ use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
+use crate::objects::{S3Location, fake_s3, moto};
 use crate::timeline::database::{Database, MemoryBudget};
 use crate::timeline::index::{FeedBounds, Index, Owner, RebuildReason};
 use crate::timeline::keys::ColumnFamily;
@@ -38,7 +36,7 @@ struct Harness {
     value_count: u64,
 }
 
-fn options(location: CheckpointLocation) -> CheckpointOptions {
+fn options(location: ObjectLocation) -> CheckpointOptions {
     CheckpointOptions { location, interval: None, retained: RETAINED }
 }
 
@@ -49,10 +47,10 @@ fn memory() -> MemoryBudget {
 impl Harness {
     async fn with_objects(objects: Arc<dyn ObjectStore>) -> Self {
         // The location is never opened, because the object store is passed in.
-        Self::with_location(CheckpointLocation::Directory("/nowhere".into()), objects).await
+        Self::with_location(ObjectLocation::Directory("/nowhere".into()), objects).await
     }
 
-    async fn with_location(location: CheckpointLocation, objects: Arc<dyn ObjectStore>) -> Self {
+    async fn with_location(location: ObjectLocation, objects: Arc<dyn ObjectStore>) -> Self {
         let fixture = Fixture::starting_at(START).await;
         let dir = TempDir::new().unwrap();
         let identity = fixture.store.identity().await.unwrap();
@@ -155,7 +153,7 @@ fn count_values(index: &Index) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn checkpoints_are_complete_and_incremental() {
     let dir = TempDir::new().unwrap();
-    let local = CheckpointLocation::Directory(dir.path().join("made")).open().unwrap();
+    let local = ObjectLocation::Directory(dir.path().join("made")).open().unwrap();
     for objects in [Arc::new(InMemory::new()) as Arc<dyn ObjectStore>, local] {
         let mut harness = Harness::with_objects(objects).await;
         harness.write(2_000);
@@ -239,7 +237,7 @@ async fn foreign_or_outdated_manifest_is_rejected() {
     harness.put(&path, manifest.encode()).await;
 
     // Another store in the same bucket uses a different prefix.
-    let location = options(CheckpointLocation::Directory(harness.dir.path().into()));
+    let location = options(ObjectLocation::Directory(harness.dir.path().into()));
     let (objects, store, env) =
         (Arc::clone(&harness.objects), harness.fixture.store.clone(), harness.fixture.env.clone());
     let other = Checkpoints::new(objects, [7; 16], &location, store, env);
@@ -341,7 +339,7 @@ async fn invalidating_checkpoints_requires_current_lease() {
 fn invalid_directory_is_reported_as_io_error() {
     let dir = TempDir::new().unwrap();
     std::fs::write(dir.path().join("file"), Bytes::from_static(b"x")).unwrap();
-    let error = CheckpointLocation::Directory(dir.path().join("file/below")).open().unwrap_err();
+    let error = ObjectLocation::Directory(dir.path().join("file/below")).open().unwrap_err();
     assert!(error.contains("file/below"), "{error}");
     let is_corruption = Database::open(&dir.path().join("file"), &memory()).err().map(|error| error.is_corruption());
     assert_eq!(is_corruption, Some(false), "an I/O error is not corruption");
@@ -370,17 +368,9 @@ async fn moto_multipart_upload_and_cleanup() {
 }
 
 async fn check_upload_and_cleanup(endpoint: String) {
-    let location = S3Location {
-        bucket: fake_s3::BUCKET.to_owned(),
-        prefix: "/forebay/".to_owned(),
-        region: "us-east-1".to_owned(),
-        endpoint: Some(endpoint),
-        access_key_id: "test-key".to_owned(),
-        secret_access_key: forebay_platform::secrets::Secret::new(*b"test-secret"),
-        ca_file: None,
-    };
+    let location = fake_s3::location(endpoint);
     assert_eq!(location.prefix(), "forebay/");
-    let location = CheckpointLocation::S3(location);
+    let location = ObjectLocation::S3(location);
     let objects = location.open().unwrap();
     let mut harness = Harness::with_location(location, objects).await;
     harness.write(3 * PART_BYTES as u64 / VALUE_BYTES as u64);
@@ -419,7 +409,7 @@ async fn s3_auth_failure_does_not_leak_secret() {
         secret_access_key: forebay_platform::secrets::Secret::new(*b"wrong-secret"),
         ca_file: None,
     };
-    let harness = Harness::with_objects(CheckpointLocation::S3(location).open().unwrap()).await;
+    let harness = Harness::with_objects(ObjectLocation::S3(location).open().unwrap()).await;
     let error = harness.checkpoints.create(harness.job(1)).await.unwrap_err().to_string();
     assert!(error.starts_with("object store request failed: "), "{error}");
     assert!(!error.contains("wrong-secret"), "{error}");

@@ -212,7 +212,7 @@ impl Harness {
             shard_weights: BTreeMap::new(),
             clock_uncertainty_max: Duration::from_millis(100),
             checkpoints: CheckpointOptions {
-                location: CheckpointLocation::Directory(self.checkpoint_dir.clone()),
+                location: crate::objects::ObjectLocation::Directory(self.checkpoint_dir.clone()),
                 interval: self.checkpoint_interval,
                 retained: 2,
             },

@@ -95,7 +95,7 @@ async fn infeasible_work_plan_is_rejected() {
         shard_weights: BTreeMap::new(),
         clock_uncertainty_max: SECOND,
         checkpoints: CheckpointOptions {
-            location: CheckpointLocation::Directory("checkpoints".into()),
+            location: crate::objects::ObjectLocation::Directory("checkpoints".into()),
             interval: None,
             retained: 1,
         },

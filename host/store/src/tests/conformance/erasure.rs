@@ -9,6 +9,7 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::reading::RunRecord;
 use forebay_core::model::retention::DAY;
 
+use super::blobs::{delete_discarded, origin, store_blob};
 use super::execution::{Execution, SLEEP, assert_settled, cancel, run_with, signal, wait_for, wind_down_later};
 use super::flows::{next_step, request};
 use super::publishing::{admit, outcome};
@@ -94,6 +95,7 @@ async fn populate(fixture: &Fixture, tenant: &TenantName, lease: ShardLease) -> 
     }
     let [finished, waiting, running] = <[_; 3]>::try_from(fixture.claim(3).await).unwrap();
     fixture.finish(&waiting, next_step(fixture, &waiting).await.0).await;
+    store_blob(fixture, origin(fixture, waiting.id).await, 10).await;
 
     let events = vec![fixture.event("waits", None, "")];
     let waits = events[0].work_item_id;
@@ -155,7 +157,7 @@ async fn erase(fixture: &Fixture) -> bool {
     erased == [tenant()]
 }
 
-// TEN-6
+// TEN-6, BLB-5
 #[apply(all_engines)]
 #[tokio::test]
 async fn erasure_covers_every_table_and_resumes_after_a_restart() {
@@ -183,6 +185,8 @@ async fn erasure_covers_every_table_and_resumes_after_a_restart() {
     assert_eq!(create(&fixture).await, ResourceOutcome::NoTenant);
     let fixture = fixture.into_reopened().await;
     fixture.advance(LEASE);
+    assert!(!erase(&fixture).await, "the objects of its blobs must be deleted first");
+    assert_eq!(delete_discarded(&fixture).await.len(), 1);
     let gates_version = fixture.store.gates_version().await.unwrap();
     assert!(erase(&fixture).await);
     assert!((1..fixture.store.gates_version().await.unwrap()).contains(&gates_version));

@@ -6,6 +6,7 @@ use super::*;
 
 mod access;
 mod actions;
+mod blobs;
 mod bodies;
 mod cancelling;
 mod checkpoints;

@@ -23,7 +23,7 @@ const HEADER_BYTES: i64 = 18;
 const MESSAGE_BYTES: i64 = 16;
 
 /// Makes the store see `acme` as a tenant that was created at runtime.
-fn set_tenant(fixture: &Fixture, state: TenantState, quota: StorageQuota) -> TenantDirectory {
+pub(super) fn set_tenant(fixture: &Fixture, state: TenantState, quota: StorageQuota) -> TenantDirectory {
     let tenants = TenantDirectory::new([]);
     tenants.set(&tenant(), Some(Tenant { id: 1, state, weight: 1, packs: None, quota }));
     fixture.store.set_tenants(tenants.clone());
@@ -35,7 +35,7 @@ fn set_row_quota(fixture: &Fixture, rows: u64) -> TenantDirectory {
 }
 
 /// Returns the usage of `acme`, after checking it against a recount.
-async fn usage(fixture: &Fixture) -> Usage {
+pub(super) async fn usage(fixture: &Fixture) -> Usage {
     fixture.assert_counters_match().await;
     fixture.store.usage(&[tenant()]).await.unwrap().get(&tenant())
 }
@@ -94,7 +94,7 @@ async fn usage_follows_every_kind_of_write() {
     let (store, lease) = (&fixture.store, acquire(&fixture, 0).await);
     let mut expected = Usage::default();
     let mut assert_change = async |what: &str, rows, bytes, backlog| {
-        expected += Usage { rows, bytes, backlog };
+        expected += Usage { rows, bytes, backlog, blob_bytes: 0 };
         assert_eq!(usage(&fixture).await, expected, "after {what}");
     };
 

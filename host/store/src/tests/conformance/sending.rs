@@ -62,7 +62,7 @@ async fn backlog_follows_sent_messages_and_ignores_flows() {
         store.send(request).await.unwrap() != SendOutcome::OverQuota
     };
     let mut raw = RawConnection::open(&fixture).await;
-    raw.execute(&format!("INSERT INTO usage_counter VALUES ('acme', 99, 0, 0, {BACKLOG_MAX} - 3)")).await;
+    raw.execute(&format!("INSERT INTO usage_counter VALUES ('acme', 99, 0, 0, {BACKLOG_MAX} - 3, 0)")).await;
     let id = send(&fixture, "key", &["a"]).await.messages[0].id;
     fixture.emit((0..4).map(|_| fixture.message("a", now)).collect()).await;
     assert_eq!([is_accepted(2).await, is_accepted(1).await], [true, false]);

@@ -11,11 +11,14 @@ use axum::extract::{DefaultBodyLimit, Query, State};
 use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use forebay_platform::env;
+use forebay_platform::secrets::Secret;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 
+use super::S3Location;
+
 /// Name of the only bucket.
-pub(super) const BUCKET: &str = "checkpoints";
+pub(crate) const BUCKET: &str = "objects";
 
 const LAST_MODIFIED: &str = "2026-01-01T00:00:00.000Z";
 
@@ -27,8 +30,21 @@ struct Content {
 
 type Shared = Arc<Mutex<Content>>;
 
+/// Returns a location in the bucket, with the keys that the server accepts.
+pub(crate) fn location(endpoint: String) -> S3Location {
+    S3Location {
+        bucket: BUCKET.to_owned(),
+        prefix: "/forebay/".to_owned(),
+        region: "us-east-1".to_owned(),
+        endpoint: Some(endpoint),
+        access_key_id: "test-key".to_owned(),
+        secret_access_key: Secret::new(*b"test-secret"),
+        ca_file: None,
+    }
+}
+
 /// Starts a server that runs until the test's runtime shuts down.
-pub(super) async fn start() -> SocketAddr {
+pub(crate) async fn start() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let router = Router::new().fallback(handle).layer(DefaultBodyLimit::disable()).with_state(Shared::default());
@@ -55,8 +71,8 @@ async fn handle(
     let mut content = shared.lock();
     match method {
         Method::GET if query.contains_key("list-type") => list(&content, &query),
-        Method::GET => match content.objects.get(&key) {
-            Some(bytes) => ([(header::ETAG, "\"1\"")], bytes.clone()).into_response(),
+        Method::GET | Method::HEAD => match content.objects.get(&key) {
+            Some(bytes) => get(bytes, &headers),
             None => StatusCode::NOT_FOUND.into_response(),
         },
         Method::PUT => {
@@ -76,12 +92,26 @@ async fn handle(
             xml("<CompleteMultipartUploadResult><ETag>\"1\"</ETag></CompleteMultipartUploadResult>".to_owned())
         }
         Method::POST if query.contains_key("delete") => delete(&mut content, &body),
+        Method::DELETE if query.contains_key("uploadId") => {
+            content.parts.clear();
+            StatusCode::NO_CONTENT.into_response()
+        }
         Method::DELETE => {
             content.objects.remove(&key);
             StatusCode::NO_CONTENT.into_response()
         }
         _ => StatusCode::METHOD_NOT_ALLOWED.into_response(),
     }
+}
+
+fn get(bytes: &Bytes, headers: &HeaderMap) -> Response {
+    let range =
+        headers.get(header::RANGE).and_then(|range| range.to_str().ok()?.strip_prefix("bytes=")?.split_once('-'));
+    let Some((first, last)) = range else { return ([(header::ETAG, "\"1\"")], bytes.clone()).into_response() };
+    let headers =
+        [(header::ETAG, "\"1\"".to_owned()), (header::CONTENT_RANGE, format!("bytes {first}-{last}/{}", bytes.len()))];
+    (StatusCode::PARTIAL_CONTENT, headers, bytes.slice(first.parse::<usize>().unwrap()..=last.parse().unwrap()))
+        .into_response()
 }
 
 fn list(content: &Content, query: &HashMap<String, String>) -> Response {

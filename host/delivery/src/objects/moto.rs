@@ -20,14 +20,14 @@ const PROGRAM: &str = "moto_server";
 /// Allows for a cold start of the Python interpreter.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) struct Server {
+pub(crate) struct Server {
     process: Child,
     address: SocketAddr,
 }
 
 impl Server {
     /// Starts a server and creates `bucket`. Returns `None` if moto is not installed and the test may be skipped.
-    pub(super) async fn start(bucket: &str) -> Option<Self> {
+    pub(crate) async fn start(bucket: &str) -> Option<Self> {
         let Some(program) = find_program() else {
             optional::skip_test("moto_server not found; run `pip install 'moto[server]'` or set MOTO_SERVER");
             return None;
@@ -47,7 +47,7 @@ impl Server {
         Some(server)
     }
 
-    pub(super) fn endpoint(&self) -> String {
+    pub(crate) fn endpoint(&self) -> String {
         format!("http://{}", self.address)
     }
 

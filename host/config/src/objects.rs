@@ -1,46 +1,47 @@
-//! The `[checkpoints]` section: snapshots of Delay Shard indexes, stored in a directory or an S3 bucket.
+//! The `[objects]` section, which says where blobs and checkpoints are stored, and the `[checkpoints]` section.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use forebay_core::model::url;
-use forebay_delivery::timeline::S3Location;
+use forebay_delivery::objects::{ObjectLocation, S3Location};
 use forebay_platform::secrets::Secret;
-use forebay_settings::units::Seconds;
+use forebay_settings::units::{Mib, Seconds};
 use forebay_settings::{Report, section};
 
-/// Validated `[checkpoints]` settings.
+/// Validated `[objects]` settings.
 #[derive(Debug, Clone)]
-pub struct CheckpointsConfig {
-    /// Time between checkpoints. If `None`, checkpoints are only taken on demand.
-    pub interval: Option<Duration>,
-    /// Storage backend.
-    pub storage: CheckpointStorageConfig,
-}
-
-/// Storage backend for checkpoints.
-#[derive(Debug, Clone)]
-pub enum CheckpointStorageConfig {
-    /// A local directory. Defaults to a subdirectory of the data directory.
-    Directory(Option<PathBuf>),
-    /// A bucket in an S3-compatible object store.
-    Bucket(S3Location),
+pub struct ObjectsConfig {
+    /// The object store, or `None` for the data directory.
+    pub location: Option<ObjectLocation>,
+    /// Free space that blobs leave on the disk of a directory, in bytes.
+    pub reserve_bytes: usize,
 }
 
 section! {
-    /// Snapshots of Delay Shard indexes, stored in a directory or an S3 bucket.
-    pub(super) struct RawCheckpoints {
+    /// Snapshots of Delay Shard indexes, which are kept in the object store.
+    pub struct CheckpointsConfig {
         /// Time between checkpoints of a shard that has changed. A checkpoint is a snapshot of the shard's index,
         /// restored by an owner that has no local copy. With `0`, checkpoints are only taken by `forebay shard
         /// checkpoint`.
         #[serde(rename = "interval_seconds", with = "Seconds")]
         #[schemars(range(min = 0, max = 86_400))]
-        interval: Duration = Duration::from_secs(600),
-        /// A directory, or `s3://BUCKET[/PREFIX]`. Defaults to `checkpoints` in the data directory. Hosts that share a
-        /// database must also share the location to use each other's checkpoints. Give a bucket a lifecycle rule that
-        /// aborts incomplete multipart uploads.
+        pub interval: Duration = Duration::from_secs(600),
+    }
+}
+
+section! {
+    /// The object store, which holds large response bodies (blobs) and checkpoints: a directory or an S3 bucket.
+    pub(super) struct RawObjects {
+        /// A directory, or `s3://BUCKET[/PREFIX]`, in which the host creates `blobs` and `checkpoints`. Defaults to the
+        /// data directory. Hosts that share a database must also share the location if their flows use blobs. Give a
+        /// bucket a lifecycle rule that aborts incomplete multipart uploads.
         #[schemars(length(min = 1))]
         location: Option<String> = None,
+        /// Disk space that blobs leave free if the location is a directory, so that the database can go on writing.
+        #[serde(rename = "reserve_mib", with = "Mib")]
+        #[schemars(range(min = 0, max = 1_000_000_000))]
+        reserve_bytes: usize = 1 << 30,
         /// Bucket region.
         #[schemars(length(min = 1))]
         region: String = "us-east-1".to_owned(),
@@ -59,36 +60,35 @@ section! {
     }
 }
 
-impl RawCheckpoints {
-    pub(super) fn check(self, report: &mut Report) -> CheckpointsConfig {
-        let interval = Some(self.interval).filter(|interval| !interval.is_zero());
-        CheckpointsConfig { interval, storage: self.into_storage(report) }
+impl RawObjects {
+    pub(super) fn check(self, report: &mut Report) -> ObjectsConfig {
+        ObjectsConfig { reserve_bytes: self.reserve_bytes, location: self.into_location(report) }
     }
 
-    fn into_storage(self, report: &mut Report) -> CheckpointStorageConfig {
+    fn into_location(self, report: &mut Report) -> Option<ObjectLocation> {
         let Some(path) = self.location.as_deref().and_then(|location| location.strip_prefix("s3://")) else {
             // A mistyped URL would otherwise become a relative directory.
             let first_segment = self.location.as_deref().and_then(|location| location.split('/').next());
             if first_segment.is_some_and(|segment| segment.contains(':')) {
-                report.reject("checkpoints.location", "must be a directory or an `s3://` URL");
+                report.reject("objects.location", "must be a directory or an `s3://` URL");
             }
             let bucket_keys = [
-                ("checkpoints.endpoint", self.endpoint.is_some()),
-                ("checkpoints.access_key_id", self.access_key_id.is_some()),
-                ("checkpoints.secret_access_key", self.secret_access_key.is_some()),
-                ("checkpoints.ca_file", self.ca_file.is_some()),
+                ("objects.endpoint", self.endpoint.is_some()),
+                ("objects.access_key_id", self.access_key_id.is_some()),
+                ("objects.secret_access_key", self.secret_access_key.is_some()),
+                ("objects.ca_file", self.ca_file.is_some()),
             ];
             for (key, _) in bucket_keys.into_iter().filter(|(_, is_set)| *is_set) {
-                report.reject(key, "requires an `s3://` URL as `checkpoints.location`");
+                report.reject(key, "requires an `s3://` URL as `objects.location`");
             }
-            return CheckpointStorageConfig::Directory(self.location.map(PathBuf::from));
+            return self.location.map(|path| ObjectLocation::Directory(path.into()));
         };
         let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
         if bucket.is_empty() || !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte)) {
-            report.reject("checkpoints.location", "must name a bucket, as in `s3://BUCKET`");
+            report.reject("objects.location", "must name a bucket, as in `s3://BUCKET`");
         }
         if let Some(Err(error)) = self.endpoint.as_deref().map(url::parse) {
-            report.reject("checkpoints.endpoint", format_args!("{error} (example: https://s3.example.com:9000)"));
+            report.reject("objects.endpoint", format_args!("{error} (example: https://s3.example.com:9000)"));
         }
         let mut require = |key, value: Option<String>| match value {
             Some(value) => value,
@@ -97,9 +97,9 @@ impl RawCheckpoints {
                 String::new()
             }
         };
-        let access_key_id = require("checkpoints.access_key_id", self.access_key_id);
-        let secret = require("checkpoints.secret_access_key", self.secret_access_key);
-        CheckpointStorageConfig::Bucket(S3Location {
+        let access_key_id = require("objects.access_key_id", self.access_key_id);
+        let secret = require("objects.secret_access_key", self.secret_access_key);
+        Some(ObjectLocation::S3(S3Location {
             bucket: bucket.to_owned(),
             prefix: prefix.to_owned(),
             region: self.region,
@@ -107,6 +107,6 @@ impl RawCheckpoints {
             access_key_id,
             secret_access_key: Secret::new(secret.into_bytes()),
             ca_file: self.ca_file,
-        })
+        }))
     }
 }

@@ -1,0 +1,112 @@
+//! Builds the body of a request from its own bytes and ranges of blobs.
+
+use std::collections::{BTreeSet, HashMap};
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use forebay_core::model::blob::{Attachment, Blob};
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::names::TenantName;
+use forebay_platform::semaphore::FairPermit;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use object_store::ObjectStoreExt as _;
+
+use super::{Blobs, Unavailable};
+
+/// The reason why a request with attachments cannot be sent.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum AttachError {
+    /// The flow has named a blob or a range that does not exist. The message is for its author.
+    Invalid(String),
+    Unavailable(Unavailable),
+}
+
+impl From<Unavailable> for AttachError {
+    fn from(cause: Unavailable) -> Self {
+        Self::Unavailable(cause)
+    }
+}
+
+#[derive(Clone)]
+enum Piece {
+    Inline(Bytes),
+    Stored(Blob, Range<u64>),
+}
+
+/// A body whose blobs have been checked. It can be read any number of times, but only once at a time.
+pub(crate) struct SplicedBody {
+    blobs: Arc<Blobs>,
+    pieces: Vec<Piece>,
+    _permit: FairPermit,
+}
+
+impl Blobs {
+    /// Checks that `run` may use the attachments and that their objects are complete, and waits for a buffer.
+    pub(crate) async fn splice(
+        self: &Arc<Self>,
+        tenant: &TenantName,
+        run: WorkItemId,
+        mut body: Bytes,
+        attachments: &[Attachment],
+    ) -> Result<SplicedBody, AttachError> {
+        let ids = Vec::from_iter(BTreeSet::from_iter(attachments.iter().map(|attachment| attachment.blob)));
+        let (pack, rows) = tokio::try_join!(self.store.pack_of_run(run), self.store.blobs(&ids))
+            .map_err(|error| self.database_failed(&error))?;
+        let usable = rows.iter().filter_map(|row| row.usable_by(tenant, pack.as_ref()?));
+        let usable: HashMap<_, _> = usable.map(|blob| (blob.id, blob)).collect();
+        let (mut pieces, mut consumed) = (Vec::new(), 0);
+        for attachment in attachments {
+            let (blob, range) =
+                attachment.resolve(usable.get(&attachment.blob).copied()).map_err(AttachError::Invalid)?;
+            let preceding = attachment.position.saturating_sub(consumed).min(body.len() as u64);
+            pieces.extend([Piece::Inline(body.split_to(preceding as usize)), Piece::Stored(blob, range)]);
+            consumed += preceding;
+        }
+        pieces.push(Piece::Inline(body));
+        for blob in usable.values() {
+            if self.attempt(blob.id, self.objects.head(&self.path(blob.id))).await?.size != blob.size {
+                return Err(self.fail(Unavailable::Missing, format!("{} has the wrong size", blob.id)).into());
+            }
+        }
+        let longest = attachments.iter().map(|attachment| attachment.length).max();
+        let permit = self.acquire_buffer(tenant, longest).await?;
+        Ok(SplicedBody { blobs: Arc::clone(self), pieces, _permit: permit })
+    }
+}
+
+impl SplicedBody {
+    /// Returns the exact size in bytes.
+    pub(crate) fn size(&self) -> u64 {
+        let size = |piece: &Piece| match piece {
+            Piece::Inline(bytes) => bytes.len() as u64,
+            Piece::Stored(_, range) => range.end - range.start,
+        };
+        self.pieces.iter().map(size).sum()
+    }
+
+    /// Reads the body from its start, one part at a time.
+    pub(crate) fn stream(&self) -> BoxStream<'_, Result<Bytes, Unavailable>> {
+        let part_bytes = self.blobs.part_bytes();
+        let parts = self.pieces.clone().into_iter().flat_map(move |piece| split(piece, part_bytes));
+        stream::iter(parts).then(|part| self.read(part)).boxed()
+    }
+
+    async fn read(&self, part: Piece) -> Result<Bytes, Unavailable> {
+        match part {
+            Piece::Inline(bytes) => Ok(bytes),
+            Piece::Stored(blob, range) => self.blobs.read(blob, range).await,
+        }
+    }
+}
+
+/// Divides a range into parts that are not empty. Bytes that are in memory anyway stay whole.
+fn split(piece: Piece, part_bytes: usize) -> Box<dyn Iterator<Item = Piece> + Send> {
+    match piece {
+        Piece::Inline(bytes) => Box::new((!bytes.is_empty()).then_some(Piece::Inline(bytes)).into_iter()),
+        Piece::Stored(blob, Range { start, end }) => {
+            let part = move |start: u64| Piece::Stored(blob, start..end.min(start + part_bytes as u64));
+            Box::new((start..end).step_by(part_bytes).map(part))
+        }
+    }
+}

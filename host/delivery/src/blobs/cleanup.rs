@@ -1,0 +1,111 @@
+//! The task that deletes the objects of discarded blobs, and objects that have no row. Every host runs it.
+//!
+//! An object has no row if the database has lost it in a rewind or a restore, or if it was discarded by a host that does
+//! not share the location.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forebay_core::model::ids::BlobId;
+use forebay_core::model::retention::DAY;
+use forebay_core::model::time::Timestamp;
+use forebay_platform::env;
+use forebay_store::BlobRow;
+use futures_util::StreamExt as _;
+use metrics::counter;
+use object_store::multipart::MultipartStore as _;
+use object_store::{MultipartId, ObjectMeta, ObjectStoreExt as _};
+use tokio::time::timeout_at;
+use tokio_util::sync::CancellationToken;
+
+use super::{BLOBS, Backend, Blobs, OPERATION_TIMEOUT, Unavailable};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Time from startup to the first search for objects without a row. It is repeated daily.
+const ORPHAN_SEARCH_DELAY: Duration = Duration::from_secs(3_600);
+/// Such objects are kept until they are this old, which leaves time to undo the restore of a wrong backup.
+const ORPHAN_AGE_MIN: Duration = Duration::from_secs(7 * 86_400);
+/// Number of objects whose rows are looked up together.
+const PAGE_OBJECTS: usize = 128;
+
+impl Blobs {
+    /// Deletes objects until `stop` is cancelled. Failures are reported, and made up for by the next round.
+    pub async fn run_cleanup(self: Arc<Self>, stop: CancellationToken) {
+        let discarded = async {
+            loop {
+                env::sleep(POLL_INTERVAL).await;
+                self.delete_discarded().await;
+            }
+        };
+        let orphans = async {
+            env::sleep(ORPHAN_SEARCH_DELAY).await;
+            loop {
+                let _ = self.delete_orphans().await;
+                env::sleep(DAY).await;
+            }
+        };
+        stop.run_until_cancelled(async { tokio::join!(discarded, orphans) }).await;
+    }
+
+    /// Deletes the objects of discarded blobs, and then their rows. The store reports its own failures.
+    pub(super) async fn delete_discarded(&self) {
+        let mut cursor = None;
+        while let Ok(page) = self.store.discarded_blobs(cursor).await
+            && let Some((last, _)) = page.last()
+        {
+            cursor = Some(*last);
+            let mut deleted = Vec::new();
+            for (id, upload) in page {
+                if self.delete(id, upload).await.is_ok() {
+                    deleted.push(id);
+                }
+            }
+            if self.store.forget_blobs(&deleted).await.is_ok() {
+                counter!(BLOBS, "event" => "deleted").increment(deleted.len() as u64);
+            }
+        }
+    }
+
+    pub(super) async fn delete_orphans(&self) -> Result<(), Unavailable> {
+        let mut pages = self.objects.list(Some(&self.prefix)).chunks(PAGE_OBJECTS);
+        loop {
+            let page = timeout_at(env::deadline(OPERATION_TIMEOUT), pages.next()).await;
+            let Some(page) = page.map_err(|_| self.fail(Unavailable::Objects, "a listing timed out"))? else {
+                return Ok(());
+            };
+            let mut ids = Vec::new();
+            for object in page {
+                ids.extend(self.id_if_old(&object.map_err(|error| self.fail(Unavailable::Objects, error))?));
+            }
+            let rows = self.store.blobs(&ids).await.map_err(|error| self.database_failed(&error))?;
+            let known: HashSet<BlobId> = rows.iter().map(BlobRow::id).collect();
+            ids.retain(|id| !known.contains(id));
+            for id in ids {
+                self.delete(id, None).await?;
+                tracing::info!(blob = %id, "deleted a blob that the database does not know");
+            }
+        }
+    }
+
+    fn id_if_old(&self, object: &ObjectMeta) -> Option<BlobId> {
+        let age = self.env.now().since(Timestamp::from_millis(object.last_modified.timestamp_millis()));
+        object.location.filename()?.parse().ok().filter(|_| age >= ORPHAN_AGE_MIN)
+    }
+
+    /// Deletes an object and the parts of its upload, if they exist.
+    pub(super) async fn delete(&self, id: BlobId, upload: Option<MultipartId>) -> Result<(), Unavailable> {
+        let path = self.path(id);
+        let unless_gone = |result| match result {
+            Err(object_store::Error::NotFound { .. }) => Ok(()),
+            other => other,
+        };
+        let delete = async {
+            if let (Backend::Bucket(bucket), Some(upload)) = (&self.backend, &upload) {
+                unless_gone(bucket.abort_multipart(&path, upload).await)?;
+            }
+            unless_gone(self.objects.delete(&path).await)
+        };
+        self.attempt(id, delete).await
+    }
+}

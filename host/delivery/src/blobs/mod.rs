@@ -1,0 +1,232 @@
+//! Blobs: response bodies in the object store, which flows read in ranges and attach to later requests.
+//!
+//! The store's catalog decides which blobs exist and who may use them. This module moves their contents, at
+//! `{location}/{store}/{id}`. `writer` stores a response, `attachments` builds a request's body, and `cleanup` deletes.
+//!
+//! Invariants:
+//! - A blob is returned to the publisher only when its object and its row are durable (BLB-2).
+//! - A transfer buffers one part at a time, and holds a permit for that memory (BLB-1).
+//! - A read returns exactly the bytes that were asked for, or fails with [`Unavailable`], which is never the fault of a
+//!   pack or a destination (BLB-6).
+
+mod attachments;
+mod cleanup;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+use std::fmt::{self, Display};
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+pub(crate) use attachments::{AttachError, SplicedBody};
+use bytes::Bytes;
+use data_encoding::HEXLOWER;
+use forebay_core::health::Finding;
+use forebay_core::model::blob::Blob;
+use forebay_core::model::ids::BlobId;
+use forebay_core::model::names::{PackName, TenantName};
+use forebay_platform::env::{self, Env};
+use forebay_platform::rate_limited_log::RateLimitedLog;
+use forebay_platform::semaphore::{FairPermit, FairSemaphore};
+use forebay_store::{Store, StoreError};
+use metrics::{counter, describe_counter};
+use object_store::aws::AmazonS3;
+use object_store::path::Path as ObjectPath;
+use object_store::{ObjectStore, ObjectStoreExt as _};
+use parking_lot::Mutex;
+use tokio::time::timeout_at;
+pub(crate) use writer::{NewBlob, WriteError};
+
+use crate::objects::ObjectLocation;
+
+/// Memory that the tenants share for the buffers of transfers.
+const BUFFER_BYTES_MAX: usize = 64 << 20;
+/// Size of the reads and writes in a directory.
+const FILE_PART_BYTES: usize = 512 << 10;
+/// Size of the reads and writes in a bucket. S3 allows 10,000 parts, which covers the largest `limits.blob_mib`.
+const BUCKET_PART_BYTES: usize = 8 << 20;
+/// Timeout for one operation of the object store, and for the wait for a buffer.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the health check reports a failure.
+const FAILURE_SHOWN_FOR: Duration = Duration::from_secs(600);
+
+const BYTES: &str = "forebay_blob_bytes_total";
+const BLOBS: &str = "forebay_blobs_total";
+const FAILURES: &str = "forebay_blob_failures_total";
+
+/// Registers the descriptions of this module's metrics.
+pub fn describe() {
+    describe_counter!(BYTES, "Bytes of blobs that were written to the object store or read from it, by direction");
+    describe_counter!(BLOBS, "Blobs that were stored, refused as too large, or deleted, by event");
+    describe_counter!(FAILURES, "Operations on blobs that failed for a reason within the host, by cause");
+}
+
+/// Configuration of [`Blobs`].
+#[derive(Debug, Clone)]
+pub struct BlobOptions {
+    /// Where the blobs are kept.
+    pub location: ObjectLocation,
+    /// Free space that blobs leave on the disk of a directory, in bytes.
+    pub disk_reserve_bytes: u64,
+}
+
+/// A problem of the host that may pass. The message is fit for tenants. The details are in the log and in `doctor`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum Unavailable {
+    /// A recorded blob has no complete object.
+    #[error("this host cannot find a blob in its object store")]
+    Missing,
+    /// The disk's reserve, or the tenant's share of the rest, would be exceeded.
+    #[error("the disk of the host's object store has too little room")]
+    Disk,
+    /// No buffer became free in time.
+    #[error("the host is busy with other transfers")]
+    Busy,
+    /// The object store failed or timed out.
+    #[error("the host's object store failed")]
+    Objects,
+    /// The database failed, or no longer wants the blob.
+    #[error("the host failed to record or look up a blob")]
+    Database,
+}
+
+impl Unavailable {
+    fn remedy(self) -> &'static str {
+        match self {
+            Self::Missing => {
+                "give all hosts the same `objects.location`, or restore its contents; if the blob is lost, cancel the run"
+            }
+            Self::Disk => "free disk space, lower `objects.reserve_mib`, or move `objects.location` to a bucket",
+            Self::Busy => "lower the concurrency of destinations that transfer large bodies, or add hosts",
+            Self::Objects => "check `[objects]`, and the disk or bucket that it names",
+            Self::Database => "check the database",
+        }
+    }
+}
+
+/// What writing needs besides [`ObjectStore`], whose own uploads leave files and parts behind after a crash.
+enum Backend {
+    Directory { path: PathBuf, reserve_bytes: u64 },
+    Bucket(AmazonS3),
+}
+
+/// A host's access to the blobs.
+pub struct Blobs {
+    objects: Arc<dyn ObjectStore>,
+    backend: Backend,
+    /// Prefix of all object paths.
+    prefix: ObjectPath,
+    buffers: Arc<FairSemaphore>,
+    /// The monotonic time of the latest failure, and its description.
+    last_failure: Mutex<Option<(Duration, Finding)>>,
+    failure_log: RateLimitedLog,
+    store: Store,
+    env: Env,
+}
+
+impl fmt::Debug for Blobs {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("Blobs").finish_non_exhaustive()
+    }
+}
+
+impl Blobs {
+    /// Opens the location. A bucket is not contacted yet. The error is a message for the operator.
+    pub async fn open(options: BlobOptions, store: Store, env: Env) -> Result<Arc<Self>, String> {
+        let identity = store.original_identity().await.map_err(|error| error.to_string())?;
+        let location = options.location.join(&HEXLOWER.encode(&identity));
+        let objects = location.open().map_err(|error| format!("failed to open the object store: {error}"))?;
+        let (backend, prefix) = match location {
+            ObjectLocation::Directory(path) => {
+                (Backend::Directory { path, reserve_bytes: options.disk_reserve_bytes }, ObjectPath::default())
+            }
+            ObjectLocation::S3(bucket) => (Backend::Bucket(bucket.open()?), bucket.prefix().into()),
+        };
+        Ok(Arc::new(Self {
+            objects,
+            backend,
+            prefix,
+            buffers: FairSemaphore::new(BUFFER_BYTES_MAX, store.tenants()),
+            last_failure: Mutex::default(),
+            failure_log: RateLimitedLog::default(),
+            store,
+            env,
+        }))
+    }
+
+    /// Returns a blob, or `None` unless it exists and belongs to this tenant and pack.
+    pub async fn find(&self, tenant: &TenantName, pack: &PackName, id: BlobId) -> Result<Option<Blob>, Unavailable> {
+        let rows = self.store.blobs(&[id]).await.map_err(|error| self.database_failed(&error))?;
+        Ok(rows.first().and_then(|row| row.usable_by(tenant, pack)))
+    }
+
+    /// Reads a range that lies within `blob` and is not empty.
+    pub async fn read(&self, blob: Blob, range: Range<u64>) -> Result<Bytes, Unavailable> {
+        let length = range.end - range.start;
+        let bytes = self.attempt(blob.id, self.objects.get_range(&self.path(blob.id), range)).await?;
+        if bytes.len() as u64 != length {
+            return Err(self.fail(Unavailable::Missing, format_args!("{} is truncated", blob.id)));
+        }
+        counter!(BYTES, "direction" => "read").increment(length);
+        Ok(bytes)
+    }
+
+    /// Returns the latest failure, if it is recent.
+    pub fn check(&self) -> Option<Finding> {
+        let (at, finding) = self.last_failure.lock().clone()?;
+        (self.env.clock.monotonic() < at + FAILURE_SHOWN_FOR).then_some(finding)
+    }
+
+    fn path(&self, id: BlobId) -> ObjectPath {
+        self.prefix.parts().chain([id.to_string().into()]).collect()
+    }
+
+    fn part_bytes(&self) -> usize {
+        match self.backend {
+            Backend::Directory { .. } => FILE_PART_BYTES,
+            Backend::Bucket(_) => BUCKET_PART_BYTES,
+        }
+    }
+
+    /// Waits for the memory of a transfer: a part, and what is still being written of the one before it.
+    async fn acquire_buffer(&self, tenant: &TenantName, size: Option<u64>) -> Result<FairPermit, Unavailable> {
+        let bytes = size.unwrap_or(u64::MAX).min(self.part_bytes() as u64) + FILE_PART_BYTES as u64;
+        let permit = timeout_at(env::deadline(OPERATION_TIMEOUT), self.buffers.acquire(Some(tenant), bytes)).await;
+        permit
+            .map_err(|_| self.fail(Unavailable::Busy, format_args!("tenant `{tenant}` timed out waiting for a buffer")))
+    }
+
+    /// Runs an operation on a blob's object with a timeout, and reports its failure.
+    async fn attempt<T>(
+        &self,
+        id: BlobId,
+        operation: impl Future<Output = object_store::Result<T>>,
+    ) -> Result<T, Unavailable> {
+        match timeout_at(env::deadline(OPERATION_TIMEOUT), operation).await {
+            Ok(Ok(output)) => Ok(output),
+            Ok(Err(object_store::Error::NotFound { .. })) => Err(self.fail(Unavailable::Missing, id)),
+            Ok(Err(error)) => Err(self.fail(Unavailable::Objects, format_args!("{id}: {error}"))),
+            Err(_) => Err(self.fail(Unavailable::Objects, format_args!("{id}: timed out"))),
+        }
+    }
+
+    fn database_failed(&self, error: &StoreError) -> Unavailable {
+        self.fail(Unavailable::Database, error)
+    }
+
+    /// Reports a failure to the operator, and returns its cause.
+    fn fail(&self, cause: Unavailable, detail: impl Display) -> Unavailable {
+        counter!(FAILURES, "cause" => <&'static str>::from(cause)).increment(1);
+        let (now, remedy) = (self.env.clock.monotonic(), cause.remedy());
+        if self.failure_log.should_log(now) {
+            tracing::error!(%detail, remedy, "{cause}");
+        }
+        let finding = Finding::failure("blobs", format_args!("{cause} ({detail})")).with_remedy(remedy);
+        *self.last_failure.lock() = Some((now, finding));
+        cause
+    }
+}

@@ -1,0 +1,180 @@
+//! Blobs in a directory and in buckets, with a real SQL store.
+
+use forebay_core::model::blob::Attachment;
+use forebay_core::model::ids::{MessageId, WorkItemId};
+use forebay_core::model::retention::DAY;
+use forebay_store::BlobOrigin;
+use forebay_store::testing::{Fixture, pack, tenant};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+
+use super::*;
+use crate::objects::{fake_s3, moto};
+
+/// The size of chunks, which does not divide that of a part.
+const CHUNK_BYTES: usize = 100_003;
+
+struct Harness {
+    fixture: Fixture,
+    blobs: Arc<Blobs>,
+    run: WorkItemId,
+}
+
+impl Harness {
+    /// Opens a bucket at `endpoint`, or else a directory.
+    async fn open(endpoint: Option<String>, disk_reserve_bytes: u64) -> Self {
+        let fixture = Fixture::starting_at(Env::system().now()).await;
+        let location = match endpoint {
+            Some(endpoint) => ObjectLocation::S3(fake_s3::location(endpoint)),
+            None => ObjectLocation::Directory(fixture.directory.path().join("blobs")),
+        };
+        let options = BlobOptions { location, disk_reserve_bytes };
+        let blobs = Blobs::open(options, fixture.store.clone(), fixture.env.clone()).await.unwrap();
+        let (_, run) = fixture.deliver("a", None).await;
+        Self { fixture, blobs, run }
+    }
+
+    fn new_blob<'a>(&self, tenant: &'a TenantName, failed_attempts: u32) -> NewBlob<'a> {
+        let origin = BlobOrigin { run: self.run, step: 0, message: MessageId::from_bytes([1; 16]), failed_attempts };
+        NewBlob { tenant, origin, expected_bytes: None, bytes_max: 1 << 30 }
+    }
+
+    async fn write(&self, bytes: &Bytes) -> Result<Blob, WriteError<()>> {
+        self.blobs.write(self.new_blob(&tenant(), 1), chunks(bytes)).await
+    }
+
+    async fn splice(&self, body: &'static str, attachments: &[Attachment]) -> Result<Vec<u8>, AttachError> {
+        let body = self.blobs.splice(&tenant(), self.run, body.into(), attachments).await?;
+        let bytes = body.stream().try_collect::<Vec<_>>().await?.concat();
+        assert_eq!(bytes.len() as u64, body.size());
+        Ok(bytes)
+    }
+
+    /// Deletes what is discarded, and returns the number of objects and the bytes that count towards the quota.
+    async fn remaining(&self) -> (usize, i64) {
+        self.blobs.delete_discarded().await;
+        assert_eq!((self.fixture.store.discarded_blobs(None).await.unwrap(), self.blobs.buffers.held()), (vec![], 0));
+        assert_eq!(self.fixture.store.counter_mismatches().await.unwrap(), []);
+        let usage = self.fixture.store.usage(&[tenant()]).await.unwrap().get(&tenant());
+        (self.blobs.objects.list(Some(&self.blobs.prefix)).count().await, usage.blob_bytes)
+    }
+}
+
+fn content(size: usize) -> Bytes {
+    Vec::from_iter(0..251).repeat(size / 251 + 1)[..size].to_vec().into()
+}
+
+fn chunks(bytes: &Bytes) -> impl futures_util::Stream<Item = Result<Bytes, ()>> + use<> {
+    stream::iter(Vec::from_iter(bytes.chunks(CHUNK_BYTES).map(|chunk| Ok(bytes.slice_ref(chunk)))))
+}
+
+fn attach(position: u64, blob: Blob, range: Range<u64>) -> Attachment {
+    Attachment { position, blob: blob.id, offset: range.start, length: range.end - range.start }
+}
+
+async fn check_life_cycle(endpoint: Option<String>) {
+    let harness = Harness::open(endpoint, 0).await;
+    let (blobs, tenant) = (&harness.blobs, tenant());
+    let bytes = content(blobs.part_bytes() + 2 * CHUNK_BYTES);
+
+    let cut_off = blobs.write(harness.new_blob(&tenant, 0), chunks(&bytes).chain(stream::iter([Err(())]))).await;
+    assert_eq!((cut_off, harness.remaining().await), (Err(WriteError::Source(())), (0, 0)));
+
+    // The host is killed after the first part, and the next attempt cleans up.
+    let (stalled, is_stalled) = tokio::sync::oneshot::channel();
+    let stall = stream::once(async {
+        stalled.send(()).unwrap();
+        std::future::pending().await
+    });
+    tokio::select! {
+        result = blobs.write(harness.new_blob(&tenant, 0), chunks(&bytes).chain(stall)) => panic!("{result:?}"),
+        _ = is_stalled => {}
+    }
+    let (large, small) = (harness.write(&bytes).await.unwrap(), harness.write(&"small".into()).await.unwrap());
+    let empty = harness.write(&Bytes::new()).await.unwrap();
+    assert_eq!(harness.remaining().await, (3, bytes.len() as i64 + 5));
+    assert_eq!(blobs.find(&tenant, &pack(), large.id).await, Ok(Some(Blob { size: bytes.len() as u64, ..large })));
+    assert_eq!(blobs.read(large, 7..1_000).await.unwrap(), bytes.slice(7..1_000));
+
+    let attachments = [attach(1, large, 3..large.size), attach(2, empty, 0..0), attach(2, small, 1..4)];
+    let expected = [&b"["[..], &bytes[3..], b",mal]"].concat();
+    assert!(harness.splice("[,]", &attachments).await.unwrap() == expected);
+    for blob in [large, small, empty] {
+        harness.fixture.store.discard_blob(blob.id).await.unwrap();
+    }
+    assert_eq!((harness.remaining().await, blobs.check()), ((0, 0), None));
+}
+
+// BLB-1, BLB-2
+#[tokio::test(flavor = "multi_thread")]
+async fn life_cycle_in_a_directory() {
+    check_life_cycle(None).await;
+}
+
+// BLB-1, BLB-2
+#[tokio::test(flavor = "multi_thread")]
+async fn life_cycle_in_a_bucket() {
+    check_life_cycle(Some(format!("http://{}", fake_s3::start().await))).await;
+}
+
+// BLB-1, BLB-2
+#[tokio::test(flavor = "multi_thread")]
+async fn life_cycle_in_moto() {
+    if let Some(moto) = moto::Server::start(fake_s3::BUCKET).await {
+        check_life_cycle(Some(moto.endpoint())).await;
+    }
+}
+
+// BLB-4
+#[tokio::test]
+async fn body_beyond_a_limit_is_not_kept() {
+    let (harness, tenant, bytes) = (Harness::open(None, 0).await, tenant(), content(3 * FILE_PART_BYTES));
+    let limited = |bytes_max| NewBlob { bytes_max, ..harness.new_blob(&tenant, 0) };
+    let size = bytes.len() as u64;
+    assert_eq!(harness.blobs.write(limited(size - 1), chunks(&bytes)).await, Err(WriteError::OverLimit));
+    let announced = NewBlob { expected_bytes: Some(size), ..limited(size - 1) };
+    assert_eq!(harness.blobs.write(announced, stream::pending::<Result<_, ()>>()).await, Err(WriteError::OverLimit));
+    assert_eq!(harness.remaining().await, (0, 0));
+    assert!(harness.blobs.write(limited(size), chunks(&bytes)).await.is_ok());
+
+    let full = Harness::open(None, u64::MAX).await;
+    assert_eq!((full.write(&bytes).await, full.remaining().await), (Err(Unavailable::Disk.into()), (0, 0)));
+    assert!(full.blobs.check().unwrap().to_string().contains("objects.reserve_mib"));
+}
+
+// BLB-3, BLB-6
+#[tokio::test]
+async fn attachment_must_be_a_range_of_an_intact_blob() {
+    let harness = Harness::open(None, 0).await;
+    let (blobs, blob) = (&harness.blobs, harness.write(&"content".into()).await.unwrap());
+    let unknown = Blob { id: BlobId::from_bytes([7; 16]), ..blob };
+    let overflowing = Attachment { length: u64::MAX, ..attach(0, blob, 1..2) };
+    for attachment in [attach(0, blob, 0..8), attach(0, blob, 8..8), overflowing, attach(0, unknown, 0..0)] {
+        assert!(matches!(harness.splice("", &[attachment]).await, Err(AttachError::Invalid(_))), "{attachment:?}");
+    }
+    assert_eq!(blobs.check(), None);
+
+    blobs.objects.put(&blobs.path(blob.id), "cont".into()).await.unwrap();
+    for _ in ["truncated", "missing"] {
+        assert_eq!(blobs.read(blob, 0..7).await, Err(Unavailable::Missing));
+        assert_eq!(harness.splice("", &[attach(0, blob, 0..1)]).await, Err(Unavailable::Missing.into()));
+        blobs.delete(blob.id, None).await.unwrap();
+    }
+    assert!(blobs.check().unwrap().to_string().contains("the same `objects.location`"));
+    harness.fixture.advance(FAILURE_SHOWN_FOR);
+    assert_eq!(blobs.check(), None);
+}
+
+// BLB-5
+#[tokio::test]
+async fn object_without_a_row_is_deleted_after_a_week() {
+    let harness = Harness::open(None, 0).await;
+    let (blobs, _known) = (&harness.blobs, harness.write(&"known".into()).await.unwrap());
+    for path in [blobs.path(BlobId::from_bytes([7; 16])), "foreign".into()] {
+        blobs.objects.put(&path, "lost".into()).await.unwrap();
+    }
+    for (days, objects) in [(6, 3), (2, 2)] {
+        harness.fixture.advance(days * DAY);
+        blobs.delete_orphans().await.unwrap();
+        assert_eq!(harness.remaining().await, (objects, 5));
+    }
+}

@@ -1,0 +1,88 @@
+//! Reads the body of a response that goes to a flow: into memory, or into a blob if it is large or the step asks for that.
+
+use bytes::Bytes;
+use forebay_core::model::blob::Blob;
+use forebay_core::model::step::StepCall;
+use forebay_platform::outbound::BodyError;
+use forebay_store::BlobOrigin;
+use forebay_tenants::{Reply, ReplyBody};
+use futures_util::stream;
+
+use super::http::Attempt;
+use super::timer::Timer;
+use crate::blobs::{NewBlob, Unavailable, WriteError};
+
+/// A body is buffered in stages of this size, each of which counts as progress.
+const STAGE_BYTES: u64 = 64 * 1024;
+
+/// The reason why a flow does not get a body.
+pub(super) enum ReadError {
+    /// The body exceeds the limit that is named.
+    TooLarge(String),
+    Body(BodyError),
+    TimedOut,
+    /// The host could not store it.
+    Unavailable(Unavailable),
+}
+
+/// Reads the whole body. Returns its blob, or `None` if it is in the buffer of `reply`.
+pub(super) async fn read_body(
+    attempt: &Attempt<'_>,
+    call: &StepCall,
+    reply: &mut Reply<'_>,
+) -> Result<Option<Blob>, ReadError> {
+    let is_forced = call.options.store && reply.status.is_success();
+    let is_large = reply.body.remaining_bytes().is_some_and(|bytes| bytes > call.response_bytes_max);
+    if !is_forced && !is_large && buffer(&mut reply.body, call.response_bytes_max, &attempt.timer).await? {
+        return Ok(None);
+    }
+    // Boxed, so that other attempts do not carry its state.
+    Box::pin(store(attempt, call, &mut reply.body)).await.map(Some)
+}
+
+/// Buffers a body, and returns `true` if it fits into `bytes_max`.
+async fn buffer(body: &mut ReplyBody<'_>, bytes_max: u64, timer: &Timer) -> Result<bool, ReadError> {
+    let mut stage = 0;
+    loop {
+        stage = bytes_max.min(stage + STAGE_BYTES);
+        let fits = timer.limit(body.fill(stage)).await.map_err(|_| ReadError::TimedOut)?.map_err(ReadError::Body)?;
+        if fits || stage == bytes_max {
+            return Ok(fits);
+        }
+        timer.advance(STAGE_BYTES);
+    }
+}
+
+async fn store(attempt: &Attempt<'_>, call: &StepCall, body: &mut ReplyBody<'_>) -> Result<Blob, ReadError> {
+    let Attempt { blobs, payload, timer, .. } = attempt;
+    let Some((blobs, run)) = blobs.zip(payload.work_item_id).filter(|_| call.blob_bytes_max > 0) else {
+        return Err(ReadError::TooLarge(call.describe_size_limit()));
+    };
+    let new = NewBlob {
+        tenant: attempt.identity.tenant,
+        origin: BlobOrigin {
+            run,
+            step: call.tag.number,
+            message: payload.id,
+            failed_attempts: payload.failed_attempts,
+        },
+        expected_bytes: body.remaining_bytes(),
+        bytes_max: call.blob_bytes_max,
+    };
+    // The timer runs only while the writer waits for a chunk.
+    let chunks = stream::try_unfold((body, timer.pause()), |(body, pause)| async move {
+        drop(pause);
+        let chunk: Option<Bytes> =
+            timer.limit(body.chunk()).await.map_err(|_| ReadError::TimedOut)?.map_err(ReadError::Body)?;
+        timer.advance(chunk.as_ref().map_or(0, |chunk| chunk.len() as u64));
+        Ok(chunk.map(|chunk| (chunk, (body, timer.pause()))))
+    });
+    blobs.write(new, chunks).await.map_err(|error| match error {
+        WriteError::Source(error) => error,
+        WriteError::OverLimit => ReadError::TooLarge(call.describe_size_limit()),
+        WriteError::OverQuota => ReadError::TooLarge(
+            "what is left of the tenant's storage quota: raise it with `forebay tenant set --quota-mib`".to_owned(),
+        ),
+        WriteError::Unavailable(cause) => ReadError::Unavailable(cause),
+    })
+}

@@ -1,0 +1,131 @@
+//! Sends the body of a request that has attachments.
+//!
+//! The attempt itself reads the blobs, and passes small frames to the connection. It therefore knows whether it waits for
+//! the object store or for the destination, and a connection that outlives it holds no buffer and no permit.
+
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use http::Response;
+use hyper::body::{Body, Frame, SizeHint};
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+
+use super::sign::Signer;
+use super::timer::Timer;
+use crate::blobs::{SplicedBody, Unavailable};
+
+/// Size of the frames, by which the attempt's timer measures progress.
+const FRAME_BYTES: usize = 64 * 1024;
+
+/// The body of an attempt, which each of its hops sends anew.
+pub(super) struct Upload {
+    body: SplicedBody,
+    /// Dropping the sender of an unfinished body closes the connection, from which a response may yet have to be read.
+    sender: Mutex<Option<mpsc::Sender<Bytes>>>,
+}
+
+/// The connection's end of an [`Upload`].
+pub(super) struct UploadBody {
+    frames: mpsc::Receiver<Bytes>,
+    remaining: u64,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the upload was abandoned")]
+pub(super) struct Abandoned;
+
+impl Upload {
+    pub(super) fn new(body: SplicedBody) -> Self {
+        Self { body, sender: Mutex::default() }
+    }
+
+    /// Reads the whole body for its signature, which has to precede it.
+    pub(super) async fn sign(&self, signer: &mut Signer, timer: &Timer) -> Result<(), Unavailable> {
+        let (_pause, mut parts) = (timer.pause(), self.body.stream());
+        while let Some(part) = parts.try_next().await? {
+            for frame in part.chunks(FRAME_BYTES) {
+                signer.update(frame);
+                tokio::task::consume_budget().await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the body for the next hop, which [`Self::send`] fills.
+    pub(super) fn open(&self) -> UploadBody {
+        let (sender, frames) = mpsc::channel(2);
+        *self.sender.lock() = Some(sender);
+        UploadBody { frames, remaining: self.body.size() }
+    }
+
+    /// Fills the body while waiting for `response`. After an error, the destination has not received the whole request.
+    pub(super) async fn send<B, E, F>(
+        &self,
+        response: impl Future<Output = Result<Result<Response<B>, E>, F>>,
+        timer: &Timer,
+    ) -> Result<Result<Result<Response<B>, E>, F>, Unavailable> {
+        let (mut response, mut fill) = (pin!(response), pin!(self.fill(timer)));
+        let early = tokio::select! {
+            early = &mut response => early,
+            filled = &mut fill => {
+                filled?;
+                return Ok(response.await);
+            }
+        };
+        // A server may accept a request before it has read the body. Any other early answer ends the upload.
+        if matches!(&early, Ok(Ok(response)) if response.status().is_success()) {
+            fill.await?;
+        }
+        Ok(early)
+    }
+
+    async fn fill(&self, timer: &Timer) -> Result<(), Unavailable> {
+        let sender = self.sender.lock().clone().expect("the body has been opened");
+        let mut parts = self.body.stream();
+        loop {
+            let pause = timer.pause();
+            let Some(part) = parts.next().await.transpose()? else { return Ok(()) };
+            drop(pause);
+            for frame in part.chunks(FRAME_BYTES) {
+                // If the connection has ended, the response or its error says why.
+                if sender.send(Bytes::copy_from_slice(frame)).await.is_err() {
+                    return Ok(());
+                }
+                timer.advance(frame.len() as u64);
+            }
+        }
+    }
+
+    /// Releases the buffer's permit. The result must be kept until the response has been read.
+    pub(super) fn finish(self) -> Option<mpsc::Sender<Bytes>> {
+        self.sender.into_inner()
+    }
+}
+
+impl Body for UploadBody {
+    type Data = Bytes;
+    type Error = Abandoned;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Abandoned>>> {
+        if self.remaining == 0 {
+            return Poll::Ready(None);
+        }
+        let frame = ready!(self.frames.poll_recv(context)).ok_or(Abandoned)?;
+        self.remaining -= frame.len() as u64;
+        Poll::Ready(Some(Ok(Frame::data(frame))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.remaining == 0
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(self.remaining)
+    }
+}

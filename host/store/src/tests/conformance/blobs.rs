@@ -1,0 +1,162 @@
+//! The catalog of blobs: their quota, and how long they are kept.
+
+use forebay_core::model::blob::Blob;
+use forebay_core::model::ids::BlobId;
+use forebay_core::model::message::AfterAttempt;
+use forebay_core::model::retention::{DAY, RetentionPeriods};
+use forebay_core::model::step::StepResponse;
+use forebay_core::model::storage::StorageQuota;
+use forebay_core::model::tenant::TenantState;
+
+use super::execution::{Execution, children, run_with, spawn, start_with_shard};
+use super::flows::{answer, request};
+use super::publishing::{admit, outcome};
+use super::quotas::{set_tenant, usage};
+use super::*;
+use crate::{BlobOrigin, BlobReservation, BlobRoom};
+
+/// Returns the first attempt of the first step of `run`.
+pub(super) async fn origin(fixture: &Fixture, run: WorkItemId) -> BlobOrigin {
+    let message = fixture.store.steps(run, 0..1).await.unwrap()[0].message;
+    BlobOrigin { run, step: 0, message, failed_attempts: 0 }
+}
+
+async fn begin(fixture: &Fixture, origin: BlobOrigin, needed: u64) -> (BlobId, BlobReservation) {
+    let id = BlobId::new(fixture.now(), fixture.entropy());
+    (id, fixture.store.begin_blob(id, origin, BlobRoom { needed, spare: 0 }).await.unwrap())
+}
+
+pub(super) async fn store_blob(fixture: &Fixture, origin: BlobOrigin, size: u64) -> Blob {
+    let blob = Blob { id: begin(fixture, origin, size).await.0, size };
+    assert!(fixture.store.complete_blob(blob).await.unwrap());
+    blob
+}
+
+/// Does what a host does with the discarded blobs, and returns them.
+pub(super) async fn delete_discarded(fixture: &Fixture) -> Vec<BlobId> {
+    let ids = Vec::from_iter(fixture.store.discarded_blobs(None).await.unwrap().into_iter().map(|(id, _)| id));
+    fixture.store.forget_blobs(&ids).await.unwrap();
+    fixture.assert_counters_match().await;
+    ids
+}
+
+async fn sweep(fixture: &Fixture) -> Vec<BlobId> {
+    assert_eq!(fixture.store.discard_unused_blobs(None).await.unwrap(), None);
+    delete_discarded(fixture).await
+}
+
+async fn record(fixture: &Fixture, lease: ShardLease, message: MessageId, blob: Blob) {
+    let step_outcome = Some((Ok(StepResponse { blob: Some(blob), ..StepResponse::ok("") }), START));
+    let outcomes = vec![OutcomeRecord { step_outcome, ..answer(message) }];
+    assert_eq!(fixture.store.record_outcomes(lease, outcomes, START).await.unwrap(), [true]);
+}
+
+/// Lets retention delete all that has finished, and returns the blobs that become unused.
+async fn purge(fixture: &Fixture) -> Vec<BlobId> {
+    // The newest rows are never deleted.
+    let newest = Execution::begin(fixture, None).await;
+    fixture.finish(&newest.item, done(vec![fixture.message("sink", START)])).await;
+    fixture.store.sequence_all().await;
+    fixture.advance(100 * DAY);
+    for category in RetentionCategory::ALL {
+        fixture.store.purge(category, &RetentionPeriods::from_days(7, 7, None), None, fixture.now()).await.unwrap();
+    }
+    sweep(fixture).await
+}
+
+// BLB-3, BLB-4
+#[apply(all_engines)]
+#[tokio::test]
+async fn blob_counts_towards_the_quota_of_its_owner() {
+    let fixture = start().await;
+    let (store, origin) = (&fixture.store, origin(&fixture, run_with(&fixture, [request().into()]).await).await);
+    let before = usage(&fixture).await;
+    let quota = StorageQuota { rows: None, bytes: Some(before.bytes.cast_unsigned() + 1_000) };
+    set_tenant(&fixture, TenantState::Active, quota);
+    let granted = |bytes, other_bytes| BlobReservation::Granted { bytes, other_bytes };
+
+    let (id, reservation) = begin(&fixture, origin, 100).await;
+    assert_eq!(reservation, granted(100, 0));
+    let room = BlobRoom { needed: 200, spare: 5_000 };
+    assert_eq!(store.begin_blob(id, origin, room).await.unwrap(), granted(600, 0));
+    assert_eq!(store.reserve_blob(id, BlobRoom { needed: 1_001, ..room }).await.unwrap(), BlobReservation::OverQuota);
+    assert_eq!(store.blobs(&[id]).await.unwrap()[0].usable_by(&tenant(), &pack()), None);
+
+    let blob = Blob { id, size: 300 };
+    assert!(store.complete_blob(blob).await.unwrap() && store.complete_blob(blob).await.unwrap());
+    let after = usage(&fixture).await;
+    assert_eq!((after.rows - before.rows, after.bytes - before.bytes, after.blob_bytes), (1, 300, 300));
+    let row = store.blobs(&[id]).await.unwrap().remove(0);
+    assert_eq!(row.usable_by(&tenant(), &pack()), Some(blob));
+    assert_eq!(row.usable_by(&"other".parse().unwrap(), &pack()), None);
+    assert_eq!(row.usable_by(&tenant(), &"other".parse().unwrap()), None);
+    assert_eq!(begin(&fixture, origin, 700).await.1, granted(700, 300));
+    assert_eq!(begin(&fixture, origin, 1).await.1, BlobReservation::OverQuota);
+    let deleted_run = BlobOrigin { run: WorkItemId::from_bytes([9; 16]), ..origin };
+    assert_eq!(begin(&fixture, deleted_run, 0).await.1, BlobReservation::Abandoned);
+}
+
+// BLB-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn abandoned_attempts_leave_nothing_behind() {
+    let (fixture, lease) = start_with_shard().await;
+    let (store, first) = (&fixture.store, origin(&fixture, run_with(&fixture, [request().into()]).await).await);
+    admit(&fixture, lease, first.message, 1).await;
+    let (partial, _) = begin(&fixture, first, 10).await;
+    store.set_blob_upload(partial, "upload").await.unwrap();
+    assert_eq!(sweep(&fixture).await, [], "the attempt is still in progress");
+
+    // The next attempt discards it, but a host that is behind discards nothing.
+    let kept = store_blob(&fixture, BlobOrigin { failed_attempts: 1, ..first }, 20).await;
+    assert_eq!(store.discarded_blobs(None).await.unwrap(), [(partial, Some("upload".to_owned()))]);
+    assert!(!store.complete_blob(Blob { id: partial, size: 10 }).await.unwrap());
+    let unrecorded = store_blob(&fixture, first, 40).await;
+    assert_eq!(sweep(&fixture).await, [partial]);
+    record(&fixture, lease, first.message, kept).await;
+    assert_eq!(sweep(&fixture).await, [unrecorded.id]);
+
+    let last = origin(&fixture, run_with(&fixture, [request().into()]).await).await;
+    admit(&fixture, lease, last.message, 1).await;
+    let (partial, _) = begin(&fixture, last, 80).await;
+    store.record_outcomes(lease, vec![outcome(last.message, 1, 1, AfterAttempt::Uncertain)], START).await.unwrap();
+    assert_eq!(sweep(&fixture).await, [partial]);
+    assert_eq!(usage(&fixture).await.blob_bytes, 20);
+}
+
+// BLB-5
+#[apply(all_engines)]
+#[tokio::test]
+async fn blob_is_kept_until_its_whole_family_is_deleted() {
+    let (fixture, lease) = start_with_shard().await;
+    let parent = run_with(&fixture, [request().into(), spawn(None)]).await;
+    let child = children(&fixture, parent).await[0];
+    Execution::claim(&fixture, child).await.start([request().into()]).suspend().await;
+    let mut ids = Vec::new();
+    for run in [parent, child] {
+        let origin = origin(&fixture, run).await;
+        admit(&fixture, lease, origin.message, 1).await;
+        let blob = store_blob(&fixture, origin, 10).await;
+        record(&fixture, lease, origin.message, blob).await;
+        ids.push(blob.id);
+    }
+    Execution::resume(&fixture, parent).await.complete("1").await;
+    // The grandchild is started by a replay, which has no parent itself.
+    Execution::resume(&fixture, child).await.fail().await;
+    let replay = fixture.replay_first(child).await;
+    let mut execution = Execution::resume(&fixture, replay).await;
+    assert!(execution.receive().is_some());
+    execution.start([spawn(None)]).complete("1").await;
+    let grandchild = children(&fixture, replay).await[0];
+    // The newest replay is never deleted.
+    fixture.replay(Execution::begin(&fixture, None).await.fail().await).await;
+
+    assert_eq!(purge(&fixture).await, []);
+    for run in [parent, child, replay] {
+        assert_eq!(fixture.store.pack_of_run(run).await.unwrap(), None);
+    }
+    Execution::claim(&fixture, grandchild).await.complete("1").await;
+    ids.sort_unstable();
+    assert_eq!(purge(&fixture).await, ids);
+    assert_eq!(usage(&fixture).await.blob_bytes, 0);
+}
