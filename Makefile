@@ -198,9 +198,10 @@ test-residency: test-setup guests ## Run the flow suites with runs always reside
 	  RESIDENCY=$$mode cargo test --locked --workspace --test it -- $(FLOW_SUITES); done
 
 .PHONY: flows-long
-flows-long: test-setup guests ## Kill a long loop (STEPS=30000) and the examples (KILLS=50), and let many runs await a hanging API (RUNS=5000)
+flows-long: test-setup guests ## Kill a long loop (STEPS=30000) and the examples (KILLS=50), let many runs await a hanging API (RUNS=5000), and copy a file across kills (MB=500)
 	FOREBAY_LOOP_STEPS=$(or $(STEPS),30000) FOREBAY_EXAMPLE_KILLS=$(or $(KILLS),50) FOREBAY_WAITING_RUNS=$(or $(RUNS),5000) \
-	  cargo test --locked --workspace --test it -- --test-threads 1 resident::long_loop resident::waiting_runs examples::kills
+	  FOREBAY_BLOB_MB=$(or $(MB),500) cargo test --locked --workspace --test it -- --test-threads 1 --show-output \
+	  resident::long_loop resident::waiting_runs examples::kills blobs::large_file
 
 .PHONY: cutover-long
 cutover-long: test-setup pack-hostile ## Race two hosts and a legacy worker under faults (EVENTS=100000)

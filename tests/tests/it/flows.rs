@@ -2,6 +2,7 @@
 //!
 //! The `scripted` pack performs the operations listed in each event, and notes their results.
 
+mod blobs;
 mod resident;
 mod runs;
 mod view;
@@ -353,7 +354,7 @@ async fn hostile_flows_fail_alone() -> anyhow::Result<()> {
         assert!(item["state"] == "dead" && message.contains(error), "{error}: {item}");
         assert_eq!(env.run(&index.to_string(), json!(["get_state", call("/ok")])).await?, ["", "200 ok"]);
     }
-    assert_eq!(env.run("k", json!([call("/huge"), call("/ok")])).await?, ["error too_large", "200 ok"]);
+    assert_eq!(env.run("k", json!([call("/huge"), call("/ok")])).await?, ["200 blob 65537", "200 ok"]);
     assert_eq!([env.count("/endless"), env.count("/huge")], [(20, 20), (1, 1)]);
     assert!(!env.requests.lock().iter().any(|request| request.path.contains("forbidden")));
     assert!(env.harness.sink.received().is_empty());
