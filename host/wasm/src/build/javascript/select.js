@@ -12,8 +12,6 @@ const here = fileURLToPath(new URL(".", import.meta.url));
 const lastPart = (name) => name.split(".").at(-1);
 const WORDS = [...new Set(Object.values(FEATURES).flat().map(lastPart))];
 
-const importFeatures = (names) => names.map((name) => `import "./features/${name}.js";\n`).join("");
-
 /** Leaves out the SDK and the part of the runtime that every pack has. */
 const withoutCore = {
   name: "without-core",
@@ -64,7 +62,8 @@ export async function selectFeatures(bundle) {
     const isMentioned = (feature) => FEATURES[feature].some((name) => words.has(lastPart(name)));
     const added = Object.keys(FEATURES).filter((feature) => !selected.has(feature) && isMentioned(feature));
     for (const feature of added) selected.add(feature);
-    contents = importFeatures(added);
+    // Unused exports count, so that a feature can name what the SDK's modules need.
+    contents = added.map((name) => `export * as "${name}" from "./features/${name}.js";`).join("\n");
   }
 
   const names = Object.keys(FEATURES).filter((feature) => selected.has(feature));
@@ -72,7 +71,7 @@ export async function selectFeatures(bundle) {
     .flatMap((feature) => (selected.has(feature) ? [] : FEATURES[feature]))
     .filter((name) => !name.startsWith("."));
   const sources = {
-    "pack:features": `import "pack:omitted";\n${importFeatures(names)}`,
+    "pack:features": `import "pack:omitted";${names.map((name) => `import "./features/${name}.js";`).join("")}`,
     "pack:omitted": `import { omit } from "./install.js";\nomit(${JSON.stringify(omitted.join())});`,
   };
   const plugin = {
