@@ -13,6 +13,7 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::{Manifest, Reader};
 use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead};
 use forebay_core::model::time::Timestamp;
+use forebay_core::model::{url, url_mapping};
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::uri::PathAndQuery;
 use http::{Method, header};
@@ -49,8 +50,8 @@ impl ReadContext {
 pub struct ReadRequest {
     /// HTTP method.
     pub method: Method,
-    /// Path and query.
-    pub path: PathAndQuery,
+    /// Path and query, or an absolute URL that must be below the tenant's base URL.
+    pub path: String,
     /// Headers set by the guest. Contains no reserved headers.
     pub headers: HeaderMap,
     /// Request body.
@@ -80,9 +81,8 @@ pub(super) fn validate_request(
     let invalid = |problem: &str| bad_output(format!("the request for reader `{}` {problem}", reader.name));
     let method = Method::from_bytes(request.method.as_bytes()).ok().filter(|method| METHODS.contains(method));
     let method = method.ok_or_else(|| invalid("must use GET, HEAD, OPTIONS, POST, PUT, PATCH or DELETE"))?;
-    let is_valid_path = request.path.starts_with('/') && request.path.len() <= PATH_BYTES_MAX;
-    let path = request.path.parse::<PathAndQuery>().ok().filter(|_| is_valid_path);
-    let path = path.ok_or_else(|| invalid("has an invalid path: it must start with `/` and be percent-encoded"))?;
+    let path = validate_path(&request.path, reader, manifest)
+        .ok_or_else(|| invalid("has an invalid path: it must be a URL, or start with `/` and be percent-encoded"))?;
     if request.headers.len() > HEADERS_MAX {
         return Err(invalid(&format!("has {} headers (maximum {HEADERS_MAX})", request.headers.len())));
     }
@@ -98,6 +98,18 @@ pub(super) fn validate_request(
         headers.append(name, value);
     }
     Ok(ReadRequest { method, path, headers, body: Bytes::from(request.body) })
+}
+
+/// Returns the path of a read. An absolute URL is mapped like that of a step, within the reader's destination.
+fn validate_path(path: &str, reader: &Reader, manifest: &Manifest) -> Option<String> {
+    if path.len() > PATH_BYTES_MAX {
+        return None;
+    }
+    if !url::is_absolute(path) {
+        return path.parse::<PathAndQuery>().ok().filter(|_| path.starts_with('/')).map(|path| path.to_string());
+    }
+    let url = url::normalize(path).ok().filter(|url| url.len() <= PATH_BYTES_MAX)?;
+    Some(url_mapping::map(&manifest.destinations, Some(&reader.destination), &url).map_or(url, |(_, path)| path))
 }
 
 /// Validates the result of `decode-read`, dropping unrequested and ambiguous records.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use expect_test::{Expect, expect};
-use forebay_core::model::pack::Reader;
+use forebay_core::model::pack::{DeclaredDestination, Reader};
 use forebay_core::model::reading::{Reading, RecordedReads};
 use http::StatusCode;
 use http::header::{HeaderMap, HeaderValue};
@@ -126,12 +126,20 @@ async fn encoded_request_is_validated() {
         encode(&generation, &["encode-trace"]).await,
         expect!["bad_output: the request for reader `records` must use GET, HEAD, OPTIONS, POST, PUT, PATCH or DELETE"],
     );
-    assert_fails(
-        encode(&generation, &["encode-path"]).await,
-        expect![
-            "bad_output: the request for reader `records` has an invalid path: it must start with `/` and be percent-encoded"
-        ],
-    );
+}
+
+// URL-1: the transport refuses a URL that stays absolute, unless it is below the base URL.
+#[tokio::test]
+async fn absolute_url_of_a_read_is_mapped_within_its_destination() {
+    let engine = TestEngine::start();
+    for (is_own, expected) in [(true, ""), (false, "http://127.0.0.1/")] {
+        let declare = |manifest: &mut Manifest| {
+            let name = if is_own { manifest.readers[0].destination.clone() } else { "other".parse().unwrap() };
+            manifest.destinations = vec![DeclaredDestination { url: "http://127.0.0.1".parse().ok(), ..name.into() }];
+        };
+        let generation = engine.load("hostile", declare).await;
+        assert_eq!(encode(&generation, &["encode-path"]).await.unwrap().path, expected);
+    }
 }
 
 // GST-1, GST-3

@@ -44,6 +44,17 @@ async fn call_error(response: SinkResponse) -> ReadCallError {
     call(&transport(&fixture, destination(&sink), LOOPBACK), &reader, "/records").await.unwrap_err()
 }
 
+// GST-4, URL-1
+#[tokio::test]
+async fn absolute_url_must_be_below_the_base_url() {
+    let sink = Sink::start(|_| SinkResponse::status(200)).await;
+    let fixture = Fixture::new().await;
+    let (transport, reader) = (transport(&fixture, destination(&sink), LOOPBACK), reader(10));
+    let url = |path: &str| format!("http://{}{path}", sink.address);
+    assert_eq!(call(&transport, &reader, &url("/other")).await.unwrap_err().outcome, CallOutcome::Denied);
+    assert_eq!(call(&transport, &reader, &url("/proxy/records")).await.unwrap().status, 200);
+}
+
 // GST-4
 #[tokio::test]
 async fn private_address_and_unknown_destination_are_denied() {
