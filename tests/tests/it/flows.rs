@@ -5,6 +5,7 @@
 mod blobs;
 mod resident;
 mod runs;
+mod urls;
 mod view;
 
 use std::collections::BTreeSet;
