@@ -1,12 +1,16 @@
 // The body of a `Request` or `Response`. It becomes a stream only if the flow asks for one.
 
-import { optionalGlobal } from "./ambient.js";
+import { ambient, optionalGlobal } from "./ambient.js";
+import { toHostDue } from "./duration.js";
+import { StepError } from "./failure.js";
 import { type Part, copyBytes, copyParts, sizeOf, sliceParts } from "./parts.js";
-import { encode } from "./text.js";
+import type { Outcome } from "./steps.js";
+import { type Labelled, encode } from "./text.js";
 
-/** The size of a stream's chunks. Each chunk of a stored part takes a request to the object store. */
-const CHUNK_BYTES = 16 * 1024;
-const STORED_CHUNK_BYTES = 1024 * 1024;
+const CHUNK_BYTES = 1024 * 1024;
+/** Clients parse events byte by byte. At about 7,000 units of fuel each, this takes a quarter of the default limit. */
+const EVENT_CHUNK_BYTES = 32 * 1024;
+const EVENT_TYPES = /event-stream|ndjson|jsonl|json-seq/i;
 
 const SOURCE = Symbol("source");
 
@@ -19,11 +23,14 @@ type Stream = Partial<Pick<ReadableStream, "locked" | "getReader" | "tee"> & Asy
 export class BodySource {
   /** `undefined` if the bytes come from a stream of the flow. */
   readonly #parts: Part[] | undefined;
+  /** Set if the bytes have come from the host. */
+  readonly #response: Labelled | undefined;
   #stream: Stream | undefined;
   isUsed = false;
 
-  constructor(parts: Part[] | undefined, stream?: Stream) {
+  constructor(parts: Part[] | undefined, stream?: Stream, response?: Labelled) {
     this.#parts = parts;
+    this.#response = response;
     this.#stream = stream;
   }
 
@@ -58,7 +65,7 @@ export class BodySource {
 
   clone(): BodySource {
     this.checkUsable();
-    if (this.#parts) return new BodySource(this.#parts);
+    if (this.#parts) return new BodySource(this.#parts, undefined, this.#response);
     if (!this.#stream!.tee) throw new TypeError("a body that is an iterable cannot be cloned: use a ReadableStream");
     const [own, other] = this.#stream!.tee();
     this.#stream = own;
@@ -66,8 +73,9 @@ export class BodySource {
   }
 
   #createStream(): Stream {
-    const chunks = chunksOf(this.#parts!);
-    const cancel = async () => void (this.isUsed = true);
+    const chunks = chunksOf(this.#parts!, this.#response);
+    let isCancelled = false;
+    const cancel = async () => void (this.isUsed = isCancelled = true);
     const Readable = optionalGlobal("ReadableStream");
     if (!Readable) {
       // The pack mentions no other member of a stream, or the build would have included the class.
@@ -78,9 +86,10 @@ export class BodySource {
       };
       return { locked: false, cancel, [Symbol.asyncIterator]: () => iterate(this) } as Stream;
     }
-    const pull = (controller: ReadableByteStreamController) => {
+    const pull = async (controller: ReadableByteStreamController) => {
       this.isUsed = true;
-      const { done, value } = chunks.next();
+      const { done, value } = await chunks.next();
+      if (isCancelled) return;
       if (!done) return controller.enqueue(value);
       controller.close();
       controller.byobRequest?.respond(0);
@@ -89,11 +98,21 @@ export class BodySource {
   }
 }
 
-function* chunksOf(parts: Part[]): Generator<Uint8Array<ArrayBuffer>, void> {
-  const step = parts.some((part) => "id" in part) ? STORED_CHUNK_BYTES : CHUNK_BYTES;
-  for (let start = 0, size = sizeOf(parts); start < size; start += step) {
-    yield copyParts(sliceParts(parts, start, start + step));
+/**
+ * A body from the host can be of any size, and the flow must not run out of fuel or time while it reads one. An empty
+ * sleep between two chunks renews its limits, as waiting for the network would.
+ */
+async function* chunksOf(parts: Part[], response?: Labelled): AsyncGenerator<Uint8Array<ArrayBuffer>, void> {
+  const length = EVENT_TYPES.test(response?.declaredType() ?? "") ? EVENT_CHUNK_BYTES : CHUNK_BYTES;
+  const pauses = ambient.steps?.hasStarted && (response !== undefined || parts.some((part) => "id" in part));
+  for (let start = 0, size = sizeOf(parts); start < size; start += length) {
+    if (pauses && start > 0) await ambient.steps.request({ tag: "sleep", val: toHostDue(0) }, resume, null);
+    yield copyParts(sliceParts(parts, start, start + length));
   }
+}
+
+function resume(outcome: Outcome, handle: number): void {
+  if (outcome.tag === "error") throw new StepError(outcome.val.kind, `step ${handle} failed: ${outcome.val.message}`);
 }
 
 async function drain(stream: Stream): Promise<Part[]> {

@@ -53,9 +53,9 @@ export class Destination {
       const isManual = redirect !== undefined && isManualRedirect(redirect);
       const attachments = body === undefined ? undefined : [];
       const request = toRequest(method, path, options, attachments);
-      const step = { destination, request, options: toHostOptions(options, isManual, attachments) };
+      const val = { destination, request, options: toHostOptions(options, isManual, attachments) };
       const sent = { method, destination, allow: isManual ? [...REDIRECT_STATUSES, ...(allow ?? [])] : allow };
-      return this.#steps.request(step, readResponse, sent);
+      return this.#steps.request({ tag: "request", val }, readResponse, sent);
     } catch (error) {
       return Promise.reject(error);
     }

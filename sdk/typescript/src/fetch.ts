@@ -61,7 +61,7 @@ function send(sent: Sent, parts: Part[] | undefined): Promise<FetchResponse> {
   const cancellation = cancelled?.get(steps)?.get(identify(sent.step));
   if (cancellation) throw toNetworkError(cancellation);
 
-  const promise = steps.request(sent.step, readResponse, sent);
+  const promise = steps.request({ tag: "request", val: sent.step }, readResponse, sent);
   if (sent.signal) listenForAbort(sent, steps, promise);
   return promise;
 }

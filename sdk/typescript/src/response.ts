@@ -92,7 +92,8 @@ export class FetchResponse extends Body {
   static fromHost(fetched: Fetched, { url, method }: RequestState): FetchResponse {
     fetched.url = url;
     const response = new FetchResponse(FETCHED, fetched);
-    response[BODY] = method === "HEAD" || forbidsBody(fetched.status) ? null : new BodySource(partsOf(fetched));
+    const hasBody = method !== "HEAD" && !forbidsBody(fetched.status);
+    response[BODY] = hasBody ? new BodySource(partsOf(fetched), undefined, response) : null;
     return response;
   }
 

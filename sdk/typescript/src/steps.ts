@@ -179,11 +179,11 @@ export class Steps {
     return this.#host.now();
   }
 
-  /** Starts a request. */
-  request<T, C>(val: HostRequest, read: Reader<T, C>, context: C): Promise<T> {
+  /** Starts a request, or a pause in reading its response. Timers wait for both. */
+  request<T, C>(step: Step, read: Reader<T, C>, context: C): Promise<T> {
     const promise = this.#createPromise(read, context);
     if (this.#interruption) return this.#refuse(promise);
-    this.#latestRequired = promise[HANDLE] = promise[REQUEST] = this.#begin({ tag: "request", val }, promise);
+    this.#latestRequired = promise[HANDLE] = promise[REQUEST] = this.#begin(step, promise);
     this.#required++;
     this.requestCount++;
     return promise;

@@ -160,3 +160,18 @@ test("a large response is read in chunks, and a streamed request is buffered", a
   await resultOf(host.respond(API, 200, { body: new Uint8Array(2 ** 21 + 5) }).respond(API, 204));
   assert.equal(host.requests[1].text(), "1048576;1048576;5;");
 });
+
+test("a flow's limits are renewed while it reads a long stream of events", async () => {
+  const host = new TestHost({
+    async run(ctx) {
+      const timeout = setTimeout(assert.fail, 1);
+      const sizes = [];
+      for await (const chunk of (await fetch(API)).body) sizes.push(chunk.length);
+      clearTimeout(timeout);
+      // A callback URL ends with the handle of its step.
+      return [sizes, (await ctx.callback()).url.at(-1)];
+    },
+  });
+  host.respond(API, 200, { body: "x".repeat(70_000), headers: { "content-type": "text/event-stream" }, delayMs: 5 });
+  assert.deepEqual(await resultOf(host), [[32_768, 32_768, 4_464], "3"]);
+});
