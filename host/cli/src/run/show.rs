@@ -146,6 +146,8 @@ fn format_outcome(step: &api::Step) -> String {
         ));
     }
     parts.extend(step.attempts.filter(|attempts| *attempts > 1).map(|attempts| plural(attempts, "attempt")));
+    let message = step.message_id.filter(|_| step.status >= Some(400));
+    parts.extend(message.map(|message| format!("for the body, see `forebay message show {message}`")));
     parts.extend(step.child.as_ref().map(|child| format!("child {} ({})", child.id, child.status)));
     parts.extend(step.signal_id.map(|event| format!("signal {event}")));
     parts.join("; ")

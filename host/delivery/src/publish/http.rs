@@ -285,6 +285,11 @@ impl Attempt<'_> {
         }
     }
 
+    /// Returns the start of what has been read of a response's body, for the attempt log.
+    pub(super) fn excerpt(&self, reply: &Reply<'_>) -> Bytes {
+        mask_url(reply.body.excerpt(AttemptTrace::RESPONSE_BYTES_MAX).into(), self.access.base_url(self.destination))
+    }
+
     /// Returns the report for a request that was sent, but whose response did not arrive, or not all of it.
     pub(super) fn timed_out(&self, status: Option<u16>) -> AttemptReport {
         let call = self.payload.step.as_ref();

@@ -50,7 +50,10 @@ pub(super) async fn conclude(
 /// Reads a response that goes to the flow.
 async fn read(attempt: &Attempt<'_>, call: &StepCall, mut reply: Reply<'_>) -> AttemptReport {
     let status = reply.status.as_u16();
-    let outcome: StepOutcome = match read_body(attempt, call, &mut reply).await {
+    let body = read_body(attempt, call, &mut reply).await;
+    // If the flow fails because of this response, its author needs the explanation.
+    let response = if status >= 400 { attempt.excerpt(&reply) } else { Bytes::new() };
+    let outcome: StepOutcome = match body {
         Ok(blob) => Ok(into_response(reply, blob)),
         Err(ReadError::TooLarge(limit)) => Err(StepError {
             kind: StepErrorKind::TooLarge,
@@ -72,7 +75,7 @@ async fn read(attempt: &Attempt<'_>, call: &StepCall, mut reply: Reply<'_>) -> A
         }
         Err(ReadError::TimedOut) => return attempt.timed_out(Some(status)).at(&reply.hop),
     };
-    AttemptReport { step_outcome: Some(outcome), ..AttemptResult::Accepted(Some(status)).into() }
+    AttemptReport { response, step_outcome: Some(outcome), ..AttemptResult::Accepted(Some(status)).into() }
 }
 
 /// Converts a reply whose whole body has been buffered, or is in `blob`.

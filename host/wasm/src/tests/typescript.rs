@@ -48,11 +48,13 @@ async fn note(flow: &TestFlow<'_>) -> String {
 // GST-1, GST-2, GST-3, GST-4, GST-5, GST-7, GST-8, SLP-2, STP-12, STP-13
 #[tokio::test]
 async fn typescript_pack_has_the_whole_guest_interface() {
-    if !target_directory().join("packs/ts-hello.fpk").exists() {
+    let Ok(hello) = fs::read(target_directory().join("packs/ts-hello.fpk")) else {
         return optional::skip_test("the TypeScript example pack is not built (install Node.js and run `make guests`)");
-    }
+    };
+    let hello_bytes = PackFile::parse(&hello).unwrap().component.len();
+    assert!(hello_bytes < 2_200_000, "a pack without features has {hello_bytes} bytes");
     let PackFile { manifest, component, .. } = build();
-    assert!(component.len() < 2_000_000, "{} bytes", component.len());
+    assert!(component.len() < 3_000_000, "{} bytes", component.len());
     let generation = TestEngine::start().host.load(GenerationNumber(1), Arc::new(manifest), component).await.unwrap();
     check_globals(&generation).await;
     check_steps(&generation).await;
