@@ -182,6 +182,14 @@ mod tests {
 
     use super::*;
 
+    // URL-2
+    #[test]
+    fn only_the_origin_of_an_absolute_url_is_kept() {
+        let mut texts = ["https://a.example:8/hooks/secret?…", "/go/https://a.example/b", ""].map(str::to_owned);
+        texts.iter_mut().for_each(keep_origin);
+        assert_eq!(texts, ["https://a.example:8/…", "/go/https://a.example/b", ""]);
+    }
+
     // ACC-14
     #[test]
     fn callback_urls_are_masked_however_they_are_escaped() {

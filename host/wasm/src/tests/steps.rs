@@ -247,7 +247,7 @@ async fn steps_and_state_are_validated() {
         "a",
         "@evil.example",
         "//evil.example",
-        "http://evil.example/",
+        "ftp://evil.example/",
         "/a/../..",
         "/%2E%2e/",
         "/..%2fa",
@@ -276,6 +276,28 @@ async fn steps_and_state_are_validated() {
 
     let stateless = TestEngine::start().load("scripted", |manifest| manifest.state = None).await;
     TestFlow::scripted(&stateless, json!(["increment"])).assert_fails("add a `[state]` table").await;
+}
+
+// URL-2
+#[tokio::test]
+async fn errors_name_only_the_origin_of_a_url() {
+    let generation = TestEngine::start().load("scripted", |_| ()).await;
+    let script = |request: Value| TestFlow::scripted(&generation, json!([{ "call": request }]));
+    let url = "https://user:secret@a.example/secret?secret";
+    let mut recorded = script(json!({ "url": url }));
+    recorded.start().await;
+    let mut changed = script(json!({ "url": url, "store": true }));
+    changed.journal = recorded.journal.clone();
+    for (flow, expected) in [
+        (changed, ", store)"),
+        (script(json!({ "url": url, "method": "TRACE" })), "@a.example must use GET"),
+        (script(json!({ "url": "https://a b/secret" })), "its URL is not a valid URL"),
+        (script(json!({ "url": "/secret" })), "its URL must begin with http:// or https://"),
+        (script(json!({ "url": format!("{url}{}", "ä".repeat(4_000)) })), "(maximum 16384)"),
+    ] {
+        let failure = flow.run().await.unwrap_err().to_string();
+        assert!(failure.contains(expected) && !failure.contains("secret"), "{failure}");
+    }
 }
 
 // SLP-1, SIG-3
