@@ -5,6 +5,7 @@ mod caching;
 mod calls;
 mod examples;
 mod hostile;
+mod oracle;
 mod packages;
 mod segments;
 mod steps;

@@ -69,6 +69,17 @@ impl<'a> TestFlow<'a> {
         paths
     }
 
+    /// Answers each step with an empty body, oldest first, until the flow ends.
+    pub(super) async fn answer_all(&mut self) -> Outcome {
+        let mut run = self.replay().await;
+        self.store(&mut run);
+        while run.outcome().is_none() {
+            let oldest = self.journal.iter().find(|step| step.finished.is_none()).unwrap().number;
+            drop(self.complete(&mut run, oldest, "").await);
+        }
+        outcome(&run)
+    }
+
     /// Records a response that arrives one second after the previous one.
     fn respond(&mut self, number: u32, body: &'static str) {
         self.now = self.now + Duration::from_secs(1);

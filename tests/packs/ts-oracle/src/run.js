@@ -25,5 +25,7 @@ function describe(value) {
   if (value instanceof Error || value instanceof RegExp) return `${type}(${value})`;
   if (value instanceof ArrayBuffer) return `${type}${describe([...new Uint8Array(value)])}`;
   if (value[Symbol.iterator]) return `${type}${describe([...value])}`;
-  return `{${Object.entries(value).map(([key, item]) => `${key}: ${describe(item)}`).join(", ")}}`;
+  return `{${Object.entries(value)
+    .map(([key, item]) => `${key}: ${describe(item)}`)
+    .join(", ")}}`;
 }

@@ -126,7 +126,8 @@ async function snapshot(plugins) {
     stubWasi: true,
     sync: true,
   }).catch(({ message }) => ({
-    message: message.replace(/^.*module evaluation: /, "").split(/\n +at /)[0],
+    // The stack follows the message, and repeats it.
+    message: message.split(/\n +at /)[0].replace(/^.*module evaluation: (?:Error: ([^]*)\n(?=.*\1\s*$))?/, ""),
     frames: mapStack(message, sourceLines),
   }));
 }

@@ -21,7 +21,10 @@ function revealPrimitive(value) {
 function inspect(value) {
   try {
     if (value instanceof Error) {
-      const cause = value.cause === undefined ? "" : `\ncaused by ${value.cause instanceof Error ? value.cause : inspect(value.cause)}`;
+      const cause =
+        value.cause === undefined
+          ? ""
+          : `\ncaused by ${value.cause instanceof Error ? value.cause : inspect(value.cause)}`;
       return value + mapStack(value.stack, globalThis.forebaySourceLines) + cause;
     }
     if (typeof value === "object") return JSON.stringify(value, reveal);

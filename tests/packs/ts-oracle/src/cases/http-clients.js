@@ -8,7 +8,13 @@ const BASE = "https://api.example.com";
 async function echo(input, options) {
   const request = new Request(input, options);
   const { method, url, headers } = request;
-  const data = { method, url, type: headers.get("content-type"), key: headers.get("x-key"), body: await request.text() };
+  const data = {
+    method,
+    url,
+    type: headers.get("content-type"),
+    key: headers.get("x-key"),
+    body: await request.text(),
+  };
   return Response.json({ data }, { status: url.endsWith("/missing") ? 404 : 200 });
 }
 
@@ -28,5 +34,6 @@ export default {
       await client.get("missing").catch((error) => [error.name, error.response.status]),
     ];
   },
-  "graphql-request": () => new GraphQLClient(BASE, { fetch: echo }).request("query Q($id: ID) { a(id: $id) }", { id: 1 }),
+  "graphql-request": () =>
+    new GraphQLClient(BASE, { fetch: echo }).request("query Q($id: ID) { a(id: $id) }", { id: 1 }),
 };

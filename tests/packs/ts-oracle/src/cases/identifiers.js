@@ -23,6 +23,9 @@ export default {
   },
   bson: async () => {
     const { BSON, Long, ObjectId } = await import("bson");
-    return [sample(() => `${new ObjectId()}`, /^[\da-f]{24}$/), BSON.serialize({ a: "é", b: Long.fromString("9007199254740993") })];
+    return [
+      sample(() => `${new ObjectId()}`, /^[\da-f]{24}$/),
+      BSON.serialize({ a: "é", b: Long.fromString("9007199254740993") }),
+    ];
   },
 };

@@ -118,6 +118,10 @@ export default {
   },
   "many arguments": () => String.fromCharCode(...new Uint8Array(60_000)).length,
   "weak references": () => [new WeakRef({ kept: true }).deref(), new WeakMap([[Base, 1]]).get(Base)],
-  eval: () => [new Function("a", "b = 2", "return a + b")(1), (0, eval)("var x = 1; x + 1"), Function("return this")() === globalThis],
+  eval: () => [
+    new Function("a", "b = 2", "return a + b")(1),
+    (0, eval)("var x = 1; x + 1"),
+    Function("return this")() === globalThis,
+  ],
   "missing globals": () => [typeof window, typeof document, typeof XMLHttpRequest, typeof Deno],
 };

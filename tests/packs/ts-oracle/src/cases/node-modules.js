@@ -21,7 +21,9 @@ export default {
   require: () => [required.EventEmitter === EventEmitter, required.Stream === Stream, required.Buffer === Buffer],
   "buffer to text": () => ENCODINGS.map((encoding) => Buffer.from("xé😀?>\ud800").subarray(1).toString(encoding)),
   "buffer from text": () =>
-    ENCODINGS.map((encoding) => ["fb-_ +/8=", "6162z3", "616"].map((text) => Buffer.from(text, encoding).toString("hex"))),
+    ENCODINGS.map((encoding) =>
+      ["fb-_ +/8=", "6162z3", "616"].map((text) => Buffer.from(text, encoding).toString("hex")),
+    ),
   "buffer methods": () => {
     const buffer = Buffer.concat([Buffer.alloc(8, "ab"), Buffer.from([255, 256])]);
     buffer.writeBigUInt64BE(2n ** 60n);
@@ -33,13 +35,24 @@ export default {
     ];
   },
   hashes: () => [
-    ["md5", "sha1", "SHA256", "sha-512"].map((name) => createHash(name).update("é").update("ff", "hex").digest("base64url")),
-    createHmac("sha256", "key").update(new Uint16Array([1, 2])).digest(),
+    ["md5", "sha1", "SHA256", "sha-512"].map((name) =>
+      createHash(name).update("é").update("ff", "hex").digest("base64url"),
+    ),
+    createHmac("sha256", "key")
+      .update(new Uint16Array([1, 2]))
+      .digest(),
     createHmac("sha1", "").update("").digest("hex"),
     createHash("sha224").update("a").copy().update("b").digest("hex"),
-    [timingSafeEqual(Buffer.from("a"), Buffer.from("b")), attempt(() => timingSafeEqual(Buffer.from("a"), Buffer.alloc(2)))],
+    [
+      timingSafeEqual(Buffer.from("a"), Buffer.from("b")),
+      attempt(() => timingSafeEqual(Buffer.from("a"), Buffer.alloc(2))),
+    ],
   ],
-  random: async () => [randomBytes(70_000).subarray(-16).some(Boolean), randomInt(5, 6), (await util.promisify(randomBytes)(3)).length],
+  random: async () => [
+    randomBytes(70_000).subarray(-16).some(Boolean),
+    randomInt(5, 6),
+    (await util.promisify(randomBytes)(3)).length,
+  ],
   events: async () => {
     function Legacy() {
       EventEmitter.call(this);
@@ -54,7 +67,15 @@ export default {
   },
   inspect: () => [
     util.inspect({ a: [1, "b", { c: { d: {} } }], m: new Map([[1, new Set([2n])]]), d: new Date(0), f() {}, r: /a/ }),
-    util.inspect([Buffer.from("ab"), new Uint8Array(2), new (class Point { x = -0; })(), null, Symbol("s")]),
+    util.inspect([
+      Buffer.from("ab"),
+      new Uint8Array(2),
+      new (class Point {
+        x = -0;
+      })(),
+      null,
+      Symbol("s"),
+    ]),
     util.format("%s has %d%% %j", "a", "5", { b: 1 }, [2]),
   ],
   "deep equality": () =>
@@ -78,8 +99,16 @@ export default {
     attempt(() => assert.throws(() => {})),
     await settled(assert.rejects(Promise.reject(new Error("abc")), { message: /b/ })),
   ],
-  path: () => [path.join("a", "../..", "b/"), path.parse("/a/b.tar.gz").ext, path.relative("/a/b", "/a/c"), path.posix.sep],
-  querystring: () => [querystring.parse("a=1&a=%zz&b=+%C3%A9&c"), querystring.stringify({ a: [1, 2], b: "é !", c: null })],
+  path: () => [
+    path.join("a", "../..", "b/"),
+    path.parse("/a/b.tar.gz").ext,
+    path.relative("/a/b", "/a/c"),
+    path.posix.sep,
+  ],
+  querystring: () => [
+    querystring.parse("a=1&a=%zz&b=+%C3%A9&c"),
+    querystring.stringify({ a: [1, 2], b: "é !", c: null }),
+  ],
   url: () => {
     const { host, pathname, query } = url.parse("https://a.test:1/b c?d=1&d=2", true);
     const formatted = url.format({ protocol: "https", host, pathname, query });
@@ -97,7 +126,13 @@ export default {
       new Writable({ write: (chunk, _, done) => done(null, written.push(`${chunk}`)) }),
     );
     const broken = new Readable({ read: () => broken.destroy(new RangeError()) });
-    return [written, await Readable.from([1, 2]).map((item) => item * 2).toArray(), await settled(broken.toArray())];
+    return [
+      written,
+      await Readable.from([1, 2])
+        .map((item) => item * 2)
+        .toArray(),
+      await settled(broken.toArray()),
+    ];
   },
   zlib: async () => [
     `${zlib.gunzipSync(Buffer.from("H4sIAAAAAAAAA0tMSgYAwkEkNQMAAAA=", "base64"))}`,
@@ -112,7 +147,9 @@ export default {
     const log = [];
     await null;
     process.nextTick((entry) => log.push(entry), "tick");
-    Promise.resolve().then(() => {}).then(() => log.push("promise"));
+    Promise.resolve()
+      .then(() => {})
+      .then(() => log.push("promise"));
     await new Promise(process.nextTick);
     return log;
   },

@@ -12,7 +12,9 @@ export default {
   "csv-parse": () => parseCsv(CSV, { columns: true }).toArray(),
   "fast-xml-parser": () => {
     const options = { ignoreAttributes: false };
-    const tree = new XMLParser(options).parse('<?xml version="1.0"?><a id="1"><b>1.50</b><b><![CDATA[<é>]]></b>&amp;</a>');
+    const tree = new XMLParser(options).parse(
+      '<?xml version="1.0"?><a id="1"><b>1.50</b><b><![CDATA[<é>]]></b>&amp;</a>',
+    );
     return [tree, new XMLBuilder(options).build(tree)];
   },
   yaml: () => {

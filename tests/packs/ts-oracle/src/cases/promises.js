@@ -15,7 +15,9 @@ export default {
     order((log) => {
       (async () => Promise.resolve())().then(() => log("returned"));
       (async () => await { then: (resolve) => resolve() })().then(() => log("thenable"));
-      Promise.reject(1).finally(() => {}).catch(() => log("finally"));
+      Promise.reject(1)
+        .finally(() => {})
+        .catch(() => log("finally"));
       queueMicrotask(() => log("microtask"));
     }),
   "order of combinators": () =>

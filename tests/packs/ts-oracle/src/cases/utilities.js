@@ -27,7 +27,11 @@ export default {
     [_.camelCase("Éa b_c"), _.template("<%- a %>")({ a: "<" }), _.orderBy(["b", "a", "C"]), _.round(1.005, 2)],
     [_.isPlainObject({}), _.isFunction(async () => {}), _.isError(new Error()), _.isEqual(new Map(), new Map())],
   ],
-  "decimal.js": () => [new Decimal("0.1").plus("0.2").toString(), Decimal.sqrt(2).toFixed(15), new Decimal(1e21).toFixed()],
+  "decimal.js": () => [
+    new Decimal("0.1").plus("0.2").toString(),
+    Decimal.sqrt(2).toFixed(15),
+    new Decimal(1e21).toFixed(),
+  ],
   jose: async () => {
     const key = new TextEncoder().encode(SECRET);
     const token = await new SignJWT({ name: "é" }).setProtectedHeader({ alg: "HS256" }).setIssuedAt(1).sign(key);
@@ -41,5 +45,8 @@ export default {
     const number = parsePhoneNumber("030 123456", "DE");
     return [number.number, number.formatInternational(), number.isValid()];
   },
-  semver: () => [semver.maxSatisfying(["1.2.3", "1.10.0", "2.0.0-rc.1"], "^1.2"), semver.inc("1.0.0", "prerelease", "rc")],
+  semver: () => [
+    semver.maxSatisfying(["1.2.3", "1.10.0", "2.0.0-rc.1"], "^1.2"),
+    semver.inc("1.0.0", "prerelease", "rc"),
+  ],
 };

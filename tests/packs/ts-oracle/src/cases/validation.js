@@ -16,7 +16,10 @@ export default {
     z.coerce.date().parse("July 1, 2026"),
     z.base64().safeParse("YQ==").success,
     z.emoji().safeParse("😀").success,
-    await z.string().refine(async (text) => text === "a").parseAsync("a"),
+    await z
+      .string()
+      .refine(async (text) => text === "a")
+      .parseAsync("a"),
   ],
   ajv: () => {
     const text = (format) => ({ type: "string", format });
@@ -25,13 +28,25 @@ export default {
     return [validate(GOOD), validate(BAD), validate.errors];
   },
   yup: async () => {
-    const schema = yup.object({ site: yup.string().url(), email: yup.string().email(), at: yup.date(), count: yup.number().integer() });
+    const schema = yup.object({
+      site: yup.string().url(),
+      email: yup.string().email(),
+      at: yup.date(),
+      count: yup.number().integer(),
+    });
     const invalid = { ...BAD, at: undefined };
-    return [await schema.validate(GOOD), await schema.validate(invalid, { abortEarly: false }).catch((error) => error.errors)];
+    return [
+      await schema.validate(GOOD),
+      await schema.validate(invalid, { abortEarly: false }).catch((error) => error.errors),
+    ];
   },
   valibot: () => {
     const text = (check) => valibot.pipe(valibot.string(), check);
-    const schema = valibot.object({ site: text(valibot.url()), email: text(valibot.email()), at: text(valibot.isoTimestamp()) });
+    const schema = valibot.object({
+      site: text(valibot.url()),
+      email: text(valibot.email()),
+      at: text(valibot.isoTimestamp()),
+    });
     return [valibot.parse(schema, GOOD), valibot.flatten(valibot.safeParse(schema, BAD).issues)];
   },
 };

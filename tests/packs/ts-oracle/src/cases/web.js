@@ -1,13 +1,33 @@
 import { attempt, settled } from "../attempt.js";
 
 const URLS = [
-  "https://example.com", "https://example.com/a//b/?x=1&y=%20+z&&w", "HTTP://EXAMPLE.com:80/a/../b/%2e%2E/c d?q='\"#f g",
-  "https://user:p@ss@example.com:8443/", "https://bücher.example/é?é#é", "https://faß.de", "https://xn--a.com",
-  "https://ＥＸＡＭＰＬＥ。com", "http://0x7f.1/", "http://1.2.3.4.5", "http://a.0x1", "http://[::ffff:1.2.3.4]:1/",
-  "https://example.com?", "https://example.com\\a\\b", " https://exa\nmple.com/\t ", "https://a b.com", "https://a.com:65536",
-  "mailto:a@example.com", "file:///C:/a/../b", "postgres://u:p@db/name?ssl=1", "data:text/plain,a b", "/relative", "",
-  "https://example.com/%zz/.well-known/a.", "https://-a-.example./", "blob:https://example.com/1",
-]; // prettier-ignore
+  "https://example.com",
+  "https://example.com/a//b/?x=1&y=%20+z&&w",
+  "HTTP://EXAMPLE.com:80/a/../b/%2e%2E/c d?q='\"#f g",
+  "https://user:p@ss@example.com:8443/",
+  "https://bücher.example/é?é#é",
+  "https://faß.de",
+  "https://xn--a.com",
+  "https://ＥＸＡＭＰＬＥ。com",
+  "http://0x7f.1/",
+  "http://1.2.3.4.5",
+  "http://a.0x1",
+  "http://[::ffff:1.2.3.4]:1/",
+  "https://example.com?",
+  "https://example.com\\a\\b",
+  " https://exa\nmple.com/\t ",
+  "https://a b.com",
+  "https://a.com:65536",
+  "mailto:a@example.com",
+  "file:///C:/a/../b",
+  "postgres://u:p@db/name?ssl=1",
+  "data:text/plain,a b",
+  "/relative",
+  "",
+  "https://example.com/%zz/.well-known/a.",
+  "https://-a-.example./",
+  "blob:https://example.com/1",
+];
 
 const PARTS = ["href", "origin", "protocol", "username", "password", "host", "port", "pathname", "search", "hash"];
 const parts = (url) => [...PARTS.map((part) => url[part]), url.searchParams];
@@ -25,7 +45,9 @@ function decodeByteByByte(label, input) {
 }
 
 function streamOf(...chunks) {
-  return new ReadableStream({ pull: (source) => (chunks.length > 0 ? source.enqueue(chunks.shift()) : source.close()) });
+  return new ReadableStream({
+    pull: (source) => (chunks.length > 0 ? source.enqueue(chunks.shift()) : source.close()),
+  });
 }
 
 async function collect(stream) {
@@ -38,7 +60,9 @@ export default {
   "top level": () => atTopLevel,
   ...Object.fromEntries(URLS.map((text) => [`url ${text}`, () => attempt(() => parts(new URL(text)))])),
   "relative urls": () =>
-    ["../c", "?q", "#f", "//other.test", "", "https:d", "https://b.test"].map((text) => new URL(text, "https://a.test/a/b?x").href),
+    ["../c", "?q", "#f", "//other.test", "", "https:d", "https://b.test"].map(
+      (text) => new URL(text, "https://a.test/a/b?x").href,
+    ),
   "url setters": () => {
     const url = new URL("https://example.com/a?b=1");
     Object.assign(url, { port: "443", pathname: "x y/../z?", hash: "h", username: "é", hostname: "B.test" });
@@ -95,7 +119,9 @@ export default {
       values: [new Date(5), /a/gi, new Map([[{}, new Set([1n])]]), -0, undefined, new Array(2), Object("a")],
       views: [new Uint8Array(buffer, 1, 2), new Uint16Array(buffer)],
       error: new RangeError("far", { cause: { a: 1 } }),
-      instance: new (class Point { x = 1; })(),
+      instance: new (class Point {
+        x = 1;
+      })(),
       ...JSON.parse('{"__proto__": {"own": true}}'),
     };
     const copy = structuredClone(original);
@@ -105,7 +131,9 @@ export default {
     return [copy, copy.error.cause, copy.views[0].buffer === copy.views[1].buffer, copiedCycle[0] === copiedCycle];
   },
   "values that cannot be cloned": () =>
-    [() => {}, Symbol(), new WeakMap(), { nested: Promise.resolve() }].map((value) => attempt(() => structuredClone(value))),
+    [() => {}, Symbol(), new WeakMap(), { nested: Promise.resolve() }].map((value) =>
+      attempt(() => structuredClone(value)),
+    ),
   streams: async () => {
     const double = new TransformStream({ transform: (chunk, output) => output.enqueue(chunk * 2) });
     const [left, right] = streamOf(1, 2, 3).pipeThrough(double).tee();
@@ -123,7 +151,11 @@ export default {
     return [(await collect(unpacked)).join(""), await collect(truncated).catch(() => "rejects")];
   },
   digests: () =>
-    Promise.all(["SHA-1", "sha-256", { name: "SHA-512" }, "MD5"].map((name) => settled(crypto.subtle.digest(name, encode("xabc").subarray(1))))),
+    Promise.all(
+      ["SHA-1", "sha-256", { name: "SHA-512" }, "MD5"].map((name) =>
+        settled(crypto.subtle.digest(name, encode("xabc").subarray(1))),
+      ),
+    ),
   hmac: async () => {
     const key = await crypto.subtle.importKey("raw", encode("key"), HMAC, true, ["sign", "verify"]);
     const signature = await crypto.subtle.sign("HMAC", key, encode("a"));

@@ -79,4 +79,9 @@ function generate(Await, receiver, args, body) {
   };
 }
 
-globalThis.forebayGenerators = { delegate, generate };
+/** Ensures that the first helpers of these names in the bundle are esbuild's, and not those of a compiled package. */
+async function* useHelpers() {
+  yield* await [];
+}
+
+globalThis.forebayGenerators = { delegate, generate, useHelpers };

@@ -10,7 +10,11 @@ function fromBase64(text) {
   try {
     return Uint8Array.fromBase64(text);
   } catch {
-    const digits = text.split("=")[0].replaceAll("-", "+").replaceAll("_", "/").replace(/[^A-Za-z\d+/]/g, "");
+    const digits = text
+      .split("=")[0]
+      .replaceAll("-", "+")
+      .replaceAll("_", "/")
+      .replace(/[^A-Za-z\d+/]/g, "");
     return Uint8Array.fromBase64(digits.length % 4 === 1 ? digits.slice(0, -1) : digits);
   }
 }
@@ -53,7 +57,9 @@ Object.assign(Buffer.prototype, {
   toString(encoding, start = 0, end = this.length) {
     const codec = codecOf(encoding);
     if (!codec) return toString.call(this, encoding, start, end);
-    return codec.toText(new Uint8Array(this.buffer, this.byteOffset, this.length).subarray(Math.max(start, 0), Math.max(end, 0)));
+    return codec.toText(
+      new Uint8Array(this.buffer, this.byteOffset, this.length).subarray(Math.max(start, 0), Math.max(end, 0)),
+    );
   },
   // The package's `base64` reads both alphabets.
   write(text, ...options) {

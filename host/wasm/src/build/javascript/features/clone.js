@@ -15,7 +15,8 @@ function refuse(value) {
 function createShell(value, clone) {
   if (Array.isArray(value)) return new Array(value.length);
   if (value instanceof DOMException) return new DOMException(value.message, value.name);
-  if (value instanceof Error) return new (Object.hasOwn(ERRORS, value.name) ? ERRORS[value.name] : Error)(value.message);
+  if (value instanceof Error)
+    return new (Object.hasOwn(ERRORS, value.name) ? ERRORS[value.name] : Error)(value.message);
   if (value instanceof Date) return new Date(value.getTime());
   if (value instanceof RegExp) return new RegExp(value.source, value.flags);
   if (value instanceof Map) return new Map();

@@ -23,7 +23,8 @@ const isDay = (number) => number >= 1 && number <= 31;
 const toMillis = (fraction = "") => Number(fraction.padEnd(3, "0").slice(0, 3));
 
 function toTime([year, month, day], [hour = 0, minute = 0, second = 0, millis = 0], offsetMinutes) {
-  const isTime = hour < 24 ? minute < 60 && second < 60 && millis < 1000 : hour === 24 && minute + second + millis === 0;
+  const isTime =
+    hour < 24 ? minute < 60 && second < 60 && millis < 1000 : hour === 24 && minute + second + millis === 0;
   if (!isTime || month < 1 || month > 12 || !isDay(day)) return NaN;
   const midnight = new Date(0).setUTCFullYear(year, month - 1, day);
   return new Date(midnight + ((hour * 60 + minute - offsetMinutes) * 60 + second) * 1000 + millis).getTime();
@@ -90,7 +91,10 @@ function parseLegacy(text, date) {
       zone = { sign: Number(`${token}1`), hours: Number(digits) };
       if (tokens[0] === ":") continue;
       if (digits.length === 0 || digits.length > 4) return NaN;
-      Object.assign(zone, digits.length > 2 ? { hours: Math.floor(digits / 100), minutes: digits % 100 } : { minutes: 0 });
+      Object.assign(
+        zone,
+        digits.length > 2 ? { hours: Math.floor(digits / 100), minutes: digits % 100 } : { minutes: 0 },
+      );
     } else if ((isSign(token) || token === ")") && hasNumber) {
       return NaN;
     }

@@ -33,7 +33,10 @@ class TextEncoderStream {
       pending = /[\ud800-\udbff]/.test(text.slice(-1)) ? text.slice(-1) : "";
       return encoder.encode(pending ? text.slice(0, -1) : text);
     };
-    Object.assign(this, converter(convert, () => encoder.encode(pending)));
+    Object.assign(
+      this,
+      converter(convert, () => encoder.encode(pending)),
+    );
   }
 }
 

@@ -23,7 +23,16 @@ parser.basicURLParse = (input, options) => {
   const match = !options?.url && !NEEDS_NORMALIZATION.test(input) && PLAIN_URL.exec(input);
   if (!match) return basicURLParse(input, options);
   const [, scheme, host, path = "/", query = null] = match;
-  return { scheme, username: "", password: "", host, port: null, path: path.slice(1).split("/"), query, fragment: null };
+  return {
+    scheme,
+    username: "",
+    password: "",
+    host,
+    port: null,
+    path: path.slice(1).split("/"),
+    query,
+    fragment: null,
+  };
 };
 
 form.parseUrlencodedString = (input) => {

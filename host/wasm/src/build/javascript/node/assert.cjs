@@ -33,7 +33,12 @@ function matches(error, expected) {
 /** `thrown` is empty, or has the exception. */
 function checkThrown(operator, thrown, expected, message) {
   if (typeof expected === "string") return checkThrown(operator, thrown, undefined, expected);
-  check(thrown.length > 0 && (!expected || matches(thrown[0], expected)), { message, actual: thrown[0], expected, operator });
+  check(thrown.length > 0 && (!expected || matches(thrown[0], expected)), {
+    message,
+    actual: thrown[0],
+    expected,
+    operator,
+  });
 }
 
 function capture(run) {

@@ -7,7 +7,8 @@ const HASHES = ["md5", "sha1", "sha224", "sha256", "sha384", "sha512"];
 const RANDOM_INT_RANGE = 2 ** 48;
 const REMEDY = "packs have only random values, hashes and HMAC. Use a package such as @noble/ciphers or @noble/curves";
 
-const copyBytes = (data, encoding) => (typeof data === "string" ? Buffer.from(data, encoding) : Buffer.from(viewBytes(data)));
+const copyBytes = (data, encoding) =>
+  typeof data === "string" ? Buffer.from(data, encoding) : Buffer.from(viewBytes(data));
 
 /** Collects its input, because the host computes a digest in one call. */
 class Hash {

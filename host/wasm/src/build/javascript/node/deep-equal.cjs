@@ -2,7 +2,8 @@
 
 const tagOf = (value) => Object.prototype.toString.call(value);
 const isObject = (value) => typeof value === "object" && value !== null;
-const keysOf = (value) => Reflect.ownKeys(value).filter((key) => Object.prototype.propertyIsEnumerable.call(value, key));
+const keysOf = (value) =>
+  Reflect.ownKeys(value).filter((key) => Object.prototype.propertyIsEnumerable.call(value, key));
 
 /** Returns the state of a built-in object that its enumerable properties do not show. */
 function hiddenState(value) {
@@ -36,7 +37,9 @@ function isEqual(left, right, ancestors) {
   }
   const keys = keysOf(left);
   const rightKeys = new Set(keysOf(right));
-  return keys.length === rightKeys.size && keys.every((key) => rightKeys.has(key) && isEqual(left[key], right[key], path));
+  return (
+    keys.length === rightKeys.size && keys.every((key) => rightKeys.has(key) && isEqual(left[key], right[key], path))
+  );
 }
 
 module.exports = (left, right) => isEqual(left, right, []);

@@ -41,7 +41,13 @@ function on(source, name, { signal, close = [] } = {}) {
     wake?.();
   };
   const stops = [
-    subscribe(source, name, signal, (args) => enqueue({ args }), (error) => enqueue({ error })),
+    subscribe(
+      source,
+      name,
+      signal,
+      (args) => enqueue({ args }),
+      (error) => enqueue({ error }),
+    ),
     ...close.map((closing) => listen(source, closing, () => enqueue({}))),
   ];
   return (async function* () {

@@ -1,0 +1,78 @@
+//! Runs the corpus of `tests/packs/ts-oracle` in Node.js and in the real engine, and compares the results.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use forebay_testkit::optional;
+
+use super::steps::TestFlow;
+use super::*;
+
+/// Descriptions of results, by the name of the case.
+type Results = BTreeMap<String, String>;
+
+fn output_of(command: &mut Command) -> Vec<u8> {
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    output.stdout
+}
+
+fn install_packages(dir: &Path) {
+    let modified = |name: &str| fs::metadata(dir.join(name)).and_then(|metadata| metadata.modified()).ok();
+    if modified("node_modules/.package-lock.json") < modified("package-lock.json") {
+        output_of(Command::new("npm").args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"]).current_dir(dir));
+    }
+}
+
+fn run_in_node(dir: &Path) -> BTreeMap<String, Results> {
+    let mut node = Command::new("node");
+    node.arg("src/node.js").current_dir(dir).envs([("TZ", "UTC"), ("LC_ALL", "en_US.UTF-8")]);
+    serde_json::from_slice(&output_of(&mut node)).unwrap()
+}
+
+fn build(dir: &Path) -> PackFile {
+    let (output, tools) = (tempfile::NamedTempFile::new().unwrap(), target_directory().join("guests"));
+    let options = PackBuildOptions {
+        dir,
+        output: Some(output.path()),
+        target_directory: Some(&tools),
+        instantiation_check: InstantiationCheck::AtLoad,
+    };
+    let mut log = String::new();
+    let built = build_pack(options, &mut |line| log.extend([line, "\n"]));
+    let built = built.unwrap_or_else(|error| panic!("{error}\n{log}"));
+    assert!(!log.contains("top-level code"), "the corpus should be part of the snapshot:\n{log}");
+    PackFile::parse(&fs::read(built.file).unwrap()).unwrap()
+}
+
+async fn run_in_pack(generation: &LoadedGeneration, subject: &str) -> Results {
+    let mut flow = TestFlow::new(generation, event("ts-oracle", &[], subject.to_owned()));
+    let outcome = flow.answer_all().await.unwrap_or_else(|failure| panic!("{subject}: {failure}"));
+    serde_json::from_slice(&completed(outcome).result.unwrap()).unwrap()
+}
+
+// GST-9
+#[tokio::test]
+async fn packs_compute_what_node_computes() {
+    if !target_directory().join("packs/ts-hello.fpk").exists() {
+        return optional::skip_test("the TypeScript example pack is not built (install Node.js and run `make guests`)");
+    }
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/packs/ts-oracle");
+    install_packages(&dir);
+    let PackFile { manifest, component, .. } = build(&dir);
+    let generation = TestEngine::start().host.load(GenerationNumber(1), Arc::new(manifest), component).await.unwrap();
+
+    let mut differences = Vec::new();
+    for (subject, in_node) in run_in_node(&dir) {
+        let in_pack = run_in_pack(&generation, &subject).await;
+        assert!(!in_node.is_empty() && in_pack.keys().eq(in_node.keys()), "{subject} has different cases");
+        for ((name, expected), actual) in in_node.iter().zip(in_pack.values()) {
+            if actual != expected || expected.starts_with("uncaught") {
+                differences.push(format!("{subject}: {name}\n  Node.js: {expected}\n  pack:    {actual}"));
+            }
+        }
+    }
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
+}
