@@ -120,7 +120,7 @@ async function snapshot(plugins) {
   const map = new SourceMap(JSON.parse(output(".map")));
   const sourceLines = tabulate(output(".js"), map);
   return componentize({
-    jsSource: `${repair(output(".js"), map)}globalThis.forebaySourceLines = ${JSON.stringify(sourceLines)};`,
+    jsSource: `globalThis.forebaySourceLines = ${JSON.stringify(sourceLines)};${repair(output(".js"), map)}`,
     witPath: `${here}wit`,
     world: "pack",
     stubWasi: true,

@@ -89,7 +89,7 @@ function guarded(call) {
       if (!connector) load();
       return call(...args);
     } catch (error) {
-      // `build.js` appends the table to the bundle.
+      // `build.js` puts the table in front of the bundle.
       const frames = mapStack(error?.stack, globalThis.forebaySourceLines);
       if (error instanceof Failure) throw lowerFailure(error, frames.split("\n")[1]?.trim());
       diagnostics.panicked(toText(error) + frames);

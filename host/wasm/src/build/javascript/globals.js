@@ -7,7 +7,7 @@ import random from "host:random";
 import stepHost from "host:steps";
 
 import { console } from "./console.js";
-import { building, finishLoading, needHost } from "./load-time.js";
+import { building, finishLoading, needClock, needHost } from "./load-time.js";
 import { QueuedPromise, createPromise, queueMicrotask, runAsync, settle } from "./promise.js";
 import { ambient } from "./sdk/ambient.js";
 import { provideSettings } from "./sdk/config.js";
@@ -85,7 +85,7 @@ Object.assign(QueuedPromise, watchedCombinators(QueuedPromise, (losers) => steps
 
 function now() {
   if (!building) return Number(clock.now());
-  needHost("reads the clock");
+  needClock();
   return 0;
 }
 

@@ -3,6 +3,8 @@
 // A time or a random seed from there would be the same in every run. If top-level code needs the host, `build.js`
 // therefore builds the pack again, so that its modules are evaluated at the start of each call.
 
+import { mapStack } from "./stack.js";
+
 /** Whether the snapshot is still to be taken. */
 export let building = true;
 
@@ -11,6 +13,15 @@ let firstNeed;
 /** Notes that top-level code needs the host. Returns an error for callers that have no stand-in for the result. */
 export function needHost(reason) {
   return (firstNeed ??= new Error(`forebay:needs-host(${reason})`));
+}
+
+/** While it loads, lodash times its own calls to find out which are frequent. No result depends on that. */
+const LODASH_INTERNALS = /^(?:\n.*node_modules\/lodash.*){2}/;
+
+/** Notes that top-level code reads the clock, unless that is known to be harmless. */
+export function needClock() {
+  if (firstNeed || LODASH_INTERNALS.test(mapStack(new Error().stack, globalThis.forebaySourceLines))) return;
+  needHost("reads the clock");
 }
 
 /** Called last before the snapshot is taken. */

@@ -1,5 +1,6 @@
 // The corpus. A subject maps names to functions, whose results must not depend on the time or on the Node.js version.
 import concurrency from "./concurrency.js";
+import fetch from "./fetch.js";
 import httpClients from "./http-clients.js";
 import identifiers from "./identifiers.js";
 import language from "./language.js";
@@ -13,6 +14,7 @@ import web from "./web.js";
 
 export default {
   concurrency,
+  fetch,
   "http-clients": httpClients,
   identifiers,
   language,
