@@ -77,6 +77,16 @@ export default {
     for await (const item of outer()) if (log.push(item) > 3) break;
     return log;
   },
+  "ordinary generators delegate too": () => {
+    function* outer() {
+      yield yield* inner();
+    }
+    function* inner() {
+      yield* [1, 2];
+      return 3;
+    }
+    return [...outer()];
+  },
   "async generator errors": async () => {
     async function* recover() {
       try {

@@ -1,1 +1,8 @@
-module.exports = require("./unsupported.cjs")("os", { EOL: "\n" });
+// What API clients put in their `user-agent`.
+module.exports = require("./unsupported.cjs")("os", {
+  EOL: "\n",
+  arch: () => "wasm32",
+  platform: () => "forebay",
+  release: () => "",
+  type: () => "Forebay",
+});
