@@ -32,7 +32,8 @@ fn run_in_node(dir: &Path) -> BTreeMap<String, Results> {
     serde_json::from_slice(&output_of(&mut node)).unwrap()
 }
 
-fn build(dir: &Path) -> PackFile {
+/// Returns the pack and the output of its build.
+fn build(dir: &Path) -> (Result<PackFile, LoadError>, String) {
     let (output, tools) = (tempfile::NamedTempFile::new().unwrap(), target_directory().join("guests"));
     let options = PackBuildOptions {
         dir,
@@ -42,9 +43,7 @@ fn build(dir: &Path) -> PackFile {
     };
     let mut log = String::new();
     let built = build_pack(options, &mut |line| log.extend([line, "\n"]));
-    let built = built.unwrap_or_else(|error| panic!("{error}\n{log}"));
-    assert!(!log.contains("top-level code"), "the corpus should be part of the snapshot:\n{log}");
-    PackFile::parse(&fs::read(built.file).unwrap()).unwrap()
+    (built.map(|built| PackFile::parse(&fs::read(built.file).unwrap()).unwrap()), log)
 }
 
 async fn run_in_pack(generation: &LoadedGeneration, subject: &str) -> Results {
@@ -61,7 +60,9 @@ async fn packs_compute_what_node_computes() {
     }
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/packs/ts-oracle");
     install_packages(&dir);
-    let PackFile { manifest, component, .. } = build(&dir);
+    let (pack, log) = build(&dir);
+    let PackFile { manifest, component, .. } = pack.unwrap_or_else(|error| panic!("{error}\n{log}"));
+    assert!(!log.contains("top-level code"), "the corpus should be part of the snapshot:\n{log}");
     let generation = TestEngine::start().host.load(GenerationNumber(1), Arc::new(manifest), component).await.unwrap();
 
     let mut differences = Vec::new();
@@ -75,4 +76,20 @@ async fn packs_compute_what_node_computes() {
         }
     }
     assert!(differences.is_empty(), "{}", differences.join("\n"));
+}
+
+// GST-9
+#[test]
+fn unavailable_node_module_fails_the_build() {
+    if !target_directory().join("packs/ts-hello.fpk").exists() {
+        return optional::skip_test("the TypeScript example pack is not built (install Node.js and run `make guests`)");
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let manifest = include_str!("../../../../tests/packs/ts-oracle/pack.toml");
+    fs::create_dir(directory.path().join("src")).unwrap();
+    fs::write(directory.path().join("pack.toml"), manifest).unwrap();
+    fs::write(directory.path().join("src/pack.js"), r#"export { request as default } from "node:https";"#).unwrap();
+    let (pack, log) = build(directory.path());
+    assert!(pack.is_err());
+    assert!(log.contains("node:https is not available in a pack: use `fetch`") && log.contains("pack.js:1"), "{log}");
 }

@@ -45,7 +45,7 @@ async fn note(flow: &TestFlow<'_>) -> String {
     completed(flow.run().await.unwrap()).note.unwrap()
 }
 
-// GST-1, GST-2, GST-3, GST-4, GST-5, GST-7, GST-8, SLP-2, STP-12, STP-13
+// GST-1, GST-2, GST-3, GST-4, GST-5, GST-9, GST-7, GST-8, SLP-2, STP-12, STP-13
 #[tokio::test]
 async fn typescript_pack_has_the_whole_guest_interface() {
     let Ok(hello) = fs::read(target_directory().join("packs/ts-hello.fpk")) else {

@@ -70,7 +70,7 @@ const cases: Record<string, (ctx: Context) => unknown> = {
     return order;
   },
   length: (ctx) => ctx.event.text().length,
-  random: () => Math.random(),
+  random: () => seed,
   unawaited: () => void Promise.reject(Failure.reject("lost")),
   stuck: () => new Promise(() => {}),
   async fetch(ctx) {
@@ -93,6 +93,9 @@ const cases: Record<string, (ctx: Context) => unknown> = {
   },
   allocate: () => new Uint8Array(1 << 30),
 };
+
+// A run must not inherit this from the build.
+const seed = Math.random();
 
 export default connector({
   run: async (ctx) => ctx.note(String(await cases[ctx.event.header("case")!](ctx))),
