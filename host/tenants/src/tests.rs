@@ -170,6 +170,31 @@ async fn guest_cannot_probe_or_evade_masking() {
     assert_eq!(access.mask(binary(TOKEN).into()), binary(&"*".repeat(TOKEN.len())));
 }
 
+// CRD-1
+#[tokio::test]
+async fn streamed_body_is_masked_across_chunks() {
+    let cluster = Cluster::new().await;
+    cluster.set("acme", bearer(TOKEN)).await;
+    let text = format!("{TOKEN} and some words between {TOKEN}{TOKEN}.");
+    let chunks = String::from_iter(text.chars().map(|character| format!("1\r\n{character}\r\n")));
+    let response = format!("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n{chunks}0\r\n\r\n");
+    let sink = token_endpoint([SinkResponse::Raw(response)]).await;
+    let (client, access) = (Client::allowing(&["127.0.0.0/8"]), cluster.access(1).unwrap());
+    let send = |_, _| {
+        let request = http::Request::get(format!("http://{}/", sink.address)).body(Default::default()).unwrap();
+        client.send(None, request, forebay_platform::env::deadline(Duration::from_secs(60)))
+    };
+    let (method, redirects) = (http::Method::GET, forebay_core::http::Redirects::All);
+    let exchange = Exchange { method, target: "", headers: HeaderMap::new(), hosts: &[], redirects };
+    let mut body = exchange.run(&cluster.destination, &access, send).await.unwrap().body;
+    assert_eq!(body.fill(5).await, Ok(false));
+    let mut streamed = Vec::new();
+    while let Some(chunk) = body.chunk().await.unwrap() {
+        streamed.extend(chunk);
+    }
+    assert_eq!(streamed, text.replace(TOKEN, &"*".repeat(TOKEN.len())).as_bytes());
+}
+
 // CRD-4, CRD-8
 #[tokio::test]
 async fn shared_credential_needs_consent_and_ignores_bindings() {

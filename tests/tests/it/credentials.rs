@@ -208,7 +208,8 @@ async fn tenant_has_its_own_url_key_and_settings() -> anyhow::Result<()> {
         assert_eq!(request.header("x-key"), Some(KEY));
     }
     let hostile = [json!({"path": "/a", "headers": {"X-Key": "mine"}}), json!({"path": "/a?account=8"})];
-    assert_eq!(results(&host, &start_flow(&host, 1, &hostile).await?).await?, ["error failed"; 2]);
+    assert_eq!(results(&host, &start_flow(&host, 1, &hostile).await?).await?, ["200 *************", "error failed"]);
+    assert_eq!(api.next().await.header("x-key"), Some(KEY));
     assert!(api.received.is_empty());
 
     let keys = host.deployment.host.secrets.join("credentials.key");

@@ -3,6 +3,7 @@
 //! The `scripted` pack performs the operations listed in each event, and notes their results.
 
 mod blobs;
+mod http_rules;
 mod resident;
 mod runs;
 mod urls;
@@ -194,7 +195,7 @@ async fn steps_return_responses_and_retry_transient_failures() -> anyhow::Result
     let patch = json!({"call": {"method": "PATCH", "path": "/{last}/b?q=1", "body": "text", "headers": {"x-a": "1"}}});
     let join = json!({"join": [{"path": "/500,429,401,c"}, {"path": "/404"}, {"path": "/410"}, {"path": "/hangup,d"}]});
     let event = env.send("k", json!([call("/a"), patch, {"retry_until": 2}, join, call("/503")])).await?;
-    assert_eq!(env.results(&event).await?, ["200 a", "200 b", "200 c", "404 404", "410 410", "200 d", "error failed"]);
+    assert_eq!(env.results(&event).await?, ["200 a", "200 b", "200 c", "404 404", "410 410", "200 d", "503 503"]);
     assert_eq!(["/a", "/500", "/404", "/503"].map(|path| env.count(path)), [(2, 2), (4, 1), (1, 1), (4, 1)]);
     let sent = env.requests.lock()[1].clone();
     assert_eq!((sent.method.as_str(), &*sent.path, sent.query.as_deref()), ("PATCH", "/api/a/b", Some("q=1")));
@@ -342,7 +343,7 @@ async fn hostile_flows_fail_alone() -> anyhow::Result<()> {
         (json!([call("/%2e%2E/forbidden")]), "path"),
         (json!([call("@127.0.0.1/forbidden")]), "path"),
         (json!([{"call": {"to": "notifications"}}]), "destination"),
-        (with_header("Authorization"), "authorization"),
+        (with_header("Proxy-Authorization"), "authorization"),
         (with_header("host"), "host"),
     ];
     let mut events = Vec::new();

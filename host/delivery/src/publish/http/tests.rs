@@ -126,6 +126,38 @@ async fn message_follows_no_redirect_to_another_origin() {
     assert!(!target.open.has_changed().unwrap(), "unexpected connection");
 }
 
+// HTP-2
+#[tokio::test]
+async fn message_follows_only_redirects_that_repeat_it() {
+    for (status, is_followed) in [(301, true), (302, false), (303, false), (307, true), (308, true)] {
+        let sink = Sink::start(move |request| match request.request_line.as_str() {
+            "POST /hook/?token=hidden HTTP/1.1" if request.body == payload().body => SinkResponse::status(200),
+            _ => SinkResponse::Raw(format!("HTTP/1.1 {status} Go\r\nlocation: /hook/\r\ncontent-length: 0\r\n\r\n")),
+        })
+        .await;
+        let (adapter, destination) = setup(sink.address);
+        let result = adapter.send(&destination, &[], payload(), &no_deadline()).await;
+        assert_eq!(result.status(), Some(if is_followed { 200 } else { status }));
+        assert_eq!(sink.received.len(), 1 + usize::from(is_followed));
+    }
+}
+
+// HTP-1
+#[tokio::test]
+async fn outside_host_affects_neither_circuit_nor_lane() {
+    for response in [SinkResponse::status(429), SinkResponse::status(500), SinkResponse::Close] {
+        let sink = Sink::start(move |_| response.clone()).await;
+        let (adapter, destination) = setup(sink.address);
+        let mut step = StepCall { path: format!("http://{}/elsewhere", sink.address), ..StepCall::default() };
+        step.options.hosts = vec!["127.0.0.1".parse().unwrap()];
+        let (tenant, payload) = ("acme".parse().unwrap(), Payload { step: Some(step), ..payload() });
+        let report = adapter.call(&destination, &tenant, &Access::default(), &[], payload, &no_deadline()).await;
+        assert_eq!(sink.received.len(), 1);
+        assert_eq!(report.health(1), forebay_core::lanes::AttemptHealth::Inconclusive);
+        assert_eq!(report.lane_delay(&destination.retry), None);
+    }
+}
+
 // TL-6
 #[tokio::test]
 async fn missing_response_has_unknown_outcome() {

@@ -348,12 +348,13 @@ async fn retry_after_is_honored_and_rejection_is_permanent() {
     for (status, retry_after, delay, calls) in [
         (429, "7", Some(7), 1),
         (503, "90", Some(90), 1),
-        (401, "90", None, 1),
+        (401, "90", Some(90), 1),
+        (400, "90", Some(90), 1),
         (403, "2.0", Some(2), 1),
         (302, "90", None, 1),
         // Either key may be the cause, so each is retried alone.
-        (500, "90", None, 3),
-        (405, "90", None, 3),
+        (500, "90", Some(90), 3),
+        (405, "90", Some(90), 3),
     ] {
         let provider = MockProvider::new(move |_| Reply::RetryAfter(status, retry_after));
         let (harness, items) = run_batch(ReadingFlow::with_limits(100, LONG_DEADLINE), &provider, ["a", "b"]).await;

@@ -59,6 +59,15 @@ async fn hostile_bodies_are_rejected() {
     assert_eq!(decoded("zstd", &padding, 1 << 16).await, Err(BodyError::Corrupt("zstd")));
 }
 
+// HTP-3
+#[tokio::test]
+async fn bomb_is_decoded_only_as_far_as_it_is_read() {
+    // Each block repeats one byte 128 Ki times, which makes 12 GiB.
+    let bomb = [&[0x28, 0xb5, 0x2f, 0xfd, 0, 0x38][..], &[2, 0, 0x10, b'x'].repeat(100_000)].concat();
+    let mut chunks = decode(stream::iter([Ok(bomb.into())]).boxed(), Coding::Zstd);
+    assert_eq!(chunks.try_next().await.unwrap().unwrap(), [b'x'; CHUNK_BYTES_MAX][..]);
+}
+
 #[tokio::test]
 async fn broken_connection_is_not_mistaken_for_corruption() {
     let error = BodyError::Interrupted("reset".to_owned());

@@ -144,3 +144,21 @@ async fn destination_supplies_base_url_credential_and_rate_limit() {
     let throttled = call("/a").await.unwrap_err();
     assert!(throttled.outcome == CallOutcome::Throttled && !throttled.failure.class.spends_budget());
 }
+
+// HTP-2
+#[tokio::test]
+async fn redirect_is_followed_only_below_the_base_url() {
+    let sink = Sink::start(|request| {
+        let head = match request.request_line.split(' ').nth(1).unwrap().strip_prefix("/proxy/to") {
+            Some(location) => format!("307 Moved\r\nlocation: {location}"),
+            None => "200 OK".to_owned(),
+        };
+        let body = String::from_utf8_lossy(&request.body);
+        SinkResponse::Raw(format!("HTTP/1.1 {head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()))
+    })
+    .await;
+    let fixture = Fixture::new().await;
+    let transport = transport(&fixture, destination(&sink), LOOPBACK);
+    assert_eq!(call(&transport, &reader(10), "/to/proxy/a").await.unwrap().body, "body");
+    assert_eq!(call(&transport, &reader(10), "/to/other").await.unwrap_err().outcome, CallOutcome::Redirected);
+}
