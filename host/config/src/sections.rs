@@ -187,7 +187,8 @@ section! {
         /// loopback, link-local and reserved addresses are rejected at connect time.
         pub allow_networks: Vec<String> = Vec::new(),
         /// Replaces `allow_networks` for the URLs that tenants choose: their own destinations, and the OAuth2 token
-        /// endpoints of tenants created at runtime. Every tenant can reach these networks.
+        /// endpoints of tenants created at runtime. Also applies to the `hosts` that packs declare. Every tenant can
+        /// reach these networks.
         pub tenant_networks: Vec<String> = Vec::new(),
         /// PEM file of CA certificates to trust for destinations, in addition to the public roots.
         #[schemars(length(min = 1))]

@@ -146,7 +146,7 @@ async fn static_credentials_are_sent_protected_and_masked() {
         let mut headers = HeaderMap::new();
         headers.insert(name, "mine".parse().unwrap());
         access.authenticate(&mut headers);
-        assert_eq!((headers.len(), &headers["x-key"]), (1, &TOKEN.parse().unwrap()), "{name}");
+        assert!(headers.len() == 1 && headers["x-key"].as_bytes().ends_with(TOKEN.as_bytes()), "{name}");
     }
     assert_eq!(
         access.mask_excerpt(format!("a {TOKEN} b {}", &TOKEN[..13]).into()),

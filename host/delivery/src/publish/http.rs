@@ -274,7 +274,12 @@ impl Attempt<'_> {
             ),
             Some(error) => {
                 let error = format!("destination returned HTTP {status}, which was not followed because {error}");
-                (AttemptResult::Failed { status: Some(status), error }, describe_location(&reply.headers))
+                // A message waits for an operator to correct the URL (LAN-5).
+                let result = match self.payload.step {
+                    Some(_) => AttemptResult::Permanent { status: Some(status), error },
+                    None => AttemptResult::Failed { status: Some(status), error },
+                };
+                (result, describe_location(&reply.headers))
             }
         };
         AttemptReport {

@@ -35,7 +35,6 @@ pub(super) async fn conclude(
     }
     let body = attempt.timer.limit(reply.body.fill(call.response_bytes_max)).await;
     let mut report = attempt.report(&reply, verdict);
-    report.is_last = reply.unfollowed.is_some();
     if reply.hop.is_retrieval || reply.unfollowed.is_some() && reply.hop.becomes_get(status) {
         return report.after_write();
     }
