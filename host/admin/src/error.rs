@@ -228,7 +228,7 @@ impl ApiError {
             ApiError::Busy
             | ApiError::TooManyWaits
             | ApiError::UnreadResponses
-            | ApiError::Rollout(RolloutError::Busy) => error_codes::BUSY,
+            | ApiError::Rollout(RolloutError::Busy | RolloutError::Interrupted(_)) => error_codes::BUSY,
             ApiError::IdempotencyConflict(_) | ApiError::KeyReused => error_codes::IDEMPOTENCY_CONFLICT,
             ApiError::QuotaExceeded => error_codes::QUOTA_EXCEEDED,
             ApiError::TenantDisabled => error_codes::TENANT_DISABLED,

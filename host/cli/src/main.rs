@@ -129,6 +129,9 @@ enum Command {
 }
 
 fn main() -> ExitCode {
+    if let Some(code) = forebay_wasm::compiler_entry_point() {
+        return code;
+    }
     let cli = match help::with_overview(Cli::command()).try_get_matches().and_then(|args| Cli::from_arg_matches(&args))
     {
         Ok(cli) => cli,

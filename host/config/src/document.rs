@@ -25,8 +25,8 @@ use super::forward::{RawForward, check_destinations};
 use super::objects::{CheckpointsConfig, ObjectsConfig, RawObjects};
 use super::operational_events::RawOperationalEvents;
 use super::sections::{
-    FlowConfig, InboundConfig, IntakeConfig, LogConfig, MemoryConfig, PublishConfig, QuotaConfig, RetentionConfig,
-    ShutdownConfig, StoreConfig, TimelineConfig,
+    CompilerConfig, FlowConfig, InboundConfig, IntakeConfig, LogConfig, MemoryConfig, PublishConfig, QuotaConfig,
+    RetentionConfig, ShutdownConfig, StoreConfig, TimelineConfig,
 };
 use super::sources::Sources;
 
@@ -55,6 +55,7 @@ pub(super) struct RawConfig {
     proxy: RawProxy,
     retention: RetentionConfig,
     memory: MemoryConfig,
+    compiler: CompilerConfig,
     log: LogConfig,
     operational_events: RawOperationalEvents,
     shutdown: ShutdownConfig,
@@ -124,6 +125,8 @@ pub struct Config {
     pub retention: RetentionConfig,
     /// Memory limits.
     pub memory: MemoryConfig,
+    /// Limits on compiling a pack.
+    pub compiler: CompilerConfig,
     /// Log format and level.
     pub log: LogConfig,
     /// Settings of operational events, if they are enabled.
@@ -228,6 +231,7 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
         proxy,
         retention: raw.retention,
         memory: raw.memory,
+        compiler: raw.compiler,
         log: raw.log,
         operational_events,
         shutdown: raw.shutdown,

@@ -27,7 +27,7 @@ pub use forebay_delivery::destinations::parse_destination_value;
 pub use objects::{CheckpointsConfig, ObjectsConfig};
 pub use reference::reference;
 pub use sections::{
-    FlowConfig, InboundConfig, IntakeConfig, LogConfig, LogFormat, LogLevel, MemoryConfig, PublishConfig, QuotaConfig,
-    RetentionConfig, ShutdownConfig, StoreConfig, TimelineConfig,
+    CompilerConfig, FlowConfig, InboundConfig, IntakeConfig, LogConfig, LogFormat, LogLevel, MemoryConfig,
+    PublishConfig, QuotaConfig, RetentionConfig, ShutdownConfig, StoreConfig, TimelineConfig,
 };
 pub use sources::{FlagOverride, Sources};

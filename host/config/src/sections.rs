@@ -10,6 +10,7 @@ use forebay_core::model::storage::{QUOTA_MIB_MAX, QUOTA_ROWS_MAX, StorageQuota};
 use forebay_settings::schema::SOCKET_ADDRESS;
 use forebay_settings::section;
 use forebay_settings::units::{MIB, Mib, Millis, Seconds};
+use forebay_wasm::CompileLimits;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -266,6 +267,21 @@ impl MemoryConfig {
     /// Returns the budget for the event bodies of one pack.
     pub fn pack_bytes(&self) -> usize {
         self.buffer_bytes / 16
+    }
+}
+
+section! {
+    /// Limits on compiling a pack. A host compiles up to two at a time, each in a process of its own, and rejects a pack
+    /// that exceeds a limit. Give all hosts the same limits.
+    pub struct CompilerConfig {
+        /// Maximum memory of one compilation.
+        #[serde(rename = "memory_mib", with = "Mib")]
+        #[schemars(range(min = 64, max = 65_536))]
+        pub memory_bytes: usize = CompileLimits::DEFAULT.memory_bytes as usize,
+        /// Maximum CPU time of one compilation.
+        #[serde(rename = "cpu_seconds", with = "Seconds")]
+        #[schemars(range(min = 1, max = 3_600))]
+        pub cpu_time: Duration = CompileLimits::DEFAULT.cpu_time,
     }
 }
 

@@ -21,7 +21,7 @@ use forebay_platform::outbound::{ClientOptions, PoolLimits};
 use forebay_platform::secrets::{Secret, Secrets};
 use forebay_store::{BLOB_DIRECTORY, DatabaseUrl, LeaseClock, Store, StoreOptions, TransactionTimeouts};
 use forebay_tenants::Tenants;
-use forebay_wasm::{GuestHost, GuestOptions, long_calls_max};
+use forebay_wasm::{CompileLimits, GuestHost, GuestOptions, long_calls_max};
 
 use super::RunningApp;
 use super::descriptors::DescriptorBudget;
@@ -37,8 +37,6 @@ const QUEUE_REQUESTS_MIN: usize = 8_192;
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of guest instances. A call only holds one while it computes.
 const GUEST_INSTANCES_MAX: u32 = 128;
-/// Timeout for compiling a pack. One that embeds a JavaScript engine takes about 5 s on a dedicated core.
-const COMPILATION_TIMEOUT: Duration = Duration::from_secs(600);
 /// Interval at which a shard looks for new messages when no notification arrives.
 const FEED_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum number of messages that a shard can claim.
@@ -88,7 +86,10 @@ pub(super) fn guest(config: &Config, directories: &Directories) -> GuestOptions 
         parked_max: residency(config).runs_max(),
         long_calls_max: long_calls_max(),
         memory_bytes_max: config.memory.guest_bytes_max as u64,
-        compilation_timeout: COMPILATION_TIMEOUT,
+        compile_limits: CompileLimits {
+            memory_bytes: config.compiler.memory_bytes as u64,
+            cpu_time: config.compiler.cpu_time,
+        },
     }
 }
 

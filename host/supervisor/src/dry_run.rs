@@ -123,6 +123,7 @@ impl<'a> GenerationCache<'a> {
             let entry = match self.loader.load_stored(&key).await {
                 Ok(loaded) => Ok(loaded),
                 Err(GenerationLoadError::Store(error)) => return Err(error.into()),
+                Err(GenerationLoadError::Interrupted(reason)) => return Err(RolloutError::Interrupted(reason)),
                 Err(GenerationLoadError::Permanent(reason)) => {
                     Err(format!("generation {} of pack `{}` cannot be run: {reason}", key.1, key.0))
                 }

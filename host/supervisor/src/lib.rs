@@ -318,6 +318,11 @@ impl Supervisor {
                         env::sleep(self.shared.options.reconcile_interval).await;
                         continue;
                     }
+                    RolloutError::Interrupted(_) => {
+                        tracing::warn!(generation, %error, "failed to compile pack at startup; will retry");
+                        env::sleep(reconciler::RECOMPILE_DELAY).await;
+                        continue;
+                    }
                     RolloutError::Conflict(_) => tracing::info!(generation, %error, "skipped activation at startup"),
                     error => {
                         tracing::error!(generation, %error, "failed to activate pack at startup");

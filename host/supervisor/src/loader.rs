@@ -3,12 +3,12 @@
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_store::{Store, StoreError};
-use forebay_wasm::{GuestHost, LoadError, LoadedGeneration, PackFile, parse_manifest};
+use forebay_wasm::{GenerationError, GuestHost, LoadError, LoadedGeneration, PackFile, parse_manifest};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
-/// Maximum number of concurrent generation loads. The guest engine has its own, lower limit on compilations; this one
-/// is higher so that cache hits do not queue behind them.
+/// Maximum number of components that are read from the store and not loaded yet. The limit applies separately to those
+/// that need compiling, so that the others never wait for a compilation.
 const LOADS_MAX: usize = 4;
 
 /// Placeholder number for loading a pack file that is not installed yet.
@@ -23,6 +23,17 @@ pub(super) enum GenerationLoadError {
     Permanent(String),
     /// Transient store failure. The next reconciliation retries the load.
     Store(StoreError),
+    /// The compilation was interrupted, through no fault of the pack.
+    Interrupted(String),
+}
+
+impl From<GenerationError> for GenerationLoadError {
+    fn from(error: GenerationError) -> Self {
+        match error {
+            GenerationError::Rejected(error) => error.into(),
+            GenerationError::Interrupted(_) => GenerationLoadError::Interrupted(error.to_string()),
+        }
+    }
 }
 
 impl From<LoadError> for GenerationLoadError {
@@ -47,12 +58,14 @@ impl From<StoreError> for GenerationLoadError {
 pub(super) struct Loader {
     store: Store,
     guests: GuestHost,
-    loads: Arc<Semaphore>,
+    cached_loads: Arc<Semaphore>,
+    compiling_loads: Arc<Semaphore>,
 }
 
 impl Loader {
     pub(super) fn new(store: Store, guests: GuestHost) -> Self {
-        Self { store, guests, loads: Arc::new(Semaphore::new(LOADS_MAX)) }
+        let permits = || Arc::new(Semaphore::new(LOADS_MAX));
+        Self { store, guests, cached_loads: permits(), compiling_loads: permits() }
     }
 
     /// Reads a generation from the store and loads it into the guest engine.
@@ -60,17 +73,19 @@ impl Loader {
         &self,
         (pack, number): &GenerationKey,
     ) -> Result<Arc<LoadedGeneration>, GenerationLoadError> {
-        let _permit = self.loads.acquire().await.expect("the semaphore is never closed");
         let Some(generation) = self.store.generation(pack, *number).await? else {
             return Err(GenerationLoadError::Permanent("generation not found in the store".to_owned()));
         };
         let manifest = Arc::new(parse_manifest(&generation.manifest)?);
+        let is_cached = manifest.forward.is_some() || self.guests.is_compiled(&generation.component_digest);
+        let permits = if is_cached { &self.cached_loads } else { &self.compiling_loads };
+        let _permit = permits.acquire().await.expect("the semaphore is never closed");
         let component = self.store.component(&generation).await?;
         Ok(self.guests.load(generation.number, manifest, component).await?)
     }
 
     /// Loads a pack file that is not installed. The caller's upload permit bounds concurrency.
-    pub(super) async fn load_file(&self, file: &PackFile) -> Result<Arc<LoadedGeneration>, LoadError> {
+    pub(super) async fn load_file(&self, file: &PackFile) -> Result<Arc<LoadedGeneration>, GenerationError> {
         self.guests.load(UNNUMBERED, Arc::new(file.manifest.clone()), file.component.clone()).await
     }
 }

@@ -27,6 +27,9 @@ use forebay_wasm::generation_label;
 /// used ones are retained.
 const LINGERING_MAX: usize = 2;
 
+/// Pause before a generation is compiled again after an interruption, which is most likely a shortage of memory.
+pub(super) const RECOMPILE_DELAY: Duration = Duration::from_secs(30);
+
 /// Decides which generations are loaded. It is the sole writer of the catalog that the executors read.
 pub(super) struct Reconciler {
     store: Store,
@@ -178,6 +181,11 @@ impl Reconciler {
             Err(GenerationLoadError::Permanent(reason)) => {
                 tracing::error!(generation = %generation_label(&key.0, key.1), reason, "failed to load generation");
                 self.state.lock().unloadable.insert(key.clone(), reason);
+            }
+            Err(GenerationLoadError::Interrupted(reason)) => {
+                let generation = generation_label(&key.0, key.1);
+                tracing::warn!(%generation, reason, "failed to compile generation; will retry");
+                env::sleep(RECOMPILE_DELAY).await;
             }
             Err(GenerationLoadError::Store(error)) => {
                 tracing::warn!(generation = %generation_label(&key.0, key.1), %error, "failed to read generation from the store; will retry");

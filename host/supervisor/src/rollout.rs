@@ -16,7 +16,7 @@ use forebay_core::model::pack::{DeclaredDestination, GenerationNumber, Manifest}
 use forebay_inbound::intake::{ActiveGeneration, RouteConflict};
 use forebay_platform::env::{self, Env};
 use forebay_store::{ActivateOutcome, Generation, InstallMode, InstallOutcome, Store, StoreError};
-use forebay_wasm::{LoadError, PackFile, generation_label, parse_manifest};
+use forebay_wasm::{GenerationError, LoadError, PackFile, generation_label, parse_manifest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::dry_run::DryRunner;
@@ -56,6 +56,9 @@ pub enum RolloutError {
     /// No [`UploadPermit`] is available.
     #[error("another install, preview or verification is in progress: retry when it has finished")]
     Busy,
+    /// A compilation was interrupted, through no fault of the pack.
+    #[error("{0}. Try again")]
+    Interrupted(String),
     /// A store operation failed.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -64,6 +67,15 @@ pub enum RolloutError {
 impl From<LoadError> for RolloutError {
     fn from(error: LoadError) -> Self {
         RolloutError::Rejected(error.to_string())
+    }
+}
+
+impl From<GenerationError> for RolloutError {
+    fn from(error: GenerationError) -> Self {
+        match error {
+            GenerationError::Rejected(error) => error.into(),
+            GenerationError::Interrupted(_) => RolloutError::Interrupted(error.to_string()),
+        }
     }
 }
 
@@ -149,6 +161,7 @@ impl Rollouts {
         match self.reconciler.ensure_loaded(&pack, number).await {
             Ok(()) => {}
             Err(GenerationLoadError::Store(error)) => return Err(error.into()),
+            Err(GenerationLoadError::Interrupted(reason)) => return Err(RolloutError::Interrupted(reason)),
             Err(GenerationLoadError::Permanent(reason)) => {
                 return Err(RolloutError::Rejected(format!(
                     "failed to load generation {number} of pack `{pack}`; the active generation is unchanged: {reason}"

@@ -7,7 +7,6 @@ mod rollout;
 mod verify;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::health::Finding;
@@ -18,7 +17,7 @@ use forebay_inbound::execute::testing::{Harness, manifest};
 use forebay_inbound::intake::RouteTable;
 use forebay_inbound::service::WorkItemService;
 use forebay_store::testing::{pack, tenant};
-use forebay_wasm::{GuestHost, GuestOptions, PackFile};
+use forebay_wasm::{CompileLimits, GuestHost, GuestOptions, PackFile};
 use tokio::runtime::Handle;
 
 use super::{SuperviseError, SuperviseOptions, Supervisor, SupervisorDeps};
@@ -34,7 +33,7 @@ fn deps(harness: &Harness) -> SupervisorDeps {
         parked_max: 0,
         long_calls_max: 1,
         memory_bytes_max: 64 * 1024 * 1024,
-        compilation_timeout: Duration::from_secs(120),
+        compile_limits: CompileLimits::DEFAULT,
     };
     SupervisorDeps {
         resources: None,

@@ -3,6 +3,8 @@
 //! Imports must be provided by the host and declared in the manifest. All required exports must be present. The engine
 //! compares function types later (`generation::link_and_validate`); this pass runs first because its errors can name
 //! the interface, the versions involved and a fix.
+//!
+//! A hostile component can make validation arbitrarily expensive, so a host calls only [`check_declared`] itself.
 
 use forebay_core::model::pack::ImportName;
 use wasmparser::{Parser, Validator, WasmFeatures};
@@ -11,6 +13,8 @@ use wit_parser::{InterfaceId, PackageName, Resolve, World, WorldId, WorldItem, W
 
 use super::LoadError;
 use super::contract::{PACKAGE, VERSION, WIT, WORLD};
+use super::origin::Origin;
+use super::outline::Outline;
 
 /// Maximum size of a component.
 pub(super) const COMPONENT_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -27,21 +31,58 @@ pub struct ComponentInterfaces {
     pub exports: Vec<String>,
 }
 
+/// A component that is valid under the contract.
+pub(super) struct Checked<'a> {
+    pub(super) interfaces: ComponentInterfaces,
+    pub(super) outline: Outline<'a>,
+}
+
 /// Validates a component against the contract and the imports declared in its manifest.
 pub(super) fn check(component: &[u8], declared: &[ImportName]) -> Result<ComponentInterfaces, LoadError> {
+    let interfaces = check_contract(component)?.interfaces;
+    check_declared(interfaces.imports.iter().map(String::as_str), declared)?;
+    Ok(interfaces)
+}
+
+/// Validates a component against the contract.
+pub(super) fn check_contract(component: &[u8]) -> Result<Checked<'_>, LoadError> {
+    check_file_type(component)?;
+    let outline = Outline::read(component);
+    outline.check_limits()?;
     let (resolve, world) = decode_world(component)?;
     let world = &resolve.worlds[world];
     let host_contract = Contract::parse()?;
     check_versions(&host_contract, &resolve, world)?;
     for (key, item) in &world.imports {
-        check_import(&host_contract, &resolve, key, item, declared)?;
+        check_import(&host_contract, &resolve, key, item, outline.origin)?;
     }
-    check_exports(&host_contract, &resolve, world)?;
+    check_exports(&host_contract, &resolve, world, outline.origin)?;
     let name = |key| resolve.name_world_key(key);
-    Ok(ComponentInterfaces {
+    let interfaces = ComponentInterfaces {
         imports: world.imports.keys().map(name).collect(),
         exports: world.exports.keys().map(name).collect(),
-    })
+    };
+    Ok(Checked { interfaces, outline })
+}
+
+/// Fails if the manifest does not declare all `imports`, which are the full names of interfaces of the contract.
+pub(super) fn check_declared<'a>(
+    imports: impl Iterator<Item = &'a str>,
+    declared: &[ImportName],
+) -> Result<(), LoadError> {
+    let (mut full_names, mut names) = (Vec::new(), Vec::new());
+    for full_name in imports {
+        let name = full_name.split(['/', '@']).nth(1).unwrap_or(full_name);
+        if !IMPLICIT_IMPORTS.contains(&name) && !declared.iter().any(|import| import.as_str() == name) {
+            full_names.push(format!("`{full_name}`"));
+            names.push(format!("\"{name}\""));
+        }
+    }
+    if names.is_empty() {
+        return Ok(());
+    }
+    let (full_names, names) = (full_names.join(", "), names.join(", "));
+    reject(format!("imports {full_names}, which pack.toml does not declare: add {names} to `imports`"))
 }
 
 /// Fails if the component uses an interface of the contract in a version that this host does not support.
@@ -68,8 +109,7 @@ fn versions_compatible(left: &PackageName, right: &PackageName) -> bool {
     })
 }
 
-/// Validates the binary and decodes its WIT world.
-fn decode_world(component: &[u8]) -> Result<(Resolve, WorldId), LoadError> {
+fn check_file_type(component: &[u8]) -> Result<(), LoadError> {
     if component.len() > COMPONENT_BYTES_MAX {
         return reject(format!("component is too large: {} bytes (maximum {COMPONENT_BYTES_MAX})", component.len()));
     }
@@ -79,6 +119,11 @@ fn decode_world(component: &[u8]) -> Result<(Resolve, WorldId), LoadError> {
     if !Parser::is_component(component) {
         return reject("not a WebAssembly component: expected the header 00 61 73 6d 0d 00 01 00");
     }
+    Ok(())
+}
+
+/// Validates the binary and decodes its WIT world.
+fn decode_world(component: &[u8]) -> Result<(Resolve, WorldId), LoadError> {
     let features = WasmFeatures::default() - WasmFeatures::MULTI_MEMORY;
     if let Err(error) = Validator::new_with_features(features).validate_all(component) {
         let (message, offset) = (error.message(), error.offset());
@@ -168,7 +213,7 @@ fn check_import(
     resolve: &Resolve,
     key: &WorldKey,
     item: &WorldItem,
-    declared: &[ImportName],
+    origin: Origin,
 ) -> Result<(), LoadError> {
     let full_name = resolve.name_world_key(key);
     let Some(imported) = Interface::from_item(resolve, item) else {
@@ -179,8 +224,8 @@ fn check_import(
     };
     if imported.package.namespace == "wasi" {
         return reject(format!(
-            "imports `{full_name}`: guests have no WASI (no files, network, environment, clock). Build for \
-             wasm32-unknown-unknown. Available imports: {}",
+            "imports `{full_name}`: guests have no WASI (no files, network, environment, clock). {}. Available imports: {}",
+            origin.wasi_advice(),
             host_contract.format_imports()
         ));
     }
@@ -193,12 +238,6 @@ fn check_import(
             host_contract.format_imports()
         ));
     };
-    if !IMPLICIT_IMPORTS.contains(&imported.name) && !declared.iter().any(|import| import.as_str() == imported.name) {
-        return reject(format!(
-            "imports `{full_name}`, which pack.toml does not declare: add \"{}\" to `imports`",
-            imported.name
-        ));
-    }
     let host_functions = &host_contract.resolve.interfaces[host_interface.id].functions;
     match resolve.interfaces[imported.id].functions.keys().find(|function| !host_functions.contains_key(*function)) {
         None => Ok(()),
@@ -212,7 +251,7 @@ fn check_import(
     }
 }
 
-fn check_exports(host_contract: &Contract, resolve: &Resolve, world: &World) -> Result<(), LoadError> {
+fn check_exports(host_contract: &Contract, resolve: &Resolve, world: &World, origin: Origin) -> Result<(), LoadError> {
     for host_interface in host_contract.exports() {
         let required_name = host_interface.full_name();
         let mut exports = world.exports.values().filter_map(|item| Interface::from_item(resolve, item));
@@ -222,7 +261,8 @@ fn check_exports(host_contract: &Contract, resolve: &Resolve, world: &World) -> 
                 world.exports.keys().map(|key| format!("`{}`", resolve.name_world_key(key))).collect();
             let found = if found.is_empty() { "nothing".to_owned() } else { found.join(", ") };
             return reject(format!(
-                "does not export `{required_name}`, which is required; it exports {found}. In Rust: `forebay_sdk::export!(..)`"
+                "does not export `{required_name}`, which is required; it exports {found}. {}",
+                origin.export_advice()
             ));
         };
         let functions = &resolve.interfaces[exported.id].functions;

@@ -5,16 +5,20 @@
 //! - Features that connectors do not need are disabled: memory64, GC and component concurrency.
 //! - A reused pool slot contains no data from its previous instance. `pagemap_scan` stays disabled because it misses
 //!   dirty pages that are swapped out or being migrated.
-//! - The pool has a slot for every call permit and every parked instance, so it cannot be exhausted.
+//! - The pool has a slot for every call permit, parked instance and trial, so it cannot be exhausted.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::num::NonZeroUsize;
+use std::sync::Arc;
 
-use wasmtime::{Config, Enabled, Engine, InstanceAllocationStrategy, PoolingAllocationConfig};
+use wasmtime::{CacheStore, Config, Enabled, Engine, InstanceAllocationStrategy, PoolingAllocationConfig};
 
 use super::{GuestOptions, LoadError};
 
-/// Maximum number of concurrent compilations.
-pub(super) const COMPILATIONS_MAX: u32 = 1;
+/// Maximum number of concurrent compilations. With two, a slow component does not hold up the others.
+pub(super) const COMPILATIONS_MAX: u32 = 2;
+/// Maximum number of concurrent trial instantiations.
+pub(super) const TRIALS_MAX: u32 = 2;
 const BACKTRACE_FRAMES_MAX: usize = 32;
 /// Maximum native stack that wasm code may use.
 const WASM_STACK_BYTES: usize = 512 * 1024;
@@ -51,11 +55,29 @@ pub(super) fn start(options: &GuestOptions) -> Result<Engine, LoadError> {
     })
 }
 
-/// Creates an engine for offline pack validation. It has no pool and compiles on all cores.
-pub(super) fn for_validation() -> Result<Engine, LoadError> {
+/// The number of threads that compile a component.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Threads {
+    One,
+    PerCore,
+}
+
+/// Creates an engine for compiling and validating packs. Its code is compatible with that of [`start`].
+pub(super) fn without_pool(threads: Threads, functions: Option<Arc<dyn CacheStore>>) -> Result<Engine, LoadError> {
     let mut config = config();
-    config.parallel_compilation(true);
+    config.parallel_compilation(threads == Threads::PerCore);
+    if let Some(functions) = functions {
+        config.enable_incremental_compilation(functions).map_err(engine_error)?;
+    }
     Engine::new(&config).map_err(engine_error)
+}
+
+/// Returns a hash that is equal for engines that can load each other's code.
+pub(super) fn compatibility_hash(engine: &Engine) -> u64 {
+    // `DefaultHasher::new` uses fixed keys, so the hash is stable across restarts.
+    let mut hasher = DefaultHasher::new();
+    engine.precompile_compatibility_hash().hash(&mut hasher);
+    hasher.finish()
 }
 
 fn engine_error(error: wasmtime::Error) -> LoadError {
@@ -77,14 +99,12 @@ fn config() -> Config {
         .max_wasm_stack(WASM_STACK_BYTES)
         .async_stack_size(CALL_STACK_BYTES)
         .wasm_backtrace_max_frames(NonZeroUsize::new(BACKTRACE_FRAMES_MAX))
-        // Limit compilation to `COMPILATIONS_MAX` cores, leaving the rest to serve requests.
         .parallel_compilation(false);
     config
 }
 
 fn pool(options: &GuestOptions) -> Result<PoolingAllocationConfig, LoadError> {
-    // Each compilation needs an extra slot for its trial instantiation.
-    let instances = options.instances_max.saturating_add(options.parked_max).saturating_add(COMPILATIONS_MAX);
+    let instances = options.instances_max.saturating_add(options.parked_max).saturating_add(TRIALS_MAX);
     let memory_bytes = usize::try_from(options.memory_bytes_max).map_err(|_| {
         LoadError(format!("guest memory limit of {} bytes exceeds the address space", options.memory_bytes_max))
     })?;

@@ -1,7 +1,7 @@
 //! Loads pack generations into the shared engine and calls their exports.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,8 +20,8 @@ use tokio::time::Instant;
 use wasmtime::component::Component;
 use wasmtime::{Engine, Store, Trap};
 
-use super::cache::ArtifactCache;
 use super::call::{Call, InstancePool, PermitSource, with_deadline};
+use super::compile::{Compiler, blocking};
 use super::contract::{Connector, PACKAGE, ReadResponse, VERSION, lower_event, lower_response};
 use super::dry_run::DryRunResult;
 use super::failure::describe_denial;
@@ -32,7 +32,9 @@ use super::reads::{DecodedRecords, ReadContext, ReadRequest, replay_reads, valid
 use super::run::{JournalSource, Run, Segment};
 use super::ticker::Ticker;
 use super::waiting::WaitingCalls;
-use super::{BlobSource, GuestOptions, Invocation, LoadError, RunOutcome, check, engine, forward, instance};
+use super::{
+    BlobSource, GenerationError, GuestOptions, Invocation, LoadError, RunOutcome, check, engine, forward, instance,
+};
 
 /// Fuel limit for a trial instantiation, roughly one second of CPU time.
 const TRIAL_FUEL_MAX: u64 = 1_000_000_000;
@@ -46,9 +48,9 @@ pub struct GuestHost {
 /// State shared by all guest calls.
 struct SharedEngine {
     pool: Arc<InstancePool>,
-    compilations: Arc<Semaphore>,
-    compilation_timeout: Duration,
-    cache: ArtifactCache,
+    compiler: Arc<Compiler>,
+    /// Permits for the pool's slots for trial instantiations.
+    trials: Arc<Semaphore>,
     memory_bytes_max: u64,
     instances_max: usize,
     /// Number of live [`LoadedGeneration`]s.
@@ -78,9 +80,8 @@ impl GuestHost {
             engine,
         };
         let shared = SharedEngine {
-            compilations: Arc::new(Semaphore::new(engine::COMPILATIONS_MAX as usize)),
-            compilation_timeout: options.compilation_timeout,
-            cache: ArtifactCache::open(&options.cache_dir, &pool.engine, env)?,
+            compiler: Arc::new(Compiler::new(&pool.engine, &options.cache_dir, options.compile_limits, env)?),
+            trials: Arc::new(Semaphore::new(engine::TRIALS_MAX as usize)),
             memory_bytes_max: options.memory_bytes_max,
             instances_max: options.instances_max as usize,
             loaded_generations: AtomicUsize::new(0),
@@ -107,52 +108,41 @@ impl GuestHost {
         }
     }
 
-    /// Validates and compiles a component on a blocking thread, using the cache if possible.
+    /// Validates and compiles a component in a child process, unless it is cached, and instantiates it once.
     ///
     /// # Errors
     ///
-    /// Fails if the manifest exceeds the host's memory limit, the component is invalid or cannot be instantiated, or
-    /// compilation times out.
+    /// [`GenerationError::Rejected`] if the manifest exceeds the host's memory limit, or the component is invalid,
+    /// exceeds the limits on compilation or cannot be instantiated.
     pub async fn load(
         &self,
         number: GenerationNumber,
         manifest: Arc<Manifest>,
         component: Bytes,
-    ) -> Result<Arc<LoadedGeneration>, LoadError> {
+    ) -> Result<Arc<LoadedGeneration>, GenerationError> {
         if manifest.forward.is_some() {
             return Ok(LoadedGeneration::new(Arc::clone(&self.shared), number, manifest, None));
         }
         self.shared.check_memory(&manifest)?;
-        let shutdown_error = |_| LoadError("the host is shutting down".to_owned());
-        let permit = Arc::clone(&self.shared.compilations).acquire_owned().await.map_err(shutdown_error)?;
+        let compiled = self.shared.compiler.get_or_compile(component).await?;
+        let permit = Arc::clone(&self.shared.trials).acquire_owned().await.expect("the semaphore is never closed");
         let shared = Arc::clone(&self.shared);
-        // Set on timeout, so that a late result is neither cached nor used.
-        let abandoned = Arc::new(AtomicBool::new(false));
-        let task_abandoned = Arc::clone(&abandoned);
-        let task = tokio::task::spawn_blocking(move || {
+        blocking(move || {
             let _permit = permit;
-            check::check(&component, &manifest.imports)?;
-            let compiled = shared.cache.get_or_compile(&shared.pool.engine, &component, &task_abandoned)?;
             let linked = link_and_validate(&shared.pool.engine, &manifest, &compiled)?;
             Ok(LoadedGeneration::new(shared, number, manifest, Some(linked)))
-        });
-        match tokio::time::timeout(self.shared.compilation_timeout, task).await {
-            Ok(loaded) => loaded.unwrap_or_else(|error| Err(LoadError(format!("compilation task failed: {error}")))),
-            // Compilation cannot be cancelled. It keeps its permit until it finishes, so that abandoned compilations
-            // cannot pile up.
-            Err(_) => {
-                abandoned.store(true, Ordering::Relaxed);
-                Err(LoadError(format!(
-                    "compilation timed out after {} s: reduce the component's size",
-                    self.shared.compilation_timeout.as_secs()
-                )))
-            }
-        }
+        })
+        .await
+    }
+
+    /// Returns whether the component with this SHA-256 digest can probably be loaded without compiling it.
+    pub fn is_compiled(&self, component_digest: &[u8; 32]) -> bool {
+        self.shared.compiler.is_cached(component_digest)
     }
 
     /// Returns the number of components compiled since startup, excluding cache hits.
     pub fn compilation_count(&self) -> u64 {
-        self.shared.cache.compilation_count()
+        self.shared.compiler.compilation_count()
     }
 }
 
@@ -177,6 +167,8 @@ pub(super) fn link_and_validate(
     manifest: &Arc<Manifest>,
     component: &Component,
 ) -> Result<LinkedComponent, LoadError> {
+    let component_type = component.component_type();
+    check::check_declared(component_type.imports(engine).map(|(name, _)| name), &manifest.imports)?;
     let linked = link(engine, &manifest.imports, component).map_err(mismatch_error)?;
     let mut store = Store::new(engine, CallState::for_trial(manifest));
     store.limiter(|state| &mut state.memory);

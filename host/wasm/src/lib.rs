@@ -6,13 +6,12 @@
 //! - A guest can access only what its manifest declares.
 //! - The same event, state, journal and generation always produce the same output.
 
-mod artifact;
 mod blobs;
 mod build;
-mod cache;
 mod call;
 mod check;
 mod codecs;
+mod compile;
 mod contract;
 mod dry_run;
 mod engine;
@@ -26,6 +25,8 @@ mod log_buffer;
 mod long_calls;
 mod manifest;
 mod operation;
+mod origin;
+mod outline;
 mod output;
 mod package;
 mod random;
@@ -57,6 +58,7 @@ pub use self::build::{
     read_pack_file,
 };
 pub use self::check::ComponentInterfaces;
+pub use self::compile::{CompileLimits, compiler_entry_point};
 pub use self::contract::ReadResponse;
 pub use self::dry_run::{DryRunResult, Outcome, ignored_digest};
 pub use self::forward::FORWARD_BYTES_MAX;
@@ -84,14 +86,25 @@ pub struct GuestOptions {
     pub long_calls_max: usize,
     /// Largest memory limit that a manifest may request, in bytes.
     pub memory_bytes_max: u64,
-    /// Compilation timeout. A pack that exceeds it is rejected.
-    pub compilation_timeout: Duration,
+    /// Limits on each compilation. A pack that exceeds them is rejected.
+    pub compile_limits: CompileLimits,
 }
 
 /// Error building or loading a pack. The message describes the problem and, where possible, the fix.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct LoadError(pub String);
+
+/// Error loading a generation into the engine.
+#[derive(Debug, thiserror::Error)]
+pub enum GenerationError {
+    /// The pack is invalid or exceeds a limit. Another attempt would fail too.
+    #[error(transparent)]
+    Rejected(#[from] LoadError),
+    /// Something other than the pack has ended its compilation. Another attempt may succeed.
+    #[error("the compilation was interrupted: {0}")]
+    Interrupted(String),
+}
 
 /// The inputs of one execution of a flow.
 #[derive(Debug, Clone, Copy)]

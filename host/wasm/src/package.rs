@@ -24,6 +24,8 @@ pub const PACK_BYTES_MAX: usize = COMPONENT_BYTES_MAX + MANIFEST_BYTES_MAX;
 const DIGESTS_BYTES_MAX: usize = 1_024;
 /// Maximum decompressed size, including tar headers and padding.
 const UNPACKED_BYTES_MAX: usize = COMPONENT_BYTES_MAX + MANIFEST_BYTES_MAX + 64 * 1024;
+/// Limits the decompressor's buffer to 16 MiB. Files written at [`COMPRESSION_LEVEL`] need 4 MiB.
+const WINDOW_LOG_MAX: u32 = 24;
 /// Compresses well without noticeably slowing the build.
 const COMPRESSION_LEVEL: i32 = 9;
 
@@ -67,7 +69,7 @@ impl PackFile {
                     "pack file entry `{name}` is too large: {size} bytes (maximum {bytes_max})"
                 )));
             }
-            let mut content = Vec::new();
+            let mut content = Vec::with_capacity(size as usize);
             entry.read_to_end(&mut content).map_err(corrupt)?;
             *slot = Some(content);
         }
@@ -134,7 +136,8 @@ pub(super) fn too_large(bytes: u64) -> LoadError {
 }
 
 fn open_archive(bytes: &[u8]) -> Result<tar::Archive<impl Read>, LoadError> {
-    let decoder = zstd::stream::read::Decoder::with_buffer(bytes).map_err(corrupt)?;
+    let mut decoder = zstd::stream::read::Decoder::with_buffer(bytes).map_err(corrupt)?;
+    decoder.window_log_max(WINDOW_LOG_MAX).map_err(corrupt)?;
     Ok(tar::Archive::new(decoder.take(UNPACKED_BYTES_MAX as u64)))
 }
 

@@ -18,7 +18,9 @@ use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_testkit::github::push_body;
-use forebay_wasm::{GuestHost, GuestOptions, Invocation, LoadedGeneration, PackFile, SegmentEnd, long_calls_max};
+use forebay_wasm::{
+    CompileLimits, GuestHost, GuestOptions, Invocation, LoadedGeneration, PackFile, SegmentEnd, long_calls_max,
+};
 use serde::Serialize;
 use tokio::runtime::{Builder, Handle};
 
@@ -129,7 +131,7 @@ fn options(cache: PathBuf) -> GuestOptions {
         parked_max: 0,
         long_calls_max: long_calls_max(),
         memory_bytes_max: 64 * 1024 * 1024,
-        compilation_timeout: Duration::from_secs(600),
+        compile_limits: CompileLimits::DEFAULT,
     }
 }
 

@@ -8,6 +8,7 @@ mod batches;
 mod cli;
 mod cluster;
 mod coalescing;
+mod compilation;
 mod console;
 mod crash;
 mod credentials;

@@ -90,9 +90,10 @@ pub(super) fn build(args: &BuildArguments) -> Result<(), CliError> {
     print_report(Report::new(&built.report, built.file.display().to_string()), args.json)
 }
 
-pub(super) fn check(args: &CheckArguments) -> Result<(), CliError> {
+pub(super) async fn check(args: &CheckArguments) -> Result<(), CliError> {
     let Some(file) = &args.file else { return Ok(print(&format!("{:#}\n", *forebay_wasm::MANIFEST_SCHEMA))?) };
-    let report = check_pack_file(file).map_err(|error| CliError::Failed(format!("{}: {error}", file.display())))?;
+    let report =
+        check_pack_file(file).await.map_err(|error| CliError::Failed(format!("{}: {error}", file.display())))?;
     print_report(Report::new(&report, file.display().to_string()), args.json)
 }
 

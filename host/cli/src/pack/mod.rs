@@ -67,7 +67,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         Command::New(args) => new::new(&args),
         Command::Test(args) => test::test(args).await,
         Command::Build(args) => build::build(&args),
-        Command::Check(args) => build::check(&args),
+        Command::Check(args) => build::check(&args).await,
         Command::Install(args) => rollout::install(args).await,
         Command::Show(args) => rollout::show(args).await,
         Command::Activate(args) => rollout::activate(args).await,

@@ -105,7 +105,7 @@ async fn run_fixtures(args: &Arguments) -> anyhow::Result<Report> {
     let built = build_pack(build, &mut |line| eprintln!("{line}"))?;
     let pack = PackFile::parse(&fs::read(&built.file)?)?;
     let cache = tempfile::tempdir()?;
-    let loaded = scenario::load(pack, cache.path()).await?;
+    let loaded = scenario::load(pack, built.cache_dir.as_deref().unwrap_or(cache.path())).await?;
     let mut fixtures = Vec::with_capacity(names.len());
     for name in names {
         let result = run_fixture(&args.dir.join(fixture::DIR), name, &loaded, args.bless).await?;

@@ -2,19 +2,14 @@
 //!
 //! A resource that cannot be measured, such as memory on a system without `/proc`, is reported as normal.
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use forebay_core::model::headroom::Headroom;
 use forebay_platform::env;
 use forebay_store::Store;
 use metrics::{Gauge, Unit, describe_gauge, gauge};
 
 use super::pressure::{HostPressure, PressureLevel, ProbeStatus};
 use super::pressure::{disk_level, memory_level, pool_level};
-
-/// Mount point of the cgroup v2 hierarchy.
-const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 
 const POOL_WAIT: &str = "forebay_store_pool_wait_seconds";
 const MEMORY_FREE: &str = "forebay_memory_free_bytes";
@@ -61,7 +56,7 @@ impl PressureProbes {
     /// `probe` is the result of the store's readiness probe and is passed through.
     pub fn measure(&self, probe: ProbeStatus) -> HostPressure {
         let waits = self.store.take_pool_waits();
-        let (memory, disk) = (memory(), env::disk(&self.directory));
+        let (memory, disk) = (env::memory(), env::disk(&self.directory));
         let pressure = HostPressure {
             probe,
             pool: pool_level(waits.longest, waits.timeouts),
@@ -81,38 +76,6 @@ impl PressureProbes {
     }
 }
 
-/// Returns the memory of the machine or of the cgroup, whichever has less free.
-fn memory() -> Option<Headroom> {
-    let machine = fs::read_to_string("/proc/meminfo").ok().and_then(|text| parse_meminfo(&text));
-    [machine, cgroup_memory()].into_iter().flatten().min_by_key(|capacity| capacity.free)
-}
-
-/// Parses `MemAvailable` and `MemTotal`, which `/proc/meminfo` reports in KiB.
-fn parse_meminfo(text: &str) -> Option<Headroom> {
-    let field = |name: &str| {
-        let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
-        line.split_whitespace().next()?.parse::<u64>().ok().map(|kib| kib.saturating_mul(1024))
-    };
-    Some(Headroom { free: field("MemAvailable")?, total: field("MemTotal")? })
-}
-
-/// Returns the memory of this process's cgroup (v2), or `None` if it has no limit.
-fn cgroup_memory() -> Option<Headroom> {
-    let membership = fs::read_to_string("/proc/self/cgroup").ok()?;
-    let path = membership.lines().find_map(|line| line.strip_prefix("0::/"))?;
-    let directory = Path::new(CGROUP_ROOT).join(path);
-    let read = |name: &str| fs::read_to_string(directory.join(name)).ok();
-    parse_cgroup_memory(&read("memory.max")?, &read("memory.current")?, &read("memory.stat").unwrap_or_default())
-}
-
-/// Parses the cgroup memory files. Inactive page cache counts as free because the kernel reclaims it first.
-fn parse_cgroup_memory(max: &str, current: &str, stat: &str) -> Option<Headroom> {
-    let total: u64 = max.trim().parse().ok()?;
-    let current: u64 = current.trim().parse().ok()?;
-    let cache = stat.lines().find_map(|line| line.strip_prefix("inactive_file ")?.trim().parse().ok()).unwrap_or(0);
-    Some(Headroom { free: total.saturating_sub(current.saturating_sub(cache)), total })
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -122,22 +85,11 @@ mod tests {
     use super::*;
 
     // PRS-3
-    #[test]
-    fn parses_meminfo_and_cgroup_files() {
-        let text = "MemTotal:       16266836 kB\nMemFree:          481516 kB\nMemAvailable:    9999999 kB\n";
-        assert_eq!(parse_meminfo(text), Some(Headroom { free: 9_999_999 * 1024, total: 16_266_836 * 1024 }));
-        assert_eq!(parse_meminfo("MemTotal: 1 kB\n"), None);
-        let capacity = parse_cgroup_memory("1000\n", "900\n", "anon 500\ninactive_file 300\n");
-        assert_eq!(capacity, Some(Headroom { free: 400, total: 1000 }));
-        assert_eq!(parse_cgroup_memory("max\n", "900\n", ""), None, "no limit");
-    }
-
-    // PRS-3
     #[tokio::test]
     async fn measures_host_memory_and_pool_waits() {
         let fixture = Fixture::with(|options| options.read_timeout = Duration::from_millis(20)).await;
         if cfg!(target_os = "linux") {
-            let capacity = memory().unwrap();
+            let capacity = env::memory().unwrap();
             assert!(capacity.free > 0 && capacity.free <= capacity.total, "{capacity:?}");
         }
         let probes = PressureProbes::new(fixture.store.clone(), fixture.directory.path().to_owned());

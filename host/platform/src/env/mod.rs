@@ -17,7 +17,7 @@ use std::time::{Duration, SystemTime};
 use forebay_core::model::time::Timestamp;
 use rand::TryRng;
 use rand::rngs::SysRng;
-pub use resources::{descriptors, disk};
+pub use resources::{descriptors, disk, memory};
 pub use restart::PANICS_MAX;
 pub use restart::{RESTART_DELAY, TaskDisabled, restart_on_panic};
 #[cfg(any(test, feature = "test-util"))]

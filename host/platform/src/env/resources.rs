@@ -1,10 +1,13 @@
-//! Disk and file descriptor usage, as reported by the operating system.
+//! Memory, disk and file descriptor usage, as reported by the operating system.
 
+use std::fs;
 use std::path::Path;
 
 use forebay_core::model::headroom::Headroom;
 use rustix::process::{Resource, getrlimit};
 
+/// Mount point of the cgroup v2 hierarchy.
+const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 /// Directory that lists this process's open descriptors.
 const OPEN_DESCRIPTORS: &str = "/proc/self/fd";
 
@@ -18,13 +21,56 @@ pub fn disk(directory: &Path) -> Option<Headroom> {
 /// Returns the free and maximum number of file descriptors, or `None` if unknown or unlimited.
 pub fn descriptors() -> Option<Headroom> {
     let total = getrlimit(Resource::Nofile).current?;
-    let open = std::fs::read_dir(OPEN_DESCRIPTORS).ok()?.count() as u64;
+    let open = fs::read_dir(OPEN_DESCRIPTORS).ok()?.count() as u64;
     Some(Headroom { free: total.saturating_sub(open), total })
+}
+
+/// Returns the memory of the machine or of the cgroup, whichever has less free, or `None` if unknown.
+pub fn memory() -> Option<Headroom> {
+    let machine = fs::read_to_string("/proc/meminfo").ok().and_then(|text| parse_meminfo(&text));
+    [machine, cgroup_memory()].into_iter().flatten().min_by_key(|capacity| capacity.free)
+}
+
+/// Parses `MemAvailable` and `MemTotal`, which `/proc/meminfo` reports in KiB.
+fn parse_meminfo(text: &str) -> Option<Headroom> {
+    let field = |name: &str| {
+        let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
+        line.split_whitespace().next()?.parse::<u64>().ok().map(|kib| kib.saturating_mul(1024))
+    };
+    Some(Headroom { free: field("MemAvailable")?, total: field("MemTotal")? })
+}
+
+/// Returns the memory of this process's cgroup (v2), or `None` if it has no limit.
+fn cgroup_memory() -> Option<Headroom> {
+    let membership = fs::read_to_string("/proc/self/cgroup").ok()?;
+    let path = membership.lines().find_map(|line| line.strip_prefix("0::/"))?;
+    let directory = Path::new(CGROUP_ROOT).join(path);
+    let read = |name: &str| fs::read_to_string(directory.join(name)).ok();
+    parse_cgroup_memory(&read("memory.max")?, &read("memory.current")?, &read("memory.stat").unwrap_or_default())
+}
+
+/// Parses the cgroup memory files. Inactive page cache counts as free because the kernel reclaims it first.
+fn parse_cgroup_memory(max: &str, current: &str, stat: &str) -> Option<Headroom> {
+    let total: u64 = max.trim().parse().ok()?;
+    let current: u64 = current.trim().parse().ok()?;
+    let cache = stat.lines().find_map(|line| line.strip_prefix("inactive_file ")?.trim().parse().ok()).unwrap_or(0);
+    Some(Headroom { free: total.saturating_sub(current.saturating_sub(cache)), total })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    // PRS-3
+    #[test]
+    fn parses_meminfo_and_cgroup_files() {
+        let text = "MemTotal:       16266836 kB\nMemFree:          481516 kB\nMemAvailable:    9999999 kB\n";
+        assert_eq!(parse_meminfo(text), Some(Headroom { free: 9_999_999 * 1024, total: 16_266_836 * 1024 }));
+        assert_eq!(parse_meminfo("MemTotal: 1 kB\n"), None);
+        let capacity = parse_cgroup_memory("1000\n", "900\n", "anon 500\ninactive_file 300\n");
+        assert_eq!(capacity, Some(Headroom { free: 400, total: 1000 }));
+        assert_eq!(parse_cgroup_memory("max\n", "900\n", ""), None, "no limit");
+    }
 
     // PRS-3, WRK-3
     #[test]

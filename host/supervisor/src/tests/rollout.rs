@@ -46,7 +46,7 @@ impl TestHost {
             parked_max: 0,
             long_calls_max: 1,
             memory_bytes_max: 64 * 1024 * 1024,
-            compilation_timeout: Duration::from_secs(120),
+            compile_limits: CompileLimits::DEFAULT,
         };
         let guests = GuestHost::start(guests, fixture.env.clone()).unwrap();
         let deps = SupervisorDeps {

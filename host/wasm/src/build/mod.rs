@@ -16,15 +16,17 @@ use std::sync::Arc;
 use forebay_core::model::hash::fnv1a;
 use forebay_core::model::pack::Manifest;
 use sha2::{Digest, Sha256};
-use wasmtime::component::Component;
 
 pub use self::javascript::TYPESCRIPT_SDK;
 use self::toolchain::{TARGET, Toolchain};
 use super::check::ComponentInterfaces;
+use super::compile::{self, Code, CompileLimits};
+use super::engine::{self, Threads};
 use super::generation::link_and_validate;
 use super::manifest::{self, BuildRule, ManifestWithBuild};
+use super::outline::Outline;
 use super::package::{PACK_BYTES_MAX, too_large};
-use super::{LoadError, PackFile, check, engine};
+use super::{GenerationError, LoadError, PackFile, check};
 
 /// Size of the guest's stack in linear memory.
 ///
@@ -37,6 +39,9 @@ const STDOUT_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// Default target directory, relative to the pack directory.
 const TARGET_DIRECTORY_NAME: &str = "target-guests";
+
+/// Compilation cache of JavaScript packs, relative to the target directory.
+const CACHE_DIRECTORY_NAME: &str = "compiled";
 
 /// Options for [`build_pack`].
 #[derive(Debug, Clone, Copy)]
@@ -68,6 +73,8 @@ pub enum InstantiationCheck {
 pub struct BuiltPack {
     /// Path of the pack file.
     pub file: PathBuf,
+    /// A compilation cache that makes loading the pack faster, if it is a JavaScript pack.
+    pub cache_dir: Option<PathBuf>,
     /// Summary of the pack.
     pub report: PackReport,
 }
@@ -98,6 +105,7 @@ pub fn build_pack(options: PackBuildOptions<'_>, progress: &mut dyn FnMut(&str))
         Some(directory) => directory.to_owned(),
         None => options.dir.join(TARGET_DIRECTORY_NAME),
     };
+    let cache_dir = matches!(rule, BuildRule::JavaScript { .. }).then(|| target_directory.join(CACHE_DIRECTORY_NAME));
     let component = match rule {
         BuildRule::BuiltIn => Vec::new(),
         BuildRule::Rust { path } => componentize(&compile(&options.dir.join(path), &target_directory, progress)?)?,
@@ -108,10 +116,11 @@ pub fn build_pack(options: PackBuildOptions<'_>, progress: &mut dyn FnMut(&str))
     };
     progress("checking the component");
     let manifest = Arc::new(manifest);
-    let interfaces = match options.instantiation_check {
-        InstantiationCheck::AtLoad if manifest.forward.is_none() => check::check(&component, &manifest.imports)?,
-        InstantiationCheck::AtLoad | InstantiationCheck::AtBuild => validate_component(&manifest, &component)?,
-    };
+    let interfaces = interfaces(&manifest, &component)?;
+    if options.instantiation_check == InstantiationCheck::AtBuild && manifest.forward.is_none() {
+        // The author's own code needs no limits.
+        instantiate(&manifest, &compile::compile_here(&component, cache_dir.as_deref(), Threads::PerCore)?)?;
+    }
     let bytes = PackFile::encode(&manifest_text, &component)?;
     let file = match options.output {
         Some(output) => output.to_owned(),
@@ -127,7 +136,7 @@ pub fn build_pack(options: PackBuildOptions<'_>, progress: &mut dyn FnMut(&str))
         file_bytes: bytes.len(),
         digest: Sha256::digest(&bytes).into(),
     };
-    Ok(BuiltPack { file, report })
+    Ok(BuiltPack { file, cache_dir, report })
 }
 
 /// Reads a component, or a core module with embedded WIT metadata as `wit-bindgen` produces for other languages.
@@ -154,9 +163,9 @@ fn write_atomically(file: &Path, bytes: &[u8]) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Runs the host's load-time checks on a pack file. Oversized files are not read.
-pub fn check_pack_file(file: &Path) -> Result<PackReport, LoadError> {
-    check_pack(&read_pack_file(file)?)
+/// Runs the load-time checks of a host with default limits on a pack file. Oversized files are not read.
+pub async fn check_pack_file(file: &Path) -> Result<PackReport, GenerationError> {
+    check_pack(&read_pack_file(file)?).await
 }
 
 /// Reads a pack file, rejecting it up front if it exceeds [`PACK_BYTES_MAX`].
@@ -174,11 +183,19 @@ pub fn read_pack_file(file: &Path) -> Result<Vec<u8>, LoadError> {
 }
 
 /// Runs the host's load-time checks on the contents of a pack file.
-pub(super) fn check_pack(bytes: &[u8]) -> Result<PackReport, LoadError> {
+pub(super) async fn check_pack(bytes: &[u8]) -> Result<PackReport, GenerationError> {
     let pack = PackFile::parse(bytes)?;
     let manifest = Arc::new(pack.manifest);
+    if manifest.forward.is_none() {
+        // This comes first, because the file may be anybody's. What has passed it is safe to parse in this process.
+        let engine = engine::without_pool(Threads::One, None)?;
+        instantiate(
+            &manifest,
+            &compile::compile(&engine, pack.component.clone(), CompileLimits::DEFAULT, None).await?,
+        )?;
+    }
     Ok(PackReport {
-        interfaces: validate_component(&manifest, &pack.component)?,
+        interfaces: interfaces(&manifest, &pack.component)?,
         component_bytes: pack.component.len(),
         file_bytes: bytes.len(),
         digest: pack.digest,
@@ -186,16 +203,17 @@ pub(super) fn check_pack(bytes: &[u8]) -> Result<PackReport, LoadError> {
     })
 }
 
-fn validate_component(manifest: &Arc<Manifest>, component: &[u8]) -> Result<ComponentInterfaces, LoadError> {
+fn interfaces(manifest: &Manifest, component: &[u8]) -> Result<ComponentInterfaces, LoadError> {
     if manifest.forward.is_some() {
-        return Ok(ComponentInterfaces::default());
+        Ok(ComponentInterfaces::default())
+    } else {
+        check::check(component, &manifest.imports)
     }
-    let interfaces = check::check(component, &manifest.imports)?;
-    let engine = engine::for_validation()?;
-    let compiled = Component::new(&engine, component)
-        .map_err(|error| LoadError(format!("failed to compile component: {error:#}")))?;
-    link_and_validate(&engine, manifest, &compiled)?;
-    Ok(interfaces)
+}
+
+fn instantiate(manifest: &Arc<Manifest>, code: &Code) -> Result<(), LoadError> {
+    let engine = engine::without_pool(Threads::One, None)?;
+    link_and_validate(&engine, manifest, &code.load(&engine)?).map(drop)
 }
 
 /// Compiles the crate and returns its core module.
@@ -285,10 +303,12 @@ fn componentize(core: &[u8]) -> Result<Vec<u8>, LoadError> {
     let encoded =
         wit_component::ComponentEncoder::default().module(core).and_then(|encoder| encoder.validate(true).encode());
     encoded.map_err(|error| {
-        LoadError(format!(
-            "failed to componentize the module: {error:#}. It must not use WASI, and a Rust crate must call \
-             `forebay_sdk::export!(..)`"
-        ))
+        let (error, origin) = (format!("{error:#}"), Outline::read(core).origin);
+        LoadError(if error.contains("`wasi") {
+            format!("the module imports WASI, which guests do not have: {error}. {}", origin.wasi_advice())
+        } else {
+            format!("failed to componentize the module: {error}. {}", origin.export_advice())
+        })
     })
 }
 

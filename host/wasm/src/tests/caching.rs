@@ -91,7 +91,7 @@ fn unique_component(number: u8) -> Bytes {
     component.into()
 }
 
-async fn load(engine: &TestEngine, component: Bytes) -> Result<Arc<LoadedGeneration>, LoadError> {
+async fn load(engine: &TestEngine, component: Bytes) -> Result<Arc<LoadedGeneration>, GenerationError> {
     let mut manifest = example("hostile").manifest;
     manifest.imports = ImportName::ALL.to_vec();
     engine.host.load(GenerationNumber(1), Arc::new(manifest), component).await
@@ -110,17 +110,15 @@ async fn warm_cache_avoids_compilation() {
     }
 }
 
-// GST-3, GST-6
+// GST-4
 #[tokio::test]
-async fn timed_out_compilation_is_not_cached() {
-    let cache = TempCache::new();
-    let zero_timeout =
-        TestEngine::with_options(GuestOptions { compilation_timeout: Duration::ZERO, ..options(cache.path()) });
-    // The second load waits for the permit, which the first compilation holds until it finishes.
-    for _ in 0..2 {
-        let error = load(&zero_timeout, unique_component(1)).await.unwrap_err();
-        assert!(error.to_string().contains("compilation timed out"), "{error}");
-    }
-    assert!(cache.artifacts().is_empty());
-    load(&cache.engine(), unique_component(1)).await.unwrap();
+async fn cached_component_is_checked_against_each_manifest() {
+    let engine = TestEngine::start();
+    engine.load("github", |_| ()).await;
+    let PackFile { mut manifest, component, .. } = example("github");
+    manifest.imports.clear();
+    let compilations = engine.host.compilation_count();
+    let error = engine.host.load(GenerationNumber(1), Arc::new(manifest), component).await.unwrap_err();
+    assert!(error.to_string().contains("which pack.toml does not declare"), "{error}");
+    assert_eq!(engine.host.compilation_count(), compilations);
 }

@@ -11,21 +11,21 @@ use super::*;
 
 /// A connector assembled from WAT fragments. Tests override single fields of [`NOOP_GUEST`].
 #[derive(Clone, Copy)]
-pub(super) struct WatGuest {
+pub(crate) struct WatGuest {
     /// Import declarations.
-    pub(super) imports: &'static str,
+    pub(crate) imports: &'static str,
     /// Memory declaration.
-    pub(super) memory: &'static str,
+    pub(crate) memory: &'static str,
     /// Additional functions, tables, globals or a `(start ..)`.
-    pub(super) extra: &'static str,
+    pub(crate) extra: &'static str,
     /// Body of `cabi_realloc`, which the host calls to allocate arguments.
-    pub(super) realloc: &'static str,
+    pub(crate) realloc: &'static str,
     /// Body of `prepare`. Returns a pointer to the result.
-    pub(super) prepare: &'static str,
+    pub(crate) prepare: &'static str,
     /// Body of `run`. Returns a pointer to the result.
-    pub(super) run: &'static str,
+    pub(crate) run: &'static str,
     /// Body of the post-return function of `run`.
-    pub(super) post_return: &'static str,
+    pub(crate) post_return: &'static str,
 }
 
 /// Bump allocator that starts at 64 KiB.
@@ -46,7 +46,7 @@ const BUMP_ALLOCATOR: &str = "(local $at i32)
 const NO_READS: &str = "(i32.const 1024)";
 const EMPTY_OUTPUT: &str = "(i32.const 2048)";
 
-pub(super) const NOOP_GUEST: WatGuest = WatGuest {
+pub(crate) const NOOP_GUEST: WatGuest = WatGuest {
     imports: "",
     memory: "(memory (export \"memory\") 2)",
     extra: "",
@@ -57,7 +57,7 @@ pub(super) const NOOP_GUEST: WatGuest = WatGuest {
 };
 
 impl WatGuest {
-    pub(super) fn component(&self) -> Bytes {
+    pub(crate) fn component(&self) -> Bytes {
         let WatGuest { imports, memory, extra, realloc, prepare, run, post_return } = self;
         let flow = "forebay:connector/flow@0.1.0";
         let text = format!(
@@ -81,7 +81,7 @@ impl WatGuest {
         ComponentEncoder::default().module(&module).unwrap().validate(true).encode().unwrap().into()
     }
 
-    async fn load(&self, engine: &TestEngine) -> Result<Arc<LoadedGeneration>, LoadError> {
+    async fn load(&self, engine: &TestEngine) -> Result<Arc<LoadedGeneration>, GenerationError> {
         let mut manifest = example("hostile").manifest;
         manifest.imports = ImportName::ALL.to_vec();
         // Enough for a few milliseconds.
@@ -240,7 +240,7 @@ async fn oversized_memories_and_tables_are_rejected_at_load() {
     let extra = "(table 1 funcref) (table 1 funcref) (table 1 funcref) (table 1 funcref) (table 1 funcref)";
     WatGuest { extra, ..NOOP_GUEST }.assert_rejected(expect!["failed to compile component: module table does not fit in pooling allocator requirements: defined tables count of 5 exceeds the per-instance limit of 1"]).await;
     let error = WatGuest { extra: "(memory $second 1)", ..NOOP_GUEST }.load(&TestEngine::start()).await.unwrap_err();
-    assert!(error.0.starts_with("invalid component: multiple memories"), "{error}");
+    assert!(error.to_string().starts_with("invalid component: multiple memories"), "{error}");
 }
 
 // GST-3

@@ -4,7 +4,7 @@ mod batch_reads;
 mod caching;
 mod calls;
 mod examples;
-mod hostile;
+pub(crate) mod hostile;
 mod oracle;
 mod packages;
 mod segments;
@@ -68,7 +68,7 @@ fn options(cache: PathBuf) -> GuestOptions {
         parked_max: 4,
         long_calls_max: 1,
         memory_bytes_max: 512 * 1024 * 1024,
-        compilation_timeout: 10 * LONG_TIMEOUT,
+        compile_limits: CompileLimits::DEFAULT,
     }
 }
 

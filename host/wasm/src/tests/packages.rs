@@ -106,9 +106,8 @@ fn rejects_decompression_bomb() {
 }
 
 // GST-6
-#[test]
-fn pack_check_errors_suggest_a_fix() {
-    let check = |bytes: &[u8]| crate::build::check_pack(bytes).unwrap_err().to_string();
+#[tokio::test]
+async fn pack_check_errors_suggest_a_fix() {
     let pack_with = |component: &str| PackFile::encode(MANIFEST, &wat::parse_str(component).unwrap()).unwrap();
     let with_import = |name: &str| format!(r#"(component (import "{name}" (instance (export "f" (func)))))"#);
     let complete = pack_with("(component)");
@@ -125,22 +124,22 @@ fn pack_check_errors_suggest_a_fix() {
             "Build it with an SDK",
         ),
         (pack_with("(module)"), "a core WebAssembly module, not a component", "`forebay pack build`"),
-        (pack_with(&with_import("wasi:http/types@0.2.0")), "guests have no WASI", "Build for wasm32-unknown-unknown"),
+        (pack_with(&with_import("wasi:http/types@0.2.0")), "guests have no WASI", "a target without WASI"),
         (complete[..complete.len() / 2].to_vec(), "the pack file is corrupt", "Copy or rebuild it"),
         (b"PK\x03\x04and so on".to_vec(), "it is a zip file", "`forebay pack build DIR`"),
     ] {
-        let text = check(&file);
+        let text = crate::build::check_pack(&file).await.unwrap_err().to_string();
         assert!(text.contains(problem) && text.contains(fix), "{text}");
     }
 }
 
 // GST-6
-#[test]
-fn oversized_file_is_rejected_without_reading() {
+#[tokio::test]
+async fn oversized_file_is_rejected_without_reading() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("large.fpk");
     // A sparse file, which uses no disk space.
     std::fs::File::create(&file).unwrap().set_len(200 * 1024 * 1024).unwrap();
-    let error = crate::check_pack_file(&file).unwrap_err();
+    let error = crate::check_pack_file(&file).await.unwrap_err();
     expect!["pack file is too large: 209715200 bytes (maximum 67371008). Fetch large data with a reader instead of embedding it in the component"].assert_eq(&error.to_string());
 }

@@ -56,7 +56,7 @@ fn unsupported_import_error_lists_alternatives() {
         "wasi:cli/environment@0.2.3",
         "get-environment",
         expect![
-            "imports `wasi:cli/environment@0.2.3`: guests have no WASI (no files, network, environment, clock). Build for wasm32-unknown-unknown. Available imports: `forebay:connector/log@0.1.0`, `forebay:connector/config@0.1.0`, `forebay:connector/clock@0.1.0`, `forebay:connector/random@0.1.0`"
+            "imports `wasi:cli/environment@0.2.3`: guests have no WASI (no files, network, environment, clock). Build it for a target without WASI, or have the toolchain replace WASI with stubs. Available imports: `forebay:connector/log@0.1.0`, `forebay:connector/config@0.1.0`, `forebay:connector/clock@0.1.0`, `forebay:connector/random@0.1.0`"
         ],
     );
     assert_import_rejected(
@@ -86,6 +86,28 @@ fn unsupported_import_error_lists_alternatives() {
             "imports `sleep` of `forebay:connector/clock@0.1.0`, which this host does not provide. Available functions: now"
         ],
     );
+}
+
+// GST-6
+#[test]
+fn advice_suits_the_toolchain() {
+    let producer = |name: &str| format!(r#"(@producers (processed-by "{name}" "1"))"#);
+    let main = |marks: &str| format!("(core module (func nop nop nop nop) {marks})");
+    let export = |name: &str| format!(r#"(core module (memory (export "{name}:memory_base") 0))"#);
+    let (rust, adapter) = (main(&producer("rustc")), format!("(core module (func) {})", producer("rustc")));
+    for (parts, advice) in [
+        (format!("{rust} {}", producer("ComponentizeJS")), "`--disable all`"),
+        (export("componentize_qjs_runtime.wasm"), "`--backend-qjs-stub-wasi`"),
+        (format!("{} {rust}", export("libcomponentize_py_runtime.so")), "`--stub-wasi`"),
+        (format!("{} {adapter}", main(&producer("TinyGo"))), "-target=wasm-unknown"),
+        (format!("{} {adapter}", main(&producer("clang"))), "libc"),
+        (main(&(producer("clang") + &producer("rustc"))), "instead of wasm32-wasip1 or wasm32-wasip2"),
+        (format!("{} {adapter}", main("")), "a target without WASI"),
+    ] {
+        let text = format!(r#"(component (import "wasi:io/poll@0.2.0" (instance (export "f" (func)))) {parts})"#);
+        let error = check(&wat::parse_str(text).unwrap(), &[]).unwrap_err().to_string();
+        assert!(error.contains(advice), "{parts}: {error}");
+    }
 }
 
 // GST-6
@@ -161,13 +183,13 @@ fn rejects_missing_export() {
     assert_rejected(
         "(component)",
         expect![
-            "does not export `forebay:connector/flow@0.1.0`, which is required; it exports nothing. In Rust: `forebay_sdk::export!(..)`"
+            "does not export `forebay:connector/flow@0.1.0`, which is required; it exports nothing. Implement the world `connector` of Forebay's WIT. In Rust: `forebay_sdk::export!(..)`"
         ],
     );
     assert_rejected(
         &format!("(component {})", STUB_FLOW.replace("forebay:connector/flow@", "acme:other/flow@")),
         expect![
-            "does not export `forebay:connector/flow@0.1.0`, which is required; it exports `acme:other/flow@0.1.0`. In Rust: `forebay_sdk::export!(..)`"
+            "does not export `forebay:connector/flow@0.1.0`, which is required; it exports `acme:other/flow@0.1.0`. Implement the world `connector` of Forebay's WIT. In Rust: `forebay_sdk::export!(..)`"
         ],
     );
     assert_rejected(

@@ -1,19 +1,25 @@
 //! On-disk format of compiled components: a SHA-256 digest followed by the serialized code.
 //!
-//! This module contains the host's only `unsafe` block. wasmtime maps deserialized bytes as machine code without
+//! This module contains the host's only `unsafe` code. wasmtime maps deserialized bytes as machine code without
 //! validating them. That is sound here because:
-//! - Only the host writes artifacts, from components it compiled itself. They cannot be uploaded.
+//! - [`Code`] is the complete output of a compilation by this program, in this process or in a child of it.
+//! - Only the host writes artifacts, from such code. They cannot be uploaded.
 //! - The cache directory is accessible only to the host's user (see `cache`).
 //! - The digest covers the code and the cache key, so a truncated, corrupt or renamed file is detected.
 //! - wasmtime rejects code compiled by another version or with different settings.
 
 #![allow(unsafe_code, reason = "`Component::deserialize` is unsafe; see the module docs")]
 
+use std::io::{self, Write};
+
 use sha2::{Digest, Sha256};
 use wasmtime::Engine;
 use wasmtime::component::Component;
 
-const DIGEST_BYTES: usize = 32;
+use super::{Code, compile_error};
+use crate::LoadError;
+
+pub(super) const DIGEST_BYTES: usize = 32;
 
 /// Error loading a cached artifact.
 #[derive(Debug, thiserror::Error)]
@@ -26,12 +32,22 @@ pub(super) enum ArtifactError {
     Deserialize(wasmtime::Error),
 }
 
-/// Encodes compiled code for storage under `key`.
-pub(super) fn encode(key: &str, code: &[u8]) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(DIGEST_BYTES + code.len());
-    bytes.extend_from_slice(&digest(key, code));
-    bytes.extend_from_slice(code);
-    bytes
+impl Code {
+    /// Loads the code into `engine`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the component does not fit a slot of the engine's instance pool.
+    pub(crate) fn load(&self, engine: &Engine) -> Result<Component, LoadError> {
+        // SAFETY: this is the unmodified output of `Engine::precompile_component`; see the module docs.
+        unsafe { Component::deserialize(engine, &self.0) }.map_err(compile_error)
+    }
+}
+
+/// Writes compiled code for storage under `key`.
+pub(super) fn write(file: &mut impl Write, key: &str, code: &Code) -> io::Result<()> {
+    file.write_all(&digest(key, &code.0))?;
+    file.write_all(&code.0)
 }
 
 /// Verifies and deserializes an artifact stored under `key`.
@@ -42,7 +58,7 @@ pub(super) fn decode(engine: &Engine, key: &str, bytes: &[u8]) -> Result<Compone
     if *stored_digest != digest(key, code) {
         return Err(ArtifactError::DigestMismatch);
     }
-    // SAFETY: `code` is the unmodified output of `Component::serialize`; see the module docs.
+    // SAFETY: `code` is the unmodified output of `Engine::precompile_component`; see the module docs.
     unsafe { Component::deserialize(engine, code) }.map_err(ArtifactError::Deserialize)
 }
 
