@@ -13,15 +13,16 @@ use crate::output::{format_fields, optional, print, print_as};
 
 pub(super) const BUILD_HELP: &str = "\
 Rust packs require cargo; the wasm target is installed if missing. TypeScript packs require Node.js and npm, and \
-access to the npm registry for the first build. Compiler output is passed through.
+access to the npm registry for the first build. Their types are checked, unless `build.check_types` is false in \
+pack.toml. Compiler output is passed through.
 
 Examples:
   forebay pack build
   forebay pack build packs/orders --output orders.fpk";
 
 pub(super) const CHECK_HELP: &str = "\
-Runs the same checks as a host: the manifest, the component's contract version, its imports and exports, and whether \
-it compiles and starts within its limits. The imports list all of the pack's capabilities.
+Runs the same checks as a host with default limits: the manifest, the component's contract version, its imports and \
+exports, and whether it compiles and starts within its limits. The imports list all of the pack's capabilities.
 
 Examples:
   forebay pack check orders.fpk

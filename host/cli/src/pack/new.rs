@@ -150,6 +150,7 @@ const TSCONFIG: &str = r#"{
     "noEmit": true,
     "skipLibCheck": true,
     "target": "es2024",
+    "lib": ["es2026", "webworker"],
     "module": "preserve",
     "types": ["node"],
     "paths": { "forebay-sdk": ["./forebay/sdk/index.ts"], "forebay-sdk/*": ["./forebay/sdk/*"] }

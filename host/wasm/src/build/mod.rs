@@ -4,7 +4,9 @@
 //! TypeScript packs are built with Node.js. The host's load-time checks run before the pack file is written.
 
 mod javascript;
+mod npm;
 mod toolchain;
+mod typescript;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -105,13 +107,13 @@ pub fn build_pack(options: PackBuildOptions<'_>, progress: &mut dyn FnMut(&str))
         Some(directory) => directory.to_owned(),
         None => options.dir.join(TARGET_DIRECTORY_NAME),
     };
-    let cache_dir = matches!(rule, BuildRule::JavaScript { .. }).then(|| target_directory.join(CACHE_DIRECTORY_NAME));
+    let cache_dir = matches!(rule, BuildRule::JavaScript(_)).then(|| target_directory.join(CACHE_DIRECTORY_NAME));
     let component = match rule {
         BuildRule::BuiltIn => Vec::new(),
         BuildRule::Rust { path } => componentize(&compile(&options.dir.join(path), &target_directory, progress)?)?,
         BuildRule::Prebuilt { path } => read_prebuilt(&options.dir.join(path))?,
-        BuildRule::JavaScript { path, locales } => {
-            javascript::compile(&manifest, options.dir, &path, &locales, &target_directory, progress)?
+        BuildRule::JavaScript(module) => {
+            javascript::compile(&manifest, options.dir, &module, &target_directory, progress)?
         }
     };
     progress("checking the component");

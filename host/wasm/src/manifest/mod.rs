@@ -123,6 +123,8 @@ struct RawBuild {
     /// Locales for `Intl` in a TypeScript or JavaScript pack, besides `en-US` and those that its code names.
     #[serde(default)]
     locales: Vec<String>,
+    /// Whether type errors fail the build of a TypeScript pack. They do by default.
+    check_types: Option<bool>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -204,11 +206,19 @@ pub(super) enum BuildRule {
     /// Build the crate in this directory with cargo.
     Rust { path: PathBuf },
     /// Bundle this TypeScript or JavaScript module with an engine.
-    JavaScript { path: PathBuf, locales: Vec<String> },
+    JavaScript(Module),
     /// The pack has no component.
     BuiltIn,
     /// Use this WebAssembly file.
     Prebuilt { path: PathBuf },
+}
+
+/// The main module of a TypeScript or JavaScript pack.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Module {
+    pub(super) path: PathBuf,
+    pub(super) locales: Vec<String>,
+    pub(super) check_types: bool,
 }
 
 /// Parses and validates a manifest.
@@ -249,21 +259,32 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
     if let Err(Invalid { key, reason }) = raw.check() {
         report.reject(key, reason);
     }
-    let RawBuild { kind, path, locales } =
-        raw.build.unwrap_or(RawBuild { kind: Language::Rust, path: None, locales: Vec::new() });
+    let RawBuild { kind, path, locales, check_types } =
+        raw.build.unwrap_or(RawBuild { kind: Language::Rust, path: None, locales: Vec::new(), check_types: None });
     if !locales.is_empty() && matches!(kind, Language::Rust | Language::Component) {
         report.reject("build.locales", "only TypeScript and JavaScript packs have locales; remove the key");
+    }
+    if check_types.is_some() && !matches!(kind, Language::Typescript) {
+        report.reject("build.check_types", "only the types of TypeScript packs are checked; remove the key");
     }
     let build = match kind {
         _ if raw.forward.is_some() => BuildRule::BuiltIn,
         Language::Rust => BuildRule::Rust { path: path.unwrap_or_else(|| ".".into()) },
         Language::Component => BuildRule::Prebuilt { path: path.unwrap_or_else(|| "component.wasm".into()) },
-        Language::Typescript => BuildRule::JavaScript { path: path.unwrap_or_else(|| "src/pack.ts".into()), locales },
-        Language::Javascript => BuildRule::JavaScript { path: path.unwrap_or_else(|| "src/pack.js".into()), locales },
+        Language::Typescript => BuildRule::JavaScript(Module {
+            path: path.unwrap_or_else(|| "src/pack.ts".into()),
+            locales,
+            check_types: check_types.unwrap_or(true),
+        }),
+        Language::Javascript => BuildRule::JavaScript(Module {
+            path: path.unwrap_or_else(|| "src/pack.js".into()),
+            locales,
+            check_types: false,
+        }),
     };
     let mut imports = raw.imports;
     // These back `Date`, `Math.random`, `crypto` and `console`, which any library may use.
-    if matches!(build, BuildRule::JavaScript { .. }) {
+    if matches!(build, BuildRule::JavaScript(_)) {
         let implicit = [ImportName::Clock, ImportName::Random, ImportName::Log];
         imports.extend(Vec::from_iter(implicit.into_iter().filter(|import| !imports.contains(import))));
     }

@@ -28,6 +28,7 @@ fn build() -> PackFile {
     let (dir, tools) = (directory.path(), target_directory().join("guests"));
     fs::create_dir_all(dir.join("node_modules/shout")).unwrap();
     fs::write(dir.join("node_modules/shout/index.js"), "module.exports = (text) => text.toUpperCase();").unwrap();
+    fs::write(dir.join("node_modules/shout/index.d.ts"), "export default function (text: string): string;").unwrap();
     fs::write(dir.join("pack.ts"), include_str!("typescript.ts")).unwrap();
     fs::write(dir.join("pack.toml"), MANIFEST).unwrap();
     let instantiation_check = InstantiationCheck::AtLoad;

@@ -1,0 +1,94 @@
+//! Installs build tools from npm, once per target directory, at locked versions and with install scripts disabled.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use data_encoding::HEXLOWER;
+use sha2::{Digest, Sha256};
+use tempfile::TempDir;
+
+use super::run_command;
+use crate::LoadError;
+
+/// Marker file containing the digest of the installed lock file.
+const INSTALL_MARKER: &str = ".installed";
+
+/// A set of npm packages.
+pub(super) struct Tools {
+    /// Where they are installed, relative to the target directory.
+    pub(super) directory: &'static str,
+    /// Their names and size, for the user.
+    pub(super) description: &'static str,
+    /// Contents of `package.json`.
+    pub(super) package: &'static str,
+    /// Contents of `package-lock.json`.
+    pub(super) lock: &'static str,
+}
+
+impl Tools {
+    /// Installs the tools if necessary, and returns a new directory next to their `node_modules`.
+    pub(super) fn work_dir(
+        &self,
+        target_directory: &Path,
+        progress: &mut dyn FnMut(&str),
+    ) -> Result<TempDir, LoadError> {
+        let tools_dir = target_directory.join(self.directory);
+        let io_error = access_error(&tools_dir);
+        std::fs::create_dir_all(&tools_dir).map_err(io_error)?;
+        let tools_dir = tools_dir.canonicalize().map_err(io_error)?;
+        // Concurrent builds share one installation.
+        let lock = File::create(tools_dir.join(".lock")).map_err(io_error)?;
+        lock.lock().map_err(io_error)?;
+        self.install(&tools_dir, progress)?;
+        tempfile::tempdir_in(&tools_dir).map_err(io_error)
+    }
+
+    /// Installs the tools unless the locked versions are already installed.
+    fn install(&self, tools_dir: &Path, progress: &mut dyn FnMut(&str)) -> Result<(), LoadError> {
+        require("node")?;
+        let digest = HEXLOWER.encode(&Sha256::digest(self.lock));
+        let marker = tools_dir.join(INSTALL_MARKER);
+        if std::fs::read_to_string(&marker).is_ok_and(|installed| installed == digest) {
+            return Ok(());
+        }
+        require("npm")?;
+        let files = [("package.json", self.package), ("package-lock.json", self.lock)];
+        write_files(tools_dir, &files).map_err(access_error(tools_dir))?;
+        progress(&format!("installing {} with `npm ci` (first build only)", self.description));
+        let mut command = Command::new("npm");
+        command.args(["ci", "--ignore-scripts", "--no-audit", "--no-fund", "--loglevel=error"]).current_dir(tools_dir);
+        let (status, _) = run_command(command, "npm", progress)?;
+        if !status.success() {
+            return Err(LoadError(format!(
+                "failed to install the build tools ({status}); see the output above. The first build needs the npm \
+                 registry"
+            )));
+        }
+        std::fs::write(&marker, digest).map_err(access_error(tools_dir))
+    }
+}
+
+fn require(program: &str) -> Result<(), LoadError> {
+    Command::new(program).arg("--version").stdin(Stdio::null()).output().map(drop).map_err(|_| {
+        LoadError(format!(
+            "`{program}` is not installed: TypeScript packs need Node.js 20 or newer, with npm (on Debian: apt-get \
+             install nodejs npm)"
+        ))
+    })
+}
+
+/// Writes files, given by their paths relative to `directory`.
+pub(super) fn write_files(directory: &Path, files: &[(&str, impl AsRef<[u8]>)]) -> io::Result<()> {
+    files.iter().try_for_each(|(name, text)| {
+        let file = directory.join(name);
+        std::fs::create_dir_all(file.parent().unwrap_or(directory))?;
+        std::fs::write(file, text)
+    })
+}
+
+/// Returns a function that describes a failure to access `directory`.
+pub(super) fn access_error(directory: &Path) -> impl Fn(io::Error) -> LoadError + Copy {
+    move |error| LoadError(format!("failed to access {}: {error}", directory.display()))
+}

@@ -1,0 +1,205 @@
+//! Checks the types of a TypeScript pack with the native compiler, while the pack is being bundled.
+//!
+//! The check covers the pack's module, what it imports, and the pack's declaration files. Its options are the defaults
+//! below, then those of the nearest `tsconfig.json`, then those that must match how the pack is really built.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::TYPESCRIPT_SDK;
+use super::npm::{Tools, access_error, write_files};
+use crate::LoadError;
+
+const TOOLS: Tools = Tools {
+    directory: "typescript",
+    description: "the TypeScript compiler (40 MB)",
+    package: include_str!("typescript/package.json"),
+    lock: include_str!("typescript/package-lock.json"),
+};
+
+/// Resolves `forebay-sdk` to the SDK that is bundled. Unlike `paths`, this leaves the pack's own mappings in place.
+const SDK_DECLARATION: &str = r#"declare module "forebay-sdk" { export * from "forebay-bundled-sdk"; }"#;
+const OUTPUT_FILE: &str = "diagnostics.txt";
+
+/// A running check. Dropping it waits for the compiler.
+pub(super) struct TypeCheck {
+    compiler: Child,
+    work_dir: TempDir,
+}
+
+impl TypeCheck {
+    /// Starts to check the module `entry`. Both paths are absolute.
+    pub(super) fn start(
+        pack_dir: &Path,
+        entry: &Path,
+        target_directory: &Path,
+        progress: &mut dyn FnMut(&str),
+    ) -> Result<Self, LoadError> {
+        let work_dir = TOOLS.work_dir(target_directory, progress)?;
+        let (dir, io_error) = (work_dir.path(), access_error(work_dir.path()));
+        // The SDK need not satisfy the pack's options.
+        let sdk = Vec::from_iter(TYPESCRIPT_SDK.iter().map(|(name, text)| (*name, format!("// @ts-nocheck\n{text}"))));
+        write_files(&dir.join("node_modules/forebay-bundled-sdk"), &sdk).map_err(io_error)?;
+        let files = [
+            ("sdk.d.ts", SDK_DECLARATION.to_owned()),
+            ("defaults.json", defaults().to_string()),
+            ("tsconfig.json", project(pack_dir, entry).to_string()),
+        ];
+        write_files(dir, &files).map_err(io_error)?;
+        let output = File::create(dir.join(OUTPUT_FILE)).map_err(io_error)?;
+        let compiler = Command::new("node")
+            .arg(dir.join("../node_modules/typescript/bin/tsc"))
+            .args(["--pretty", "false", "--project"])
+            .arg(dir)
+            // Paths in diagnostics are relative to the working directory.
+            .current_dir(pack_dir)
+            .stdin(Stdio::null())
+            .stdout(output.try_clone().map_err(io_error)?)
+            .stderr(output)
+            .spawn()
+            .map_err(|error| LoadError(format!("failed to run the TypeScript compiler: {error}")))?;
+        Ok(Self { compiler, work_dir })
+    }
+
+    /// Waits for the check, and passes its diagnostics to `progress`.
+    pub(super) fn finish(mut self, progress: &mut dyn FnMut(&str)) -> Result<(), LoadError> {
+        let io_error = access_error(self.work_dir.path());
+        if self.compiler.wait().map_err(io_error)?.success() {
+            return Ok(());
+        }
+        let output = std::fs::read(self.work_dir.path().join(OUTPUT_FILE)).map_err(io_error)?;
+        String::from_utf8_lossy(&output).lines().for_each(progress);
+        Err(LoadError(
+            "the type check failed; see the errors above. To build without it, set `build.check_types = false` in \
+             pack.toml"
+                .to_owned(),
+        ))
+    }
+}
+
+impl Drop for TypeCheck {
+    fn drop(&mut self) {
+        // Killing the launcher would leave the compiler running.
+        let _ = self.compiler.wait();
+    }
+}
+
+/// Returns the options that a pack may override. A web worker is the standard environment that is closest to the
+/// sandbox: it has `fetch`, `URL` and `crypto`, but no `document`, `window` or `localStorage`.
+fn defaults() -> Value {
+    json!({
+        "compilerOptions": {
+            "strict": true,
+            "lib": ["es2026", "esnext.disposable", "webworker"],
+            "allowJs": true,
+            "allowImportingTsExtensions": true,
+        },
+    })
+}
+
+fn project(pack_dir: &Path, entry: &Path) -> Value {
+    // esbuild finds the file in the same way.
+    let own = entry.ancestors().skip(1).map(|dir| dir.join("tsconfig.json")).find(|file| file.is_file());
+    let extends = [PathBuf::from("./defaults.json")].into_iter().chain(own);
+    json!({
+        "extends": Vec::from_iter(extends.map(|file| file.display().to_string())),
+        "compilerOptions": {
+            "target": "es2025",
+            "module": "preserve",
+            "moduleResolution": "bundler",
+            "skipLibCheck": true,
+            // Node's types describe `Buffer` and the modules that the build provides. It rejects the other modules.
+            "types": ["node"],
+            "typeRoots": ["../node_modules/@types"],
+            // Nothing is written, so the options for output must not get in the way.
+            "noEmit": true,
+            "composite": false,
+            "declaration": false,
+            "declarationDir": null,
+            "declarationMap": false,
+            "emitDeclarationOnly": false,
+            "incremental": false,
+            "isolatedDeclarations": false,
+            "tsBuildInfoFile": null,
+            "rootDir": "/",
+        },
+        "files": ["sdk.d.ts", entry.display().to_string()],
+        "include": [format!("{}/**/*.d.ts", pack_dir.display())],
+        "exclude": [],
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use expect_test::expect;
+    use forebay_testkit::optional;
+
+    use super::*;
+    use crate::testing::target_directory;
+
+    const MODULE: &str = r#"import { connector } from "forebay-sdk";
+import { createHmac } from "node:crypto";
+import { shout } from "shout";
+import { answer } from "@/answer";
+export default connector({
+  async run(ctx) {
+    const response = await fetch(new URL("https://example.com"), { body: Buffer.from(crypto.randomUUID()) });
+    createHmac("sha256", shout(VERSION)).update((await response.json()).name);
+    const first: number = [answer][0];
+    ctx.sleep("long");
+    return [first, document.title];
+  },
+});
+"#;
+
+    fn check(files: &[(&str, &str)]) -> String {
+        let directory = tempfile::tempdir().unwrap();
+        let dir = directory.path().canonicalize().unwrap();
+        let shared = [
+            ("src/pack.ts", MODULE),
+            ("src/pack.test.ts", "import 'a-test-framework';"),
+            ("src/answer.ts", "export const answer = 42;"),
+            ("src/globals.d.ts", "declare const VERSION: string;"),
+            ("node_modules/shout/index.d.ts", "export function shout(text: string, broken?: Missing): string;"),
+        ];
+        write_files(&dir, &[&shared, files].concat()).unwrap();
+        let check = TypeCheck::start(&dir, &dir.join("src/pack.ts"), &target_directory().join("guests"), &mut |_| {});
+        let mut output = String::new();
+        let error = check.unwrap().finish(&mut |line| output.extend([line, "\n"])).unwrap_err();
+        assert!(error.0.contains("`build.check_types = false`"), "{error}");
+        output
+    }
+
+    // GST-8
+    #[test]
+    fn types_describe_the_sandbox_and_follow_the_packs_options() {
+        if !target_directory().join("packs/ts-hello.fpk").exists() {
+            return optional::skip_test(
+                "the TypeScript example pack is not built (install Node.js and run `make guests`)",
+            );
+        }
+        expect![[r#"
+            src/pack.ts(4,24): error TS2307: Cannot find module '@/answer' or its corresponding type declarations.
+            src/pack.ts(10,15): error TS2345: Argument of type 'string' is not assignable to parameter of type 'Due'.
+            src/pack.ts(11,20): error TS2584: Cannot find name 'document'. Do you need to change your target library? Try changing the 'lib' compiler option to include 'dom'.
+        "#]].assert_eq(&check(&[]));
+        let tsconfig = r#"{
+            // Comments are allowed.
+            "compilerOptions": {
+                "noUncheckedIndexedAccess": true, "paths": { "@/*": ["./src/*"] }, "types": ["vitest/globals"],
+                "module": "commonjs", "composite": true, "rootDir": "src", "outDir": "dist",
+            },
+            "include": ["src"],
+        }"#;
+        expect![[r#"
+            src/pack.ts(9,11): error TS2322: Type 'number | undefined' is not assignable to type 'number'.
+              Type 'undefined' is not assignable to type 'number'.
+            src/pack.ts(10,15): error TS2345: Argument of type 'string' is not assignable to parameter of type 'Due'.
+            src/pack.ts(11,20): error TS2584: Cannot find name 'document'. Do you need to change your target library? Try changing the 'lib' compiler option to include 'dom'.
+        "#]].assert_eq(&check(&[("tsconfig.json", tsconfig)]));
+    }
+}
