@@ -113,7 +113,7 @@ async fn run_event(harness: &Harness, id: &str) -> anyhow::Result<()> {
     wait::until("the event is done", poll, |event| event["state"] == "done").await.map(drop)
 }
 
-// GST-9
+// GST-10
 #[tokio::test(flavor = "multi_thread")]
 async fn hostile_components_are_refused_within_the_limits() -> anyhow::Result<()> {
     let mut harness = Harness::prepare(&["github"], "").await?;
@@ -155,7 +155,7 @@ async fn hostile_components_are_refused_within_the_limits() -> anyhow::Result<()
     Ok(())
 }
 
-// GST-9
+// GST-10
 #[tokio::test(flavor = "multi_thread")]
 async fn compiler_is_isolated_restarted_and_ends_with_its_host() -> anyhow::Result<()> {
     let mut harness = Harness::prepare(&["github"], "").await?;

@@ -174,7 +174,7 @@ export default connector({
         output
     }
 
-    // GST-10
+    // GST-11
     #[test]
     fn types_describe_the_sandbox_and_follow_the_packs_options() {
         if !target_directory().join("packs/ts-hello.fpk").exists() {

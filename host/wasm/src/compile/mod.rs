@@ -1,7 +1,7 @@
 //! Turns untrusted components into machine code, and caches it.
 //!
 //! A few kilobytes of WebAssembly can keep a validator or compiler busy for hours, or make it allocate gigabytes, and
-//! neither can be interrupted. So the host leaves both to a child process that has limits (GST-9).
+//! neither can be interrupted. So the host leaves both to a child process that has limits (GST-10).
 //!
 //! Invariants:
 //! - The host does not parse a component. It only loads the code that a successful compilation has returned.

@@ -138,7 +138,7 @@ mod tests {
     use super::*;
     use crate::CompileLimits;
 
-    // GST-9
+    // GST-10
     #[test]
     fn component_is_blamed_only_for_what_it_causes() {
         let job = Job { parent: 1, engine: 0, limits: CompileLimits::DEFAULT };
