@@ -1,16 +1,17 @@
-// Constants that the table of time zones and its readers share.
+// The extent of the table of time zones.
 
 export const DAY_MS = 86_400_000;
 
 /** Transitions are stored up to the start of this year. */
 export const TABLE_END_YEAR = 2100;
+const TABLE_END = Date.UTC(TABLE_END_YEAR, 0);
 
 /**
  * Maps a time after the table's end to one with the same offset. Every recurring rule names a weekday between March
  * and November, so any year whose March starts on the same weekday will do.
  */
 export function withinTable(time) {
-  if (time < Date.UTC(TABLE_END_YEAR, 0)) return time;
+  if (time < TABLE_END) return time;
   const march = Date.UTC(new Date(time).getUTCFullYear(), 2);
   let year = TABLE_END_YEAR - 1;
   while ((march - Date.UTC(year, 2)) % (7 * DAY_MS) !== 0) year -= 1;

@@ -11,8 +11,6 @@ const CASE_ORDERS = ["upper", "lower", "false"];
 /** Sorting compares each string many times, so a collator remembers sort keys up to this total length. */
 const CACHED_KEYS_LENGTH_MAX = 1 << 20;
 
-const collations = new Map();
-
 export class Collator {
   #options;
   #collation;
@@ -34,8 +32,6 @@ export class Collator {
     const { data, locale, values } = negotiate(store, locales, keywords, ["co", "kf", "kn"]);
     if (usage === "search") throw unsupported('usage: "search"', "leave the option out, and set `sensitivity`");
     if (!data.table) throw unsupported(`sorting in "${data.key}"`, 'pass another locale, such as "en"');
-    if (!collations.has(data.table)) collations.set(data.table, new Collation(store, store.get(data.table)));
-    this.#collation = collations.get(data.table);
     this.#options = {
       locale,
       usage,
@@ -45,6 +41,7 @@ export class Collator {
       numeric: values.kn === "true",
       caseFirst: CASE_ORDERS.includes(values.kf) ? values.kf : data.caseFirst,
     };
+    this.#collation = new Collation(store, store.get(data.table), this.#options);
   }
 
   get compare() {
@@ -64,7 +61,7 @@ export class Collator {
   }
 
   #sortKey(text) {
-    const key = this.#collation.sortKey(text, this.#options);
+    const key = this.#collation.sortKey(text);
     this.#keysLength += key.length;
     if (this.#keysLength > CACHED_KEYS_LENGTH_MAX) {
       this.#keys.clear();

@@ -26,6 +26,8 @@ const RANGE_FIELDS = ["year", "month", "day", "isAfternoon", "hour", "minute", "
 /** The calendar repeats every 400 years. */
 const CYCLE_MS = 146_097 * DAY_MS;
 
+const TIME_MAX = 8.64e15;
+
 /** Passed by the methods of `Date`, whose default fields differ from the constructor's. */
 export const METHODS = { date: {}, time: {}, both: {} };
 
@@ -79,8 +81,8 @@ function findRangePatterns(data, fields) {
 }
 
 function toTime(date) {
-  const time = new Date(Number(date)).getTime();
-  if (Number.isNaN(time)) throw new RangeError("Invalid time value");
+  const time = Math.trunc(date);
+  if (!(Math.abs(time) <= TIME_MAX)) throw new RangeError("Invalid time value");
   return time;
 }
 
@@ -130,7 +132,12 @@ export class DateTimeFormat {
 
   get format() {
     return (this.#boundFormat ??= (date) => {
-      const text = joinParts(this.formatToParts(date));
+      const local = this.#toLocal(date === undefined ? Date.now() : toTime(date));
+      let text = "";
+      for (let index = 0; index < this.#parts.length; index++) {
+        const part = this.#parts[index];
+        text += typeof part === "string" ? part : this.#formatField(part[0], part[1], local);
+      }
       return store.root.replacesNarrowSpaces ? text.replaceAll("\u202f", " ") : text;
     });
   }
@@ -181,19 +188,23 @@ export class DateTimeFormat {
     // Moving an extreme date towards 1970 keeps its local time within the range of `Date`.
     const cycles = Math.abs(instant) > 8e15 ? Math.sign(instant) : 0;
     const time = instant - cycles * CYCLE_MS;
-    const date = new Date(time + this.#zone.offsetAt(time) * 1000);
-    const hour = date.getUTCHours();
+    const shifted = time + this.#zone.offsetAt(time) * 1000;
+    const date = new Date(shifted);
+    // The getters of `Date` are slow, so they only provide what needs the calendar.
+    const days = Math.floor(shifted / DAY_MS);
+    const milliseconds = shifted - days * DAY_MS;
+    const seconds = (milliseconds / 1000) | 0;
     return {
       time,
       year: date.getUTCFullYear() + cycles * 400,
       month: date.getUTCMonth(),
       day: date.getUTCDate(),
-      weekday: date.getUTCDay(),
-      isAfternoon: hour >= 12,
-      hour,
-      minute: date.getUTCMinutes(),
-      second: date.getUTCSeconds(),
-      millisecond: date.getUTCMilliseconds(),
+      weekday: ((days % 7) + 11) % 7,
+      isAfternoon: seconds >= 12 * 3600,
+      hour: (seconds / 3600) | 0,
+      minute: ((seconds / 60) | 0) % 60,
+      second: seconds % 60,
+      millisecond: milliseconds % 1000,
     };
   }
 
@@ -212,8 +223,8 @@ export class DateTimeFormat {
       case "era":
         return store.get(detail)[local.year > 0 ? 1 : 0];
       case "dayPeriod": {
-        const isHidden = (field) => !this.#parts.some((part) => part[0] === field);
-        const isNoon = local.hour === 12 && ["minute", "second"].every((field) => !local[field] || isHidden(field));
+        const isZeroOrHidden = (field) => !local[field] || !this.#parts.some((part) => part[0] === field);
+        const isNoon = local.hour === 12 && isZeroOrHidden("minute") && isZeroOrHidden("second");
         return store.get(detail)[isNoon ? 24 : local.hour];
       }
       case "timeZoneName":

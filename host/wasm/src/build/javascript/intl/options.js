@@ -52,7 +52,9 @@ const INSTANCES_MAX = 32;
 /** Remembers what `create(locales, options)` returns, for methods such as `localeCompare` that run in loops. */
 export function reusing(create) {
   const instances = new Map();
+  let byDefault;
   return (locales, options) => {
+    if (locales === undefined && options === undefined) return (byDefault ??= create());
     const isPlain = options === undefined || (options && Object.getPrototypeOf(options) === Object.prototype);
     if (!isPlain || (locales !== undefined && typeof locales !== "string")) return create(locales, options);
     const key = options ? JSON.stringify([locales, options]) : locales;

@@ -22,59 +22,84 @@ export class Collation {
   #store;
   #table;
   #contractions;
-  /** Collation elements by character. An element is `[primary, secondary, tertiary, isUpperCase]`. */
-  #elements = new Map();
+  #options;
+  /** What each character adds to the levels of a key. */
+  #weights = new Map();
 
-  constructor(store, table) {
+  constructor(store, table, options) {
     this.#store = store;
     this.#table = table;
     this.#contractions = store.get(table.contractions);
+    this.#options = options;
   }
 
   /** Returns a string that compares by code unit as `text` does in this collation. */
-  sortKey(text, { sensitivity, numeric, caseFirst, ignorePunctuation }) {
-    const { variableMax, numberPrimary, reversesAccents } = this.#table;
-    const characters = [...text.normalize("NFD")];
-    let [primaries, secondaries, tertiaries, cases] = ["", "", "", ""];
+  sortKey(text) {
+    const { sensitivity, numeric } = this.#options;
+    const characters = /^[ -~]*$/.test(text) ? text.split("") : [...text.normalize("NFD")];
+    const weightsByCharacter = this.#weights;
+    const contractions = this.#contractions;
+    let primaries = "";
+    let secondaries = "";
+    let tertiaries = "";
     let isIgnoring = false;
     for (let index = 0; index < characters.length; index++) {
       const character = characters[index];
-      let elements;
-      if (numeric && character >= "0" && character <= "9") {
-        let digits = character;
-        while (characters[index + 1] >= "0" && characters[index + 1] <= "9") digits += characters[++index];
-        digits = digits.replace(/^0+/, "");
-        primaries += fromCharCode(numberPrimary, digits.length + 1) + digits;
-        elements = [[1, COMMON, COMMON]];
-      } else if (numeric && character > "\x7f" && /\p{Nd}/u.test(character)) {
-        throw unsupported("numeric sorting of digits other than 0-9", "convert them first");
-      } else {
-        elements = this.#contractions[character] && this.#takeContraction(characters, index);
-        elements ??= this.#elements.get(character) ?? this.#load(character);
-      }
-      for (let position = 0; position < elements.length; position++) {
-        const element = elements[position];
-        const primary = element[0];
-        if (primary) isIgnoring = ignorePunctuation && primary > 1 && primary <= variableMax;
-        if (isIgnoring) continue;
-        if (primary) primaries += fromCharCode(primary);
-        if (sensitivity === "base") continue;
-        const isLater = primary && caseFirst === "upper" ? !element[3] : element[3];
-        secondaries += fromCharCode(element[1]);
-        tertiaries += fromCharCode(element[2] + (isLater && caseFirst !== "false" ? LATER_CASE : 0));
-        if (primary && sensitivity === "case") cases += isLater ? "b" : "a";
-      }
+      let weights = weightsByCharacter.get(character) ?? this.#load(character);
+      if (numeric && weights.isDigit) weights = this.#takeNumber(characters, index);
+      else if (contractions[character]) weights = this.#takeContraction(characters, index) ?? weights;
+      // The accents of ignored punctuation are ignored too.
+      if (isIgnoring && !weights.hasPrimary) continue;
+      isIgnoring = weights.endsIgnored;
+      primaries += weights.primaries;
+      secondaries += weights.secondaries;
+      tertiaries += weights.tertiaries;
     }
     if (sensitivity === "base") return primaries;
-    if (sensitivity === "case") return `${primaries}\0${cases}`;
-    if (reversesAccents) secondaries = secondaries.split("").reverse().join("");
+    if (sensitivity === "case") return `${primaries}\0${tertiaries}`;
+    if (this.#table.reversesAccents) secondaries = secondaries.split("").reverse().join("");
     return `${primaries}\0${secondaries}\0${sensitivity === "accent" ? "" : tertiaries}`;
   }
 
-  /** If a contraction starts at `index`, removes its other characters and returns its elements. */
+  /** Applies the options to collation elements, each of which is `[primary, secondary, tertiary, isUpperCase]`. */
+  #weigh(elements) {
+    const { sensitivity, caseFirst, ignorePunctuation } = this.#options;
+    const weights = { primaries: "", secondaries: "", tertiaries: "", hasPrimary: false, endsIgnored: false };
+    for (const [primary, secondary, tertiary, isUpperCase] of elements) {
+      if (primary) {
+        weights.hasPrimary = true;
+        weights.endsIgnored = ignorePunctuation && primary <= this.#table.variableMax;
+      }
+      if (weights.endsIgnored) continue;
+      const isLater = primary && caseFirst === "upper" ? !isUpperCase : isUpperCase;
+      if (primary) weights.primaries += fromCharCode(primary);
+      weights.secondaries += fromCharCode(secondary);
+      if (sensitivity !== "case") {
+        weights.tertiaries += fromCharCode(tertiary + (isLater && caseFirst !== "false" ? LATER_CASE : 0));
+      } else if (primary) {
+        weights.tertiaries += isLater ? "b" : "a";
+      }
+    }
+    return weights;
+  }
+
+  /** Removes the other digits of the number that starts at `index`, and returns its weights. */
+  #takeNumber(characters, index) {
+    if (characters[index] > "9") throw unsupported("numeric sorting of digits other than 0-9", "convert them first");
+    let end = index + 1;
+    while (characters[end] >= "0" && characters[end] <= "9") end++;
+    let digits = characters[index] + characters.splice(index + 1, end - index - 1).join("");
+    while (digits[0] === "0") digits = digits.slice(1);
+    const zero = this.#weights.get("0") ?? this.#load("0");
+    return { ...zero, primaries: fromCharCode(this.#table.numberPrimary, digits.length + 1) + digits };
+  }
+
+  /** If a contraction starts at `index`, removes its other characters and returns its weights. */
   #takeContraction(characters, index) {
     const candidates = this.#contractions[characters[index]];
     let matched = "";
+    // Most letters start contractions only with accents.
+    if (!(characters[index + 1] > "~") && !this.#table.hasDigraphs) return undefined;
     for (let length = 3; length > 0 && !matched; length--) {
       const rest = characters.slice(index + 1, index + 1 + length);
       if (Object.hasOwn(candidates, rest.join(""))) matched = characters.splice(index + 1, rest.length).join("");
@@ -86,7 +111,7 @@ export class Collation {
       if (!reorders(accent, skipped)) continue;
       if (Object.hasOwn(candidates, matched + accent)) matched += characters.splice(next-- + 1, 1)[0];
     }
-    return matched ? candidates[matched] : undefined;
+    return matched ? this.#weigh(candidates[matched]) : undefined;
   }
 
   #load(character) {
@@ -98,7 +123,8 @@ export class Collation {
       throw unsupported(`comparing the character ${name} by locale`, "compare the strings with < and >");
     }
     const elements = typeof entry === "number" ? [[page[0] + entry, COMMON, COMMON]] : entry;
-    this.#elements.set(character, elements);
-    return elements;
+    const weights = { ...this.#weigh(elements), isDigit: /\p{Nd}/u.test(character) };
+    this.#weights.set(character, weights);
+    return weights;
   }
 }

@@ -36,6 +36,7 @@ class TimeZone {
   #offsets;
   #starts = [-Infinity];
   #kinds = [0];
+  #names = {};
 
   constructor(id, { offsets, steps, sequence }, index) {
     this.id = id;
@@ -68,6 +69,11 @@ class TimeZone {
   }
 
   nameAt(time, style, localeKey, digits) {
+    const key = `${style} ${localeKey} ${this.#kindAt(time)} ${time >= NAMES_END}`;
+    return (this.#names[key] ??= this.#findName(time, style, localeKey, digits));
+  }
+
+  #findName(time, style, localeKey, digits) {
     const { names, offsetFormats } = store.get(store.root.locales[localeKey]);
     const width = style.startsWith("long") ? 1 : 0;
     if (!style.endsWith("Offset") && this.#index !== undefined) {

@@ -198,11 +198,18 @@ function storeTable(store, { elements, ...settings }) {
     return [`${page}`, [origin, store.add(relative)]];
   });
   const numberPrimary = elements.get("0")[0][0] - 1;
-  return { ...settings, numberPrimary, pages: store.addDictionary(entries), contractions: store.add(contractions) };
+  const hasDigraphs = [...elements.keys()].some((unit) => /^.[ -~]/su.test(unit));
+  return {
+    ...settings,
+    numberPrimary,
+    hasDigraphs,
+    pages: store.addDictionary(entries),
+    contractions: store.add(contractions),
+  };
 }
 
 /** Compares pairs of similar strings, made of common characters and the locale's contractions. */
-function agrees(locale, collation, elements) {
+function agrees(locale, store, table, elements) {
   const contractions = [...elements.keys()].filter((unit) => /^[a-z]./i.test(unit));
   const common = [...span([0x20, 0x7e]), ...span([0xc0, 0x17e]), ...span([0x410, 0x44f]), ...contractions];
   const alphabet = common.filter((unit) => !/[\u0138-\u0140\u0149]/.test(unit)).sort(new Intl.Collator(locale).compare);
@@ -210,11 +217,12 @@ function agrees(locale, collation, elements) {
   const random = (limit) => (state = (state * 48_271) % 0x7fff_ffff) % limit;
   const variants = combinations({ sensitivity: ["base", "accent", "variant"], numeric: [false, true] });
   const collators = variants.map((options) => new Intl.Collator(locale, options));
+  const collations = collators.map((collator) => new Collation(store, table, collator.resolvedOptions()));
   return count(TEST_PAIRS).every((round) => {
     const collator = collators[round % collators.length];
     const indices = count(1 + random(3)).map(() => random(alphabet.length - 4));
     const pair = count(2).map(() => indices.map((index) => alphabet[index + random(4)]).join(""));
-    const [left, right] = pair.map((text) => collation.sortKey(text, collator.resolvedOptions()));
+    const [left, right] = pair.map((text) => collations[round % collations.length].sortKey(text));
     return collator.compare(...pair) === (left < right ? -1 : Number(left > right));
   });
 }
@@ -230,7 +238,7 @@ export function extractCollation({ store, eachLocale }) {
       assigned.filter((character) => !isContextual(character)),
     );
     const table = storeTable(store, derived);
-    const isRight = agrees(locale, new Collation(new Store(store.text), table), derived.elements);
+    const isRight = agrees(locale, new Store(store.text), table, derived.elements);
     return { collation, caseFirst, ignorePunctuation, table: isRight && store.add(table) };
   });
   return { locales };
