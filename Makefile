@@ -185,6 +185,12 @@ chaos-bugs: chaos-driver ## Plant each bug of tests/chaos/bugs in a copy of the 
 drr-long: ## Check the fairness bounds on many random configurations (CONFIGURATIONS=100000)
 	FOREBAY_DRR_CONFIGURATIONS=$(or $(CONFIGURATIONS),100000) cargo test --locked --package forebay-core lanes::
 
+.PHONY: test-intl
+test-intl: ## Compare the Intl of JavaScript packs with that of Node.js (CASES=20000 LOCALES=de-DE,fr-FR)
+	mkdir -p target/intl && cp -R host/wasm/src/build/javascript/. target/intl
+	cd target/intl && npm ci --ignore-scripts --no-audit --no-fund
+	node tests/intl/matrix.js target/intl $(or $(CASES),20000) $(LOCALES)
+
 .PHONY: recovery-long
 recovery-long: test-setup pack-hostile ## Search a million events, and replay 10,000 dead ones
 	FOREBAY_SEARCH_ROWS=1000000 FOREBAY_RECOVERY_EVENTS=10000 cargo test --locked --workspace -- \

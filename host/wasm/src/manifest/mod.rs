@@ -262,7 +262,7 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
     let RawBuild { kind, path, locales, check_types } =
         raw.build.unwrap_or(RawBuild { kind: Language::Rust, path: None, locales: Vec::new(), check_types: None });
     if !locales.is_empty() && matches!(kind, Language::Rust | Language::Component) {
-        report.reject("build.locales", "only TypeScript and JavaScript packs have locales; remove the key");
+        report.reject("build.locales", "has no effect unless `kind` is `typescript` or `javascript`");
     }
     if check_types.is_some() && !matches!(kind, Language::Typescript) {
         report.reject("build.check_types", "only the types of TypeScript packs are checked; remove the key");

@@ -233,6 +233,10 @@ fn missing_key_error_includes_example() {
 
 #[test]
 fn rejects_keys_without_effect() {
+    assert_rejected(
+        &MINIMAL.replace("[[routes]]", "build = { kind = \"rust\", locales = [\"de\"] }\n[[routes]]"),
+        expect!["pack.toml line 4: `build.locales` has no effect unless `kind` is `typescript` or `javascript`"],
+    );
     assert_route_rejected(
         "verify = \"plain\"\nsource_key = { header = \"x-id\" }",
         expect![[
