@@ -228,7 +228,7 @@ export class DateTimeFormat {
         return store.get(detail)[isNoon ? 24 : local.hour];
       }
       case "timeZoneName":
-        return this.#zone.nameAt(local.time, this.#fields.timeZoneName ?? detail, key, digits);
+        return this.#zone.nameAt(local.time, detail, key, digits);
       case "fractionalSecond":
         return localizeDigits(String(1000 + local.millisecond).substr(1, this.#fields.fractionalSecondDigits), digits);
       case "year":

@@ -77,8 +77,10 @@ export class NumberFormat {
       const [digits, tree] = store.lookUp(data.currencies, style.currency) ?? data.unknownCurrency;
       const [layouts, names] = store.walk(tree, CURRENCY, style) ?? [];
       if (!layouts) throw unsupported(`this \`currencyDisplay\` in "${locale}"`, 'use "symbol" or "code"');
-      this.#layout = store.walk(layouts, CURRENCY_SIGN, style);
-      this.#currencyNames = names ?? style.currency;
+      // Without signs, the accounting layout does not apply.
+      const currencySign = options.signDisplay === "never" ? "standard" : style.currencySign;
+      this.#layout = store.walk(layouts, CURRENCY_SIGN, { currencySign });
+      this.#currencyNames = names;
       if (notation === "standard" || store.root.alwaysUsesCurrencyDigits) fractionDigits = [digits, digits];
     } else {
       this.#layout = style.unit === undefined ? store.get(data[style.style]) : findUnit(data, style);
@@ -123,10 +125,11 @@ export class NumberFormat {
       const exact = rounded.integer === "1" && !rounded.digits.slice(1) && forms.exactlyOne;
       return exact || (forms[pluralCategory(this.#data.key, "cardinal", rounded)] ?? forms.other);
     };
+    const currencyName = () => choose(this.#currencyNames).replace("{0}", this.#style.currency);
     const signs = store.get(this.#compactEntry(magnitude)?.[1] ?? this.#layout.signs);
     const parts = [];
     for (const part of choose(signs[chooseSign(rounded, special, this.#display.signDisplay)])) {
-      if (part) parts.push({ type: part[0], value: part[1] ?? choose(this.#currencyNames) });
+      if (part) parts.push({ type: part[0], value: part[1] ?? currencyName() });
       else if (special) parts.push({ type: special, value: this.#data[special] });
       else this.#pushNumber(parts, rounded, exponent);
     }

@@ -46,7 +46,8 @@ class DateExtractor {
   #store;
   #locale;
   #digits;
-  #longZoneName;
+  /** The name of UTC in each style. */
+  #zoneNames = {};
   /** The tables of names seen so far, by reference. */
   #tables = new Map();
   #timeTables = new Map();
@@ -55,19 +56,21 @@ class DateExtractor {
     this.#store = store;
     this.#locale = locale;
     this.#digits = digits;
-    this.#longZoneName = findPart(this.#create({ timeZoneName: "long" }).formatToParts(0), "timeZoneName");
+    for (const style of TIME.timeZoneName.filter(Boolean)) {
+      this.#zoneNames[style] = findPart(this.#create({ timeZoneName: style }).formatToParts(0), "timeZoneName");
+    }
   }
 
   pattern(options) {
     if (hasGap(options)) return null;
     // Without a field, the constructor would add a date. Only the time is wanted here.
     const { timeZoneName, hourCycle, ...fields } = options;
-    if (timeZoneName && !Object.values(fields).some(Boolean)) return this.#addAll([{}, ["timeZoneName"]]);
+    if (timeZoneName && !Object.values(fields).some(Boolean)) return this.#addAll([{}, ["timeZoneName", timeZoneName]]);
     const format = this.#create(options);
     if (this.#hasWeekYear(format.format(YEAR_END))) return null;
     const date = new Date(Date.UTC(...PROBE));
     const parts = format.formatToParts(date).map(({ type, value }, _, all) => {
-      if (!NAMED[type]) return this.#describe(type, value, date);
+      if (!NAMED[type]) return this.#describe(type, value, date, options);
       // Sampling is slow, and most patterns are those of times, in which one name identifies its table.
       const key = [type, options[type], value, !findPart(all, "minute")].join();
       const isTime = "hour" in options;
@@ -120,7 +123,7 @@ class DateExtractor {
         if (NAMED[type]) return [this.#findTable(part, vary), source];
         // An afternoon's hour does not show its padding, which is that of the start.
         const { value, date } = type === "hour" ? result.find((other) => other.type === type) : part;
-        return [this.#describe(type, value, date), source];
+        return [this.#describe(type, value, date, options), source];
       });
       return this.#store.add(parts.some(([part]) => part === null) ? null : this.#addAll(parts));
     });
@@ -152,9 +155,12 @@ class DateExtractor {
     return candidates.length > 0 ? [part.type, candidates[0].reference] : null;
   }
 
-  #describe(type, value, date) {
+  #describe(type, value, date, { timeZoneName }) {
     if (type === "literal") return value;
-    if (type === "timeZoneName") return [type, value === this.#longZoneName ? "long" : "short"];
+    if (type === "timeZoneName") {
+      const style = (timeZoneName ? [timeZoneName] : ["long", "short"]).find((name) => this.#zoneNames[name] === value);
+      return style ? [type, style] : null;
+    }
     if (type === "fractionalSecond") return [type];
     const text = toAsciiDigits(value, this.#digits);
     const number = NUMERIC[type]?.(date);

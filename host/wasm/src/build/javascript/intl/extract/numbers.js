@@ -87,7 +87,9 @@ class NumberExtractor {
           this.#store.addTree(CURRENCY_SIGN, (sign) => this.layout({ ...options, ...sign })),
         );
       }
-      return [this.#currencyLayouts.get(key), names === currency ? null : names];
+      // The names of an unknown currency contain its code.
+      const withoutCode = JSON.parse(JSON.stringify(names).replaceAll(currency, "{0}"));
+      return [this.#currencyLayouts.get(key), withoutCode];
     });
     return [maximumFractionDigits, tree];
   }
@@ -97,7 +99,7 @@ class NumberExtractor {
   }
 
   #formats(options) {
-    return ["never", "always"].map((signDisplay) => this.#create({ ...options, signDisplay }));
+    return ["auto", "always"].map((signDisplay) => this.#create({ ...options, signDisplay }));
   }
 
   #signs([unsigned, signed], samples, scale) {

@@ -58,7 +58,7 @@ export function extractRelativeTimes({ store, eachLocale }) {
       const forms = (sign) =>
         distinctForms(mapValues(samples, (number) => toTemplate(always.formatToParts(sign * number, unit))));
       const phrases = [-2, -1, 0, 1, 2]
-        .filter((number) => auto.format(number, unit) !== always.format(number, unit))
+        .filter((number) => !findPart(auto.formatToParts(number, unit), "integer"))
         .map((number) => [number, auto.format(number, unit)]);
       return { phrases: Object.fromEntries(phrases), past: forms(-1), future: forms(1) };
     });
