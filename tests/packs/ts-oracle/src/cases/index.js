@@ -3,11 +3,13 @@ import concurrency from "./concurrency.js";
 import fetch from "./fetch.js";
 import httpClients from "./http-clients.js";
 import identifiers from "./identifiers.js";
+import intl from "./intl.js";
 import language from "./language.js";
 import nodeModules from "./node-modules.js";
 import parsing from "./parsing.js";
 import promises from "./promises.js";
 import templating from "./templating.js";
+import timeZones from "./time-zones.js";
 import utilities from "./utilities.js";
 import validation from "./validation.js";
 import web from "./web.js";
@@ -17,11 +19,13 @@ export default {
   fetch,
   "http-clients": httpClients,
   identifiers,
+  intl,
   language,
   "node-modules": nodeModules,
   parsing,
   promises,
   templating,
+  "time-zones": timeZones,
   utilities,
   validation,
   web,
