@@ -109,6 +109,8 @@ with_body! {
         source: String,
         /// Marks an event that intake has already split and identified.
         stored: StoredEvent,
+        /// Query of the request, without its `?`.
+        query: String,
         /// Request headers.
         headers: BTreeMap<String, String>,
         /// Responses by reader or by [`stub_name`], in call order.

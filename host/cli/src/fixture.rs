@@ -15,6 +15,7 @@ use bytes::Bytes;
 use forebay_api::fixture::{Entry, Response, Scenario};
 use forebay_core::model::event::Header;
 use forebay_core::model::pack::{Manifest, Route};
+use forebay_core::model::query::QUERY_HEADER;
 use forebay_wasm::ReadResponse;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, StatusCode};
@@ -36,6 +37,8 @@ const FIXTURE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 pub(super) struct Fixture<'m> {
     /// Target route.
     pub(super) route: &'m Route,
+    /// Query, without its `?`.
+    pub(super) query: String,
     /// Request headers.
     pub(super) headers: HeaderMap,
     /// Request body, exactly as written in the file.
@@ -152,7 +155,13 @@ pub(super) fn webhook<'m>(entry: &Entry, manifest: &'m Manifest) -> anyhow::Resu
     if entry.body.is_some() {
         headers.entry(CONTENT_TYPE).or_insert(HeaderValue::from_static("application/json"));
     }
-    Ok(Some(Fixture { route, headers, body: entry.bytes()?.context("a webhook needs `body` (JSON) or `body_text`")? }))
+    let query = entry.query.clone().unwrap_or_default();
+    Ok(Some(Fixture {
+        route,
+        query,
+        headers,
+        body: entry.bytes()?.context("a webhook needs `body` (JSON) or `body_text`")?,
+    }))
 }
 
 /// Converts a stub to the response type that readers consume.
@@ -167,6 +176,13 @@ fn read_response(response: &Response) -> anyhow::Result<ReadResponse> {
 
 fn header_map(headers: Option<&BTreeMap<String, String>>) -> anyhow::Result<HeaderMap> {
     headers.into_iter().flatten().map(|(name, value)| Ok((name.parse()?, value.parse()?))).collect()
+}
+
+/// Returns the headers that are stored for an entry that bypasses intake. They include its query.
+fn stored_headers(entry: &Entry) -> anyhow::Result<Vec<Header>> {
+    let mut headers = header_list(&header_map(entry.headers.as_ref())?);
+    headers.extend(entry.query.clone().map(|query| Header { name: QUERY_HEADER.to_owned(), value: query.into() }));
+    Ok(headers)
 }
 
 fn header_list(headers: &HeaderMap) -> Vec<Header> {

@@ -12,6 +12,7 @@ use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::journal::{Step, outcome_bytes};
 use forebay_core::model::message::DueAction;
 use forebay_core::model::names::DestinationName;
+use forebay_core::model::query::QUERY_HEADER;
 use forebay_core::model::reading::{RecordedReads, RunRecord};
 use forebay_core::model::step::StepErrorKind;
 use forebay_core::model::time::Timestamp;
@@ -168,12 +169,14 @@ impl Recording {
             random_seed: Some(hex(seed.0)),
             cancelled: is_cancelled,
         };
+        let mut headers = header_map(event.headers);
         let mut entry = Entry {
             timer: timer.as_ref().map(|timer| timer.name.clone()),
             route: Some(event.route.to_string()),
             source: event.source_key.clone(),
             stored: Some(stored),
-            headers: Some(header_map(event.headers)),
+            query: headers.remove(QUERY_HEADER),
+            headers: Some(headers),
             responses: (!responses.is_empty()).then_some(responses),
             ..Entry::with_bytes(timer.as_ref().map_or(&event.body, |timer| &timer.body))
         };

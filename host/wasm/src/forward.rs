@@ -8,6 +8,7 @@ use forebay_core::model::failure::Failure;
 use forebay_core::model::message::limits::{HEADERS_MAX, check_header};
 use forebay_core::model::message::{MESSAGE_BYTES_MAX, TYPE_HEADER, type_header};
 use forebay_core::model::pack::{Forward, Manifest, Ordering};
+use forebay_core::model::query::QUERY_HEADER;
 use forebay_core::model::time::Due;
 
 use super::output::bad_output;
@@ -41,9 +42,12 @@ pub(super) fn run(forward: &Forward, manifest: &Manifest, event: &Event) -> Resu
     Ok(RunOutcome::Completed(FlowOutput { messages: messages.collect(), ..FlowOutput::EMPTY }))
 }
 
-/// Returns the event's type and kept headers. One that cannot be sent is dropped, so that the body still arrives.
+/// Returns the event's type, query and kept headers. One that cannot be sent is dropped, so that the body still arrives.
 fn headers(event: &Event) -> Vec<Header> {
-    let kept = event.headers.iter().filter(|header| header.name != TYPE_HEADER).cloned();
+    // The query is last among the event's headers, where `HEADERS_MAX` could cut it off.
+    let query = event.headers.iter().find(|header| header.name == QUERY_HEADER);
+    let others = event.headers.iter().filter(|header| ![TYPE_HEADER, QUERY_HEADER].contains(&header.name.as_str()));
+    let kept = query.into_iter().chain(others).cloned();
     let all = event.event_type.as_deref().map(type_header).into_iter().chain(kept);
     all.filter_map(|header| check_header(&header.name, header.value).ok()).take(HEADERS_MAX).collect()
 }

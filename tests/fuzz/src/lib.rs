@@ -54,6 +54,7 @@ fn sample<'a>(route: &'a Route, headers: HeaderMap, body: &[u8]) -> Sample<'a> {
         pack: "p".parse().unwrap(),
         generation: GenerationNumber(1),
         route,
+        query: String::new(),
         headers,
         body: body.to_vec().into(),
         received_at: NOW,

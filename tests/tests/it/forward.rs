@@ -65,6 +65,36 @@ async fn matching_events_reach_every_destination_unchanged() -> anyhow::Result<(
     Ok(())
 }
 
+// FWD-4
+#[tokio::test(flavor = "multi_thread")]
+async fn query_is_stored_and_forwarded_without_secrets() -> anyhow::Result<()> {
+    let mut harness = Harness::prepare(&[], &GITHUB.replace(", 'notifications'", "")).await?;
+    edit_config(&harness, |text| text.replace("/sink\"", "/sink?account=1\""))?;
+    harness.restart().await?;
+    let body = Bytes::from("{}");
+    let mut headers = Provider::GitHub.signature(GITHUB_SECRET, "", 0, &body);
+    headers.extend([("x-github-event", "push".to_owned()), ("forebay-query", "forged=1".to_owned())]);
+    let secret: String = GITHUB_SECRET.bytes().map(|byte| format!("%{byte:02X}")).collect();
+    let path = format!("/in/demo/github?customer=x&token=t0ps3cret&account=2&s={secret}&odd={{%zz|}}");
+    assert_eq!(post(harness.deployment.host.intake, &path, &headers, body).await?, 202);
+    harness.settle_all().await?;
+
+    let id = harness.admin().events().await?[0]["id"].as_str().unwrap().to_owned();
+    let event = harness.admin().event(&id).await?;
+    let stored = "customer=x&token=<redacted>&account=2&s=<redacted>&odd={%zz|}";
+    assert_eq!(event["headers"].as_array().unwrap().last(), Some(&json!({"name": "forebay-query", "value": stored})));
+    assert!(forebay(&harness, &["event", "replay", event["runs"][0]["id"].as_str().unwrap()]).status.success());
+    harness.settle_all().await?;
+
+    let requests = Vec::from_iter(received::messages(&harness.sink).into_values().flatten());
+    assert_eq!(requests.len(), 2);
+    for request in requests {
+        assert_eq!(request.path, "/sink?account=1&customer=x&odd={%zz|}");
+        assert!(!request.headers.contains_key("forebay-query"));
+    }
+    Ok(())
+}
+
 // FWD-2
 #[tokio::test(flavor = "multi_thread")]
 async fn each_start_applies_the_configuration() -> anyhow::Result<()> {

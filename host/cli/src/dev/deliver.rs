@@ -82,7 +82,8 @@ impl FixtureSender {
     async fn send_webhook(&self, mut fixture: Fixture<'_>) -> anyhow::Result<String> {
         let now = self.env.now();
         sign::refresh_dedup_key(&mut fixture, now)?;
-        let path = format!("/in/{}/{}", self.tenant, fixture.route.path);
+        let separator = if fixture.query.is_empty() { "" } else { "?" };
+        let path = format!("/in/{}/{}{separator}{}", self.tenant, fixture.route.path, fixture.query);
         if let Some(secret) = fixture.route.verification.secret() {
             let uri = format!("{}{path}", self.public_url.as_deref().unwrap_or_default());
             sign::sign(&mut fixture, &uri, &self.secrets, &self.read_secret(secret.as_str())?, now)?;

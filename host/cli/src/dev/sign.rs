@@ -216,7 +216,7 @@ mod tests {
 
     fn fixture<'m>(manifest: &'m Manifest, headers: &[(&'static str, &str)], body: &'static str) -> Fixture<'m> {
         let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
-        Fixture { route: &manifest.routes[0], headers, body: Bytes::from_static(body.as_bytes()) }
+        Fixture { route: &manifest.routes[0], query: String::new(), headers, body: Bytes::from_static(body.as_bytes()) }
     }
 
     // The testkit's signers follow each provider's documentation and serve as the reference.

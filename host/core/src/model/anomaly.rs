@@ -29,6 +29,8 @@ pub enum Anomaly {
     ContentEncoded,
     /// The JSON around the event list is too large to keep as companion context.
     CompanionTooLarge,
+    /// The query was too long, and some of its parameters were left out.
+    QueryTruncated,
 }
 
 /// A bit set of anomalies.

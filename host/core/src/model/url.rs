@@ -284,7 +284,7 @@ fn split_query(path_and_query: &str) -> (&str, &str) {
     path_and_query.split_once('?').unwrap_or((path_and_query, ""))
 }
 
-fn parameter_names(query: &str) -> impl Iterator<Item = Vec<u8>> {
+pub(super) fn parameter_names(query: &str) -> impl Iterator<Item = Vec<u8>> {
     let names = query.split(['&', ';']).filter(|pair| !pair.is_empty()).filter_map(|pair| pair.split('=').next());
     names.map(|name| decode_fully(name).into_iter().map(|byte| if byte == b'+' { b' ' } else { byte }).collect())
 }

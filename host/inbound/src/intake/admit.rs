@@ -181,6 +181,7 @@ impl Intake {
         let submission = Submission {
             secrets: self.route_secrets(&entry)?,
             uri: self.signed_uri(&entry, &parts.uri)?,
+            query: parts.uri.query().unwrap_or_default().to_owned(),
             entry: entry.clone(),
             headers: resolve_aliases(&entry.route, parts.headers.clone()),
             body: bytes,
@@ -218,7 +219,7 @@ impl Intake {
             result => result,
         }?;
         let (body_bytes, received) = (bytes.len(), self.monotonic());
-        let webhook = recipient.callback(&token, &parts.headers, bytes, &self.env);
+        let webhook = recipient.callback(&token, parts, bytes, &self.env);
         let span = self.start_span(parts, &webhook, started, received);
         let accepted = self.accept(webhook, body_bytes, span, deadline).await?;
         // Another request may have used the URL since it was verified.

@@ -8,6 +8,7 @@
 use forebay_core::model::event::Header;
 use forebay_core::model::message::fold_header;
 use forebay_core::model::message::limits::HEADERS_MAX;
+use forebay_core::model::query::is_credential_name;
 use forebay_core::model::signal::CallbackToken;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::work_item::WorkState;
@@ -36,10 +37,6 @@ const TRANSPORT_HEADERS: [&str; 10] = [
     "transfer-encoding",
     "upgrade",
 ];
-/// Parts of the names of headers that may carry a credential, or that Forebay defines.
-const PRIVATE_NAME_PARTS: [&str; 10] =
-    ["auth", "cookie", "token", "secret", "password", "session", "jwt", "api-key", "apikey", "forebay-"];
-
 /// Looks up the tokens of callback URLs.
 pub(super) struct Callbacks {
     store: Store,
@@ -108,7 +105,8 @@ pub(super) fn retained_headers(headers: &HeaderMap, token: &CallbackToken) -> Ve
     let retained = headers.iter().filter(|(name, value)| {
         let name = fold_header(name.as_str());
         !TRANSPORT_HEADERS.contains(&&*name)
-            && !PRIVATE_NAME_PARTS.iter().any(|part| name.contains(part))
+            && !is_credential_name(&name)
+            && !name.contains("forebay-")
             && !String::from_utf8_lossy(value.as_bytes()).contains(&token)
     });
     let retained = retained.take(HEADERS_MAX);

@@ -36,6 +36,7 @@ mod handshake;
 mod keys;
 mod metrics;
 mod pointer;
+mod query;
 mod recipient;
 mod rejections;
 mod response;

@@ -3,7 +3,7 @@
 //! Their senders can act on an error, so a key that is reused with other content is refused instead of stored.
 
 use bytes::Bytes;
-use forebay_core::model::anomaly::Anomalies;
+use forebay_core::model::anomaly::{Anomalies, Anomaly};
 use forebay_core::model::event::{API_KEY_PREFIX, CONTENT_TYPE_BYTES_MAX};
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::names::{PackName, RouteName, TenantName};
@@ -12,10 +12,10 @@ use forebay_core::model::queue::QueueClass;
 use forebay_core::model::signal::{CallbackToken, SignalAddress};
 use forebay_platform::env::Env;
 use forebay_store::{NewEvent, Webhook, WebhookKind};
-use http::HeaderMap;
+use http::request::Parts;
 use sha2::{Digest, Sha256};
 
-use super::{callbacks, validate};
+use super::{callbacks, query, validate};
 
 /// The pack that receives an Event, in one tenant.
 #[derive(Debug, Clone)]
@@ -50,12 +50,17 @@ impl Recipient {
     }
 
     /// Returns the Event of the request to a callback URL. Its dedup key makes it the only one.
-    pub(super) fn callback(self, token: &CallbackToken, headers: &HeaderMap, body: Bytes, env: &Env) -> Webhook {
+    pub(super) fn callback(self, token: &CallbackToken, request: &Parts, body: Bytes, env: &Env) -> Webhook {
         let address = SignalAddress::for_callback(token);
-        let mut content_type = validate::content_type(headers);
+        let mut content_type = validate::content_type(&request.headers);
         content_type.truncate(content_type.floor_char_boundary(CONTENT_TYPE_BYTES_MAX));
-        let (dedup_key, headers) = (address.key.clone(), callbacks::retained_headers(headers, token));
-        Webhook { content_type, headers, ..self.signal_with_key(address, dedup_key, body, env) }
+        let query = query::of_callback(request.uri.query().unwrap_or_default(), token);
+        let mut headers = callbacks::retained_headers(&request.headers, token);
+        headers.extend(query.header);
+        let dedup_key = address.key.clone();
+        let mut webhook = Webhook { content_type, headers, ..self.signal_with_key(address, dedup_key, body, env) };
+        webhook.events[0].anomalies = query.is_truncated.then_some(Anomaly::QueryTruncated).into_iter().collect();
+        webhook
     }
 
     /// Dedup keys are unique per route, and the flows, signals and routes of all packs can have the same name.

@@ -26,6 +26,8 @@ pub struct Sample<'s> {
     pub generation: GenerationNumber,
     /// The target route.
     pub route: &'s Route,
+    /// The request's query, without its `?`.
+    pub query: String,
     /// The request's headers.
     pub headers: HeaderMap,
     /// The request's body.
@@ -56,6 +58,7 @@ impl Sample<'_> {
                 route: Arc::new(self.route.clone()),
             }),
             uri: String::new(),
+            query: self.query,
             headers: resolve_aliases(self.route, self.headers),
             body: self.body,
             secrets: Arc::new([]),

@@ -9,6 +9,7 @@ use forebay_core::model::anomaly::Anomaly;
 use forebay_core::model::event::{CONTENT_TYPE_BYTES_MAX, Header};
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::pack::Route;
+use forebay_core::model::query::QUERY_HEADER;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::secrets::Secret;
 use forebay_store::{NewEvent, Webhook, WebhookKind};
@@ -22,7 +23,7 @@ use super::response::Rejection;
 use super::routes::RouteEntry;
 use super::split::{COMPANION_BYTES_MAX, COMPANION_HEADER, Part, Split, split};
 use super::verify::{SignedRequest, verify};
-use super::{form, keys};
+use super::{form, keys, query};
 
 /// Random bytes for the ids of the receipt, the first event and the first work item.
 pub(super) type IdEntropy = [[u8; 10]; 3];
@@ -32,6 +33,8 @@ pub(super) struct Submission {
     pub(super) entry: Arc<RouteEntry>,
     /// The URL that the sender used. Empty if the route's signature does not cover it.
     pub(super) uri: String,
+    /// The query, without its `?`.
+    pub(super) query: String,
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
     pub(super) secrets: Arc<[Secret]>,
@@ -82,7 +85,7 @@ impl Submission {
 
     /// Splits the body into events and derives their keys. Does not verify the signature.
     pub(super) fn into_webhook(self) -> Webhook {
-        let Self { entry, uri: _, headers, body, secrets: _, now, entropy } = self;
+        let Self { entry, uri: _, query, headers, body, secrets, now, entropy } = self;
         let route = &entry.route;
         let receipt_id = ReceiptId::new(now, entropy[0]);
         let payload = route.verification.signs_payload().then(|| form::payload(&body)).flatten();
@@ -96,6 +99,7 @@ impl Submission {
         let encoded = is_encoded(&headers).then_some(Anomaly::ContentEncoded);
         let Split { parts, mut companion } = split(body, route.event_list.as_ref());
         let oversized = companion.take_if(|json| json.len() > COMPANION_BYTES_MAX).map(|_| Anomaly::CompanionTooLarge);
+        let query = query::of_webhook(&query, &route.verification, &secrets);
         let mut events = Vec::with_capacity(parts.len());
         for (position, Part { body, extent, anomaly }) in parts.into_iter().enumerate() {
             let keys = keys::extract(route, &headers, &body, extent);
@@ -114,6 +118,7 @@ impl Submission {
                     .chain(truncated)
                     .chain(encoded)
                     .chain(oversized)
+                    .chain(query.is_truncated.then_some(Anomaly::QueryTruncated))
                     .collect(),
                 payload_digest: Sha256::digest(&body).into(),
                 body,
@@ -126,7 +131,7 @@ impl Submission {
             generation: entry.generation,
             route: route.path.clone(),
             content_type,
-            headers: retained_headers(route, &headers, companion),
+            headers: retained_headers(route, &headers, companion, query.header),
             received_at: now,
             ordering: route.ordering,
             coalescing: route.coalescing,
@@ -176,14 +181,22 @@ fn is_encoded(headers: &HeaderMap) -> bool {
     headers.get_all(CONTENT_ENCODING).iter().any(|value| !value.as_bytes().eq_ignore_ascii_case(b"identity"))
 }
 
-/// Returns the headers listed in the route's `keep_headers`, in arrival order, and then the companion context.
+/// Returns the headers listed in the route's `keep_headers`, in arrival order, and then the companion context and query.
 ///
-/// Only the body is signed, so a request cannot supply the companion context as a header.
-fn retained_headers(route: &Route, headers: &HeaderMap, companion: Option<Bytes>) -> Vec<Header> {
+/// A request cannot supply those two as headers, which no signature covers and nothing masks.
+fn retained_headers(
+    route: &Route,
+    headers: &HeaderMap,
+    companion: Option<Bytes>,
+    query: Option<Header>,
+) -> Vec<Header> {
     headers
         .iter()
-        .filter(|(name, _)| route.keep_headers.contains(name) && name.as_str() != COMPANION_HEADER)
+        .filter(|(name, _)| {
+            route.keep_headers.contains(name) && ![COMPANION_HEADER, QUERY_HEADER].contains(&name.as_str())
+        })
         .map(|(name, value)| Header { name: name.as_str().to_owned(), value: Bytes::copy_from_slice(value.as_bytes()) })
         .chain(companion.map(|value| Header { name: COMPANION_HEADER.to_owned(), value }))
+        .chain(query)
         .collect()
 }

@@ -1,0 +1,165 @@
+//! The query of an inbound request, from intake to a forwarded request (FWD-4).
+//!
+//! It travels as the header [`QUERY_HEADER`], first of the Event and then of each forwarded message. Whatever stores,
+//! shows, copies or counts headers therefore handles it too, and a request without a query costs nothing.
+//!
+//! The sender chooses the query, and most signatures do not cover it. It never makes a request or a message fail.
+
+use std::fmt::Write;
+
+use http::Uri;
+
+use super::event::Header;
+use super::url::{join, parameter_names};
+
+/// Header that carries a query, without its `?`. A message's is appended to its destination's URL, and is not sent.
+pub const QUERY_HEADER: &str = "forebay-query";
+
+/// Maximum length of a stored query. It leaves room for a destination's URL in the 8 KiB that servers commonly accept.
+pub const QUERY_BYTES_MAX: usize = 4_096;
+
+/// Replaces a secret. A sender cannot imitate it, because `<` is escaped.
+const MASK: &str = "<redacted>";
+
+/// Parts of the names of headers and parameters that may carry a credential.
+const CREDENTIAL_NAME_PARTS: [&str; 9] =
+    ["auth", "cookie", "token", "secret", "password", "session", "jwt", "api-key", "apikey"];
+/// Further parts, and whole names, that senders use in queries.
+const PARAMETER_NAME_PARTS: [&str; 6] = ["signature", "hmac", "credential", "passwd", "passphrase", "access-key"];
+const PARAMETER_NAMES: [&str; 4] = ["key", "sig", "pass", "pwd"];
+
+/// A parameter that makes many frameworks disregard the method of a request, as [`fold`] returns it.
+const METHOD_OVERRIDE: &str = "-method";
+
+/// Returns `true` if a header may carry a credential, judging by its lowercase name with `-` for punctuation.
+pub fn is_credential_name(name: &str) -> bool {
+    let mentions_author = name.contains("author") && !name.contains("authoriz") && !name.contains("authoris");
+    let name = if mentions_author { name.replace("author", "") } else { name.to_owned() };
+    CREDENTIAL_NAME_PARTS.iter().any(|part| name.contains(part))
+}
+
+/// What is stored of a request's query.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct RetainedQuery {
+    /// The [`QUERY_HEADER`], unless there are no parameters.
+    pub header: Option<Header>,
+    /// Whether parameters were left out because of [`QUERY_BYTES_MAX`].
+    pub is_truncated: bool,
+}
+
+/// Masks the secrets in a query, and escapes what a URL cannot contain.
+///
+/// A value is masked if its name suggests a credential or is one of `secret_names`. A parameter for which
+/// `reveals_secret` returns `true` is masked too, and is left out if the secret is in its name.
+pub fn retain(query: &str, secret_names: &[&str], reveals_secret: impl Fn(&str) -> bool) -> RetainedQuery {
+    let is_secret_name = |name: Vec<u8>| {
+        let name = fold(&name);
+        is_credential_name(&name)
+            || PARAMETER_NAME_PARTS.iter().any(|part| name.contains(part))
+            || PARAMETER_NAMES.contains(&name.as_str())
+            || secret_names.iter().any(|secret| fold(secret.as_bytes()) == name)
+    };
+    let mut kept = String::new();
+    let mut is_truncated = false;
+    for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
+        let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
+        if reveals_secret(name) {
+            continue;
+        }
+        let is_secret = !value.is_empty() && (parameter_names(parameter).any(is_secret_name) || reveals_secret(value));
+        let parameter = if is_secret { format!("{}={MASK}", escape(name)) } else { escape(parameter) };
+        let separator = if kept.is_empty() { "" } else { "&" };
+        if kept.len() + separator.len() + parameter.len() > QUERY_BYTES_MAX {
+            is_truncated = true;
+        } else {
+            kept.extend([separator, &parameter]);
+        }
+    }
+    let header = (!kept.is_empty()).then(|| Header { name: QUERY_HEADER.to_owned(), value: kept.into() });
+    RetainedQuery { header, is_truncated }
+}
+
+/// Appends a query to `base`, without the parameters that are masked or that a receiver may take for one of the base's.
+pub fn append(base: &Uri, query: &[u8]) -> Uri {
+    // PHP and Rails let `account[]` replace `account`.
+    let variable = |name: Vec<u8>| fold(name.split(|byte| *byte == b'[').next().unwrap_or_default().trim_ascii());
+    let fixed = Vec::from_iter(parameter_names(base.query().unwrap_or_default()).map(variable));
+    let is_allowed = |parameter: &&str| {
+        let is_reserved = |name: String| name == METHOD_OVERRIDE || fixed.contains(&name);
+        !parameter.is_empty()
+            && !parameter.ends_with(MASK)
+            && !parameter_names(parameter).map(variable).any(is_reserved)
+    };
+    let query = String::from_utf8_lossy(query);
+    let allowed = Vec::from_iter(query.split('&').filter(is_allowed).map(escape));
+    if allowed.is_empty() {
+        return base.clone();
+    }
+    // What is left can fail only by making the URL too long to represent.
+    join(base, &format!("?{}", allowed.join("&"))).unwrap_or_else(|_| base.clone())
+}
+
+/// Returns a name in lowercase, with `-` for all punctuation.
+fn fold(name: &[u8]) -> String {
+    name.iter().map(|byte| if byte.is_ascii_alphanumeric() { byte.to_ascii_lowercase().into() } else { '-' }).collect()
+}
+
+/// Percent-encodes the bytes that browsers encode in a query. The others, including `%`, keep their spelling.
+fn escape(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        if byte.is_ascii_graphic() && !b"\"#<>".contains(&byte) {
+            escaped.push(byte.into());
+        } else {
+            let _ = write!(escaped, "%{byte:02X}");
+        }
+    }
+    escaped
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn retained(query: &str) -> String {
+        let header = retain(query, &["X-Shop"], |text| text == "hunter2").header;
+        header.map(|header| String::from_utf8(header.value.into()).unwrap()).unwrap_or_default()
+    }
+
+    // FWD-4
+    #[test]
+    fn secrets_are_masked_and_the_rest_keeps_its_spelling() {
+        let plain = "customer=a+b%2F&tag=1&tag=2&flag&author=me&keyword=x&list[]=%zz&token=";
+        assert_eq!(retained(plain), plain);
+        for name in ["token", "hub.verify_token", "apiKey", "API_KEY", "%74oken", "Authorization", "sig", "x_shop"] {
+            assert_eq!(retained(&format!("a=1&{name}=x")), format!("a=1&{name}=<redacted>"));
+        }
+        assert_eq!(retained("a=1;token=x&b=hunter2&hunter2"), "a=<redacted>&b=<redacted>");
+        assert_eq!(retained("a=<redacted>&é=\" #"), "a=%3Credacted%3E&%C3%A9=%22%20%23");
+        assert_eq!(retain("&&", &[], |_| false), RetainedQuery::default());
+    }
+
+    #[test]
+    fn parameter_that_does_not_fit_is_left_out_whole() {
+        let query = format!("a=1&long={}&b=2", "x".repeat(QUERY_BYTES_MAX));
+        assert!(retain(&query, &[], |_| false).is_truncated);
+        assert_eq!(retained(&query), "a=1&b=2");
+    }
+
+    // FWD-4
+    #[test]
+    fn appended_query_cannot_override_the_base_or_fail() {
+        let base: Uri = "https://a.example/hook/?account_id=1".parse().unwrap();
+        let appended = |query: &[u8]| append(&base, query).to_string().replace(&base.to_string(), "");
+        assert_eq!(appended(b"x=../a?b&token=<redacted>&x=2"), "&x=../a?b&x=2");
+        for query in
+            ["account_id=2", "ACCOUNT%5Fid", "account.id=2", "+account_id[]=2", "x;account_id=2", "_method=PUT"]
+        {
+            assert_eq!(appended(format!("{query}&y=1").as_bytes()), "&y=1", "{query}");
+        }
+        for byte in u8::MIN..=u8::MAX {
+            assert!(appended(&[b'y', b'=', byte]).starts_with("&y="), "{byte}");
+        }
+        assert_eq!(appended(b"token=<redacted>"), "");
+    }
+}

@@ -1,0 +1,36 @@
+//! Masks what a route or a callback URL knows to be secret in the query of a request (FWD-4).
+
+use forebay_core::model::query::{RetainedQuery, retain};
+use forebay_core::model::signal::CallbackToken;
+use forebay_core::model::verification::{SignedPart, Verification};
+use forebay_platform::secrets::Secret;
+use percent_encoding::percent_decode_str;
+use sha2::{Digest, Sha256};
+use subtle::ConstantTimeEq;
+
+/// Masks the parameters that are named after the route's means of verification, or that equal one of its `secrets`.
+pub(super) fn of_webhook(query: &str, verification: &Verification, secrets: &[Secret]) -> RetainedQuery {
+    if query.is_empty() {
+        return RetainedQuery::default();
+    }
+    let names = match verification {
+        Verification::Plain | Verification::Basic { .. } => Vec::new(),
+        Verification::SharedToken { header, .. } => vec![header.as_str()],
+        Verification::Signature { scheme, .. } if scheme.signed.contains(&SignedPart::Form) => {
+            vec![scheme.header.as_str(), "bodySHA256"]
+        }
+        Verification::Signature { scheme, .. } => vec![scheme.header.as_str()],
+    };
+    let digests = Vec::from_iter(secrets.iter().map(|secret| Sha256::digest(secret.expose())));
+    let is_secret = |text: &str| {
+        let digest = Sha256::digest(Vec::from_iter(percent_decode_str(text)));
+        digests.iter().any(|secret| bool::from(secret.ct_eq(&digest)))
+    };
+    retain(query, &names, is_secret)
+}
+
+/// Masks the parameters that repeat the callback's URL.
+pub(super) fn of_callback(query: &str, token: &CallbackToken) -> RetainedQuery {
+    let token = token.to_string();
+    retain(query, &[], |text| percent_decode_str(text).decode_utf8_lossy().contains(&token))
+}
