@@ -22,7 +22,7 @@ use wasmtime::{AsContextMut, Engine, Store, StoreContextMut, Trap, UpdateDeadlin
 
 use super::blobs::BlobSource;
 use super::contract::Connector;
-use super::failure::{classify, deadline as deadline_failure};
+use super::failure::{classify, classify_instantiation, deadline as deadline_failure};
 use super::imports::{CallState, LinkedComponent};
 use super::long_calls::{LongCallLimiter, Turn};
 use super::ticker::{TICK, Ticker, TickerGuard};
@@ -125,7 +125,7 @@ impl Call {
         };
         match result {
             Some(Ok(connector)) => Ok(Self { store, connector, permits }),
-            Some(Err(error)) => Err(classify(&error, store.data(), &limits)),
+            Some(Err(error)) => Err(classify_instantiation(&error, store.data(), &limits)),
             None => Err(deadline_failure(&limits, "")),
         }
     }

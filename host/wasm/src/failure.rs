@@ -59,6 +59,17 @@ pub(super) fn classify(error: &wasmtime::Error, state: &CallState, limits: &Gues
     }
 }
 
+/// Classifies the error of an instantiation. Unless the guest has caused it, the host lacks a resource.
+pub(super) fn classify_instantiation(error: &wasmtime::Error, state: &CallState, limits: &GuestLimits) -> Failure {
+    if error.is::<Trap>() || error.is::<Stop>() || error.is::<PoolConcurrencyLimitError>() {
+        return classify(error, state, limits);
+    }
+    match state.memory.last_denial() {
+        Some(denial) => Failure::new(FailureClass::Memory, describe_denial(denial, limits)),
+        None => Failure::new(FailureClass::Host, format!("failed to instantiate the guest: {error:#}")),
+    }
+}
+
 /// Returns a deadline failure. `stack` is the guest's backtrace, or empty if the guest was not running.
 pub(super) fn deadline(limits: &GuestLimits, stack: &str) -> Failure {
     let message = format!(

@@ -2,15 +2,19 @@
 //!
 //! Denied growth does not trap, so the guest may recover. If it traps later, the denial is reported as the cause.
 
+use forebay_core::model::failure::{Failure, FailureClass};
 use wasmtime::ResourceLimiter;
 
 use super::engine::{CORE_INSTANCES_PER_CALL, MEMORIES_PER_CALL, TABLE_ELEMENTS_MAX, TABLES_PER_CALL};
+use super::failure::Stop;
 
 /// A [`ResourceLimiter`] that remembers the last denied request.
 pub(super) struct MemoryLimiter {
     bytes_max: usize,
     bytes: usize,
     last_denial: Option<GrowthDenial>,
+    /// Whether the latest request for memory was within all limits.
+    is_growing: bool,
 }
 
 /// A growth request that exceeded a limit.
@@ -31,7 +35,12 @@ pub(super) enum GrowthDenial {
 impl MemoryLimiter {
     /// Creates a limiter that allows `bytes_max` bytes in total.
     pub(super) fn new(bytes_max: u64) -> Self {
-        Self { bytes_max: usize::try_from(bytes_max).unwrap_or(usize::MAX), bytes: 0, last_denial: None }
+        Self {
+            bytes_max: usize::try_from(bytes_max).unwrap_or(usize::MAX),
+            bytes: 0,
+            last_denial: None,
+            is_growing: false,
+        }
     }
 
     /// Returns the total size of the memories, in bytes.
@@ -46,14 +55,27 @@ impl MemoryLimiter {
 }
 
 impl ResourceLimiter for MemoryLimiter {
-    fn memory_growing(&mut self, current: usize, desired: usize, _: Option<usize>) -> wasmtime::Result<bool> {
+    fn memory_growing(&mut self, current: usize, desired: usize, maximum: Option<usize>) -> wasmtime::Result<bool> {
+        self.is_growing = false;
         let requested = self.bytes.saturating_add(desired.saturating_sub(current));
         if requested > self.bytes_max {
             self.last_denial = Some(GrowthDenial::Memory { requested });
             return Ok(false);
         }
+        if maximum.is_some_and(|maximum| desired > maximum) {
+            return Ok(false);
+        }
         self.bytes = requested;
+        self.is_growing = true;
         Ok(true)
+    }
+
+    /// Ends the call if the operating system has refused the memory. That says nothing about the guest, so it is retried.
+    fn memory_grow_failed(&mut self, error: wasmtime::Error) -> wasmtime::Result<()> {
+        if !self.is_growing {
+            return Ok(());
+        }
+        Err(Stop(Failure::new(FailureClass::Host, format!("the host is out of memory: {error:#}"))).into())
     }
 
     fn table_growing(&mut self, _: usize, desired: usize, _: Option<usize>) -> wasmtime::Result<bool> {

@@ -43,7 +43,7 @@ async fn event_run_overtakes_ready_backlog() -> anyhow::Result<()> {
     let mut harness = start(("failures_max = 3", "failures_max = 3\nworkers_per_pack = 1")).await?;
     let mut events = Vec::new();
     for n in 0..EVENTS {
-        // Each event exhausts its fuel and is then retried behind the others.
+        // Each event occupies the executor until it has exhausted its fuel.
         let body = json!({ "id": format!("e-{n}"), "do": "loop" });
         events.push(deliver(&harness, "hostile", &body).await?);
     }

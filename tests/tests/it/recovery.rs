@@ -43,11 +43,7 @@ async fn deliver(harness: &Harness, events: u64, behavior: Value) -> anyhow::Res
 #[tokio::test(flavor = "multi_thread")]
 async fn events_dead_from_pack_bug_recover_with_two_commands() -> anyhow::Result<()> {
     let total = std::env::var("FOREBAY_RECOVERY_EVENTS").map_or(Ok(300), |events| events.parse())?;
-    let mut harness = Harness::prepare(&["hostile"], "").await?;
-    // Retries would block the lane for each event in turn.
-    let config = harness.deployment.path().join("forebay.toml");
-    std::fs::write(&config, std::fs::read_to_string(&config)?.replace("failures_max = 3", "failures_max = 1"))?;
-    harness.restart().await?;
+    let harness = Harness::start_with(&["hostile"], "").await?;
     // The bug: the pack emits to a destination that it does not declare.
     let events = deliver(&harness, total, json!({"do": "emit", "count": 1, "destination": "notifications"})).await?;
     let (report, _) = forebay(&harness, "event replay --failure bad_output --since 1h --dry-run").await?;

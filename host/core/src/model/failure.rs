@@ -36,15 +36,15 @@ pub enum FailureClass {
     InvalidInput,
     /// The guest panicked.
     Panic,
-    /// The guest trapped for any other reason.
+    /// The guest trapped for any other reason, such as a stack overflow. Permanent.
     Trap,
-    /// The guest ran out of fuel.
+    /// The guest ran out of fuel. Permanent.
     OutOfFuel,
     /// The flow exceeded its wall-clock deadline.
     Deadline,
-    /// The guest exceeded its limit on memory, tables or host-call data.
+    /// The guest exceeded its limit on memory, tables or host-call data. Permanent.
     Memory,
-    /// The guest's output exceeds a limit or violates its manifest.
+    /// The guest's output exceeds a limit or violates its manifest. Permanent.
     BadOutput,
     /// A resumed flow did not repeat the requests in its journal. Permanent.
     NonDeterministic,
@@ -92,10 +92,22 @@ impl FailureClass {
         !matches!(self, FailureClass::ReadFailed { .. } | FailureClass::NotRun)
     }
 
-    /// Returns `true` if a retry cannot succeed.
+    /// Returns `true` if the guest has exceeded a limit that does not depend on load, or has broken a rule of the host.
+    pub const fn is_violation(self) -> bool {
+        matches!(self, FailureClass::Trap | FailureClass::OutOfFuel | FailureClass::Memory | FailureClass::BadOutput)
+    }
+
+    /// Returns `true` if a retry cannot succeed (CLM-7).
+    ///
+    /// A retry runs the same deterministic code on the same journal, so it would repeat a violation. A panic is retried,
+    /// because an exception is how JavaScript code reports any error, including one that a fresh read or setting cures.
     pub const fn is_permanent(self) -> bool {
         match self {
             FailureClass::Rejected
+            | FailureClass::Trap
+            | FailureClass::OutOfFuel
+            | FailureClass::Memory
+            | FailureClass::BadOutput
             | FailureClass::FlowLimit
             | FailureClass::InvalidInput
             | FailureClass::NonDeterministic
@@ -103,11 +115,7 @@ impl FailureClass {
             | FailureClass::ReadRejected => true,
             FailureClass::Retry { .. }
             | FailureClass::Panic
-            | FailureClass::Trap
-            | FailureClass::OutOfFuel
             | FailureClass::Deadline
-            | FailureClass::Memory
-            | FailureClass::BadOutput
             | FailureClass::ReadFailed { .. }
             | FailureClass::Host
             | FailureClass::NotRun => false,

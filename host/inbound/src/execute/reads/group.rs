@@ -88,10 +88,14 @@ impl BatchReader {
                         bisection.record_success();
                         results_by_key(keys, decoded, group.reader)
                     }
-                    Err(error) => {
+                    Err(mut error) => {
                         let cause =
                             if env::has_passed(group.deadline) { SuspectedCause::Systemic } else { error.cause };
                         let failed_keys = bisection.record_failure(keys, cause);
+                        // Which keys share a call depends on load, so each of them may yet succeed in another batch.
+                        if failed_keys.len() > 1 && error.failure.class.is_violation() {
+                            error.failure.class = FailureClass::Retry { delay: None };
+                        }
                         failed_keys.into_iter().map(|key| (key, Err(error.failure.clone()))).collect()
                     }
                 };
