@@ -6,6 +6,8 @@
 //! - Only a hop below the base URL carries the credential, or can invalidate it.
 //! - A response is decoded and then masked before the caller sees any of it (CRD-1).
 
+use std::borrow::Cow;
+
 use bytes::{Bytes, BytesMut};
 use forebay_core::http::{Hop, RedirectError, Redirects, Scope};
 use forebay_core::model::destination::Destination;
@@ -21,7 +23,7 @@ pub struct Exchange<'a> {
     /// HTTP method.
     pub method: Method,
     /// An absolute URL, or the path and query to append to the base URL.
-    pub target: &'a str,
+    pub target: Cow<'a, str>,
     /// The sender's own headers. A placeholder for the credential is replaced.
     pub headers: HeaderMap,
     /// Hosts outside the base URL that may be called.
@@ -75,7 +77,7 @@ impl Exchange<'_> {
         access.check_binding(&mut self.headers).map_err(ExchangeError::Invalid)?;
         self.headers.entry(header::USER_AGENT).or_insert(USER_AGENT);
         let mut hop =
-            scope.first(self.method, self.target).map_err(|error| ExchangeError::Invalid(error.to_string()))?;
+            scope.first(self.method, &self.target).map_err(|error| ExchangeError::Invalid(error.to_string()))?;
         let (response, unfollowed) = loop {
             let headers = headers_for(&hop, &self.headers, access);
             let response = send(hop.clone(), headers).await.map_err(ExchangeError::Send)?;

@@ -97,6 +97,25 @@ impl Event {
     pub fn form(&self) -> Result<Form, Failure> {
         Form::parse("body", &self.content_type, &self.body)
     }
+
+    /// Parses the query of the request, in which secrets are `<redacted>`. Most providers do not sign it.
+    ///
+    /// ```
+    /// let event = forebay_sdk::testing::event(&[("forebay-query", "customer=a+b")], "");
+    /// assert_eq!(event.query()?.get("customer"), Some("a b"));
+    /// # Ok::<(), forebay_sdk::Failure>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Failure::InvalidInput`] if it is not UTF-8. The header `forebay-query` has it undecoded.
+    pub fn query(&self) -> Result<Form, Failure> {
+        read_query(&self.headers)
+    }
+}
+
+pub(crate) fn read_query(headers: &[Header]) -> Result<Form, Failure> {
+    Form::parse("the query", "", find_header(headers, "forebay-query").unwrap_or_default().as_bytes())
 }
 
 pub(crate) fn find_header<'a>(headers: &'a [Header], name: &str) -> Option<&'a str> {

@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::decode::{charset, read_json_body, read_text};
-use crate::event::find_header;
+use crate::event::{find_header, read_query};
 use crate::export::bindings::forebay::connector::steps::{Address, Response};
 use crate::step::{Step, StepFuture};
 use crate::{Context, Due, Failure, Form, Header, StepErrorKind, Timestamp};
@@ -101,6 +101,11 @@ impl Signal {
     /// Parses the body as a form, like [`Event::form`](crate::Event::form).
     pub fn form(&self) -> Result<Form, Failure> {
         Form::parse("the signal", self.header("content-type").unwrap_or_default(), &self.body)
+    }
+
+    /// Parses the query of the request, like [`Event::query`](crate::Event::query).
+    pub fn query(&self) -> Result<Form, Failure> {
+        read_query(&self.headers)
     }
 
     fn from_step((_, Response { headers, body, .. }): (u32, Response)) -> Self {

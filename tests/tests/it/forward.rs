@@ -89,7 +89,7 @@ async fn query_is_stored_and_forwarded_without_secrets() -> anyhow::Result<()> {
     let requests = Vec::from_iter(received::messages(&harness.sink).into_values().flatten());
     assert_eq!(requests.len(), 2);
     for request in requests {
-        assert_eq!(request.path, "/sink?account=1&customer=x&odd={%zz|}");
+        assert_eq!(request.query.as_deref(), Some("account=1&customer=x&odd={%zz|}"));
         assert!(!request.headers.contains_key("forebay-query"));
     }
     Ok(())

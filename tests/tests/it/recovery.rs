@@ -43,7 +43,7 @@ async fn deliver(harness: &Harness, events: u64, behavior: Value) -> anyhow::Res
 #[tokio::test(flavor = "multi_thread")]
 async fn events_dead_from_pack_bug_recover_with_two_commands() -> anyhow::Result<()> {
     let total = std::env::var("FOREBAY_RECOVERY_EVENTS").map_or(Ok(300), |events| events.parse())?;
-    let harness = Harness::start_with(&["hostile"], "").await?;
+    let harness = Harness::start(&["hostile"]).await?;
     // The bug: the pack emits to a destination that it does not declare.
     let events = deliver(&harness, total, json!({"do": "emit", "count": 1, "destination": "notifications"})).await?;
     let (report, _) = forebay(&harness, "event replay --failure bad_output --since 1h --dry-run").await?;

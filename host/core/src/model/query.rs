@@ -10,7 +10,7 @@ use std::fmt::Write;
 use http::Uri;
 
 use super::event::Header;
-use super::url::{join, parameter_names};
+use super::url::parameter_names;
 
 /// Header that carries a query, without its `?`. A message's is appended to its destination's URL, and is not sent.
 pub const QUERY_HEADER: &str = "forebay-query";
@@ -79,8 +79,10 @@ pub fn retain(query: &str, secret_names: &[&str], reveals_secret: impl Fn(&str) 
     RetainedQuery { header, is_truncated }
 }
 
-/// Appends a query to `base`, without the parameters that are masked or that a receiver may take for one of the base's.
-pub fn append(base: &Uri, query: &[u8]) -> Uri {
+/// Returns what to [join](super::url::join) to `base` to forward a query: `?` and its parameters, or nothing.
+///
+/// It lacks the parameters that are masked, or that a receiver may take for one of the base's.
+pub fn forwarded(base: &Uri, query: &[u8]) -> String {
     // PHP and Rails let `account[]` replace `account`.
     let variable = |name: Vec<u8>| fold(name.split(|byte| *byte == b'[').next().unwrap_or_default().trim_ascii());
     let fixed = Vec::from_iter(parameter_names(base.query().unwrap_or_default()).map(variable));
@@ -92,11 +94,7 @@ pub fn append(base: &Uri, query: &[u8]) -> Uri {
     };
     let query = String::from_utf8_lossy(query);
     let allowed = Vec::from_iter(query.split('&').filter(is_allowed).map(escape));
-    if allowed.is_empty() {
-        return base.clone();
-    }
-    // What is left can fail only by making the URL too long to represent.
-    join(base, &format!("?{}", allowed.join("&"))).unwrap_or_else(|_| base.clone())
+    if allowed.is_empty() { String::new() } else { format!("?{}", allowed.join("&")) }
 }
 
 /// Returns a name in lowercase, with `-` for all punctuation.
@@ -120,6 +118,7 @@ fn escape(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::url::join;
 
     fn retained(query: &str) -> String {
         let header = retain(query, &["X-Shop"], |text| text == "hunter2").header;
@@ -150,7 +149,8 @@ mod tests {
     #[test]
     fn appended_query_cannot_override_the_base_or_fail() {
         let base: Uri = "https://a.example/hook/?account_id=1".parse().unwrap();
-        let appended = |query: &[u8]| append(&base, query).to_string().replace(&base.to_string(), "");
+        let appended =
+            |query: &[u8]| join(&base, &forwarded(&base, query)).unwrap().to_string().replace(&base.to_string(), "");
         assert_eq!(appended(b"x=../a?b&token=<redacted>&x=2"), "&x=../a?b&x=2");
         for query in
             ["account_id=2", "ACCOUNT%5Fid", "account.id=2", "+account_id[]=2", "x;account_id=2", "_method=PUT"]

@@ -218,9 +218,8 @@ mod tests {
     // CLM-7
     #[test]
     fn only_failures_that_may_pass_are_retried() {
-        let is_retried = |class: &FailureClass| {
-            matches!(decide(*class, 0, FailedHeadPolicy::DEFAULT), AfterFailure::Retry { .. })
-        };
+        let is_retried =
+            |class: &FailureClass| matches!(decide(*class, 0, FailedHeadPolicy::DEFAULT), AfterFailure::Retry { .. });
         let retried = Vec::from_iter(FailureClass::stored().into_iter().filter(is_retried).map(FailureClass::as_str));
         assert_eq!(retried, ["retry", "panic", "deadline", "read_failed", "host"]);
     }

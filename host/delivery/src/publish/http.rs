@@ -21,6 +21,7 @@ use forebay_core::http::{Hop, Redirects, Verdict};
 use forebay_core::model::destination::Destination;
 use forebay_core::model::message::UncertainPolicy;
 use forebay_core::model::names::TenantName;
+use forebay_core::model::query::{QUERY_HEADER, forwarded};
 use forebay_core::model::step::StepCall;
 use forebay_platform::env::{self, Env};
 use forebay_platform::outbound::{
@@ -230,17 +231,32 @@ impl HttpAdapter {
 
 impl Attempt<'_> {
     fn exchange(&self) -> Result<Exchange<'_>, AttemptResult> {
-        let headers = request::sender_headers(self.payload).map_err(|error| AttemptResult::from_build_error(&error))?;
+        let mut headers =
+            request::sender_headers(self.payload).map_err(|error| AttemptResult::from_build_error(&error))?;
         if let Some(StepCall { method, path, options, .. }) = &self.payload.step {
             let redirects = if options.manual_redirect { Redirects::Manual } else { Redirects::All };
-            return Ok(Exchange { method: method.clone(), target: path, headers, hosts: &options.hosts, redirects });
+            return Ok(Exchange {
+                method: method.clone(),
+                target: path.into(),
+                headers,
+                hosts: &options.hosts,
+                redirects,
+            });
         }
         // No API client builds a message, so this is not a placeholder.
         if let Some(name) = headers.keys().find(|name| self.access.is_credential_header(name)) {
             let error = format!("header `{name}` is reserved for the destination's credential");
             return Err(AttemptResult::Permanent { status: None, error });
         }
-        Ok(Exchange { method: Method::POST, target: "", headers, hosts: &[], redirects: Redirects::Repeating })
+        let base = self.access.base_url(self.destination);
+        let target = headers.remove(QUERY_HEADER).map(|query| forwarded(base, query.as_bytes())).unwrap_or_default();
+        Ok(Exchange {
+            method: Method::POST,
+            target: target.into(),
+            headers,
+            hosts: &[],
+            redirects: Redirects::Repeating,
+        })
     }
 
     /// Checks the attachments of a step before anything is sent.

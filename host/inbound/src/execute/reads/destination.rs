@@ -51,7 +51,8 @@ impl DestinationTransport {
             let body = if hop.is_retrieval { Bytes::new() } else { body.clone() };
             self.client.send(Some(call.tenant), hop.into_request(headers, Full::new(body)), deadline)
         };
-        let exchange = Exchange { method, target: path.as_str(), headers, hosts: &[], redirects: Redirects::All };
+        let exchange =
+            Exchange { method, target: path.as_str().into(), headers, hosts: &[], redirects: Redirects::All };
         let mut reply = exchange.run(destination, &access, send).await.map_err(|error| match error {
             ExchangeError::Invalid(reason) => {
                 ReadCallError::permanent(CallOutcome::Denied, reader, reason).with_cause(SuspectedCause::Key)
