@@ -218,6 +218,9 @@ fn instantiate(manifest: &Arc<Manifest>, code: &Code) -> Result<(), LoadError> {
     link_and_validate(&engine, manifest, &code.load(&engine)?).map(drop)
 }
 
+/// Makes `getrandom`, which has no source on this target, call the function that the SDK's `getrandom` feature defines.
+const GETRANDOM_BACKEND: &str = r#"target.wasm32-unknown-unknown.rustflags = ['--cfg=getrandom_backend="custom"']"#;
+
 /// Compiles the crate and returns its core module.
 fn compile(crate_dir: &Path, target_directory: &Path, progress: &mut dyn FnMut(&str)) -> Result<Vec<u8>, LoadError> {
     let crate_manifest = crate_dir.join("Cargo.toml");
@@ -235,6 +238,7 @@ fn compile(crate_dir: &Path, target_directory: &Path, progress: &mut dyn FnMut(&
     let mut command = toolchain.cargo();
     command
         .args(["rustc", "--release", "--lib", "--target", TARGET, "--message-format", "json-render-diagnostics"])
+        .args(["--config", GETRANDOM_BACKEND])
         .arg("--manifest-path")
         .arg(&crate_manifest)
         .arg("--")
