@@ -50,6 +50,12 @@ export class Payload {
     return Object.fromEntries(urlDecode(this.text(), (component) => decodeComponent(component, this))) as T;
   }
 
+  /** Parses the query of an event or signal like a form. Secrets are `<redacted>`. Most providers do not sign it. */
+  query<T = Record<string, string | undefined>>(): T {
+    const query = this.header("forebay-query") ?? "";
+    return Object.fromEntries(urlDecode(query, (component) => decodeComponent(component, this, "query"))) as T;
+  }
+
   /** Leaves out the headers and the body, so that a flow that happens to return a response does not store it again. */
   toJSON(): object {
     return { ...this, headers: undefined, body: undefined };
@@ -61,14 +67,14 @@ export class Payload {
   }
 }
 
-function decodeComponent(component: string, source: Payload): string {
+function decodeComponent(component: string, source: Payload, label = "body"): string {
   try {
     return decodeURIComponent(component);
   } catch (error) {
     if (!(error instanceof URIError)) throw error;
   }
   const text = /%(?![\da-f]{2})|[^\0-\x7f]/i.test(component) || decodeBody(encodeLatin1(unescape(component)), source);
-  if (text === true || text.includes("\ufffd")) throw Failure.invalidInput("the body is not a URL-encoded form");
+  if (text === true || text.includes("\ufffd")) throw Failure.invalidInput(`the ${label} is not URL-encoded`);
   return text;
 }
 

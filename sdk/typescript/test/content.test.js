@@ -70,6 +70,13 @@ test("text is decoded by its charset, unless it is valid UTF-8", () => {
   assert.throws(() => event({ headers: { "content-type": "multipart/x" } }).form());
 });
 
+// FWD-4
+test("an event has the query of its request", () => {
+  const headers = { "forebay-query": "customer=a+%C3%A9&flag" };
+  assert.deepEqual(event({ headers }).query(), { customer: "a é", flag: "" });
+  assert.deepEqual(event({}).query(), {});
+});
+
 test("a step error has the response, but its message does not", async () => {
   const run = (ctx) => ctx.destination("api").get("", { redirect: "manual" });
   const host = new TestHost({ run }).respond("api", 302).respond("api", 400, { json: { error: "secret" } });
