@@ -185,7 +185,7 @@ async fn streamed_body_is_masked_across_chunks() {
         client.send(None, request, forebay_platform::env::deadline(Duration::from_secs(60)))
     };
     let (method, redirects) = (http::Method::GET, forebay_core::http::Redirects::All);
-    let exchange = Exchange { method, target: "", headers: HeaderMap::new(), hosts: &[], redirects };
+    let exchange = Exchange { method, target: "".into(), headers: HeaderMap::new(), hosts: &[], redirects };
     let mut body = exchange.run(&cluster.destination, &access, send).await.unwrap().body;
     assert_eq!(body.fill(5).await, Ok(false));
     let mut streamed = Vec::new();
