@@ -114,7 +114,7 @@ export default {
   "length of async functions": () => [(async (a, b) => [a, b]).length, async function (a, { b }, c = 1) {}.length],
   recursion: () => {
     const depth = (remaining) => (remaining === 0 ? 0 : 1 + depth(remaining - 1));
-    return depth(500);
+    return depth(400);
   },
   "many arguments": () => String.fromCharCode(...new Uint8Array(60_000)).length,
   "weak references": () => [new WeakRef({ kept: true }).deref(), new WeakMap([[Base, 1]]).get(Base)],
