@@ -3,6 +3,8 @@
 // `repair.js` puts these functions in place of esbuild's helpers. When a loop ends early, those skip the rest of a
 // `finally` block after its first `await`.
 
+import { runAsync } from "../promise.js";
+
 /** What a generator yields for `yield*`. */
 class Delegation {
   constructor(iterable) {
@@ -35,31 +37,37 @@ function generate(Await, receiver, args, body) {
   /** Settles when the latest call has, unless that has happened. */
   let busy;
 
-  async function resume(method, argument) {
+  /** Yields what it waits for, and receives the method and the argument with which to continue. */
+  function* advance(method, argument) {
     for (;;) {
       if (delegation) {
-        try {
-          const result = await delegation.forward(method, argument);
-          if (!result.done) return result;
-          [method, argument] = [method === "return" ? method : "next", result.value];
-        } catch (error) {
-          [method, argument] = ["throw", error];
+        const isReturning = method === "return";
+        [method, argument] = yield delegation.forward(method, argument);
+        if (method === "next") {
+          if (!argument.done) return argument;
+          [method, argument] = [isReturning ? "return" : "next", argument.value];
         }
         delegation = undefined;
       }
       const { value, done } = generator[method](argument);
-      if (done) return { value: await value, done };
-      method = "next";
-      argument = undefined;
-      try {
-        if (value instanceof Delegation) delegation = value;
-        else if (value instanceof Await) argument = await value[0];
-        else return { value: await value, done };
-      } catch (error) {
-        [method, argument] = ["throw", error];
+      if (value instanceof Delegation) {
+        [delegation, method, argument] = [value, "next", undefined];
+      } else if (value instanceof Await) {
+        [method, argument] = yield value[0];
+      } else {
+        [method, argument] = yield value;
+        if (method === "next") return { value: argument, done };
+        if (done) throw argument;
       }
     }
   }
+
+  /** Does not use `await`, because the error of a step gets the stack of the first `await` that throws it. */
+  const resume = (method, argument) =>
+    runAsync(undefined, [], () => {
+      const waits = advance(method, argument);
+      return { next: (value) => waits.next(["next", value]), throw: (error) => waits.next(["throw", error]) };
+    });
 
   const enqueue = (method) => (argument) => {
     const result = busy ? busy.then(() => resume(method, argument)) : resume(method, argument);
