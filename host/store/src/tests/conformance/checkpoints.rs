@@ -61,6 +61,7 @@ async fn store_identity_is_stable_and_unique() {
 async fn random_key_survives_a_restart() {
     let mut fixture = start().await;
     let key = *fixture.store.random_key();
+    fixture.store.close().await;
     fixture.reopen().await;
     assert!(*fixture.store.random_key() == key && key != [0; 32]);
 }
