@@ -107,16 +107,17 @@ fn compilers(host: Pid) -> anyhow::Result<Vec<Pid>> {
 
 /// Delivers a webhook and waits until its flow has finished.
 async fn run_event(harness: &Harness, id: &str) -> anyhow::Result<()> {
-    let response = harness.deliver(&signed(id, "push", push_body(0, 1_000))).await?;
+    let response = harness.deliver(&signed(id.replace(' ', "-"), "push", push_body(0, 1_000))).await?;
     let event = event_ids(&response)?.pop().context("no event")?;
-    let poll = async || harness.admin().event(&event).await;
-    wait::until("the event is done", poll, |event| event["state"] == "done").await.map(drop)
+    let state = async || Ok(harness.admin().event(&event).await?["runs"][0]["state"].clone());
+    wait::until("the run is done", state, |state| state == "done").await.map(drop)
 }
 
 // GST-10
 #[tokio::test(flavor = "multi_thread")]
 async fn hostile_components_are_refused_within_the_limits() -> anyhow::Result<()> {
     let mut harness = Harness::prepare(&["github"], "").await?;
+    harness.share_compiled_packs()?;
     harness.restart().await?;
     // The pack is cached now, so these limits do not apply to it.
     let limits = [("FOREBAY_COMPILER_MEMORY_MIB", "96".to_owned()), ("FOREBAY_COMPILER_CPU_SECONDS", "1".to_owned())];
@@ -138,9 +139,6 @@ async fn hostile_components_are_refused_within_the_limits() -> anyhow::Result<()
         ("types", pack(&expensive_types())?, "more than 1 s of CPU time"),
         ("sparse data", pack(&sparse_data())?, "more than 96 MiB of memory"),
     ] {
-        if let Some(directory) = std::env::var_os("FOREBAY_KEEP_HOSTILE_PACKS") {
-            fs::write(PathBuf::from(directory).join(name).with_extension("fpk"), &file)?;
-        }
         let request = ::http::Request::post("/api/v1/packs").header("host", "localhost");
         let request = request.header("content-type", "application/octet-stream").body(Full::new(file.into()))?;
         let mut connection = Connection::open(harness.admin().address).await?;
@@ -159,6 +157,7 @@ async fn hostile_components_are_refused_within_the_limits() -> anyhow::Result<()
 #[tokio::test(flavor = "multi_thread")]
 async fn compiler_is_isolated_restarted_and_ends_with_its_host() -> anyhow::Result<()> {
     let mut harness = Harness::prepare(&["github"], "").await?;
+    harness.share_compiled_packs()?;
     // Packs that are given at startup are stored before they are compiled.
     let (slow, binary) = (harness.deployment.path().join("slow.fpk"), paths::binary().with_extension("replaced"));
     fs::write(&slow, pack(&expensive_types())?)?;

@@ -46,8 +46,8 @@ pub struct CompileLimits {
 }
 
 impl CompileLimits {
-    /// The limits of a host that does not configure them.
-    pub const DEFAULT: Self = Self { memory_bytes: 512 * 1024 * 1024, cpu_time: Duration::from_secs(120) };
+    /// The limits of a host that does not configure them. SpiderMonkey needs almost 500 MiB.
+    pub const DEFAULT: Self = Self { memory_bytes: 768 * 1024 * 1024, cpu_time: Duration::from_secs(120) };
 }
 
 /// Provides the compiled components of one engine.

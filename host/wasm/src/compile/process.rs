@@ -145,7 +145,7 @@ mod tests {
         let exit = |code: i32| ExitStatus::from_raw(code << 8);
         let signal = |signal: Signal| ExitStatus::from_raw(signal.as_raw());
         for (status, stderr, is_rejected, expected) in [
-            (exit(Exit::MemoryLimit as i32), "", true, "more than 512 MiB of memory"),
+            (exit(Exit::MemoryLimit as i32), "", true, "more than 768 MiB of memory"),
             (exit(Exit::CpuLimit as i32), "", true, "`compiler.cpu_seconds`"),
             (signal(Signal::ABORT), "memory allocation of 9 bytes failed", true, "`compiler.memory_mib`"),
             (signal(Signal::ABORT), "stack overflow", true, "crashed the compiler"),
