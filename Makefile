@@ -64,8 +64,8 @@ $(GUESTS:%=pack-%): pack-%: build
 
 .PHONY: guests
 guests: $(GUESTS:%=pack-%) ## Build the example and test packs
-	@for name in ts-hello approval twilio-call; do .ci/js-guest $(FOREBAY) guest-examples/$$name $(PACKS)/$$name.fpk; done
-	@.ci/js-guest $(FOREBAY) tests/packs/ts-scripted $(PACKS)/ts-scripted.fpk
+	@for name in ts-hello approval twilio-call refund-bot; do .ci/js-guest $(FOREBAY) guest-examples/$$name $(PACKS)/$$name.fpk; done
+	@for name in ts-scripted ts-clients; do .ci/js-guest $(FOREBAY) tests/packs/$$name $(PACKS)/$$name.fpk; done
 
 .PHONY: demo
 demo: pack-github pack-pr-bot ## Send webhooks through a host, kill it and watch it recover (STAY=1 keeps it running)
@@ -89,8 +89,8 @@ test-database: $(if $(value URL),pack-github pack-hostile) ## Run the database s
 	cargo test --locked --workspace --tests --features external-database --no-fail-fast -- --test-threads=2 ::on_external
 
 .PHONY: test-gitea
-test-gitea: test-setup pack-pr-bot pack-comment-poller ## Run the bot and the poller against Gitea, with 40 kills
-	FOREBAY_PULL_REQUESTS=20 cargo test --locked --workspace --test it gitea::bot_and_poller
+test-gitea: test-setup guests ## Run the bot, the poller and vendors' clients against Gitea and other servers, with 80 kills
+	FOREBAY_PULL_REQUESTS=20 FOREBAY_CLIENT_KILLS=40 cargo test --locked --workspace --test it -- --nocapture gitea::
 
 .PHONY: test-packages
 test-packages: test-setup build ## Build packs against the output of `npm pack` and `cargo package`

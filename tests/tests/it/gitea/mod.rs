@@ -1,5 +1,7 @@
 //! Webhooks and API calls with a real Gitea. `GITEA` names the binary; the default is `gitea` on the `PATH`.
 
+mod clients;
+
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -166,14 +168,19 @@ async fn start_connectors(gitea: &Gitea, proxy: &Proxy) -> anyhow::Result<Harnes
     let token = gitea.create(&format!("users/{USER}/tokens"), token).await?;
 
     harness.restart().await?;
+    set_bearer_token(&harness, "gitea", token["sha1"].as_str().context("no token")?).await?;
+    Ok(harness)
+}
+
+async fn set_bearer_token(harness: &Harness, credential: &str, token: &str) -> anyhow::Result<()> {
     let admin = harness.deployment.host.admin;
-    let request = Request::put(format!("/api/v1/credentials/gitea?tenant={TENANT}"))
+    let request = Request::put(format!("/api/v1/credentials/{credential}?tenant={TENANT}"))
         .header("host", admin.to_string())
         .header("content-type", "application/json")
-        .body(json!({ "type": "bearer", "token": token["sha1"] }).to_string().into())?;
+        .body(json!({ "type": "bearer", "token": token }).to_string().into())?;
     let response = Connection::open(admin).await?.send(request).await?;
     ensure!(response.status.is_success(), "{response:?}");
-    Ok(harness)
+    Ok(())
 }
 
 /// Waits for a webhook that mentions `commit`. Gitea does not retry, so the host must not be killed before.
