@@ -16,13 +16,13 @@ const RETIRED: [Retired; 4] = [
     Retired { word: "work item", dir: "docs/how-to/", replacement: "run" },
 ];
 
-/// Files that list the retired words, or use the namespaces of XML, PostgreSQL, esbuild or WIT.
+/// Files and directories that list the retired words, or use the namespaces of XML, PostgreSQL, JavaScript or WIT.
 const EXEMPT: [&str; 6] = [
     "docs/reference/specifications.md",
     "tests/tests/tidy/vocabulary.rs",
     "host/admin/console/js/dom.js",
     "host/store/src/tests/measure.rs",
-    "host/wasm/src/build/javascript/build.js",
+    "host/wasm/src/build/javascript/",
     "host/wasm/src/check.rs",
 ];
 
@@ -30,7 +30,7 @@ const EXEMPT: [&str; 6] = [
 fn retired_words_are_not_used() {
     let sources = ["js", "md", "rs", "sql", "ts", "wit"].into_iter().flat_map(files);
     let mut findings = Vec::new();
-    for file in sources.filter(|file| !EXEMPT.contains(&file.path.as_str())) {
+    for file in sources.filter(|file| !EXEMPT.iter().any(|path| file.path.starts_with(path))) {
         let text = file.text.to_lowercase();
         for Retired { word, replacement, .. } in RETIRED.iter().filter(|retired| file.path.starts_with(retired.dir)) {
             for (index, _) in text.lines().enumerate().filter(|(_, line)| line.contains(*word)) {
