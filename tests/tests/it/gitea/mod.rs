@@ -51,7 +51,7 @@ impl Gitea {
         // CI containers often run as root.
         let settings = format!(
             "I_AM_BEING_UNSAFE_RUNNING_AS_ROOT = true\n\
-             [server]\nHTTP_ADDR = {}\nHTTP_PORT = {}\nDISABLE_SSH = true\n\
+             [server]\nROOT_URL = http://{address}/\nHTTP_ADDR = {}\nHTTP_PORT = {}\nDISABLE_SSH = true\n\
              [database]\nDB_TYPE = sqlite3\nSQLITE_TIMEOUT = 30000\n\
              [security]\nINSTALL_LOCK = true\n\
              [cron.update_checker]\nENABLED = false\n\
