@@ -165,8 +165,10 @@ async fn check_cost_per_step(generation: &LoadedGeneration, name: &str, fuel_max
     const STEPS: u32 = 300;
     let mut flow = case(generation, name, b"");
     let mut run = flow.start().await;
+    // The first step also pays for the shapes of the objects that all steps use.
+    drop(flow.complete(&mut run, 0, "{}").await);
     let mut memory = Vec::new();
-    for number in 0..STEPS {
+    for number in 1..STEPS {
         let before = run.fuel;
         drop(flow.complete(&mut run, number, "{}").await);
         assert!(run.fuel - before < fuel_max, "{name}: step {number} took {} units of fuel", run.fuel - before);
