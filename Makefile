@@ -80,7 +80,8 @@ test-setup:
 test: test-setup guests ## Run all tests
 	cargo test --locked --workspace --no-fail-fast
 	cd guest-examples && cargo test --locked --workspace
-	if [ -f $(PACKS)/ts-hello.fpk ]; then cd sdk/typescript && npm ci --ignore-scripts && npm test; fi
+	if [ -f $(PACKS)/ts-hello.fpk ]; then cd sdk/typescript && npm ci --ignore-scripts && npm run check; fi
+	if [ -f $(PACKS)/ts-hello.fpk ]; then $(FOREBAY) pack test sdk/typescript/test; fi
 
 .PHONY: test-database
 test-database: export TEST_DATABASE_URL = $(value URL)

@@ -87,9 +87,10 @@ impl<'a> Destination<'a> {
 
 /// A request that is sent when it is awaited, and returns `R`.
 ///
-/// The host follows redirects, and retries transport errors, rate limits and the statuses 401 and 5xx. A final status
-/// outside 2xx is a [`Failure`] that [has the response](Failure::response), unless the status is [allowed](Self::allow)
-/// or the request comes from [`fetch`](Context::fetch).
+/// The host follows redirects, and retries transport errors, rate limits, the statuses 401, 408, 425 and 5xx, and
+/// errors that ask for a retry. When the attempts run out, the last response is final. A final status outside 2xx is a
+/// [`Failure`] that [has the response](Failure::response), unless the status is [allowed](Self::allow) or the request
+/// comes from [`fetch`](Context::fetch).
 ///
 /// Once the flow has waited with the request pending, dropping its future does not cancel it. The response is ignored.
 #[must_use = "a request is not sent unless it is awaited"]

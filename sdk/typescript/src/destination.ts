@@ -31,9 +31,10 @@ export interface Response extends HttpResponse {
  * A client for a destination. The operator supplies its base URL and credential.
  *
  * A path is empty, starts with `/`, or is an absolute URL that belongs to the destination, such as that of a next page.
- * Pass untrusted segments through `encodeURIComponent`. The host retries transport errors, rate limits and the statuses
- * 401 and 5xx. A final status outside 2xx throws a `StepError`, unless it is allowed. Requests are sent concurrently,
- * and each one completes as soon as its response is recorded.
+ * Pass untrusted segments through `encodeURIComponent`. The host retries transport errors, rate limits, the statuses
+ * 401, 408, 425 and 5xx, and errors that ask for a retry. When the attempts run out, the last response is final. A
+ * final status outside 2xx throws a `StepError`, unless it is allowed. Requests are sent concurrently, and each one
+ * completes as soon as its response is recorded.
  */
 export class Destination {
   readonly #name: string;

@@ -150,20 +150,24 @@ export class TestRun {
   #wake(): void {
     if (this.#isScheduled) return;
     this.#isScheduled = true;
-    this.#world.schedule(this.#world.now, async () => {
+    this.#world.schedule(this.#world.now, () => {
       this.#isScheduled = false;
-      if (!this.hasEnded) await this.#resume().catch((error) => this.#fail(error));
+      try {
+        if (!this.hasEnded) this.#resume();
+      } catch (error) {
+        this.#fail(error);
+      }
     });
   }
 
   /** Executes the flow until it has ended, or needs a completion that is not there. */
-  async #resume(): Promise<void> {
+  #resume(): void {
     this.status = "waiting";
-    const current = (this.#current ??= await this.#execute());
+    const current = (this.#current ??= this.#execute());
     const { execution, ctx } = current;
     while (execution.steps.mustWait()) {
       if (execution.steps.task) {
-        await execution.enter(execution.steps.task);
+        execution.enter(execution.steps.task);
         continue;
       }
       this.#sendSteps();
@@ -171,7 +175,7 @@ export class TestRun {
       if (!entry) return;
       current.position++;
       execution.clock = Math.max(execution.clock, entry.endedAt!);
-      await execution.enter(() => execution.steps.complete({ handle: entry.handle, outcome: entry.outcome! }));
+      execution.enter(() => execution.steps.complete({ handle: entry.handle, outcome: entry.outcome! }));
     }
     const result = ctx.encodeResult(execution.steps.finish(execution.unhandled.values()));
     this.#sendSteps();
@@ -182,7 +186,7 @@ export class TestRun {
   }
 
   /** Calls the flow from its start. */
-  async #execute() {
+  #execute() {
     const { connector } = this.#world;
     let started = 0;
     const start = (step: Step) => {
@@ -190,10 +194,11 @@ export class TestRun {
       return started++;
     };
     const withdraw = (handle: number) => this.#withdraw(this.#journal[handle]);
-    const execution = new Execution({ start, withdraw }, this.#admittedAt, this.#world);
+    const seed = BigInt(this.#world.runs.indexOf(this) + 1);
+    const execution = new Execution({ start, withdraw }, this.#world, this.#admittedAt, seed);
     const createContext = (readings: Reading[]) =>
       new Context(this.event, this.#timer, this.#source.state, readings, execution.steps);
-    const ctx = await execution.enter(() => {
+    const ctx = execution.enter(() => {
       const reads = () => Object.entries(connector.prepare?.(createContext([])) ?? {});
       this.#readings ??= reads().flatMap(([reader, keys]) => this.#read(reader, keys.map(toKey)));
       const ctx = createContext(this.#readings);

@@ -1,5 +1,5 @@
 /**
- * Test a connector in Node.js: build an {@link event} and run it with a {@link TestHost}.
+ * Test a connector with `forebay pack test`: build an {@link event} and run it with a {@link TestHost}.
  *
  * @module
  */
@@ -9,6 +9,7 @@ import type { Event, Key, Output } from "./context.js";
 import type { StepErrorKind } from "./failure.js";
 import { type Content, type HttpRequest, type Payload, toPayload } from "./http.js";
 import type { Outcome } from "./steps.js";
+import { runner } from "./test-execution.js";
 import { TestRun } from "./test-run.js";
 import { START, World, callbackAddress } from "./test-world.js";
 import { decodeJson, toKey } from "./text.js";
@@ -38,16 +39,15 @@ export function event(content: Content, fields: Partial<Omit<Event, keyof Payloa
 
 /**
  * A mock host with a mock clock. It keeps state, timers and signals between flows, and runs their children. It retries
- * no failed flow, and enforces no limits on size or fuel.
- *
- * While a flow executes, it replaces `fetch` and its classes, the timers, `Date`, `Math.random`, the combinators of
- * `Promise` and the handlers of unhandled rejections. Await each call before making the next.
+ * no failed flow, and enforces no limits on size or fuel. Await each call before making the next.
  */
 export class TestHost<State = unknown> {
   readonly #world: World;
   #sourceKey: string | undefined;
 
   constructor(connector: Connector<State>, settings: Record<string, string> = {}) {
+    // Anywhere else, a flow would have other globals, and its requests would reach the real APIs.
+    if (!runner.runApart) throw new Error("the test host works only in the sandbox: run `forebay pack test`");
     this.#world = new World(connector, settings);
   }
 

@@ -4,8 +4,6 @@ import { test } from "node:test";
 import { StepError, blobFromJson, hours, isCancelled } from "forebay-sdk";
 import { TestHost, event } from "forebay-sdk/testing";
 
-import cases from "../../../tests/packs/ts-oracle/src/cases/fetch.js";
-
 const API = "https://api.test";
 const resultOf = async (host) => (await host.flow(event({}))).result;
 const describe = (request) => `${request.method} ${request.to}${request.path} ${request.text()}`.trim();
@@ -46,13 +44,6 @@ test("fetch resolves with any status, and drops the headers of the connection", 
     host.requests[0].headers.map(({ name, value }) => `${name}: ${Buffer.from(value).toString("latin1")}`),
     ["x-name: é", "user-agent: me", "content-type: text/plain;charset=UTF-8"],
   );
-});
-
-test("the classes of fetch behave as those of Node.js", async () => {
-  for (const [name, run] of Object.entries(cases)) {
-    const expected = JSON.parse(JSON.stringify(await run()));
-    assert.deepEqual(await resultOf(new TestHost({ run: () => run() })), expected, name);
-  }
 });
 
 test("fetch honours its options", async () => {

@@ -62,6 +62,7 @@ async fn typescript_packs_pass_their_fixtures() -> anyhow::Result<()> {
     assert!(output.status.success(), "{output:?}");
     let test_output = forebay(dir.path(), &["pack", "test", "orders", "--json"]);
     assert!(test_output.status.success(), "{test_output:?}");
+    check_unit_tests(&dir.path().join("orders"))?;
     // A syntax error is reported with its file and line.
     std::fs::write(
         dir.path().join("orders/src/pack.ts"),
@@ -71,6 +72,59 @@ async fn typescript_packs_pass_their_fixtures() -> anyhow::Result<()> {
     let stderr = String::from_utf8_lossy(&build_output.stderr);
     assert!(!build_output.status.success() && stderr.contains("pack.ts:3"), "{stderr}");
     test_examples("src/pack.ts")
+}
+
+/// Only the first two tests pass. Most of the others use something that Node.js has and a pack lacks.
+const UNIT_TESTS: &str = r#"import assert from "node:assert/strict";
+import { test } from "node:test";
+import { TestHost, event } from "forebay-sdk/testing";
+import { charge } from "vendor";
+const flow = (run) => new TestHost({ run }).respond("https://api.vendor.test", 200, { json: 7 }).flow(event({}));
+test("client", async () => assert.equal((await flow(charge)).result, 7));
+test("time zone", () => assert.equal(new Date(0).getTimezoneOffset(), 0));
+test("environment", () => flow(() => assert.ok(process.env.PATH)));
+test("locale", () => flow(() => new Intl.PluralRules("de-DE").select(1)));
+test("cipher", () => flow(() => crypto.subtle.generateKey({ name: "AES-GCM", length: 128 }, true, ["encrypt"])));
+test("network", () => charge());
+test("recursion", () => (function descend(depth) { return depth && 1 + descend(depth - 1); })(5_000));
+test("assertion", () => {
+  assert.deepEqual({ order: 7 }, { order: 8 });
+});
+"#;
+
+// GST-12
+fn check_unit_tests(pack: &Path) -> anyhow::Result<()> {
+    // Like real clients, this one uses `fetch` only outside Node.js.
+    let vendor = pack.join("node_modules/vendor");
+    std::fs::create_dir_all(&vendor)?;
+    std::fs::write(vendor.join("package.json"), r#"{"exports": {"worker": "./web.js", "default": "./node.js"}}"#)?;
+    let client = "export const charge = async () => (await fetch('https://api.vendor.test/charges')).json();";
+    std::fs::write(vendor.join("web.js"), client)?;
+    std::fs::write(pack.join("src/pack.test.ts"), UNIT_TESTS)?;
+
+    let output = forebay(pack, &["pack", "test", "--json"]);
+    assert_eq!(output.status.code(), Some(6), "{output:?}");
+    let report: Value = serde_json::from_slice(&output.stdout)?;
+    let expected = [
+        ("client", None),
+        ("time zone", None),
+        ("environment", Some("actual:   undefined")),
+        ("locale", Some("de-DE")),
+        ("cipher", Some("NotSupportedError")),
+        ("network", Some("fetch works only in a flow")),
+        ("recursion", Some("stack")),
+        ("assertion", Some("actual:   {\"order\":7}\n  expected: {\"order\":8}\n  at src/pack.test.ts:14")),
+    ];
+    for (index, (name, error)) in expected.into_iter().enumerate() {
+        let test = &report["tests"][index];
+        assert_eq!(test["name"], name);
+        assert_eq!(test["location"], format!("src/pack.test.ts:{}", index + 6));
+        match error {
+            Some(error) => assert!(test["error"].as_str().is_some_and(|text| text.contains(error)), "{test}"),
+            None => assert_eq!(test["status"], "passed", "{test}"),
+        }
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]

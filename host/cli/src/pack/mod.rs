@@ -7,6 +7,7 @@ mod preview;
 mod rollout;
 mod settings;
 mod test;
+mod unit_tests;
 
 use std::str::FromStr;
 
@@ -33,7 +34,7 @@ pub(super) enum Command {
     /// Create a pack project from a working example
     #[command(after_help = new::HELP)]
     New(new::Arguments),
-    /// Build a pack and run its fixtures in the real engine
+    /// Build a pack and run its tests and fixtures in the real engine
     #[command(after_help = test::HELP)]
     Test(test::Arguments),
     /// Compile and validate a pack, and write its pack file

@@ -139,8 +139,8 @@ const GITIGNORE: &str = "/node_modules\n/target\n/target-guests\n*.fpk\n";
 const PACKAGE_JSON: &str = r#"{
   "private": true,
   "type": "module",
-  "scripts": { "test": "tsc && tsx --test src/*.test.ts" },
-  "devDependencies": { "@types/node": "^20", "tsx": "^4", "typescript": "^7" }
+  "scripts": { "test": "forebay pack test" },
+  "devDependencies": { "@types/node": "^20", "typescript": "^7" }
 }
 "#;
 

@@ -1,14 +1,15 @@
-//! `forebay pack test`: runs a pack's fixtures in the real engine, under the manifest's limits.
+//! `forebay pack test`: runs a pack's unit tests and fixtures in the real engine.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Args;
-use forebay_wasm::{InstantiationCheck, PackBuildOptions, PackFile, build_pack};
+use forebay_wasm::{InstantiationCheck, PackBuildOptions, PackFile, build_pack, build_unit_tests};
 use serde::Serialize;
 
 use super::diff::diff;
+use super::unit_tests::{self, TestResult};
 use crate::exit::CliError;
 use crate::fixture::{self, EXPECTED_SUFFIX, scenario};
 use crate::output::{print_as, sanitize_multiline};
@@ -32,11 +33,13 @@ The steps are included in the result. A scenario plays several entries that shar
 Other entries are `flow`, `callback`, `cancel`, `schedule` and `timer`. After the last one, time passes until every run \
 has ended or would wait forever.
 
+The *.test.ts and *.test.js files of a TypeScript or JavaScript pack run first, in the same sandbox as the pack.
+
 Examples:
   forebay pack test orders
   forebay pack test orders --bless
 
-Exit code 6: a result differs from the expected one, or the expected file is missing.";
+Exit code 6: a unit test fails, a result differs from the expected one, or the expected file is missing.";
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
@@ -57,11 +60,12 @@ pub(crate) struct Arguments {
     json: bool,
 }
 
-/// Results of all fixtures.
+/// Results of all unit tests and fixtures.
 #[derive(Serialize)]
 struct Report {
     pack: String,
     file: String,
+    tests: Vec<TestResult>,
     fixtures: Vec<FixtureResult>,
 }
 
@@ -78,8 +82,12 @@ struct FixtureResult {
 }
 
 pub(super) async fn test(args: Arguments) -> Result<(), CliError> {
-    let report = run_fixtures(&args).await?;
+    let report = run_all(&args).await?;
     print_as(args.json, &report, &sanitize_multiline(&format_report(&report)))?;
+    let failed = report.tests.iter().filter(|test| test.status == "failed").count();
+    if failed > 0 {
+        return Err(CliError::Differs(format!("{failed} of {} unit tests failed", report.tests.len())));
+    }
     for FixtureResult { name, error, .. } in &report.fixtures {
         if let Some(error) = error {
             return Err(CliError::Differs(format!("fixture {name} failed: {}", sanitize_multiline(error))));
@@ -94,25 +102,31 @@ pub(super) async fn test(args: Arguments) -> Result<(), CliError> {
     }
 }
 
-async fn run_fixtures(args: &Arguments) -> anyhow::Result<Report> {
-    let names = fixture::names(&args.dir.join(fixture::DIR))?;
+async fn run_all(args: &Arguments) -> anyhow::Result<Report> {
     let build = PackBuildOptions {
         dir: &args.dir,
         output: args.output.as_deref(),
         target_directory: args.target_directory.as_deref(),
         instantiation_check: InstantiationCheck::AtLoad,
     };
+    let tests = build_unit_tests(build, &mut |line| eprintln!("{line}"))?;
+    let fixture_dir = args.dir.join(fixture::DIR);
+    let names = if tests.is_some() && !fixture_dir.exists() { Vec::new() } else { fixture::names(&fixture_dir)? };
     let built = build_pack(build, &mut |line| eprintln!("{line}"))?;
+    let tests = match tests {
+        Some(tests) => unit_tests::run(tests, &build.cache_dir()).await?,
+        None => Vec::new(),
+    };
     let pack = PackFile::parse(&fs::read(&built.file)?)?;
     let cache = tempfile::tempdir()?;
     let loaded = scenario::load(pack, built.cache_dir.as_deref().unwrap_or(cache.path())).await?;
     let mut fixtures = Vec::with_capacity(names.len());
     for name in names {
-        let result = run_fixture(&args.dir.join(fixture::DIR), name, &loaded, args.bless).await?;
+        let result = run_fixture(&fixture_dir, name, &loaded, args.bless).await?;
         fixtures.push(result);
     }
     let pack = loaded.flow.manifest().name.to_string();
-    Ok(Report { pack, file: built.file.display().to_string(), fixtures })
+    Ok(Report { pack, file: built.file.display().to_string(), tests, fixtures })
 }
 
 async fn run_fixture(
@@ -139,7 +153,7 @@ async fn run_fixture(
 }
 
 fn format_report(report: &Report) -> String {
-    let mut text = String::new();
+    let mut text = unit_tests::format(&report.tests, &report.pack);
     for FixtureResult { name, status, diff, .. } in &report.fixtures {
         text.push_str(&format!("{status:<8} {name}\n"));
         text.push_str(diff);

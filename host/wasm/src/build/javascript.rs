@@ -28,11 +28,12 @@ const SCRIPTS: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/scripts.rs"
 /// Names and contents of the TypeScript SDK's source files.
 pub const TYPESCRIPT_SDK: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/sdk.rs"));
 
-/// Compiles a module to a component.
+/// Compiles a module to a component. If there are `tests`, the component runs those files instead.
 pub(super) fn compile(
     manifest: &Manifest,
     pack_dir: &Path,
     module: &Module,
+    tests: &[PathBuf],
     target_directory: &Path,
     progress: &mut dyn FnMut(&str),
 ) -> Result<Vec<u8>, LoadError> {
@@ -51,6 +52,7 @@ pub(super) fn compile(
     }
     let mut settings = describe_manifest(manifest);
     settings["locales"] = module.locales.clone().into();
+    settings["tests"] = tests.iter().map(|file| file.display().to_string()).collect();
     std::fs::write(work_dir.path().join("manifest.json"), settings.to_string()).map_err(io_error)?;
     progress("bundling the module and creating the engine snapshot");
     let mut command = Command::new("node");
@@ -59,7 +61,8 @@ pub(super) fn compile(
     command.current_dir(pack_dir);
     let (status, _) = run_command(command, "node", progress)?;
     if !status.success() {
-        return Err(LoadError(format!("failed to build {}; see the output above", entry.display())));
+        let subject = if tests.is_empty() { entry.display().to_string() } else { "the unit tests".to_owned() };
+        return Err(LoadError(format!("failed to build {subject}; see the output above")));
     }
     if let Some(type_check) = type_check {
         type_check.finish(progress)?;

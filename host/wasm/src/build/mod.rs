@@ -7,6 +7,7 @@ mod javascript;
 mod npm;
 mod toolchain;
 mod typescript;
+mod unit_tests;
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::ffi::OsStrExt;
@@ -21,6 +22,7 @@ use sha2::{Digest, Sha256};
 
 pub use self::javascript::TYPESCRIPT_SDK;
 use self::toolchain::{TARGET, Toolchain};
+pub use self::unit_tests::build_unit_tests;
 use super::check::ComponentInterfaces;
 use super::compile::{self, Code, CompileLimits};
 use super::engine::{self, Threads};
@@ -57,6 +59,23 @@ pub struct PackBuildOptions<'p> {
     pub target_directory: Option<&'p Path>,
     /// When to check that the component can be instantiated.
     pub instantiation_check: InstantiationCheck,
+}
+
+impl PackBuildOptions<'_> {
+    /// Returns the directory in which the compiled code of JavaScript packs is cached.
+    pub fn cache_dir(&self) -> PathBuf {
+        self.target().join(CACHE_DIRECTORY_NAME)
+    }
+
+    fn target(&self) -> PathBuf {
+        self.target_directory.map_or_else(|| self.dir.join(TARGET_DIRECTORY_NAME), Path::to_owned)
+    }
+
+    fn read_manifest(&self) -> Result<String, LoadError> {
+        let file = self.dir.join("pack.toml");
+        std::fs::read_to_string(&file)
+            .map_err(|error| LoadError(format!("failed to read the pack manifest {}: {error}", file.display())))
+    }
 }
 
 /// When a new component is first compiled and instantiated.
@@ -98,22 +117,17 @@ pub struct PackReport {
 
 /// Builds a pack and writes its file. `progress` receives status messages and compiler output, line by line.
 pub fn build_pack(options: PackBuildOptions<'_>, progress: &mut dyn FnMut(&str)) -> Result<BuiltPack, LoadError> {
-    let manifest_path = options.dir.join("pack.toml");
-    let manifest_text = std::fs::read_to_string(&manifest_path)
-        .map_err(|error| LoadError(format!("failed to read the pack manifest {}: {error}", manifest_path.display())))?;
+    let manifest_text = options.read_manifest()?;
     let ManifestWithBuild { manifest, build: rule } = manifest::parse_with_build(&manifest_text)?;
     progress(&format!("compiling {} {}", manifest.name, manifest.version));
-    let target_directory = match options.target_directory {
-        Some(directory) => directory.to_owned(),
-        None => options.dir.join(TARGET_DIRECTORY_NAME),
-    };
-    let cache_dir = matches!(rule, BuildRule::JavaScript(_)).then(|| target_directory.join(CACHE_DIRECTORY_NAME));
+    let target_directory = options.target();
+    let cache_dir = matches!(rule, BuildRule::JavaScript(_)).then(|| options.cache_dir());
     let component = match rule {
         BuildRule::BuiltIn => Vec::new(),
         BuildRule::Rust { path } => componentize(&compile(&options.dir.join(path), &target_directory, progress)?)?,
         BuildRule::Prebuilt { path } => read_prebuilt(&options.dir.join(path))?,
         BuildRule::JavaScript(module) => {
-            javascript::compile(&manifest, options.dir, &module, &target_directory, progress)?
+            javascript::compile(&manifest, options.dir, &module, &[], &target_directory, progress)?
         }
     };
     progress("checking the component");

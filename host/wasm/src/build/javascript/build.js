@@ -1,7 +1,8 @@
 // Bundles a TypeScript or JavaScript module with the SDK, and snapshots it in QuickJS as a component.
 //
 // Usage, in the pack's directory: node build.js ENTRY CONTRACT_VERSION IMPORT...
-// Reads `wit/`, `sdk/` and `manifest.json` next to this file, and writes `component.wasm` there.
+// Reads `wit/`, `sdk/` and `manifest.json` next to this file, and writes `component.wasm` there. If the manifest lists
+// `tests`, the component runs those files instead of the pack's flows. See testing/exports.js.
 
 import { readFile, writeFile } from "node:fs/promises";
 import { SourceMap } from "node:module";
@@ -16,9 +17,12 @@ import { nodeModules } from "./node-modules.js";
 import { repair } from "./repair.js";
 import { selectFeatures } from "./select.js";
 import { mapStack } from "./stack.js";
+import { unitTests } from "./testing/plugin.js";
 
 const [entry, version, ...imports] = process.argv.slice(2);
 const here = fileURLToPath(new URL(".", import.meta.url));
+const { locales = [], tests = [] } = JSON.parse(await readFile(`${here}manifest.json`, "utf8"));
+const isTest = tests.length > 0;
 
 const modules = {
   name: "forebay",
@@ -66,7 +70,7 @@ function tabulate(code, map) {
 /** Bundles with the options that feature selection and the final build have in common. */
 function bundle({ plugins, ...options }) {
   return build({
-    plugins: [...plugins, modules, nodeModules],
+    plugins: [...plugins, ...(isTest ? [unitTests(tests, imports)] : []), modules, nodeModules],
     bundle: true,
     format: "esm",
     target: "es2023",
@@ -93,9 +97,10 @@ function bundle({ plugins, ...options }) {
 
 /** Provides the pack's module, which is evaluated either before the snapshot or on demand. See load-time.js. */
 function loader({ isDeferred }) {
-  const load = isDeferred
-    ? 'export const loadPack = () => require("pack:entry");'
-    : 'import * as pack from "pack:entry"; export const loadPack = () => pack;';
+  const load =
+    isDeferred || isTest
+      ? `export const loadPack = () => require("pack:${isTest ? "tests" : "entry"}");`
+      : 'import * as pack from "pack:entry"; export const loadPack = () => pack;';
   return {
     name: "loader",
     setup({ onResolve, onLoad }) {
@@ -110,7 +115,7 @@ function loader({ isDeferred }) {
 /** Returns the component, or else the message and the source lines of the error that its top-level code has thrown. */
 async function snapshot(plugins) {
   const { outputFiles } = await bundle({
-    entryPoints: [`${here}exports.js`],
+    entryPoints: [`${here}${isTest ? "testing/" : ""}exports.js`],
     plugins,
     // `__async` is esbuild's helper for `async` functions, and the first user of that name in the bundle.
     footer: { js: "__async = globalThis.forebayRunAsync;" },
@@ -132,21 +137,21 @@ async function snapshot(plugins) {
   }));
 }
 
-const features = await selectFeatures(bundle);
+const features = await selectFeatures(bundle, isTest ? ["pack:tests"] : []);
 if (features.names.length > 0) console.error(`including ${features.names.join(", ")}`);
 
-const { locales = [] } = JSON.parse(await readFile(`${here}manifest.json`, "utf8"));
+// Tests get no locale or time zone that the pack lacks.
 const intl = intlData(features.pack, locales, resolve(here, "../intl-cache"));
 
 let result = await snapshot([features.plugin, intl, loader({ isDeferred: false })]);
 const need = /forebay:needs-host\((.*?)\)/.exec(result.message)?.[1];
-if (need) {
+if (need && !isTest) {
   console.error(
     `note: top-level code ${need}, so all of it will run at the start of every call instead of once, now. To make ` +
       `calls faster, move this into a flow, or load its package there with \`await import(..)\`:${result.frames}`,
   );
-  result = await snapshot([features.plugin, intl, loader({ isDeferred: true })]);
 }
+if (need) result = await snapshot([features.plugin, intl, loader({ isDeferred: true })]);
 if (!result.component) {
   console.error(result.message + result.frames);
   process.exit(1);

@@ -18,7 +18,7 @@ function revealPrimitive(value) {
   return value === undefined || Number.isFinite(value) ? value : String(value);
 }
 
-function inspect(value) {
+export function inspect(value) {
   try {
     if (value instanceof Error) {
       const cause =

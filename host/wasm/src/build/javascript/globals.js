@@ -53,15 +53,15 @@ export function finishBuilding() {
   void [new ArrayBuffer(CALL_HEAP_BYTES), {}];
 }
 
-/** The steps of the flow. An instance runs only one. */
-export const steps = new Steps({
-  start: stepHost.start,
-  withdraw: stepHost.withdraw,
-  now,
+/** How steps create and settle their promises. */
+export const promises = {
   createPromise,
   fulfill: (promise, value) => settle(promise, false, value),
   reject: (promise, error) => settle(promise, true, withoutStack(error)),
-});
+};
+
+/** The steps of the flow. An instance runs only one. */
+export const steps = new Steps({ start: stepHost.start, withdraw: stepHost.withdraw, now, ...promises });
 ambient.steps = steps;
 ambient.readBlob = (id, offset, length) => stepHost.readBlob(id, BigInt(offset), length);
 
@@ -81,7 +81,7 @@ function withoutStack(error) {
   return error;
 }
 
-Object.assign(QueuedPromise, watchedCombinators(QueuedPromise, (losers) => steps.dismiss(losers)));
+Object.assign(QueuedPromise, watchedCombinators(QueuedPromise, (losers) => ambient.steps.dismiss(losers)));
 
 function now() {
   if (!building) return Number(clock.now());

@@ -6,7 +6,7 @@
 
 /** Pairs of a callback and its argument. */
 let jobs = [];
-const unhandled = new Map();
+let unhandled = new Map();
 
 /** The executor of a promise that this module settles itself. */
 const SETTLED_HERE = Symbol();
@@ -34,6 +34,19 @@ export function runJobs() {
     const batch = jobs;
     jobs = [];
     for (let index = 0; index < batch.length; index += 2) (0, batch[index])(batch[index + 1]);
+  }
+}
+
+/** Runs `call` and the callbacks that result from it, and no others. Unit tests use this to enter a flow. */
+export function runApart(call, rejections) {
+  const outer = [jobs, lateJobs, unhandled];
+  [jobs, lateJobs, unhandled] = [[], [], rejections];
+  try {
+    const result = call();
+    runJobs();
+    return result;
+  } finally {
+    [jobs, lateJobs, unhandled] = outer;
   }
 }
 

@@ -16,7 +16,7 @@ const WORDS = [...new Set(Object.values(FEATURES).flat().map(lastPart))];
 const withoutCore = {
   name: "without-core",
   setup({ onResolve }) {
-    onResolve({ filter: /^forebay-sdk$/ }, () => ({ external: true }));
+    onResolve({ filter: /^forebay-sdk(\/testing)?$/ }, () => ({ external: true }));
     onResolve({ filter: /^intl:/ }, () => ({ external: true }));
     onResolve({ filter: /^\./ }, ({ path, resolveDir }) => {
       const directory = dirname(resolve(resolveDir, path)) + sep;
@@ -44,9 +44,10 @@ async function findWords(code) {
 
 /**
  * Returns the names of the features that the pack needs, a plugin that provides them as `pack:features`, and the
- * pack's own bundled code with the files that it was made from.
+ * pack's own bundled code with the files that it was made from. The `otherModules` select features too.
  */
-export async function selectFeatures(bundle) {
+export async function selectFeatures(bundle, otherModules) {
+  const imports = otherModules.map((name) => `import "${name}";`);
   const selected = new Set();
   let pack;
   for (let contents = 'export * as pack from "pack:entry";'; contents; ) {
@@ -63,7 +64,8 @@ export async function selectFeatures(bundle) {
     const added = Object.keys(FEATURES).filter((feature) => !selected.has(feature) && isMentioned(feature));
     for (const feature of added) selected.add(feature);
     // Unused exports count, so that a feature can name what the SDK's modules need.
-    contents = added.map((name) => `export * as "${name}" from "./features/${name}.js";`).join("\n");
+    const exports = added.map((name) => `export * as "${name}" from "./features/${name}.js";`);
+    contents = [...imports.splice(0), ...exports].join("\n");
   }
 
   const names = Object.keys(FEATURES).filter((feature) => selected.has(feature));

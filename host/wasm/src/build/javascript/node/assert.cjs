@@ -50,7 +50,17 @@ function capture(run) {
   }
 }
 
-const captureAsync = (source) => (typeof source === "function" ? source() : source).then(() => [], Array.of);
+/** Passes what `source` has thrown to `verify`. A failure gets the stack of the caller, which is gone by then. */
+async function captureAsync(source, verify) {
+  const caller = new Error();
+  const thrown = await (typeof source === "function" ? source() : source).then(() => [], Array.of);
+  for (const failure of capture(() => verify(thrown))) {
+    if (failure instanceof AssertionError) failure.stack = caller.stack.replace("Error", () => String(failure));
+    throw failure;
+  }
+}
+
+const checkNotThrown = (operator, thrown) => check(thrown.length === 0, { actual: thrown[0], operator });
 
 const ok = (actual, message) => check(actual, { message, actual, expected: true, operator: "==" });
 const isLooselyEqual = (left, right) => left == right || Object.is(left, right);
@@ -68,9 +78,9 @@ const assert = Object.assign(ok.bind(), {
   fail: (message = "Failed") => check(false, { message, operator: "fail" }),
   ifError: (actual) => check(actual === undefined || actual === null, { actual, operator: "ifError" }),
   throws: (run, ...expectation) => checkThrown("throws", capture(run), ...expectation),
-  rejects: async (source, ...expectation) => checkThrown("rejects", await captureAsync(source), ...expectation),
-  doesNotThrow: (run) => check(capture(run).length === 0, { operator: "doesNotThrow" }),
-  doesNotReject: async (source) => check((await captureAsync(source)).length === 0, { operator: "doesNotReject" }),
+  rejects: (source, ...expected) => captureAsync(source, (thrown) => checkThrown("rejects", thrown, ...expected)),
+  doesNotThrow: (run) => checkNotThrown("doesNotThrow", capture(run)),
+  doesNotReject: (source) => captureAsync(source, (thrown) => checkNotThrown("doesNotReject", thrown)),
 });
 
 for (const [name, negation, compare] of [

@@ -1,0 +1,59 @@
+//! Builds the unit tests of a JavaScript pack as a pack of their own, so that they run in the same sandbox.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::npm::access_error;
+use super::{PackBuildOptions, TARGET_DIRECTORY_NAME, javascript};
+use crate::manifest::{self, BuildRule, ManifestWithBuild};
+use crate::{LoadError, PackFile};
+
+/// A test runs whole flows in one call, so the limits only have to stop one that has run away.
+const MANIFEST: &str = r#"
+name = "unit-tests"
+version = "0.0.0"
+imports = ["config"]
+flows = ["test"]
+build = { kind = "javascript" }
+limits = { fuel = 50_000_000_000, deadline_ms = 60_000, memory_mib = 256 }
+"#;
+
+const SUFFIXES: [&str; 4] = [".test.ts", ".test.js", ".test.mts", ".test.mjs"];
+
+/// Builds the pack's `*.test.ts` and `*.test.js` files, if it has any. `javascript/testing/exports.js` describes the
+/// flow `test` of the result.
+pub fn build_unit_tests(
+    options: PackBuildOptions<'_>,
+    progress: &mut dyn FnMut(&str),
+) -> Result<Option<PackFile>, LoadError> {
+    let ManifestWithBuild { manifest, build } = manifest::parse_with_build(&options.read_manifest()?)?;
+    let BuildRule::JavaScript(mut module) = build else { return Ok(None) };
+    let mut files = Vec::new();
+    find(options.dir, Path::new(""), &mut files).map_err(access_error(options.dir))?;
+    if files.is_empty() {
+        return Ok(None);
+    }
+    files.sort();
+    progress(&format!("compiling the unit tests of {}", manifest.name));
+    // The build of the pack does that.
+    module.check_types = false;
+    let component = javascript::compile(&manifest, options.dir, &module, &files, &options.target(), progress)?;
+    PackFile::parse(&PackFile::encode(MANIFEST, &component)?).map(Some)
+}
+
+/// Collects the test files in `root/directory`, relative to `root`. Dependencies and other packs are left out.
+fn find(root: &Path, directory: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
+    for entry in std::fs::read_dir(root.join(directory))? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.starts_with('.') || ["node_modules", "target", TARGET_DIRECTORY_NAME].contains(&name.as_str()) {
+            continue;
+        }
+        if entry.file_type()?.is_dir() && !entry.path().join("pack.toml").exists() {
+            find(root, &directory.join(name), files)?;
+        } else if SUFFIXES.iter().any(|suffix| name.ends_with(suffix)) {
+            files.push(directory.join(name));
+        }
+    }
+    Ok(())
+}
