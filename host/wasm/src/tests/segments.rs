@@ -13,15 +13,15 @@ use super::*;
 /// A guest with helpers: `$get` starts a step, `$wait` awaits one, `$log` writes eight bytes, and `$work` loops.
 const GUEST: WatGuest = WatGuest {
     imports: r#"
-        (import "forebay:connector/steps@0.1.0" "start"
-            (func $start (param i32 i32 i64 i32 i32 i64 i32 i64 i32 i32 i32 i32) (result i32)))
+        (import "forebay:connector/steps@0.1.0" "start" (func $start (param i32) (result i32)))
         (import "forebay:connector/steps@0.1.0" "withdraw" (func $withdraw (param i32)))
         (import "forebay:connector/steps@0.1.0" "next" (func $next (param i32)))
         (import "forebay:connector/log@0.1.0" "write" (func $write (param i32 i32 i32)))"#,
     extra: r#"
         (data (i32.const 16) "sinkGET" "<a line>")
-        (func $get (drop (call $start (i32.const 0) (i32.const 16) (i64.const 4) (i32.const 20) (i32.const 3)
-            (i64.const 0) (i32.const 0) (i64.const 0) (i32.const 0) (i32.const 0) (i32.const 0) (i32.const 0))))
+        ;; A `step` at 256: a request with the destination at 16 and the method at 20. Its other fields are empty.
+        (data (i32.const 264) "\01\00\00\00" "\10\00\00\00\04\00\00\00" "\14\00\00\00\03\00\00\00")
+        (func $get (drop (call $start (i32.const 256))))
         (func $wait (call $next (i32.const 512)))
         (func $log (call $write (i32.const 2) (i32.const 23) (i32.const 8)))
         (func $work (param $rounds i32)
