@@ -9,6 +9,7 @@ use forebay_core::model::message::fold_header;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::tenant::TenantState;
 use forebay_core::model::url::decode_fully;
+use forebay_platform::semaphore::FairSemaphore;
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use memchr::memmem;
 use metrics::counter;
@@ -29,6 +30,8 @@ pub struct Access {
     is_renewable: bool,
     /// Whether the tenant has a binding for the destination.
     is_bound: bool,
+    /// The memory for decoding the response, and the tenant whose share of it is used.
+    pub(crate) windows: Option<(Arc<FairSemaphore>, TenantName)>,
 }
 
 /// An instruction to postpone a request.
@@ -120,14 +123,16 @@ impl Tenants {
         // A binding must neither choose among the shared credentials nor redirect one to its own server.
         let may_share = policy.allow_shared_credential && bound_name.is_none() && url.is_none();
         let url = url.or_else(|| Some(destination.url.clone()));
+        let windows = Some((Arc::clone(&self.windows), tenant.clone()));
+        let access = Access { url, is_bound: binding.is_some(), windows, ..Access::default() };
         let Some(name) = bound_name.or(policy.credential.as_ref()) else {
-            return Ok((Access { url, is_bound: binding.is_some(), ..Access::default() }, limits));
+            return Ok((access, limits));
         };
         let [own, shared] = [Some(tenant.clone()), None].map(|tenant| CredentialId { tenant, name: name.clone() });
         let is_shared = may_share && !self.credentials.exists(&own) && self.credentials.exists(&shared);
         let credential = self.credentials.try_use(if is_shared { &shared } else { &own })?;
         let is_renewable = self.credentials.is_renewable(&credential);
-        Ok((Access { url, is_bound: binding.is_some(), credential: Some(credential), is_renewable }, limits))
+        Ok((Access { credential: Some(credential), is_renewable, ..access }, limits))
     }
 }
 
@@ -230,8 +235,14 @@ impl Access {
         secrets.map(String::as_str).chain(parameters).filter(|secret| secret.len() >= Self::MASKED_BYTES_MIN)
     }
 
-    /// Like [`Access::mask`], for response headers.
+    /// Like [`Access::mask`], for response headers. One with a secret in its name is removed.
     pub(crate) fn mask_headers(&self, headers: &mut HeaderMap) {
+        // Names have been converted to lowercase.
+        for secret in self.secrets().map(str::to_ascii_lowercase) {
+            for name in Vec::from_iter(headers.keys().filter(|name| name.as_str().contains(&secret)).cloned()) {
+                headers.remove(name);
+            }
+        }
         if self.secrets().next().is_some() {
             for value in headers.values_mut() {
                 let masked = self.mask(Bytes::copy_from_slice(value.as_bytes()));

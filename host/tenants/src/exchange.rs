@@ -5,6 +5,7 @@
 //! Invariants:
 //! - Only a hop below the base URL carries the credential, or can invalidate it.
 //! - A response is decoded and then masked before the caller sees any of it (CRD-1).
+//! - A decoder with a large window runs only while it holds a permit for that memory (HTP-3).
 
 use std::borrow::Cow;
 
@@ -14,6 +15,7 @@ use forebay_core::model::destination::Destination;
 use forebay_core::model::message::fold_header;
 use forebay_core::model::url::{self, HostPattern};
 use forebay_platform::outbound::{BodyError, DecodedBody, USER_AGENT};
+use forebay_platform::semaphore::FairPermit;
 use http::{HeaderMap, Method, Response, StatusCode, header};
 
 use crate::Access;
@@ -98,7 +100,7 @@ impl Exchange<'_> {
         Ok(Reply {
             status: head.status,
             headers: head.headers,
-            body: ReplyBody { source, access, buffer: BytesMut::new(), is_complete: false },
+            body: ReplyBody { source, window: None, access, buffer: BytesMut::new(), is_complete: false },
             redirected_to: (hop.redirects > 0).then(|| visible_target(&hop, scope, access)),
             unfollowed,
             renews_token: head.status == StatusCode::UNAUTHORIZED && !hop.is_outside && access.report_unauthorized(),
@@ -136,6 +138,8 @@ fn visible_target(hop: &Hop, scope: Scope<'_>, access: &Access) -> String {
 /// A decoded and masked response body, which can be buffered up to a limit and then streamed.
 pub struct ReplyBody<'a> {
     source: DecodedBody,
+    /// The memory for the decoder of `source`.
+    window: Option<FairPermit>,
     access: &'a Access,
     /// Bytes that have been read but not returned. They are masked on their way out.
     buffer: BytesMut,
@@ -143,14 +147,33 @@ pub struct ReplyBody<'a> {
 }
 
 impl ReplyBody<'_> {
+    /// Reserves the memory for decoding the body, if it needs any. Returns `false` if reading would have to wait for it.
+    pub fn try_reserve(&mut self) -> bool {
+        let bytes = self.source.window_bytes();
+        let is_needed = bytes > 0 && self.window.is_none() && !self.is_complete;
+        let Some((windows, tenant)) = self.access.windows.as_ref().filter(|_| is_needed) else { return true };
+        self.window = windows.try_acquire(Some(tenant), bytes);
+        self.window.is_some()
+    }
+
+    /// Waits for the memory for decoding the body. The first read does so too, but then the wait looks like a slow server.
+    pub async fn reserve(&mut self) {
+        if !self.try_reserve()
+            && let Some((windows, tenant)) = &self.access.windows
+        {
+            self.window = Some(windows.acquire(Some(tenant), self.source.window_bytes()).await);
+        }
+    }
+
     /// Buffers the body until it ends or exceeds `bytes_max`, and returns `true` if all of it fits.
     ///
     /// What has been read stays in the buffer, also after an error or if the future is dropped.
     pub async fn fill(&mut self, bytes_max: u64) -> Result<bool, BodyError> {
+        self.reserve().await;
         while !self.is_complete && self.buffer.len() as u64 <= bytes_max {
             match self.source.chunk().await? {
                 Some(chunk) => self.buffer.extend_from_slice(&chunk),
-                None => self.is_complete = true,
+                None => (self.is_complete, self.window) = (true, None),
             }
         }
         Ok(self.buffer.len() as u64 <= bytes_max)

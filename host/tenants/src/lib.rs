@@ -29,6 +29,7 @@ use data_encoding::BASE64URL_NOPAD;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::Env;
 use forebay_platform::secrets::Secrets;
+use forebay_platform::semaphore::FairSemaphore;
 use forebay_store::{Store, StoreError};
 use metrics::{counter, describe_counter, describe_gauge};
 
@@ -61,6 +62,9 @@ pub enum TenantError {
     Store(#[from] StoreError),
 }
 
+/// Memory that the tenants share for the windows of `br` and `zstd` decoders (HTP-3).
+const WINDOW_BYTES_MAX: usize = 256 << 20;
+
 /// A host's view of all tenants' runtime configuration. Clones share state.
 #[derive(Clone)]
 pub struct Tenants {
@@ -68,6 +72,7 @@ pub struct Tenants {
     credentials: Arc<Credentials>,
     limiter: Arc<RateLimiter>,
     keyring: Arc<Keyring>,
+    windows: Arc<FairSemaphore>,
 }
 
 impl Tenants {
@@ -78,7 +83,8 @@ impl Tenants {
         let resources = Arc::new(ResourceCache::new(store.clone(), tenants.clone(), env.clone()));
         let credentials =
             Arc::new(Credentials::new(Arc::clone(&resources), Arc::clone(&keyring), clients, env.clone()));
-        Self { resources, credentials, limiter: Arc::new(RateLimiter::new(store, tenants, env)), keyring }
+        let windows = FairSemaphore::new(WINDOW_BYTES_MAX, tenants.clone());
+        Self { resources, credentials, limiter: Arc::new(RateLimiter::new(store, tenants, env)), keyring, windows }
     }
 
     /// Returns the copy of the store's resources.

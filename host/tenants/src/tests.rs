@@ -195,6 +195,58 @@ async fn streamed_body_is_masked_across_chunks() {
     assert_eq!(streamed, text.replace(TOKEN, &"*".repeat(TOKEN.len())).as_bytes());
 }
 
+// CRD-1
+#[tokio::test]
+async fn header_with_the_credential_in_its_name_is_removed() {
+    let cluster = Cluster::new().await;
+    cluster.set("acme", bearer("Mixed-Case-Token")).await;
+    let mut headers = HeaderMap::new();
+    for name in ["x-mixed-case-token", "x-mixed-case-token", "mixed-case-token-2", "x-mixed-case"] {
+        headers.append(name, "1".parse().unwrap());
+    }
+    cluster.access(1).unwrap().mask_headers(&mut headers);
+    assert_eq!(Vec::from_iter(headers.keys()), ["x-mixed-case"]);
+}
+
+// HTP-3
+#[tokio::test]
+async fn decoder_windows_are_bounded_and_shared() {
+    let cluster = Cluster::new().await;
+    let destination = Destination::new("plain".parse().unwrap(), "http://plain.example/".parse().unwrap());
+    let access = |tenant: &str| cluster.hosts[0].try_access(&tenant.parse().unwrap(), &destination, Traffic::Reads);
+    let (acme, other) = (access("acme").unwrap(), access("other").unwrap());
+    // The body is an empty `br` stream with the largest window.
+    let sink = Sink::start(|request| {
+        let coding = request.header("accept-encoding").unwrap();
+        SinkResponse::Raw(format!("HTTP/1.1 200 OK\r\ncontent-encoding: {coding}\r\ncontent-length: 1\r\n\r\n?"))
+    })
+    .await;
+    let client = Client::allowing(&["127.0.0.0/8"]);
+    let deadline = forebay_platform::env::deadline(Duration::from_secs(60));
+    let request = |coding: &str| {
+        let request = http::Request::get(format!("http://{}/", sink.address)).header("accept-encoding", coding);
+        request.body(Default::default()).unwrap()
+    };
+    let body = async |access, coding| {
+        let (method, redirects) = (http::Method::GET, forebay_core::http::Redirects::All);
+        let exchange = Exchange { method, target: "".into(), headers: HeaderMap::new(), hosts: &[], redirects };
+        exchange.run(&destination, access, |_, _| client.send(None, request(coding), deadline)).await.unwrap().body
+    };
+    let mut held = Vec::new();
+    for _ in 0..WINDOW_BYTES_MAX >> 24 {
+        held.push(body(&acme, "br").await);
+    }
+    assert!(held.iter_mut().all(ReplyBody::try_reserve));
+    assert!(!body(&acme, "zstd").await.try_reserve());
+    assert!(body(&acme, "gzip").await.try_reserve() && body(&other, "br").await.try_reserve());
+
+    let mut waiting = body(&acme, "br").await;
+    assert_eq!(futures_util::FutureExt::now_or_never(waiting.fill(1)), None);
+    assert_eq!(held[0].fill(1).await, Ok(true));
+    assert_eq!(waiting.fill(1).await, Ok(true));
+    assert!(client.call(None, request("br"), 1, deadline).await.is_err(), "it has no permit");
+}
+
 // CRD-4, CRD-8
 #[tokio::test]
 async fn shared_credential_needs_consent_and_ignores_bindings() {

@@ -10,7 +10,7 @@ use std::fmt::Write;
 use http::Uri;
 
 use super::event::Header;
-use super::url::parameter_names;
+use super::url::{ReservedNames, parameter_names};
 
 /// Header that carries a query, without its `?`. A message's is appended to its destination's URL, and is not sent.
 pub const QUERY_HEADER: &str = "forebay-query";
@@ -28,8 +28,8 @@ const CREDENTIAL_NAME_PARTS: [&str; 9] =
 const PARAMETER_NAME_PARTS: [&str; 6] = ["signature", "hmac", "credential", "passwd", "passphrase", "access-key"];
 const PARAMETER_NAMES: [&str; 4] = ["key", "sig", "pass", "pwd"];
 
-/// A parameter that makes many frameworks disregard the method of a request, as [`fold`] returns it.
-const METHOD_OVERRIDE: &str = "-method";
+/// A parameter that makes many frameworks disregard the method of a request.
+const METHOD_OVERRIDE: &str = "_method";
 
 /// Returns `true` if a header may carry a credential, judging by its lowercase name with `-` for punctuation.
 pub fn is_credential_name(name: &str) -> bool {
@@ -83,21 +83,15 @@ pub fn retain(query: &str, secret_names: &[&str], reveals_secret: impl Fn(&str) 
 ///
 /// It lacks the parameters that are masked, or that a receiver may take for one of the base's.
 pub fn forwarded(base: &Uri, query: &[u8]) -> String {
-    // PHP and Rails let `account[]` replace `account`.
-    let variable = |name: Vec<u8>| fold(name.split(|byte| *byte == b'[').next().unwrap_or_default().trim_ascii());
-    let fixed = Vec::from_iter(parameter_names(base.query().unwrap_or_default()).map(variable));
-    let is_allowed = |parameter: &&str| {
-        let is_reserved = |name: String| name == METHOD_OVERRIDE || fixed.contains(&name);
-        !parameter.is_empty()
-            && !parameter.ends_with(MASK)
-            && !parameter_names(parameter).map(variable).any(is_reserved)
-    };
+    let reserved = ReservedNames::of(&format!("{METHOD_OVERRIDE}&{}", base.query().unwrap_or_default()));
+    let is_allowed =
+        |parameter: &&str| !parameter.is_empty() && !parameter.ends_with(MASK) && !reserved.are_set_by(parameter);
     let query = String::from_utf8_lossy(query);
     let allowed = Vec::from_iter(query.split('&').filter(is_allowed).map(escape));
     if allowed.is_empty() { String::new() } else { format!("?{}", allowed.join("&")) }
 }
 
-/// Returns a name in lowercase, with `-` for all punctuation.
+/// Returns a name in lowercase, with `-` for all punctuation, in which to look for words that suggest a secret.
 fn fold(name: &[u8]) -> String {
     name.iter().map(|byte| if byte.is_ascii_alphanumeric() { byte.to_ascii_lowercase().into() } else { '-' }).collect()
 }

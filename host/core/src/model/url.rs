@@ -237,7 +237,7 @@ pub fn join(base: &Uri, path_and_query: &str) -> Result<Uri, PathError> {
     }
     check_path(path_and_query)?;
     let ((path, query), base_query) = (split_query(path_and_query), base.query().unwrap_or_default());
-    if parameter_names(base_query).any(|fixed| parameter_names(query).any(|name| name.eq_ignore_ascii_case(&fixed))) {
+    if ReservedNames::of(base_query).are_set_by(query) {
         return Err(PathError::ReservedParameter);
     }
     let prefix = if path.is_empty() { base.path() } else { base.path().trim_end_matches('/') };
@@ -282,6 +282,47 @@ pub fn relative_to(base: &Uri, url: &Uri) -> Option<String> {
 
 fn split_query(path_and_query: &str) -> (&str, &str) {
     path_and_query.split_once('?').unwrap_or((path_and_query, ""))
+}
+
+/// Parameters that a query must not set, however its receiver parses names (CRD-3, FWD-4).
+pub(super) struct ReservedNames(Vec<FoldedName>);
+
+impl ReservedNames {
+    /// Reserves the parameters of `query`.
+    pub(super) fn of(query: &str) -> Self {
+        Self(parameter_names(query).map(FoldedName::new).collect())
+    }
+
+    /// Returns `true` if a receiver may take a parameter of `query` for a reserved one, or let it replace one.
+    pub(super) fn are_set_by(&self, query: &str) -> bool {
+        let is_reserved = |name: FoldedName| self.0.iter().any(|reserved| reserved.overlaps(&name));
+        !self.0.is_empty() && parameter_names(query).map(FoldedName::new).any(is_reserved)
+    }
+}
+
+/// A parameter's name without the differences that common parsers ignore.
+struct FoldedName {
+    /// The name as one word. PHP reads `api.ver`, `api ver` and `api[ver` as `api_ver`.
+    flat: String,
+    /// The keys between brackets. Rack and `qs` read `[account]` as `account`, and `account[]` replaces it.
+    keys: Vec<String>,
+}
+
+impl FoldedName {
+    fn new(name: Vec<u8>) -> Self {
+        // Parsers in C stop at a NUL. The detour through uppercase also folds letters such as `ſ`.
+        let name = name.split(|byte| *byte == 0).next().unwrap_or_default();
+        let name = String::from_utf8_lossy(name).to_uppercase().to_lowercase();
+        let flatten = |text: &str| text.replace(']', "").replace([' ', '.', '-', '['], "_");
+        let keys = name.split(['[', ']']).map(str::trim).filter(|key| !key.is_empty());
+        Self { flat: flatten(name.trim_start()), keys: keys.map(flatten).collect() }
+    }
+
+    /// Returns `true` if the names are the same, or one is nested in the other. `a[b]` and `a[c]` are unrelated.
+    fn overlaps(&self, other: &Self) -> bool {
+        let depth = self.keys.len().min(other.keys.len());
+        self.flat == other.flat || depth > 0 && self.keys[..depth] == other.keys[..depth]
+    }
 }
 
 pub(super) fn parameter_names(query: &str) -> impl Iterator<Item = Vec<u8>> {
@@ -405,6 +446,25 @@ mod tests {
                 assert_eq!(join(&base, path), Err(error), "{path}");
             }
         }
+    }
+
+    // CRD-3, FWD-4
+    #[test]
+    fn no_spelling_overrides_a_fixed_parameter() {
+        let base = parse("https://a.example/?account=1&api_ver=1&filter[owner]=1&%E5%90%8D=1&sent%3E=1").unwrap();
+        let forwarded = |query: &str| crate::model::query::forwarded(&base, query.as_bytes());
+        let accounts = ["account[]", "account[x]", "[account]", "%5Baccount%5D", "account]", "account%00x", "+ACCOUNT"];
+        let others = ["api[ver", "api.ver[]", "api+ver", "filter", "filter[]", "[filter][owner][x]", "filter.owner"];
+        for name in accounts.into_iter().chain(others) {
+            assert_eq!(join(&base, &format!("/q?{name}=2")), Err(PathError::ReservedParameter), "{name}");
+            assert_eq!(forwarded(&format!("{name}=2")), "", "{name}");
+        }
+        for name in ["account_id", "accounts[]", "x[account]", "api", "filter[state]", "%E5%89%8D", "sent%3C", "[]", ""]
+        {
+            assert!(join(&base, &format!("/q?{name}=2")).is_ok(), "{name}");
+            assert_eq!(forwarded(&format!("{name}=2")), format!("?{name}=2"));
+        }
+        assert_eq!(forwarded("[_method]=PUT&_method%00=PUT&.method=PUT&method=x"), "?method=x");
     }
 
     #[test]

@@ -55,22 +55,22 @@ pub(super) struct AttemptReport {
     pub(super) step_outcome: Option<StepOutcome>,
     /// Time for which the server has asked to hold back this message.
     pub(super) delay: Option<Duration>,
-    /// Whether the result is that of a host outside the base URL, and so says nothing about the destination.
-    pub(super) is_outside: bool,
+    /// Whether the result says nothing about the destination, because another host or the object store has caused it.
+    pub(super) is_unrelated: bool,
     /// Whether the message must not be retried, even if it has attempts left.
     pub(super) is_last: bool,
 }
 
 impl From<AttemptResult> for AttemptReport {
     fn from(result: AttemptResult) -> Self {
-        Self { result, response: Bytes::new(), step_outcome: None, delay: None, is_outside: false, is_last: false }
+        Self { result, response: Bytes::new(), step_outcome: None, delay: None, is_unrelated: false, is_last: false }
     }
 }
 
 impl AttemptReport {
     /// Attributes a failure to `hop`.
     pub(super) fn at(self, hop: &Hop) -> Self {
-        let report = Self { is_outside: hop.is_outside, ..self };
+        let report = Self { is_unrelated: hop.is_outside, ..self };
         if hop.is_retrieval { report.after_write() } else { report }
     }
 
@@ -83,12 +83,12 @@ impl AttemptReport {
 
     /// Returns the backoff for the whole lane. See [`AttemptResult::lane_delay`].
     pub(super) fn lane_delay(&self, retry: &RetryPolicy) -> Option<Duration> {
-        self.result.lane_delay(retry).filter(|_| !self.is_outside)
+        self.result.lane_delay(retry).filter(|_| !self.is_unrelated)
     }
 
     /// Returns the health signal for the destination's circuit. See [`AttemptResult::health`].
     pub(super) fn health(&self, attempt: u32) -> lanes::AttemptHealth {
-        if self.is_outside { lanes::AttemptHealth::Inconclusive } else { self.result.health(attempt) }
+        if self.is_unrelated { lanes::AttemptHealth::Inconclusive } else { self.result.health(attempt) }
     }
 
     /// Decides the transition of `message`. Afterwards, `step_outcome` is set only if the step ends with it.

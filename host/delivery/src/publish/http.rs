@@ -42,14 +42,14 @@ use super::request::{self, Identity, WEBHOOK_SIGNATURE};
 use super::send_deadline::{DeadlineBody, DeadlineExceeded, SendDeadline};
 use super::step;
 use super::timer::Timer;
-use super::upload::Upload;
+use super::upload::{Incomplete, Interruption, Upload};
 use crate::blobs::{AttachError, Blobs, Unavailable};
 
 /// Maximum number of bytes to read of a response that no flow awaits.
 const RESPONSE_BYTES_MAX: u64 = 64 * 1024;
-/// Number of uncertain attempts after which a step's write is not repeated if it times out. The server has probably
-/// carried out each of them, and another would time out as well.
-const TIMED_OUT_WRITES_MAX: u32 = 3;
+/// Number of uncertain attempts after which a step's write is not repeated if it times out or its response is cut off.
+/// The server has probably carried out each of them, and another would end in the same way.
+const UNFINISHED_WRITES_MAX: u32 = 3;
 /// Number of attempts after which a step gives up on an outside host that has no allowed address.
 const UNRESOLVED_ATTEMPTS_MAX: u32 = 5;
 /// Minimum interval between timer-driven checks of the send deadline. It is also checked on every poll.
@@ -167,7 +167,10 @@ impl HttpAdapter {
             return step::conclude(&attempt, call, reply, verdict).await;
         }
         // The head has decided the outcome. Reading the body lets the connection be reused, unless it is long or slow.
-        let _ = attempt.timer.limit(reply.body.fill(RESPONSE_BYTES_MAX)).await;
+        // That is not worth waiting for memory.
+        if reply.body.try_reserve() {
+            let _ = attempt.timer.limit(reply.body.fill(RESPONSE_BYTES_MAX)).await;
+        }
         attempt.report(&reply, verdict)
     }
 
@@ -178,7 +181,7 @@ impl HttpAdapter {
         hop: Hop,
         mut headers: HeaderMap,
     ) -> Result<Response<DecodedBody>, Box<AttemptReport>> {
-        let Attempt { destination, identity, payload, send_deadline, .. } = attempt;
+        let Attempt { identity, payload, send_deadline, .. } = attempt;
         let fail = |report: AttemptReport| Box::new(report.at(&hop));
         let signer = identity.add_to(&mut headers, &hop, payload, self.env.now());
         let signer = signer.map_err(|error| fail(AttemptResult::from_build_error(&error).into()))?;
@@ -194,16 +197,14 @@ impl HttpAdapter {
         let mut request = DeadlineBody::wrap(hop.clone().into_request(headers, body), (*send_deadline).clone());
         let connection = capture_connection(&mut request);
         let client = self.outside.as_deref().filter(|_| hop.is_outside).unwrap_or(self);
-        let retries_uncertain = destination.uncertain == UncertainPolicy::Retry && !payload.reports_uncertain();
-        let pool = if retries_uncertain { &client.keep_alive } else { &client.single_use };
+        let pool = if attempt.retries_uncertain() { &client.keep_alive } else { &client.single_use };
         let response_future =
             with_send_deadline(pool.request(Some(identity.tenant), request), send_deadline, || was_sent(&connection));
         let response = match upload {
             None => attempt.timer.limit(response_future).await,
-            Some(upload) => match Box::pin(attempt.timer.limit(upload.send(response_future, &attempt.timer))).await {
-                Ok(sent) => Ok(sent.map_err(|cause| attempt.postponed(cause))?),
-                Err(elapsed) => Err(elapsed),
-            },
+            Some(upload) => Box::pin(upload.send(response_future, &attempt.timer))
+                .await
+                .map_err(|incomplete| attempt.abandoned(&incomplete, &hop, was_sent(&connection)))?,
         };
         let report = match response {
             Ok(Ok(Ok(response))) => return Ok(DecodedBody::wrap(response)),
@@ -280,6 +281,28 @@ impl Attempt<'_> {
         Box::new(AttemptReport { delay: Some(delay), ..AttemptResult::aborted(cause.to_string()).into() })
     }
 
+    /// Returns the report for an incomplete upload. It is repeated only if that cannot be mistaken for a second write.
+    fn abandoned(&self, upload: &Incomplete, hop: &Hop, was_sent: bool) -> Box<AttemptReport> {
+        let Incomplete { accepted_with: status, cause } = *upload;
+        let error = match (status, cause) {
+            (Some(status), _) => format!("destination returned HTTP {status}, but the upload is incomplete: {cause}"),
+            (None, Interruption::Storage(cause)) if !was_sent || self.retries_uncertain() => {
+                return self.postponed(cause);
+            }
+            (None, _) => format!("the upload is incomplete: {cause}"),
+        };
+        Box::new(AttemptReport {
+            is_last: status.is_some(),
+            is_unrelated: hop.is_outside || matches!(cause, Interruption::Storage(_)),
+            ..AttemptResult::Unknown { status, error }.into()
+        })
+    }
+
+    /// Returns `true` if a request that may have taken effect is sent again.
+    fn retries_uncertain(&self) -> bool {
+        self.destination.uncertain == UncertainPolicy::Retry && !self.payload.reports_uncertain()
+    }
+
     /// Returns the report for a response that no flow receives now. What has been read of its body goes to the log.
     pub(super) fn report(&self, reply: &Reply<'_>, verdict: Verdict) -> AttemptReport {
         let status = reply.status.as_u16();
@@ -301,7 +324,7 @@ impl Attempt<'_> {
         AttemptReport {
             response: mask_url(excerpt.into(), self.access.base_url(self.destination)),
             delay: verdict.delay(),
-            is_outside: reply.hop.is_outside,
+            is_unrelated: reply.hop.is_outside,
             ..result.into()
         }
     }
@@ -313,8 +336,7 @@ impl Attempt<'_> {
 
     /// Returns the report for a request that was sent, but whose response did not arrive, or not all of it.
     pub(super) fn timed_out(&self, status: Option<u16>) -> AttemptReport {
-        let call = self.payload.step.as_ref();
-        let setting = match call {
+        let setting = match self.payload.step {
             None => "the destination's `deadline_ms`",
             Some(_) => {
                 "the step's `timeout`, or else the destination's `timeout_ms` in pack.toml or its `deadline_ms` on the host"
@@ -323,8 +345,13 @@ impl Attempt<'_> {
         let missing = if status.is_some() { "complete response" } else { "response" };
         let error =
             format!("no {missing} within {} ms: if the call is slow, raise {setting}", self.timer.timeout.as_millis());
-        let is_write = call.is_some_and(|call| !call.method.is_safe());
-        let is_last = is_write && self.payload.uncertain_attempts + 1 >= TIMED_OUT_WRITES_MAX;
+        self.unfinished(status, error)
+    }
+
+    /// Returns the report for a request that has probably been carried out, but has no complete response (HTP-5).
+    pub(super) fn unfinished(&self, status: Option<u16>, error: String) -> AttemptReport {
+        let is_write = self.payload.step.as_ref().is_some_and(|call| !call.method.is_safe());
+        let is_last = is_write && self.payload.uncertain_attempts + 1 >= UNFINISHED_WRITES_MAX;
         AttemptReport { is_last, ..AttemptResult::Unknown { status, error }.into() }
     }
 }

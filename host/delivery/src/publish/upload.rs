@@ -7,11 +7,13 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use futures_util::future::maybe_done;
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use http::Response;
+use http::{Response, StatusCode};
 use hyper::body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
+use tokio::time::error::Elapsed;
 
 use super::sign::Signer;
 use super::timer::Timer;
@@ -37,6 +39,24 @@ pub(super) struct UploadBody {
 #[error("the upload was abandoned")]
 pub(super) struct Abandoned;
 
+/// An upload of which the destination has not received everything.
+pub(super) struct Incomplete {
+    /// The 2xx status with which the destination has accepted the request nevertheless.
+    pub(super) accepted_with: Option<u16>,
+    pub(super) cause: Interruption,
+}
+
+/// The reason why an upload is [`Incomplete`].
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+pub(super) enum Interruption {
+    #[error(transparent)]
+    Storage(#[from] Unavailable),
+    #[error("the connection was closed")]
+    Closed,
+    #[error("the destination stopped reading it")]
+    Stalled,
+}
+
 impl Upload {
     pub(super) fn new(body: SplicedBody) -> Self {
         Self { body, sender: Mutex::default() }
@@ -61,28 +81,41 @@ impl Upload {
         UploadBody { frames, remaining: self.body.size() }
     }
 
-    /// Fills the body while waiting for `response`. After an error, the destination has not received the whole request.
+    /// Fills the body while waiting for `response`, for as long as `timer` allows. Never returns a 2xx response to a
+    /// part of the body.
     pub(super) async fn send<B, E, F>(
         &self,
         response: impl Future<Output = Result<Result<Response<B>, E>, F>>,
         timer: &Timer,
-    ) -> Result<Result<Result<Response<B>, E>, F>, Unavailable> {
-        let (mut response, mut fill) = (pin!(response), pin!(self.fill(timer)));
-        let early = tokio::select! {
-            early = &mut response => early,
-            filled = &mut fill => {
-                filled?;
-                return Ok(response.await);
+    ) -> Result<Result<Result<Result<Response<B>, E>, F>, Elapsed>, Incomplete> {
+        let (mut response, mut fill) = (pin!(response), pin!(maybe_done(self.fill(timer))));
+        let answer = timer.limit(async {
+            tokio::select! {
+                biased;
+                answer = &mut response => return Ok(answer),
+                () = &mut fill => {}
             }
+            match fill.as_mut().output_mut().copied() {
+                Some(Err(cause @ Interruption::Storage(_))) => Err(Incomplete { accepted_with: None, cause }),
+                // If the connection has ended, the response or its error says why.
+                _ => Ok(response.await),
+            }
+        });
+        let answer = match answer.await {
+            Ok(answer) => answer?,
+            Err(elapsed) => return Ok(Err(elapsed)),
         };
         // A server may accept a request before it has read the body. Any other early answer ends the upload.
-        if matches!(&early, Ok(Ok(response)) if response.status().is_success()) {
-            fill.await?;
+        let status = answer.as_ref().ok().and_then(|answer| answer.as_ref().ok()).map(Response::status);
+        if let Some(status) = status.filter(StatusCode::is_success) {
+            let _ = timer.limit(&mut fill).await;
+            let filled = fill.take_output().unwrap_or(Err(Interruption::Stalled));
+            filled.map_err(|cause| Incomplete { accepted_with: Some(status.as_u16()), cause })?;
         }
-        Ok(early)
+        Ok(Ok(answer))
     }
 
-    async fn fill(&self, timer: &Timer) -> Result<(), Unavailable> {
+    async fn fill(&self, timer: &Timer) -> Result<(), Interruption> {
         let sender = self.sender.lock().clone().expect("the body has been opened");
         let mut parts = self.body.stream();
         loop {
@@ -90,10 +123,7 @@ impl Upload {
             let Some(part) = parts.next().await.transpose()? else { return Ok(()) };
             drop(pause);
             for frame in part.chunks(FRAME_BYTES) {
-                // If the connection has ended, the response or its error says why.
-                if sender.send(Bytes::copy_from_slice(frame)).await.is_err() {
-                    return Ok(());
-                }
+                sender.send(Bytes::copy_from_slice(frame)).await.map_err(|_| Interruption::Closed)?;
                 timer.advance(frame.len() as u64);
             }
         }

@@ -1,7 +1,8 @@
 //! Response bodies without their content codings.
 //!
 //! A body is decoded only as fast as it is read, so the reader's limit on decoded bytes also bounds the work. Decoders
-//! have bounded windows, and yield to the runtime after every chunk.
+//! yield to the runtime after every chunk. A few bytes can make one fill its window, so the reader must reserve
+//! [`DecodedBody::window_bytes`] before it reads.
 
 use std::io;
 use std::pin::Pin;
@@ -25,8 +26,10 @@ use super::root_cause;
 const CODINGS_MAX: usize = 3;
 /// Maximum size of a decoded chunk, and thus of the work between two yields.
 const CHUNK_BYTES_MAX: usize = 32 * 1024;
-/// The window of the `zstd` coding is at most 8 MiB (RFC 9659). That of `br` is at most 16 MiB by its format.
+/// The window of the `zstd` coding is at most 8 MiB (RFC 9659).
 const ZSTD_WINDOW_LOG_MAX: u32 = 23;
+/// The window of `br` is at most 16 MiB (RFC 7932).
+const BROTLI_WINDOW_LOG_MAX: u32 = 24;
 /// Number of bytes that a decoder may consume beyond twice its output. Empty blocks could otherwise keep it busy.
 const PADDING_BYTES_MAX: u64 = 1 << 20;
 
@@ -37,7 +40,7 @@ pub struct DecodedBody(Source);
 
 enum Source {
     Plain(Incoming),
-    Encoded(Chunks),
+    Encoded { chunks: Chunks, window_bytes: u64 },
 }
 
 /// Reason why a body cannot be read. Messages never quote the response.
@@ -51,7 +54,8 @@ pub enum BodyError {
     Corrupt(&'static str),
     /// The header names an unknown coding, or too many.
     #[error(
-        "the response's `content-encoding` is not supported: expected up to {CODINGS_MAX} of gzip, deflate, br and zstd"
+        "the response's `content-encoding` is not supported: expected up to {CODINGS_MAX} of gzip, deflate, br and \
+         zstd, with at most one br or zstd"
     )]
     Unsupported,
 }
@@ -65,6 +69,17 @@ enum Coding {
     Zstd,
 }
 
+impl Coding {
+    /// Returns the size of the decoder's largest window, or zero if it is no larger than the connection's buffers.
+    fn window_bytes(self) -> u64 {
+        match self {
+            Self::Gzip | Self::Deflate => 0,
+            Self::Br => 1 << BROTLI_WINDOW_LOG_MAX,
+            Self::Zstd => 1 << ZSTD_WINDOW_LOG_MAX,
+        }
+    }
+}
+
 impl DecodedBody {
     /// Wraps the body of `response`. If it is encoded, removes the headers that describe the encoded form.
     pub fn wrap(response: Response<Incoming>) -> Response<Self> {
@@ -74,20 +89,30 @@ impl DecodedBody {
             return Response::from_parts(head, Self(Source::Plain(body)));
         }
         let chunks = body.into_data_stream().map_err(interrupted).boxed();
-        let chunks = match parse_codings(&head.headers) {
+        let codings = parse_codings(&head.headers);
+        let window_bytes = codings.iter().flatten().map(|coding| coding.window_bytes()).sum();
+        let chunks = match codings {
             Some(codings) => codings.into_iter().rev().fold(chunks, decode),
             None => chunks.map(|_| Err(BodyError::Unsupported)).boxed(),
         };
         head.headers.remove(CONTENT_ENCODING);
         head.headers.remove(CONTENT_LENGTH);
-        Response::from_parts(head, Self(Source::Encoded(chunks)))
+        Response::from_parts(head, Self(Source::Encoded { chunks, window_bytes }))
+    }
+
+    /// Returns the memory that decoding may take from the first read to the last, or zero if it is negligible.
+    pub fn window_bytes(&self) -> u64 {
+        match self.0 {
+            Source::Plain(_) => 0,
+            Source::Encoded { window_bytes, .. } => window_bytes,
+        }
     }
 
     /// Returns the number of bytes that are left, if the server has announced it and the body is not encoded.
     pub fn remaining_bytes(&self) -> Option<u64> {
         match &self.0 {
             Source::Plain(body) => body.size_hint().exact(),
-            Source::Encoded(_) => None,
+            Source::Encoded { .. } => None,
         }
     }
 
@@ -99,7 +124,7 @@ impl DecodedBody {
                 // Only trailers are not data, and they come last.
                 Ok(frame.and_then(|frame| frame.into_data().ok()))
             }
-            Source::Encoded(chunks) => chunks.try_next().await,
+            Source::Encoded { chunks, .. } => chunks.try_next().await,
         }
     }
 }
@@ -124,7 +149,8 @@ fn parse_codings(headers: &HeaderMap) -> Option<Vec<Coding>> {
             });
         }
     }
-    (codings.len() <= CODINGS_MAX).then_some(codings)
+    let windows = codings.iter().filter(|coding| coding.window_bytes() > 0).count();
+    (codings.len() <= CODINGS_MAX && windows <= 1).then_some(codings)
 }
 
 /// Undoes one coding.

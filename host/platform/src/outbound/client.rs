@@ -96,7 +96,8 @@ impl Client {
         Ok(Response { status: head.status, headers: head.headers, body })
     }
 
-    /// Like [`Client::call`], but leaves it to the caller to read the body, and to bound its size and duration.
+    /// Like [`Client::call`], but leaves it to the caller to read the body, and to bound its size, its
+    /// duration and the memory for decoding it.
     pub async fn send(
         &self,
         tenant: Option<&TenantName>,
@@ -136,6 +137,10 @@ fn classify_error(error: &hyper_util::client::legacy::Error) -> CallFailure {
 
 /// Reads a body of at most `bytes_max` bytes. The declared length is used only to fail early.
 async fn read_body(mut body: DecodedBody, bytes_max: usize) -> Result<Bytes, CallFailure> {
+    // No memory is reserved for these calls, which do not ask for compression (HTP-3).
+    if body.window_bytes() > 0 {
+        return Err(CallFailure::Interrupted("the response is in `br` or `zstd`, which was not requested".to_owned()));
+    }
     if body.remaining_bytes() > Some(bytes_max as u64) {
         return Err(CallFailure::TooLong { bytes_max });
     }

@@ -187,6 +187,22 @@ async fn broken_body_does_not_change_outcome() {
     }
 }
 
+// HTP-4, HTP-5
+#[tokio::test]
+async fn write_whose_response_is_cut_off_is_sent_three_times() {
+    let cut_off = "HTTP/1.1 201 Created\r\ncontent-length: 100\r\n\r\nx";
+    let sink = Sink::start(|_| SinkResponse::Truncated(cut_off.to_owned())).await;
+    let ((adapter, destination), tenant) = (setup(sink.address), "acme".parse().unwrap());
+    for (method, uncertain_attempts, is_last) in
+        [(Method::POST, 1, false), (Method::POST, 2, true), (Method::GET, 2, false)]
+    {
+        let step = StepCall { method, response_bytes_max: 1_000, ..StepCall::default() };
+        let payload = Payload { step: Some(step), uncertain_attempts, ..payload() };
+        let report = adapter.call(&destination, &tenant, &Access::default(), &[], payload, &no_deadline()).await;
+        assert_eq!((report.result.outcome(), report.is_last), (Outcome::Unknown, is_last));
+    }
+}
+
 #[tokio::test]
 async fn endless_body_is_read_only_up_to_limit() {
     for head in [

@@ -67,6 +67,10 @@ impl DestinationTransport {
         if is_decoded(reader, status) && reply.body.remaining_bytes() > Some(reader.response_bytes_max) {
             return Err(ReadCallError::too_large(reader));
         }
+        if is_decoded(reader, status) && timeout_at(deadline, reply.body.reserve()).await.is_err() {
+            let reason = "the host is busy decoding other responses";
+            return Err(ReadCallError::transient(CallOutcome::Throttled, reader, None, reason));
+        }
         match timeout_at(deadline, reply.body.fill(reader.response_bytes_max)).await {
             Ok(Ok(true)) => Ok(ReadResponse { status, headers: reply.headers, body: reply.body.into_bytes() }),
             // The page of an error is not decoded, so it must not decide how the call has failed.

@@ -47,13 +47,16 @@ async fn every_coding_is_decoded_and_truncation_is_noticed() {
 #[tokio::test]
 async fn hostile_bodies_are_rejected() {
     assert_eq!(decoded("gzip", TEXT, 100).await, Err(BodyError::Corrupt("gzip")));
-    for header in ["compress", "gzip, gzip, gzip, gzip"] {
+    for header in ["compress", "gzip, gzip, gzip, gzip", "br, br", "zstd, gzip, br"] {
         assert_eq!(decoded(header, TEXT, 100).await, Err(BodyError::Unsupported));
     }
     // An empty frame whose window is 8 MiB, and one whose window is 128 MiB.
     let frame = |window_log: u8| [0x28, 0xb5, 0x2f, 0xfd, 0, (window_log - 10) << 3, 1, 0, 0];
     assert_eq!(decoded("zstd", &frame(23), 100).await, Ok(Vec::new()));
     assert_eq!(decoded("zstd", &frame(27), 100).await, Err(BodyError::Corrupt("zstd")));
+    // An empty stream whose window is 16 MiB, and one whose window is 1 GiB.
+    assert_eq!(decoded("br", &[0x3f], 100).await, Ok(Vec::new()));
+    assert_eq!(decoded("br", &[0x11, 0xde], 100).await, Err(BodyError::Corrupt("br")));
     // A skippable frame of 2 MiB.
     let padding = [&[0x50, 0x2a, 0x4d, 0x18, 0, 0, 0x20, 0][..], &vec![0; 2 << 20]].concat();
     assert_eq!(decoded("zstd", &padding, 1 << 16).await, Err(BodyError::Corrupt("zstd")));

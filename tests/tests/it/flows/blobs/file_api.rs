@@ -10,6 +10,9 @@
 //! | `flaky` | The first request gets a 503 |
 //! | `moved` | A redirect, before the body is read |
 //! | `early` | A 202, before the body is read |
+//! | `deaf` | A 202, and the body is never read |
+//! | `held` | The body is read only after [`FileApi::release`] |
+//! | `early-held` | Both `early` and `held` |
 //! | `echo` | The response repeats the request's query `SIZE` times |
 
 use std::collections::HashMap;
@@ -26,6 +29,7 @@ use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Notify;
 
 const BLOCK_BYTES: usize = 65_521;
 
@@ -53,13 +57,14 @@ pub(super) struct FileApi {
     pub(super) address: SocketAddr,
     /// `METHOD BEHAVIOUR` for each request, `stalled METHOD` for each stall, and the receipt of each complete upload.
     log: Arc<Mutex<Vec<String>>>,
+    released: Arc<Notify>,
 }
 
 impl FileApi {
     /// Starts a server that runs until the test's runtime shuts down.
     pub(super) async fn start() -> anyhow::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let api = Self { address: listener.local_addr()?, log: Arc::default() };
+        let api = Self { address: listener.local_addr()?, log: Arc::default(), released: Arc::default() };
         let server = api.clone();
         env::spawn("file api", async move {
             while let Ok((stream, _)) = listener.accept().await {
@@ -71,6 +76,11 @@ impl FileApi {
 
     pub(super) fn count(&self, entry: &str) -> usize {
         self.log.lock().iter().filter(|logged| *logged == entry).count()
+    }
+
+    /// Lets one `held` request proceed.
+    pub(super) fn release(&self) {
+        self.released.notify_one();
     }
 
     async fn stall(&self, method: &str) {
@@ -92,10 +102,15 @@ impl FileApi {
         let response = |status: u16, header: &str| format!("HTTP/1.1 {status} -\r\nconnection: close\r\n{header}\r\n");
         let early = match behaviour {
             "moved" => response(307, "location: /api/plain/0\r\ncontent-length: 0\r\n"),
-            "early" => response(202, "content-length: 0\r\n"),
+            "early" | "early-held" | "deaf" => response(202, "content-length: 0\r\n"),
             _ => String::new(),
         };
         stream.write_all(early.as_bytes()).await?;
+        match behaviour {
+            "deaf" => self.stall(method).await,
+            "held" | "early-held" => self.released.notified().await,
+            _ => {}
+        }
 
         let length: usize = headers.get("content-length").map_or(Ok(0), |length| length.parse())?;
         let mut signature = Hmac::<Sha256>::new_from_slice(&STANDARD.decode(&DESTINATION_SECRET["whsec_".len()..])?)?;

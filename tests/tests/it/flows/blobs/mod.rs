@@ -138,6 +138,32 @@ async fn blobs_are_read_and_attached_in_ranges() -> anyhow::Result<()> {
     Ok(())
 }
 
+// BLB-6, HTP-4
+#[tokio::test(flavor = "multi_thread")]
+async fn incomplete_upload_that_may_have_taken_effect_is_not_repeated() -> anyhow::Result<()> {
+    let (env, api) = start("", "").await?;
+    for (behaviour, option, value, reason) in [
+        ("deaf", "timeout_ms", json!(1_000), "HTTP 202, but the upload is incomplete: the destination stopped"),
+        ("early-held", "timeout_ms", json!(60_000), "HTTP 202, but the upload is incomplete: this host cannot"),
+        ("held", "report_uncertain", json!(true), "the upload is incomplete: this host cannot"),
+    ] {
+        let (mut upload, entry) = (put(behaviour, &json!({})), format!("PUT {behaviour}"));
+        upload["call"][option] = value;
+        // The file is larger than the buffers of a connection.
+        let event = env.send(behaviour, json!([get("plain", 24 * MIB), upload])).await?;
+        await_entry(&api, &entry).await?;
+        if behaviour != "deaf" {
+            files(&env)?.into_iter().try_for_each(fs::remove_file)?;
+            api.release();
+        }
+        assert_eq!(env.results(&event).await?[1], "error uncertain", "{behaviour}");
+        let step = env.finished(&event, 0).await?["steps"][1].to_string();
+        assert!(step.contains(reason), "{step}");
+        assert_eq!(api.count(&entry), 1, "{behaviour}");
+    }
+    Ok(())
+}
+
 // BLB-4, BLB-5
 #[tokio::test(flavor = "multi_thread")]
 async fn limits_quotas_erasure_and_retention_apply() -> anyhow::Result<()> {
