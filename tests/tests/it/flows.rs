@@ -521,7 +521,9 @@ async fn console_shows_what_a_flow_waits_for() -> anyhow::Result<()> {
     let step = env.waiting_at(&event, 2).await?;
     browser.open(&format!("http://{}/console/#/events/{event}", env.harness.deployment.host.admin)).await?;
     browser.wait_for_text("GET /held").await?;
-    browser.wait_for_text("exceeds `limits.response_kib`").await?;
+    browser.click("//summary[contains(., 'GET /huge')]").await?;
+    browser.wait_for_text("blob_").await?;
+    browser.click("//summary[contains(., 'GET /huge')]").await?;
     browser.screenshot("steps").await?;
     browser.click("//summary[contains(., 'GET /ok')]").await?;
     browser.click_button("Inspect").await?;

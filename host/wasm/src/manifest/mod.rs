@@ -259,29 +259,8 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
     if let Err(Invalid { key, reason }) = raw.check() {
         report.reject(key, reason);
     }
-    let RawBuild { kind, path, locales, check_types } =
-        raw.build.unwrap_or(RawBuild { kind: Language::Rust, path: None, locales: Vec::new(), check_types: None });
-    if !locales.is_empty() && matches!(kind, Language::Rust | Language::Component) {
-        report.reject("build.locales", "has no effect unless `kind` is `typescript` or `javascript`");
-    }
-    if check_types.is_some() && !matches!(kind, Language::Typescript) {
-        report.reject("build.check_types", "only the types of TypeScript packs are checked; remove the key");
-    }
-    let build = match kind {
-        _ if raw.forward.is_some() => BuildRule::BuiltIn,
-        Language::Rust => BuildRule::Rust { path: path.unwrap_or_else(|| ".".into()) },
-        Language::Component => BuildRule::Prebuilt { path: path.unwrap_or_else(|| "component.wasm".into()) },
-        Language::Typescript => BuildRule::JavaScript(Module {
-            path: path.unwrap_or_else(|| "src/pack.ts".into()),
-            locales,
-            check_types: check_types.unwrap_or(true),
-        }),
-        Language::Javascript => BuildRule::JavaScript(Module {
-            path: path.unwrap_or_else(|| "src/pack.js".into()),
-            locales,
-            check_types: false,
-        }),
-    };
+    let build = raw.build.map_or(BuildRule::Rust { path: ".".into() }, |build| build.into_rule(report));
+    let build = if raw.forward.is_some() { BuildRule::BuiltIn } else { build };
     let mut imports = raw.imports;
     // These back `Date`, `Math.random`, `crypto` and `console`, which any library may use.
     if matches!(build, BuildRule::JavaScript(_)) {
@@ -335,6 +314,30 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
         report.reject(key, reason);
     }
     Some(ManifestWithBuild { manifest, build })
+}
+
+impl RawBuild {
+    fn into_rule(self, report: &mut Report) -> BuildRule {
+        let Self { kind, path, locales, check_types } = self;
+        if !locales.is_empty() && matches!(kind, Language::Rust | Language::Component) {
+            report.reject("build.locales", "has no effect unless `kind` is `typescript` or `javascript`");
+        }
+        if check_types.is_some() && !matches!(kind, Language::Typescript) {
+            report.reject("build.check_types", "only the types of TypeScript packs are checked; remove the key");
+        }
+        let path_or = |default: &str| path.unwrap_or_else(|| default.into());
+        match kind {
+            Language::Rust => BuildRule::Rust { path: path_or(".") },
+            Language::Component => BuildRule::Prebuilt { path: path_or("component.wasm") },
+            Language::Typescript => {
+                let check_types = check_types.unwrap_or(true);
+                BuildRule::JavaScript(Module { path: path_or("src/pack.ts"), locales, check_types })
+            }
+            Language::Javascript => {
+                BuildRule::JavaScript(Module { path: path_or("src/pack.js"), locales, check_types: false })
+            }
+        }
+    }
 }
 
 /// Checks that the flows of one source never overlap, which is what protects its state.
