@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use forebay_server::DERIVED_DIRECTORIES;
-use forebay_store::CopyProgress;
+use forebay_store::{Backup, CopyProgress, Restored};
 use serde_json::json;
 
 use super::exit::CliError;
@@ -41,22 +41,42 @@ pub(super) async fn backup(Arguments { file, store }: Arguments) -> Result<(), C
     if file == Path::new("-") || file.to_string_lossy().ends_with('/') {
         return Err(CliError::Usage("pass the name of a new file, not `-` or a directory".to_owned()));
     }
-    let bytes = forebay_store::backup(embedded(&store)?, &file, report).await?;
+    let Backup { bytes, missing_blobs } = forebay_store::backup(embedded(&store)?, &file, report).await?;
+    if missing_blobs > 0 {
+        eprintln!(
+            "warning: the backup lacks {missing_blobs} of the store's blobs, which are not in the data directory. If \
+             `objects.location` is set, back them up from there. Otherwise they are lost, unless they expired during \
+             the backup: make another one to find out."
+        );
+    }
     let blobs = Some(forebay_store::backup_blobs_path(&file)).filter(|path| path.exists());
     let (file, blobs) = (file.to_string_lossy(), blobs.as_deref().map(Path::to_string_lossy));
     let with_blobs = blobs.as_ref().map(|blobs| format!(" and {blobs}")).unwrap_or_default();
     let text = format!("wrote {file} ({bytes} bytes){with_blobs}; back up the secrets directory separately\n");
-    Ok(print_as(store.json, &json!({ "file": file, "bytes": bytes, "blobs": blobs }), &text)?)
+    Ok(print_as(
+        store.json,
+        &json!({ "file": file, "bytes": bytes, "blobs": blobs, "missing_blobs": missing_blobs }),
+        &text,
+    )?)
 }
 
 pub(super) async fn restore(Arguments { file, store }: Arguments) -> Result<(), CliError> {
-    let replaced = forebay_store::restore(&file, embedded(&store)?, &DERIVED_DIRECTORIES, report).await?;
+    let Restored { replaced, missing_blobs } =
+        forebay_store::restore(&file, embedded(&store)?, &DERIVED_DIRECTORIES, report).await?;
+    if missing_blobs > 0 {
+        eprintln!(
+            "warning: neither {blobs} nor the data directory has {missing_blobs} of the backup's blobs. If \
+             `objects.location` is set, the host goes on using them there. Otherwise put {blobs} back and restore \
+             again, or cancel the runs that wait for them.",
+            blobs = forebay_store::backup_blobs_path(&file).display()
+        );
+    }
     let replaced = replaced.as_deref().map(Path::to_string_lossy);
     let mut text = format!("restored {}; start the host with the original secrets directory\n", file.display());
     if let Some(replaced) = &replaced {
         let _ = writeln!(text, "the old store is in {replaced}; delete it when you no longer need it");
     }
-    Ok(print_as(store.json, &json!({ "replaced": replaced }), &text)?)
+    Ok(print_as(store.json, &json!({ "replaced": replaced, "missing_blobs": missing_blobs }), &text)?)
 }
 
 /// Returns the data directory, unless the host keeps its store elsewhere.

@@ -21,6 +21,7 @@ use forebay_core::model::storage::Usage;
 
 use crate::engine::{columns, query, row_struct};
 use crate::transaction::Transaction;
+use crate::transaction::effects::Ending;
 use crate::{Store, StoreError, UsageByTenant};
 
 /// Maximum number of blobs that one statement scans or lists.
@@ -48,6 +49,11 @@ const BY_ID: &str = "SELECT id, tenant, pack, state, bytes FROM {batch} {join} s
 
 const UPDATE: &str =
     "UPDATE stored_blob {index:PRIMARY} SET state = :state, bytes = :bytes FROM {batch} WHERE id = :id";
+
+/// The wind-down of a run lasts for as long as one of its requests is in flight.
+const WANTED: &str = "
+    SELECT id FROM stored_blob WHERE id = :id AND state = {blob_writing} AND NOT EXISTS (
+        SELECT 1 FROM wind_down WHERE wind_down.work_item_id = stored_blob.work_item_id AND wind_down.cause = :cause)";
 
 const SET_UPLOAD: &str = "UPDATE stored_blob SET upload_id = :upload_id WHERE id = :id";
 
@@ -173,6 +179,11 @@ impl Store {
     /// Changes the room that is reserved for a blob that is being written.
     pub async fn reserve_blob(&self, id: BlobId, room: BlobRoom) -> Result<BlobReservation, StoreError> {
         self.write_rows("reserve_blob", 1, move |tx| Box::pin(reserve(tx, id, room))).await
+    }
+
+    /// Returns `true` if a blob is still to be written: it is not discarded, and its run is not cancelled by force.
+    pub async fn is_blob_wanted(&self, id: BlobId) -> Result<bool, StoreError> {
+        Ok(self.query_optional::<BlobId>(query!(WANTED, id, cause = Ending::Forced)).await?.is_some())
     }
 
     /// Records the multipart upload of a blob, so that any host can abort it.

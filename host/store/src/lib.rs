@@ -73,7 +73,9 @@ use forebay_platform::env::{self, Env};
 use futures_util::future::BoxFuture;
 pub use history::{HistoryRange, SeriesCounts};
 pub use incidents::PendingIncidents;
-pub use maintenance::backup::{BLOB_DIRECTORY, CopyProgress, RESTORE_DIRECTORY, backup, backup_blobs_path, restore};
+pub use maintenance::backup::{
+    BLOB_DIRECTORY, Backup, CopyProgress, RESTORE_DIRECTORY, Restored, backup, backup_blobs_path, restore,
+};
 pub use maintenance::counters::CounterMismatch;
 pub use maintenance::coverage::{CoverageRepair, RouteRules, RouteRulesParser};
 pub use maintenance::doctor::{DATABASE_LOCK_CHECK, Inspection, RepairReport, inspect, repair};

@@ -70,7 +70,7 @@ impl Blobs {
             }
         }
         let longest = attachments.iter().map(|attachment| attachment.length).max();
-        let permit = self.acquire_buffer(tenant, longest).await?;
+        let permit = self.acquire_buffer(&self.buffers, tenant, longest).await?;
         Ok(SplicedBody { blobs: Arc::clone(self), pieces, _permit: permit })
     }
 }

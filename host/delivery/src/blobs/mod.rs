@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! - A blob is returned to the publisher only when its object and its row are durable (BLB-2).
-//! - A transfer buffers one part at a time, and holds a permit for that memory (BLB-1).
+//! - A transfer buffers one part at a time, and holds a permit for that memory unless it is small (BLB-1).
 //! - A read returns exactly the bytes that were asked for, or fails with [`Unavailable`], which is never the fault of a
 //!   pack or a destination (BLB-6).
 
@@ -42,9 +42,9 @@ pub(crate) use writer::{NewBlob, WriteError};
 
 use crate::objects::ObjectLocation;
 
-/// Memory that the tenants share for the buffers of transfers.
+/// Memory that the tenants share for the buffers of transfers. The responses to writes have as much again.
 const BUFFER_BYTES_MAX: usize = 64 << 20;
-/// Size of the reads and writes in a directory.
+/// Size of the reads in a directory.
 const FILE_PART_BYTES: usize = 512 << 10;
 /// Size of the reads and writes in a bucket. S3 allows 10,000 parts, which covers the largest `limits.blob_mib`.
 const BUCKET_PART_BYTES: usize = 8 << 20;
@@ -89,7 +89,10 @@ pub enum Unavailable {
     /// The object store failed or timed out.
     #[error("the host's object store failed")]
     Objects,
-    /// The database failed, or no longer wants the blob.
+    /// The blob was discarded while it was written, or its run was cancelled by force.
+    #[error("the host stopped the transfer, because the run no longer waits for it")]
+    Abandoned,
+    /// The database failed.
     #[error("the host failed to record or look up a blob")]
     Database,
 }
@@ -103,7 +106,7 @@ impl Unavailable {
             Self::Disk => "free disk space, lower `objects.reserve_mib`, or move `objects.location` to a bucket",
             Self::Busy => "lower the concurrency of destinations that transfer large bodies, or add hosts",
             Self::Objects => "check `[objects]`, and the disk or bucket that it names",
-            Self::Database => "check the database",
+            Self::Abandoned | Self::Database => "check the database",
         }
     }
 }
@@ -120,7 +123,10 @@ pub struct Blobs {
     backend: Backend,
     /// Prefix of all object paths.
     prefix: ObjectPath,
+    /// For transfers that can be repeated if they get no buffer.
     buffers: Arc<FairSemaphore>,
+    /// For the responses to writes, which would be lost.
+    write_response_buffers: Arc<FairSemaphore>,
     /// The monotonic time of the latest failure, and its description.
     last_failure: Mutex<Option<(Duration, Finding)>>,
     failure_log: RateLimitedLog,
@@ -151,6 +157,7 @@ impl Blobs {
             backend,
             prefix,
             buffers: FairSemaphore::new(BUFFER_BYTES_MAX, store.tenants()),
+            write_response_buffers: FairSemaphore::new(BUFFER_BYTES_MAX, store.tenants()),
             last_failure: Mutex::default(),
             failure_log: RateLimitedLog::default(),
             store,
@@ -193,9 +200,14 @@ impl Blobs {
     }
 
     /// Waits for the memory of a transfer: a part, and what is still being written of the one before it.
-    async fn acquire_buffer(&self, tenant: &TenantName, size: Option<u64>) -> Result<FairPermit, Unavailable> {
+    async fn acquire_buffer(
+        &self,
+        buffers: &Arc<FairSemaphore>,
+        tenant: &TenantName,
+        size: Option<u64>,
+    ) -> Result<FairPermit, Unavailable> {
         let bytes = size.unwrap_or(u64::MAX).min(self.part_bytes() as u64) + FILE_PART_BYTES as u64;
-        let permit = timeout_at(env::deadline(OPERATION_TIMEOUT), self.buffers.acquire(Some(tenant), bytes)).await;
+        let permit = timeout_at(env::deadline(OPERATION_TIMEOUT), buffers.acquire(Some(tenant), bytes)).await;
         permit
             .map_err(|_| self.fail(Unavailable::Busy, format_args!("tenant `{tenant}` timed out waiting for a buffer")))
     }

@@ -3,9 +3,9 @@
 use forebay_core::model::blob::Attachment;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::retention::DAY;
-use forebay_store::BlobOrigin;
 use forebay_store::testing::{Fixture, pack, tenant};
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use forebay_store::{BlobOrigin, BlobReservation, BlobRoom};
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 
 use super::*;
 use crate::objects::{fake_s3, moto};
@@ -35,7 +35,7 @@ impl Harness {
 
     fn new_blob<'a>(&self, tenant: &'a TenantName, failed_attempts: u32) -> NewBlob<'a> {
         let origin = BlobOrigin { run: self.run, step: 0, message: MessageId::from_bytes([1; 16]), failed_attempts };
-        NewBlob { tenant, origin, expected_bytes: None, bytes_max: 1 << 30 }
+        NewBlob { tenant, origin, expected_bytes: None, bytes_max: 1 << 30, inline_bytes_max: 0, is_repeatable: true }
     }
 
     async fn write(&self, bytes: &Bytes) -> Result<Blob, WriteError<()>> {
@@ -139,6 +139,58 @@ async fn body_beyond_a_limit_is_not_kept() {
     let full = Harness::open(None, u64::MAX).await;
     assert_eq!((full.write(&bytes).await, full.remaining().await), (Err(Unavailable::Disk.into()), (0, 0)));
     assert!(full.blobs.check().unwrap().to_string().contains("objects.reserve_mib"));
+}
+
+/// Returns a body that runs `action` before its first chunk, which is when its blob has been recorded.
+fn after(action: impl Future<Output = ()>, bytes: &Bytes) -> impl futures_util::Stream<Item = Result<Bytes, ()>> {
+    stream::once(action.map(|()| Ok(Bytes::new()))).chain(chunks(bytes))
+}
+
+// BLB-4
+#[tokio::test]
+async fn share_of_the_disk_covers_blobs_that_began_later() {
+    let (harness, tenant, bytes) = (Harness::open(None, 0).await, tenant(), content(1_000));
+    let new = NewBlob { expected_bytes: Some(1_000), ..harness.new_blob(&tenant, 0) };
+    let later = async {
+        let needed = 4 * env::disk(harness.fixture.directory.path()).unwrap().total;
+        let (id, room) = (BlobId::from_bytes([7; 16]), BlobRoom { needed, spare: 0 });
+        let reservation = harness.fixture.store.begin_blob(id, new.origin, room).await.unwrap();
+        assert_eq!(reservation, BlobReservation::Granted { bytes: needed, other_bytes: 1_000 });
+    };
+    assert_eq!(harness.blobs.write(new, after(later, &bytes)).await, Err(Unavailable::Disk.into()));
+}
+
+// BLB-2, BLB-5
+#[tokio::test(flavor = "multi_thread")]
+async fn writer_stops_when_its_blob_is_discarded() {
+    let (tenant, bytes) = (tenant(), content(BUCKET_PART_BYTES + 1));
+    let bucket = Some(format!("http://{}", fake_s3::start().await));
+    for (endpoint, sent) in [(None, bytes.clone()), (None, Bytes::new()), (bucket, bytes)] {
+        let harness = Harness::open(endpoint, 0).await;
+        let discard = async {
+            let (store, id) = (&harness.fixture.store, BlobId::from_bytes([7; 16]));
+            store.begin_blob(id, harness.new_blob(&tenant, 1).origin, BlobRoom { needed: 0, spare: 0 }).await.unwrap();
+            harness.blobs.delete_discarded().await;
+        };
+        let new = NewBlob { expected_bytes: Some(20 << 20), ..harness.new_blob(&tenant, 0) };
+        let result = harness.blobs.write(new, after(discard, &sent).chain(stream::pending())).await;
+        assert_eq!((result, harness.remaining().await), (Err(Unavailable::Abandoned.into()), (0, 0)));
+    }
+}
+
+// BLB-6
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_downloads_do_not_hold_up_files_small_bodies_or_responses_to_writes() {
+    let (tenant, bytes) = (tenant(), content(1 << 20));
+    let directory = Harness::open(None, 0).await;
+    let bucket = Harness::open(Some(format!("http://{}", fake_s3::start().await)), 0).await;
+    for (harness, inline_bytes_max, is_repeatable) in
+        [(&directory, 0, true), (&bucket, 1 << 20, true), (&bucket, 0, false)]
+    {
+        let _downloads = harness.blobs.buffers.acquire(Some(&tenant), u64::MAX).await;
+        let new = NewBlob { inline_bytes_max, is_repeatable, ..harness.new_blob(&tenant, 0) };
+        assert_eq!(harness.blobs.write(new, chunks(&bytes)).await.unwrap().size, 1 << 20);
+    }
 }
 
 // BLB-3, BLB-6

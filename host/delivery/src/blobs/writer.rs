@@ -1,12 +1,15 @@
 //! Streams a response body into a new blob.
 //!
 //! ```text
-//!   record and reserve ──> write a part ──> make durable ──> mark as stored
-//!            ^─────────────────┘
+//!   record ──> reserve ──> create ──> confirm ──> write a part ──> make durable ──> mark as stored
+//!                 ^────────────────────────────────────┘
 //! ```
 //!
 //! A file is written under its final name, because its row says whether it is complete. The ID of a multipart upload is
 //! recorded before its first part. Whatever a crash leaves behind can therefore be found from the row.
+//!
+//! The writer confirms that its blob is still wanted after it has created the file or the upload, and before it writes to
+//! it. Whoever discards the blob later on finds something to delete, so nothing can be added after an erasure (BLB-5).
 
 use std::io;
 use std::path::Path;
@@ -26,11 +29,18 @@ use object_store::multipart::{MultipartStore as _, PartId};
 use object_store::{MultipartId, ObjectStoreExt as _};
 use tokio::fs::File;
 use tokio::io::AsyncWriteExt as _;
+use tokio::time::timeout_at;
 
-use super::{BLOBS, BYTES, Backend, Blobs, Unavailable};
+use super::{BLOBS, BUCKET_PART_BYTES, BYTES, Backend, Blobs, Unavailable};
 
 /// The least that a blob of unknown size reserves beyond what it needs. A larger one asks for a quarter of its size.
 const SPARE_BYTES_MIN: u64 = 4 << 20;
+/// Any writer may buffer this much without a permit. It is also the size of the writes to a file, which thus need none.
+const SMALL_PART_BYTES: usize = 128 << 10;
+/// A writer consults the database at every multiple of this size, which lies between two parts.
+const CONFIRM_BYTES: u64 = 1 << 20;
+/// It also does so at this interval while it waits for the body.
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 /// A file is synced after this many bytes, so that no single sync holds up the database's commits for long.
 const SYNC_BYTES: u64 = 16 << 20;
 /// How often a write to the database is tried. Giving up wastes the transfer.
@@ -46,6 +56,10 @@ pub(crate) struct NewBlob<'a> {
     pub(crate) expected_bytes: Option<u64>,
     /// The pack's `limits.blob_mib`.
     pub(crate) bytes_max: u64,
+    /// The pack's `limits.response_kib`. Any response may take that much memory, so it needs no permit.
+    pub(crate) inline_bytes_max: u64,
+    /// Whether the request can be sent again if its response is not stored.
+    pub(crate) is_repeatable: bool,
 }
 
 /// The reason why a body was not stored.
@@ -74,7 +88,7 @@ struct Writer<'a> {
     written: u64,
     /// The size that the blob may reach, or `None` before it is recorded.
     reserved: Option<u64>,
-    /// Total size of the tenant's other blobs.
+    /// Total size of the tenant's other blobs and reservations, when the database was last consulted.
     other_bytes: u64,
     file: Option<File>,
     upload: Option<(MultipartId, Vec<PartId>)>,
@@ -105,31 +119,79 @@ impl Blobs {
 
 impl Writer<'_> {
     async fn write<E>(&mut self, body: impl Stream<Item = Result<Bytes, E>>) -> Result<Blob, WriteError<E>> {
-        let (blobs, expected_bytes) = (self.blobs, self.new.expected_bytes);
-        self.make_room(expected_bytes.unwrap_or(0)).await?;
-        let _permit = blobs.acquire_buffer(self.new.tenant, expected_bytes).await?;
-        let (mut body, mut part) = (pin!(body), Vec::new());
-        while let Some(chunk) = body.next().await {
-            let mut chunk = chunk.map_err(WriteError::Source)?;
-            while !chunk.is_empty() {
-                if part.len() == blobs.part_bytes() {
-                    self.make_room(self.written + part.len() as u64).await?;
-                    self.write_part(std::mem::take(&mut part)).await?;
-                    part.reserve_exact(blobs.part_bytes());
+        let (blobs, NewBlob { tenant, expected_bytes, inline_bytes_max, is_repeatable, .. }) = (self.blobs, self.new);
+        self.reserve(expected_bytes.unwrap_or(0)).await?;
+        self.check_disk(expected_bytes.unwrap_or(0))?;
+        let part_bytes = if matches!(blobs.backend, Backend::Bucket(_)) { BUCKET_PART_BYTES } else { SMALL_PART_BYTES };
+        let buffers = if is_repeatable { &blobs.buffers } else { &blobs.write_response_buffers };
+        let (mut body, mut part, mut permit) = (pin!(body), Vec::new(), None);
+        let mut confirm_at = env::deadline(CONFIRM_INTERVAL);
+        loop {
+            let mut chunk = match timeout_at(confirm_at, body.next()).await {
+                Ok(Some(chunk)) => chunk.map_err(WriteError::Source)?,
+                Ok(None) => break,
+                Err(_) => {
+                    self.confirm().await?;
+                    confirm_at = env::deadline(CONFIRM_INTERVAL);
+                    continue;
                 }
-                part.extend_from_slice(&chunk.split_to(chunk.len().min(blobs.part_bytes() - part.len())));
+            };
+            while !chunk.is_empty() {
+                if part.len() == part_bytes {
+                    self.prepare(part.len(), false).await?;
+                    self.write_part(std::mem::take(&mut part)).await?;
+                    part.reserve_exact(part_bytes);
+                }
+                part.extend_from_slice(&chunk.split_to(chunk.len().min(part_bytes - part.len())));
+                if permit.is_none() && part.len() as u64 > inline_bytes_max.max(SMALL_PART_BYTES as u64) {
+                    permit = Some(blobs.acquire_buffer(buffers, tenant, expected_bytes).await?);
+                }
             }
         }
-        self.make_room(self.written + part.len() as u64).await?;
+        self.prepare(part.len(), true).await?;
         self.finish(part).await?;
         let blob = Blob { id: self.id, size: self.written };
         let is_stored = self.record(|| blobs.store.complete_blob(blob)).await?;
-        if is_stored { Ok(blob) } else { Err(Unavailable::Database.into()) }
+        if is_stored { Ok(blob) } else { Err(Unavailable::Abandoned.into()) }
+    }
+
+    /// Checks that the next part may be written, and creates the file or the upload for it.
+    async fn prepare<E>(&mut self, part_bytes: usize, is_last: bool) -> Result<(), WriteError<E>> {
+        let (blobs, id, size) = (self.blobs, self.id, self.written + part_bytes as u64);
+        self.reserve(size).await?;
+        match &blobs.backend {
+            Backend::Directory { path, .. } if self.written == 0 => {
+                self.file = Some(blobs.attempt(id, create(&path.join(id.to_string())).map_err(io_error)).await?);
+            }
+            Backend::Bucket(bucket) if self.written == 0 && !is_last => {
+                let upload = blobs.attempt(id, bucket.create_multipart(&blobs.path(id))).await?;
+                self.upload = Some((upload.clone(), Vec::new()));
+                self.record(|| blobs.store.set_blob_upload(id, &upload)).await?;
+            }
+            Backend::Directory { .. } | Backend::Bucket(_) => {}
+        }
+        if self.written.is_multiple_of(CONFIRM_BYTES) {
+            self.confirm().await?;
+        }
+        Ok(self.check_disk(size)?)
+    }
+
+    /// Fails if the blob is no longer wanted, and finds out what else the tenant holds by now.
+    ///
+    /// The transfer goes on while the database is unavailable. The store reports that itself.
+    async fn confirm(&mut self) -> Result<(), Unavailable> {
+        let (store, tenant) = (&self.blobs.store, self.new.tenant);
+        let (is_wanted, usage) = tokio::join!(store.is_blob_wanted(self.id), store.usage(std::slice::from_ref(tenant)));
+        if let Ok(usage) = usage {
+            let held = u64::try_from(usage.get(tenant).blob_bytes).unwrap_or(0);
+            self.other_bytes = held.saturating_sub(self.reserved.unwrap_or(0));
+        }
+        if is_wanted.unwrap_or(true) { Ok(()) } else { Err(Unavailable::Abandoned) }
     }
 
     /// Checks that the blob may reach `size`, and reserves the quota for it.
-    async fn make_room<E>(&mut self, size: u64) -> Result<(), WriteError<E>> {
-        let (blobs, id, NewBlob { tenant, origin, expected_bytes, bytes_max }) = (self.blobs, self.id, self.new);
+    async fn reserve<E>(&mut self, size: u64) -> Result<(), WriteError<E>> {
+        let (blobs, id, NewBlob { origin, expected_bytes, bytes_max, .. }) = (self.blobs, self.id, self.new);
         if size > bytes_max {
             return Err(WriteError::OverLimit);
         }
@@ -143,9 +205,17 @@ impl Writer<'_> {
             (self.reserved, self.other_bytes) = match reservation {
                 BlobReservation::Granted { bytes, other_bytes } => (Some(bytes), other_bytes),
                 BlobReservation::OverQuota => return Err(WriteError::OverQuota),
-                BlobReservation::Abandoned => return Err(Unavailable::Database.into()),
+                BlobReservation::Abandoned => return Err(Unavailable::Abandoned.into()),
             };
         }
+        Ok(())
+    }
+
+    /// Checks that the blob stays within its tenant's share of the disk if it reaches `size` (BLB-4).
+    ///
+    /// A reservation counts against its own tenant, but promises no disk space. So this is repeated for every part.
+    fn check_disk(&self, size: u64) -> Result<(), Unavailable> {
+        let (blobs, tenant) = (self.blobs, self.new.tenant);
         let Backend::Directory { path, reserve_bytes } = &blobs.backend else { return Ok(()) };
         let Some(disk) = env::disk(path) else { return Ok(()) };
         let spare = disk.free.checked_sub(reserve_bytes.saturating_add(size - self.written));
@@ -154,20 +224,15 @@ impl Writer<'_> {
             return Ok(());
         }
         let detail = format!("tenant `{tenant}` needs {} MiB in all, and {} MiB are free", held >> 20, disk.free >> 20);
-        Err(blobs.fail(Unavailable::Disk, detail).into())
+        Err(blobs.fail(Unavailable::Disk, detail))
     }
 
     async fn write_part(&mut self, part: Vec<u8>) -> Result<(), Unavailable> {
         let (blobs, id, length) = (self.blobs, self.id, part.len() as u64);
         match &blobs.backend {
-            Backend::Directory { path, .. } => blobs.attempt(id, self.append(path, &part).map_err(io_error)).await?,
+            Backend::Directory { .. } => blobs.attempt(id, self.append(&part).map_err(io_error)).await?,
             Backend::Bucket(bucket) => {
                 let path = blobs.path(id);
-                if self.upload.is_none() {
-                    let upload = blobs.attempt(id, bucket.create_multipart(&path)).await?;
-                    self.upload = Some((upload.clone(), Vec::new()));
-                    self.record(|| blobs.store.set_blob_upload(id, &upload)).await?;
-                }
                 let (upload, parts) = self.upload.as_mut().expect("the upload has been created");
                 parts.push(blobs.attempt(id, bucket.put_part(&path, upload, parts.len(), part.into())).await?);
             }
@@ -176,11 +241,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    async fn append(&mut self, directory: &Path, part: &[u8]) -> io::Result<()> {
-        let file = match &mut self.file {
-            Some(file) => file,
-            None => self.file.insert(File::create_new(directory.join(self.id.to_string())).await?),
-        };
+    async fn append(&mut self, part: &[u8]) -> io::Result<()> {
+        let file = self.file.as_mut().expect("the file has been created");
         file.write_all(part).await?;
         // Tokio writes in the background, and a sync does not report a failure of the last write.
         file.flush().await?;
@@ -240,6 +302,11 @@ impl Writer<'_> {
             let _ = blobs.delete(id, upload.map(|(upload, _)| upload)).await;
         }
     }
+}
+
+/// Creates a file that only the host's user can read.
+async fn create(path: &Path) -> io::Result<File> {
+    File::options().write(true).create_new(true).mode(0o600).open(path).await
 }
 
 /// Syncs a file, its directory, and the two above it, which the host may have created.

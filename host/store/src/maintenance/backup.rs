@@ -5,20 +5,22 @@
 //!
 //! Blobs cannot be derived from the database, so those in the data directory are copied to a directory beside the file.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use forebay_core::model::blob::Blob;
+use forebay_core::model::ids::BlobId;
 use sqlx::sqlite::SqliteConnection;
 use sqlx::{ConnectOptions, Connection as _};
 use tempfile::{Builder, NamedTempFile};
 
 use crate::StoreError;
-use crate::engine::Connection;
 use crate::engine::migrations::{self, MIGRATIONS};
 use crate::engine::schema::{self, APPLICATION_ID, DATABASE_FILE, DataDir, inherit_owner};
+use crate::engine::{Connection, columns, query};
 
 /// Subdirectory of the data directory in which [`restore`] prepares the new database.
 pub const RESTORE_DIRECTORY: &str = "partial-restore";
@@ -28,6 +30,10 @@ pub const BLOB_DIRECTORY: &str = "blobs";
 
 /// Suffixes of the files that SQLite would apply to whichever database has their name.
 const JOURNAL_SUFFIXES: [&str; 3] = ["-wal", "-shm", "-journal"];
+
+/// Copies hold tenants' data, so only their owner may read them.
+const DIRECTORY_MODE: u32 = 0o700;
+const FILE_MODE: u32 = 0o600;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -46,14 +52,39 @@ pub enum CopyProgress {
     Verifying,
 }
 
-/// Writes a snapshot of the store in `data` to the new file `target`, and returns its size in bytes.
+/// The result of [`backup`].
+#[derive(Debug)]
+pub struct Backup {
+    /// Size of the file.
+    pub bytes: u64,
+    /// Number of blobs that the file names, but that were not in the data directory.
+    pub missing_blobs: usize,
+}
+
+/// The result of [`restore`].
+#[derive(Debug)]
+pub struct Restored {
+    /// The subdirectory that holds the old store, if there was one.
+    pub replaced: Option<PathBuf>,
+    /// Number of blobs that the restored store names, but that are not in the data directory.
+    pub missing_blobs: usize,
+}
+
+/// The complete blobs that a database names.
+struct StoredBlobs {
+    /// Name of the subdirectory that holds their files.
+    prefix: String,
+    blobs: Vec<Blob>,
+}
+
+/// Writes a snapshot of the store in `data` to the new file `target`.
 ///
 /// A host may be running. It is not blocked, but its WAL grows until the copy is complete.
 ///
 /// # Errors
 ///
 /// Fails if `target` exists, or the store is missing or corrupt. No file is left behind.
-pub async fn backup(data: &Path, target: &Path, progress: fn(CopyProgress)) -> Result<u64, StoreError> {
+pub async fn backup(data: &Path, target: &Path, progress: fn(CopyProgress)) -> Result<Backup, StoreError> {
     if schema::is_missing(data) {
         return Err(failure(
             data,
@@ -66,17 +97,20 @@ pub async fn backup(data: &Path, target: &Path, progress: fn(CopyProgress)) -> R
     }
     let io_error = |error: io::Error| failure(target, error);
     let directory = target.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let (file, connection) = verified_copy(&data.join(DATABASE_FILE), directory, progress).await?;
+    let (file, mut connection) = verified_copy(&data.join(DATABASE_FILE), directory, progress).await?;
+    let stored = StoredBlobs::load(&mut connection).await?;
     connection.close().await?;
     file.as_file().sync_all().map_err(io_error)?;
     // A blob is complete before a snapshot can name it, so the blobs come second.
-    let staging = Builder::new().prefix("forebay-").suffix(".partial").tempdir_in(directory).map_err(io_error)?;
-    if copy_blobs(&data.join(BLOB_DIRECTORY), staging.path()).map_err(|error| failure(&blobs, error))? > 0 {
+    let staging = private_directory("forebay-").suffix(".partial").tempdir_in(directory).map_err(io_error)?;
+    let missing_blobs =
+        stored.copy(&data.join(BLOB_DIRECTORY), staging.path()).map_err(|error| failure(&blobs, error))?;
+    if missing_blobs < stored.blobs.len() {
         fs::rename(staging.path(), &blobs).and_then(|()| sync_directory(directory)).map_err(io_error)?;
     }
     let file = file.persist_noclobber(target).map_err(|error| io_error(error.error))?;
     sync_directory(directory).map_err(io_error)?;
-    Ok(file.metadata().map_err(io_error)?.len())
+    Ok(Backup { bytes: file.metadata().map_err(io_error)?.len(), missing_blobs })
 }
 
 /// Returns the directory that holds the blobs of the backup `file`, if it has any.
@@ -86,8 +120,8 @@ pub fn backup_blobs_path(file: &Path) -> PathBuf {
 
 /// Replaces the store in `data` with the backup `source`.
 ///
-/// The old database and the `derived` subdirectories move to a new subdirectory. Returns its path, or `None` if there
-/// was nothing to replace. The backup's blobs are added to those in `data`.
+/// The old database and the `derived` subdirectories move to a new subdirectory. The backup's blobs are added to those
+/// in `data`.
 ///
 /// # Errors
 ///
@@ -97,13 +131,13 @@ pub async fn restore(
     data: &Path,
     derived: &[&str],
     progress: fn(CopyProgress),
-) -> Result<Option<PathBuf>, StoreError> {
+) -> Result<Restored, StoreError> {
     let io_error = |error: io::Error| failure(data, error);
     let dir = DataDir::lock(data)?;
     if data.join(RESTORE_DIRECTORY).exists() {
         fs::remove_dir_all(data.join(RESTORE_DIRECTORY)).map_err(io_error)?;
     }
-    let staging = Builder::new().prefix(RESTORE_DIRECTORY).rand_bytes(0).tempdir_in(data).map_err(io_error)?;
+    let staging = private_directory(RESTORE_DIRECTORY).rand_bytes(0).tempdir_in(data).map_err(io_error)?;
     inherit_owner(staging.path(), data);
 
     let (file, mut connection) = verified_copy(source, staging.path(), progress).await?;
@@ -114,19 +148,20 @@ pub async fn restore(
     }
     let compatibility = migrations::compare(&mut Connection::sqlite(&mut connection), MIGRATIONS).await;
     compatibility.map_err(|error| failure(source, error))?;
+    let stored = StoredBlobs::load(&mut connection).await?;
     sqlx::raw_sql(FORK).execute(&mut connection).await?;
     connection.close().await?;
     inherit_owner(file.path(), data);
     file.as_file().sync_all().map_err(io_error)?;
 
     let blobs = backup_blobs_path(source);
-    copy_blobs(&blobs, &data.join(BLOB_DIRECTORY)).map_err(|error| failure(&blobs, error))?;
+    let missing_blobs = stored.copy(&blobs, &data.join(BLOB_DIRECTORY)).map_err(|error| failure(&blobs, error))?;
 
     merge_wal(&dir.database_path()).await?;
     let replaced = set_aside(data, derived)?;
     file.persist(dir.database_path()).map_err(|error| io_error(error.error))?;
     sync_directory(data).map_err(io_error)?;
-    Ok(replaced)
+    Ok(Restored { replaced, missing_blobs })
 }
 
 /// Copies the database `source` to a private temporary file in `directory`, and returns it with a connection to it.
@@ -162,32 +197,57 @@ async fn verified_copy(
     }
 }
 
-/// Adds the files below `source`, which may be missing, to `target`, and returns their number.
-///
-/// A blob only ever grows, so a copy is up to date unless it is shorter. Retention may delete some meanwhile.
-fn copy_blobs(source: &Path, target: &Path) -> io::Result<u64> {
-    if !source.exists() {
-        return Ok(0);
+impl StoredBlobs {
+    async fn load(connection: &mut SqliteConnection) -> Result<Self, sqlx::Error> {
+        let prefix = sqlx::query_scalar("SELECT lower(hex(coalesce(original_id, id))) FROM store_identity");
+        let prefix = prefix.fetch_one(&mut *connection).await?;
+        let stored = query!("SELECT id, bytes FROM stored_blob WHERE state = {blob_stored}");
+        let rows: Vec<(BlobId, u64)> = Connection::sqlite(connection).query(stored).await?.all(columns!(id, bytes))?;
+        Ok(Self { prefix, blobs: rows.into_iter().map(|(id, size)| Blob { id, size }).collect() })
     }
-    let parent = target.parent().unwrap_or(target);
-    DirBuilder::new().recursive(true).mode(0o700).create(target)?;
-    inherit_owner(target, parent);
-    let mut count = 0;
-    for entry in fs::read_dir(source)? {
-        let (from, to) = entry.map(|entry| (entry.path(), target.join(entry.file_name())))?;
-        let copied = match fs::metadata(&from) {
-            Ok(_) if from.ends_with("lost+found") => Ok(0),
-            Ok(metadata) if metadata.is_dir() => copy_blobs(&from, &to),
-            Ok(metadata) if fs::metadata(&to).is_ok_and(|copy| copy.len() >= metadata.len()) => Ok(1),
-            Ok(_) => fs::copy(&from, &to).and_then(|_| {
-                inherit_owner(&to, target);
-                File::open(&to)?.sync_all().map(|()| 1)
-            }),
-            Err(error) => Err(error),
-        };
-        count += if from.try_exists()? { copied? } else { 0 };
+
+    /// Copies the blobs that `target` lacks from `source`, and returns the number of those that neither has.
+    fn copy(&self, source: &Path, target: &Path) -> io::Result<usize> {
+        if self.blobs.is_empty() {
+            return Ok(0);
+        }
+        let (source, directory) = (source.join(&self.prefix), target.join(&self.prefix));
+        for path in [target, &directory] {
+            DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(path)?;
+            inherit_owner(path, path.parent().unwrap_or(path));
+        }
+        let mut missing = 0;
+        for blob in &self.blobs {
+            let path = directory.join(blob.id.to_string());
+            if open_complete(&directory, *blob)?.is_some() {
+                continue;
+            }
+            let Some(mut original) = open_complete(&source, *blob)? else {
+                missing += 1;
+                continue;
+            };
+            let mut copy = File::options().write(true).create(true).truncate(true).mode(FILE_MODE).open(&path)?;
+            inherit_owner(&path, &directory);
+            io::copy(&mut original, &mut copy)?;
+            copy.sync_all()?;
+        }
+        sync_directory(&directory).and_then(|()| sync_directory(target)).map(|()| missing)
     }
-    sync_directory(target).map(|()| count)
+}
+
+/// Opens the file of `blob`, unless it is missing or has the wrong size.
+fn open_complete(directory: &Path, blob: Blob) -> io::Result<Option<File>> {
+    match File::open(directory.join(blob.id.to_string())) {
+        Ok(file) => Ok((file.metadata()?.len() == blob.size).then_some(file)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+fn private_directory(prefix: &'static str) -> Builder<'static, 'static> {
+    let mut builder = Builder::new();
+    builder.prefix(prefix).permissions(Permissions::from_mode(DIRECTORY_MODE));
+    builder
 }
 
 async fn with_progress<T>(work: impl Future<Output = T>, report: impl Fn()) -> T {
@@ -220,7 +280,7 @@ async fn merge_wal(database: &Path) -> Result<(), StoreError> {
 /// Links the old database into a new subdirectory, and moves there everything that depends on it.
 fn set_aside(data: &Path, derived: &[&str]) -> Result<Option<PathBuf>, StoreError> {
     let io_error = |error: io::Error| failure(data, format!("failed to keep the old store: {error}"));
-    let replaced = Builder::new().prefix("replaced-").tempdir_in(data).map_err(io_error)?.keep();
+    let replaced = private_directory("replaced-").tempdir_in(data).map_err(io_error)?.keep();
     inherit_owner(&replaced, data);
     if data.join(DATABASE_FILE).exists() {
         fs::hard_link(data.join(DATABASE_FILE), replaced.join(DATABASE_FILE)).map_err(io_error)?;

@@ -13,7 +13,7 @@ use super::flows::{answer, request};
 use super::publishing::{admit, outcome};
 use super::quotas::{set_tenant, usage};
 use super::*;
-use crate::{BlobOrigin, BlobReservation, BlobRoom};
+use crate::{BlobOrigin, BlobReservation, BlobRoom, CancelMode};
 
 /// Returns the first attempt of the first step of `run`.
 pub(super) async fn origin(fixture: &Fixture, run: WorkItemId) -> BlobOrigin {
@@ -122,6 +122,20 @@ async fn abandoned_attempts_leave_nothing_behind() {
     store.record_outcomes(lease, vec![outcome(last.message, 1, 1, AfterAttempt::Uncertain)], START).await.unwrap();
     assert_eq!(sweep(&fixture).await, [partial]);
     assert_eq!(usage(&fixture).await.blob_bytes, 20);
+}
+
+// BLB-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn blob_is_not_wanted_once_its_run_is_cancelled_by_force() {
+    let (fixture, lease) = start_with_shard().await;
+    let (store, origin) = (&fixture.store, origin(&fixture, run_with(&fixture, [request().into()]).await).await);
+    admit(&fixture, lease, origin.message, 1).await;
+    let (id, _) = begin(&fixture, origin, 10).await;
+    for (mode, is_wanted) in [(CancelMode::Compensate, true), (CancelMode::Force, false)] {
+        store.cancel_runs(vec![origin.run], mode, fixture.now()).await.unwrap();
+        assert_eq!(store.is_blob_wanted(id).await.unwrap(), is_wanted);
+    }
 }
 
 // BLB-5

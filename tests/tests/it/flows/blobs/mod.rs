@@ -3,6 +3,7 @@
 mod file_api;
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 
 use sqlx::{ConnectOptions, Connection as _};
 
@@ -190,6 +191,37 @@ async fn limits_quotas_erasure_and_retention_apply() -> anyhow::Result<()> {
     connection.close().await?;
     env.harness.restart().await?;
     await_stored(&env, TENANT, 0, 0).await
+}
+
+// BAK-1, BAK-2
+#[tokio::test(flavor = "multi_thread")]
+async fn copies_of_blobs_are_private_and_missing_ones_are_reported() -> anyhow::Result<()> {
+    let (mut env, _) = start("", "").await?;
+    env.run("k", json!([get("plain", MIB), get("plain", MIB)])).await?;
+    env.harness.stop().await?;
+    let (data, backup) = (env.harness.deployment.host.data.clone(), env.harness.deployment.path().join("backup"));
+    let copy = async |command: &str| {
+        let mut forebay = tokio::process::Command::new(forebay_tests::paths::binary());
+        let output = forebay.args([command, "--json", "--data"]).arg(&data).arg(&backup).output().await?;
+        assert!(output.status.success() && String::from_utf8(output.stderr)?.contains("`objects.location`"));
+        anyhow::Ok(serde_json::from_slice::<Value>(&output.stdout)?)
+    };
+    fs::write(&files(&env)?[0], "truncated")?;
+    assert_eq!(copy("backup").await?["missing_blobs"], 1);
+    fs::remove_dir_all(data.join("blobs"))?;
+    let restored = copy("restore").await?;
+    assert_eq!(restored["missing_blobs"], 1);
+
+    let (copies, file) = (backup.with_extension("blobs"), files(&env)?.remove(0));
+    let copied_file = copies.join(file.strip_prefix(data.join("blobs"))?);
+    let replaced = PathBuf::from(restored["replaced"].as_str().context("nothing was replaced")?);
+    for path in [&copies, &copied_file, &data.join("blobs"), &file, &replaced] {
+        assert_eq!(fs::metadata(path)?.permissions().mode() & 0o077, 0, "{}", path.display());
+    }
+    fs::remove_dir_all(copies)?;
+    fs::remove_file(file)?;
+    assert_eq!(copy("restore").await?["missing_blobs"], 2);
+    Ok(())
 }
 
 // BLB-6, BAK-1
