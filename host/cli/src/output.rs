@@ -119,6 +119,14 @@ pub(super) fn sanitize_multiline(text: &str) -> String {
     text.chars().map(|character| if is_allowed(character) { character } else { '\u{fffd}' }).collect()
 }
 
+/// Formats JSON without control characters. `serde_json` escapes only those below U+0020.
+pub(super) fn format_json(value: &serde_json::Value) -> String {
+    let escape = |character: char| {
+        if character.is_control() { format!("\\u{:04x}", u32::from(character)) } else { character.into() }
+    };
+    value.to_string().chars().map(escape).collect()
+}
+
 fn truncate(text: &str) -> String {
     if text.chars().count() <= CELL_CHARS_MAX {
         return text.to_owned();

@@ -88,6 +88,10 @@ pub(super) async fn read_blob(
     let bytes = read.await.unwrap_or_else(timed_out).map_err(Stop)?;
     let fuel = store.get_fuel()?.checked_sub(FUEL_PER_READ + bytes.len() as u64 * FUEL_PER_BYTE);
     store.set_fuel(fuel.ok_or(Trap::OutOfFuel)?)?;
+    // The guest may pass what it has read to `codecs`, although that is more than any output.
+    let memory_bytes = usize::try_from(store.data().manifest.limits.memory_bytes).unwrap_or(usize::MAX);
+    let lifted_bytes_max = store.hostcall_fuel();
+    store.set_hostcall_fuel((lifted_bytes_max + bytes.len()).min(memory_bytes).max(lifted_bytes_max));
     Ok((bytes.into(),))
 }
 

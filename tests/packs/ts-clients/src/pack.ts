@@ -74,7 +74,9 @@ export default connector({
       const response = await fetch("https://api.github.com/repos/tester/demo/raw/large.jsonl");
       const file = new File([await response.blob()], "large é.jsonl");
       const { id, filename } = await openai.files.create({ file, purpose: "fine-tune" });
-      return [id, filename];
+      const digest = new Uint8Array(await crypto.subtle.digest("SHA-256", await file.arrayBuffer()));
+      const hex = Array.from(digest, (byte) => byte.toString(16).padStart(2, "0")).join("");
+      return [id, filename, hex, (await file.text()).length];
     },
 
     /** Makes requests of every client, so that a kill is likely to interrupt one. */

@@ -150,8 +150,8 @@ async fn use_each_feature(servers: &Servers, admin: &AdminClient) -> anyhow::Res
     let content: String = (0..150_000).map(|line| format!("{{\"line\":{line}}}\n")).collect();
     let file = json!({ "content": BASE64_STANDARD.encode(&content) });
     servers.gitea.create(&format!("{REPO}/contents/large.jsonl"), file).await?;
-    let digest: String = Sha256::digest(content).iter().map(|byte| format!("{byte:02x}")).collect();
-    assert_eq!(run(admin, "upload", json!({})).await?, json!([digest, "large é.jsonl"]));
+    let digest: String = Sha256::digest(&content).iter().map(|byte| format!("{byte:02x}")).collect();
+    assert_eq!(run(admin, "upload", json!({})).await?, json!([digest, "large é.jsonl", digest, content.len()]));
     Ok(())
 }
 
