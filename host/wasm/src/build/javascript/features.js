@@ -12,6 +12,7 @@ export const FEATURES = {
   // Differences between the engine and Node.js.
   dates: [".Date"],
   "regexp-statics": [".$1", ".$2", ".$3", ".lastMatch", ".lastParen", ".leftContext", ".rightContext"],
+  sort: [".sort", ".toSorted"],
   "weak-ref": [".WeakRef"],
   "async-generators": [".__asyncGenerator"],
   "async-functions": [".AsyncFunction"],

@@ -26,6 +26,27 @@ class Base {
 
 export default {
   ...Object.fromEntries(DATES.map((text) => [`date ${text}`, () => [Date.parse(text), new Date(text).getTime()]])),
+  "one-sided comparators": () => {
+    const comparators = [
+      (a, b) => (a.t < b.t ? -1 : 0),
+      (a, b) => (a.t < b.t ? 1 : -1),
+      (a, b) => (a.t > b.t ? 1 : -1),
+      (a, b) => (a.t >= b.t ? 1 : -1),
+      (a, b) => a.t > b.t,
+      () => -1,
+    ];
+    return [0, 1, 2, 3, 12, 150].flatMap((length) => {
+      const rows = Array.from({ length }, (_, id) => ({ id, t: (id * id * 7 + id) % 11 }));
+      const results = comparators.flatMap((compare) => [rows.toSorted(compare), [...rows].sort(compare)]);
+      return results.map((sorted) => sorted.map(({ id }) => id).join());
+    });
+  },
+  "sorting holes and array-likes": () => {
+    const compare = (a, b) => a - b;
+    const lists = [[3, , undefined, 1, , 2], { 0: 2, 2: 1, 3: undefined, length: 4 }, {}];
+    const sorted = ["toSorted", "sort"].flatMap((name) => lists.map((list) => [][name].call(list, compare)));
+    return sorted.map((list) => Object.entries(list).map(([key, value]) => `${key}=${value}`));
+  },
   "date formats": () => {
     const date = new Date(1782945000123);
     const methods = ["toString", "toDateString", "toTimeString", "toUTCString", "toISOString", "toJSON"];
