@@ -8,15 +8,24 @@ import { codec, decodeBody, decodeLatin1, encode, encodeLatin1, toText } from ".
 type Value = string | PartsFile;
 type Entry = [name: string, value: Value];
 
-function toEntry(name: unknown, value: unknown, filename: string | undefined): Entry {
+/** A file's name, or the options of the `form-data` package, which resolves to this class. */
+type FileOptions = string | { filename?: string; contentType?: string };
+
+function toEntry(name: unknown, value: unknown, fileOptions: FileOptions | undefined): Entry {
+  const filename = typeof fileOptions === "object" ? fileOptions?.filename : fileOptions;
+  const type = typeof fileOptions === "object" ? fileOptions?.contentType : undefined;
+  // The standard turns bytes into text, which corrupts them.
+  if (ArrayBuffer.isView(value) || value instanceof ArrayBuffer) value = new PartsBlob([value]);
   if (!(value instanceof PartsBlob)) {
-    if (filename !== undefined || isForeignBlob(value)) throw new TypeError("the file of a form must be a global Blob");
+    if (fileOptions !== undefined || isForeignBlob(value)) {
+      throw new TypeError("the file of a form must be bytes or a global Blob");
+    }
     return [toText(name), toText(value)];
   }
   const file = value instanceof PartsFile ? value : undefined;
-  if (file && filename === undefined) return [toText(name), file];
-  const options = { type: value.type, lastModified: file?.lastModified };
-  return [toText(name), new PartsFile([value], filename ?? "blob", options)];
+  if (file && fileOptions === undefined) return [toText(name), file];
+  const options = { type: type ?? value.type, lastModified: file?.lastModified };
+  return [toText(name), new PartsFile([value], filename ?? file?.name ?? "blob", options)];
 }
 
 /** @internal */
@@ -27,12 +36,12 @@ export class PartsFormData {
     if (form !== undefined) throw new TypeError("FormData takes no argument: add fields with `append`");
   }
 
-  append(name: string, value: unknown, filename?: string): void {
-    this.#entries.push(toEntry(name, value, filename));
+  append(name: string, value: unknown, options?: FileOptions): void {
+    this.#entries.push(toEntry(name, value, options));
   }
 
-  set(name: string, value: unknown, filename?: string): void {
-    const entry = toEntry(name, value, filename);
+  set(name: string, value: unknown, options?: FileOptions): void {
+    const entry = toEntry(name, value, options);
     const position = this.#entries.findIndex(([other]) => other === entry[0]);
     this.delete(name);
     this.#entries.splice(position < 0 ? this.#entries.length : position, 0, entry);

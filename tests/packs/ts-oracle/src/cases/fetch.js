@@ -30,6 +30,16 @@ export default {
   tags: () => [`${new File([], "a")}`, `${createForm()}`, `${new Response()}`, new Blob([], { type: "é" }).type],
   "multipart form": () => fieldsOf(createForm()),
   "URL-encoded form": () => fieldsOf(new URLSearchParams("a=b+%C3%A9&a=%25")),
+  "bytes in a form": async () => {
+    const bytes = Uint8Array.of(255, 0, 200);
+    const form = new FormData();
+    // Node.js needs a `Blob` to send what a pack sends for bytes.
+    const file = globalThis.navigator?.userAgent === "Forebay" ? bytes : new Blob([bytes]);
+    form.append("unnamed", file);
+    form.append("named", file, "a.bin");
+    const files = [...(await new Response(form).formData()).values()];
+    return Promise.all(files.map(async (part) => [part.name, part.type, ...new Uint8Array(await part.arrayBuffer())]));
+  },
   "invalid bodies": () => Promise.all([new Response("a").formData(), new Response("").json()].map(settled)),
   "invalid statuses": () => [204, 99].map((status) => attempt(() => new Response("a", { status }))),
   "special responses": async () => [
