@@ -24,6 +24,9 @@ const here = fileURLToPath(new URL(".", import.meta.url));
 const { locales = [], tests = [] } = JSON.parse(await readFile(`${here}manifest.json`, "utf8"));
 const isTest = tests.length > 0;
 
+/** The host's limit. See check.rs. */
+const COMPONENT_BYTES_MAX = 64 * 1024 * 1024;
+
 const modules = {
   name: "forebay",
   setup({ onResolve, onLoad }) {
@@ -112,19 +115,35 @@ function loader({ isDeferred }) {
   };
 }
 
-/** Returns the component, or else the message and the source lines of the error that its top-level code has thrown. */
+/** Lists the packages that contribute most to the bundle, one per line. */
+function largestPackages({ outputs }) {
+  const sizes = new Map();
+  for (const [file, { bytesInOutput }] of Object.entries(outputs["bundle.js"].inputs)) {
+    if (isRuntime(file)) continue;
+    const name = /.*node_modules\/((?:@[^/]+\/)?[^/]+)/.exec(file)?.[1] ?? "the pack's own modules";
+    sizes.set(name, (sizes.get(name) ?? 0) + bytesInOutput);
+  }
+  const largest = [...sizes].sort(([, left], [, right]) => right - left).slice(0, 5);
+  return largest.map(([name, bytes]) => `  ${name}: ${Math.ceil(bytes / 1024)} KiB`).join("\n");
+}
+
+/**
+ * Returns the component and esbuild's metafile, or else the message and the source lines of the error that its
+ * top-level code has thrown.
+ */
 async function snapshot(plugins) {
-  const { outputFiles } = await bundle({
+  const { outputFiles, metafile } = await bundle({
     entryPoints: [`${here}${isTest ? "testing/" : ""}exports.js`],
     plugins,
     // `__async` is esbuild's helper for `async` functions, and the first user of that name in the bundle.
     footer: { js: "__async = globalThis.forebayRunAsync;" },
     sourcemap: "external",
+    metafile: true,
   });
   const output = (extension) => outputFiles.find(({ path }) => path.endsWith(extension)).text;
   const map = new SourceMap(JSON.parse(output(".map")));
   const sourceLines = tabulate(output(".js"), map);
-  return componentize({
+  const result = await componentize({
     jsSource: `globalThis.forebaySourceLines = ${JSON.stringify(sourceLines)};${repair(output(".js"), map)}`,
     witPath: `${here}wit`,
     world: "pack",
@@ -135,6 +154,7 @@ async function snapshot(plugins) {
     message: message.split(/\n +at /)[0].replace(/^.*module evaluation: (?:Error: ([^]*)\n(?=.*\1\s*$))?/, ""),
     frames: mapStack(message, sourceLines),
   }));
+  return { ...result, metafile };
 }
 
 const features = await selectFeatures(bundle, isTest ? ["pack:tests"] : []);
@@ -154,6 +174,14 @@ if (need && !isTest) {
 if (need) result = await snapshot([features.plugin, intl, loader({ isDeferred: true })]);
 if (!result.component) {
   console.error(result.message + result.frames);
+  process.exit(1);
+}
+if (result.component.length > COMPONENT_BYTES_MAX) {
+  console.error(
+    `component is too large: ${result.component.length} bytes (maximum ${COMPONENT_BYTES_MAX}). Code takes about ten ` +
+      `times its size, and most of it comes from:\n${largestPackages(result.metafile)}\n` +
+      "Import only the part of a package that you need, call the API with `fetch`, or keep less data at the top level.",
+  );
   process.exit(1);
 }
 await writeFile(`${here}component.wasm`, result.component);
