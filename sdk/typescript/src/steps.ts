@@ -149,6 +149,8 @@ export class Steps {
   inFlightCount = 0;
   /** The number of requests in flight. */
   requestCount = 0;
+  /** When those began that timers may overtake, oldest first. It lacks pauses, and requests older than all timers. */
+  #requestTimes?: Map<StepPromise, number>;
   /** The number of required steps in flight. */
   #required = 0;
   #latestRequired = -1;
@@ -186,7 +188,14 @@ export class Steps {
     this.#latestRequired = promise[HANDLE] = promise[REQUEST] = this.#begin(step, promise);
     this.#required++;
     this.requestCount++;
+    if (this.timers && step.tag === "request") (this.#requestTimes ??= new Map()).set(promise, this.now());
     return promise;
+  }
+
+  /** Whether a request that began before `time` is in flight. A pause continues a request of any age. */
+  hasRequestBefore(time: number): boolean {
+    if (this.requestCount === 0) return false;
+    return this.#requestTimes?.size !== this.requestCount || this.#requestTimes.values().next().value! < time;
   }
 
   /** Rejects the promise of a request. The host goes on with the step, but the flow disregards it. */
@@ -196,7 +205,7 @@ export class Steps {
     if (handle === undefined || !(handle in this.#inFlight)) return;
     this.#end(handle);
     this.#release(promise);
-    this.requestCount--;
+    this.#endRequest(promise);
     this.#host.reject(promise, reason);
   }
 
@@ -311,7 +320,7 @@ export class Steps {
     if (!promise) return;
     this.#end(handle);
     this.#release(promise);
-    if (promise[REQUEST] !== undefined) this.requestCount--;
+    if (promise[REQUEST] !== undefined) this.#endRequest(promise);
     else if (handle === this.#response) this.#response = undefined;
     if (outcome.tag === "error" && outcome.val.kind === "cancelled") {
       this.cancellations++;
@@ -393,6 +402,11 @@ export class Steps {
   #end(handle: number): void {
     delete this.#inFlight[handle];
     this.inFlightCount--;
+  }
+
+  #endRequest(promise: StepPromise): void {
+    this.requestCount--;
+    this.#requestTimes?.delete(promise);
   }
 
   /** Stops requiring a step. */

@@ -4,6 +4,8 @@ import { Failure } from "./failure.js";
 
 const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
 const INTEGER_KEY = "\0integer";
+/** A pack replaces the global one. */
+const { stringify } = JSON;
 
 /**
  * The functions that a pack replaces with the host's or the engine's. These versions serve Node.js and top-level code.
@@ -94,9 +96,9 @@ export function parseJson<T = unknown>(text: string): T {
 }
 
 /** Like `JSON.stringify`, but writes a `BigInt` as a number. */
-export function stringifyJson(value: unknown): string | undefined {
+export function stringifyJson(value: unknown, space?: string | number): string | undefined {
   try {
-    return JSON.stringify(value);
+    return stringify(value, null, space);
   } catch (error) {
     if (!(error instanceof TypeError)) throw error;
   }
@@ -105,7 +107,7 @@ export function stringifyJson(value: unknown): string | undefined {
     let surplus = 0;
     const quote = (_: string, value: unknown) => (typeof value === "bigint" ? (surplus--, mark + value) : value);
     const unquote = (_: string, digits: string) => (surplus++, digits);
-    const text = JSON.stringify(value, quote).replace(new RegExp(`"${mark}(-?\\d+)"`, "g"), unquote);
+    const text = stringify(value, quote, space).replace(new RegExp(`"${mark}(-?\\d+)"`, "g"), unquote);
     if (surplus === 0) return text;
   }
 }

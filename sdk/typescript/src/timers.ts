@@ -1,8 +1,9 @@
 // `setTimeout` and its relatives.
 //
 // API clients set a timeout around each call. It must not fire while the host retries the request, nor cost a write.
-// So a timer is only an entry in a queue until the flow has no request outstanding. Then one sleep, the *alarm*, waits
-// for the earliest timer. Every decision depends only on the journal, and is therefore the same in a replay.
+// So a timer is only an entry in a queue until the requests that began before its due time have ended. Once none is
+// outstanding, one sleep, the *alarm*, waits for the earliest timer. Every decision depends only on the journal, and is
+// therefore the same in a replay.
 
 import { ambient } from "./ambient.js";
 import { minutes } from "./duration.js";
@@ -153,8 +154,9 @@ class Timers implements TimerQueue {
   poll(): (() => void) | undefined {
     // These go first, so that a client that yields after a slow request can still clear its timeout.
     if (this.#ready.size > 0 && this.#burst < BURST_MAX) return this.#fireReady;
+    const first = this.#delayed[0];
+    if (first && first.due <= this.#now() && !this.#steps.hasRequestBefore(first.due)) return this.#fireDelayed;
     if (this.#steps.requestCount > 0) return undefined;
-    if (this.#delayed.length > 0 && this.#delayed[0].due <= this.#now()) return this.#fireDelayed;
 
     const due = this.#nextWakeup();
     if (due !== undefined && this.#steps.isInterrupted) return () => this.#skipTo(due);

@@ -85,3 +85,8 @@ test("a step error has the response, but its message does not", async () => {
   assert.deepEqual([error.code, error.response.json()], [400, { error: "secret" }]);
   assert.doesNotMatch(error.message + JSON.stringify(error), /secret/);
 });
+
+// GST-8
+test("indented JSON keeps integers exact", () => {
+  assert.equal(stringifyJson({ id: 8202522731445525542n }, 1), '{\n "id": 8202522731445525542\n}');
+});

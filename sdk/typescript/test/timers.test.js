@@ -50,6 +50,19 @@ test("a timeout around a request neither fires nor takes a step", async () => {
 });
 
 // SLP-2
+test("requests in a row do not starve timers", async () => {
+  const flow = async () => {
+    const signal = AbortSignal.timeout(500);
+    let [requests, ticks] = [0, 0];
+    const interval = setInterval(() => ticks++, 100);
+    for (; !signal.aborted && requests < 8; requests++) await fetch(API);
+    clearInterval(interval);
+    return [requests, ticks];
+  };
+  assert.deepEqual(await measure(flow, (host) => host.respond(API, 200, { delayMs: 300 })), [[3, 2], 3]);
+});
+
+// SLP-2
 test("a timer fires during a wait, unless it is an unreferenced interval", async () => {
   const flow = async (ctx) => {
     setInterval(() => {}, minutes(1)).unref();

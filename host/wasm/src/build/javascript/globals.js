@@ -14,7 +14,7 @@ import { provideSettings } from "./sdk/config.js";
 import { StepError } from "./sdk/failure.js";
 import { watchedCombinators } from "./sdk/race.js";
 import { Steps } from "./sdk/steps.js";
-import { codec, isUnsafeInteger, toText } from "./sdk/text.js";
+import { codec, isUnsafeInteger, stringifyJson, toText } from "./sdk/text.js";
 import { virtualDate, virtualRandom } from "./sdk/virtual.js";
 import { decodeUtf8, encodeUtf8 } from "./utf8.js";
 
@@ -37,6 +37,12 @@ Object.assign(codec, {
       typeof value === "number" && isUnsafeInteger(value, source) ? BigInt(source) : value,
     ),
 });
+
+// Libraries send back what `Response.json()` gave them. A replacer may have state, so it cannot be tried twice.
+const standardStringify = JSON.stringify;
+JSON.stringify = function stringify(value, replacer, space) {
+  return replacer ? standardStringify(value, replacer, space) : stringifyJson(value, space);
+};
 
 /** Connects the globals to the host. Called last before the snapshot is taken. */
 export function finishBuilding() {
