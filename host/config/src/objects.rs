@@ -31,7 +31,7 @@ section! {
 }
 
 section! {
-    /// The object store, which holds large response bodies (blobs) and checkpoints: a directory or an S3 bucket.
+    /// The object store for large response bodies (blobs) and checkpoints: a directory or an S3 bucket.
     pub(super) struct RawObjects {
         /// A directory, or `s3://BUCKET[/PREFIX]`, in which the host creates `blobs` and `checkpoints`. Defaults to the
         /// data directory. Hosts that share a database must also share the location if their flows use blobs. Give a

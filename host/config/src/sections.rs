@@ -271,7 +271,7 @@ impl MemoryConfig {
 }
 
 section! {
-    /// Limits on compiling a pack. A host compiles up to two at a time, each in a process of its own, and rejects a pack
+    /// Limits on compiling a pack. A host compiles up to two at a time, each in a process of its own. It rejects a pack
     /// that exceeds a limit. Give all hosts the same limits.
     pub struct CompilerConfig {
         /// Maximum memory of one compilation.
