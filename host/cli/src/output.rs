@@ -119,12 +119,16 @@ pub(super) fn sanitize_multiline(text: &str) -> String {
     text.chars().map(|character| if is_allowed(character) { character } else { '\u{fffd}' }).collect()
 }
 
-/// Formats JSON without control characters. `serde_json` escapes only those below U+0020.
-pub(super) fn format_json(value: &serde_json::Value) -> String {
+/// Like [`sanitize_multiline`], for JSON, whose value must not change. Its strings can hold U+007F to U+009F unescaped.
+pub(super) fn sanitize_json(json: &str) -> String {
     let escape = |character: char| {
-        if character.is_control() { format!("\\u{:04x}", u32::from(character)) } else { character.into() }
+        if character.is_control() && !character.is_ascii_whitespace() {
+            format!("\\u{:04x}", u32::from(character))
+        } else {
+            character.into()
+        }
     };
-    value.to_string().chars().map(escape).collect()
+    json.chars().map(escape).collect()
 }
 
 fn truncate(text: &str) -> String {
