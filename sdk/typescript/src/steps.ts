@@ -224,6 +224,11 @@ export class Steps {
     this.#interruption = { handle, outcome, refused: [] };
   }
 
+  /** Whether the flow has returned or thrown. */
+  get hasSettled(): boolean {
+    return this.#result !== undefined;
+  }
+
   get isInterrupted(): boolean {
     return this.#interruption !== undefined;
   }

@@ -6,7 +6,7 @@
 // therefore the same in a replay.
 
 import { ambient } from "./ambient.js";
-import { minutes } from "./duration.js";
+import { minutes, seconds } from "./duration.js";
 import type { Outcome, Steps, TimerQueue } from "./steps.js";
 
 /** The timers without a delay that may fire between two completions. Beyond that, the flow is probably polling. */
@@ -15,6 +15,8 @@ const BURST_MAX = 1_000;
 const IDLE_ALARMS_MAX = 1_000;
 /** How long after its return a flow waits for timeouts. This covers the backoff of a call that it did not await. */
 const LINGER_MS = minutes(5);
+/** An overdue timer of this age may be the timeout of a request that the host has retried. */
+const SLOW_CALL_MS = seconds(5);
 /** The longest delay of Node.js. A longer one takes several alarms, so that it need not be within the flow's age. */
 const ALARM_MS_MAX = 2 ** 31 - 1;
 
@@ -152,10 +154,10 @@ class Timers implements TimerQueue {
   }
 
   poll(): (() => void) | undefined {
-    // These go first, so that a client that yields after a slow request can still clear its timeout.
-    if (this.#ready.size > 0 && this.#burst < BURST_MAX) return this.#fireReady;
-    const first = this.#delayed[0];
-    if (first && first.due <= this.#now() && !this.#steps.hasRequestBefore(first.due)) return this.#fireDelayed;
+    const overdue = this.#overdue();
+    const hasReady = this.#ready.size > 0 && this.#burst < BURST_MAX;
+    if (overdue && !(hasReady && this.#mayBeTimeout(overdue))) return this.#fireDelayed;
+    if (hasReady) return this.#fireReady;
     if (this.#steps.requestCount > 0) return undefined;
 
     const due = this.#nextWakeup();
@@ -168,6 +170,19 @@ class Timers implements TimerQueue {
 
   #now(): number {
     return this.#steps.hasStarted ? Math.max(this.#steps.now(), this.#reached) : 0;
+  }
+
+  /** Returns the earliest timer with a delay, if it may fire now. */
+  #overdue(): Timer | undefined {
+    const timer = this.#delayed[0];
+    if (!timer || timer.due > this.#now()) return undefined;
+    // Timers that start requests could otherwise keep a flow going forever after it has returned.
+    return this.#steps.hasRequestBefore(this.#steps.hasSettled ? Infinity : timer.due) ? undefined : timer;
+  }
+
+  /** Such a timer lets those without a delay go first, because a client may yield before it clears its timeout. */
+  #mayBeTimeout({ due, delay }: Timer): boolean {
+    return due > this.#reached && this.#now() - (due - delay) >= SLOW_CALL_MS;
   }
 
   #pending(): Timer[] {

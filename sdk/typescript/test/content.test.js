@@ -90,3 +90,13 @@ test("a step error has the response, but its message does not", async () => {
 test("indented JSON keeps integers exact", () => {
   assert.equal(stringifyJson({ id: 8202522731445525542n }, 1), '{\n "id": 8202522731445525542\n}');
 });
+
+// GST-8
+test("JSON.stringify writes large integers, also those that a replacer leaves", () => {
+  const seen = new Set();
+  const once = (_, value) => (seen.has(value) ? "again" : (seen.add(value), value));
+  const quote = (_, value) => (typeof value === "bigint" ? `${value}` : value);
+  assert.equal(JSON.stringify({ id: ID }), `{"id":${ID}}`);
+  assert.equal(JSON.stringify({ id: ID }, once), `{"id":${ID}}`);
+  assert.equal(JSON.stringify({ id: ID }, quote), `{"id":"${ID}"}`);
+});

@@ -16,6 +16,12 @@ async function measure(flow, prepare = () => {}) {
   return (await host.flow(event({}))).result;
 }
 
+/** Queues more responses than any test needs, each of which takes 300 ms. */
+function respondSlowly(host) {
+  for (let count = 0; count < 50; count++) host.respond(API, 200, { delayMs: 300 });
+  return host;
+}
+
 // SLP-2
 test("timers fire in order, and only delays take a step", async () => {
   const flow = async (ctx) => {
@@ -59,7 +65,34 @@ test("requests in a row do not starve timers", async () => {
     clearInterval(interval);
     return [requests, ticks];
   };
-  assert.deepEqual(await measure(flow, (host) => host.respond(API, 200, { delayMs: 300 })), [[3, 2], 3]);
+  assert.deepEqual(await measure(flow, respondSlowly), [[3, 2], 3]);
+});
+
+// SLP-2
+test("an overdue timer goes before one without a delay, unless it may be the timeout of a slow call", async () => {
+  const flow = async () => {
+    const seen = [];
+    setTimeout(() => seen.push("overdue"), 100);
+    await fetch(API);
+    setTimeout(() => seen.push("zero"), 0);
+    await delay(0);
+    await delay(1);
+    return seen.join();
+  };
+  const order = async (delayMs) => (await measure(flow, (host) => host.respond(API, 200, { delayMs })))[0];
+  assert.deepEqual([await order(500), await order(hours(1))], ["overdue,zero", "zero,overdue"]);
+});
+
+// SLP-2
+test("an interval that makes requests does not keep a flow from ending", async () => {
+  let ticks = 0;
+  const poll = () => ++ticks < 20 && fetch(API).then(() => fetch(API));
+  const run = () => {
+    setInterval(poll, 100);
+    poll();
+  };
+  await respondSlowly(new TestHost({ run })).flow(event({}));
+  assert.equal(ticks, 1);
 });
 
 // SLP-2

@@ -41,7 +41,13 @@ Object.assign(codec, {
 // Libraries send back what `Response.json()` gave them. A replacer may have state, so it cannot be tried twice.
 const standardStringify = JSON.stringify;
 JSON.stringify = function stringify(value, replacer, space) {
-  return replacer ? standardStringify(value, replacer, space) : stringifyJson(value, space);
+  if (!replacer) return stringifyJson(value, space);
+  if (typeof replacer !== "function") return standardStringify(value, replacer, space);
+  function replace(key, original) {
+    const result = replacer.call(this, key, original);
+    return typeof result === "bigint" ? JSON.rawJSON(`${result}`) : result;
+  }
+  return standardStringify(value, replace, space);
 };
 
 /** Connects the globals to the host. Called last before the snapshot is taken. */
