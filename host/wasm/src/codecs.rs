@@ -1,16 +1,18 @@
 //! The `codecs` import: text encodings and digests, which would be slow or large inside an interpreter.
 //!
-//! Every function is pure. Its work is charged to the guest's fuel, so a loop of calls is bounded like any other.
+//! Results depend only on the guest's input. Work is charged to its fuel, so a loop of calls is bounded like any other.
 //! Wasmtime bounds the arguments of a call (see `call`), and a result is at most three times as large.
 
-use hmac::digest::{Digest, block_api::EagerHash};
-use hmac::{Hmac, KeyInit, Mac};
+use hmac::digest::{Digest, FixedOutput, Update, block_api::BlockSizeUser};
+use hmac::{KeyInit, SimpleHmac};
 use wasmtime::component::Linker;
 
 use super::call::charge_fuel;
 use super::contract::codecs::{Algorithm, DecodedText};
 use super::contract::{PACKAGE, VERSION};
+use super::failure::Stop;
 use super::imports::CallState;
+use super::output::bad_output;
 
 /// Fuel for a byte of UTF-8, which takes about as long to validate as to copy.
 const UTF8_FUEL: u64 = 1;
@@ -18,6 +20,8 @@ const UTF8_FUEL: u64 = 1;
 const TRANSFORM_FUEL: u64 = 8;
 /// An HMAC of nothing still hashes this many bytes.
 const DIGEST_OVERHEAD_BYTES: usize = 512;
+/// The unfinished digests of one call. Each takes a few hundred bytes of the host's memory.
+const OPEN_DIGESTS_MAX: usize = 256;
 
 pub(super) fn add_codecs_to_linker(linker: &mut Linker<CallState>) -> wasmtime::Result<()> {
     let mut interface = linker.instance(&format!("{PACKAGE}/codecs@{VERSION}"))?;
@@ -42,7 +46,78 @@ pub(super) fn add_codecs_to_linker(linker: &mut Linker<CallState>) -> wasmtime::
         let hashed = DIGEST_OVERHEAD_BYTES + key.as_ref().map_or(0, Vec::len) + bytes.len();
         charge_fuel(&mut store, hashed as u64 * TRANSFORM_FUEL)?;
         Ok((digest(algorithm, key.as_deref(), &bytes),))
+    })?;
+    interface.func_wrap("start-digest", |mut store, (algorithm, key): (Algorithm, Option<Vec<u8>>)| {
+        let hashed = DIGEST_OVERHEAD_BYTES + key.as_ref().map_or(0, Vec::len);
+        charge_fuel(&mut store, hashed as u64 * TRANSFORM_FUEL)?;
+        Ok((store.data_mut().digests.insert(start_digest(algorithm, key.as_deref()))?,))
+    })?;
+    interface.func_wrap("update-digest", |mut store, (handle, bytes): (u32, Vec<u8>)| {
+        charge_fuel(&mut store, bytes.len() as u64 * TRANSFORM_FUEL)?;
+        store.data_mut().digests.get(handle)?.add(&bytes);
+        Ok(())
+    })?;
+    interface.func_wrap("copy-digest", |mut store, (handle,): (u32,)| {
+        charge_fuel(&mut store, DIGEST_OVERHEAD_BYTES as u64 * TRANSFORM_FUEL)?;
+        let digests = &mut store.data_mut().digests;
+        let copy = digests.get(handle)?.copy();
+        Ok((digests.insert(copy)?,))
+    })?;
+    interface.func_wrap("finish-digest", |mut store, (handle,): (u32,)| {
+        charge_fuel(&mut store, DIGEST_OVERHEAD_BYTES as u64 * TRANSFORM_FUEL)?;
+        Ok((store.data_mut().digests.remove(handle)?.finish(),))
     })
+}
+
+/// The unfinished digests of a call, indexed by handle.
+#[derive(Default)]
+pub(super) struct OpenDigests(Vec<Option<Box<dyn Hasher>>>);
+
+impl OpenDigests {
+    fn insert(&mut self, hasher: Box<dyn Hasher>) -> Result<u32, Stop> {
+        let index = self.0.iter().position(Option::is_none).unwrap_or(self.0.len());
+        if index == OPEN_DIGESTS_MAX {
+            return Err(Stop(bad_output(format!("{OPEN_DIGESTS_MAX} digests are unfinished: finish some first"))));
+        }
+        match self.0.get_mut(index) {
+            Some(slot) => *slot = Some(hasher),
+            None => self.0.push(Some(hasher)),
+        }
+        Ok(u32::try_from(index).expect("the index is below the limit"))
+    }
+
+    fn get(&mut self, handle: u32) -> Result<&mut Box<dyn Hasher>, Stop> {
+        self.0.get_mut(handle as usize).and_then(Option::as_mut).ok_or_else(|| unknown_digest(handle))
+    }
+
+    fn remove(&mut self, handle: u32) -> Result<Box<dyn Hasher>, Stop> {
+        self.0.get_mut(handle as usize).and_then(Option::take).ok_or_else(|| unknown_digest(handle))
+    }
+}
+
+fn unknown_digest(handle: u32) -> Stop {
+    Stop(bad_output(format!("{handle} is not the handle of an unfinished digest")))
+}
+
+/// A hash function or an HMAC, with its state.
+trait Hasher: Send + Sync {
+    fn add(&mut self, bytes: &[u8]);
+    fn copy(&self) -> Box<dyn Hasher>;
+    fn finish(self: Box<Self>) -> Vec<u8>;
+}
+
+impl<State: FixedOutput + Clone + Send + Sync + 'static> Hasher for State {
+    fn add(&mut self, bytes: &[u8]) {
+        Update::update(self, bytes);
+    }
+
+    fn copy(&self) -> Box<dyn Hasher> {
+        Box::new(self.clone())
+    }
+
+    fn finish(self: Box<Self>) -> Vec<u8> {
+        self.finalize_fixed().to_vec()
+    }
 }
 
 fn decode_text(label: &str, bytes: &[u8]) -> Option<DecodedText> {
@@ -64,20 +139,27 @@ fn is_plain_json(text: &str) -> bool {
 }
 
 fn digest(algorithm: Algorithm, key: Option<&[u8]>, bytes: &[u8]) -> Vec<u8> {
+    let mut hasher = start_digest(algorithm, key);
+    hasher.add(bytes);
+    hasher.finish()
+}
+
+fn start_digest(algorithm: Algorithm, key: Option<&[u8]>) -> Box<dyn Hasher> {
     match algorithm {
-        Algorithm::Md5 => digest_with::<md5::Md5>(key, bytes),
-        Algorithm::Sha1 => digest_with::<sha1::Sha1>(key, bytes),
-        Algorithm::Sha224 => digest_with::<sha2::Sha224>(key, bytes),
-        Algorithm::Sha256 => digest_with::<sha2::Sha256>(key, bytes),
-        Algorithm::Sha384 => digest_with::<sha2::Sha384>(key, bytes),
-        Algorithm::Sha512 => digest_with::<sha2::Sha512>(key, bytes),
+        Algorithm::Md5 => start_with::<md5::Md5>(key),
+        Algorithm::Sha1 => start_with::<sha1::Sha1>(key),
+        Algorithm::Sha224 => start_with::<sha2::Sha224>(key),
+        Algorithm::Sha256 => start_with::<sha2::Sha256>(key),
+        Algorithm::Sha384 => start_with::<sha2::Sha384>(key),
+        Algorithm::Sha512 => start_with::<sha2::Sha512>(key),
     }
 }
 
-fn digest_with<Hash: EagerHash + Digest>(key: Option<&[u8]>, bytes: &[u8]) -> Vec<u8> {
-    let Some(key) = key else { return Hash::digest(bytes).to_vec() };
-    let hmac = Hmac::<Hash>::new_from_slice(key).expect("HMAC accepts a key of any length");
-    hmac.chain_update(bytes).finalize().into_bytes().to_vec()
+fn start_with<Hash: Digest + BlockSizeUser + Hasher + Clone + 'static>(key: Option<&[u8]>) -> Box<dyn Hasher> {
+    match key {
+        Some(key) => Box::new(SimpleHmac::<Hash>::new_from_slice(key).expect("HMAC accepts a key of any length")),
+        None => Box::new(Hash::new()),
+    }
 }
 
 #[cfg(test)]
@@ -103,6 +185,23 @@ mod tests {
             assert_eq!(actual, [(plain.to_owned(), length), (keyed.to_owned(), length)]);
             assert_ne!(digest(algorithm, Some(b""), b"abc"), digest(algorithm, None, b"abc"));
         }
+    }
+
+    #[test]
+    fn open_digests_are_independent_and_bounded() {
+        let mut digests = OpenDigests::default();
+        let first = digests.insert(start_digest(Algorithm::Sha256, None)).unwrap();
+        digests.get(first).unwrap().add(b"a");
+        for _ in 1..OPEN_DIGESTS_MAX {
+            let copy = digests.get(first).unwrap().copy();
+            digests.insert(copy).unwrap();
+        }
+        assert!(digests.insert(start_digest(Algorithm::Md5, None)).is_err());
+        digests.get(first).unwrap().add(b"bc");
+        assert_eq!(digests.remove(first).unwrap().finish(), digest(Algorithm::Sha256, None, b"abc"));
+        assert_eq!(digests.remove(1).unwrap().finish(), digest(Algorithm::Sha256, None, b"a"));
+        assert!(digests.get(first).is_err() && digests.remove(u32::MAX).is_err());
+        assert_eq!(digests.insert(start_digest(Algorithm::Md5, None)).unwrap(), first);
     }
 
     // GST-8

@@ -18,7 +18,7 @@ use wasmtime::component::{Component, HasSelf, Linker};
 
 use super::blobs::BlobAccess;
 use super::call::Preemption;
-use super::codecs::add_codecs_to_linker;
+use super::codecs::{OpenDigests, add_codecs_to_linker};
 use super::contract::{ConnectorPre, clock, config, diagnostics, log, types};
 use super::instance::{StepState, add_steps_to_linker};
 use super::limits::MemoryLimiter;
@@ -51,6 +51,7 @@ pub(super) enum Logging {
 pub(super) struct CallState {
     pub(super) memory: MemoryLimiter,
     pub(super) panic: Option<String>,
+    pub(super) digests: OpenDigests,
     /// Present only in `run`.
     pub(super) steps: Option<StepState>,
     /// Present only in `run`.
@@ -141,6 +142,7 @@ impl CallState {
         Self {
             memory: MemoryLimiter::new(manifest.limits.memory_bytes),
             panic: None,
+            digests: OpenDigests::default(),
             logging: Logging::Enabled,
             steps: None,
             blobs: None,

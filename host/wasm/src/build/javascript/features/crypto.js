@@ -13,10 +13,43 @@ export const RANDOM_BYTES_MAX = 65_536;
 const BLOCK_BITS = { "SHA-1": 512, "SHA-256": 512, "SHA-384": 1024, "SHA-512": 1024 };
 const BASE64_URL = { alphabet: "base64url", omitPadding: true };
 
+/** The most that is hashed in one call. The host accepts this much whatever the pack's limits are. */
+export const DIGEST_PART_BYTES = 256 * 1024;
+
 /** Returns the digest of `bytes`, or their HMAC if `key` is not null. */
 export function digest(algorithm, key, bytes) {
   if (building) throw needHost("computes a digest");
-  return codecs.digest(algorithm, key, bytes);
+  if (bytes.length <= DIGEST_PART_BYTES) return codecs.digest(algorithm, key, bytes);
+  return OpenDigest.start(algorithm, key).update(bytes).finish();
+}
+
+/** A digest whose state is in the host, which holds a limited number of them. */
+export class OpenDigest {
+  #handle;
+
+  constructor(handle) {
+    this.#handle = handle;
+  }
+
+  static start(algorithm, key) {
+    if (building) throw needHost("computes a digest");
+    return new OpenDigest(codecs.startDigest(algorithm, key));
+  }
+
+  update(bytes) {
+    for (let start = 0; start < bytes.length; start += DIGEST_PART_BYTES) {
+      codecs.updateDigest(this.#handle, bytes.subarray(start, start + DIGEST_PART_BYTES));
+    }
+    return this;
+  }
+
+  copy() {
+    return new OpenDigest(codecs.copyDigest(this.#handle));
+  }
+
+  finish() {
+    return codecs.finishDigest(this.#handle);
+  }
 }
 
 /** Compares two byte arrays in a time that depends only on their length. */

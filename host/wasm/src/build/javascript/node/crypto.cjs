@@ -1,6 +1,13 @@
 // Hashes, HMAC and random values.
 
-const { RANDOM_BYTES_MAX, crypto: webcrypto, digest, isSameSecret } = require("../features/crypto.js");
+const {
+  DIGEST_PART_BYTES,
+  OpenDigest,
+  RANDOM_BYTES_MAX,
+  crypto: webcrypto,
+  digest,
+  isSameSecret,
+} = require("../features/crypto.js");
 const { viewBytes } = require("../utf8.js");
 
 const HASHES = ["md5", "sha1", "sha224", "sha256", "sha384", "sha512"];
@@ -10,11 +17,14 @@ const REMEDY = "packs have only random values, hashes and HMAC. Use a package su
 const copyBytes = (data, encoding) =>
   typeof data === "string" ? Buffer.from(data, encoding) : Buffer.from(viewBytes(data));
 
-/** Collects its input, because the host computes a digest in one call. */
+/** Collects short input for one call of the host, and passes longer input on as it arrives. */
 class Hash {
   #algorithm;
   #key;
   #chunks = [];
+  #length = 0;
+  /** Replaces the chunks once the input is long. */
+  #open;
 
   constructor(algorithm, key = null) {
     this.#algorithm = algorithm.toLowerCase().replace(/^rsa-|-/g, "");
@@ -30,16 +40,30 @@ class Hash {
   }
 
   update(data, encoding) {
-    this.#input().push(copyBytes(data, encoding));
+    const chunks = this.#input();
+    const bytes = typeof data === "string" ? Buffer.from(data, encoding) : viewBytes(data);
+    this.#length += bytes.length;
+    if (this.#length <= DIGEST_PART_BYTES) {
+      chunks.push(Buffer.from(bytes));
+    } else {
+      this.#open ??= OpenDigest.start(this.#algorithm, this.#key).update(viewBytes(Buffer.concat(chunks.splice(0))));
+      this.#open.update(viewBytes(bytes));
+    }
     return this;
   }
 
   copy() {
-    return new Hash(this.#algorithm, this.#key).update(Buffer.concat(this.#input()));
+    const copy = new Hash(this.#algorithm, this.#key);
+    copy.#chunks = [...this.#input()];
+    copy.#length = this.#length;
+    copy.#open = this.#open?.copy();
+    return copy;
   }
 
   digest(encoding) {
-    const result = Buffer.from(digest(this.#algorithm, this.#key, Buffer.concat(this.#input())).buffer);
+    const chunks = this.#input();
+    const bytes = this.#open?.finish() ?? digest(this.#algorithm, this.#key, Buffer.concat(chunks));
+    const result = Buffer.from(bytes.buffer);
     this.#chunks = undefined;
     return encoding && encoding !== "buffer" ? result.toString(encoding) : result;
   }
