@@ -298,7 +298,7 @@ pub(crate) struct Fault {
     pub(crate) step_ms: i64,
 }
 
-/// See `docs/reliability.md` for each fault and its evidence.
+/// See `docs/reference/reliability.md` for each fault and its evidence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum FaultKind {

@@ -1,7 +1,7 @@
 //! Runs real hosts under a seeded mix of faults, and checks what their clients observed.
 //!
 //! The [`workload`], the [`receiver`] and the [`faults`] write a [`history`]. The verdict comes from [`check`], which
-//! reads only that file. See `docs/reliability.md`.
+//! reads only that file. See `docs/reference/reliability.md`.
 
 mod check;
 mod client;
