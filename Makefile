@@ -40,16 +40,20 @@ help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 .PHONY: setup
-setup: ## Install missing build dependencies (Debian, Ubuntu)
-	@.ci/setup
+setup:
+	@.ci/setup build rocksdb
 
+# There are no examples. Asking for them selects the dependencies' features as `cargo test` does, so that it reuses
+# everything that is compiled here.
 .PHONY: build
-build: setup ## Build the host and the demo
-	cargo build --locked --workspace --bin forebay --bin forebay-demo
+build: setup ## Build a debug binary
+	cargo build --locked --workspace --bin forebay --bin forebay-demo --examples
 
+# Every release build selects the whole workspace, so that the benchmarks measure the binary that is distributed.
 .PHONY: release
-release: setup
-	cargo build --locked --release --package forebay
+release:
+	@.ci/setup build
+	cargo build --locked --release --workspace --bin forebay
 
 .PHONY: install
 install: release ## Install a release binary into PREFIX/bin (PREFIX=~/.local)
@@ -59,8 +63,12 @@ install: release ## Install a release binary into PREFIX/bin (PREFIX=~/.local)
 dist: release ## Package a release binary, completions and deployment files in target/dist
 	host/deploy/dist $(CARGO_TARGET_DIR)/release/forebay $(CARGO_TARGET_DIR)/dist
 
+.PHONY: packs-setup
+packs-setup:
+	@.ci/setup packs
+
 .PHONY: $(GUESTS:%=pack-%)
-$(GUESTS:%=pack-%): pack-%: build
+$(GUESTS:%=pack-%): pack-%: build packs-setup
 	@mkdir -p $(PACKS)
 	@$(FOREBAY) pack build $(filter %/$*,$(GUEST_DIRS)) --output $(PACKS)/$*.fpk
 
@@ -76,7 +84,7 @@ demo: pack-github pack-pr-bot ## Send webhooks through a host, kill it and watch
 # Runs before `guests`, because the TypeScript pack needs Node.js.
 .PHONY: test-setup
 test-setup:
-	@.ci/setup tests
+	@.ci/setup build rocksdb packs node databases tests
 
 .PHONY: test
 test: test-setup guests ## Run all tests
@@ -106,6 +114,7 @@ fmt: ## Format the code
 
 .PHONY: lint
 lint: setup lint-console ## Check formatting, lints, types and API documentation
+	@.ci/setup lint
 	cargo fmt --all --check
 	cd guest-examples && cargo fmt --all --check
 	cargo clippy --locked --workspace --all-targets -- --deny warnings
@@ -166,8 +175,9 @@ bench-old-snapshot: test-setup pack-github ## Load PostgreSQL for ten minutes wh
 	@$(BENCH) flow --pack $(PACKS)/github.fpk --deliver --database postgres --old-snapshot --seconds 600
 
 .PHONY: chaos-driver
-chaos-driver: test-setup pack-ledger
-	cargo build --locked --workspace --bin forebay-chaos
+chaos-driver: pack-ledger
+	@.ci/setup databases patroni
+	cargo build --locked --workspace --bin forebay-chaos --examples
 
 .PHONY: chaos
 chaos: chaos-driver ## Run hosts under random faults and check the history (FAULTS=1000, SEED=.., ENGINES=..)

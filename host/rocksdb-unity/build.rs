@@ -1,15 +1,22 @@
-//! Compiles RocksDB as a few large translation units.
+//! Provides the RocksDB library in less time than `librocksdb-sys` takes to compile it.
 //!
-//! `librocksdb-sys` compiles about 350 files separately, and spends most of that time on the same headers and
-//! templates. It skips its own build when `ROCKSDB_LIB_DIR` is set, so `.cargo/config.toml` defaults that variable to
-//! a placeholder, and this script compiles the same sources instead.
+//! `librocksdb-sys` skips its own build when `ROCKSDB_LIB_DIR` is set, so `.cargo/config.toml` defaults that variable
+//! to a placeholder, and this script supplies the library in one of two ways:
 //!
-//! Set `ROCKSDB_LIB_DIR` to a real directory to link a prebuilt RocksDB, or `ROCKSDB_COMPILE=1` to use the build of
+//! - A debug build uses the shared library in `rocksdb/lib` of the target directory, if that has the same version as
+//!   the sources. `.ci/setup` installs it there.
+//! - Otherwise the sources are compiled as a few large translation units, because most of the time for their 350 files
+//!   goes into the same headers and templates. A release build is therefore always self-contained.
+//!
+//! Set `ROCKSDB_LIB_DIR` to a real directory to link your own RocksDB, or `ROCKSDB_COMPILE=1` to use the build of
 //! `librocksdb-sys`. This script then does nothing.
 
+use std::collections::BTreeSet;
 use std::error::Error;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::{env, fs};
+
+type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 /// Default value of `ROCKSDB_LIB_DIR`; see `.cargo/config.toml`.
 const PLACEHOLDER: &str = "unity-build";
@@ -32,7 +39,7 @@ const DEFINES: [&str; 11] = [
     "ROCKSDB_SCHED_GETCPU_PRESENT",
 ];
 
-fn main() -> Result<(), Box<dyn Error>> {
+fn main() -> Result<()> {
     println!("cargo::rerun-if-env-changed=ROCKSDB_LIB_DIR");
     println!("cargo::rerun-if-env-changed=ROCKSDB_COMPILE");
     let upstream_build = matches!(env::var("ROCKSDB_COMPILE").as_deref(), Ok("1" | "true"));
@@ -45,6 +52,56 @@ fn main() -> Result<(), Box<dyn Error>> {
 
     let sys_dir = PathBuf::from(env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR")?);
     let out_dir = PathBuf::from(env::var("OUT_DIR")?);
+    // The linker would prefer the import library of an earlier run to a new archive.
+    fs::remove_dir_all(&out_dir)?;
+    fs::create_dir(&out_dir)?;
+    match find_prebuilt(&sys_dir, &out_dir)? {
+        Some(library) => link_prebuilt(&library, &sys_dir, &out_dir),
+        None => compile(&sys_dir, &out_dir),
+    }
+}
+
+/// Returns the shared library to use instead of the sources, if there is one.
+fn find_prebuilt(sys_dir: &Path, out_dir: &Path) -> Result<Option<PathBuf>> {
+    if env::var("PROFILE")? != "debug" || env::var("HOST")? != env::var("TARGET")? {
+        return Ok(None);
+    }
+    let header = fs::read_to_string(sys_dir.join("rocksdb/include/rocksdb/version.h"))?;
+    let number = |part: &str| {
+        let prefix = format!("#define ROCKSDB_{part} ");
+        header.lines().find_map(|line| line.strip_prefix(&prefix)).ok_or(format!("version.h has no ROCKSDB_{part}"))
+    };
+    let name = format!("librocksdb.so.{}.{}.{}", number("MAJOR")?, number("MINOR")?, number("PATCH")?);
+    // `out_dir` is TARGET_DIR/debug/build/PACKAGE/out.
+    let library = out_dir.ancestors().nth(4).map(|target_dir| target_dir.join("rocksdb/lib").join(name));
+    Ok(library.filter(|library| library.is_file()))
+}
+
+/// Links `library` by its absolute path, so that binaries run without `LD_LIBRARY_PATH`.
+///
+/// A build script cannot add a run-time search path to the binaries that depend on its crate. They link an import
+/// library instead, which defines the functions of the C API and has the real library's path as its `SONAME`.
+fn link_prebuilt(library: &Path, sys_dir: &Path, out_dir: &Path) -> Result<()> {
+    println!("cargo::rerun-if-changed={}", library.display());
+    let header = fs::read_to_string(sys_dir.join("rocksdb/include/rocksdb/c.h"))?;
+    let words = header.split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
+    // This includes the names of types, which nothing refers to.
+    let names: BTreeSet<&str> = words.filter(|word| word.starts_with("rocksdb_")).collect();
+    let source = out_dir.join("import.c");
+    fs::write(&source, names.iter().map(|name| format!("void {name}(void) {{}}\n")).collect::<String>())?;
+
+    let mut command = cc::Build::new().get_compiler().to_command();
+    command.args(["-shared", "-Xlinker", "-soname", "-Xlinker"]).arg(library);
+    let status = command.arg(&source).arg("-o").arg(out_dir.join("librocksdb.so")).status()?;
+    if !status.success() {
+        return Err(format!("failed to create the import library for {}: {status}", library.display()).into());
+    }
+    println!("cargo::rustc-link-search=native={}", out_dir.display());
+    Ok(())
+}
+
+/// Compiles the sources into a static library.
+fn compile(sys_dir: &Path, out_dir: &Path) -> Result<()> {
     let mut build = cc::Build::new();
     build
         .cpp(true)

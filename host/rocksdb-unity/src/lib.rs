@@ -1,3 +1,3 @@
-//! Links the RocksDB library that `build.rs` compiles. This crate has no API.
+//! Links the RocksDB library that `build.rs` provides. This crate has no API.
 
 use lz4_sys as _;
