@@ -84,7 +84,7 @@ demo: pack-github pack-pr-bot ## Send webhooks through a host, kill it and watch
 # Runs before `guests`, because the TypeScript pack needs Node.js.
 .PHONY: test-setup
 test-setup:
-	@.ci/setup build rocksdb packs node databases tests
+	@.ci/setup build rocksdb packs tests
 
 .PHONY: test
 test: test-setup guests ## Run all tests

@@ -126,5 +126,17 @@ fn compile(sys_dir: &Path, out_dir: &Path) -> Result<()> {
         build.file(unit);
     }
     build.compile("rocksdb");
+    prefer_static_cpp_library(&build, out_dir)
+}
+
+/// Makes the linker find the C++ library's archive before its shared form, so that the binary does not need that.
+fn prefer_static_cpp_library(build: &cc::Build, out_dir: &Path) -> Result<()> {
+    const ARCHIVE: &str = "libstdc++.a";
+    let output = build.get_compiler().to_command().arg(format!("-print-file-name={ARCHIVE}")).output()?;
+    let archive = PathBuf::from(String::from_utf8(output.stdout)?.trim_end());
+    // Some distributions package the archive separately.
+    if archive.is_file() {
+        fs::copy(archive, out_dir.join(ARCHIVE))?;
+    }
     Ok(())
 }
