@@ -26,6 +26,9 @@ const ADMIN_CONNECTIONS_MAX: usize = 1_024;
 /// Range of the limit on idle connections to tenants' own destinations.
 const TENANT_CONNECTIONS_MIN: usize = 256;
 const TENANT_CONNECTIONS_MAX: usize = 8_192;
+/// The soft limit to ask for if there is no hard limit. This is `OPEN_MAX` of macOS, which reports none but has one:
+/// depending on its version, it rejects a higher soft limit, or accepts it and does not honour it.
+const LIMIT_WITHOUT_HARD_LIMIT: u64 = 10_240;
 
 /// Raises and logs the descriptor limit, and checks that the configuration fits in it.
 pub(super) fn raise_and_check(config: &Config) -> Finding {
@@ -43,16 +46,22 @@ pub(super) fn raise_and_check(config: &Config) -> Finding {
 /// Raises the soft limit to the hard limit. Returns the effective limit, or `None` if unlimited.
 fn raise_limit() -> Option<u64> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    if current == maximum {
+    let raised = raised_limit(Rlimit { current, maximum });
+    if current == raised {
         return current;
     }
-    match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
-        Ok(()) => maximum,
+    match setrlimit(Resource::Nofile, Rlimit { current: raised, maximum }) {
+        Ok(()) => raised,
         Err(error) => {
             tracing::warn!(%error, "failed to raise the file descriptor limit");
             current
         }
     }
+}
+
+/// Returns the highest soft limit that the system is known to honour, and never less than the current one.
+fn raised_limit(Rlimit { current, maximum }: Rlimit) -> Option<u64> {
+    maximum.or(current.map(|current| current.max(LIMIT_WITHOUT_HARD_LIMIT)))
 }
 
 /// Checks that `limit` covers intake, the host's own files and the publishing reserve.
@@ -226,6 +235,12 @@ mod tests {
             [1_024, 8_192, 65_536].map(|limit| ConnectionLimits::within(&config(&[]), Some(limit)).tenant_destinations);
         assert_eq!((low, high), (256, 8_192));
         assert!((1_024..2_048).contains(&medium), "{medium}");
+    }
+
+    #[test]
+    fn asks_for_a_finite_limit_without_a_hard_limit() {
+        let raised = [Some(256), Some(65_536), None].map(|current| raised_limit(Rlimit { current, maximum: None }));
+        assert_eq!(raised, [Some(10_240), Some(65_536), None]);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use rustix::process::{Resource, getrlimit};
 /// Mount point of the cgroup v2 hierarchy.
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 /// Directory that lists this process's open descriptors.
-const OPEN_DESCRIPTORS: &str = "/proc/self/fd";
+const OPEN_DESCRIPTORS: &str = if cfg!(target_os = "linux") { "/proc/self/fd" } else { "/dev/fd" };
 
 /// Returns the available and total bytes of the filesystem that contains `directory`, or `None` if unknown.
 pub fn disk(directory: &Path) -> Option<Headroom> {
@@ -79,9 +79,7 @@ mod tests {
         let headroom = disk(dir.path()).unwrap();
         assert!(headroom.free > 0 && headroom.free <= headroom.total, "{headroom:?}");
         assert_eq!(disk(Path::new("/no/such/directory")), None);
-        if cfg!(target_os = "linux")
-            && let Some(headroom) = descriptors()
-        {
+        if let Some(headroom) = descriptors() {
             assert!(headroom.free > 0 && headroom.free < headroom.total, "{headroom:?}");
         }
     }

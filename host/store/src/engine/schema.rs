@@ -185,6 +185,8 @@ pub(crate) fn options(path: &Path) -> SqliteConnectOptions {
         .statement_cache_capacity(STATEMENTS_MAX)
         .row_buffer_size(ROW_BUFFER)
         .pragma("temp_store", "MEMORY")
+        // On macOS, `fsync` leaves the data in the drive's cache. Other systems ignore this.
+        .pragma("fullfsync", "ON")
         // Otherwise SQLite may index the small parameter batch and drive the join with a full table scan.
         .pragma("automatic_index", "OFF")
         .disable_statement_logging()
@@ -211,6 +213,7 @@ pub(crate) async fn into_writer(connection: SqliteConnection, path: &Path) -> Re
     writer.execute_raw(&format!(
         "PRAGMA busy_timeout = {busy_ms};
         PRAGMA synchronous = NORMAL;
+        PRAGMA fullfsync = ON;
         PRAGMA wal_autocheckpoint = 0;
         PRAGMA journal_size_limit = {WAL_BYTES_MAX};
         PRAGMA cache_size = -32768;

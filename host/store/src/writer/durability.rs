@@ -167,7 +167,7 @@ impl WalFile {
         Ok(Self { path, file, identity })
     }
 
-    /// Flushes the WAL to disk and verifies that it is still in place.
+    /// Flushes the WAL to disk and verifies that it is still in place. On macOS, `sync_data` uses `F_FULLFSYNC`.
     fn sync(&self) -> Result<(), SyncError> {
         self.file.sync_data().map_err(SyncError::Failed)?;
         match FileIdentity::from_path(&self.path) {
