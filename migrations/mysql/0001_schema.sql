@@ -1,9 +1,11 @@
 -- The schema for MySQL, MariaDB and TiDB. ../sqlite/0001_schema.sql documents the tables.
 --
+-- Databases record the checksum of this file, so nothing in it may change, not even a comment.
+--
 -- - A statement ends with a semicolon at the end of a line. Statements are applied and recorded one at a time.
 -- - A partial index is emulated with a generated column that is NULL for excluded rows.
 -- - Columns that are updated for every event are not TEXT or BLOB, for which MariaDB creates an on-disk temporary
---   table in each batched update. Their lengths are `FAILURE_MESSAGE_BYTES_MAX` and `AttemptTrace::RESPONSE_BYTES_MAX`.
+--   table in each batched update. The host truncates their values to the declared lengths.
 -- - Arbitrary text that is compared or sorted is VARBINARY or BLOB. `utf8mb4_bin` pads the shorter operand with spaces,
 --   and the servers have no NO PAD collation in common. Names cannot contain spaces or control characters.
 -- - Nothing relies on CHECK constraints, which TiDB ignores by default.

@@ -1,5 +1,7 @@
 -- The schema for PostgreSQL. ../sqlite/0001_schema.sql documents the tables.
 --
+-- Databases record the checksum of this file, so nothing in it may change, not even a comment.
+--
 -- - Names and keys use the "C" collation: they sort bytewise, and their indexes survive upgrades of the C library.
 -- - Tables whose updates change no indexed column have a low fillfactor, so that those updates are heap-only.
 -- - Queue tables are vacuumed after 1% of their rows have changed (the default is 20%), always including the indexes,
@@ -120,7 +122,7 @@ CREATE TABLE parked_event (
     stored_bytes BIGINT NOT NULL,
     content_type TEXT NOT NULL,
     headers      BYTEA NOT NULL,
-    UNIQUE (fingerprint)
+    CONSTRAINT parked_fingerprint UNIQUE (fingerprint)
 );
 
 CREATE INDEX parked_by_account ON parked_event (app, account, route, ordinal);

@@ -1,8 +1,9 @@
 -- The schema for SQLite. This file documents the tables for all engines.
 --
--- Ids are 16 bytes, digests are 32 bytes and timestamps are Unix milliseconds. `ordinal` is the insertion order. Enum
--- codes are defined in host/store/src/engine/codes.rs. There are no foreign keys, because related rows are always
--- written in one transaction.
+-- Ids are 16 bytes, digests are 32 bytes and timestamps are Unix milliseconds. `ordinal` is the insertion order. There
+-- are no foreign keys: the store keeps related rows consistent itself.
+--
+-- Databases record the checksum of this file, so nothing in it may change, not even a comment.
 
 -- ASCII "Fbay". Identifies the file as a Forebay database.
 PRAGMA application_id = 1180852601;
@@ -380,7 +381,7 @@ CREATE TABLE step (
     PRIMARY KEY (work_item_id, number)
 ) STRICT;
 
--- Response bodies in the object store. See host/store/src/blobs.rs.
+-- Response bodies in the object store.
 CREATE TABLE stored_blob (
     id              BLOB NOT NULL PRIMARY KEY,
     tenant          TEXT NOT NULL,
@@ -486,7 +487,7 @@ CREATE TABLE signal_lock (
     PRIMARY KEY (stripe)
 ) STRICT, WITHOUT ROWID;
 
--- Runs whose outstanding steps are being ended, one page at a time. See host/store/src/runs/wind_down.rs.
+-- Runs whose outstanding steps are being ended, one page at a time.
 CREATE TABLE wind_down (
     work_item_id BLOB NOT NULL,
     -- 0 ended, 1 dead-lettered, 2 cancelled, 3 cancelled by force.
@@ -675,7 +676,7 @@ CREATE TABLE usage_counter (
     PRIMARY KEY (tenant, stripe)
 ) STRICT, WITHOUT ROWID;
 
--- The tenants that may have held WorkItems. See host/store/src/work/holds.rs.
+-- The tenants that may have WorkItems which are held back until the tenant is enabled again.
 CREATE TABLE work_hold (
     tenant    TEXT NOT NULL,
     work_type INTEGER NOT NULL,
@@ -796,7 +797,8 @@ CREATE TABLE store_identity (
 
 INSERT INTO store_identity (id) VALUES (randomblob(16));
 
--- Configuration managed at run time: tenants, secrets, destinations, credentials, bindings and pack settings.
+-- Configuration managed at run time, such as tenants, tokens, secrets, destinations and credentials. Hosts ignore the
+-- kinds that they do not know.
 CREATE TABLE resource (
     kind       TEXT NOT NULL,
     -- Empty if the resource belongs to no tenant.
@@ -863,7 +865,7 @@ CREATE TABLE destination_gate (
     PRIMARY KEY (destination, tenant)
 ) STRICT, WITHOUT ROWID;
 
--- The next three tables belong to host/store/src/compat. They are empty unless a pack has had legacy workers.
+-- The next three tables serve cutovers. They are empty unless a pack has had legacy workers.
 
 CREATE TABLE cutover (
     pack     TEXT NOT NULL PRIMARY KEY,
@@ -873,7 +875,7 @@ CREATE TABLE cutover (
     lease_ms INTEGER NOT NULL
 ) STRICT;
 
--- The part of an Event that legacy workers read and write. See docs/reference/legacy-workers.md.
+-- The part of an Event that legacy workers read and write.
 CREATE TABLE legacy_event (
     ordinal         INTEGER NOT NULL PRIMARY KEY,
     id              TEXT NOT NULL,

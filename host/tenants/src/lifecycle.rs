@@ -39,6 +39,9 @@ struct Document {
     packs: Option<Vec<String>>,
     quota_mib: Option<u64>,
     quota_rows: Option<u64>,
+    /// What a later release has added, which must survive a change by this one.
+    #[serde(flatten)]
+    unknown: serde_json::Map<String, serde_json::Value>,
 }
 
 impl Document {
@@ -59,7 +62,7 @@ fn not_found(tenant: &TenantName) -> TenantError {
 
 impl ResourceCache {
     pub(crate) fn decode_tenant(&self, tenant: &TenantName, resource: &Resource) -> Tenant {
-        let Document { state, weight, packs, quota_mib, quota_rows } = Document::decode(resource);
+        let Document { state, weight, packs, quota_mib, quota_rows, .. } = Document::decode(resource);
         Tenant {
             id: if self.tenants().is_configured(tenant) { 0 } else { resource.id },
             state: if resource.removed { TenantState::Deleting } else { state.unwrap_or(TenantState::Active) },
@@ -117,5 +120,19 @@ impl ResourceCache {
             Ok((!entry.ok_or_else(|| not_found(tenant))?.resource.removed).then_some(ResourceOp::Remove))
         };
         self.update(&key(tenant), remove).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn document_keeps_fields_of_later_releases() {
+        let document: Document = serde_json::from_str(r#"{"weight": 3, "later": {"limit": 7}}"#).unwrap();
+        let changed = json!(Document { weight: Some(4), ..document });
+        assert_eq!((&changed["weight"], &changed["later"]), (&json!(4), &json!({"limit": 7})));
     }
 }

@@ -84,7 +84,7 @@ async fn add_unknown_migration(harness: &Harness) -> anyhow::Result<()> {
     use sqlx::{ConnectOptions, Connection};
     let file = harness.deployment.host.data.join("forebay.sqlite");
     let mut connection = sqlx::sqlite::SqliteConnectOptions::new().filename(file).connect().await?;
-    sqlx::query("INSERT INTO schema_migration VALUES (99, 99, 0, 1)").execute(&mut connection).await?;
+    sqlx::query("INSERT INTO schema_migration VALUES (99, 99, 0, 1, '')").execute(&mut connection).await?;
     Ok(connection.close().await?)
 }
 

@@ -5,13 +5,16 @@
 //! every DDL statement, so progress is recorded after each statement and an interrupted migration resumes there.
 //!
 //! A binary runs on a newer schema until a migration raises `compatible_from` above the binary's own version. See
-//! "Schema changes" in `CONTRIBUTING.md`.
+//! "Schema changes" in `CONTRIBUTING.md`. It never runs on a schema that other scripts than its own have built (MIG-3).
 
+use data_encoding::HEXLOWER;
+use sha2::{Digest, Sha256};
 use sqlx::mysql::MySqlDatabaseError;
 
 use super::connection::Connection;
 use super::dialect::Engine;
-use super::row::columns;
+use super::errors::is_missing_object;
+use super::row::row_struct;
 use super::sql::{Query, query};
 use crate::StoreError;
 
@@ -39,7 +42,26 @@ pub(crate) const MIGRATIONS: &[Migration] = &[Migration {
 
 /// One row for each migration that was started. `statements` counts the completed statements on the MySQL family.
 const CREATE_HISTORY: &str = "CREATE TABLE IF NOT EXISTS schema_migration (version BIGINT NOT NULL PRIMARY KEY, \
-     compatible_from BIGINT NOT NULL, statements BIGINT NOT NULL, finished BIGINT NOT NULL)";
+     compatible_from BIGINT NOT NULL, statements BIGINT NOT NULL, finished BIGINT NOT NULL, checksum TEXT NOT NULL)";
+
+const HISTORY: &str = "SELECT version, compatible_from, finished, checksum FROM schema_migration ORDER BY version";
+
+/// Only uses what the table had before it recorded checksums.
+const UNRELEASED_HISTORY: &str = "SELECT count(compatible_from) FROM schema_migration";
+
+const START: &str = "
+    INSERT INTO schema_migration (version, compatible_from, statements, finished, checksum)
+    VALUES (:version, :compatible_from, 0, 0, :checksum)";
+
+row_struct! {
+    /// A migration that was started.
+    struct Started {
+        version: i64,
+        compatible_from: i64,
+        finished: bool,
+        checksum: String,
+    }
+}
 
 /// How one engine migrates.
 struct Dialect {
@@ -104,6 +126,17 @@ pub(crate) enum MigrationError {
          up to {supported}: run the newer binary, or restore a backup from before the upgrade"
     )]
     Incompatible { required: i64, supported: i64 },
+    #[error(
+        "migration {version} differs between the database (checksum {recorded:.12}) and this binary ({expected:.12}), so \
+         one of them comes from a modified or unreleased build: run the build that migrated the database, or restore a \
+         backup from before that migration"
+    )]
+    Different { version: i64, recorded: String, expected: String },
+    #[error(
+        "the database was created by a build from before Forebay 0.1.0 and cannot be upgraded: let that build finish \
+         its work, and give this one an empty database or data directory"
+    )]
+    Unreleased,
     #[error(transparent)]
     Database(#[from] sqlx::Error),
 }
@@ -126,16 +159,58 @@ pub(crate) async fn compare(
     connection: &mut Connection<'_>,
     migrations: &[Migration],
 ) -> Result<MigrationReport, MigrationError> {
-    let history = query!(
-        "SELECT coalesce(max(version * finished), 0) AS version, coalesce(max(compatible_from), 0) AS required
-        FROM schema_migration"
-    );
-    let (version, required): (i64, i64) = connection.query(history).await?.one(columns!(version, required))?;
+    let history: Vec<Started> = match connection.query_all(query!(HISTORY)).await {
+        Err(error) if is_missing_object(&error) => {
+            let is_unreleased = connection.query(query!(UNRELEASED_HISTORY)).await.is_ok();
+            return Err(if is_unreleased { MigrationError::Unreleased } else { error.into() });
+        }
+        history => history?,
+    };
+    let required = history.iter().map(|started| started.compatible_from).max().unwrap_or(0);
     let supported = migrations.last().map_or(0, |migration| migration.version);
     if required > supported {
         return Err(MigrationError::Incompatible { required, supported });
     }
-    Ok(report(migrations, version))
+    verify_checksums(&history, migrations, dialect(connection.engine()))?;
+    let version = history.iter().filter(|started| started.finished).map(|started| started.version).max();
+    Ok(report(migrations, version.unwrap_or(0)))
+}
+
+/// Fails unless `history` and `migrations` are the same scripts, up to the end of the shorter one.
+fn verify_checksums(history: &[Started], migrations: &[Migration], dialect: &Dialect) -> Result<(), MigrationError> {
+    for (started, migration) in history.iter().zip(migrations) {
+        let version = started.version.min(migration.version);
+        // The side with the higher version lacks this migration.
+        let or_missing = |own: i64, checksum: String| if own == version { checksum } else { "missing".to_owned() };
+        let recorded = or_missing(started.version, started.checksum.clone());
+        let expected = or_missing(migration.version, checksum((dialect.script)(migration)));
+        if recorded != expected {
+            return Err(MigrationError::Different { version, recorded, expected });
+        }
+    }
+    Ok(())
+}
+
+/// Returns what `sha256sum` prints for `script` if it is checked out with Unix line endings.
+fn checksum(script: &str) -> String {
+    HEXLOWER.encode(&Sha256::digest(script.replace("\r\n", "\n")))
+}
+
+/// Splits a MySQL script after each line that ends with a semicolon.
+fn statements(script: &str) -> impl Iterator<Item = &str> {
+    let mut rest = script.trim_end();
+    std::iter::from_fn(move || {
+        let mut length = 0;
+        for line in rest.split_inclusive('\n') {
+            length += line.len();
+            if line.trim_end().ends_with(';') {
+                break;
+            }
+        }
+        let statement;
+        (statement, rest) = rest.split_at(length);
+        (length > 0).then_some(statement)
+    })
 }
 
 fn report(migrations: &[Migration], from: i64) -> MigrationReport {
@@ -156,7 +231,13 @@ pub(crate) async fn pending(
 ) -> Result<MigrationReport, MigrationError> {
     let mut tables = tables(connection).await?;
     if tables.iter().any(|name| name == "schema_migration") {
-        return compare(connection, migrations).await;
+        return match compare(connection, migrations).await {
+            // Other migration tools use this name too.
+            Err(MigrationError::Database(error)) if is_missing_object(&error) => {
+                Err(MigrationError::Foreign("schema_migration".to_owned()))
+            }
+            result => result,
+        };
     }
     tables.pop().map_or_else(|| Ok(report(migrations, 0)), |table| Err(MigrationError::Foreign(table)))
 }
@@ -191,15 +272,10 @@ pub(crate) async fn run(
         tracing::info!(version, description, "applying schema migration");
         let progress = query!("SELECT statements FROM schema_migration WHERE version = :version", version);
         let resume_at: Option<i64> = connection.query_optional(progress).await?;
-        if resume_at.is_none() {
-            let start = query!(
-                "INSERT INTO schema_migration VALUES (:version, :compatible_from, 0, 0)",
-                version,
-                compatible_from
-            );
-            connection.modify(start).await?;
-        }
         let script = (dialect.script)(migration);
+        if resume_at.is_none() {
+            connection.modify(query!(START, version, compatible_from, checksum = checksum(script))).await?;
+        }
         match dialect.begin_exclusive {
             Some(_) => connection.execute_raw(script).await?,
             None => apply_stepwise(connection, version, script, resume_at).await?,
@@ -232,7 +308,7 @@ async fn apply_stepwise(
     script: &'static str,
     resume_at: Option<i64>,
 ) -> Result<(), sqlx::Error> {
-    for (index, statement) in (0_i64..).zip(script.trim_end().split_inclusive(";\n")) {
+    for (index, statement) in (0_i64..).zip(statements(script)) {
         if Some(index) < resume_at {
             continue;
         }
@@ -255,4 +331,22 @@ async fn apply_stepwise(
 fn is_already_applied(error: &sqlx::Error) -> bool {
     let error = error.as_database_error().and_then(|error| error.try_downcast_ref::<MySqlDatabaseError>());
     error.is_some_and(|error| [1050, 1051, 1060, 1061, 1091].contains(&error.number()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // MIG-3
+    #[test]
+    fn line_endings_change_neither_checksums_nor_statements() {
+        let unix = "-- A table; with a comment.\nCREATE TABLE t (\n  a BIGINT\n);\n\nINSERT INTO t VALUES (1);\n";
+        for script in [unix.replace('\n', "\r\n"), unix.replacen('\n', "\r\n", 4)] {
+            assert_eq!(checksum(&script), checksum(unix));
+            let split: Vec<String> = statements(&script).map(|statement| statement.replace('\r', "")).collect();
+            assert_eq!(split, statements(unix).collect::<Vec<_>>());
+            assert_eq!(split.len(), 2);
+        }
+        assert_eq!(checksum("abc"), "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
+    }
 }

@@ -156,7 +156,7 @@ async fn newer_schema_is_rejected() {
     let fixture = Fixture::new().await;
     fixture.store.close().await;
     let mut raw = RawConnection::open(&fixture).await;
-    raw.execute("INSERT INTO schema_migration VALUES (99, 99, 0, 1)").await;
+    raw.execute("INSERT INTO schema_migration VALUES (99, 99, 0, 1, '')").await;
     raw.close().await;
     let message = open_error(&fixture.directory).await;
     assert!(message.contains("version 99") && message.contains("supports versions up to "), "{message}");

@@ -115,10 +115,10 @@ async fn real_schema_resumes_after_kill_at_every_statement() {
     resumed.emit(vec![resumed.message("sink", START)]).await;
 }
 
-/// Applies one more migration, as a newer binary would.
-async fn upgrade(fixture: &Fixture, next: Migration) -> Result<MigrationReport, MigrationError> {
+/// Applies further migrations, as a newer binary would.
+async fn upgrade(fixture: &Fixture, later: &[Migration]) -> Result<MigrationReport, MigrationError> {
     let mut raw = RawConnection::open(fixture).await;
-    let result = migrations::run(&mut raw.connection(), &[MIGRATIONS, &[next]].concat()).await;
+    let result = migrations::run(&mut raw.connection(), &[MIGRATIONS, later].concat()).await;
     raw.close().await;
     result
 }
@@ -130,11 +130,56 @@ async fn failed_migration_can_be_repeated() {
     let fixture = start().await;
     let next =
         migration(100, "CREATE TABLE t (a BIGINT);\nINSERT INTO t VALUES (1);\nINSERT INTO missing VALUES (1);\n");
-    upgrade(&fixture, next).await.unwrap_err();
+    upgrade(&fixture, &[next]).await.unwrap_err();
     let mut raw = RawConnection::open(&fixture).await;
     raw.execute("CREATE TABLE missing (a BIGINT)").await;
-    assert_eq!(upgrade(&fixture, next).await.unwrap().to, 100);
+    assert_eq!(upgrade(&fixture, &[next]).await.unwrap().to, 100);
     assert_eq!(raw.count("SELECT count(*) FROM t, missing").await, 1);
+}
+
+// MIG-3
+#[apply(all_engines)]
+#[tokio::test]
+async fn migration_that_differs_from_the_recorded_one_is_refused() {
+    let fixture = start().await;
+    let first = migration(100, "CREATE TABLE t (a BIGINT);\n");
+    let second = migration(101, "INSERT INTO t VALUES (1);\n");
+    upgrade(&fixture, &[first, second]).await.unwrap();
+    let edited = migration(100, "CREATE TABLE t (b BIGINT);\n");
+    let pending = migration(102, "INSERT INTO t VALUES (2);\n");
+    let inserted = Migration { version: 99, ..pending };
+    let mut raw = RawConnection::open(&fixture).await;
+    for finished in ["UPDATE schema_migration SET finished = 1", "UPDATE schema_migration SET finished = 0"] {
+        raw.execute(finished).await;
+        for (later, differing) in
+            [(&[edited, second, pending][..], 100), (&[second, pending], 100), (&[inserted, first, second], 99)]
+        {
+            let error = upgrade(&fixture, later).await.unwrap_err();
+            assert!(matches!(error, MigrationError::Different { version, .. } if version == differing), "{error}");
+        }
+    }
+    assert_eq!(raw.count("SELECT count(*) FROM t").await, 1);
+}
+
+// MIG-3
+#[apply(all_engines)]
+#[tokio::test]
+async fn schema_of_another_build_is_refused() {
+    let fixture = start().await;
+    let mut raw = RawConnection::open(&fixture).await;
+    let changes = [
+        ("UPDATE schema_migration SET checksum = 'other'", "differs between the database (checksum other)"),
+        ("ALTER TABLE schema_migration DROP COLUMN checksum", "before Forebay 0.1.0"),
+    ];
+    for (change, reason) in changes {
+        raw.execute(change).await;
+        let blocker = fixture.store.check_claims().await.unwrap().unwrap();
+        assert!(blocker.detail.contains(reason), "{blocker:?}");
+    }
+    raw.close().await;
+    fixture.store.close().await;
+    let error = Store::open(fixture.options.clone(), fixture.env.clone()).await.err().unwrap();
+    assert!(error.to_string().contains("empty database"), "{error}");
 }
 
 // MIG-2
@@ -143,14 +188,23 @@ async fn failed_migration_can_be_repeated() {
 async fn host_survives_expansion_and_notices_contraction() {
     let fixture = start().await;
     fixture.emit(vec![fixture.message("sink", START)]).await;
+    assert_eq!(fixture.store.check_claims().await.unwrap(), None);
     let expand = "ALTER TABLE work_item ADD COLUMN later INTEGER;\nALTER TABLE event ADD COLUMN later INTEGER;\n";
-    upgrade(&fixture, migration(100, expand)).await.unwrap();
+    let generated = Migration {
+        sqlite: "ALTER TABLE event ADD COLUMN derived INTEGER AS (ordinal + 1) VIRTUAL;\n",
+        mysql: "ALTER TABLE event ADD COLUMN derived BIGINT AS (ordinal + 1) VIRTUAL;\n",
+        ..migration(101, "ALTER TABLE event ADD COLUMN derived BIGINT GENERATED ALWAYS AS (ordinal + 1) STORED;\n")
+    };
+    let expansions = [migration(100, expand), generated];
+    upgrade(&fixture, &expansions).await.unwrap();
+    // These use statements that were prepared before the change.
     fixture.emit(vec![fixture.message("sink", START)]).await;
+    assert_eq!(fixture.store.check_claims().await.unwrap(), None);
     let fixture = fixture.into_reopened().await;
     assert_eq!(fixture.store.check_claims().await.unwrap(), None);
 
-    let contract = migration(101, "ALTER TABLE event DROP COLUMN later;\n");
-    upgrade(&fixture, Migration { compatible_from: 100, ..contract }).await.unwrap();
+    let contract = migration(102, "ALTER TABLE event DROP COLUMN later;\n");
+    upgrade(&fixture, &[expansions[0], expansions[1], Migration { compatible_from: 100, ..contract }]).await.unwrap();
     let blocker = fixture.store.check_claims().await.unwrap().unwrap();
     assert!(blocker.detail.contains("schema version 100 or later"), "{blocker:?}");
     fixture.store.close().await;
@@ -166,4 +220,8 @@ async fn foreign_database_is_left_alone() {
     let error = server::migrate(&url.parse().unwrap()).await.unwrap_err();
     assert!(error.to_string().contains("another program, such as `theirs`"), "{error}");
     assert!(database::execute(&url, "SELECT 1 FROM schema_migration").is_err());
+
+    database::execute(&url, "CREATE TABLE schema_migration (version BIGINT PRIMARY KEY)").unwrap();
+    let error = server::migrate(&url.parse().unwrap()).await.unwrap_err();
+    assert!(error.to_string().contains("another program, such as `schema_migration`"), "{error}");
 }

@@ -107,6 +107,9 @@ struct Document {
     /// Why the flows of a connection have not kept its last grant.
     failure: Option<Refusal>,
     previous_secret: Option<PreviousSecret>,
+    /// What a later release has added, which must survive a refresh by this one.
+    #[serde(flatten)]
+    unknown: serde_json::Map<String, serde_json::Value>,
     #[serde(skip)]
     resolved: Option<Resolved>,
 }
@@ -125,6 +128,7 @@ impl Document {
             phase: None,
             failure: None,
             previous_secret: None,
+            unknown: serde_json::Map::new(),
             resolved: None,
         }
     }
