@@ -5,6 +5,7 @@
 
 mod javascript;
 mod npm;
+mod source_paths;
 mod toolchain;
 mod typescript;
 mod unit_tests;
@@ -233,7 +234,7 @@ fn instantiate(manifest: &Arc<Manifest>, code: &Code) -> Result<(), LoadError> {
 }
 
 /// Makes `getrandom`, which has no source on this target, call the function that the SDK's `getrandom` feature defines.
-const GETRANDOM_BACKEND: &str = r#"target.wasm32-unknown-unknown.rustflags = ['--cfg=getrandom_backend="custom"']"#;
+const GETRANDOM_BACKEND: &str = r#"--cfg=getrandom_backend="custom""#;
 
 /// Compiles the crate and returns its core module.
 fn compile(crate_dir: &Path, target_directory: &Path, progress: &mut dyn FnMut(&str)) -> Result<Vec<u8>, LoadError> {
@@ -249,14 +250,18 @@ fn compile(crate_dir: &Path, target_directory: &Path, progress: &mut dyn FnMut(&
     let path_hash = fnv1a(crate_manifest.as_os_str().as_bytes().iter().copied());
     let path_cfg = format!("--cfg=forebay_path=\"{path_hash:016x}\"");
     let toolchain = Toolchain::find(progress)?;
+    let mut flags = source_paths::dependency_flags(&toolchain, &crate_manifest, target_directory, progress)?;
+    flags.push(GETRANDOM_BACKEND.to_owned());
     let mut command = toolchain.cargo();
     command
         .args(["rustc", "--release", "--lib", "--target", TARGET, "--message-format", "json-render-diagnostics"])
-        .args(["--config", GETRANDOM_BACKEND])
+        // A JSON array of strings is also valid TOML.
+        .args(["--config", &format!("target.{TARGET}.rustflags = {}", serde_json::Value::from(flags))])
         .arg("--manifest-path")
         .arg(&crate_manifest)
         .arg("--")
         .args([format!("-Clink-arg=-zstack-size={STACK_BYTES}"), path_cfg])
+        .args(crate_manifest.parent().map(|directory| source_paths::flag(directory, "")))
         .env("CARGO_TARGET_DIR", target_directory)
         // These flags are meant for native builds.
         .env_remove("RUSTFLAGS")
@@ -354,6 +359,21 @@ mod tests {
         std::fs::write(dir.join("component.wasm"), &hello.component).unwrap();
         let packed = PackFile::parse(&std::fs::read(build().unwrap().file).unwrap()).unwrap();
         assert_eq!(packed.component, hello.component);
+    }
+
+    #[test]
+    fn packs_name_no_directory_of_the_build_machine() {
+        let home = std::env::home_dir().unwrap();
+        let repository = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
+        // The first is inside the directory of its workspace, and the second is outside.
+        for name in ["hello", "hostile"] {
+            let component = crate::testing::example(name).component;
+            let text = String::from_utf8_lossy(&component);
+            assert!(text.contains("forebay-sdk/src/"), "{name}");
+            for path in [home.join(".cargo"), repository.join("sdk"), repository.join("tests"), "registry/src".into()] {
+                assert!(!text.contains(path.to_str().unwrap()), "{name} contains {}", path.display());
+            }
+        }
     }
 
     #[test]

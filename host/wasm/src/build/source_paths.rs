@@ -1,0 +1,77 @@
+//! Keeps the directories of the build machine out of Rust packs.
+//!
+//! Every possible panic stores the path of its source file in the module. Cargo passes relative paths for the crates
+//! inside the workspace's directory, but absolute ones for all others, and those name the user and the registry.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+
+use super::run_command;
+use super::toolchain::{TARGET, Toolchain};
+use crate::LoadError;
+
+/// The part of `cargo metadata` that locates the sources.
+#[derive(Deserialize)]
+struct Metadata {
+    workspace_root: PathBuf,
+    packages: Vec<Package>,
+}
+
+#[derive(Deserialize)]
+struct Package {
+    name: String,
+    /// The registry or repository. A local crate has none.
+    source: Option<String>,
+    manifest_path: PathBuf,
+    dependencies: Vec<Dependency>,
+}
+
+#[derive(Deserialize)]
+struct Dependency {
+    name: String,
+    path: Option<PathBuf>,
+}
+
+/// Returns the compiler flags that shorten the paths of a crate's dependencies.
+///
+/// They do not depend on the crate itself, so that the packs of a workspace still share compiled dependencies.
+pub(super) fn dependency_flags(
+    toolchain: &Toolchain,
+    crate_manifest: &Path,
+    target_directory: &Path,
+    progress: &mut dyn FnMut(&str),
+) -> Result<Vec<String>, LoadError> {
+    let mut command = toolchain.cargo();
+    command.args(["metadata", "--format-version", "1", "--filter-platform", TARGET, "--manifest-path"]);
+    command.arg(crate_manifest);
+    let (status, stdout) = run_command(command, "cargo", progress)?;
+    if !status.success() {
+        return Err(LoadError(format!("failed to resolve the dependencies ({status}); see the cargo output above")));
+    }
+    let Metadata { workspace_root, packages } = serde_json::from_slice(&stdout)
+        .map_err(|error| LoadError(format!("failed to parse the output of `cargo metadata`: {error}")))?;
+
+    // The last flag that matches a path applies, and this map puts a directory before those inside it.
+    let mut names = BTreeMap::new();
+    names.extend(std::env::home_dir().map(|home| (home, "~".to_owned())));
+    names.extend(std::path::absolute(target_directory).map(|directory| (directory, "target".to_owned())));
+    for Package { name, source, manifest_path, dependencies } in packages {
+        let Some(directory) = manifest_path.parent() else { continue };
+        match source {
+            Some(source) if source.starts_with("git+") => names.extend([(directory.to_owned(), name)]),
+            Some(_) => names.extend(directory.parent().map(|registry| (registry.to_owned(), String::new()))),
+            None => {
+                let local = dependencies.into_iter().filter_map(|dependency| Some((dependency.path?, dependency.name)));
+                names.extend(local.filter(|(path, _)| !path.starts_with(&workspace_root)));
+            }
+        }
+    }
+    Ok(names.iter().map(|(directory, name)| flag(directory, name)).collect())
+}
+
+/// Returns the flag that replaces `directory` with `name`.
+pub(super) fn flag(directory: &Path, name: &str) -> String {
+    format!("--remap-path-prefix={}={name}", directory.display())
+}
