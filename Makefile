@@ -130,13 +130,23 @@ lint-console: setup ## Check the console's types against the OpenAPI description
 tidy: ## Check the documents, that every contract clause has a test, and the dependency rules
 	cargo test --locked --workspace --test tidy
 
+SITE := $(CARGO_TARGET_DIR)/site
+
+.PHONY: docs
+docs: export PATH := $(CARGO_TARGET_DIR)/docs-tools/bin:$(PATH)
+docs: ## Build the documentation site in target/site, and check its links
+	@.ci/setup docs
+	mdbook build docs/site --dest-dir $(SITE)
+	lychee --offline --include-fragments --no-progress --root-dir $(SITE) $(SITE)
+	@echo "Open $(SITE)/index.html"
+
 .PHONY: deny
 deny: ## Check licences and advisories, if cargo-deny is installed
 	@if cargo deny --version >/dev/null 2>&1; then cargo deny check; \
 	else echo "cargo-deny is not installed: skipped (cargo install cargo-deny)"; fi
 
 .PHONY: check
-check: lint test chaos-short deny ## Run everything that CI runs
+check: docs lint test chaos-short deny ## Run everything that CI runs
 
 .PHONY: bench
 bench: test-setup pack-github pack-hostile pack-steps pack-scripted ## Run the benchmarks (SECONDS=10 each; BASELINE=DIR compares with another build)
