@@ -47,7 +47,7 @@ setup:
 # everything that is compiled here.
 .PHONY: build
 build: setup ## Build a debug binary
-	cargo build --locked --workspace --bin forebay --bin forebay-demo --examples
+	cargo build --locked --workspace --bin forebay --examples
 
 # Every release build selects the whole workspace, so that the benchmarks measure the binary that is distributed.
 .PHONY: release
@@ -78,8 +78,13 @@ guests: $(GUESTS:%=pack-%) ## Build the example and test packs
 	@for name in ts-scripted ts-clients; do .ci/js-guest $(FOREBAY) tests/packs/$$name $(PACKS)/$$name.fpk; done
 
 .PHONY: demo
-demo: pack-github pack-pr-bot ## Send webhooks through a host, kill it and watch it recover (STAY=1 keeps it running)
-	@$(FOREBAY)-demo --packs $(PACKS) $(if $(STAY),--stay)
+demo: build ## Send webhooks through a host, kill it and watch it recover (STAY=1 keeps it running)
+	@$(FOREBAY) demo $(if $(STAY),--stay)
+
+.PHONY: demo-pack
+demo-pack: pack-checkout ## Rebuild the pack that `forebay demo` embeds, from guest-examples/checkout
+	cp $(PACKS)/checkout.fpk host/cli/src/demo/checkout.fpk
+	sha256sum < guest-examples/checkout/src/lib.rs | cut -d ' ' -f 1 > host/cli/src/demo/checkout.source.sha256
 
 # Runs before `guests`, because the TypeScript pack needs Node.js.
 .PHONY: test-setup

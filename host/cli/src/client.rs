@@ -90,6 +90,11 @@ impl Client {
         Ok(Self { http, origin: format!("{scheme}://{authority}"), token, timeout: TIMEOUT })
     }
 
+    /// Ignores the token in the environment, which is meant for another host.
+    pub(super) fn without_token(self) -> Self {
+        Self { token: None, ..self }
+    }
+
     /// Sends a GET request. A non-2xx status is an error.
     pub(super) async fn get(&self, path: &str) -> Result<ApiResponse, CliError> {
         self.request(Method::GET, path, Bytes::new()).await

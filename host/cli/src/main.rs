@@ -13,6 +13,7 @@ mod config;
 mod conflict;
 mod credential;
 mod cutover;
+mod demo;
 mod destination;
 mod dev;
 mod doctor;
@@ -61,6 +62,8 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Watch a connector receive webhooks and survive a crash
+    Demo(demo::Arguments),
     /// Run a host
     Serve(serve::Arguments),
     /// Run a host that verifies a provider's webhooks and forwards them to URLs
@@ -153,6 +156,7 @@ fn main() -> ExitCode {
 
 async fn run(command: Command) -> Result<(), CliError> {
     match command {
+        Command::Demo(args) => demo::run(args).await,
         Command::Serve(args) => serve::run(args).await,
         Command::Forward(args) => forward::run(args).await,
         Command::Dev(args) => dev::run(args).await,

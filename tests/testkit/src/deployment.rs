@@ -62,11 +62,6 @@ impl Deployment {
     pub fn add_secret(&self, name: &str, secret: &str) -> anyhow::Result<()> {
         write_secret(&self.host.secrets.join(name), secret)
     }
-
-    /// Keeps the directory instead of deleting it on drop.
-    pub fn keep(&mut self) {
-        self.dir.disable_cleanup(true);
-    }
 }
 
 fn write_secret(path: &Path, secret: &str) -> anyhow::Result<()> {

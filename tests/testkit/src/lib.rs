@@ -1,4 +1,4 @@
-//! Support code for tests, benchmarks and the demo: host processes, webhook senders, receivers and database servers.
+//! Support code for tests and benchmarks: host processes, webhook senders, receivers and database servers.
 //!
 //! The host is treated as a black box and driven through its CLI and HTTP interfaces. Signatures are deliberately
 //! reimplemented here, so that a bug in the host cannot cancel itself out in a test.

@@ -15,6 +15,7 @@ mod crash;
 mod credentials;
 mod cutover;
 mod data_directory;
+mod demo;
 mod deploy;
 mod destinations;
 mod dev;

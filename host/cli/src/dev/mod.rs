@@ -9,9 +9,9 @@ mod deliver;
 mod destinations;
 mod follow;
 mod keypair;
-mod server;
-mod setup;
-mod sign;
+pub(super) mod server;
+pub(super) mod setup;
+pub(super) mod sign;
 mod state;
 mod watcher;
 

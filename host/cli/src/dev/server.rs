@@ -13,14 +13,14 @@ use tokio_util::task::AbortOnDropHandle;
 const BODY_BYTES_MAX: usize = 32 * 1_024 * 1_024;
 
 /// A running server. Stops listening when dropped.
-pub(super) struct LocalServer {
-    pub(super) address: SocketAddr,
+pub(crate) struct LocalServer {
+    pub(crate) address: SocketAddr,
     _task: AbortOnDropHandle<io::Result<()>>,
 }
 
 impl LocalServer {
     /// Listens on an ephemeral port and passes every request to `handler`.
-    pub(super) async fn start<T: 'static>(handler: impl Handler<T, ()>) -> io::Result<Self> {
+    pub(crate) async fn start<T: 'static>(handler: impl Handler<T, ()>) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
         let router = Router::new().fallback(handler).layer(DefaultBodyLimit::max(BODY_BYTES_MAX));

@@ -13,10 +13,10 @@ use forebay_platform::env::Env;
 use super::keypair;
 
 /// The tenant in the generated configuration.
-pub(super) const TENANT: &str = "default";
+pub(crate) const TENANT: &str = "default";
 
 /// Generates any missing secrets for the pack's routes. Returns the names of the new files.
-pub(super) fn generate_secrets(manifest: &Manifest, dir: &Path, env: &Env) -> io::Result<Vec<String>> {
+pub(crate) fn generate_secrets(manifest: &Manifest, dir: &Path, env: &Env) -> io::Result<Vec<String>> {
     let route_secrets = manifest.routes.iter().flat_map(|route| {
         let signing_secret = route.verification.secret().map(|name| (name.to_string(), Some(&route.verification)));
         let token =

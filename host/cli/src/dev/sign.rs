@@ -83,7 +83,7 @@ fn events<'b>(body: &'b mut Value, route: &Route) -> Vec<&'b mut Value> {
 ///
 /// `uri` is the full public URL of the route and `secret` is the secret's value. The `secrets` directory is used to
 /// locate private keys.
-pub(super) fn sign(
+pub(crate) fn sign(
     fixture: &mut Fixture<'_>,
     uri: &str,
     secrets: &Path,
@@ -194,7 +194,7 @@ fn signature_header(scheme: &SignatureScheme, signature: &[u8], time: &str) -> S
 }
 
 /// Returns the first non-empty line of a secret file.
-pub(super) fn first_secret(text: &str) -> anyhow::Result<&str> {
+pub(crate) fn first_secret(text: &str) -> anyhow::Result<&str> {
     text.lines().map(str::trim).find(|line| !line.is_empty()).context("secret file is empty")
 }
 
