@@ -18,6 +18,7 @@ use axum::extract::{Extension, FromRequestParts, Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use forebay_core::model::names::TenantName;
+use forebay_core::model::redact::quotable;
 use forebay_platform::env;
 use forebay_platform::quota::Quota;
 use forebay_platform::semaphore::{FairPermit, FairSemaphore};
@@ -219,7 +220,7 @@ impl Endpoint {
         let mut seen = BTreeSet::new();
         for (name, _) in form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes()) {
             if !self.operation.has_query_parameter(&name) {
-                return Err(ApiError::Invalid(format!("unknown parameter `{name}`")));
+                return Err(ApiError::Invalid(format!("unknown parameter `{}`", quotable(&name))));
             }
             if let Some(name) = seen.replace(name) {
                 return Err(ApiError::Invalid(format!("duplicate parameter `{name}`")));

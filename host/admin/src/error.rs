@@ -7,6 +7,7 @@ use forebay_core::model::destination::{API_DESTINATIONS_MAX, OWNED_DESTINATIONS_
 use forebay_core::model::message::{MessageState, TooLate};
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::redact::quotable;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 use forebay_inbound::intake::SendRejection;
@@ -264,7 +265,10 @@ impl ApiError {
 
     /// Returns the error's JSON form.
     pub(crate) fn detail(&self) -> ErrorDetail {
-        let mut message = self.to_string();
+        let mut message = match self {
+            ApiError::Invalid(reason) | ApiError::Unprocessable(reason) => without_rejected_value(reason),
+            _ => self.to_string(),
+        };
         message.truncate(message.floor_char_boundary(MESSAGE_BYTES_MAX));
         ErrorDetail { code: self.code().name.to_owned(), message, state: self.state().map(str::to_owned) }
     }
@@ -283,6 +287,25 @@ impl ApiError {
 }
 
 /// Explains why a message can no longer be changed.
+/// Removes the value that a deserialization error quotes, because it may be a secret of the wrong type or in the wrong
+/// place. A misspelled name stays, unless it looks like a credential.
+fn without_rejected_value(message: &str) -> String {
+    let prefixes = ["invalid type: ", "invalid value: ", "unknown variant `", "unknown field `"];
+    let Some((at, prefix)) = prefixes.iter().filter_map(|prefix| Some((message.find(prefix)?, prefix))).min() else {
+        return message.to_owned();
+    };
+    let (head, rest) = message.split_at(at + prefix.len());
+    // Search from the end, because the value can contain anything.
+    let end = rest.rfind(", expected ").or_else(|| rest.rfind(", there are no ")).unwrap_or(rest.len());
+    let (value, tail) = rest.split_at(end);
+    if prefix.ends_with('`') {
+        format!("{head}{}`{tail}", quotable(value.trim_end_matches('`')))
+    } else {
+        let kind = value.split(['"', '`']).next().unwrap_or_default();
+        format!("{head}{}{tail}", kind.trim_end())
+    }
+}
+
 fn describe_too_late(too_late: &TooLate) -> String {
     match too_late {
         TooLate::NotPending(MessageState::Uncertain) => {
@@ -332,4 +355,29 @@ pub(crate) async fn path_not_found() -> ApiError {
 
 pub(crate) async fn method_not_allowed() -> ApiError {
     ApiError::MethodNotAllowed
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn rejected_values_are_not_quoted() {
+        let oauth2 = |key: &str| json!({"type": "oauth2", key: "hunter2\", expected `a`"});
+        for (body, expected) in [
+            (oauth2("webhook_secrets"), "invalid type: string, expected a sequence"),
+            (json!({"type": "bearer", "token": 2222}), "invalid type: integer, expected a string"),
+            (json!({"type": "whsec_hunter2"}), "unknown variant `<redacted>`, expected one of `bearer`"),
+            (json!({"type": "bearer", "whsec_hunter2": ""}), "unknown field `<redacted>`, expected"),
+            (json!({"type": "bearer", "tokne": ""}), "unknown field `tokne`, expected"),
+        ] {
+            let Err(error) = serde_json::from_value::<forebay_api::CredentialSpec>(body) else { panic!("{expected}") };
+            for kind in [ApiError::Invalid, ApiError::Unprocessable] {
+                let message = kind(error.to_string()).detail().message;
+                assert!(message.starts_with(expected) && !message.contains("hunter"), "{message}");
+            }
+        }
+    }
 }

@@ -18,14 +18,29 @@ Examples:
   forebay secret show --tenant acme
   forebay secret delete github --tenant acme";
 
+const SET_HELP: &str = "\
+To rotate a secret, store the new value followed by the old one, and later the new one alone.
+
+Examples:
+  forebay secret set github --tenant acme";
+
 /// Subcommands of `forebay secret`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// List a tenant's stored secrets, without their values
+    #[command(after_help = "Examples:\n  forebay secret show --tenant acme")]
     Show(Owner),
     /// Create or replace a secret from standard input: one value per line, newest first
-    Set(Target),
+    #[command(after_help = SET_HELP)]
+    Set {
+        #[command(flatten)]
+        target: Target,
+        /// Catches a secret that is passed as an argument, which clap's own error would quote
+        #[arg(hide = true)]
+        misplaced: Vec<String>,
+    },
     /// Delete a stored secret
+    #[command(after_help = "Examples:\n  forebay secret delete github --tenant acme")]
     Delete(Target),
 }
 
@@ -47,12 +62,17 @@ pub(super) struct Target {
 }
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
-    let (Command::Show(owner) | Command::Set(Target { owner, .. }) | Command::Delete(Target { owner, .. })) = &command;
+    let (Command::Show(owner)
+    | Command::Set { target: Target { owner, .. }, .. }
+    | Command::Delete(Target { owner, .. })) = &command;
     let Owner { tenant, host } = owner;
     let (client, path) = (Client::new(host)?, format!("/api/v1/tenants/{tenant}/secrets"));
     match &command {
         Command::Show(_) => search::list_all(host, Query::new(path), secret_table).await,
-        Command::Set(Target { name, .. }) => {
+        Command::Set { misplaced, .. } if !misplaced.is_empty() => {
+            Err(CliError::Usage("pass the secret on standard input, not as an argument".to_owned()))
+        }
+        Command::Set { target: Target { name, .. }, .. } => {
             let values = read_secret("secret")?.lines().filter(|line| !line.is_empty()).map(str::to_owned).collect();
             let response = client.put(&format!("{path}/{name}"), &SecretValues { values }).await?;
             response.print(host, |secret| secret_table(&[secret]))

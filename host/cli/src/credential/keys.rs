@@ -90,19 +90,20 @@ pub(super) struct Keys<'a> {
 }
 
 impl Keys<'_> {
-    /// Converts `KEY=VALUE` arguments to a JSON merge patch. `read` returns the contents of a file that holds a secret.
+    /// Converts `KEY=VALUE` arguments to a JSON merge patch. `read` takes a key and the file with its secret.
     pub(super) fn parse(
         &self,
         pairs: &[(&str, &str)],
-        mut read: impl FnMut(&str) -> Result<String, CliError>,
+        mut read: impl FnMut(&str, &str) -> Result<String, CliError>,
     ) -> Result<Map<String, Value>, CliError> {
         let mut document = Map::new();
         for &(path, text) in pairs {
             let (name, entry) = path.split_once('.').map_or((path, None), |(name, entry)| (name, Some(entry)));
             let schema = self.schemas.get(name).ok_or_else(|| self.unknown(name))?;
+            let path = quotable(path);
             let text = match text.strip_prefix('@') {
                 _ if text.is_empty() || !SECRETS.contains(&name) => text.to_owned(),
-                Some(file) => read(file)?,
+                Some(file) => read(&path, file)?,
                 None => {
                     let hint = format!("use {path}=@FILE, or {path}=@- for standard input");
                     return Err(CliError::Usage(format!(

@@ -131,12 +131,13 @@ fn read_document(
     mut read_input: impl FnMut(&str) -> io::Result<String>,
 ) -> Result<Document, CliError> {
     let mut is_input_used = false;
-    let mut document = keys.parse(pairs, |file| {
+    let mut document = keys.parse(pairs, |key, file| {
         is_input_used |= file == "-";
         let text = if file == "-" { read_input("secret") } else { File::open(file).and_then(read_trimmed) };
-        let text = text.map_err(|error| usage(format!("failed to read {file}: {error}")))?;
+        // What follows the `@` is not quoted, because it may be the secret itself.
+        let text = text.map_err(|error| usage(format!("failed to read the file after `{key}=@`: {error}")))?;
         // An empty value would remove the secret.
-        Some(text).filter(|text| !text.is_empty()).ok_or_else(|| usage(format!("the secret in @{file} is empty")))
+        Some(text).filter(|text| !text.is_empty()).ok_or_else(|| usage(format!("the secret for `{key}` is empty")))
     })?;
     let (defaults, needs_secret) = match change {
         Change::Replace(defaults) => (defaults, true),
@@ -279,7 +280,9 @@ mod tests {
             ("oauth2", "client_secret=hunter2", "client_secret=@FILE"),
             ("oauth2", "secret_params.password=hunter2", "must not be an argument"),
             ("oauth2", "webhook_secrets=@-", "is empty"),
-            ("oauth2", "private_key=@/missing", "failed to read /missing"),
+            ("oauth2", "private_key=@hunter2", "failed to read the file after `private_key=@`"),
+            ("bearer", "token.hunter2hunter2hunter2=", "has no entries"),
+            ("bearer", "token.hunter2hunter2hunter2==", "must not be an argument"),
         ] {
             let error = read(kind, line, Change::Patch, "").unwrap_err();
             assert!(error.contains(expected) && !error.contains("hunter2"), "{kind} {line}: {error}");
