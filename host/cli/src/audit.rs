@@ -22,10 +22,10 @@ pub(super) struct Arguments {
     #[command(flatten)]
     scope: search::Scope,
     /// Filter by caller: NAME or TENANT/NAME of a token, or admin.token
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, help_heading = search::FILTERS, value_name = "NAME")]
     actor: Option<String>,
     /// Filter by API operation
-    #[arg(long, value_name = "ID")]
+    #[arg(long, help_heading = search::FILTERS, value_name = "ID")]
     operation: Option<String>,
     #[command(flatten)]
     page: search::Page,

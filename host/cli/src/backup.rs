@@ -17,14 +17,14 @@ Writes a consistent snapshot to a new file and verifies it. The host can keep ru
 directory are copied to the directory FILE.blobs. The configuration and the secrets directory are not included: \
 back them up separately, above all `credentials.key`.
 
-Example:
+Examples:
   forebay backup --data /var/lib/forebay /backup/monday.sqlite";
 
 pub(super) const RESTORE_HELP: &str = "\
 The host must be stopped. The backup is verified first, and the old store is kept in a subdirectory. Secrets are not \
 touched. Messages that were pending in the backup are sent again, and tokens revoked since then work again.
 
-Example:
+Examples:
   forebay restore --data /var/lib/forebay /backup/monday.sqlite";
 
 /// Arguments for `forebay backup` and `forebay restore`.

@@ -26,8 +26,7 @@ credential with an `authorize_url`, and a tenant's connection to it is the crede
 Examples:
   forebay credential set crm --tenant acme bearer
   forebay destination set crm url=https://api.crm.example credential=crm
-  forebay credential show
-  forebay credential rekey";
+  forebay credential show";
 
 const SHOW_HELP: &str = "\
 Examples:
@@ -79,7 +78,7 @@ pub(super) enum Command {
     #[command(after_help = authorize::HELP)]
     Authorize(authorize::Arguments),
     /// Delete a credential, or disconnect a tenant from an app
-    #[command(alias = "remove", after_help = DELETE_HELP)]
+    #[command(after_help = DELETE_HELP)]
     Delete {
         #[command(flatten)]
         target: Target,
@@ -91,6 +90,7 @@ pub(super) enum Command {
         no_wait: bool,
     },
     /// Re-encrypt all credentials and stored secrets with the first key in credentials.key
+    #[command(after_help = "Examples:\n  forebay credential rekey")]
     Rekey(HostArguments),
 }
 

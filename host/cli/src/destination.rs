@@ -8,6 +8,7 @@ use forebay_api::{
 };
 use forebay_config::parse_destination_value;
 use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::redact::may_be_credential;
 use serde_json::{Map, Value, json};
 
 use super::client::{Client, HostArguments, Query};
@@ -27,7 +28,8 @@ pub(super) enum Command {
     /// Delete a destination created with `set`
     #[command(after_help = DELETE_HELP)]
     Delete(DeleteArguments),
-    /// Let a tenant's tokens send to a destination, and replace its base URL, credential and rate limit
+    /// Let a tenant's tokens send to a destination, or override its settings for that tenant
+    #[command(after_help = BIND_HELP)]
     Bind(BindArguments),
 }
 
@@ -36,9 +38,7 @@ Examples:
   forebay destination show
   forebay destination set crm url=https://crm.example/hooks secret=crm-signing
   forebay destination set acme.hooks url=https://acme.example/hooks subscribe=invoice.paid
-  forebay destination bind shop --tenant acme --url https://acme.shop.example/api
-  forebay destination show shop --bindings
-  forebay destination bind shop --tenant acme --delete";
+  forebay destination delete crm";
 
 const SHOW_HELP: &str = "\
 Origins:
@@ -66,7 +66,7 @@ Examples:
   forebay destination set crm weight=
   forebay destination set crm 'headers={\"api-version\":\"3\"}'
   forebay destination set hubspot preset=hubspot
-  forebay destination set crm --version 17 ordering=exact
+  forebay destination set crm --if-version 17 ordering=exact
 
 Exit code 4: version mismatch, the destination is defined in the configuration, or messages would be reordered.";
 
@@ -79,6 +79,14 @@ Examples:
   forebay destination delete crm --pending wait
 
 Exit code 4: messages are pending, version mismatch, or the destination is defined in the configuration.";
+
+const BIND_HELP: &str = "\
+The command replaces the tenant's whole binding, so an omitted option returns to the destination's own setting.
+
+Examples:
+  forebay destination bind shop --tenant acme
+  forebay destination bind shop --tenant acme --url https://acme.shop.example/api
+  forebay destination bind shop --tenant acme --delete";
 
 #[derive(Debug, Args)]
 pub(super) struct ShowArguments {
@@ -115,7 +123,7 @@ pub(super) struct SetArguments {
     #[arg(long)]
     replace: bool,
     /// Apply only if the current version is N; 0 means the destination must not exist
-    #[arg(long, value_name = "N")]
+    #[arg(long = "if-version", value_name = "N")]
     version: Option<u64>,
     /// Apply even if pending messages would be reordered
     #[arg(long)]
@@ -126,11 +134,11 @@ pub(super) struct SetArguments {
 pub(super) struct DeleteArguments {
     #[command(flatten)]
     target: TargetArguments,
-    /// Delete even if messages are pending; they wait until the destination is recreated
-    #[arg(long, value_name = "wait")]
+    /// With `wait`, delete even if messages are pending; they wait until the destination is recreated
+    #[arg(long, value_name = "POLICY")]
     pending: Option<PendingPolicy>,
     /// Delete only if the current version is N
-    #[arg(long, value_name = "N")]
+    #[arg(long = "if-version", value_name = "N")]
     version: Option<u64>,
 }
 
@@ -141,7 +149,7 @@ pub(super) struct BindArguments {
     /// Tenant that the binding applies to
     #[arg(long, value_name = "NAME")]
     tenant: TenantName,
-    /// Base URL
+    /// Base URL for this tenant's requests
     #[arg(long)]
     url: Option<String>,
     /// Name of one of the tenant's credentials
@@ -162,7 +170,8 @@ enum PendingPolicy {
 
 /// Parses `KEY=VALUE`, converting the value to the key's type. Validation is left to the host.
 fn parse_setting(text: &str) -> Result<(String, Value), String> {
-    let (key, value) = text.split_once('=').ok_or("expected KEY=VALUE")?;
+    // A secret in base64 can end with `=`, and the host would quote it as an unknown key.
+    let (key, value) = text.split_once('=').filter(|(key, _)| !may_be_credential(key)).ok_or("expected KEY=VALUE")?;
     Ok((key.to_owned(), parse_destination_value(key, value)))
 }
 

@@ -13,17 +13,19 @@ use super::client::Client;
 use super::exit::CliError;
 use super::output::{format_fields, print_as};
 
-const EXAMPLES: &str = "\
+const HELP: &str = "\
+Checks all startup prerequisites without starting a host. A SQLite database that is in use cannot be inspected; pass \
+--admin to check the running host instead.
+
 Examples:
   forebay doctor --config /etc/forebay.toml --data /var/lib/forebay --pack github.fpk
   forebay doctor --data /var/lib/forebay --admin http://127.0.0.1:8081
 
-Checks all startup prerequisites without starting a host. A SQLite database that is in use cannot be inspected; pass \
---admin to check the running host instead. Exit code 1: at least one check failed. Warnings do not affect it.";
+Exit code 1: at least one check failed. Warnings do not affect it.";
 
 /// Arguments for `forebay doctor`.
 #[derive(Debug, Args)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = HELP)]
 pub(super) struct Arguments {
     /// Configuration file; if omitted, defaults and environment variables apply
     #[arg(long, value_name = "FILE", env = "FOREBAY_CONFIG")]

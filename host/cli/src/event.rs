@@ -25,7 +25,7 @@ use super::search::{self, EventFilter};
 
 pub(super) const HELP: &str = "\
 Examples:
-  forebay event show --state dead       list failed events, newest first
+  forebay event show --status failed    list failed events, newest first
   forebay event show evt_019a…          show its last failure, steps and messages
   forebay event replay evt_019a…        replay it after fixing the cause
   forebay event verify --last 100       check that re-running gives the same output";
@@ -88,7 +88,7 @@ const PRIORITIZE_HELP: &str = "\
 The host claims the run before all others if an executor is free and the limiter allows it. Lanes, delays and leases still \
 apply. To run a finished event again, use `forebay event replay`. `forebay run show --pack NAME` shows the head of the queue.
 
-Example:
+Examples:
   forebay event prioritize evt_019a…
 
 Exit code 4: the run cannot be claimed now; the error explains why.";

@@ -29,16 +29,16 @@ const FILE_HEADER: &str =
     "# `forebay forward` rewrites this file. Copy it to use it with `forebay serve --config`.\n\n";
 
 const HELP: &str = "\
-Examples:
-  FOREBAY_FORWARD_SECRET=… forebay forward github --to http://localhost:3000/hooks
-  forebay forward stripe --type 'invoice.*' --to https://a.example --to audit=https://b.example
-
 Secrets are read from these variables, and kept in the data directory for later runs:
   FOREBAY_FORWARD_SECRET          verifies the provider's requests
   FOREBAY_FORWARD_VERIFY_TOKEN    answers the provider's handshake, if that has a token (Meta)
   FOREBAY_FORWARD_SIGNING_SECRET  signs forwarded requests (optional; whsec_ followed by base64)
 
-The equivalent configuration for `forebay serve` is written to forward.toml in the data directory.";
+The equivalent configuration for `forebay serve` is written to forward.toml in the data directory.
+
+Examples:
+  FOREBAY_FORWARD_SECRET=… forebay forward github --to http://localhost:3000/hooks
+  forebay forward stripe --type 'invoice.*' --to https://a.example --to audit=https://b.example";
 
 /// Arguments for `forebay forward`.
 #[derive(Debug, Args)]

@@ -5,8 +5,9 @@ use std::fmt::Write;
 use clap::Command;
 
 /// The top-level commands by heading, in the order in which the help and the reference list them.
-pub(super) const GROUPS: [(&str, &[&str]); 5] = [
-    ("Everyday work", &["serve", "forward", "dev", "pack", "status", "event", "run", "message"]),
+pub(super) const GROUPS: [(&str, &[&str]); 6] = [
+    ("Getting started", &["demo", "pack", "dev"]),
+    ("Everyday work", &["serve", "forward", "status", "event", "run", "message"]),
     ("Tenants and access", &["tenant", "destination", "secret", "credential", "token", "audit"]),
     ("Troubleshooting", &["doctor", "routes", "state", "lane"]),
     ("Maintenance", &["backup", "restore", "migrate", "shard", "cutover"]),

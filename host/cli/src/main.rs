@@ -52,7 +52,7 @@ use exit::CliError;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Receive webhooks durably, run connectors on them, and deliver the messages that they emit
+/// Receive webhooks, and handle them with code that continues after a crash
 #[derive(Debug, Parser)]
 #[command(name = "forebay", version, max_term_width = 100)]
 struct Cli {

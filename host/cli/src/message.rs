@@ -88,7 +88,7 @@ Outcomes:
   dead       not delivered: mark the message as dead
   retry      not delivered: resend it now, with the same idempotency key
 
-Example:
+Examples:
   forebay message resolve msg_019a… --as published
 
 Exit code 4: the message has no uncertain attempt.";
@@ -96,7 +96,7 @@ Exit code 4: the message has no uncertain attempt.";
 /// Builds the help for `why`, listing the reasons in order of precedence.
 fn why_help() -> String {
     format!(
-        "If several reasons apply, the first of these is shown: {}.\n\nExample:\n  forebay message why msg_019a…",
+        "If several reasons apply, the first of these is shown: {}.\n\nExamples:\n  forebay message why msg_019a…",
         BlockReason::ALL.map(BlockReason::as_str).join(", ")
     )
 }

@@ -48,7 +48,7 @@ pub(super) enum Command {
     #[command(after_help = control::CANCEL_HELP)]
     Cancel(control::CancelArguments),
     /// Skip a dead run to unblock its lane (for routes where `failed_head.dead` is `block`)
-    #[command(after_help = "Example:\n  forebay run skip run_019a…\n\nExit code 4: the run is not a dead lane head.")]
+    #[command(after_help = "Examples:\n  forebay run skip run_019a…\n\nExit code 4: the run is not a dead lane head.")]
     Skip {
         /// Run ID
         id: WorkItemId,

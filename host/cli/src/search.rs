@@ -19,18 +19,20 @@ use super::time::parse_time_or_age;
 
 /// Maximum number of pages that [`list`] requests before it prints a cursor. Covers two million rows.
 const LIST_PAGES_MAX: usize = 100;
+/// The heading under which the help lists the filters.
+pub(super) const FILTERS: &str = "Filters";
 
 /// The filters that every search has.
 #[derive(Debug, Args)]
 pub(super) struct Scope {
     /// Filter by tenant
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, help_heading = FILTERS, value_name = "NAME")]
     tenant: Option<TenantName>,
     /// Filter by creation time: at or after this RFC 3339 time or age, such as 2h
-    #[arg(long, value_name = "TIME", value_parser = parse_time_or_age)]
+    #[arg(long, help_heading = FILTERS, value_name = "TIME", value_parser = parse_time_or_age)]
     since: Option<Timestamp>,
     /// Filter by creation time: before this time or age
-    #[arg(long, value_name = "TIME", value_parser = parse_time_or_age)]
+    #[arg(long, help_heading = FILTERS, value_name = "TIME", value_parser = parse_time_or_age)]
     until: Option<Timestamp>,
 }
 
@@ -52,31 +54,34 @@ pub(super) struct EventFilter {
     #[command(flatten)]
     scope: Scope,
     /// Filter by pack
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, help_heading = FILTERS, value_name = "NAME")]
     pub(super) pack: Option<PackName>,
     /// Filter by route
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, help_heading = FILTERS, value_name = "NAME")]
     route: Option<RouteName>,
     /// Filter by event type
-    #[arg(long = "type", value_name = "TYPE")]
+    #[arg(long = "type", help_heading = FILTERS, value_name = "TYPE")]
     event_type: Option<String>,
     /// Filter by dedup key or source key
-    #[arg(long, value_name = "KEY")]
+    #[arg(long, help_heading = FILTERS, value_name = "KEY")]
     key: Option<String>,
     /// Filter by the status of the latest run
-    #[arg(long, value_name = "STATUS", value_parser = PossibleValuesParser::new(RunStatus::ALL.map(RunStatus::as_str)))]
+    #[arg(long, help_heading = FILTERS, value_name = "STATUS")]
+    #[arg(value_parser = PossibleValuesParser::new(RunStatus::ALL.map(RunStatus::as_str)))]
     pub(super) status: Option<String>,
     /// Filter by that run's state in the queue
-    #[arg(long, value_name = "STATE", value_parser = PossibleValuesParser::new(WorkState::ALL.map(WorkState::as_str)))]
+    #[arg(long, help_heading = FILTERS, value_name = "STATE")]
+    #[arg(value_parser = PossibleValuesParser::new(WorkState::ALL.map(WorkState::as_str)))]
     pub(super) state: Option<String>,
     /// Filter by the class of its most recent failure
-    #[arg(long, value_name = "CLASS", value_parser = failure_classes())]
+    #[arg(long, help_heading = FILTERS, value_name = "CLASS", value_parser = failure_classes())]
     failure: Option<String>,
     /// Select the children of this run
-    #[arg(long, value_name = "ID")]
+    #[arg(long, help_heading = FILTERS, value_name = "ID")]
     parent: Option<WorkItemId>,
     /// Select signals in this state
-    #[arg(long, value_name = "STATE", value_parser = PossibleValuesParser::new(SignalState::ALL.map(SignalState::as_str)))]
+    #[arg(long, help_heading = FILTERS, value_name = "STATE")]
+    #[arg(value_parser = PossibleValuesParser::new(SignalState::ALL.map(SignalState::as_str)))]
     signal: Option<String>,
 }
 
@@ -106,22 +111,23 @@ pub(super) struct MessageFilter {
     #[command(flatten)]
     scope: Scope,
     /// Filter by destination
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, help_heading = FILTERS, value_name = "NAME")]
     destination: Option<DestinationName>,
     /// Filter by originating event
-    #[arg(long, value_name = "ID")]
+    #[arg(long, help_heading = FILTERS, value_name = "ID")]
     event: Option<EventId>,
     /// Filter by event type
-    #[arg(long = "type", value_name = "TYPE")]
+    #[arg(long = "type", help_heading = FILTERS, value_name = "TYPE")]
     event_type: Option<String>,
     /// Filter by ordering key or idempotency key
-    #[arg(long, value_name = "KEY")]
+    #[arg(long, help_heading = FILTERS, value_name = "KEY")]
     key: Option<String>,
     /// Filter by state
-    #[arg(long, value_name = "STATE", value_parser = PossibleValuesParser::new(MessageState::ALL.map(MessageState::as_str)))]
+    #[arg(long, help_heading = FILTERS, value_name = "STATE")]
+    #[arg(value_parser = PossibleValuesParser::new(MessageState::ALL.map(MessageState::as_str)))]
     pub(super) state: Option<String>,
     /// Filter by the result of the last attempt: a status (404), a class (5xx) or no_response
-    #[arg(long, value_name = "CLASS")]
+    #[arg(long, help_heading = FILTERS, value_name = "CLASS")]
     failure: Option<String>,
 }
 

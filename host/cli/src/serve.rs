@@ -14,17 +14,17 @@ use super::exit::CliError;
 /// The default data directory.
 pub(super) const DEFAULT_DATA_DIR: &str = "forebay-data";
 
-const EXAMPLES: &str = "\
+const HELP: &str = "\
+On SIGTERM or SIGINT, the host stops accepting work, finishes running work and exits with code 0 within \
+`shutdown.timeout_seconds`. A second signal exits immediately; unfinished work resumes after a restart.
+
 Examples:
   forebay serve --pack github.fpk
-  forebay serve --config /etc/forebay.toml --data /var/lib/forebay --secrets /etc/forebay/secrets
-
-On SIGTERM or SIGINT, the host stops accepting work, finishes running work and exits with code 0 within \
-`shutdown.timeout_seconds`. A second signal exits immediately; unfinished work resumes after a restart.";
+  forebay serve --config /etc/forebay.toml --data /var/lib/forebay --secrets /etc/forebay/secrets";
 
 /// Arguments for `forebay serve`.
 #[derive(Debug, Args)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = HELP)]
 pub(super) struct Arguments {
     /// Configuration file; if omitted, defaults and environment variables apply
     #[arg(long, value_name = "FILE", env = "FOREBAY_CONFIG")]

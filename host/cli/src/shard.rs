@@ -12,14 +12,14 @@ use super::store::StoreArguments;
 pub(super) const HELP: &str = "\
 `forebay status shards` lists the shards.
 
-Example:
+Examples:
   forebay shard checkpoint 0";
 
 /// Subcommands of `forebay shard`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// Checkpoint a shard; must be sent to the host that owns it
-    #[command(after_help = "Example:\n  forebay shard checkpoint 0")]
+    #[command(after_help = "Examples:\n  forebay shard checkpoint 0")]
     Checkpoint(CheckpointArguments),
     /// Change the number of shards; all hosts must be stopped
     #[command(after_help = RESIZE_HELP)]
@@ -30,7 +30,7 @@ const RESIZE_HELP: &str = "\
 Moves pending messages to their new shards and keeps their order. If it is interrupted, run it again: hosts refuse to \
 start until it has finished.
 
-Example:
+Examples:
   FOREBAY_DATABASE_URL=postgres://forebay:…@db/forebay forebay shard resize 32";
 
 /// Number of moved messages between progress reports.

@@ -17,7 +17,7 @@ Examples:
 const DELETE_HELP: &str = "\
 A flow of the source that has already started keeps the state that it saw, and may write it again.
 
-Example:
+Examples:
   forebay state delete pr-bot 1347 --tenant acme
 
 Exit code 3: the source has no state.";
@@ -26,7 +26,7 @@ Exit code 3: the source has no state.";
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// List the sources of a pack that have state, or show the state of one
-    #[command(after_help = "Example:\n  forebay state show pr-bot 1347 --tenant acme")]
+    #[command(after_help = "Examples:\n  forebay state show pr-bot 1347 --tenant acme")]
     Show {
         #[command(flatten)]
         owner: OwnerArguments,

@@ -15,13 +15,27 @@ use crate::output::{NONE, Table, format_fields, join, optional, print_as};
 use crate::search;
 
 pub(super) const HELP: &str = "\
+A tenant is a customer or an environment, with its own webhook URLs, secrets, credentials and data. Those in the \
+configuration's `tenants` exist from the start.
+
 Examples:
-  forebay tenant create acme --packs github,dunning --weight 4
-  forebay tenant set acme --quota-mib 4096 --quota-rows 5000000
-  forebay tenant set acme --state suspended
+  forebay tenant create acme
+  forebay tenant show";
+
+const SHOW_HELP: &str = "\
+Examples:
   forebay tenant show --state suspended
-  forebay tenant show acme
-  forebay tenant delete acme --yes";
+  forebay tenant show acme";
+
+const CREATE_HELP: &str = "\
+Examples:
+  forebay tenant create acme
+  forebay tenant create acme --packs github,dunning --weight 4";
+
+const SET_HELP: &str = "\
+Examples:
+  forebay tenant set acme --quota-mib 4096 --quota-rows 5000000
+  forebay tenant set acme --state suspended";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -29,6 +43,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// List tenants, or show one with its storage and the progress of its deletion
+    #[command(after_help = SHOW_HELP)]
     Show {
         /// Tenant name; omit it to list tenants
         name: Option<TenantName>,
@@ -39,8 +54,10 @@ pub(super) enum Command {
         host: HostArguments,
     },
     /// Create a tenant on all hosts
+    #[command(after_help = CREATE_HELP)]
     Create(SetArguments),
     /// Change, suspend, disable or resume a tenant
+    #[command(after_help = SET_HELP)]
     Set {
         #[command(flatten)]
         args: SetArguments,
@@ -50,6 +67,7 @@ pub(super) enum Command {
         state: Option<TenantState>,
     },
     /// Delete a tenant and erase all of its data, including undelivered messages
+    #[command(after_help = "Examples:\n  forebay tenant delete acme --yes")]
     Delete {
         #[command(flatten)]
         target: Target,
@@ -80,16 +98,17 @@ pub(super) struct SetArguments {
     /// Serve only the routes and schedules of these packs, separated by commas; '' for none
     #[arg(long, value_name = "NAMES")]
     packs: Option<String>,
-    /// Serve all packs, including future ones (the default). A tenant created at runtime gets no forwards this way
+    /// Serve all packs, including future ones (the default). For a tenant created at runtime, this excludes
+    /// forwarding packs
     #[arg(long, conflicts_with = "packs")]
     all_packs: bool,
     /// Refuse new webhooks, sends and replays once the tenant stores this many MiB, before compression
     #[arg(long, value_name = "N")]
     quota_mib: Option<u64>,
-    /// Refuse them once the tenant stores this many events, runs, messages and other rows
+    /// Refuse new webhooks, sends and replays once the tenant stores this many events, runs, messages and other rows
     #[arg(long, value_name = "N")]
     quota_rows: Option<u64>,
-    /// Use the quota in the configuration (the default). A tenant in the configuration file has none this way
+    /// Use the quota in the configuration (the default). A tenant that is listed there then has no quota
     #[arg(long, conflicts_with_all = ["quota_mib", "quota_rows"])]
     default_quota: bool,
 }

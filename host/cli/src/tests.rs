@@ -1,4 +1,5 @@
 mod documentation;
+mod reference;
 
 use std::path::Path;
 use std::time::Duration;
@@ -64,17 +65,11 @@ fn every_command_has_valid_examples() {
     assert!(all.len() > 40, "{}", all.len());
     for (name, subcommand) in &all {
         let help = subcommand.get_after_help().map(ToString::to_string).unwrap_or_default();
-        let group = all.iter().find(|(group, _)| name.rsplit_once(' ').is_some_and(|(parent, _)| parent == group));
-        let group_help =
-            group.and_then(|(_, group)| group.get_after_help()).map(ToString::to_string).unwrap_or_default();
         let is_example = |line: &&str| {
             let program = line.trim().split(' ').find(|word| !word.contains('='));
             line.starts_with("  ") && program == Some("forebay")
         };
-        let own_examples = help.lines().filter(is_example);
-        // Examples in the parent command's help also count.
-        let parent = group_help.lines().filter(is_example).filter(|line| line.trim().starts_with(name.as_str()));
-        let examples: Vec<&str> = own_examples.chain(parent).collect();
+        let examples: Vec<&str> = help.lines().filter(is_example).collect();
         assert!(!examples.is_empty(), "{name} --help shows no example");
         for command in examples.iter().flat_map(|line| split_commands(line)) {
             let parsed = Cli::try_parse_from(&command);

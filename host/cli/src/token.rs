@@ -63,7 +63,7 @@ pub(super) enum Command {
         host: HostArguments,
     },
     /// Delete a token, which revokes it on all hosts
-    #[command(after_help = "Example:\n  forebay token delete billing --tenant acme")]
+    #[command(after_help = "Examples:\n  forebay token delete billing --tenant acme")]
     Delete(Target),
 }
 

@@ -88,14 +88,14 @@ async fn messages_wait_while_destination_is_missing() -> anyhow::Result<()> {
     let (_, list, _) = run(&harness, &["destination", "show", "--json"]);
     assert_eq!(list["items"], Value::Array(Vec::new()), "rejected commands must have no effect");
 
-    let set = ["destination", "set", "notifications", &url, "secret=notifications", "--version", "0", "--json"];
+    let set = ["destination", "set", "notifications", &url, "secret=notifications", "--if-version", "0", "--json"];
     let (code, response, error) = run(&harness, &set);
     assert_eq!(code, Some(0), "{error}");
     assert_eq!((&response["destination"]["origin"], &response["destination"]["version"]), (&"set".into(), &1.into()));
     wait_for_messages(&harness, 1).await?;
     assert!(harness.sink.received()[0].is_signed_with(forebay_testkit::deployment::DESTINATION_SECRET));
     assert_eq!(run(&harness, &set).0, Some(4), "already exists");
-    assert_eq!(run(&harness, &["destination", "set", "notifications", "weight=3", "--version", "9"]).0, Some(4));
+    assert_eq!(run(&harness, &["destination", "set", "notifications", "weight=3", "--if-version", "9"]).0, Some(4));
     let (code, response, _) = run(&harness, &["destination", "set", "notifications", "weight=3", "--json"]);
     let settings = &response["destination"]["settings"];
     assert_eq!((code, &settings["weight"], &settings["secret"]), (Some(0), &3.into(), &"notifications".into()));

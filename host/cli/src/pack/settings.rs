@@ -29,7 +29,7 @@ pub(crate) struct Arguments {
     /// Settings to override
     #[arg(value_name = "KEY=VALUE", value_parser = crate::usage::parse_pair)]
     set: Vec<(String, String)>,
-    /// Restore a setting's default; repeatable
+    /// Restore a setting's default; can be repeated
     #[arg(long, value_name = "KEY")]
     unset: Vec<String>,
     #[command(flatten)]

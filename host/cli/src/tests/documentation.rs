@@ -1,22 +1,18 @@
-//! Checks that the help, the reference and every mention of a command in the repository agree with the parser.
+//! Checks that the help and every mention of a command in the repository agree with the parser.
 
 use std::fmt::Write;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use clap::{Command, CommandFactory};
-use expect_test::expect_file;
 
 use crate::Cli;
 use crate::help::{GROUPS, with_overview};
 
-const REFERENCE: &str = "docs/reference/cli.md";
-/// The line of [`REFERENCE`] after which everything is generated.
-const MARKER: &str = "<!-- Generated from the help: run the tests of host/cli with UPDATE_EXPECT=1. -->\n";
 /// Strings that start with `forebay`, but are labels for hashes and keys.
 const LABELS: [&str; 3] = ["output 1", "encryption key", "key id"];
 
-fn root() -> PathBuf {
+pub(super) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
@@ -31,36 +27,6 @@ fn overview_lists_every_command_once() {
     let help = with_overview(Cli::command()).render_help().to_string();
     assert!(help.contains("Everyday work:\n  serve        Run a host\n"), "{help}");
     assert!(help.lines().all(|line| line.chars().count() <= 100), "{help}");
-}
-
-#[test]
-fn reference_lists_every_command() {
-    let path = root().join(REFERENCE);
-    let reference = fs::read_to_string(&path).unwrap();
-    let (introduction, _) = reference.split_once(MARKER).unwrap();
-    let (forebay, mut text) = (Cli::command(), format!("{introduction}{MARKER}"));
-    for (heading, names) in GROUPS {
-        write!(text, "\n### {heading}\n\n| Command | Purpose |\n|---|---|\n").unwrap();
-        for name in names {
-            let command = forebay.find_subcommand(name).unwrap();
-            if !command.has_subcommands() {
-                text += &row("forebay", command);
-            }
-            text.extend(command.get_subcommands().map(|child| row(&format!("forebay {name}"), child)));
-        }
-    }
-    expect_file![path].assert_eq(&text);
-}
-
-/// Formats a command and its positional arguments as a table row.
-fn row(parent: &str, command: &Command) -> String {
-    let mut usage = format!("{parent} {}", command.get_name());
-    for argument in command.get_positionals() {
-        let name = argument.get_value_names().unwrap()[0].replace('|', "\\|");
-        usage += &if argument.is_required_set() { format!(" {name}") } else { format!(" [{name}]") };
-    }
-    usage.extend(command.get_subcommand_value_name().map(|name| format!(" {name}")));
-    format!("| `{usage}` | {} |\n", command.get_about().unwrap())
 }
 
 #[test]
