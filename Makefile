@@ -256,14 +256,17 @@ schemathesis: test-setup pack-github pack-hostile ## Check the API with random r
 	SCHEMATHESIS_FLAGS='--max-examples $(or $(EXAMPLES),100)' cargo test --locked --workspace --test it -- \
 	  --nocapture schemathesis::
 
-# Sanitizers need a nightly toolchain: RUSTUP_TOOLCHAIN=nightly make fuzz FUZZ_FLAGS='--sanitizer address'
-FUZZ_FLAGS ?= --sanitizer none
-FUZZ_TARGETS ?= $(basename $(notdir $(wildcard tests/fuzz/fuzz_targets/*.rs)))
+FUZZ_TARGETS ?= signatures intake packs urls responses decoding oauth sigv4
 
 .PHONY: fuzz
-fuzz: setup ## Fuzz the parsers of untrusted input (FUZZ_SECONDS=300 each; FUZZ_TARGETS=urls selects)
-	@cargo fuzz --version >/dev/null 2>&1 || { echo "cargo-fuzz is not installed: cargo install cargo-fuzz" >&2; exit 2; }
-	for target in $(FUZZ_TARGETS); do \
-	  export FUZZ_CORPUS=$(CURDIR)/tests/fuzz/corpus/$$target; mkdir -p "$$FUZZ_CORPUS"; \
-	  cargo fuzz run $(FUZZ_FLAGS) --fuzz-dir tests/fuzz --features libfuzzer $$target -- \
-	    -max_total_time=$(or $(FUZZ_SECONDS),300) -max_len=8192 -timeout=30; done
+fuzz: $(FUZZ_TARGETS:%=fuzz-%) ## Fuzz the parsers of untrusted input (FUZZ_SECONDS=600 each; FUZZ_TARGETS=urls selects; -j2 runs two at once)
+
+.PHONY: $(FUZZ_TARGETS:%=fuzz-%)
+$(FUZZ_TARGETS:%=fuzz-%): fuzz-%: fuzzer
+	@tests/fuzz/run $(CARGO_TARGET_DIR)/release/forebay-fuzz $(CARGO_TARGET_DIR)/fuzz $* $(or $(FUZZ_SECONDS),600)
+
+# With --workspace, the dependencies have the features of the other release builds, and are not compiled again.
+.PHONY: fuzzer
+fuzzer: setup
+	RUSTC_WORKSPACE_WRAPPER=$(CURDIR)/tests/fuzz/instrument \
+	  cargo build --locked --release --workspace --features forebay-fuzz/libfuzzer --bin forebay-fuzz

@@ -36,6 +36,8 @@ use metrics::{counter, describe_counter, describe_gauge};
 
 pub use self::access::{Access, Hold, HoldReason};
 pub use self::bindings::{BINDING_KIND, Binding};
+#[doc(hidden)]
+pub use self::credentials::fuzzing;
 pub use self::credentials::{
     Author, Change, CredentialId, Credentials, LinkPage, PendingPhase, PhaseKind, PhaseWatch, Removal, SignedBody,
     TokenClients, redirect_uri,

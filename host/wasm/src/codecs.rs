@@ -120,14 +120,17 @@ impl<State: FixedOutput + Clone + Send + Sync + 'static> Hasher for State {
     }
 }
 
-fn decode_text(label: &str, bytes: &[u8]) -> Option<DecodedText> {
+/// Decodes `bytes`, or returns `None` unless `label` names an encoding of the WHATWG Encoding Standard.
+pub fn decode_text(label: &str, bytes: &[u8]) -> Option<DecodedText> {
     let encoding = encoding_rs::Encoding::for_label_no_replacement(label.as_bytes())?;
     let (text, is_lossy) = encoding.decode_without_bom_handling(bytes);
     Some(DecodedText { encoding: encoding.name().to_ascii_lowercase(), text: text.into_owned(), is_lossy })
 }
 
+/// Returns `true` if a parser that makes every number a double can take `text` as it is.
+///
 /// Digits within a string may be taken for a number, which only costs the guest time.
-fn is_plain_json(text: &str) -> bool {
+pub fn is_plain_json(text: &str) -> bool {
     /// 2^53 - 1, above which doubles no longer tell all integers apart.
     const SAFE_MAX: &[u8] = b"9007199254740991";
     let is_unsafe = |token: &[u8]| {

@@ -58,6 +58,8 @@ pub use self::build::{
     check_pack_file, read_pack_file,
 };
 pub use self::check::ComponentInterfaces;
+#[doc(hidden)]
+pub use self::codecs::{decode_text, is_plain_json};
 pub use self::compile::{CompileLimits, compiler_entry_point};
 pub use self::contract::ReadResponse;
 pub use self::dry_run::{DryRunResult, Outcome, ignored_digest};

@@ -16,13 +16,13 @@ use http::HeaderMap;
 use ring::digest::{SHA256, digest};
 use serde_json::Value;
 
-use crate::{Target, route, sample, split_lines};
+use crate::{Subject, route, sample, split_lines};
 
-/// The target.
-pub const TARGET: Target = Target { check, seeds };
+/// The properties above, and their seeds.
+pub const SUBJECT: Subject = Subject { check, seeds };
 
 /// Intake keeps the rest of a longer batch in one event.
-const ELEMENTS_MAX: usize = 5_000;
+pub(crate) const ELEMENTS_MAX: usize = 5_000;
 
 static ROUTE: LazyLock<Route> =
     LazyLock::new(|| route("verify = 'plain'\nordering = 'source'\nsource_key = { pointer = '/id' }"));
@@ -78,7 +78,8 @@ fn is_storable(key: &str) -> bool {
     (1..=KEY_BYTES_MAX).contains(&key.len())
 }
 
-fn assert_key(key: Option<&str>, expected: Option<&Value>) {
+/// Asserts that `key` stands for the value that a pointer selects in the tree.
+pub(crate) fn assert_key(key: Option<&str>, expected: Option<&Value>) {
     match expected {
         Some(Value::String(text)) if is_storable(text) => assert_eq!(key, Some(text.as_str())),
         Some(Value::String(text)) if !text.is_empty() => {

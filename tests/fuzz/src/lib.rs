@@ -1,41 +1,77 @@
 //! Fuzz targets for the parsers of untrusted input.
 //!
-//! Each target is an ordinary function that panics if a property is violated. `make fuzz` drives it with libFuzzer.
-//! `make test` runs it on its seeds and on random mutations of them, which needs no instrumented build.
+//! Each module is a [`Subject`]: an ordinary function that panics if a property is violated. `make test` runs it on its
+//! seeds and on random mutations of them, which needs no instrumented build. `make fuzz` drives the [`TARGETS`], which
+//! group related subjects, with libFuzzer.
 //!
-//! After fixing a bug that a target has found, add the input to the target's seeds.
+//! After fixing a bug that a target has found, add the input to the subject's seeds, without its first byte.
 
+pub mod accounts;
+pub mod callbacks;
+pub mod codecs;
+pub mod content_codings;
+pub mod delays;
+pub mod endpoints;
 pub mod keys;
+pub mod links;
 pub mod manifests;
 pub mod pack_files;
+pub mod queries;
+pub mod redirects;
+pub mod response_rules;
 pub mod signatures;
+pub mod sigv4;
+pub mod token_responses;
 pub mod url_mapping;
 pub mod urls;
-
-use std::path::Path;
 
 use forebay_core::model::pack::{GenerationNumber, Route};
 use forebay_core::model::time::Timestamp;
 use forebay_inbound::intake::Sample;
-use http::HeaderMap;
+use http::{HeaderMap, HeaderName, HeaderValue};
 
 const NOW: Timestamp = Timestamp::from_millis(1_800_000_000_000);
 
-/// A set of properties, and the inputs from which the search for a violation starts.
-pub struct Target {
+/// The targets. `FUZZ_TARGETS` in the Makefile lists their names.
+pub const TARGETS: [Target; 8] = [
+    Target { name: "signatures", subjects: &[signatures::SUBJECT] },
+    Target { name: "intake", subjects: &[keys::SUBJECT, accounts::SUBJECT, queries::SUBJECT, callbacks::SUBJECT] },
+    Target { name: "packs", subjects: &[manifests::SUBJECT, pack_files::SUBJECT] },
+    Target { name: "urls", subjects: &[urls::SUBJECT, url_mapping::SUBJECT, redirects::SUBJECT] },
+    Target { name: "responses", subjects: &[delays::SUBJECT, response_rules::SUBJECT] },
+    Target { name: "decoding", subjects: &[content_codings::SUBJECT, codecs::SUBJECT] },
+    Target { name: "oauth", subjects: &[token_responses::SUBJECT, endpoints::SUBJECT, links::SUBJECT] },
+    Target { name: "sigv4", subjects: &[sigv4::SUBJECT] },
+];
+
+/// The properties of one parser, and the inputs from which the search for a violation starts.
+pub struct Subject {
     /// Asserts the properties. Returns whether the input is valid, so that tests can tell that both cases occur.
     pub check: fn(&[u8]) -> bool,
     /// Returns the initial corpus.
     pub seeds: fn() -> Vec<Vec<u8>>,
 }
 
+/// Subjects that are fuzzed together. The first byte of an input selects one of them.
+pub struct Target {
+    /// The name by which `make fuzz` knows the target.
+    pub name: &'static str,
+    subjects: &'static [Subject],
+}
+
 impl Target {
-    /// Writes the seeds to the directory `FUZZ_CORPUS`, if that variable is set.
-    pub fn write_seeds(&self) {
-        let Some(corpus) = std::env::var_os("FUZZ_CORPUS") else { return };
-        for (index, seed) in (self.seeds)().into_iter().enumerate() {
-            std::fs::write(Path::new(&corpus).join(format!("seed-{index}")), seed).expect("failed to write a seed");
+    /// Asserts the properties of the subject that `input` selects.
+    pub fn check(&self, input: &[u8]) {
+        if let Some((selector, input)) = input.split_first() {
+            (self.subjects[usize::from(*selector) % self.subjects.len()].check)(input);
         }
+    }
+
+    /// Returns the seeds of all subjects.
+    pub fn seeds(&self) -> impl Iterator<Item = Vec<u8>> {
+        self.subjects.iter().zip(0_u8..).flat_map(|(subject, selector)| {
+            (subject.seeds)().into_iter().map(move |seed| [vec![selector], seed].concat())
+        })
     }
 }
 
@@ -67,4 +103,13 @@ fn split_lines<const N: usize>(input: &[u8]) -> Option<([&str; N], &[u8])> {
     let mut parts = input.splitn(N + 1, |byte| *byte == b'\n');
     let lines: Option<Vec<_>> = parts.by_ref().take(N).map(|line| str::from_utf8(line).ok()).collect();
     Some((lines?.try_into().ok()?, parts.next().unwrap_or_default()))
+}
+
+/// Parses headers that are written as `name:value` and separated by `|`. Invalid ones are left out.
+fn parse_headers(text: &str) -> HeaderMap {
+    let parse = |header: &str| -> Option<(HeaderName, HeaderValue)> {
+        let (name, value) = header.split_once(':')?;
+        Some((name.parse().ok()?, value.parse().ok()?))
+    };
+    text.split('|').filter_map(parse).collect()
 }

@@ -13,10 +13,10 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::verification::{SignedPart, TimestampLocation, Verification};
 use forebay_wasm::{PRESETS, latest_tick, next_tick, parse_manifest};
 
-use crate::{NOW, Target, manifest};
+use crate::{NOW, Subject, manifest};
 
-/// The target.
-pub const TARGET: Target = Target { check, seeds };
+/// The properties above, and their seeds.
+pub const SUBJECT: Subject = Subject { check, seeds };
 
 /// Ten minutes after each of Europe's clock changes in 2026.
 const CLOCK_CHANGES: [Timestamp; 2] =

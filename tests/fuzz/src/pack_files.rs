@@ -10,10 +10,10 @@ use data_encoding::HEXLOWER;
 use forebay_wasm::PackFile;
 use ring::digest::{SHA256, digest};
 
-use crate::{Target, manifest};
+use crate::{Subject, manifest};
 
-/// The target.
-pub const TARGET: Target = Target { check, seeds };
+/// The properties above, and their seeds.
+pub const SUBJECT: Subject = Subject { check, seeds };
 
 fn check(input: &[u8]) -> bool {
     assert_eq!(PackFile::parse(&encode(input)).unwrap().component, input);

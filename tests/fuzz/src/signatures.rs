@@ -17,15 +17,14 @@ use forebay_core::model::verification::{Algorithm, KeyFormat, SignatureHash, Sig
 use forebay_inbound::intake::{Sample, form_payload};
 use forebay_platform::secrets::Secret;
 use forebay_wasm::PRESETS;
-use http::{HeaderMap, HeaderName, HeaderValue};
 use ring::hmac;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair};
 
-use crate::{NOW, Target, route, sample, split_lines};
+use crate::{NOW, Subject, parse_headers, route, sample, split_lines};
 
-/// The target.
-pub const TARGET: Target = Target { check, seeds };
+/// The properties above, and their seeds.
+pub const SUBJECT: Subject = Subject { check, seeds };
 
 const URL: &str = "https://hooks.example/in/n/r";
 /// Intake does not verify forms with more fields.
@@ -101,14 +100,6 @@ impl Provider {
 
 fn render(template: &str) -> String {
     template.replace("{seconds}", &(NOW.as_millis() / 1_000).to_string()).replace("{url}", URL).replace("{id}", "1")
-}
-
-fn parse_headers(text: &str) -> HeaderMap {
-    let parse = |header: &str| -> Option<(HeaderName, HeaderValue)> {
-        let (name, value) = header.split_once(':')?;
-        Some((name.parse().ok()?, value.parse().ok()?))
-    };
-    text.split('|').filter_map(parse).collect()
 }
 
 fn check(input: &[u8]) -> bool {

@@ -15,10 +15,10 @@ use forebay_core::model::url_mapping::{map, resolve};
 use http::Uri;
 use url::Url;
 
-use crate::{Target, split_lines};
+use crate::{Subject, split_lines};
 
-/// The target.
-pub const TARGET: Target = Target { check, seeds };
+/// The properties above, and their seeds.
+pub const SUBJECT: Subject = Subject { check, seeds };
 
 fn check(input: &[u8]) -> bool {
     let Some(([base, text], _)) = split_lines(input) else { return false };
@@ -45,7 +45,8 @@ fn check(input: &[u8]) -> bool {
     true
 }
 
-fn assert_below(base: &Uri, url: &str) {
+/// Asserts that `url` is below `base`, also for a server that decodes the path before it normalizes it.
+pub(crate) fn assert_below(base: &Uri, url: &str) {
     let parse = |text: &str| Url::parse(text).unwrap();
     let directory = |url: &Url| format!("{}/", url.path().trim_end_matches('/'));
     let (base, url) = (parse(&base.to_string()), parse(url));

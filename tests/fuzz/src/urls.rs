@@ -9,14 +9,14 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::LazyLock;
 
-use forebay_core::model::url::{Host, join, parse, port_or_default};
+use forebay_core::model::url::{Host, HostPattern, join, parse, port_or_default};
 use forebay_platform::outbound::Guard;
 use url::{ParseError, Url};
 
-use crate::{Target, split_lines};
+use crate::{Subject, split_lines};
 
-/// The target.
-pub const TARGET: Target = Target { check, seeds };
+/// The properties above, and their seeds.
+pub const SUBJECT: Subject = Subject { check, seeds };
 
 static GUARD: LazyLock<Guard> = LazyLock::new(|| Guard::new(&[], &[]).unwrap());
 
@@ -45,12 +45,25 @@ fn check(input: &[u8]) -> bool {
     assert_eq!(joined.origin(), reference.origin());
     let directory = |url: &Url| format!("{}/", url.path().trim_end_matches('/'));
     assert!(directory(&joined).starts_with(&directory(&reference)), "{joined} leaves the base URL");
-    // Lossy decoding makes different invalid names look alike.
-    for (name, _) in reference.query_pairs().filter(|(name, _)| !name.contains(char::REPLACEMENT_CHARACTER)) {
-        let count = |url: &Url| url.query_pairs().filter(|(other, _)| *other == name).count();
-        assert_eq!(count(&joined), count(&reference), "{joined} overrides `{name}`");
-    }
+    assert_keeps_parameters(&reference, &joined);
     true
+}
+
+/// Asserts that `url` has each parameter of `base` exactly as often as `base` does.
+pub(crate) fn assert_keeps_parameters(base: &Url, url: &Url) {
+    // Lossy decoding makes different invalid names look alike.
+    for (name, _) in base.query_pairs().filter(|(name, _)| !name.contains(char::REPLACEMENT_CHARACTER)) {
+        let count = |url: &Url| url.query_pairs().filter(|(other, _)| *other == name).count();
+        assert_eq!(count(url), count(base), "{url} overrides `{name}`");
+    }
+}
+
+/// Returns `true` if `pattern` covers the host that the WHATWG parser has found in `url`.
+pub(crate) fn covers(pattern: &HostPattern, url: &Url) -> bool {
+    match pattern.to_string().strip_prefix('*') {
+        Some(suffix) => url.host_str().unwrap().ends_with(suffix),
+        None => Url::parse(&format!("http://{pattern}")).is_ok_and(|own| own.host() == url.host()),
+    }
 }
 
 fn is_internal(address: IpAddr) -> bool {

@@ -2,7 +2,7 @@
 
 use std::panic::catch_unwind;
 
-use forebay_fuzz::Target;
+use forebay_fuzz::{Subject, TARGETS};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -10,42 +10,115 @@ use rand::{RngExt, SeedableRng};
 // ADM-4
 #[test]
 fn only_genuine_signatures_are_accepted() {
-    run(&forebay_fuzz::signatures::TARGET, 3_000);
+    run(&forebay_fuzz::signatures::SUBJECT, 3_000);
 }
 
 // ADM-7
 #[test]
 fn keys_match_a_reference_parser() {
-    run(&forebay_fuzz::keys::TARGET, 5_000);
+    run(&forebay_fuzz::keys::SUBJECT, 5_000);
 }
 
 #[test]
 fn accepted_manifests_are_valid() {
-    run(&forebay_fuzz::manifests::TARGET, 1_000);
+    run(&forebay_fuzz::manifests::SUBJECT, 1_000);
 }
 
 #[test]
 fn accepted_pack_files_are_intact() {
-    run(&forebay_fuzz::pack_files::TARGET, 500);
+    run(&forebay_fuzz::pack_files::SUBJECT, 500);
 }
 
 // CRD-3
 #[test]
 fn urls_match_a_reference_parser() {
-    run(&forebay_fuzz::urls::TARGET, 20_000);
+    run(&forebay_fuzz::urls::SUBJECT, 20_000);
 }
 
 // CRD-3, URL-1
 #[test]
 fn mapped_urls_stay_below_their_base() {
-    run(&forebay_fuzz::url_mapping::TARGET, 10_000);
+    run(&forebay_fuzz::url_mapping::SUBJECT, 10_000);
 }
 
-fn run(target: &Target, mutations: usize) {
+// APP-15
+#[test]
+fn each_account_gets_only_its_own_events() {
+    run(&forebay_fuzz::accounts::SUBJECT, 3_000);
+}
+
+// FWD-4
+#[test]
+fn forwarded_queries_are_harmless() {
+    run(&forebay_fuzz::queries::SUBJECT, 3_000);
+}
+
+// SIG-4
+#[test]
+fn callback_tokens_have_one_spelling() {
+    run(&forebay_fuzz::callbacks::SUBJECT, 2_000);
+}
+
+// CRD-3
+#[test]
+fn redirects_stay_in_scope() {
+    run(&forebay_fuzz::redirects::SUBJECT, 3_000);
+}
+
+#[test]
+fn delays_are_read_consistently() {
+    run(&forebay_fuzz::delays::SUBJECT, 5_000);
+}
+
+#[test]
+fn response_rules_match_a_reference_parser() {
+    run(&forebay_fuzz::response_rules::SUBJECT, 2_000);
+}
+
+// HTP-3
+#[test]
+fn content_is_decoded_whole_or_not_at_all() {
+    run(&forebay_fuzz::content_codings::SUBJECT, 100);
+}
+
+// GST-8
+#[test]
+fn guest_codecs_match_reference_decoders() {
+    run(&forebay_fuzz::codecs::SUBJECT, 3_000);
+}
+
+#[test]
+fn token_responses_yield_only_usable_grants() {
+    run(&forebay_fuzz::token_responses::SUBJECT, 5_000);
+}
+
+#[test]
+fn variables_cannot_move_an_endpoint() {
+    run(&forebay_fuzz::endpoints::SUBJECT, 3_000);
+}
+
+#[test]
+fn link_requests_cannot_claim_more_than_they_prove() {
+    run(&forebay_fuzz::links::SUBJECT, 3_000);
+}
+
+// CRD-16
+#[test]
+fn aws_signatures_match_a_reference_verifier() {
+    run(&forebay_fuzz::sigv4::SUBJECT, 2_000);
+}
+
+#[test]
+fn makefile_runs_every_target() {
+    let line = format!("FUZZ_TARGETS ?= {}\n", TARGETS.map(|target| target.name).join(" "));
+    assert!(include_str!("../../../Makefile").contains(&line), "the Makefile lacks the line: {line}");
+}
+
+fn run(subject: &Subject, mutations: usize) {
     let check = |input: &[u8]| {
-        catch_unwind(|| (target.check)(input)).unwrap_or_else(|_| panic!("input: b\"{}\"", input.escape_ascii()))
+        catch_unwind(|| (subject.check)(input)).unwrap_or_else(|_| panic!("input: b\"{}\"", input.escape_ascii()))
     };
-    let seeds = (target.seeds)();
+    let seeds = (subject.seeds)();
     for seed in &seeds {
         check(seed);
     }

@@ -10,7 +10,7 @@ use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::{GenerationNumber, Route};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::secrets::Secret;
-use forebay_store::{NewEvent, Webhook};
+use forebay_store::{AccountEvents, NewEvent, Webhook};
 use http::HeaderMap;
 
 use super::apps::webhook_for;
@@ -54,21 +54,7 @@ impl Sample<'_> {
     /// Does not verify the signature. On the route of an app, the events are grouped by account, and the tenant gets
     /// those of every account.
     pub fn events(self) -> (Vec<Event>, Anomalies) {
-        let submission = Submission {
-            entry: Arc::new(RouteEntry {
-                tenant: self.route.app.is_none().then(|| self.tenant.clone()),
-                pack: self.pack,
-                generation: self.generation,
-                route: Arc::new(self.route.clone()),
-            }),
-            uri: String::new(),
-            query: self.query,
-            headers: resolve_aliases(self.route, self.headers),
-            body: self.body,
-            secrets: Arc::new([]),
-            now: self.received_at,
-            entropy: [self.entropy; 3],
-        };
+        let submission = self.submission();
         let webhooks = match &self.route.app {
             None => vec![submission.to_webhook(self.tenant)],
             Some(app) => {
@@ -98,5 +84,28 @@ impl Sample<'_> {
         };
         let anomalies = events().flat_map(|(_, event)| event.anomalies.iter()).collect();
         (events().map(to_event).collect(), anomalies)
+    }
+
+    /// Returns the events of each account, or nothing unless the route belongs to an app. Does not verify the signature.
+    pub fn accounts(self) -> Vec<AccountEvents> {
+        self.route.app.as_ref().map(|app| self.submission().to_accounts(app)).unwrap_or_default()
+    }
+
+    fn submission(&self) -> Submission {
+        Submission {
+            entry: Arc::new(RouteEntry {
+                tenant: self.route.app.is_none().then(|| self.tenant.clone()),
+                pack: self.pack.clone(),
+                generation: self.generation,
+                route: Arc::new(self.route.clone()),
+            }),
+            uri: String::new(),
+            query: self.query.clone(),
+            headers: resolve_aliases(self.route, self.headers.clone()),
+            body: self.body.clone(),
+            secrets: Arc::new([]),
+            now: self.received_at,
+            entropy: [self.entropy; 3],
+        }
     }
 }

@@ -3,6 +3,7 @@
 mod apps;
 mod aws;
 mod changes;
+pub mod fuzzing;
 mod links;
 mod oauth;
 mod phases;

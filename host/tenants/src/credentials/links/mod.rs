@@ -12,6 +12,7 @@
 //! - A request without the step's secrets writes nothing, and so cannot spoil another browser's link.
 //! - The credential changes in one write, after every check has passed.
 
+pub(super) mod fuzzing;
 mod pages;
 #[cfg(test)]
 mod tests;

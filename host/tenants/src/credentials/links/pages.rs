@@ -32,9 +32,9 @@ const PREFETCH_HEADERS: [&str; 4] = ["sec-purpose", "purpose", "x-purpose", "x-m
 /// A request for one of the pages.
 pub struct LinkPage<'a> {
     request: &'a Parts,
-    segment: &'a str,
+    pub(super) segment: &'a str,
     /// The link's token, or `callback`.
-    last: &'a str,
+    pub(super) last: &'a str,
 }
 
 impl<'a> LinkPage<'a> {
@@ -115,7 +115,7 @@ fn is_navigation(headers: &HeaderMap) -> bool {
 }
 
 /// Returns the values of the links' cookies. Other cookies of the same site may hold any bytes.
-fn cookies(headers: &HeaderMap) -> Vec<&str> {
+pub(super) fn cookies(headers: &HeaderMap) -> Vec<&str> {
     let pairs = headers.get_all(header::COOKIE).iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b';'));
     let pairs = pairs.filter_map(|pair| str::from_utf8(pair).ok()?.trim().strip_prefix(COOKIE_PREFIX));
     pairs.filter_map(|pair| Some(pair.split_once('=')?.1)).collect()
@@ -145,7 +145,7 @@ fn send_to_provider(consent: &Consent) -> Response<Bytes> {
     html(response, "Connect an account", &body)
 }
 
-fn with_result(return_url: &str, id: &CredentialId, result: &Result<Progress, LinkError>) -> String {
+pub(super) fn with_result(return_url: &str, id: &CredentialId, result: &Result<Progress, LinkError>) -> String {
     let separator = if return_url.contains('?') { '&' } else { '?' };
     let status = match result {
         Ok(progress) => <&str>::from(progress).to_owned(),

@@ -35,6 +35,7 @@ use tokio::time::Instant;
 
 pub(super) use self::refusal::Cause;
 use self::request::{Parameters, Placeholders, Provider};
+pub(super) use self::response::tokens;
 pub(super) use self::validation::validate;
 use super::refresh::Session;
 use crate::TenantError;
@@ -180,7 +181,7 @@ pub(super) async fn exchange(caller: Caller<'_>, spec: &OAuth2Spec, grant: Grant
         provider.request(parameters, &spec.token_params, &placeholders)?
     };
     let response = caller.call(request, RESPONSE_BYTES_MAX).await?;
-    let mut tokens = response::tokens(spec, &response, grant, caller.env.now())?;
+    let mut tokens = tokens(spec, &response, grant, caller.env.now())?;
     if spec.refresh_params.values().any(|value| value.contains("{access_token}")) {
         // Such a provider renews an access token in exchange for itself.
         tokens.refresh = Some(tokens.access.clone());

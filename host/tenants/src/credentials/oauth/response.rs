@@ -32,7 +32,7 @@ pub(super) fn decode(response: &Response) -> Value {
 }
 
 /// Returns the tokens in the response to a request for `grant`, or the error that it reports.
-pub(super) fn tokens(
+pub(in crate::credentials) fn tokens(
     spec: &OAuth2Spec,
     response: &Response,
     grant: Grant<'_>,

@@ -1,0 +1,66 @@
+//! Lets `tests/fuzz` call the parsers of this module without a store or a network. The host does not use it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use forebay_api::{AwsSpec, OAuth2Spec};
+use forebay_core::http::Hop;
+use forebay_core::model::time::Timestamp;
+use forebay_platform::env::Env;
+use forebay_platform::outbound::Response;
+use http::{HeaderMap, Uri};
+use serde_json::Value;
+
+use super::aws::{AwsKey, AwsSigner, SignedBody};
+pub use super::links::fuzzing::{callback_code, claimed_credential, is_referred_by, link_cookies, return_location};
+use super::oauth::{self, Cause, Grant};
+use super::revealed::{Revealed, check_api_url, rebase};
+use super::template::{self, Variables};
+
+/// What a token response grants.
+pub struct Granted {
+    /// The access token.
+    pub access: String,
+    /// Its lifetime, if known.
+    pub lifetime: Option<Duration>,
+    /// The destination's new base URL, if the response reveals one that the client allows.
+    pub base_url: Option<Uri>,
+}
+
+/// A token response that grants nothing.
+pub struct Denied {
+    /// The message for logs and the API.
+    pub message: String,
+    /// Whether the response says that the grant has ended.
+    pub is_revoked: bool,
+}
+
+/// Reads the response to a client's token request, for a destination whose base URL is `destination`.
+pub fn read_token_response(
+    client: &OAuth2Spec,
+    destination: &Uri,
+    response: &Response,
+    now: Timestamp,
+) -> Result<Granted, Denied> {
+    let tokens = oauth::tokens(client, response, Grant::Client, now)
+        .map_err(|error| Denied { message: error.to_string(), is_revoked: error.cause == Cause::Revoked })?;
+    let variables = Variables::new();
+    let api_url = Revealed::from_tokens(client, &variables, &tokens).ok().and_then(|revealed| revealed.api_url);
+    let api_url = api_url.and_then(|text| check_api_url(client, &variables, &text).ok());
+    let base_url = api_url.map(|api_url| rebase(destination, &api_url));
+    Ok(Granted { access: tokens.access, lifetime: tokens.lifetime, base_url })
+}
+
+/// Gives `value` to every variable of an endpoint's URL, if the template and the value are allowed.
+pub fn expand_endpoint(url: &str, value: &str) -> Option<String> {
+    template::check(url).ok().filter(|()| template::has_fixed_domain(url))?;
+    let value = template::normalize_value(value)?;
+    let variables = template::variables(url).map(|name| (name.to_owned(), value.clone())).collect();
+    template::expand(url, &variables, &Value::Null).ok()
+}
+
+/// Signs the first hop of a request to AWS. Returns `None` if it cannot be signed.
+pub fn sign_for_aws(key: &AwsSpec, hop: &mut Hop, headers: &mut HeaderMap, body: &[u8], env: Env) -> Option<()> {
+    let signer = AwsSigner::new(&Arc::new(AwsKey::new(key).ok()?), &hop.url, env).ok()?;
+    signer.sign(hop, headers, SignedBody::Bytes(body)).ok()
+}
