@@ -39,8 +39,14 @@ pub(crate) fn api(method: Method, path: &str, body: &Value) -> anyhow::Result<Re
     Ok(request.header("content-type", "application/json").body(body.to_string().into())?)
 }
 
+/// Adds the admin token.
+pub(crate) fn authorize(request: &mut Request<Full<Bytes>>) -> anyhow::Result<()> {
+    request.headers_mut().insert(AUTHORIZATION, format!("Bearer {ADMIN_TOKEN}").try_into()?);
+    Ok(())
+}
+
 /// A version conflict is caused by the client's own abandoned attempt.
-fn asks_for_retry(response: &HttpResponse) -> bool {
+pub(crate) fn asks_for_retry(response: &HttpResponse) -> bool {
     [429, 503].contains(&response.status.as_u16())
         || response.json().is_ok_and(|body| body["error"]["code"] == "version_conflict")
 }
@@ -56,16 +62,16 @@ impl Client<'_> {
         mut request: Request<Full<Bytes>>,
         expected: &[u16],
     ) -> anyhow::Result<Outcome> {
-        let is_webhook = request.uri().path().starts_with("/in/");
-        if !is_webhook {
-            request.headers_mut().insert(AUTHORIZATION, format!("Bearer {ADMIN_TOKEN}").try_into()?);
+        let is_for_api = request.uri().path().starts_with("/api/");
+        if is_for_api {
+            authorize(&mut request)?;
         }
         let mut last = None;
-        let mut timeout = ATTEMPT_TIMEOUT;
+        let mut timeout = if self.cluster.campaign.has_faults() { ATTEMPT_TIMEOUT } else { ATTEMPT_TIMEOUT_MAX };
         let attempts = within(RECOVERY_TIMEOUT, async {
             loop {
                 let host = self.cluster.hosts.choose(&mut self.rng).context("no hosts")?.command();
-                let address = if is_webhook { host.intake } else { host.admin };
+                let address = if is_for_api { host.admin } else { host.intake };
                 let attempt = async { Connection::open(address).await?.send(request.clone()).await };
                 let rollbacks = self.cluster.rollbacks();
                 let result = within(timeout, attempt).await;

@@ -1,7 +1,8 @@
 //! The system under test: one host on SQLite, or several that reach a database through proxies.
 
 use std::net::SocketAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -9,40 +10,52 @@ use anyhow::{Context, bail, ensure};
 use forebay_platform::env;
 use forebay_testkit::database::{self, DatabaseServer, Product, cluster as replicated};
 use forebay_testkit::deployment::{Deployment, TENANT, destination};
-use forebay_testkit::http;
+use forebay_testkit::http::{self, Connection};
 use forebay_testkit::process::{HostCommand, HostProcess};
 use forebay_testkit::proxy::Proxy;
 use futures_util::future::join_all;
+use rustix::process::Signal;
 use serde_json::json;
 use tokio::sync::Mutex;
 
-use crate::client::ATTEMPT_TIMEOUT;
+use crate::client::{ATTEMPT_TIMEOUT, authorize};
 use crate::failover::Replicas;
-use crate::history::Engine;
+use crate::history::{Campaign, Engine};
 use crate::machine::Machine;
 use crate::receiver::OPERATIONS;
-use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, RunOptions, within};
+use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, Script, Setup, within};
 
 pub(crate) const ADMIN_TOKEN: &str = "admin-token-of-the-chaos-driver";
 /// Part of the line that a host logs when the database has lost commits.
 const REWIND_LOG: &str = "back in time";
 
-/// Leases are as short as the configuration allows, so that faults of a few seconds outlast them.
+/// The key with which hosts that share a database encrypt credentials.
+const CREDENTIALS_KEY: &str = "the-credentials-key-of-the-chaos-driver";
+
 const SETTINGS: &str = r#"
+publish = { allow_networks = ["127.0.0.0/8"], tenant_networks = ["127.0.0.0/8"] }
+forward.forwarded = { verify = "github", secret = "github", to = ["ordered"], order_by = "/stream" }
+"#;
+
+/// Leases are as short as the configuration allows, so that faults of a few seconds outlast them.
+const SETTINGS_FOR_FAULTS: &str = "
+checkpoints.interval_seconds = 5
 flow.deadline_ms = 2_000
 inbound.retry_initial_ms = 50
 inbound.retry_max_ms = 200
 timeline.lease_seconds = 2
 shutdown.timeout_seconds = 3
 store.shards = 2
-publish = { allow_networks = ["127.0.0.0/8"], tenant_networks = ["127.0.0.0/8"] }
-forward.forwarded = { verify = "github", secret = "github", to = ["ordered"], order_by = "/stream" }
-"#;
+";
 
-/// Each start of a host takes the next of these settings: runs stay in memory, never do, or are evicted at random.
+/// Retries come quickly, because the receiver fails many requests.
+pub(crate) const RETRIES: &str = "retry_initial_ms = 300\nretry_max_ms = 600";
+
+/// Under faults, each start of a host takes the next of these: runs stay in memory, never do, or are evicted at random.
 const RESIDENCY: [&str; 5] = ["", "memory.resident_mib = 0", "", "inbound.replay_percent = 50", ""];
 
 pub(crate) struct Cluster {
+    pub(crate) campaign: Campaign,
     pub(crate) hosts: Vec<Host>,
     /// A single server.
     pub(crate) database: Option<Database>,
@@ -58,17 +71,27 @@ pub(crate) struct Database {
 /// A fault locks the part that it manipulates.
 pub(crate) struct Host {
     pub(crate) process: Mutex<Process>,
-    /// One for each address in the host's database URL.
+    /// One for each address in the host's database URL. Without faults, there are none.
     pub(crate) proxies: Mutex<Vec<Proxy>>,
     pub(crate) machine: Machine,
     deployment: Deployment,
     launcher: Launcher,
 }
 
+/// What all hosts of a cluster have in common.
+struct Template<'a> {
+    campaign: Campaign,
+    binary: &'a Path,
+    packs: Vec<PathBuf>,
+    settings: String,
+    dir: &'a Path,
+}
+
 /// Starts a host's processes.
 struct Launcher {
     /// The configuration file, without a setting of [`RESIDENCY`].
     config: String,
+    residency: &'static [&'static str],
     turn: AtomicUsize,
 }
 
@@ -81,17 +104,13 @@ pub(crate) struct Process {
 impl Cluster {
     /// Starts the processes. Logs and checkpoints go to `dir`.
     pub(crate) fn start(
-        options: &RunOptions,
+        setup: &Setup,
         engine: Engine,
+        campaign: Campaign,
         dir: &Path,
         receiver: SocketAddr,
     ) -> anyhow::Result<Self> {
-        let database = match engine {
-            Engine::Postgres => Some(Database::start(Product::Postgres)?),
-            Engine::Mariadb => Some(Database::start(Product::MariaDb)?),
-            Engine::Mysql => Some(Database::start(Product::MySql)?),
-            _ => None,
-        };
+        let database = engine.product().map(Database::start).transpose()?;
         let nodes = engine.topology().map(replicated::Cluster::start).transpose()?;
         let urls = |host: usize| match &nodes {
             // Every other host finds the primary by itself.
@@ -104,18 +123,38 @@ impl Cluster {
         let mut settings = format!(
             "{SETTINGS}admin.token = '{ADMIN_TOKEN}'\n\
              operational_events = {{ destination = '{OPERATIONS}', interval_seconds = 1 }}\n\
-             checkpoints.interval_seconds = 5\n\
-             objects.location = {:?}\n",
-            dir
+             objects.location = {dir:?}\n"
         );
-        for (name, ordering) in [("api", "none"), ("delayed", "none"), ("ordered", "exact"), (OPERATIONS, "none")] {
-            let extra = format!("ordering = '{ordering}'\nretry_initial_ms = 300\nretry_max_ms = 600");
-            settings += &destination(name, receiver, &extra);
+        if campaign.has_faults() {
+            settings += SETTINGS_FOR_FAULTS;
         }
-        let count = if engine == Engine::Sqlite { 1 } else { options.hosts.get() };
-        let start = |index| Host::start(options, index, &settings, &urls(index), dir);
-        let hosts = (0..count).map(start).collect::<Result<_, _>>()?;
-        Ok(Self { hosts, database, replicas: nodes.map(Replicas::new) })
+        let mut packs = vec![setup.options.pack.clone()];
+        if let Script::Soak(soak) = &setup.script {
+            settings += &soak.settings(receiver);
+            packs.push(soak.typescript_pack.clone());
+        }
+        for (name, ordering) in [("api", "none"), ("delayed", "none"), ("ordered", "exact"), (OPERATIONS, "none")] {
+            settings += &destination(name, receiver, &format!("ordering = '{ordering}'\n{RETRIES}"));
+        }
+        let count = if engine == Engine::Sqlite { 1 } else { setup.options.hosts.get() };
+        let template = Template { campaign, binary: &setup.options.binary, packs, settings, dir };
+        let hosts = (0..count).map(|index| Host::start(&template, index, &urls(index))).collect::<Result<_, _>>()?;
+        Ok(Self { campaign, hosts, database, replicas: nodes.map(Replicas::new) })
+    }
+
+    /// Executes `sql` on a single server or on SQLite. Returns the first column of the result.
+    pub(crate) async fn query(&self, sql: String) -> anyhow::Result<Vec<String>> {
+        let url = match &self.database {
+            Some(database) => database.url.clone(),
+            None => format!("sqlite://{}/forebay.sqlite", self.hosts[0].command().data.display()),
+        };
+        tokio::task::spawn_blocking(move || database::query(&url, &sql).context(sql)).await?
+    }
+
+    /// Executes a query whose result is one number.
+    pub(crate) async fn query_number(&self, sql: &str) -> anyhow::Result<usize> {
+        let rows = self.query(sql.to_owned()).await?;
+        rows.first().and_then(|row| row.parse().ok()).with_context(|| format!("{sql} returned {rows:?}"))
     }
 
     /// Returns the number of failovers that have lost commits.
@@ -188,22 +227,31 @@ impl Database {
 }
 
 impl Host {
-    fn start(options: &RunOptions, index: usize, settings: &str, urls: &[String], dir: &Path) -> anyhow::Result<Self> {
-        let proxies: Vec<_> = urls.iter().map(|url| Ok(Proxy::for_url(url)?.0)).collect::<anyhow::Result<_>>()?;
-        let settings = match &proxies[..] {
-            [] => settings.to_owned(),
-            [first, others @ ..] => {
+    fn start(template: &Template, index: usize, urls: &[String]) -> anyhow::Result<Self> {
+        let Template { campaign, binary, packs, settings, dir } = template;
+        let proxied = urls.iter().filter(|_| campaign.has_faults());
+        let proxies: Vec<_> = proxied.map(|url| Ok(Proxy::for_url(url)?.0)).collect::<anyhow::Result<_>>()?;
+        let settings = match (urls, &proxies[..]) {
+            ([], _) => settings.clone(),
+            ([url, ..], []) => format!("database.url = '{url}'\n{settings}"),
+            (_, [first, others @ ..]) => {
                 let list: Vec<_> = proxies.iter().map(|proxy| proxy.address().to_string()).collect();
                 let url = database::with_address(&urls[0], first.address()).replace(&list[0], &list.join(","));
                 let query = if others.is_empty() { "" } else { "?target_session_attrs=read-write" };
                 format!("database.url = '{url}{query}'\n{settings}")
             }
         };
-        let mut deployment = Deployment::new(options.binary.clone(), vec![options.pack.clone()], &settings)?;
+        let mut deployment = Deployment::new(binary.to_path_buf(), packs.clone(), &settings)?;
+        deployment.add_secret("credentials.key", CREDENTIALS_KEY)?;
         let machine = Machine::new(&deployment.host.data)?;
-        deployment.host.env = machine.env();
+        let mut residency: &[&str] = &[""];
+        if campaign.has_faults() {
+            deployment.host.env = machine.env();
+            residency = &RESIDENCY;
+        }
         deployment.host.log = dir.join(format!("host-{index}.log"));
-        let launcher = Launcher { config: std::fs::read_to_string(&deployment.host.config)?, turn: (2 * index).into() };
+        let config = std::fs::read_to_string(&deployment.host.config)?;
+        let launcher = Launcher { config, residency, turn: (2 * index).into() };
         let process = Mutex::new(Process { child: launcher.spawn(&deployment.host)?, may_fail_to_start: true });
         Ok(Self { process, proxies: Mutex::new(proxies), machine, deployment, launcher })
     }
@@ -211,6 +259,20 @@ impl Host {
     /// Starts a process. The previous one must have exited.
     pub(crate) fn spawn(&self) -> anyhow::Result<HostProcess> {
         self.launcher.spawn(self.command())
+    }
+
+    /// Like [`Host::spawn`], with another binary.
+    pub(crate) fn spawn_binary(&self, binary: &Path) -> anyhow::Result<HostProcess> {
+        self.launcher.spawn(&HostCommand { binary: binary.to_owned(), ..self.command().clone() })
+    }
+
+    pub(crate) async fn metrics(&self) -> anyhow::Result<Metrics> {
+        let mut request = ::http::Request::get("/metrics").header("host", "localhost").body(Default::default())?;
+        authorize(&mut request)?;
+        let scrape = async { Connection::open(self.command().admin).await?.send(request).await };
+        let response = within(RECOVERY_TIMEOUT, scrape).await.flatten().context("scraping the metrics")?;
+        ensure!(response.status == 200, "scraping the metrics: {response:?}");
+        Ok(Metrics(String::from_utf8(response.body.into())?))
     }
 
     pub(crate) fn command(&self) -> &HostCommand {
@@ -236,13 +298,41 @@ impl Host {
 
 impl Launcher {
     fn spawn(&self, command: &HostCommand) -> anyhow::Result<HostProcess> {
-        let residency = RESIDENCY[self.turn.fetch_add(1, Ordering::Relaxed) % RESIDENCY.len()];
+        let residency = self.residency[self.turn.fetch_add(1, Ordering::Relaxed) % self.residency.len()];
         std::fs::write(&command.config, format!("{residency}\n{}", self.config))?;
         command.spawn()
     }
 }
 
+/// A host's metrics, in the text format of Prometheus.
+pub(crate) struct Metrics(String);
+
+impl Metrics {
+    pub(crate) fn series(&self) -> impl Iterator<Item = &str> {
+        self.0.lines().filter(|line| !line.is_empty() && !line.starts_with('#'))
+    }
+
+    /// Returns the sum of those series of the counter `name` that have `label`, which may be empty.
+    pub(crate) fn count(&self, name: &str, label: &str) -> usize {
+        let values = self.series().filter_map(|line| line.strip_prefix(name)?.rsplit_once(' '));
+        let values =
+            values.filter(|(labels, _)| (labels.is_empty() || labels.starts_with('{')) && labels.contains(label));
+        values.filter_map(|(_, value)| value.parse::<usize>().ok()).sum()
+    }
+}
+
 impl Process {
+    /// Sends `signal`, and waits until the process has exited.
+    pub(crate) async fn end(&mut self, signal: Signal) -> anyhow::Result<ExitStatus> {
+        self.child.signal(signal)?;
+        loop {
+            match self.child.exit_status()? {
+                Some(status) => return Ok(status),
+                None => env::sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
     /// Returns `false` if a fault has kept the process from starting. Any other exit is an error.
     pub(crate) fn is_running(&mut self) -> anyhow::Result<bool> {
         let Some(status) = self.child.exit_status()? else { return Ok(true) };

@@ -116,7 +116,7 @@ impl Replicas {
         self.kill(Cluster::primary).await?;
         while within(SILENCE, history.wait_for(history.position(), Entry::is_traffic)).await.is_ok() {}
         let standby = self.with(read_standby).await?;
-        let loss = self.compare(&history.records()[start..], &standby);
+        let loss = self.compare(&history.since(start), &standby);
         let evidence = counted(loss.operations.len() as u64, "acknowledged operations are not on the new primary");
         history.record(Entry::RolledBack(loss));
         self.rollbacks.fetch_add(1, Ordering::Relaxed);

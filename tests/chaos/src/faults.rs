@@ -178,13 +178,7 @@ async fn restart(host: &Host, kind: FaultKind, duration: Duration) -> anyhow::Re
     if !process.is_running()? {
         return Ok(None);
     }
-    process.child.signal(if kind == FaultKind::Restart { Signal::TERM } else { Signal::KILL })?;
-    let status = loop {
-        match process.child.exit_status()? {
-            Some(status) => break status,
-            None => env::sleep(POLL_INTERVAL).await,
-        }
-    };
+    let status = process.end(if kind == FaultKind::Restart { Signal::TERM } else { Signal::KILL }).await?;
     let took_effect = match kind {
         FaultKind::Restart => status.code().is_some(),
         FaultKind::IndexLoss => std::fs::remove_dir_all(host.command().data.join("timeline")).is_ok(),
@@ -226,14 +220,20 @@ async fn step_clock(machine: &Machine, step_ms: i64, duration: Duration) -> anyh
 
 /// Installs and activates a new generation. Other faults may interrupt that.
 async fn roll_out(run: &Run) -> anyhow::Result<Evidence> {
+    let Ok(active) = within(TRAFFIC_TIMEOUT, install_again(run, &run.pack)).await else { return Ok(None) };
+    let active = active?;
+    Ok((run.generation.fetch_max(active, Ordering::Relaxed) < active).then(|| format!("generation {active} is active")))
+}
+
+/// Installs and activates a pack file as a new generation. Returns the number of the active one.
+pub(crate) async fn install_again(run: &Run, pack: &[u8]) -> anyhow::Result<u64> {
     let nonce = run.history.position() as u64;
-    let file = with_new_digest(&run.pack, nonce)?;
+    let file = with_new_digest(pack, nonce)?;
     let request = Request::post("/api/v1/packs?activate=true").header("host", "localhost");
     let request = request.header("content-type", "application/octet-stream").body(file.into())?;
     let mut client = Client { cluster: &run.cluster, rng: StdRng::seed_from_u64(nonce) };
-    let Ok(outcome) = within(TRAFFIC_TIMEOUT, client.call(request, &[200, 201])).await else { return Ok(None) };
-    let active = outcome?.response.json()?["activation"]["active"].as_u64().context("no active generation")?;
-    Ok((run.generation.fetch_max(active, Ordering::Relaxed) < active).then(|| format!("generation {active} is active")))
+    let installed = client.call(request, &[200, 201]).await?.response.json()?;
+    installed["activation"]["active"].as_u64().context("no active generation")
 }
 
 /// Changes the modification time of a pack file's first entry.
@@ -250,8 +250,7 @@ async fn fail_receiver(run: &Run, duration: Duration) -> Evidence {
     run.receiver.is_down.store(true, Ordering::Relaxed);
     let start = run.history.position();
     env::sleep(duration).await;
-    let failed =
-        run.history.records()[start..].iter().filter(|record| matches!(record.entry, Entry::Received(_))).count();
+    let failed = run.history.since(start).iter().filter(|record| matches!(record.entry, Entry::Received(_))).count();
     run.receiver.is_down.store(false, Ordering::Relaxed);
     counted(failed as u64, "requests failed")
 }

@@ -6,14 +6,15 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::fs::File;
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 
 use anyhow::Context;
 use clap::ValueEnum;
 use forebay_platform::env::Env;
+use forebay_testkit::database::Product;
 use forebay_testkit::database::cluster::{Replication, Topology};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
@@ -31,6 +32,24 @@ pub(crate) enum Engine {
     GroupReplication,
 }
 
+/// What happens to the hosts during a run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Campaign {
+    /// They suffer faults, of which at least this many must be confirmed.
+    Chaos { faults: usize },
+    /// They run for a long time, with all features in use.
+    Soak,
+    /// They are replaced by another binary, and back.
+    Upgrade,
+}
+
+impl Campaign {
+    pub(crate) fn has_faults(self) -> bool {
+        matches!(self, Self::Chaos { .. })
+    }
+}
+
 /// One line of the history.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Record {
@@ -42,11 +61,11 @@ pub(crate) struct Record {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Entry {
-    /// The run began. It must confirm at least `faults` faults.
+    /// The run began.
     Started {
         engine: Engine,
         seed: u64,
-        faults: usize,
+        campaign: Campaign,
     },
     /// A client is about to send an operation for the first time.
     Submitted(Operation),
@@ -97,6 +116,17 @@ pub(crate) enum Entry {
     /// All faults were healed, and the driver waited for everything that was acknowledged before `since`.
     Settled {
         since: i64,
+    },
+    /// The driver counted something that the run must exercise. If the sum for a name is zero, the run proves nothing.
+    Counted {
+        name: String,
+        count: usize,
+    },
+    /// A measurement of a soak has left its limit.
+    Degraded(String),
+    /// The operations that began before `before` have ended, and the checker need not remember them.
+    Expired {
+        before: i64,
     },
     /// The run ended normally.
     Finished {},
@@ -156,12 +186,48 @@ pub(crate) enum Feature {
     Signal,
     /// A run that is started through the API. It and its child each make a step, and then wait to be cancelled.
     Cancellable,
+    /// A message to a destination that has a rate limit.
+    Limited,
+    /// A message to a destination that takes seconds to respond.
+    Slow,
+    /// A message to a destination that has regular outages.
+    Flaky,
+    /// A webhook whose flow gives the response.
+    Answer,
+    /// A webhook whose flow copies a file that is too large for its journal.
+    Blob,
+    /// A webhook whose flow needs records from a batch read.
+    Read,
+    /// A webhook whose flow calls an API with an OAuth2 token that expires within seconds.
+    Authorized,
+    /// A webhook of an app, for an account that connects later or has just done so.
+    App,
+}
+
+/// The pack that runs the flow of an operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Language {
+    /// The pack `ledger`.
+    Rust,
+    /// The pack `ts-ledger`.
+    TypeScript,
+}
+
+impl Language {
+    /// Returns the name that a pack or route has in this language.
+    pub(crate) fn name(self, name: &str) -> String {
+        match self {
+            Self::Rust => name.to_owned(),
+            Self::TypeScript => format!("ts-{name}"),
+        }
+    }
 }
 
 impl Feature {
     /// Returns whether the operations of a stream must arrive in order.
     pub(crate) fn is_ordered(self) -> bool {
-        matches!(self, Self::Flow | Self::Forward | Self::Send | Self::Tenant)
+        matches!(self, Self::Flow | Self::Forward | Self::Send | Self::Tenant | Self::App)
     }
 }
 
@@ -171,6 +237,8 @@ pub(crate) struct Operation {
     #[serde(flatten)]
     pub(crate) id: OperationId,
     pub(crate) feature: Feature,
+    /// `None` if no pack's code is involved.
+    pub(crate) language: Option<Language>,
     /// The time before which it must have no effect. A flow sleeps until then.
     pub(crate) due: Option<i64>,
     /// Instead of sleeping, the flow consumes signals until one of its waits times out at `due`.
@@ -183,20 +251,18 @@ pub(crate) struct Operation {
 impl Operation {
     pub(crate) fn new(feature: Feature, stream: &str, seq: u64) -> Self {
         let id = OperationId { stream: stream.to_owned(), seq };
-        Self { id, feature, due: None, takes_signals: false, stages: Vec::new(), timer: None }
+        Self { id, feature, language: None, due: None, takes_signals: false, stages: Vec::new(), timer: None }
     }
 
     /// Returns the stage of each step.
     pub(crate) fn steps(&self) -> Vec<usize> {
-        let steps = |(index, stage): (usize, &Stage)| vec![index; if *stage == Stage::Single { 1 } else { 2 }];
+        let steps = |(index, stage): (usize, &Stage)| vec![index; stage.steps()];
         self.stages.iter().enumerate().flat_map(steps).collect()
     }
 
     /// Returns the stage of each answer that the flow awaits before the stage `end`.
     pub(crate) fn answers_before(&self, end: usize) -> Vec<usize> {
-        let answers = |(index, stage): (usize, &Stage)| {
-            vec![index; if matches!(stage, Stage::Join | Stage::Children) { 2 } else { 1 }]
-        };
+        let answers = |(index, stage): (usize, &Stage)| vec![index; stage.answers()];
         self.stages.iter().enumerate().take(end).flat_map(answers).collect()
     }
 }
@@ -212,6 +278,23 @@ pub(crate) enum Stage {
     Race,
     /// Two concurrent children, both of which are awaited. Each makes one step, and returns the response.
     Children,
+    /// No step. The flow waits for the signal `release`, whose key is the stream.
+    Hold,
+}
+
+impl Stage {
+    fn steps(self) -> usize {
+        match self {
+            Self::Hold => 0,
+            Self::Single => 1,
+            Self::Join | Self::Race | Self::Children => 2,
+        }
+    }
+
+    /// Returns the number of steps whose response the flow uses.
+    fn answers(self) -> usize {
+        if self == Self::Race { 1 } else { self.steps() }
+    }
 }
 
 /// A timer that a flow sets or, without a due time, cancels.
@@ -335,6 +418,20 @@ impl Engine {
         }
     }
 
+    /// Returns the server of a database that is not replicated.
+    pub(crate) fn product(self) -> Option<Product> {
+        match self {
+            Self::Postgres => Some(Product::Postgres),
+            Self::Mariadb => Some(Product::MariaDb),
+            Self::Mysql => Some(Product::MySql),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_installed(self) -> bool {
+        self.product().is_none_or(Product::is_installed) && self.topology().is_none_or(|it| it.is_installed())
+    }
+
     /// Returns the faults that a run must confirm.
     pub(crate) fn required_faults(self) -> Vec<FaultKind> {
         if self.topology().is_some() { self.replication_faults() } else { self.overlapping_faults() }
@@ -379,38 +476,56 @@ impl Engine {
 /// A history that is being written.
 pub(crate) struct History {
     file: File,
-    records: Mutex<Vec<Record>>,
+    tail: Mutex<Tail>,
     appended: Notify,
+}
+
+/// The part of a history that is in memory.
+#[derive(Default)]
+struct Tail {
+    /// Position of the first record.
+    start: usize,
+    records: Vec<Record>,
 }
 
 impl History {
     pub(crate) fn create(path: &Path) -> anyhow::Result<Self> {
-        Ok(Self { file: File::create(path)?, records: Mutex::default(), appended: Notify::new() })
+        Ok(Self { file: File::create(path)?, tail: Mutex::default(), appended: Notify::new() })
     }
 
     pub(crate) fn record(&self, entry: Entry) {
-        let mut records = self.records.lock();
+        let mut tail = self.tail.lock();
         let record = Record { at: now(), entry };
         let line = serde_json::to_string(&record).expect("records are serializable") + "\n";
         (&self.file).write_all(line.as_bytes()).expect("failed to write the history");
-        records.push(record);
+        tail.records.push(record);
         self.appended.notify_waiters();
     }
 
-    pub(crate) fn records(&self) -> MutexGuard<'_, Vec<Record>> {
-        self.records.lock()
+    /// Returns the records at and after `position` that are still in memory.
+    pub(crate) fn since(&self, position: usize) -> MappedMutexGuard<'_, [Record]> {
+        MutexGuard::map(self.tail.lock(), |tail| &mut tail.records[position.saturating_sub(tail.start)..])
+    }
+
+    /// Frees the memory of the records from before `time`.
+    pub(crate) fn discard_before(&self, time: i64) {
+        let mut tail = self.tail.lock();
+        let count = tail.records.partition_point(|record| record.at < time);
+        tail.records.drain(..count);
+        tail.start += count;
     }
 
     /// Returns the index of the next record.
     pub(crate) fn position(&self) -> usize {
-        self.records().len()
+        let tail = self.tail.lock();
+        tail.start + tail.records.len()
     }
 
     /// Waits until an entry at or after `position` satisfies `condition`.
     pub(crate) async fn wait_for(&self, mut position: usize, condition: impl Fn(&Entry) -> bool) {
         loop {
             let (appended, end) = (self.appended.notified(), self.position());
-            if self.records()[position..end].iter().any(|record| condition(&record.entry)) {
+            if self.since(position).iter().any(|record| condition(&record.entry)) {
                 return;
             }
             position = end;
@@ -419,11 +534,13 @@ impl History {
     }
 }
 
-/// Reads a history file.
-pub(crate) fn read(path: &Path) -> anyhow::Result<Vec<Record>> {
-    let text = std::fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
-    let parse = |(line, number)| serde_json::from_str(line).with_context(|| format!("{}:{number}", path.display()));
-    text.lines().zip(1..).map(parse).collect()
+/// Passes each record of a history file to `consume`.
+pub(crate) fn read(path: &Path, mut consume: impl FnMut(Record)) -> anyhow::Result<()> {
+    let file = File::open(path).with_context(|| format!("reading {}", path.display()))?;
+    for (line, number) in BufReader::new(file).lines().zip(1..) {
+        consume(serde_json::from_str(&line?).with_context(|| format!("{}:{number}", path.display()))?);
+    }
+    Ok(())
 }
 
 pub(crate) fn now() -> i64 {

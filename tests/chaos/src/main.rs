@@ -1,4 +1,5 @@
-//! Runs real hosts under a seeded mix of faults, and checks what their clients observed.
+//! Runs real hosts under a seeded mix of faults, through a [`soak`] or through an [`upgrade`], and checks
+//! what their clients observed.
 //!
 //! The [`workload`], the [`receiver`] and the [`faults`] write a [`history`]. The verdict comes from [`check`], which
 //! reads only that file. See `docs/reference/reliability.md`.
@@ -12,6 +13,8 @@ mod history;
 mod machine;
 mod receiver;
 mod run;
+mod soak;
+mod upgrade;
 mod workload;
 
 use std::num::NonZeroUsize;
@@ -20,30 +23,54 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
-use clap::{Args, Parser};
+use clap::{Args, Parser, ValueEnum};
 use forebay_platform::env;
 use forebay_testkit::optional::skip_test;
 use futures_util::future::try_join_all;
 
 use crate::check::Checker;
 use crate::history::Engine;
+use crate::soak::Soak;
+use crate::upgrade::Upgrade;
 
 /// Time within which hosts must recover once all faults are healed.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The databases that are not replicated.
+const SINGLE_ENGINES: [Engine; 4] = [Engine::Sqlite, Engine::Postgres, Engine::Mariadb, Engine::Mysql];
 
-/// Fault injection for Forebay
+/// Tests of Forebay under faults, over time and through an upgrade
 #[derive(Parser)]
 enum Command {
     /// Run hosts under faults, and check the histories
-    Run(RunOptions),
+    Run {
+        #[command(flatten)]
+        options: RunOptions,
+        /// Minimum number of confirmed faults, divided among the engines. Each kind occurs at least once
+        #[arg(long, default_value = "1000")]
+        faults: usize,
+    },
+    /// Run hosts under a steady load, and check that their memory, descriptors and latency stay flat
+    Soak {
+        #[command(flatten)]
+        options: RunOptions,
+        #[command(flatten)]
+        soak: Soak,
+    },
+    /// Replace the hosts with another binary under load, and then go back
+    Upgrade {
+        #[command(flatten)]
+        options: RunOptions,
+        #[command(flatten)]
+        upgrade: Upgrade,
+    },
     /// Check the history of an earlier run
     Check { history: PathBuf },
 }
 
 #[derive(Args, Clone)]
 struct RunOptions {
-    /// The `forebay` binary to test
+    /// The `forebay` binary that the hosts start with
     #[arg(long)]
     binary: PathBuf,
     /// The file of the `ledger` pack
@@ -52,38 +79,68 @@ struct RunOptions {
     /// Directory for histories and logs
     #[arg(long)]
     output: PathBuf,
-    /// Databases to test: first the single ones concurrently, then the replicated ones
-    #[arg(long, value_delimiter = ',', default_value = "sqlite,postgres,mariadb,patroni,mariadb-replication,galera")]
+    /// Databases to test: first the single ones concurrently, then the replicated ones. Each command has a default
+    #[arg(long, value_delimiter = ',')]
     engines: Vec<Engine>,
-    /// Minimum number of confirmed faults, divided among the engines. Each kind occurs at least once
-    #[arg(long, default_value = "1000")]
-    faults: usize,
     /// Number of hosts that share a database server
     #[arg(long, default_value = "2")]
     hosts: NonZeroUsize,
-    /// Repeats the faults of an earlier run, though not their exact timing
+    /// Repeats the random choices of an earlier run, though not their exact timing
     #[arg(long)]
     seed: Option<u64>,
 }
 
-#[tokio::main]
-async fn main() -> anyhow::Result<ExitCode> {
-    let passed = match Command::parse() {
-        Command::Check { history } => check_file(&history)?,
-        Command::Run(options) => tokio::select! {
-            passed = run_all(options) => passed?,
-            _ = tokio::signal::ctrl_c() => bail!("interrupted"),
-        },
-    };
-    Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+/// What the driver does to the hosts while the workload runs.
+#[derive(Clone)]
+enum Script {
+    Chaos { faults: usize },
+    Soak(Soak),
+    Upgrade(Upgrade),
 }
 
-async fn run_all(mut options: RunOptions) -> anyhow::Result<bool> {
-    for engine in options.engines.extract_if(.., |engine| engine.topology().is_some_and(|it| !it.is_installed())) {
+#[derive(Clone)]
+struct Setup {
+    options: RunOptions,
+    script: Script,
+}
+
+#[tokio::main]
+async fn main() -> anyhow::Result<ExitCode> {
+    let (options, script) = match Command::parse() {
+        Command::Check { history } => return check_file(&history).map(exit_code),
+        Command::Run { options, faults } => (options, Script::Chaos { faults }),
+        Command::Soak { options, soak } => (options, Script::Soak(soak)),
+        Command::Upgrade { options, upgrade } => (options, Script::Upgrade(upgrade)),
+    };
+    tokio::select! {
+        passed = run_all(options, script) => passed.map(exit_code),
+        _ = tokio::signal::ctrl_c() => bail!("interrupted"),
+    }
+}
+
+fn exit_code(has_passed: bool) -> ExitCode {
+    if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+async fn run_all(mut options: RunOptions, script: Script) -> anyhow::Result<bool> {
+    use Engine::*;
+    let (defaults, possible): (&[Engine], &[Engine]) = match script {
+        Script::Chaos { .. } => {
+            (&[Sqlite, Postgres, Mariadb, Patroni, MariadbReplication, Galera], Engine::value_variants())
+        }
+        Script::Soak(_) => (&[Sqlite, Postgres], &SINGLE_ENGINES),
+        Script::Upgrade(_) => (&SINGLE_ENGINES, &SINGLE_ENGINES),
+    };
+    if options.engines.is_empty() {
+        options.engines = defaults.to_vec();
+    }
+    ensure!(options.engines.iter().all(|engine| possible.contains(engine)), "this command runs only on {possible:?}");
+    for engine in options.engines.extract_if(.., |engine| !engine.is_installed()) {
         skip_test(&format!("the programs for {engine:?} are not installed"));
     }
     ensure!(!options.engines.is_empty(), "no engine can be tested");
-    let options = &options;
+    let setup = &Setup { options, script };
+    let options = &setup.options;
     let seed = options.seed.unwrap_or_else(|| history::now().cast_unsigned());
     println!("seed {seed}, output in {}", options.output.display());
     let run = async |engine: Engine| {
@@ -92,7 +149,7 @@ async fn run_all(mut options: RunOptions) -> anyhow::Result<bool> {
             std::fs::remove_dir_all(&dir)?;
         }
         std::fs::create_dir_all(&dir)?;
-        run::run(options, engine, seed, &dir).await?;
+        run::run(setup, engine, seed, &dir).await?;
         check_file(&dir.join(run::HISTORY_FILE))
     };
     // Two cores cannot keep up with both groups at once.
@@ -107,7 +164,8 @@ async fn run_all(mut options: RunOptions) -> anyhow::Result<bool> {
 /// Prints the report for a history file. Returns whether it passed.
 fn check_file(path: &Path) -> anyhow::Result<bool> {
     let mut checker = Checker::default();
-    println!("{}\n{}", path.display(), checker.update(&history::read(path)?));
+    history::read(path, |record| _ = checker.update(&[record]))?;
+    println!("{}\n{checker}", path.display());
     Ok(checker.has_passed())
 }
 

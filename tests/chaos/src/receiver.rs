@@ -14,12 +14,18 @@ use rand::rngs::StdRng;
 use serde_json::Value;
 
 use crate::faults::HOSTILE_PREFIX;
-use crate::history::{Effect, Entry, History, Receipt, Response};
+use crate::history::{Effect, Entry, History, Receipt, Response, now};
+use crate::soak::{PROBE_PREFIX, provider};
 
 /// Share of requests that fail outside an outage.
 const FAILURE_RATE: f64 = 0.04;
 /// Keeps attempts in flight long enough for faults to hit them.
 const RESPONSE_DELAY_MS_MAX: u64 = 60;
+/// Response time of the destination `slow`.
+const SLOW_DELAY_MS: u64 = 2_000;
+/// The destination `flaky` fails every request during the first part of each period.
+const FLAKY_OUTAGE_MS: i64 = 5_000;
+const FLAKY_PERIOD_MS: i64 = 30_000;
 
 /// The destination of operational events.
 pub(crate) const OPERATIONS: &str = "operations";
@@ -42,6 +48,9 @@ impl RecordingReceiver {
                 }
                 return Reply::OK;
             }
+            if let Some(reply) = provider::respond(&request) {
+                return reply;
+            }
             // The pack's schedule runs for hostile tenants too.
             if request
                 .headers
@@ -50,7 +59,8 @@ impl RecordingReceiver {
             {
                 return Reply::OK;
             }
-            let failure_rate = if outage.load(Ordering::Relaxed) { 1.0 } else { FAILURE_RATE };
+            let is_flaking = request.path == "/flaky" && now() % FLAKY_PERIOD_MS < FLAKY_OUTAGE_MS;
+            let failure_rate = if is_flaking || outage.load(Ordering::Relaxed) { 1.0 } else { FAILURE_RATE };
             let (entry, reply) = respond(&request, failure_rate, &mut rng.lock())
                 .unwrap_or_else(|error| (Entry::Malfunction(format!("{error:#}: {request:?}")), Reply::OK));
             history.record(entry);
@@ -71,10 +81,13 @@ fn respond(request: &ReceivedRequest, failure_rate: f64, rng: &mut StdRng) -> an
         let body = answer.to_string().into();
         ("idempotency-key", Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body })
     } else {
-        ("webhook-id", Reply::Delayed(Duration::from_millis(rng.random_range(0..RESPONSE_DELAY_MS_MAX))))
+        let delay_ms = if request.path == "/slow" { SLOW_DELAY_MS } else { rng.random_range(0..RESPONSE_DELAY_MS_MAX) };
+        ("webhook-id", Reply::Delayed(Duration::from_millis(delay_ms)))
     };
     let key = request.headers.get(key_header).context("no idempotency key")?.to_str()?.to_owned();
-    let (response, reply) = match rng.random_bool(failure_rate) {
+    // A retry would add its backoff to the latency that a probe measures.
+    let fails = !effect.id.stream.starts_with(PROBE_PREFIX) && rng.random_bool(failure_rate);
+    let (response, reply) = match fails {
         false => (Response::Accepted(answer), success),
         true if rng.random() => (Response::Refused, Reply::Status(StatusCode::INTERNAL_SERVER_ERROR)),
         true => (Response::Dropped, Reply::Hangup),

@@ -1,6 +1,6 @@
-//! One run on one engine: rounds of overlapping faults under a continuous workload.
+//! One run on one engine: a continuous workload during rounds of overlapping faults, a soak or an upgrade.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -17,9 +17,10 @@ use tokio_util::sync::CancellationToken;
 use crate::check::{Checker, Violation};
 use crate::cluster::Cluster;
 use crate::faults::{self, Plan};
-use crate::history::{Engine, Entry, Fault, History, now};
+use crate::history::{Campaign, Engine, Entry, Fault, History, now};
 use crate::receiver::RecordingReceiver;
-use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, RunOptions, within, workload};
+use crate::workload::Workload;
+use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, Script, Setup, within};
 
 pub(crate) const HISTORY_FILE: &str = "history.jsonl";
 
@@ -38,28 +39,34 @@ pub(crate) struct Run {
     pub(crate) pack: Vec<u8>,
     /// Its newest generation.
     pub(crate) generation: AtomicU64,
-    engine: Engine,
-    faults: usize,
+    pub(crate) engine: Engine,
+    /// The directory for the history, the logs and the object store.
+    pub(crate) dir: PathBuf,
     checker: Mutex<Checker>,
 }
 
 /// Performs a run, and writes its history and logs to `dir`. It ends early after a violation.
-pub(crate) async fn run(options: &RunOptions, engine: Engine, seed: u64, dir: &Path) -> anyhow::Result<()> {
-    let mut seeds = StdRng::seed_from_u64(seed.wrapping_add(engine as u64));
-    let mut rng = || StdRng::from_rng(&mut seeds);
+pub(crate) async fn run(setup: &Setup, engine: Engine, seed: u64, dir: &Path) -> anyhow::Result<()> {
+    let (options, mut rng) = (&setup.options, StdRng::seed_from_u64(seed.wrapping_add(engine as u64)));
     let pack = std::fs::read(&options.pack).with_context(|| format!("reading {}", options.pack.display()))?;
     let history = Arc::new(History::create(&dir.join(HISTORY_FILE))?);
     // A round with a failover takes much longer, because it waits for a full recovery.
     let share = |engine: &Engine| if engine.topology().is_some() { 1 } else { 10 };
-    let faults = (options.faults * share(&engine)).div_ceil(options.engines.iter().map(share).sum());
-    history.record(Entry::Started { engine, seed, faults });
-    let receiver = RecordingReceiver::start(Arc::clone(&history), rng()).await?;
+    let campaign = match setup.script {
+        Script::Chaos { faults } => {
+            Campaign::Chaos { faults: (faults * share(&engine)).div_ceil(options.engines.iter().map(share).sum()) }
+        }
+        Script::Soak(_) => Campaign::Soak,
+        Script::Upgrade(_) => Campaign::Upgrade,
+    };
+    history.record(Entry::Started { engine, seed, campaign });
+    let receiver = RecordingReceiver::start(Arc::clone(&history), StdRng::from_rng(&mut rng)).await?;
     // Starting and stopping servers blocks, which must not delay the runs on other engines.
-    let (owned_options, dir, address) = (options.clone(), dir.to_owned(), receiver.address());
-    let cluster = spawn_blocking(move || Cluster::start(&owned_options, engine, &dir, address)).await??;
-    let plan = Plan::new(engine, cluster.hosts.len(), rng());
-    let run = Run { cluster, history, receiver, pack, generation: 1.into(), engine, faults, checker: Mutex::default() };
-    if let Err(error) = run.drive(plan, rng()).await {
+    let (owned_setup, owned_dir, address) = (setup.clone(), dir.to_owned(), receiver.address());
+    let cluster = spawn_blocking(move || Cluster::start(&owned_setup, engine, campaign, &owned_dir, address)).await??;
+    let (dir, checker) = (dir.to_owned(), Mutex::default());
+    let run = Run { cluster, history, receiver, pack, generation: 1.into(), engine, dir, checker };
+    if let Err(error) = run.drive(setup, rng).await {
         run.history.record(Entry::Malfunction(format!("{error:#}")));
     }
     Ok(spawn_blocking(move || drop(run)).await?)
@@ -68,18 +75,52 @@ pub(crate) async fn run(options: &RunOptions, engine: Engine, seed: u64, dir: &P
 impl Run {
     /// Answers a question about the history so far.
     pub(crate) fn check<T>(&self, question: impl FnOnce(&Checker) -> T) -> T {
-        question(self.checker.lock().update(&self.history.records()))
+        let mut checker = self.checker.lock();
+        let records = self.history.since(checker.position());
+        question(checker.update(&records))
     }
 
-    async fn drive(&self, plan: Plan, rng: StdRng) -> anyhow::Result<()> {
+    /// Runs `workload` for as long as `script` takes.
+    pub(crate) async fn under_load(
+        &self,
+        workload: &Workload,
+        rng: StdRng,
+        script: impl Future<Output = anyhow::Result<()>>,
+    ) -> anyhow::Result<()> {
+        let stop = CancellationToken::new();
+        let script = async {
+            let _stop_workload = stop.drop_guard_ref();
+            script.await
+        };
+        tokio::try_join!(workload.run(self, rng, &stop), script).map(drop)
+    }
+
+    /// Records how often something has happened that the run must exercise.
+    pub(crate) fn count(&self, name: impl Into<String>, count: usize) {
+        self.history.record(Entry::Counted { name: name.into(), count });
+    }
+
+    /// Waits until everything that was acknowledged in `stream` has arrived.
+    pub(crate) async fn wait_for_stream(&self, stream: &str) -> anyhow::Result<()> {
+        let arrival = within(RECOVERY_TIMEOUT, async {
+            while self.check(|checker| checker.backlog(stream)) > 0 {
+                env::sleep(POLL_INTERVAL).await;
+            }
+        });
+        arrival.await.with_context(|| format!("waiting for the operations of {stream}"))
+    }
+
+    async fn drive(&self, setup: &Setup, mut rng: StdRng) -> anyhow::Result<()> {
         self.cluster.wait_until_serving().await?;
         self.cluster.wait_until_ready().await?;
-        let stop = CancellationToken::new();
-        let faults = async {
-            let _stop_workload = stop.drop_guard_ref();
-            self.inject_faults(plan).await
+        let result = match &setup.script {
+            Script::Chaos { .. } => {
+                let plan = Plan::new(self.engine, self.cluster.hosts.len(), StdRng::from_rng(&mut rng));
+                self.under_load(&Workload::default(), rng, self.inject_faults(plan)).await
+            }
+            Script::Soak(soak) => soak.run(self, rng).await,
+            Script::Upgrade(upgrade) => upgrade.run(self, &setup.options.binary, rng).await,
         };
-        let result = tokio::try_join!(workload::run(self, rng, &stop), faults);
         self.cluster.check_logs()?;
         result?;
         if !self.check(Checker::violations).contains(&Violation::Lost) {
@@ -93,7 +134,7 @@ impl Run {
 
     async fn inject_faults(&self, mut plan: Plan) -> anyhow::Result<()> {
         for round in (1..).take_while(|_| !self.has_failed()) {
-            if plan.has_tried_all() && self.check(Checker::confirmed_faults) >= self.faults {
+            if plan.has_tried_all() && self.check(Checker::confirmed_faults) >= self.required_faults() {
                 break;
             }
             self.inject_round(plan.next_round()).await?;
@@ -143,9 +184,15 @@ impl Run {
         }
         self.history.record(Entry::Settled { since });
         self.cluster.wait_until_ready().await?;
-        let confirmed = self.check(Checker::confirmed_faults);
-        eprintln!("{:?}: {confirmed} of {} faults, recovery took {} ms", self.engine, self.faults, now() - since);
+        if let Campaign::Chaos { faults } = self.cluster.campaign {
+            let confirmed = self.check(Checker::confirmed_faults);
+            eprintln!("{:?}: {confirmed} of {faults} faults, recovery took {} ms", self.engine, now() - since);
+        }
         Ok(())
+    }
+
+    fn required_faults(&self) -> usize {
+        if let Campaign::Chaos { faults } = self.cluster.campaign { faults } else { 0 }
     }
 
     async fn probe_readiness(&self) {
@@ -155,7 +202,7 @@ impl Run {
         }
     }
 
-    fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         !self.check(Checker::violations).is_empty()
     }
 }

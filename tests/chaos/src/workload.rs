@@ -1,4 +1,4 @@
-//! Clients that keep using every feature while faults are injected.
+//! Clients that keep using every feature while the hosts are put to the test.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -15,12 +15,12 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::client::{Client, Outcome, api};
-use crate::history::{Entry, Feature, Operation, OperationId, Stage, Timer, now};
+use crate::history::{Entry, Feature, Language, Operation, OperationId, Stage, Timer, now};
 use crate::run::Run;
 use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, within};
 
-/// One client each.
-const STREAMS: [Feature; 10] = {
+/// One client each. They need only the pack `ledger`.
+pub(crate) const FEATURES: [Feature; 10] = {
     use Feature::*;
     [Flow, Flow, Flow, Forward, Send, Delayed, Delayed, Tenant, Signal, Cancellable]
 };
@@ -36,26 +36,59 @@ const RACE_MS: Range<i64> = -100..100;
 const BACKLOG_MAX: usize = 8;
 const MESSAGES_PER_TENANT: u64 = 4;
 
-/// Runs the clients. After `stop`, each completes its current operation.
-pub(crate) async fn run(run: &Run, mut rng: StdRng, stop: &CancellationToken) -> anyhow::Result<()> {
-    let streams = STREAMS.into_iter().enumerate().map(|(index, feature)| {
-        let client = Client { cluster: &run.cluster, rng: StdRng::from_rng(&mut rng) };
-        let name = format!("{feature:?}-{index}").to_lowercase();
-        Stream { run, client, rng: StdRng::from_rng(&mut rng) }.submit_until(stop, feature, name)
-    });
-    try_join_all(streams).await.map(drop)
+/// The clients of a run.
+pub(crate) struct Workload {
+    pub(crate) clients: Vec<(Feature, Language)>,
+    /// Number of operations after which a client begins a new stream, and so uses new keys.
+    pub(crate) stream_length: u64,
 }
 
-struct Stream<'a> {
-    run: &'a Run,
-    client: Client<'a>,
+impl Default for Workload {
+    fn default() -> Self {
+        Self { clients: FEATURES.map(|feature| (feature, Language::Rust)).into(), stream_length: u64::MAX }
+    }
+}
+
+impl Workload {
+    /// Runs the clients. After `stop`, each completes its current operation.
+    pub(crate) async fn run(&self, run: &Run, mut rng: StdRng, stop: &CancellationToken) -> anyhow::Result<()> {
+        let clients = self.clients.iter().enumerate().map(|(index, &(feature, language))| {
+            let mut stream = Stream::new(run, language, &mut rng);
+            async move {
+                for round in (0_u64..).take_while(|_| !stop.is_cancelled()) {
+                    let name = format!("{feature:?}-{index}-{round}").to_lowercase();
+                    stream.submit(feature, name, self.stream_length, stop).await?;
+                }
+                Ok(())
+            }
+        });
+        try_join_all(clients).await.map(drop)
+    }
+}
+
+/// A client that submits one operation at a time.
+pub(crate) struct Stream<'a> {
+    pub(crate) run: &'a Run,
+    pub(crate) client: Client<'a>,
+    language: Language,
     rng: StdRng,
 }
 
-impl Stream<'_> {
-    async fn submit_until(mut self, stop: &CancellationToken, feature: Feature, name: String) -> anyhow::Result<()> {
+impl<'a> Stream<'a> {
+    pub(crate) fn new(run: &'a Run, language: Language, rng: &mut StdRng) -> Self {
+        let client = Client { cluster: &run.cluster, rng: StdRng::from_rng(rng) };
+        Self { run, client, language, rng: StdRng::from_rng(rng) }
+    }
+
+    async fn submit(
+        &mut self,
+        feature: Feature,
+        name: String,
+        length: u64,
+        stop: &CancellationToken,
+    ) -> anyhow::Result<()> {
         let mut seq = 0;
-        while !stop.is_cancelled() {
+        while seq < length && !stop.is_cancelled() {
             let operation = Operation::new(feature, &name, seq);
             match feature {
                 Feature::Flow => self.start_flow(operation).await?,
@@ -67,6 +100,12 @@ impl Stream<'_> {
                 Feature::Tenant => self.cycle_tenant(&format!("{name}-{seq}")).await?,
                 Feature::Signal => self.race_signal(operation).await?,
                 Feature::Cancellable => self.start_and_cancel(operation).await?,
+                Feature::Limited => _ = self.send(TENANT, operation, json!({"destination": "limited"})).await?,
+                Feature::Slow => _ = self.send(TENANT, operation, json!({"destination": "slow"})).await?,
+                Feature::Flaky => _ = self.send(TENANT, operation, json!({"destination": "flaky"})).await?,
+                Feature::Answer => self.await_answer(operation).await?,
+                Feature::Blob | Feature::Read | Feature::Authorized => self.post_to_pack("ledger", operation).await?,
+                Feature::App => self.cycle_account(&format!("{name}-{seq}")).await?,
             }
             seq += 1;
             self.pause().await;
@@ -106,14 +145,14 @@ impl Stream<'_> {
             1 => Some(Timer { name, due: None }),
             _ => None,
         };
-        self.post_webhook("ledger", operation).await
+        self.post_to_pack("ledger", operation).await
     }
 
     /// Starts a flow that consumes signals, among them any that lost an earlier race. Returns the time of its timeout.
     async fn start_waiter(&mut self, stream: &str, seq: u64) -> anyhow::Result<i64> {
         let due = now() + self.rng.random_range(SLEEP_MS);
         let waiter = Operation::new(Feature::Flow, &waiters(stream), seq);
-        self.post_webhook("ledger", Operation { due: Some(due), takes_signals: true, ..waiter }).await?;
+        self.post_to_pack("ledger", Operation { due: Some(due), takes_signals: true, ..waiter }).await?;
         Ok(due)
     }
 
@@ -124,14 +163,14 @@ impl Stream<'_> {
         if !id.seq.is_multiple_of(3) {
             self.race_with(due).await;
         }
-        self.post_webhook("signals", operation).await
+        self.post_to_pack("signals", operation).await
     }
 
     /// Starts a run, cancels it at a random point, and waits until it has ended.
     async fn start_and_cancel(&mut self, operation: Operation) -> anyhow::Result<()> {
         let (id, history) = (operation.id.clone(), &self.run.history);
-        let start =
-            json!({"flow": "cancellable", "input": operation, "idempotency_key": id.to_string(), "pack": "ledger"});
+        let pack = self.language.name("ledger");
+        let start = json!({"flow": "cancellable", "input": operation, "idempotency_key": id.to_string(), "pack": pack});
         history.record(Entry::Submitted(operation));
         let request = api(Method::POST, &format!("runs?tenant={TENANT}"), &start)?;
         let started = self.client.call(request, &[202]).await?.response.json()?;
@@ -166,13 +205,27 @@ impl Stream<'_> {
         }
     }
 
+    /// Posts a webhook to a route of the pack in the stream's language.
+    pub(crate) async fn post_to_pack(&mut self, route: &str, operation: Operation) -> anyhow::Result<()> {
+        self.post_webhook(&self.language.name(route), Operation { language: Some(self.language), ..operation }).await
+    }
+
+    /// Sends an operation as a signed webhook, and returns the response. The caller records the acknowledgement.
+    pub(crate) async fn submit_webhook(
+        &mut self,
+        path: &str,
+        operation: Operation,
+        status: u16,
+    ) -> anyhow::Result<Value> {
+        let (id, body) = (operation.id.to_string(), serde_json::to_vec(&operation)?);
+        let request = Webhook::signed(GITHUB_SECRET.as_bytes(), id, "push", body).request("localhost", path)?;
+        self.run.history.record(Entry::Submitted(operation));
+        self.client.call(request, &[status]).await?.response.json()
+    }
+
     async fn post_webhook(&mut self, route: &str, operation: Operation) -> anyhow::Result<()> {
         let id = operation.id.clone();
-        let delivery =
-            Webhook::signed(GITHUB_SECRET.as_bytes(), id.to_string(), "push", serde_json::to_vec(&operation)?);
-        self.run.history.record(Entry::Submitted(operation));
-        let request = delivery.request("localhost", &format!("/in/{TENANT}/{route}"))?;
-        let receipt = self.client.call(request, &[202]).await?.response.json()?;
+        let receipt = self.submit_webhook(&format!("/in/{TENANT}/{route}"), operation, 202).await?;
         self.acknowledge(id, receipt["events"][0].as_str().with_context(|| format!("no event in {receipt}"))?);
         Ok(())
     }
@@ -262,6 +315,11 @@ impl Stream<'_> {
             }
         });
         delivered.await.flatten().with_context(|| format!("waiting for the messages of {name}"))?;
+        self.erase_tenant(name).await
+    }
+
+    /// Deletes a tenant, and waits until its data is gone.
+    pub(crate) async fn erase_tenant(&mut self, name: &str) -> anyhow::Result<()> {
         let erased = within(RECOVERY_TIMEOUT, async {
             while self
                 .client
@@ -306,7 +364,7 @@ impl Stream<'_> {
         env::sleep(Duration::from_millis(wait.try_into().unwrap_or(0))).await;
     }
 
-    async fn pause(&mut self) {
+    pub(crate) async fn pause(&mut self) {
         env::sleep(Duration::from_millis(self.rng.random_range(PAUSE_MS))).await;
     }
 }

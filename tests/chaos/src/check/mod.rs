@@ -4,6 +4,7 @@
 //! first accepted, and a repetition must be identical.
 
 mod compensation;
+mod expiry;
 mod rollback;
 mod steps;
 
@@ -13,7 +14,8 @@ use std::fmt;
 use self::rollback::Window;
 use self::steps::LeaseFaults;
 use crate::history::{
-    Answer, Cause, Effect, Entry, FaultKind, Feature, Operation, OperationId, Receipt, Record, Response, Stage,
+    Answer, Campaign, Cause, Effect, Entry, FaultKind, Feature, Language, Operation, OperationId, Receipt, Record,
+    Response, Stage,
 };
 
 /// Number of violations of each kind that a report shows.
@@ -45,6 +47,22 @@ const REQUIRED_COUNTS: [&str; 19] = [
     "retries",
 ];
 
+/// The further counts of a soak.
+const SOAK_COUNTS: [&str; 9] = [
+    "TypeScript operations",
+    "rate-limited messages",
+    "slow messages",
+    "messages to a flaky destination",
+    "answered webhooks",
+    "copied blobs",
+    "flows with batch reads",
+    "flows with OAuth2",
+    "events of apps",
+];
+
+/// The further counts of an upgrade.
+const UPGRADE_COUNTS: [&str; 1] = ["runs that waited across a replacement"];
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Violation {
     /// An acknowledged operation or signal, a step, a compensation, a timer or the next tick never took effect (ADM-3,
@@ -75,6 +93,8 @@ pub(crate) enum Violation {
     WrongReport,
     /// A host crashed, panicked, responded wrongly or did not recover (RDY-5).
     Malfunction,
+    /// In a soak, memory, descriptors or latency grew, or throughput fell.
+    Degraded,
 }
 
 /// An effect's identity.
@@ -97,7 +117,9 @@ pub(crate) struct Checker {
     ready_since: Option<i64>,
     /// The body that was sent with each key. A receiver remembers a key even if the database has lost it.
     keys: HashMap<String, Effect>,
-    counts: BTreeMap<&'static str, usize>,
+    /// When each operation or tick first appeared.
+    first_seen: HashMap<OperationId, i64>,
+    counts: BTreeMap<String, usize>,
     faults: BTreeMap<FaultKind, usize>,
     violations: BTreeMap<Violation, Vec<String>>,
 }
@@ -127,6 +149,7 @@ struct Progress {
 struct Requirements {
     faults: usize,
     kinds: Vec<FaultKind>,
+    counts: &'static [&'static str],
 }
 
 /// The clock that decides when something is due. Hosts trust it even after a step (TL-3).
@@ -153,9 +176,14 @@ struct Stream {
 }
 
 impl Checker {
-    /// Consumes the records that were appended to `history` since the last call.
-    pub(crate) fn update(&mut self, history: &[Record]) -> &Self {
-        for record in &history[self.line..] {
+    /// Returns the position of the next record to consume.
+    pub(crate) fn position(&self) -> usize {
+        self.line
+    }
+
+    /// Consumes the next records.
+    pub(crate) fn update(&mut self, records: &[Record]) -> &Self {
+        for record in records {
             self.line += 1;
             self.clock.reached = self.clock.reached.max(record.at + self.clock.lead_ms);
             if let Some(window) = &mut self.window {
@@ -181,6 +209,10 @@ impl Checker {
         self.progress.outstanding.keys().filter(|(id, _)| id.stream == stream).count()
     }
 
+    pub(crate) fn acknowledged_operations(&self) -> usize {
+        self.counts.get("acknowledged operations").copied().unwrap_or(0)
+    }
+
     pub(crate) fn confirmed_faults(&self) -> usize {
         self.faults.values().sum()
     }
@@ -194,8 +226,10 @@ impl Checker {
     /// Returns the reasons why the run has not exercised enough to prove anything.
     pub(crate) fn gaps(&self) -> Vec<String> {
         let Some(required) = &self.requirements else { return vec!["the run did not start".to_owned()] };
-        let counts = REQUIRED_COUNTS.iter().filter(|name| !self.counts.contains_key(*name));
-        let mut gaps: Vec<_> = counts.map(|name| format!("no {name}")).collect();
+        let names = REQUIRED_COUNTS.iter().chain(required.counts).copied();
+        let names = names.chain(self.counts.keys().map(String::as_str));
+        let missing = names.filter(|name| self.counts.get(*name).is_none_or(|count| *count == 0));
+        let mut gaps: Vec<_> = missing.map(|name| format!("no {name}")).collect();
         gaps.extend(self.missing_faults().iter().map(|kind| format!("no confirmed {kind:?}")));
         if self.confirmed_faults() < required.faults {
             gaps.push(format!("only {} of {} faults", self.confirmed_faults(), required.faults));
@@ -210,8 +244,12 @@ impl Checker {
     fn apply(&mut self, Record { at, entry }: &Record) {
         self.lease_faults.observe(entry, *at);
         match entry {
-            Entry::Started { engine, faults, .. } => {
-                self.requirements = Some(Requirements { faults: *faults, kinds: engine.required_faults() });
+            Entry::Started { engine, campaign, .. } => {
+                self.requirements = Some(match *campaign {
+                    Campaign::Chaos { faults } => Requirements { faults, kinds: engine.required_faults(), counts: &[] },
+                    Campaign::Soak => Requirements { faults: 0, kinds: Vec::new(), counts: &SOAK_COUNTS },
+                    Campaign::Upgrade => Requirements { faults: 0, kinds: Vec::new(), counts: &UPGRADE_COUNTS },
+                });
                 self.clock.stepped_by = Some(engine.trusted_clock_step());
             }
             Entry::Submitted(_)
@@ -260,6 +298,9 @@ impl Checker {
                 }
             }
             Entry::Malfunction(description) => self.report(Violation::Malfunction, description.clone()),
+            Entry::Counted { name, count } => *self.counts.entry(name.clone()).or_default() += count,
+            Entry::Degraded(description) => self.report(Violation::Degraded, description.clone()),
+            Entry::Expired { before } => self.expire(*before),
             Entry::Settled { since } => {
                 self.report_lost(*since);
                 if self.progress.latest_tick < *since {
@@ -276,7 +317,10 @@ impl Checker {
     /// Applies what a client did or was told. Ignores other entries.
     fn apply_request(&mut self, entry: &Entry, at: i64) {
         match entry {
-            Entry::Submitted(operation) => _ = self.progress.operations.insert(operation.id.clone(), operation.clone()),
+            Entry::Submitted(operation) => {
+                self.first_seen.insert(operation.id.clone(), at);
+                self.progress.operations.insert(operation.id.clone(), operation.clone());
+            }
             Entry::Acknowledged(id) => {
                 self.count("acknowledged operations");
                 // Such a run may be cancelled before it has done anything.
@@ -311,6 +355,7 @@ impl Checker {
 
     fn receive(&mut self, receipt: &Receipt, at: i64) {
         let Effect { id, cause, .. } = &receipt.effect;
+        self.first_seen.entry(id.clone()).or_insert(at);
         let is_first = !self.is_accepted(id, *cause);
         self.record_attempt(receipt, at);
         let takes_place = is_first && self.is_accepted(id, *cause);
@@ -393,7 +438,7 @@ impl Checker {
     /// Applies an effect. A source's flows report in commit order, so this replays the changes to its timers.
     fn complete(&mut self, cause: Cause, operation: Operation, at: i64) {
         let steps = operation.steps().len();
-        let Operation { id, feature, due, takes_signals, stages, timer } = operation;
+        let Operation { id, feature, language, due, takes_signals, stages, timer } = operation;
         let since = self.progress.outstanding.remove(&(id.clone(), cause)).unwrap_or(at);
         if cause == Cause::Request {
             // The loser of a race is sent even if its run has ended.
@@ -404,7 +449,11 @@ impl Checker {
                     Stage::Join => self.count("joins"),
                     Stage::Race => self.count("races"),
                     Stage::Children => self.count("children"),
+                    Stage::Hold => self.count("runs that waited across a replacement"),
                 }
+            }
+            if language == Some(Language::TypeScript) {
+                self.count("TypeScript operations");
             }
             if feature == Feature::Flow && due.is_some() {
                 self.count(if takes_signals { "timeouts" } else { "sleeps" });
@@ -419,6 +468,14 @@ impl Checker {
             (_, Feature::Send) => "ordered messages",
             (_, Feature::Delayed) => "delayed messages",
             (_, Feature::Tenant) => "tenant messages",
+            (_, Feature::Limited) => "rate-limited messages",
+            (_, Feature::Slow) => "slow messages",
+            (_, Feature::Flaky) => "messages to a flaky destination",
+            (_, Feature::Answer) => "answered webhooks",
+            (_, Feature::Blob) => "copied blobs",
+            (_, Feature::Read) => "flows with batch reads",
+            (_, Feature::Authorized) => "flows with OAuth2",
+            (_, Feature::App) => "events of apps",
         });
         let timers = &mut self.progress.streams.entry(id.stream.clone()).or_default().timers;
         if cause == Cause::Timer {
@@ -467,8 +524,8 @@ impl Checker {
         self.responses(id, cause).iter().any(|response| response.is_accepted())
     }
 
-    fn count(&mut self, name: &'static str) {
-        *self.counts.entry(name).or_default() += 1;
+    fn count(&mut self, name: &str) {
+        *self.counts.entry(name.to_owned()).or_default() += 1;
     }
 
     fn report(&mut self, violation: Violation, description: String) {
@@ -478,7 +535,9 @@ impl Checker {
 
 impl fmt::Display for Checker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{:8} confirmed faults: {:?}", self.confirmed_faults(), self.faults)?;
+        if !self.faults.is_empty() {
+            writeln!(f, "{:8} confirmed faults: {:?}", self.confirmed_faults(), self.faults)?;
+        }
         for (name, count) in &self.counts {
             writeln!(f, "{count:8} {name}")?;
         }

@@ -52,6 +52,6 @@ impl Checker {
             self.apply_request(&entry, at);
         }
         (self.violations, self.counts) = judged;
-        *self.counts.entry("acknowledged operations that a failover lost").or_default() += lost;
+        *self.counts.entry("acknowledged operations that a failover lost".to_owned()).or_default() += lost;
     }
 }

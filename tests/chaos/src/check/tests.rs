@@ -14,7 +14,8 @@ struct Script {
 }
 
 fn on(engine: Engine) -> Script {
-    Script { records: Vec::new(), now: 0, stream: "a" }.then(Entry::Started { engine, seed: 0, faults: 10 })
+    let campaign = Campaign::Chaos { faults: 10 };
+    Script { records: Vec::new(), now: 0, stream: "a" }.then(Entry::Started { engine, seed: 0, campaign })
 }
 
 fn start() -> Script {
@@ -460,4 +461,27 @@ fn vacuous_run_does_not_pass() {
         }
         assert!(!passes(&records), "passed without {:?}", complete.records[index]);
     }
+}
+
+#[test]
+fn expiry_frees_everything_and_hides_no_violation() {
+    let expiry = || Entry::Expired { before: 10 };
+    let delivered = start().stages(&[Single]).step(0, &[], 5).end(&[(0, 5)]).stream("b").send(0).receive(0, OK).at(20);
+    let mut checker = Checker::default();
+    checker.update(&delivered.clone().then(expiry()).records);
+    let Progress { operations, attempted, effects, journals, streams, .. } = &checker.progress;
+    assert_eq!([operations.len(), attempted.len(), effects.len(), journals.len(), streams.len()], [0; 5]);
+    assert_eq!((checker.keys.len(), checker.first_seen.len(), checker.violations()), (0, 0, Vec::new()));
+
+    delivered.then(expiry()).receive(0, OK).assert(&[Phantom]);
+    start().send(0).at(20).then(expiry()).assert(&[Lost]);
+    start().at(20).send(0).receive(0, OK).then(expiry()).send(1).receive(1, OK).assert(&[]);
+}
+
+#[test]
+fn count_of_zero_is_a_gap() {
+    let counted = |count| Entry::Counted { name: "blobs".to_owned(), count };
+    let has_gap = |script: Script| Checker::default().update(&script.records).gaps().contains(&"no blobs".to_owned());
+    assert!(has_gap(start().then(counted(0))));
+    assert!(!has_gap(start().then(counted(0)).then(counted(1))));
 }

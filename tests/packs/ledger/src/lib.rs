@@ -37,6 +37,7 @@ enum Stage {
     Join,
     Race,
     Children,
+    Hold,
 }
 
 #[derive(Deserialize)]
@@ -84,6 +85,7 @@ async fn record(ctx: &Context, input: Input) -> Result<(), Failure> {
             Stage::Single => call(stage).await?,
             Stage::Join | Stage::Children => _ = try_join(call(stage), call(stage)).await?,
             Stage::Race => future::select(pin!(call(stage)), pin!(call(stage))).await.factor_first().0?,
+            Stage::Hold => _ = ctx.wait_for("release", &stream).await?,
         }
     }
     match timer {

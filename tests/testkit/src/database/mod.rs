@@ -15,7 +15,8 @@ use std::time::Duration;
 use anyhow::Context;
 use sqlx::mysql::MySqlRow;
 use sqlx::postgres::PgRow;
-use sqlx::{AssertSqlSafe, ColumnIndex, Connection, MySqlConnection, PgConnection, Row};
+use sqlx::sqlite::SqliteRow;
+use sqlx::{AssertSqlSafe, ColumnIndex, Connection, MySqlConnection, PgConnection, Row, SqliteConnection};
 use url::Url;
 
 pub use self::backend::Backend;
@@ -26,6 +27,8 @@ pub use self::server::{DatabaseServer, Product, ServerOptions, Snapshot};
 const TASK_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Executes `sql`, which may consist of several statements, on a new connection to `url`.
+///
+/// The URL of a SQLite file is `sqlite://PATH`.
 pub fn execute(url: &str, sql: &str) -> anyhow::Result<()> {
     query(url, sql).map(drop)
 }
@@ -37,7 +40,7 @@ pub fn query(url: &str, sql: &str) -> anyhow::Result<Vec<String>> {
 
 fn query_column<I>(url: &str, sql: &str, column: I) -> anyhow::Result<Vec<String>>
 where
-    I: ColumnIndex<PgRow> + ColumnIndex<MySqlRow> + Copy + Sync,
+    I: ColumnIndex<PgRow> + ColumnIndex<MySqlRow> + ColumnIndex<SqliteRow> + Copy + Sync,
 {
     let text = |bytes: Option<Vec<u8>>| String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned();
     block_on(async || {
@@ -48,6 +51,11 @@ where
             let rows = sql.fetch_all(&mut connection).await?;
             connection.close().await?;
             rows.iter().map(|row| Ok(row.try_get_unchecked::<Option<String>, _>(column)?.unwrap_or_default())).collect()
+        } else if url.starts_with("sqlite:") {
+            let mut connection = SqliteConnection::connect(url).await?;
+            let rows = sql.fetch_all(&mut connection).await?;
+            connection.close().await?;
+            rows.iter().map(|row| Ok(text(row.try_get_unchecked(column)?))).collect()
         } else {
             let mut connection = MySqlConnection::connect(url).await?;
             let rows = sql.fetch_all(&mut connection).await?;
