@@ -149,8 +149,8 @@ async fn migration_that_differs_from_the_recorded_one_is_refused() {
     let pending = migration(102, "INSERT INTO t VALUES (2);\n");
     let inserted = Migration { version: 99, ..pending };
     let mut raw = RawConnection::open(&fixture).await;
-    for finished in ["UPDATE schema_migration SET finished = 1", "UPDATE schema_migration SET finished = 0"] {
-        raw.execute(finished).await;
+    for finished in [1, 0] {
+        raw.execute(&format!("UPDATE schema_migration SET finished = {finished} WHERE version >= 100")).await;
         for (later, differing) in
             [(&[edited, second, pending][..], 100), (&[second, pending], 100), (&[inserted, first, second], 99)]
         {
