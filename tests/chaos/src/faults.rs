@@ -211,11 +211,11 @@ async fn fill_disk(machine: &Machine, duration: Duration) -> anyhow::Result<Evid
 }
 
 async fn step_clock(machine: &Machine, step_ms: i64, duration: Duration) -> anyhow::Result<Evidence> {
-    let before = machine.shifted_clock_reads()?;
-    machine.set_clock_offset(step_ms / 1_000)?;
+    let before = machine.clock.shifted_reads()?;
+    machine.clock.set_offset(step_ms / 1_000)?;
     env::sleep(duration).await;
-    machine.set_clock_offset(0)?;
-    Ok(counted(machine.shifted_clock_reads()? - before, "clock reads were shifted"))
+    machine.clock.set_offset(0)?;
+    Ok(counted(machine.clock.shifted_reads()? - before, "clock reads were shifted"))
 }
 
 /// Installs and activates a new generation. Other faults may interrupt that.

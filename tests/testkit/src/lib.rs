@@ -3,6 +3,7 @@
 //! The host is treated as a black box and driven through its CLI and HTTP interfaces. Signatures are deliberately
 //! reimplemented here, so that a bug in the host cannot cancel itself out in a test.
 
+pub mod clock;
 pub mod database;
 pub mod deployment;
 pub mod disk;

@@ -58,6 +58,8 @@ pub struct ServerOptions {
     pub unprivileged: bool,
     /// Additional settings, each of the form `--name=value`.
     pub arguments: Vec<String>,
+    /// Additional environment variables.
+    pub env: Vec<(&'static str, String)>,
 }
 
 /// A running server, stopped on drop.
@@ -216,7 +218,8 @@ impl DatabaseServer {
     pub(super) fn prepare(product: Product, options: ServerOptions) -> anyhow::Result<Self> {
         let parent = if options.on_disk { std::env::temp_dir() } else { fast_temp_dir() };
         let unprivileged = options.unprivileged || product == Product::Postgres;
-        let home = if unprivileged { Home::unprivileged(&parent)? } else { Home::new(&parent)? };
+        let mut home = if unprivileged { Home::unprivileged(&parent)? } else { Home::new(&parent)? };
+        home.env.clone_from(&options.env);
         if options.tls {
             write_certificates(&home)?;
         }
