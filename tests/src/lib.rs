@@ -18,6 +18,7 @@ pub mod paths;
 pub mod programs;
 pub mod provider;
 pub mod received;
+pub mod release;
 pub mod tls;
 pub mod user_agent;
 pub mod wait;

@@ -36,6 +36,7 @@ mod queue;
 mod quick_start;
 mod quotas;
 mod recovery;
+mod releases;
 mod retention;
 mod rewind;
 mod rollout;

@@ -8,6 +8,7 @@ mod documents;
 mod metrics;
 mod planted_bugs;
 mod providers;
+mod releases;
 mod source;
 mod statements;
 mod vocabulary;

@@ -13,14 +13,18 @@ const PREFIX: &str = "forebay_";
 #[test]
 fn documented_metrics_match_recorded_metrics() {
     let document = fs::read_to_string(root().join(DOCUMENT)).expect("failed to read the metrics reference");
-    let rows = document.lines().filter(|line| line.starts_with('|'));
-    let documented: BTreeSet<String> =
-        rows.filter_map(|row| row.split('|').nth(1)).flat_map(|cell| names(cell, '`')).collect();
+    let documented = documented(&document);
     let sources = production_files("host/").into_iter();
     let recorded: BTreeSet<String> = sources.flat_map(|file| names(file.production(), '"')).collect();
     let missing = recorded.difference(&documented).map(|name| format!("{name} is missing"));
     let unknown = documented.difference(&recorded).map(|name| format!("{name} is not recorded anywhere"));
     assert_no_findings(missing.chain(unknown).collect(), "update docs/reference/metrics.md:");
+}
+
+/// Returns the metrics that the tables of `document` list.
+pub(super) fn documented(document: &str) -> BTreeSet<String> {
+    let rows = document.lines().filter(|line| line.starts_with('|'));
+    rows.filter_map(|row| row.split('|').nth(1)).flat_map(|cell| names(cell, '`')).collect()
 }
 
 /// Returns the metric names in `text` that are enclosed in `quote`. A bucket counts as its histogram.

@@ -162,6 +162,8 @@ enum Op {
     RejectUnless(String),
     /// Fails until this attempt.
     RetryUntil(u32),
+    /// Computes without end, and so keeps its lease, until this attempt.
+    SpinUntil(u32),
 }
 
 #[derive(Deserialize)]
@@ -441,7 +443,10 @@ impl Scope<'_, '_> {
             Op::RetryUntil(attempt) if ctx.event().attempt < *attempt => {
                 return Err(Failure::retry("scripted retry"));
             }
-            Op::RejectUnless(_) | Op::RetryUntil(_) => {}
+            Op::SpinUntil(attempt) if ctx.event().attempt < *attempt => loop {
+                std::hint::spin_loop();
+            },
+            Op::RejectUnless(_) | Op::RetryUntil(_) | Op::SpinUntil(_) => {}
         }
         Ok(())
     }

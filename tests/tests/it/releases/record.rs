@@ -1,0 +1,108 @@
+//! Records the current version in `tests/releases`. `make freeze` runs this.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, ensure};
+use forebay_testkit::database::Product;
+use forebay_tests::paths;
+use forebay_tests::programs::run;
+use forebay_tests::release::{self, Files, INTERFACE_ARCHIVE, INTERFACES, MIGRATION_CHECKSUMS};
+use forebay_wasm::PackFile;
+use tokio::process::Command;
+use url::Url;
+
+use super::site::{CONFIGURATION, DUMP, RECORDING, Site};
+use super::{PACKS, archive_prefix, commands, database_archive, pack_file, scenario};
+
+const ENCRYPTION_KEY: &str = "T25seSBmb3IgdGhlIHRlc3RzIG9mIGEgcmVsZWFzZS4=\n";
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "writes to the repository"]
+async fn release() -> anyhow::Result<()> {
+    let (root, version) = (paths::root(), env!("CARGO_PKG_VERSION"));
+    let target = root.join("tests/releases").join(version);
+    ensure!(!target.exists(), "{version} is frozen already: raise the version, or delete it if it was never published");
+    // A recording that fails must leave nothing that looks like a release.
+    let staging = tempfile::tempdir()?;
+    let directory = staging.path();
+
+    let checksum = |(path, script): (String, String)| release::checksum_line(&path, &script) + "\n";
+    fs::write(
+        directory.join(MIGRATION_CHECKSUMS),
+        String::from_iter(release::migrations()?.into_iter().map(checksum)),
+    )?;
+    let mut interfaces = Files::new();
+    for path in INTERFACES {
+        interfaces.extend(release::read_directory(&root, path)?);
+    }
+    release::write_archive(&directory.join(INTERFACE_ARCHIVE), &interfaces, &[])?;
+    fs::write(directory.join(commands::FILE), commands::list().await?)?;
+    for (name, kind) in PACKS.into_iter().zip(["rust", "typescript"]) {
+        let component = PackFile::parse(&fs::read(paths::pack(name))?)?.component;
+        fs::write(pack_file(directory, name), PackFile::encode(&scenario::manifest(name, kind), &component)?)?;
+    }
+    for product in [None, Some(Product::Postgres), Some(Product::MariaDb), Some(Product::MySql)] {
+        let files = record_database(directory, product).await.with_context(|| format!("recording {product:?}"))?;
+        release::write_archive(&database_archive(directory, product), &files, &archive_prefix(directory)?)?;
+    }
+
+    fs::create_dir_all(&target)?;
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        fs::copy(entry.path(), target.join(entry.file_name()))?;
+    }
+    Ok(())
+}
+
+/// Populates a database, kills its host, and returns what another host needs to continue.
+async fn record_database(release: &Path, product: Option<Product>) -> anyhow::Result<Files> {
+    let mut files = Files::from([
+        (CONFIGURATION.to_owned(), scenario::configuration().into_bytes()),
+        ("secrets/credentials.key".to_owned(), ENCRYPTION_KEY.into()),
+    ]);
+    let packs = PACKS.map(|name| pack_file(release, name)).into();
+    let site = Site::create(product, &files, packs, scenario::reply_before).await?;
+    let recording = scenario::populate(&site).await.with_context(|| site.deployment.host.log_tail())?;
+    site.take_process()?.kill().await?;
+
+    files.insert(RECORDING.to_owned(), serde_json::to_vec_pretty(&recording)?);
+    if let Some((product, (_, url))) = product.zip(site.database.as_ref()) {
+        files.insert(DUMP.to_owned(), dump(product, url).await?.into_bytes());
+    }
+    files.extend(release::read_directory(site.deployment.path(), if product.is_some() { "objects" } else { "data" })?);
+    // RocksDB's log describes the machine.
+    files.retain(|name, _| !name.contains("/LOG"));
+
+    let home = std::env::home_dir().context("there is no home directory")?;
+    for (name, contents) in &files {
+        for path in [home.join(".cargo"), paths::root().join("sdk"), site.deployment.path().to_owned()] {
+            let path = path.display().to_string();
+            ensure!(!String::from_utf8_lossy(contents).contains(&path), "{name} contains {path}");
+        }
+    }
+    Ok(files)
+}
+
+/// Runs the server's own dump program. MySQL needs its own, because it refuses the values of generated columns that
+/// `mariadb-dump` writes.
+async fn dump(product: Product, url: &str) -> anyhow::Result<String> {
+    let (program, options) = match product {
+        Product::Postgres => {
+            // Unlike `COPY`, inserts can be loaded without `psql`.
+            return run(Command::new("pg_dump").args(["--no-owner", "--rows-per-insert=100", url])).await;
+        }
+        Product::MariaDb => ("mariadb-dump".into(), ""),
+        Product::MySql => (
+            std::env::var_os("MYSQLDUMP").context("MYSQLDUMP is not set: run `make freeze`")?,
+            "--get-server-public-key --set-gtid-purged=OFF",
+        ),
+    };
+    let url = Url::parse(url)?;
+    let (user, password, port) = (url.username(), url.password().unwrap_or_default(), url.port().unwrap_or(3306));
+    let arguments = format!(
+        "--no-defaults --hex-blob --no-tablespaces --skip-comments {options} -h127.0.0.1 -P{port} -u{user} -p{password} {}",
+        &url.path()[1..]
+    );
+    run(Command::new(program).args(arguments.split_whitespace())).await
+}
