@@ -171,7 +171,8 @@ bench: test-setup pack-github pack-hostile pack-steps pack-scripted ## Run the b
 	@$(BENCH) hostile --pack $(PACKS)/github.fpk
 	@$(BENCH) timeline
 	@$(BENCH) neighbours
-	@$(BENCH) guest --pack $(PACKS)/github.fpk --hostile $(PACKS)/hostile.fpk --seconds $(SECONDS)
+	@$(FOREBAY) pack build guest-examples/ts-hello --output $(PACKS)/ts-hello.fpk
+	@$(BENCH) guest --pack $(PACKS)/github.fpk --hostile $(PACKS)/hostile.fpk --js $(PACKS)/ts-hello.fpk --seconds $(SECONDS)
 
 PEERS := tests/bench/peers
 
