@@ -131,6 +131,12 @@ lint-console: setup ## Check the console's types against the OpenAPI description
 	@if command -v node >/dev/null; then cd tests/console && npm ci --ignore-scripts --no-audit --no-fund && npm test; \
 	else echo "*** without Node.js: the console's types are not checked"; fi
 
+.PHONY: freeze
+freeze: export MYSQLDUMP ?= $(CARGO_TARGET_DIR)/mysql-client/bin/mysqldump
+freeze: test-setup guests ## Record this version's interfaces, packs and databases in tests/releases
+	@.ci/setup freeze
+	cargo test --locked --workspace --test it -- --ignored --exact releases::record::release
+
 .PHONY: tidy
 tidy: ## Check the documents, that every contract clause has a test, and the dependency rules
 	cargo test --locked --workspace --test tidy
