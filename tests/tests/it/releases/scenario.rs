@@ -45,6 +45,7 @@ publish = {{ allow_networks = ["127.0.0.0/8"], tenant_networks = ["127.0.0.0/8"]
 api = {{ url = "http://RECEIVER", credential = "api", deadline_ms = 300_000, retry_initial_ms = 10 }}
 crm = {{ url = "http://RECEIVER", credential = "crm" }}
 sink = {{ url = "http://RECEIVER/scheduled/after" }}
+ordered = {{ url = "http://RECEIVER/ordered", ordering = "exact" }}
 flaky = {{ url = "http://RECEIVER/retrying/held", retry_initial_ms = {HOUR_MS} }}
 "#
     )
@@ -66,6 +67,7 @@ state.max_kib = 1
 [[routes]]
 path = "{pack}"
 verify = "github"
+secret = "github"
 ordering = "source"
 source_key = {{ pointer = "/key" }}
 "#
@@ -163,11 +165,16 @@ fn cases(pack: &str) -> Vec<Case> {
 /// Creates work of every kind, and returns the recording when all of it has come to rest.
 pub(super) async fn populate(site: &Site) -> anyhow::Result<Value> {
     let token = create_tenant(site).await?;
-    let mut expected = Vec::from(["/scheduled/after", "/retrying/held", "/own", "/own", "/own"].map(str::to_owned));
+    let paths = ["/scheduled/after", "/retrying/held", "/own", "/ordered", "/ordered", "/ordered"];
+    let mut expected = Vec::from(paths.map(str::to_owned));
     let scheduled = json!({"destination": "sink", "body": "later", "delay_ms": HOUR_MS, "idempotency_key": "once"});
-    let backlog = (1..=3).map(|number| json!({"destination": "acme.own", "body": number, "ordering_key": "k"}));
-    let messages = [scheduled.clone(), json!({"destination": "flaky", "body": "again"})].into_iter().chain(backlog);
-    site.call("POST messages?tenant=acme", json!({"messages": Vec::from_iter(messages)})).await?;
+    let mut messages = vec![
+        scheduled.clone(),
+        json!({"destination": "flaky", "body": "again"}),
+        json!({"destination": "acme.own", "body": "signed"}),
+    ];
+    messages.extend((1..=3).map(|number| json!({"destination": "ordered", "body": number, "ordering_key": "k"})));
+    site.call("POST messages?tenant=acme", json!({"messages": messages})).await?;
     wait::until("a message has failed", async || site.get("stats").await, |stats| stats["messages"]["retry_wait"] == 1)
         .await?;
     site.call("POST shards/0/checkpoint", Value::Null).await?;
@@ -210,7 +217,7 @@ async fn create_tenant(site: &Site) -> anyhow::Result<Value> {
     let token_url = format!("http://{}/token", site.receiver.address);
     let client = json!({"type": "oauth2", "token_url": token_url, "client_id": "id", "client_secret": "secret"});
     // Nothing listens on this port. `finish` replaces it before it opens the gate.
-    let own = json!({"url": "http://127.0.0.1:9/own", "secret": "signing", "ordering": "exact"});
+    let own = json!({"url": "http://127.0.0.1:9/own", "secret": "signing"});
     for (request, body) in [
         ("PATCH tenants/acme", json!({"weight": 3})),
         ("PUT tenants/acme/secrets/github", json!({"values": [WEBHOOK_SECRET]})),
@@ -221,6 +228,7 @@ async fn create_tenant(site: &Site) -> anyhow::Result<Value> {
         ("PUT destinations/sink/bindings/acme", json!({"rate_limit": "100/s"})),
         ("PATCH packs/scripted/settings/acme", json!({"overrides": {"value": "broken"}})),
         ("POST lanes/gate", json!({"destination": "acme.own", "tenant": "acme", "gate": "paused"})),
+        ("POST lanes/gate", json!({"destination": "ordered", "gate": "paused"})),
     ] {
         site.call(request, body).await?;
     }
@@ -282,13 +290,14 @@ pub(super) async fn finish(site: &Site, recording: &Value) -> anyhow::Result<()>
     run(doctor.arg("--data").arg(&host.data).arg("--secrets").arg(&host.secrets)).await.map(drop)
 }
 
-/// Sends the signals and callbacks, opens the paused lane with the tenant's token, and replays the dead runs.
+/// Sends the signals and callbacks, opens the paused lanes, and replays the dead runs.
 async fn release_work(site: &Site, recording: &Value) -> anyhow::Result<()> {
     let token = text(&recording["token"])?;
     let url = format!("http://{}/own", site.receiver.address);
     site.call_with(token, "PATCH destinations/acme.own", json!({"url": url})).await?;
     site.call_with(token, "POST lanes/gate", json!({"destination": "acme.own", "tenant": "acme", "gate": "open"}))
         .await?;
+    site.call("POST lanes/gate", json!({"destination": "ordered", "gate": "open"})).await?;
     for url in list(&recording["callbacks"]) {
         let path = text(url)?.strip_prefix(PUBLIC_URL).context("the callback is not below the public URL")?;
         let response = http::post(site.deployment.host.intake, path, &json!(1)).await?;
@@ -325,6 +334,7 @@ fn check_requests(site: &Site, recording: &Value) -> anyhow::Result<()> {
             |token| request.headers.get("authorization").is_some_and(|sent| *sent == format!("Bearer {token}"));
         let is_intact = match request.path.as_str() {
             "/own" => request.is_signed_with(SIGNING_SECRET),
+            "/ordered" => continue,
             "/scheduled/after" => request.body == r#""later""#,
             "/retrying/held" => request.body == r#""again""#,
             "/blob/after" => request.body == "ok",
@@ -332,7 +342,7 @@ fn check_requests(site: &Site, recording: &Value) -> anyhow::Result<()> {
         };
         ensure!(is_intact, "{request:?}");
     }
-    let ordered: Vec<_> = requests.iter().filter(|request| request.path == "/own").map(|sent| &sent.body).collect();
+    let ordered: Vec<_> = requests.iter().filter(|request| request.path == "/ordered").map(|sent| &sent.body).collect();
     ensure!(ordered == ["1", "2", "3"], "{ordered:?}");
     Ok(())
 }
