@@ -1,4 +1,5 @@
 mod documentation;
+mod examples;
 mod reference;
 
 use std::path::Path;

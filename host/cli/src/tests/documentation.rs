@@ -65,7 +65,7 @@ fn wrong_mentions_are_detected() {
 }
 
 /// Returns the repository's files, except for build output and those that name old or wrong commands on purpose.
-fn files(directory: &Path) -> Vec<PathBuf> {
+pub(super) fn files(directory: &Path) -> Vec<PathBuf> {
     let is_skipped = |path: &PathBuf| {
         let skipped =
             ["target", "target-guests", "node_modules", ".git", "CHANGELOG.md", "cli/src/tests", "cli/src/tests.rs"];
