@@ -1,0 +1,154 @@
+// Generates everything that shows the result of `make bench-peers`: the chart, and a section of two pages.
+//
+//   node tests/docs/comparison.js          regenerates them from tests/bench/peers/result.json
+//   node tests/docs/comparison.js REPORT   first replaces that file with the output of `forebay-bench peers --json`
+
+import { readFileSync, writeFileSync } from "node:fs";
+import { join } from "node:path";
+import { fileURLToPath } from "node:url";
+
+import { ROOT } from "./markdown.js";
+
+export const RESULT = "tests/bench/peers/result.json";
+const CHART = "docs/images/comparison.svg";
+const SECTION = /(?<=<!-- comparison -->\n)[^]*?(?=<!-- \/comparison -->)/;
+
+const read = (path) => readFileSync(join(ROOT, path), "utf8");
+const number = (value, digits = 0) =>
+  value.toLocaleString("en-US", { minimumFractionDigits: digits, maximumFractionDigits: digits });
+const rate = (value) => `${number(value)}/s`;
+const time = (value) => `${number(value, value < 100 ? 1 : 0)} ms`;
+const memory = (value) => `${number(value)} MiB`;
+/** Wraps a paragraph at 100 columns. */
+const wrap = (text) => text.replace(/\s+/g, " ").replace(/(.{1,100})( |$)/g, "$1\n");
+
+/** Returns the contents that each generated file should have, by its path. */
+export function generate(result) {
+  const replaceSection = (path, text) => {
+    if (!SECTION.test(read(path))) throw new Error(`${path} has no <!-- comparison --> section`);
+    return [path, read(path).replace(SECTION, () => `\n${text}\n`)];
+  };
+  return new Map([
+    [CHART, chart(result)],
+    replaceSection("README.md", introduction(result)),
+    replaceSection("docs/reference/performance.md", table(result)),
+  ]);
+}
+
+function summary(result, row, system) {
+  const found = result.rows.find(({ name }) => name === row)?.systems.find((report) => report.system === system);
+  if (!found?.summary) throw new Error(`the result lacks ${system} in the row ${row}`);
+  return found.summary;
+}
+
+function introduction(result) {
+  const [peer, typescript, rust] = ["restate", "typescript", "rust"].map((system) => ({
+    load: summary(result, "five-steps", system),
+    idle: summary(result, "idle", system),
+  }));
+  const text = `Each webhook starts a flow that makes five durable HTTP calls. On ${result.machine.cores} cores, Forebay
+    completes ${number(typescript.load.median)} such flows per second in TypeScript and ${number(rust.load.median)} in
+    Rust, and Restate ${result.peers.restate} completes ${number(peer.load.median)} in JavaScript. A single flow takes
+    ${time(typescript.idle.median)}, ${time(rust.idle.median)} and ${time(peer.idle.median)}.`;
+  return `${wrap(text)}\n![Throughput, latency and memory of Forebay and Restate](${CHART})\n`;
+}
+
+function table(result) {
+  const lines = result.rows.flatMap(({ name, metric, systems }) => {
+    const line = (label, describe) => {
+      const cells = [["restate", "dbos"], ["rust"], ["typescript"]].map((column) => {
+        const report = systems.find(({ system }) => column.includes(system));
+        return report ? (report.summary ? describe(report.summary) : "unfinished") : "";
+      });
+      return `| ${label} | ${cells.join(" | ")} |\n`;
+    };
+    const format = metric === "flows_per_second" ? rate : time;
+    const medians = line(
+      `\`${name}\``,
+      ({ median, ratio }) => format(median) + (ratio ? ` (${+ratio.toFixed(2)})` : ""),
+    );
+    if (name !== "five-steps") return [medians];
+    return [medians, line(`\`${name}\`, peak memory`, ({ peak_memory_mib }) => memory(peak_memory_mib))];
+  });
+  const { rounds, machine, peers } = result;
+  const text = `These are the medians of ${rounds} rounds on ${machine.cores} cores (${machine.processor}), with the ratio
+    to the peer in parentheses. The peer is Restate ${peers.restate}, or DBOS ${peers.dbos} in the \`pg-\` rows. The
+    figures come from [result.json](../../${RESULT}).`;
+  return `| Row | Peer | Rust | TypeScript |\n|---|---|---|---|\n${lines.join("")}\n${wrap(text)}`;
+}
+
+// The chart has a background of its own, because a site's theme need not be that of the browser.
+const STYLE = `
+  text { font: 13px system-ui, sans-serif; fill: #1f2328 }
+  .title { font-weight: 600 } .note { font-size: 12px; fill: #59636e }
+  .card { fill: #fff; stroke: #d1d9e0 } .forebay { fill: #0b7285 } .peer { fill: #9aa4af } line { stroke: #1f2328 }
+  @media (prefers-color-scheme: dark) {
+    text { fill: #e6edf3 } .note { fill: #9198a1 }
+    .card { fill: #151b23; stroke: #3d444d } .forebay { fill: #2ba3b8 } .peer { fill: #656c76 } line { stroke: #e6edf3 }
+  }`;
+const LAYOUT = { width: 840, height: 204, margin: 20, labels: 150, panel: 228, bar: 128, top: 68, row: 32 };
+
+function chart(result) {
+  const { width, height, margin, labels, panel, bar, top, row } = LAYOUT;
+  const systems = [
+    { system: "rust", label: "Forebay, Rust", style: "forebay" },
+    { system: "typescript", label: "Forebay, TypeScript", style: "forebay" },
+    { system: "restate", label: `Restate ${result.peers.restate}`, style: "peer" },
+  ];
+  const peak = (system) => ({ median: summary(result, "five-steps", system).peak_memory_mib });
+  const panels = [
+    ["Flows per second", "Higher is better", rate, (system) => summary(result, "five-steps", system)],
+    ["Latency of one flow", "Lower is better", time, (system) => summary(result, "idle", system)],
+    ["Peak memory under load", "Lower is better", memory, peak],
+  ];
+  const text = (x, y, content, style) => `<text x="${x}" y="${y}"${style ? ` class="${style}"` : ""}>${content}</text>`;
+  const line = (x1, y1, x2, y2) => `<line x1="${x1}" y1="${y1}" x2="${x2}" y2="${y2}"/>`;
+  const elements = systems.map(({ label }, index) => text(margin, top + index * row + 15, label));
+  let hasRanges = false;
+  for (const [column, [title, note, format, measure]] of panels.entries()) {
+    const left = margin + labels + column * panel;
+    const values = systems.map(({ system }) => measure(system));
+    const largest = Math.max(...values.map(({ median, max = median }) => max));
+    const length = (value) => Math.round((value / largest) * bar);
+    elements.push(text(left, 32, title, "title"), text(left, 50, note, "note"));
+    for (const [index, { median, min = median, max = median }] of values.entries()) {
+      const y = top + index * row;
+      elements.push(
+        `<rect x="${left}" y="${y}" width="${length(median)}" height="20" class="${systems[index].style}"/>`,
+      );
+      if (min < max) elements.push(line(left + length(min), y + 10, left + length(max), y + 10));
+      elements.push(text(left + length(max) + 6, y + 15, format(median)));
+      hasRanges ||= min < max;
+    }
+    elements.push(line(left, top - 6, left, top + systems.length * row - 6));
+  }
+  const footer =
+    `Five HTTP calls per flow, embedded storage, ${result.machine.cores} cores. Bars start at zero. ` +
+    `Medians of ${result.rounds} rounds${hasRanges ? ", with lines for their ranges" : ""}.`;
+  return `<svg xmlns="http://www.w3.org/2000/svg" width="${width}" height="${height}" viewBox="0 0 ${width} ${height}">
+<title>Throughput, latency and memory of Forebay and Restate</title>
+<style>${STYLE}
+</style>
+<rect x="0.5" y="0.5" width="${width - 1}" height="${height - 1}" rx="6" class="card"/>
+${elements.join("\n")}
+${text(margin, height - 18, footer, "note")}
+</svg>
+`;
+}
+
+/** Turns a benchmark's report into a result, which names the peers' versions instead of a commit. */
+export function toResult({ machine: { commit: _, ...machine }, load_average, rows }) {
+  if (!machine.optimized) throw new Error("the report is from a debug build");
+  const { dependencies } = JSON.parse(read("tests/bench/peers/package.json"));
+  const peers = { restate: dependencies["@restatedev/restate-server"], dbos: dependencies["@dbos-inc/dbos-sdk"] };
+  const rounds = Math.max(...rows.flatMap(({ systems }) => systems.map(({ samples }) => samples.length)));
+  return { machine, load_average, peers, rounds, rows };
+}
+
+if (process.argv[1] === fileURLToPath(import.meta.url)) {
+  const report = process.argv[2];
+  const result = report ? toResult(JSON.parse(readFileSync(report, "utf8"))) : JSON.parse(read(RESULT));
+  const files = generate(result).set(RESULT, `${JSON.stringify(result, null, 2)}\n`);
+  for (const [path, text] of files) writeFileSync(join(ROOT, path), text);
+  console.log(`${table(result)}\nwrote ${[...files.keys()].join(", ")}`);
+}
