@@ -32,6 +32,7 @@ BENCH := $(CARGO_TARGET_DIR)/release/forebay-bench
 PACKS := $(CARGO_TARGET_DIR)/packs
 BENCH_FLOW := $(BENCH) flow --seconds $(SECONDS) --pack $(PACKS)/github.fpk
 CHAOS := $(FOREBAY)-chaos run --pack $(PACKS)/ledger.fpk --output $(CARGO_TARGET_DIR)/chaos $(if $(SEED),--seed $(SEED))
+TEST_DOCS := node --test --test-reporter spec tests/docs/docs.test.js
 GUEST_DIRS := $(patsubst %/Cargo.toml,%,$(wildcard guest-examples/*/Cargo.toml tests/packs/*/Cargo.toml))
 GUESTS := $(notdir $(GUEST_DIRS))
 
@@ -97,6 +98,11 @@ test: test-setup guests ## Run all tests
 	cd guest-examples && cargo test --locked --workspace
 	if [ -f $(PACKS)/ts-hello.fpk ]; then cd sdk/typescript && npm ci --ignore-scripts && npm run check; fi
 	if [ -f $(PACKS)/ts-hello.fpk ]; then $(FOREBAY) pack test sdk/typescript/test; fi
+	if [ -f $(PACKS)/ts-hello.fpk ]; then $(TEST_DOCS); fi
+
+.PHONY: test-docs
+test-docs: test-setup build ## Follow the tutorial and the guides that can be run, and compile the other examples
+	$(TEST_DOCS)
 
 .PHONY: test-database
 test-database: export TEST_DATABASE_URL = $(value URL)
@@ -181,15 +187,17 @@ bench: test-setup pack-github pack-hostile pack-steps pack-scripted ## Run the b
 	@$(BENCH) guest --pack $(PACKS)/github.fpk --hostile $(PACKS)/hostile.fpk --js $(PACKS)/ts-hello.fpk --seconds $(SECONDS)
 
 PEERS := tests/bench/peers
+PEERS_REPORT := $(CARGO_TARGET_DIR)/peers.json
 
 $(PEERS)/node_modules/.package-lock.json: $(PEERS)/package-lock.json
 	cd $(PEERS) && npm ci --ignore-scripts --no-audit --no-fund
 
 .PHONY: bench-peers
-bench-peers: test-setup pack-steps $(PEERS)/node_modules/.package-lock.json ## Compare with Restate and DBOS (BASELINE=DIR adds another build; FLAGS='--rows idle')
+bench-peers: test-setup pack-steps $(PEERS)/node_modules/.package-lock.json ## Compare with Restate and DBOS (BASELINE=DIR adds another build; FLAGS='--rows idle'; RECORD=1 updates the docs)
 	@$(FOREBAY) pack build tests/packs/ts-steps --output $(PACKS)/ts-steps.fpk
 	cargo build --locked --release --workspace --bin forebay --bin forebay-bench
-	@$(BENCH) peers --packs $(PACKS) $(if $(BASELINE),--baseline $(BASELINE)) $(FLAGS)
+	@$(BENCH) peers --packs $(PACKS) $(if $(BASELINE),--baseline $(BASELINE)) $(FLAGS) $(if $(RECORD),--json > $(PEERS_REPORT))
+	$(if $(RECORD),node tests/docs/comparison.js $(PEERS_REPORT))
 
 .PHONY: bench-old-snapshot
 bench-old-snapshot: test-setup pack-github ## Load PostgreSQL for ten minutes while a session holds a snapshot

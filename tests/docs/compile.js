@@ -86,13 +86,19 @@ export function checkRust(pages) {
     writeFileSync(join(directory, "given.rs"), given);
     writeFileSync(join(directory, "Cargo.toml"), CARGO_MANIFEST);
     copyFileSync(join(ROOT, "guest-examples/Cargo.lock"), join(directory, "Cargo.lock"));
-    writeFileSync(join(directory, "lib.rs"), ["given", ...blocks.map(({ name }) => name)].map((name) => `mod ${name};`).join("\n"));
+    writeFileSync(
+      join(directory, "lib.rs"),
+      ["given", ...blocks.map(({ name }) => name)].map((name) => `mod ${name};`).join("\n"),
+    );
     for (const { name, line, text } of blocks) {
       const [before, body, after] = wrapRust(text, variables);
       writeFileSync(join(directory, `${name}.rs`), before + "\n".repeat(line) + body + after);
     }
     const env = { CARGO_TARGET_DIR: join(ROOT, "target"), ...process.env };
-    await promisify(execFile)("cargo", ["check", "--tests", "--quiet", "--message-format=short"], { cwd: directory, env });
+    await promisify(execFile)("cargo", ["check", "--tests", "--quiet", "--message-format=short"], {
+      cwd: directory,
+      env,
+    });
   });
 }
 
@@ -102,10 +108,13 @@ function wrapRust(text, variables) {
   const imports = "use crate::given::*;";
   const body = text.replaceAll("// …", "panic!()");
   const implemented = text.match(/^impl Connector for (\w+)/m)?.[1];
-  if (implemented) return [text.includes(`struct ${implemented}`) ? imports : `${imports} struct ${implemented};`, body, ""];
+  if (implemented)
+    return [text.includes(`struct ${implemented}`) ? imports : `${imports} struct ${implemented};`, body, ""];
   if (/^async fn run\(/m.test(text)) return [`${imports} struct Fragment; impl Connector for Fragment {`, body, "}"];
   const signature = `async fn fragment(Variables { ${variables} }: Variables<'_>) -> Result<(), Failure>`;
-  return /^(#\[|(async )?fn )/.test(text) ? [imports, body, ""] : [`${imports} ${signature} { let _ = {`, body, "}; Ok(()) }"];
+  return /^(#\[|(async )?fn )/.test(text)
+    ? [imports, body, ""]
+    : [`${imports} ${signature} { let _ = {`, body, "}; Ok(()) }"];
 }
 
 async function compile(pages, language, run) {

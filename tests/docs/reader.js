@@ -22,7 +22,7 @@ const BLOCK_MARKERS = ["edit", "file", "install", "output", "retry", "skip", "te
  *
  * With `binary`, that file is `forebay`, and the page's installation is skipped. `timeoutMs` applies to each step.
  */
-export async function follow({ path, text }, { binary, log = console.log, timeoutMs = 300_000 } = {}) {
+export async function follow({ path, text }, { binary, log = console.log, timeoutMs = 300_000 }) {
   const steps = plan(text);
   const reader = new Reader(await reservePorts(), binary, timeoutMs);
   const start = performance.now();
@@ -47,7 +47,7 @@ function plan(page) {
   const steps = [];
   let isFollowed = false;
   const items = parse(page);
-  for (let item; (item = items.shift()); ) {
+  for (let item; (item = items.shift());) {
     if (item.marker === "follow" || item.marker === "end") {
       isFollowed = item.marker === "follow";
     } else if (isFollowed && BLOCK_MARKERS.includes(item.marker)) {
@@ -106,9 +106,12 @@ class Reader {
     const [bin, cwd] = ["bin", "home"].map((name) => join(this.#directory, name));
     [bin, cwd].forEach((directory) => mkdirSync(directory));
     if (binary) symlinkSync(resolve(binary), join(bin, "forebay"));
+    // Without a real terminal, curl would mix a progress meter into its output.
+    writeFileSync(join(this.#directory, ".curlrc"), "silent\nshow-error\n");
     this.#env = {
       ...process.env,
       PATH: bin + delimiter + process.env.PATH,
+      CURL_HOME: this.#directory,
       FOREBAY_INTAKE_LISTEN: intake,
       FOREBAY_ADMIN_LISTEN: admin,
       FOREBAY_ADMIN_URL: `http://${admin}`,
@@ -143,7 +146,10 @@ class Reader {
       case "output":
         if (argument) await this.#awaitOutput(argument, text);
         else if (!this.#match(text, this.#printed)) throw mismatch(text, this.#printed);
-        return this.log(`${argument ? `[${argument}] ` : ""}printed ${text.trimEnd().split("\n").at(-1).trim()}`, start);
+        return this.log(
+          `${argument ? `[${argument}] ` : ""}printed ${text.trimEnd().split("\n").at(-1).trim()}`,
+          start,
+        );
       case "placeholder":
         return this.#values.set(argument, undefined);
       case "skip":
@@ -167,7 +173,9 @@ class Reader {
   /** Repeats a block until it succeeds and prints what is expected. */
   async #retry(script, expected) {
     const start = performance.now();
-    const command = splitCommands(this.#fill(script)).map((line) => `{ ${line}\n}`).join(" && ");
+    const command = splitCommands(this.#fill(script))
+      .map((line) => `{ ${line}\n}`)
+      .join(" && ");
     const attempt = async () => {
       const { status, output } = await this.#shell.run(command, this.#timeoutMs);
       this.#printed = output;
@@ -215,7 +223,10 @@ class Reader {
       names.push(part);
       return part.endsWith("…") ? `(${part.slice(0, -1)}\\w+)` : "([\\w.]+)";
     };
-    const lines = this.#localize(expected).split("\n").map((line) => line.trim()).filter(Boolean);
+    const lines = this.#localize(expected)
+      .split("\n")
+      .map((line) => line.trim())
+      .filter(Boolean);
     const patterns = lines.map((line) =>
       line === "…" ? "(?:.*\n)*?" : `\\s*${line.split(this.#placeholders()).map(toPattern).join("")} *${lineEnd}`,
     );

@@ -12,7 +12,7 @@ struct Retired {
 const RETIRED: [Retired; 4] = [
     Retired { word: "namespace", dir: "", replacement: "tenant" },
     Retired { word: "redeliver", dir: "", replacement: "duplicate or resent" },
-    Retired { word: "work item", dir: "docs/tutorial/", replacement: "run" },
+    Retired { word: "work item", dir: "docs/tutorial.md", replacement: "run" },
     Retired { word: "work item", dir: "docs/how-to/", replacement: "run" },
 ];
 
