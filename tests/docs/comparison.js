@@ -71,9 +71,9 @@ function table(result) {
     return [medians, line(`\`${name}\`, peak memory`, ({ peak_memory_mib }) => memory(peak_memory_mib))];
   });
   const { rounds, machine, peers } = result;
-  const text = `These are the medians of ${rounds} rounds on ${machine.cores} cores (${machine.processor}), with the ratio
-    to the peer in parentheses. The peer is Restate ${peers.restate}, or DBOS ${peers.dbos} in the \`pg-\` rows. The
-    figures come from [result.json](../../${RESULT}).`;
+  const text = `These are the medians of ${rounds} rounds on ${machine.cores} cores (${machine.processor}), with the
+    ratio to the peer in parentheses. The peer is Restate ${peers.restate}, or DBOS ${peers.dbos} in the \`pg-\` rows.
+    The figures come from [result.json](../../${RESULT}).`;
   return `| Row | Peer | Rust | TypeScript |\n|---|---|---|---|\n${lines.join("")}\n${wrap(text)}`;
 }
 

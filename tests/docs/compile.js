@@ -47,6 +47,9 @@ serde_json = "1"
 unused = { level = "allow", priority = -1 }
 unused_must_use = "deny"
 
+[profile.dev.package.examples]
+incremental = false
+
 [workspace]
 `;
 
