@@ -48,7 +48,7 @@ fn wrong_examples_are_detected() {
         ("sh", "docker exec forebay forebay run cancel msg_… # a message", "msg_"),
         ("text", "$ forebay status \\\n  --verbose\nforebay is ready", "--verbose"),
         ("toml", "[retention]\nevents_days = 1", "events_days"),
-        ("toml", "[[routes]]\npath = 'a'\nverify = 'stripes'\nsecret = 'a'", "stripes"),
+        ("toml", "[[routes]]\npath = 'a'\nverify = 'stripes'\nsecret = 'a'", "verify` must be"),
         ("toml", "dedup_keys = 'body'", "dedup_keys"),
         ("toml", "name = 'a'\nflows = ['b']", "version"),
         ("text", "See `/api/v1/run/{id}`.", "no such path"),
