@@ -59,7 +59,7 @@ impl Demo {
 
     /// Reads up to the next start of a host.
     async fn next_host(&mut self) -> anyhow::Result<Pid> {
-        Pid::from_raw(self.after("as process ").await?.trim_end_matches('.').parse()?).context("invalid process ID")
+        Pid::from_raw(self.after("as process ").await?.parse()?).context("invalid process ID")
     }
 
     async fn stop(&mut self, signal: Signal) -> anyhow::Result<ExitStatus> {

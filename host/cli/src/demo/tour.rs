@@ -50,8 +50,8 @@ impl Tour {
         print(INTRODUCTION)?;
         print("\n1. A connector is an ordinary function, in TypeScript or, like this one, Rust\n\n")?;
         say(&connector_code())?;
-        let process = self.host.start().await?;
-        say(&format!("\nThe host runs it in a WebAssembly sandbox. Started as process {process}."))?;
+        say("\nThe host runs it in a sandbox, and records each await in a journal.")?;
+        say(&format!("   started as process {}", self.host.start().await?))?;
 
         print("\n2. Webhooks are verified, stored and deduplicated\n\n")?;
         let event = self.send_webhooks().await?;
@@ -111,6 +111,7 @@ impl Tour {
         while events.len() < total / 2 {
             events.extend(receipts.try_next().await?);
         }
+        // The requests in flight stay open until the host is dead.
         let process = self.host.kill().await?.context("the host had already exited")?;
         drop(receipts);
         let mut calls = self.apis.take_calls();
