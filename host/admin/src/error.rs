@@ -288,9 +288,9 @@ impl ApiError {
 
 /// Explains why a message can no longer be changed.
 /// Removes the value that a deserialization error quotes, because it may be a secret of the wrong type or in the wrong
-/// place. A misspelled name stays, unless it looks like a credential.
+/// place. A number that is out of range stays, and so does a misspelled name that does not look like a credential.
 fn without_rejected_value(message: &str) -> String {
-    let prefixes = ["invalid type: ", "invalid value: ", "unknown variant `", "unknown field `"];
+    let prefixes = ["invalid type: ", "invalid value: string ", "unknown variant `", "unknown field `"];
     let Some((at, prefix)) = prefixes.iter().filter_map(|prefix| Some((message.find(prefix)?, prefix))).min() else {
         return message.to_owned();
     };
@@ -302,7 +302,7 @@ fn without_rejected_value(message: &str) -> String {
         format!("{head}{}`{tail}", quotable(value.trim_end_matches('`')))
     } else {
         let kind = value.split(['"', '`']).next().unwrap_or_default();
-        format!("{head}{}{tail}", kind.trim_end())
+        format!("{}{tail}", format!("{head}{kind}").trim_end())
     }
 }
 
