@@ -24,6 +24,11 @@ export SCHEMATHESIS ?= $(CARGO_TARGET_DIR)/schemathesis/bin/schemathesis
 # With TESTS=all, a test fails instead of being skipped when a program that it needs is missing.
 export TESTS ?=
 
+# host/rocksdb-unity supports only Linux.
+ifneq ($(shell uname),Linux)
+export ROCKSDB_COMPILE ?= 1
+endif
+
 PREFIX ?= $(HOME)/.local
 SECONDS ?= 10
 
@@ -58,11 +63,16 @@ release:
 
 .PHONY: install
 install: release ## Install a release binary into PREFIX/bin (PREFIX=~/.local)
-	install -D $(CARGO_TARGET_DIR)/release/forebay $(DESTDIR)$(PREFIX)/bin/forebay
+	mkdir -p $(DESTDIR)$(PREFIX)/bin
+	install $(CARGO_TARGET_DIR)/release/forebay $(DESTDIR)$(PREFIX)/bin/forebay
+
+.PHONY: dist-setup
+dist-setup:
+	@.ci/setup build dist
 
 .PHONY: dist
-dist: release ## Package a release binary, completions and deployment files in target/dist
-	host/deploy/dist $(CARGO_TARGET_DIR)/release/forebay $(CARGO_TARGET_DIR)/dist
+dist: dist-setup release ## Package a release binary in target/dist, as an archive and for npm
+	node host/deploy/dist/package.mjs $(CARGO_TARGET_DIR)/release/forebay $(CARGO_TARGET_DIR)/dist
 
 .PHONY: packs-setup
 packs-setup:
@@ -114,9 +124,10 @@ test-database: $(if $(value URL),pack-github pack-hostile) ## Run the database s
 test-gitea: test-setup guests ## Run the bot, the poller and vendors' clients against Gitea and other servers, with 80 kills
 	FOREBAY_PULL_REQUESTS=20 FOREBAY_CLIENT_KILLS=40 cargo test --locked --workspace --test it -- --nocapture gitea::
 
-.PHONY: test-packages
-test-packages: test-setup build ## Build packs against the output of `npm pack` and `cargo package`
-	.ci/sdk-packages $(FOREBAY)
+.PHONY: test-dist
+test-dist: dist ## Publish the packages to a local registry, and follow the tutorial with them
+	@.ci/setup packs registry
+	tests/dist/run $(CARGO_TARGET_DIR)/dist
 
 .PHONY: fmt
 fmt: ## Format the code
@@ -124,7 +135,7 @@ fmt: ## Format the code
 	cd guest-examples && cargo fmt --all
 
 .PHONY: lint
-lint: setup lint-console ## Check formatting, lints, types and API documentation
+lint: setup lint-console lint-workflows ## Check formatting, lints, types, workflows and API documentation
 	@.ci/setup lint
 	cargo fmt --all --check
 	cd guest-examples && cargo fmt --all --check
@@ -134,8 +145,17 @@ lint: setup lint-console ## Check formatting, lints, types and API documentation
 
 .PHONY: lint-console
 lint-console: setup ## Check the console's types against the OpenAPI description
+	@.ci/setup node
 	@if command -v node >/dev/null; then cd tests/console && npm ci --ignore-scripts --no-audit --no-fund && npm test; \
-	else echo "*** without Node.js: the console's types are not checked"; fi
+	else echo "*** without Node.js: the console's types are not checked"; [ "$$TESTS" != all ]; fi
+
+lint-workflows deny advisories: export PATH := $(CARGO_TARGET_DIR)/workflow-tools/bin:$(CARGO_TARGET_DIR)/deny/bin:$(PATH)
+
+.PHONY: lint-workflows
+lint-workflows:
+	@.ci/setup workflows
+	actionlint .github/workflows/*.yml
+	shellcheck --severity warning .ci/* host/deploy/dist/publish tests/dist/run
 
 .PHONY: freeze
 freeze: export MYSQLDUMP ?= $(CARGO_TARGET_DIR)/mysql-client/bin/mysqldump
@@ -157,10 +177,21 @@ docs: ## Build the documentation site in target/site, and check its links
 	lychee --offline --include-fragments --no-progress --root-dir $(SITE) $(SITE)
 	@echo "Open $(SITE)/index.html"
 
+DENY = cargo-deny --locked --manifest-path $(1) check --config deny.toml
+
 .PHONY: deny
-deny: ## Check licences and advisories, if cargo-deny is installed
-	@if cargo deny --version >/dev/null 2>&1; then cargo deny check; \
-	else echo "cargo-deny is not installed: skipped (cargo install cargo-deny)"; fi
+deny: ## Check the licences and sources of the dependencies, and for banned crates
+	@.ci/setup deny
+	$(call DENY,Cargo.toml) licenses bans sources
+	$(call DENY,guest-examples/Cargo.toml) --allow license-not-encountered --allow license-exception-not-encountered \
+	  licenses bans sources
+	@echo "*** security advisories were not checked: \`make advisories\` does that, and needs the internet"
+
+.PHONY: advisories
+advisories: ## Check the dependencies against RustSec's database, which this downloads
+	@.ci/setup deny
+	$(call DENY,Cargo.toml) advisories
+	$(call DENY,guest-examples/Cargo.toml) --allow advisory-not-detected advisories
 
 .PHONY: check
 check: docs lint test chaos-short deny ## Run everything that CI runs

@@ -265,26 +265,3 @@ async fn chart_rejects_invalid_values() {
         assert!(error.as_ref().is_err_and(|error| error.to_string().contains(reason)), "{error:?}");
     }
 }
-
-#[tokio::test]
-async fn archive_is_reproducible_and_its_completions_work() -> anyhow::Result<()> {
-    let sandbox = Sandbox::new()?;
-    let shell = async |shell: &Path, script: &str| {
-        run(Command::new(shell).args(["-c", script]).env("DIST", artifact("dist")).current_dir(&sandbox.root)).await
-    };
-    // A debug binary would take long to compress.
-    sandbox.write("wrapper", "#!/bin/sh\nexec '/usr/local/bin/forebay' \"$@\"\n")?;
-    let install = r#"set -e; chmod +x wrapper; archive=$("$DIST" wrapper .); cmp "$archive" "$("$DIST" wrapper again)"
-        sha256sum --check "$archive.sha256"; tar --extract --file "$archive" --strip-components 1; bin/forebay --version"#;
-    shell(Path::new("bash"), install).await?;
-
-    let bash = "source share/bash-completion/completions/forebay; COMP_WORDS=(forebay rest) COMP_CWORD=1; \
-                _forebay forebay rest forebay; echo $COMPREPLY";
-    let fish = "source share/fish/vendor_completions.d/forebay.fish; complete --do-complete 'forebay rest'";
-    let zsh = "fpath=(share/zsh/site-functions); autoload +X _forebay && functions _forebay";
-    for (name, script) in [("bash", bash), ("fish", fish), ("zsh", zsh)] {
-        let Some(program) = find(name) else { continue };
-        assert!(shell(&program, script).await?.contains("restore"), "{name}");
-    }
-    Ok(())
-}

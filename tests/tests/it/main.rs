@@ -19,6 +19,7 @@ mod demo;
 mod deploy;
 mod destinations;
 mod dev;
+mod dist;
 mod examples;
 mod failover;
 mod flows;
