@@ -36,8 +36,10 @@ FOREBAY := $(CARGO_TARGET_DIR)/debug/forebay
 BENCH := $(CARGO_TARGET_DIR)/release/forebay-bench
 PACKS := $(CARGO_TARGET_DIR)/packs
 BENCH_FLOW := $(BENCH) flow --seconds $(SECONDS) --pack $(PACKS)/github.fpk
-CHAOS := $(FOREBAY)-chaos run --pack $(PACKS)/ledger.fpk --output $(CARGO_TARGET_DIR)/chaos $(if $(SEED),--seed $(SEED))
 TEST_DOCS := node --test --test-reporter spec tests/docs/docs.test.js
+DRIVER = $(FOREBAY)-chaos $(1) --pack $(PACKS)/ledger.fpk --output $(CARGO_TARGET_DIR)/$(2) $(if $(SEED),--seed $(SEED))
+CHAOS := $(call DRIVER,run,chaos)
+UPGRADE := $(call DRIVER,upgrade,upgrade) $(if $(ENGINES),--engines $(ENGINES)) $(if $(HOSTS),--hosts $(HOSTS))
 GUEST_DIRS := $(patsubst %/Cargo.toml,%,$(wildcard guest-examples/*/Cargo.toml tests/packs/*/Cargo.toml))
 GUESTS := $(notdir $(GUEST_DIRS))
 
@@ -254,6 +256,17 @@ chaos-short: chaos-driver ## Inject each kind of fault at least once, into the d
 .PHONY: chaos-bugs
 chaos-bugs: chaos-driver ## Plant each bug of tests/chaos/bugs in a copy of the source, and expect the checker to find it (BUG=..)
 	tests/chaos/plant-bugs $(CHAOS) --faults 300 --engines postgres
+
+.PHONY: soak
+soak: chaos-driver release ## Keep all features in use, and check that memory, descriptors and latency stay flat (MINUTES=60 LOAD=1)
+	@.ci/setup node
+	@$(FOREBAY) pack build tests/packs/ts-ledger --output $(PACKS)/ts-ledger.fpk
+	$(call DRIVER,soak,soak) --binary $(CARGO_TARGET_DIR)/release/forebay --typescript-pack $(PACKS)/ts-ledger.fpk \
+	  $(if $(MINUTES),--minutes $(MINUTES)) $(if $(LOAD),--load $(LOAD)) $(if $(ENGINES),--engines $(ENGINES))
+
+.PHONY: upgrade
+upgrade: chaos-driver ## Upgrade hosts under load to a patched next release, and roll back (PREVIOUS=BINARY upgrades to this checkout)
+	$(if $(PREVIOUS),$(UPGRADE) --binary $(PREVIOUS) --next $(FOREBAY),tests/chaos/upgrade $(UPGRADE))
 
 .PHONY: drr-long
 drr-long: ## Check the fairness bounds on many random configurations (CONFIGURATIONS=100000)

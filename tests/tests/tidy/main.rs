@@ -6,7 +6,7 @@ mod contract;
 mod dependencies;
 mod documents;
 mod metrics;
-mod planted_bugs;
+mod patches;
 mod providers;
 mod releases;
 mod source;

@@ -1,0 +1,30 @@
+//! Checks that the patches of `make chaos-bugs` and `make upgrade` still match the source.
+
+use super::source::{Source, assert_no_findings, files, root};
+
+/// Returns `true` if the lines that each hunk expects occur exactly once, and no new file exists already.
+fn applies(patch: &Source) -> bool {
+    let (_, diffs) = patch.text.split_once("\n--- ").expect("the patch has no diff");
+    diffs.split("\n--- ").all(applies_to_file)
+}
+
+fn applies_to_file(diff: &str) -> bool {
+    let path = root().join(diff.lines().find_map(|line| line.strip_prefix("+++ b/")).expect("the patch names no file"));
+    if diff.starts_with("/dev/null") {
+        return !path.exists();
+    }
+    let Ok(text) = std::fs::read_to_string(path) else { return false };
+    diff.split("\n@@").skip(1).all(|hunk| {
+        let expected: Vec<_> = hunk.lines().skip(1).filter_map(|line| line.strip_prefix([' ', '-'])).collect();
+        text.matches(&expected.join("\n")).count() == 1
+    })
+}
+
+#[test]
+fn patches_still_apply() {
+    let mut patches = files("patch");
+    patches.retain(|patch| patch.path.starts_with("tests/chaos/"));
+    assert!(patches.len() > 1);
+    let outdated = patches.into_iter().filter(|patch| !applies(patch)).map(|patch| patch.path);
+    assert_no_findings(outdated.collect(), "update these patches, and run `make chaos-bugs` or `make upgrade`:");
+}
