@@ -36,6 +36,7 @@ const WORK_MIN: usize = 10;
 const HELD_RUNS: usize = 4;
 
 #[derive(Args, Clone)]
+#[group(skip)]
 pub(crate) struct Upgrade {
     /// The `forebay` binary to upgrade to
     #[arg(long)]

@@ -85,6 +85,7 @@ const COUNTERS: [(&str, &str, &str); 14] = [
 ];
 
 #[derive(Args, Clone)]
+#[group(skip)]
 pub(crate) struct Soak {
     /// The file of the `ts-ledger` pack
     #[arg(long)]
