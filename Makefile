@@ -163,7 +163,7 @@ lint-workflows:
 freeze: export MYSQLDUMP ?= $(CARGO_TARGET_DIR)/mysql-client/bin/mysqldump
 freeze: test-setup guests ## Record this version's interfaces, packs and databases in tests/releases
 	@.ci/setup freeze
-	cargo test --locked --workspace --test it -- --ignored --exact releases::record::release
+	FREEZE=1 cargo test --locked --workspace --test it releases::record::
 
 .PHONY: tidy
 tidy: ## Check the documents, that every contract clause has a test, and the dependency rules

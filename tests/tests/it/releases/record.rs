@@ -1,4 +1,4 @@
-//! Records the current version in `tests/releases`. `make freeze` runs this.
+//! Records the current version in `tests/releases`.
 
 use std::fs;
 use std::path::Path;
@@ -17,9 +17,25 @@ use super::{PACKS, archive_prefix, commands, database_archive, pack_file, scenar
 
 const ENCRYPTION_KEY: &str = "T25seSBmb3IgdGhlIHRlc3RzIG9mIGEgcmVsZWFzZS4=\n";
 
+const ENGINES: [Option<Product>; 4] = [None, Some(Product::Postgres), Some(Product::MariaDb), Some(Product::MySql)];
+
+/// With `FREEZE=1`, which `make freeze` sets, this records the current version first.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "writes to the repository"]
-async fn release() -> anyhow::Result<()> {
+async fn releases_are_complete() -> anyhow::Result<()> {
+    if std::env::var_os("FREEZE").is_some_and(|value| value == "1") {
+        record_release().await?;
+    }
+    for release in release::directories() {
+        let named = [MIGRATION_CHECKSUMS, INTERFACE_ARCHIVE, commands::FILE].map(|name| release.join(name));
+        let packs = PACKS.map(|name| pack_file(&release, name));
+        for file in named.into_iter().chain(packs).chain(ENGINES.map(|product| database_archive(&release, product))) {
+            ensure!(file.is_file(), "{} is missing: restore it from the release's commit", file.display());
+        }
+    }
+    Ok(())
+}
+
+async fn record_release() -> anyhow::Result<()> {
     let (root, version) = (paths::root(), env!("CARGO_PKG_VERSION"));
     let target = root.join("tests/releases").join(version);
     ensure!(!target.exists(), "{version} is frozen already: raise the version, or delete it if it was never published");
@@ -42,7 +58,7 @@ async fn release() -> anyhow::Result<()> {
         let component = PackFile::parse(&fs::read(paths::pack(name))?)?.component;
         fs::write(pack_file(directory, name), PackFile::encode(&scenario::manifest(name, kind), &component)?)?;
     }
-    for product in [None, Some(Product::Postgres), Some(Product::MariaDb), Some(Product::MySql)] {
+    for product in ENGINES {
         let files = record_database(directory, product).await.with_context(|| format!("recording {product:?}"))?;
         release::write_archive(&database_archive(directory, product), &files, &archive_prefix(directory)?)?;
     }
@@ -75,10 +91,13 @@ async fn record_database(release: &Path, product: Option<Product>) -> anyhow::Re
     files.retain(|name, _| !name.contains("/LOG"));
 
     let home = std::env::home_dir().context("there is no home directory")?;
+    let mut local = vec![home.join(".cargo"), home.join(".cache"), paths::root().join("sdk"), paths::target_dir()];
+    local.push(site.deployment.path().to_owned());
+    local.extend(std::env::var_os("FOREBAY_GUEST_TARGET_DIR").map(Into::into));
     for (name, contents) in &files {
-        for path in [home.join(".cargo"), paths::root().join("sdk"), site.deployment.path().to_owned()] {
-            let path = path.display().to_string();
-            ensure!(!String::from_utf8_lossy(contents).contains(&path), "{name} contains {path}");
+        let contents = String::from_utf8_lossy(contents);
+        for path in local.iter().map(|path| path.display().to_string()) {
+            ensure!(!contents.contains(&path), "{name} names a directory of this machine: {path}");
         }
     }
     Ok(files)

@@ -137,7 +137,9 @@ fn cases(pack: &str) -> Vec<Case> {
             json!([call_crm("oauth/before"), wait("late"), call_crm("oauth/after")]),
             json!([ok, signal, ok]),
         ),
-        ("dead", "failed", json!([{"reject_unless": "fixed"}, call("dead/after")]), json!([ok])),
+        // A waiting run has its own copy of the state, so only the replay shows that the stored one is read.
+        ("dead-state", "succeeded", json!([{"set_state": "kept"}]), json!([])),
+        ("dead", "failed", json!([{"reject_unless": "fixed"}, "get_state", call("dead/after")]), json!(["kept", ok])),
         ("ordered-1", "succeeded", json!(["increment"]), json!(["1"])),
         ("ordered-2", "wait", json!([wait("late"), "increment"]), json!([signal, "2"])),
         ("ordered-3", "queued", json!(["increment"]), json!(["3"])),
