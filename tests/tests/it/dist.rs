@@ -29,6 +29,8 @@ const PLATFORM_PACKAGE: &str = "prefix/lib/node_modules/forebay-*-*";
 async fn bash(dir: &Path, script: &str) -> anyhow::Result<String> {
     let script = format!(r#"set -e; package() {{ node "$ROOT/host/deploy/dist/package.mjs" "$@"; }}; {script}"#);
     let mut command = Command::new("bash");
+    // Otherwise a commit during the test would change the archive.
+    command.env("SOURCE_DATE_EPOCH", "1000000000");
     run(command.args(["-c", &script]).env("ROOT", paths::root()).env("BINARY", paths::binary()).current_dir(dir)).await
 }
 
