@@ -64,8 +64,8 @@ async fn packages_are_reproducible_and_work() -> anyhow::Result<()> {
     assert_eq!(bash(dir, "cd dist; sha256sum --check SHA256SUMS").await?.lines().count(), 4);
     check_archive(dir).await?;
 
-    // As in the tutorial.
-    bash(dir, "npm install --global --offline --prefix prefix --cache cache dist/*.tgz").await?;
+    // As in the tutorial. Without `./`, npm would take each path for a repository on GitHub.
+    bash(dir, "npm install --global --offline --prefix prefix --cache cache ./dist/*.tgz").await?;
     let import =
         r#"cd prefix/lib; node --input-type=module --eval 'import "forebay-sdk"; import "forebay-sdk/testing"'"#;
     bash(dir, import).await?;
