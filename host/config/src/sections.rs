@@ -282,6 +282,9 @@ section! {
         #[serde(rename = "cpu_seconds", with = "Seconds")]
         #[schemars(range(min = 1, max = 3_600))]
         pub cpu_time: Duration = CompileLimits::DEFAULT.cpu_time,
+        /// Threads of one compilation. More finish sooner, but compete with the host for cores and need more memory.
+        #[schemars(range(min = 1, max = 64))]
+        pub threads: u32 = CompileLimits::DEFAULT.threads,
     }
 }
 

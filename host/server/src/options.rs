@@ -89,6 +89,7 @@ pub(super) fn guest(config: &Config, directories: &Directories) -> GuestOptions 
         compile_limits: CompileLimits {
             memory_bytes: config.compiler.memory_bytes as u64,
             cpu_time: config.compiler.cpu_time,
+            threads: config.compiler.threads,
         },
     }
 }

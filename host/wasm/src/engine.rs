@@ -59,6 +59,7 @@ pub(super) fn start(options: &GuestOptions) -> Result<Engine, LoadError> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Threads {
     One,
+    /// One per core, unless `RAYON_NUM_THREADS` says otherwise.
     PerCore,
 }
 

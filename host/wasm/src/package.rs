@@ -24,10 +24,10 @@ pub const PACK_BYTES_MAX: usize = COMPONENT_BYTES_MAX + MANIFEST_BYTES_MAX;
 const DIGESTS_BYTES_MAX: usize = 1_024;
 /// Maximum decompressed size, including tar headers and padding.
 const UNPACKED_BYTES_MAX: usize = COMPONENT_BYTES_MAX + MANIFEST_BYTES_MAX + 64 * 1024;
-/// Limits the decompressor's buffer to 16 MiB. Files written at [`COMPRESSION_LEVEL`] need 4 MiB.
+/// Limits the decompressor's buffer to 16 MiB. Files written at [`COMPRESSION_LEVEL`] need 2 MiB.
 const WINDOW_LOG_MAX: u32 = 24;
-/// Compresses well without noticeably slowing the build.
-const COMPRESSION_LEVEL: i32 = 9;
+/// Level 9 saves a sixth of the size, but takes four times as long, which shows in `forebay dev`.
+const COMPRESSION_LEVEL: i32 = 3;
 
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 

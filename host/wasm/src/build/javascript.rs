@@ -1,16 +1,17 @@
-//! Builds TypeScript and JavaScript packs. esbuild bundles the module with the SDK, and `componentize-qjs` evaluates
-//! the bundle in QuickJS and snapshots the result as a component.
+//! Builds TypeScript and JavaScript packs. esbuild bundles the module with the SDK, and QuickJS evaluates the bundle.
+//! The component is the engine from `componentize-qjs` with a snapshot of its memory.
 //!
 //! The resulting component is untrusted and validated like any other.
 
+use std::collections::BTreeSet;
+use std::io::{self, BufRead, BufReader, PipeReader, Write};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 
 use forebay_core::model::pack::Manifest;
+use tempfile::TempDir;
 
 use super::npm::{Tools, access_error, write_files};
-use super::run_command;
-use super::typescript::TypeCheck;
 use crate::LoadError;
 use crate::contract;
 use crate::manifest::Module;
@@ -28,46 +29,133 @@ const SCRIPTS: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/scripts.rs"
 /// Names and contents of the TypeScript SDK's source files.
 pub const TYPESCRIPT_SDK: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/sdk.rs"));
 
-/// Compiles a module to a component. If there are `tests`, the component runs those files instead.
-pub(super) fn compile(
-    manifest: &Manifest,
-    pack_dir: &Path,
-    module: &Module,
-    tests: &[PathBuf],
-    target_directory: &Path,
-    progress: &mut dyn FnMut(&str),
-) -> Result<Vec<u8>, LoadError> {
-    let pack_dir = canonicalize(pack_dir)?;
-    let entry = canonicalize(&pack_dir.join(&module.path))?;
-    let work_dir = TOOLS.work_dir(target_directory, progress)?;
-    let io_error = access_error(work_dir.path());
-    let type_check = module.check_types.then(|| TypeCheck::start(&pack_dir, &entry, target_directory, progress));
-    let type_check = type_check.transpose()?;
-    let declared = manifest.imports.iter().map(|import| import.as_str());
-    let imports: Vec<&str> = declared.chain(["steps", "codecs", "diagnostics"]).collect();
-    let world = generate_world(&imports);
-    let wit = [("forebay-connector.wit", contract::WIT), ("pack.wit", world.as_str())];
-    for (directory, files) in [("", SCRIPTS), ("sdk", TYPESCRIPT_SDK), ("wit", &wit[..])] {
-        write_files(&work_dir.path().join(directory), files).map_err(io_error)?;
+/// Everything that a build depends on, besides the author's source files.
+#[derive(Debug, PartialEq)]
+pub(super) struct Job {
+    /// Absolute path of the pack's directory.
+    pub(super) pack_dir: PathBuf,
+    /// Absolute path of the pack's module.
+    pub(super) entry: PathBuf,
+    imports: BTreeSet<&'static str>,
+    settings: serde_json::Value,
+    has_tests: bool,
+}
+
+impl Job {
+    /// Describes the build of a module. If there are `tests`, the component runs those files instead.
+    pub(super) fn new(
+        manifest: &Manifest,
+        pack_dir: &Path,
+        module: &Module,
+        tests: &[PathBuf],
+    ) -> Result<Self, LoadError> {
+        let pack_dir = canonicalize(pack_dir)?;
+        let entry = canonicalize(&pack_dir.join(&module.path))?;
+        let declared = manifest.imports.iter().map(|import| import.as_str());
+        let imports = declared.chain(["steps", "codecs", "diagnostics"]).collect();
+        let mut settings = describe_manifest(manifest);
+        settings["locales"] = module.locales.clone().into();
+        settings["tests"] = tests.iter().map(|file| file.display().to_string()).collect();
+        Ok(Self { pack_dir, entry, imports, settings, has_tests: !tests.is_empty() })
     }
-    let mut settings = describe_manifest(manifest);
-    settings["locales"] = module.locales.clone().into();
-    settings["tests"] = tests.iter().map(|file| file.display().to_string()).collect();
-    std::fs::write(work_dir.path().join("manifest.json"), settings.to_string()).map_err(io_error)?;
-    progress("bundling the module and creating the engine snapshot");
-    let mut command = Command::new("node");
-    command.arg(work_dir.path().join("build.js")).arg(&entry).arg(contract::VERSION).args(imports);
-    // Paths in stack traces are relative to the working directory.
-    command.current_dir(pack_dir);
-    let (status, _) = run_command(command, "node", progress)?;
-    if !status.success() {
-        let subject = if tests.is_empty() { entry.display().to_string() } else { "the unit tests".to_owned() };
-        return Err(LoadError(format!("failed to build {subject}; see the output above")));
+}
+
+/// Compiles modules to components. It keeps the build script running, which makes it faster to repeat a job.
+#[derive(Debug, Default)]
+pub(super) struct Bundler {
+    script: Option<Script>,
+    /// The source files of all builds so far, without those of npm packages.
+    pub(super) inputs: BTreeSet<PathBuf>,
+}
+
+impl Bundler {
+    pub(super) fn compile(
+        &mut self,
+        job: Job,
+        tools_directory: &Path,
+        progress: &mut dyn FnMut(&str),
+    ) -> Result<Vec<u8>, LoadError> {
+        self.script.take_if(|script| script.job != job || !matches!(script.node.try_wait(), Ok(None)));
+        let script = match &mut self.script {
+            Some(script) => script,
+            None => self.script.insert(Script::start(job, tools_directory, progress)?),
+        };
+        progress("bundling the module and creating the engine snapshot");
+        if !script.build(&mut self.inputs, progress).map_err(node_error)? {
+            let Job { entry, has_tests, .. } = &script.job;
+            let subject = if *has_tests { "the unit tests".to_owned() } else { entry.display().to_string() };
+            return Err(LoadError(format!("failed to build {subject}; see the output above")));
+        }
+        let work_dir = script.work_dir.path();
+        std::fs::read(work_dir.join("component.wasm")).map_err(access_error(work_dir))
     }
-    if let Some(type_check) = type_check {
-        type_check.finish(progress)?;
+}
+
+/// A running `build.js`, which describes its protocol.
+#[derive(Debug)]
+struct Script {
+    job: Job,
+    node: Child,
+    output: BufReader<PipeReader>,
+    work_dir: TempDir,
+}
+
+impl Script {
+    fn start(job: Job, tools_directory: &Path, progress: &mut dyn FnMut(&str)) -> Result<Self, LoadError> {
+        let work_dir = TOOLS.work_dir(tools_directory, progress)?;
+        let (dir, io_error) = (work_dir.path(), access_error(work_dir.path()));
+        let world = generate_world(&job.imports);
+        let wit = [("forebay-connector.wit", contract::WIT), ("pack.wit", world.as_str())];
+        for (directory, files) in [("", SCRIPTS), ("sdk", TYPESCRIPT_SDK), ("wit", &wit[..])] {
+            write_files(&dir.join(directory), files).map_err(io_error)?;
+        }
+        std::fs::write(dir.join("manifest.json"), job.settings.to_string()).map_err(io_error)?;
+        let (reader, writer) = io::pipe().map_err(node_error)?;
+        let node = Command::new("node")
+            // In KiB. The engine runs on this stack, and needs more of it before Node.js has optimized its code.
+            .arg("--stack-size=4000")
+            .arg(dir.join("build.js"))
+            .arg(&job.entry)
+            .arg(contract::VERSION)
+            .args(&job.imports)
+            // Paths in stack traces are relative to the working directory.
+            .current_dir(&job.pack_dir)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(writer)
+            .spawn()
+            .map_err(node_error)?;
+        Ok(Self { job, node, output: BufReader::new(reader), work_dir })
     }
-    std::fs::read(work_dir.path().join("component.wasm")).map_err(io_error)
+
+    /// Builds once, and returns whether that has succeeded.
+    fn build(&mut self, inputs: &mut BTreeSet<PathBuf>, progress: &mut dyn FnMut(&str)) -> io::Result<bool> {
+        // The write fails only if the script has ended, and then its output says why.
+        let _ = self.node.stdin.as_mut().expect("stdin is piped").write_all(b"\n");
+        for line in (&mut self.output).split(b'\n') {
+            match &*String::from_utf8_lossy(&line?) {
+                "forebay:built" => return Ok(true),
+                "forebay:failed" => return Ok(false),
+                line => match line.strip_prefix("forebay:input ") {
+                    Some(file) => inputs.extend([PathBuf::from(file)]),
+                    None => progress(line),
+                },
+            }
+        }
+        progress(&format!("Node.js has ended unexpectedly ({})", self.node.wait()?));
+        Ok(false)
+    }
+}
+
+impl Drop for Script {
+    fn drop(&mut self) {
+        // This closes the script's input first, which ends it.
+        let _ = self.node.wait();
+    }
+}
+
+fn node_error(error: io::Error) -> LoadError {
+    LoadError(format!("failed to run node: {error}"))
 }
 
 /// Describes the flows that the module must export, which `exports.js` checks, and the URLs that `fetch` may reach.
@@ -82,7 +170,7 @@ fn describe_manifest(manifest: &Manifest) -> serde_json::Value {
 }
 
 /// Generates a world with only the declared imports, because the engine imports everything in its world.
-fn generate_world(imports: &[&str]) -> String {
+fn generate_world(imports: &BTreeSet<&str>) -> String {
     let declared: String = imports.iter().map(|import| format!("    import {import};\n")).collect();
     format!("package {}@{};\n\nworld pack {{\n{declared}    export flow;\n}}\n", contract::PACKAGE, contract::VERSION)
 }

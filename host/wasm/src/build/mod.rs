@@ -10,9 +10,11 @@ mod toolchain;
 mod typescript;
 mod unit_tests;
 
+use std::collections::BTreeSet;
+use std::fs::DirBuilder;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::Arc;
@@ -22,7 +24,9 @@ use forebay_core::model::pack::Manifest;
 use sha2::{Digest, Sha256};
 
 pub use self::javascript::TYPESCRIPT_SDK;
+use self::javascript::{Bundler, Job};
 use self::toolchain::{TARGET, Toolchain};
+use self::typescript::TypeCheck;
 pub use self::unit_tests::build_unit_tests;
 use super::check::ComponentInterfaces;
 use super::compile::{self, Code, CompileLimits};
@@ -45,7 +49,7 @@ const STDOUT_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// Default target directory, relative to the pack directory.
 const TARGET_DIRECTORY_NAME: &str = "target-guests";
 
-/// Compilation cache of JavaScript packs, relative to the target directory.
+/// Compilation cache of JavaScript packs, relative to the directory of their tools.
 const CACHE_DIRECTORY_NAME: &str = "compiled";
 
 /// Options for [`build_pack`].
@@ -55,8 +59,8 @@ pub struct PackBuildOptions<'p> {
     pub dir: &'p Path,
     /// Output file. Defaults to `NAME-VERSION.fpk` in the pack directory.
     pub output: Option<&'p Path>,
-    /// Directory for build artifacts. Defaults to `target-guests` in the pack directory. Packs that share it also share
-    /// compiled dependencies.
+    /// Directory for build artifacts. Packs that share it also share compiled dependencies and tools. Defaults to
+    /// `target-guests` in the pack directory for Rust, and to the user's cache directory for JavaScript.
     pub target_directory: Option<&'p Path>,
     /// When to check that the component can be instantiated.
     pub instantiation_check: InstantiationCheck,
@@ -65,7 +69,12 @@ pub struct PackBuildOptions<'p> {
 impl PackBuildOptions<'_> {
     /// Returns the directory in which the compiled code of JavaScript packs is cached.
     pub fn cache_dir(&self) -> PathBuf {
-        self.target().join(CACHE_DIRECTORY_NAME)
+        self.tools().join(CACHE_DIRECTORY_NAME)
+    }
+
+    /// Returns the directory of the JavaScript tools and their caches. Nothing in it is specific to one pack.
+    fn tools(&self) -> PathBuf {
+        self.target_directory.map(Path::to_owned).or_else(user_cache_dir).unwrap_or_else(|| self.target())
     }
 
     fn target(&self) -> PathBuf {
@@ -77,6 +86,17 @@ impl PackBuildOptions<'_> {
         std::fs::read_to_string(&file)
             .map_err(|error| LoadError(format!("failed to read the pack manifest {}: {error}", file.display())))
     }
+}
+
+/// Returns this version's private directory in the user's cache, unless it cannot be created.
+fn user_cache_dir() -> Option<PathBuf> {
+    let configured = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
+    let base = configured.or_else(|| Some(std::env::home_dir()?.join(".cache")))?;
+    let directory = base.join("forebay").join(env!("CARGO_PKG_VERSION"));
+    DirBuilder::new().recursive(true).mode(0o700).create(&directory).ok()?;
+    // This doubles as an ownership check: `chmod` fails on another user's directory, whose programs we must not run.
+    std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o700)).ok()?;
+    Some(directory)
 }
 
 /// When a new component is first compiled and instantiated.
@@ -118,17 +138,76 @@ pub struct PackReport {
 
 /// Builds a pack and writes its file. `progress` receives status messages and compiler output, line by line.
 pub fn build_pack(options: PackBuildOptions<'_>, progress: &mut dyn FnMut(&str)) -> Result<BuiltPack, LoadError> {
+    build(options, &mut Bundler::default(), Types::Checked, progress)
+}
+
+/// Builds the same pack repeatedly, and keeps the tools for JavaScript running in between.
+#[derive(Debug, Default)]
+pub struct Rebuilder {
+    bundler: Bundler,
+}
+
+impl Rebuilder {
+    /// Writes the same file as [`build_pack`], but leaves the types of TypeScript to [`check_types`].
+    pub fn build(
+        &mut self,
+        options: PackBuildOptions<'_>,
+        progress: &mut dyn FnMut(&str),
+    ) -> Result<BuiltPack, LoadError> {
+        build(options, &mut self.bundler, Types::Unchecked, progress)
+    }
+
+    /// Returns the JavaScript and TypeScript files that the builds have read, except for those of npm packages.
+    pub fn inputs(&self) -> &BTreeSet<PathBuf> {
+        &self.bundler.inputs
+    }
+}
+
+/// Checks the types of a pack at a low priority, if [`build_pack`] would check them. `progress` receives the errors.
+///
+/// Returns whether the types are correct.
+pub fn check_types(options: PackBuildOptions<'_>, progress: &mut dyn FnMut(&str)) -> Result<bool, LoadError> {
+    let ManifestWithBuild { manifest, build: rule } = manifest::parse_with_build(&options.read_manifest()?)?;
+    match rule {
+        BuildRule::JavaScript(module) if module.check_types => {
+            let job = Job::new(&manifest, options.dir, &module, &[])?;
+            let check = TypeCheck::start(&job.pack_dir, &job.entry, &options.tools(), progress)?;
+            check.lower_priority();
+            check.wait(progress)
+        }
+        _ => Ok(true),
+    }
+}
+
+/// Whether a build checks the types of TypeScript.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Types {
+    Checked,
+    Unchecked,
+}
+
+fn build(
+    options: PackBuildOptions<'_>,
+    bundler: &mut Bundler,
+    types: Types,
+    progress: &mut dyn FnMut(&str),
+) -> Result<BuiltPack, LoadError> {
     let manifest_text = options.read_manifest()?;
     let ManifestWithBuild { manifest, build: rule } = manifest::parse_with_build(&manifest_text)?;
     progress(&format!("compiling {} {}", manifest.name, manifest.version));
-    let target_directory = options.target();
     let cache_dir = matches!(rule, BuildRule::JavaScript(_)).then(|| options.cache_dir());
     let component = match rule {
         BuildRule::BuiltIn => Vec::new(),
-        BuildRule::Rust { path } => componentize(&compile(&options.dir.join(path), &target_directory, progress)?)?,
+        BuildRule::Rust { path } => componentize(&compile(&options.dir.join(path), &options.target(), progress)?)?,
         BuildRule::Prebuilt { path } => read_prebuilt(&options.dir.join(path))?,
         BuildRule::JavaScript(module) => {
-            javascript::compile(&manifest, options.dir, &module, &[], &target_directory, progress)?
+            let (job, tools) = (Job::new(&manifest, options.dir, &module, &[])?, options.tools());
+            let type_check = (module.check_types && types == Types::Checked)
+                .then(|| TypeCheck::start(&job.pack_dir, &job.entry, &tools, progress))
+                .transpose()?;
+            let component = bundler.compile(job, &tools, progress)?;
+            type_check.map(|check| check.finish(progress)).transpose()?;
+            component
         }
     };
     progress("checking the component");

@@ -1,4 +1,4 @@
-//! Installs build tools from npm, once per target directory, at locked versions and with install scripts disabled.
+//! Installs build tools from npm, once per directory, at locked versions and with install scripts disabled.
 
 use std::fs::File;
 use std::io;

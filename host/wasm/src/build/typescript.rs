@@ -7,6 +7,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use rustix::process::Pid;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -24,6 +25,7 @@ const TOOLS: Tools = Tools {
 /// Resolves `forebay-sdk` to the SDK that is bundled. Unlike `paths`, this leaves the pack's own mappings in place.
 const SDK_DECLARATION: &str = r#"declare module "forebay-sdk" { export * from "forebay-bundled-sdk"; }"#;
 const OUTPUT_FILE: &str = "diagnostics.txt";
+const NICENESS: i32 = 15;
 
 /// A running check. Dropping it waits for the compiler.
 pub(super) struct TypeCheck {
@@ -65,14 +67,27 @@ impl TypeCheck {
         Ok(Self { compiler, work_dir })
     }
 
-    /// Waits for the check, and passes its diagnostics to `progress`.
-    pub(super) fn finish(mut self, progress: &mut dyn FnMut(&str)) -> Result<(), LoadError> {
+    /// Lets other work go first. The launcher has not started the compiler yet, so that inherits the priority.
+    pub(super) fn lower_priority(&self) {
+        let _ = rustix::process::setpriority_process(Some(Pid::from_child(&self.compiler)), NICENESS);
+    }
+
+    /// Waits for the check, passes its diagnostics to `progress`, and returns whether the types are correct.
+    pub(super) fn wait(mut self, progress: &mut dyn FnMut(&str)) -> Result<bool, LoadError> {
         let io_error = access_error(self.work_dir.path());
         if self.compiler.wait().map_err(io_error)?.success() {
-            return Ok(());
+            return Ok(true);
         }
         let output = std::fs::read(self.work_dir.path().join(OUTPUT_FILE)).map_err(io_error)?;
         String::from_utf8_lossy(&output).lines().for_each(progress);
+        Ok(false)
+    }
+
+    /// Like [`Self::wait`], but fails if the types are not correct.
+    pub(super) fn finish(self, progress: &mut dyn FnMut(&str)) -> Result<(), LoadError> {
+        if self.wait(progress)? {
+            return Ok(());
+        }
         Err(LoadError(
             "the type check failed; see the errors above. To build without it, set `build.check_types = false` in \
              pack.toml"

@@ -3,8 +3,9 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use super::javascript::{Bundler, Job};
 use super::npm::access_error;
-use super::{PackBuildOptions, TARGET_DIRECTORY_NAME, javascript};
+use super::{PackBuildOptions, TARGET_DIRECTORY_NAME};
 use crate::manifest::{self, BuildRule, ManifestWithBuild};
 use crate::{LoadError, PackFile};
 
@@ -27,7 +28,7 @@ pub fn build_unit_tests(
     progress: &mut dyn FnMut(&str),
 ) -> Result<Option<PackFile>, LoadError> {
     let ManifestWithBuild { manifest, build } = manifest::parse_with_build(&options.read_manifest()?)?;
-    let BuildRule::JavaScript(mut module) = build else { return Ok(None) };
+    let BuildRule::JavaScript(module) = build else { return Ok(None) };
     let mut files = Vec::new();
     find(options.dir, Path::new(""), &mut files).map_err(access_error(options.dir))?;
     if files.is_empty() {
@@ -35,9 +36,8 @@ pub fn build_unit_tests(
     }
     files.sort();
     progress(&format!("compiling the unit tests of {}", manifest.name));
-    // The build of the pack does that.
-    module.check_types = false;
-    let component = javascript::compile(&manifest, options.dir, &module, &files, &options.target(), progress)?;
+    let job = Job::new(&manifest, options.dir, &module, &files)?;
+    let component = Bundler::default().compile(job, &options.tools(), progress)?;
     PackFile::parse(&PackFile::encode(MANIFEST, &component)?).map(Some)
 }
 

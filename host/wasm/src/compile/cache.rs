@@ -16,7 +16,7 @@ use forebay_platform::env::Env;
 use wasmtime::Engine;
 use wasmtime::component::Component;
 
-use super::{CODE_BYTES_MAX, Code, artifact};
+use super::{CODE_BYTES_MAX, Code, artifact, functions};
 use crate::{LoadError, engine};
 
 /// Cache capacity. The oldest artifacts are evicted first.
@@ -91,6 +91,11 @@ impl ArtifactCache {
             entries.push((entry.metadata()?.modified()?, entry.file_name()));
         }
         entries.sort();
+        // The current engine's functions are old, because they are rarely written, but every compilation needs them.
+        let has_functions = |name| Path::new(name).extension().is_some_and(|found| found == functions::EXTENSION);
+        if let Some(newest) = entries.iter().rposition(|(_, name)| has_functions(name)) {
+            entries.remove(newest);
+        }
         for (_, name) in entries.iter().take(entries.len().saturating_sub(ENTRIES_MAX)) {
             self.directory.remove_file(name)?;
         }

@@ -91,10 +91,11 @@ fn run(job: Job, cache_dir: Option<PathBuf>) -> io::Result<Exit> {
     if engine::compatibility_hash(&engine) != job.engine {
         return Ok(Exit::WrongVersion);
     }
+    let threads = if job.limits.threads > 1 { Threads::PerCore } else { Threads::One };
     std::thread::Builder::new().name("limits".to_owned()).spawn(move || std::process::exit(watch(&job) as i32))?;
     let mut component = Vec::new();
     io::stdin().read_to_end(&mut component)?;
-    let (exit, output) = match compile_here(&component, cache_dir.as_deref(), Threads::One) {
+    let (exit, output) = match compile_here(&component, cache_dir.as_deref(), threads) {
         Ok(code) => (Exit::Compiled, code.0),
         Err(error) => (Exit::Rejected, error.0.into_bytes()),
     };

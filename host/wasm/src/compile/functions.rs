@@ -21,6 +21,9 @@ use crate::outline::Outline;
 /// Maximum size of the functions in one file.
 const BYTES_MAX: usize = 32 * 1024 * 1024;
 
+/// Extension of the files.
+pub(super) const EXTENSION: &str = "functions";
+
 type Key = [u8; 32];
 
 /// The compiled functions that one compilation can reuse, and those that it has used.
@@ -42,7 +45,7 @@ impl FunctionCache {
     /// Opens the cache of the JavaScript engine in a component, if it has one.
     pub(super) fn open(directory: &Path, outline: &Outline<'_>) -> Option<Self> {
         (outline.origin == Origin::QuickJs).then(|| {
-            let file = directory.join(HEXLOWER.encode(&Sha256::digest(outline.main_code))).with_extension("functions");
+            let file = directory.join(HEXLOWER.encode(&Sha256::digest(outline.main_code))).with_extension(EXTENSION);
             let stored = std::fs::read(&file).ok().and_then(|bytes| decode(bytes.into())).unwrap_or_default();
             Self { file, stored, used: Mutex::default() }
         })

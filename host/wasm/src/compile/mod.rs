@@ -43,11 +43,13 @@ pub struct CompileLimits {
     pub memory_bytes: u64,
     /// CPU time of the compiling process.
     pub cpu_time: Duration,
+    /// Number of threads that compile.
+    pub threads: u32,
 }
 
 impl CompileLimits {
     /// The limits of a host that does not configure them. SpiderMonkey needs almost 500 MiB.
-    pub const DEFAULT: Self = Self { memory_bytes: 768 * 1024 * 1024, cpu_time: Duration::from_secs(120) };
+    pub const DEFAULT: Self = Self { memory_bytes: 768 * 1024 * 1024, cpu_time: Duration::from_secs(120), threads: 1 };
 }
 
 /// Provides the compiled components of one engine.

@@ -67,6 +67,8 @@ async fn run(job: &Job, component: &[u8], cache_dir: Option<&Path>) -> io::Resul
         .args(cache_dir)
         .env_clear()
         .envs(inherited)
+        // The size of Wasmtime's thread pool.
+        .env("RAYON_NUM_THREADS", job.limits.threads.to_string())
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

@@ -3,52 +3,57 @@
 // Usage, in the pack's directory: node build.js ENTRY CONTRACT_VERSION IMPORT...
 // Reads `wit/`, `sdk/` and `manifest.json` next to this file, and writes `component.wasm` there. If the manifest lists
 // `tests`, the component runs those files instead of the pack's flows. See testing/exports.js.
+//
+// Each line of standard input starts a build, which reuses what it can of the previous one. Its output ends with the
+// line `forebay:built` or `forebay:failed`, and names each of the author's files in a line `forebay:input PATH`. The
+// process ends with its input, so it does not outlive its parent.
 
-import { readFile, writeFile } from "node:fs/promises";
+import { readFileSync, rmSync, writeFileSync } from "node:fs";
 import { SourceMap } from "node:module";
-import { resolve } from "node:path";
+import { relative, resolve } from "node:path";
+import { createInterface } from "node:readline";
 import { fileURLToPath } from "node:url";
 
-import { componentize } from "componentize-qjs";
-import { build } from "esbuild";
+import { context, formatMessages } from "esbuild";
 
+import { loadEngine } from "./engine.js";
 import { intlData } from "./intl/extract/index.js";
 import { nodeModules } from "./node-modules.js";
 import { repair } from "./repair.js";
-import { selectFeatures } from "./select.js";
+import { featureSelector } from "./select.js";
 import { mapStack } from "./stack.js";
 import { unitTests } from "./testing/plugin.js";
 
 const [entry, version, ...imports] = process.argv.slice(2);
 const here = fileURLToPath(new URL(".", import.meta.url));
-const { locales = [], tests = [] } = JSON.parse(await readFile(`${here}manifest.json`, "utf8"));
+const { locales = [], tests = [] } = JSON.parse(readFileSync(`${here}manifest.json`, "utf8"));
 const isTest = tests.length > 0;
 
 /** The host's limit. See check.rs. */
 const COMPONENT_BYTES_MAX = 64 * 1024 * 1024;
+
+/** Maximum number of esbuild's errors or warnings to print. */
+const MESSAGES_MAX = 10;
+
+/** A mistake of the author's, which is reported without a stack. */
+class BuildError extends Error {}
 
 const modules = {
   name: "forebay",
   setup({ onResolve, onLoad }) {
     onResolve({ filter: /^pack:entry$/ }, () => ({ path: entry }));
     onResolve({ filter: /^forebay-sdk$/ }, () => ({ path: `${here}sdk/index.ts` }));
-    // A module of the SDK is bundled only if one of its exports is used.
-    onResolve({ filter: /^\.\/[\w-]+\.js$/ }, ({ path, importer }) => {
-      if (importer.startsWith(`${here}sdk`)) return { path: `${here}sdk/${path.slice(2, -3)}.ts`, sideEffects: false };
-    });
     onResolve({ filter: /^tr46$/ }, ({ importer }) => (isRuntime(importer) ? { path: `${here}idna.cjs` } : undefined));
-    onResolve({ filter: /^host:/ }, ({ path }) => {
-      const name = path.slice("host:".length);
-      return imports.includes(name)
-        ? { path: `forebay:connector/${name}@${version}`, external: true }
-        : { path: name, namespace: "undeclared" };
-    });
+    onResolve({ filter: /^host:/ }, ({ path }) => ({ path: path.slice("host:".length), namespace: "host" }));
     // The engine keeps the source of every function in its memory, which the host resets after each call.
-    onLoad({ filter: /\.[jt]s$/, namespace: "file" }, async ({ path }) => {
-      if (!path.startsWith(here)) return undefined;
-      return { contents: (await readFile(path, "utf8")).replace(/^ *\/\*\*.*?\*\/$/gms, ""), loader: "ts" };
-    });
-    onLoad({ filter: /./, namespace: "undeclared" }, ({ path }) => {
+    const ownFiles = new RegExp(`^${here.replace(/[$()*+.?[\\\]^{|}]/g, "\\$&")}.*\\.[jt]s$`);
+    onLoad({ filter: ownFiles, namespace: "file" }, ({ path }) => ({
+      contents: readFileSync(path, "utf8").replace(/^ *\/\*\*.*?\*\/$/gms, ""),
+      loader: "ts",
+    }));
+    onLoad({ filter: /./, namespace: "host" }, ({ path }) => {
+      // See engine.js.
+      if (imports.includes(path)) return { contents: `export default forebayImport$${path};` };
       const message = JSON.stringify(`add "${path}" to \`imports\` in pack.toml`);
       return { contents: `export default new Proxy({}, { get() { throw new Error(${message}); } });` };
     });
@@ -61,18 +66,41 @@ const isRuntime = (file) => /^\w+:/.test(file) || resolve(file).startsWith(resol
 /** Reduces a source map to the table that `mapStack` needs, which is small enough to ship in the component. */
 function tabulate(code, map) {
   const files = [];
+  const isOwn = new Map(map.payload.sources.map((file) => [file, !isRuntime(file)]));
   const lines = code.split("\n").map((text, line) => {
     const { generatedLine, originalSource: file, originalLine } = map.findEntry(line, text.length);
-    if (generatedLine !== line || !file || isRuntime(file)) return "";
+    if (generatedLine !== line || !isOwn.get(file)) return "";
     if (!files.includes(file)) files.push(file);
     return `${files.indexOf(file)}:${originalLine + 1}`;
   });
   return { files, lines: lines.join() };
 }
 
-/** Bundles with the options that feature selection and the final build have in common. */
-function bundle({ plugins, ...options }) {
-  return build({
+/** Removes this directory and its packages from the names of modules, so that a build gives the same bytes anywhere. */
+function anonymize(code) {
+  const [scripts, packages] = [here, `${here}../node_modules`].map((directory) => relative(".", directory));
+  for (const before of ["// ", '"']) {
+    code = code.replaceAll(`${before}${scripts}/`, `${before}forebay/`).replaceAll(`${before}${packages}/`, before);
+  }
+  return code;
+}
+
+/** Tells the parent which files to watch, since some may be outside the pack's directory. */
+function reportInputs(files) {
+  for (const file of files) {
+    if (file && !isRuntime(file) && !file.includes("node_modules/")) console.error(`forebay:input ${resolve(file)}`);
+  }
+}
+
+const disposers = [];
+const format = async (messages, kind) => (await formatMessages(messages, { kind })).join("").trimEnd();
+
+/**
+ * Returns a function that bundles with the options that feature selection and the final build have in common. Further
+ * calls parse only the files that have changed.
+ */
+async function bundler({ plugins, ...options }) {
+  const { rebuild, dispose } = await context({
     plugins: [...plugins, ...(isTest ? [unitTests(tests, imports)] : []), modules, nodeModules],
     bundle: true,
     format: "esm",
@@ -80,40 +108,54 @@ function bundle({ plugins, ...options }) {
     // Builds for workers use `fetch` and need no DOM. esbuild adds `browser` for the packages that have none.
     conditions: ["worker", "module"],
     define: { "process.env.NODE_ENV": '"production"', global: "globalThis" },
-    // See promise.js.
-    supported: { "async-await": false, "async-generator": false, "for-await": false, "top-level-await": false },
+    supported: {
+      // See promise.js.
+      "async-await": false,
+      "async-generator": false,
+      "for-await": false,
+      "top-level-await": false,
+      // The engine evaluates the bundle as a script.
+      "import-meta": false,
+    },
+    logOverride: { "empty-import-meta": "silent" },
+    logLevel: "silent",
     outfile: "bundle.js",
     write: false,
     ...options,
-  }).catch((error) => {
-    // esbuild has printed its own errors.
-    if (!error.errors) throw error;
-    if (error.message.includes("Could not resolve")) {
-      console.error("Install npm packages with `npm install` in the pack's directory.");
-    }
-    if (error.message.includes("Top-level await")) {
-      console.error("A pack cannot wait while it loads: move the `await` into a flow.");
-    }
-    process.exit(1);
   });
+  disposers.push(dispose);
+  return () =>
+    rebuild().catch(async (error) => {
+      if (!error.errors) throw error;
+      reportInputs(error.errors.map(({ location }) => location?.file));
+      let text = await format(error.errors.slice(0, MESSAGES_MAX), "error");
+      if (text.includes("Could not resolve")) {
+        text += "\nInstall npm packages with `npm install` in the pack's directory.";
+      }
+      if (text.includes("Top-level await")) {
+        text += "\nA pack cannot wait while it loads: move the `await` into a flow.";
+      }
+      throw new BuildError(text);
+    });
 }
 
-/** Provides the pack's module, which is evaluated either before the snapshot or on demand. See load-time.js. */
-function loader({ isDeferred }) {
-  const load =
-    isDeferred || isTest
-      ? `export const loadPack = () => require("pack:${isTest ? "tests" : "entry"}");`
-      : 'import * as pack from "pack:entry"; export const loadPack = () => pack;';
-  return {
-    name: "loader",
-    setup({ onResolve, onLoad }) {
-      onResolve({ filter: /^pack:loader$/ }, ({ path }) => ({ path, namespace: "loader" }));
-      onLoad({ filter: /./, namespace: "loader" }, () => ({
-        contents: `${load} export const isDeferred = ${isDeferred};`,
-      }));
-    },
-  };
-}
+/** Whether the pack's module is evaluated on demand, instead of before the snapshot. See load-time.js. */
+let isDeferred = false;
+
+/** Provides the pack's module. */
+const loader = {
+  name: "loader",
+  setup({ onResolve, onLoad }) {
+    onResolve({ filter: /^pack:loader$/ }, ({ path }) => ({ path, namespace: "loader" }));
+    onLoad({ filter: /./, namespace: "loader" }, () => {
+      const load =
+        isDeferred || isTest
+          ? `export const loadPack = () => require("pack:${isTest ? "tests" : "entry"}");`
+          : 'import * as pack from "pack:entry"; export const loadPack = () => pack;';
+      return { contents: `${load} export const isDeferred = ${isDeferred};` };
+    });
+  },
+};
 
 /** Lists the packages that contribute most to the bundle, one per line. */
 function largestPackages({ outputs }) {
@@ -131,57 +173,76 @@ function largestPackages({ outputs }) {
  * Returns the component and esbuild's metafile, or else the message and the source lines of the error that its
  * top-level code has thrown.
  */
-async function snapshot(plugins) {
-  const { outputFiles, metafile } = await bundle({
-    entryPoints: [`${here}${isTest ? "testing/" : ""}exports.js`],
-    plugins,
-    // `__async` is esbuild's helper for `async` functions, and the first user of that name in the bundle.
-    footer: { js: "__async = globalThis.forebayRunAsync;" },
-    sourcemap: "external",
-    metafile: true,
-  });
+async function snapshot() {
+  const { outputFiles, metafile, warnings } = await bundle();
+  if (warnings.length > 0 && !isDeferred) console.error(await format(warnings.slice(0, MESSAGES_MAX), "warning"));
   const output = (extension) => outputFiles.find(({ path }) => path.endsWith(extension)).text;
   const map = new SourceMap(JSON.parse(output(".map")));
   const sourceLines = tabulate(output(".js"), map);
-  const result = await componentize({
-    jsSource: `globalThis.forebaySourceLines = ${JSON.stringify(sourceLines)};${repair(output(".js"), map)}`,
-    witPath: `${here}wit`,
-    world: "pack",
-    stubWasi: true,
-    sync: true,
-  }).catch(({ message }) => ({
-    // The stack follows the message, and repeats it.
-    message: message.split(/\n +at /)[0].replace(/^.*module evaluation: (?:Error: ([^]*)\n(?=.*\1\s*$))?/, ""),
-    frames: mapStack(message, sourceLines),
-  }));
-  return { ...result, metafile };
+  const code = anonymize(repair(output(".js"), map));
+  const script = `globalThis.forebaySourceLines = ${JSON.stringify(sourceLines)};${code}`;
+  const { component, error = "" } = (await engine)(script);
+  return { component, metafile, message: error.split(/\n +at /)[0].trimEnd(), frames: mapStack(error, sourceLines) };
 }
 
-const features = await selectFeatures(bundle, isTest ? ["pack:tests"] : []);
-if (features.names.length > 0) console.error(`including ${features.names.join(", ")}`);
+async function build() {
+  const { names, pack } = await features.select();
+  reportInputs(pack.files.filter((file) => file !== "<stdin>"));
+  if (names.length > 0) console.error(`including ${names.join(", ")}`);
+  // Tests get no locale or time zone that the pack lacks.
+  intl.setPack(pack);
 
-// Tests get no locale or time zone that the pack lacks.
-const intl = intlData(features.pack, locales, resolve(here, "../intl-cache"));
+  isDeferred = false;
+  let result = await snapshot();
+  const need = /forebay:needs-host\((.*?)\)/.exec(result.message)?.[1];
+  if (need && !isTest) {
+    console.error(
+      `note: top-level code ${need}, so all of it will run at the start of every call instead of once, now. To make ` +
+        `calls faster, move this into a flow, or load its package there with \`await import(..)\`:${result.frames}`,
+    );
+  }
+  if (need) {
+    isDeferred = true;
+    result = await snapshot();
+  }
+  if (!result.component) throw new BuildError(result.message + result.frames);
+  if (result.component.length > COMPONENT_BYTES_MAX) {
+    throw new BuildError(
+      `component is too large: ${result.component.length} bytes (maximum ${COMPONENT_BYTES_MAX}). Code takes about ` +
+        `ten times its size, and most of it comes from:\n${largestPackages(result.metafile)}\nImport only the part ` +
+        "of a package that you need, call the API with `fetch`, or keep less data at the top level.",
+    );
+  }
+  writeFileSync(`${here}component.wasm`, result.component);
+}
 
-let result = await snapshot([features.plugin, intl, loader({ isDeferred: false })]);
-const need = /forebay:needs-host\((.*?)\)/.exec(result.message)?.[1];
-if (need && !isTest) {
-  console.error(
-    `note: top-level code ${need}, so all of it will run at the start of every call instead of once, now. To make ` +
-      `calls faster, move this into a flow, or load its package there with \`await import(..)\`:${result.frames}`,
-  );
+// The parent cannot remove this directory if it has been killed.
+process.on("exit", () => rmSync(here, { recursive: true, force: true }));
+process.stderr.on("error", () => process.exit(1));
+// esbuild is written in Go, and otherwise spends much of its time collecting garbage.
+process.env.GOGC ??= "400";
+
+const cacheDirectory = resolve(here, "../engine-cache");
+const engine = loadEngine({ witPath: `${here}wit`, imports, version, cacheDirectory });
+const intl = intlData(locales, resolve(here, "../intl-cache"));
+const features = await featureSelector(bundler, isTest ? ["pack:tests"] : []);
+const bundle = await bundler({
+  entryPoints: [`${here}${isTest ? "testing/" : ""}exports.js`],
+  plugins: [features.plugin, intl.plugin, loader],
+  // `__async` is esbuild's helper for `async` functions, and the first user of that name in the bundle.
+  footer: { js: "__async = globalThis.forebayRunAsync;" },
+  sourcemap: "external",
+  sourcesContent: false,
+  metafile: true,
+});
+
+for await (const _ of createInterface({ input: process.stdin })) {
+  try {
+    await build();
+    console.error("forebay:built");
+  } catch (error) {
+    console.error(`${error instanceof BuildError ? error.message : error.stack}\nforebay:failed`);
+  }
 }
-if (need) result = await snapshot([features.plugin, intl, loader({ isDeferred: true })]);
-if (!result.component) {
-  console.error(result.message + result.frames);
-  process.exit(1);
-}
-if (result.component.length > COMPONENT_BYTES_MAX) {
-  console.error(
-    `component is too large: ${result.component.length} bytes (maximum ${COMPONENT_BYTES_MAX}). Code takes about ten ` +
-      `times its size, and most of it comes from:\n${largestPackages(result.metafile)}\n` +
-      "Import only the part of a package that you need, call the API with `fetch`, or keep less data at the top level.",
-  );
-  process.exit(1);
-}
-await writeFile(`${here}component.wasm`, result.component);
+await Promise.all(disposers.map((dispose) => dispose()));
+process.exit(0);

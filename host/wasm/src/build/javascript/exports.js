@@ -23,7 +23,8 @@ const run = (ctx) => dispatch(connector, ctx);
 if (!isDeferred) load();
 finishBuilding();
 
-export const flow = {
+// See engine.js.
+forebayFlow = {
   prepare: guarded((event, state) => {
     const reads = connector.prepare?.(createContext(event, state, [])) ?? {};
     if (reads instanceof Promise) throw new TypeError("`prepare` must not be async");

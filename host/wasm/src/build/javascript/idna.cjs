@@ -7,16 +7,16 @@ const punycode = require("punycode/");
 
 const IGNORED = /[\xad\u034f\u200b\u2060\ufe00-\ufe0f\ufeff]/g;
 const VALID_LABEL =
-  /^(?!\p{M})(?:[\0-\x7fßς]|(?!\p{Changes_When_NFKC_Casefolded})[^\p{C}\p{Z}\u2ff0-\u2fff\ufffc\ufffd])*$/u;
+  /^(?!\p{M})(?:[\0-\x7f\u00df\u03c2]|(?!\p{Changes_When_NFKC_Casefolded})[^\p{C}\p{Z}\u2ff0-\u2fff\ufffc\ufffd])*$/u;
 const RIGHT_TO_LEFT = /[\u0590-\u08ff\u{10800}-\u{10fff}\u{1e800}-\u{1efff}]/u;
 const RIGHT_TO_LEFT_LABEL = /^(?=\p{L})[\u0590-\u08ff][\u0590-\u08ff\d-]*(?<!-)$/u;
 
 function foldCharacter(character) {
-  if (/[。．｡]/.test(character)) return ".";
-  if (character === "ς") return character;
-  const folded = character.normalize("NFKC").toLowerCase().replaceAll("ς", "σ");
+  if (/[\u3002\uff0e\uff61]/.test(character)) return ".";
+  if (character === "\u03c2") return character;
+  const folded = character.normalize("NFKC").toLowerCase().replaceAll("\u03c2", "\u03c3");
   // Such a character stays, and makes its label invalid.
-  return /[.。]/.test(folded) ? character : folded;
+  return /[.\u3002]/.test(folded) ? character : folded;
 }
 
 const fold = (domain) => Array.from(domain.replace(IGNORED, ""), foldCharacter).join("").normalize("NFC");

@@ -1,5 +1,6 @@
 // Finds the features that a pack needs. See features.js.
 
+import { readdirSync } from "node:fs";
 import { dirname, resolve, sep } from "node:path";
 import { fileURLToPath } from "node:url";
 
@@ -18,7 +19,9 @@ const withoutCore = {
   setup({ onResolve }) {
     onResolve({ filter: /^forebay-sdk(\/testing)?$/ }, () => ({ external: true }));
     onResolve({ filter: /^intl:/ }, () => ({ external: true }));
-    onResolve({ filter: /^\./ }, ({ path, resolveDir }) => {
+    // Each match costs a round trip to esbuild's process.
+    const filter = new RegExp(`^(\\.\\.?/)+(sdk/.*|${readdirSync(here).join("|")})$`);
+    onResolve({ filter }, ({ path, resolveDir }) => {
       const directory = dirname(resolve(resolveDir, path)) + sep;
       return directory === here || directory === `${here}sdk${sep}` ? { external: true } : undefined;
     });
@@ -43,45 +46,61 @@ async function findWords(code) {
 }
 
 /**
- * Returns the names of the features that the pack needs, a plugin that provides them as `pack:features`, and the
- * pack's own bundled code with the files that it was made from. The `otherModules` select features too.
+ * Returns a `plugin` that provides the features as `pack:features`, and a function that selects them for the next
+ * build. That returns their names, and the pack's own bundled code with the files that it was made from. The
+ * `otherModules` select features too.
  */
-export async function selectFeatures(bundle, otherModules) {
-  const imports = otherModules.map((name) => `import "${name}";`);
-  const selected = new Set();
-  let pack;
-  for (let contents = 'export * as pack from "pack:entry";'; contents; ) {
-    const { outputFiles, metafile } = await bundle({
-      stdin: { contents, resolveDir: here },
-      plugins: [withoutCore],
-      // The final build reports the warnings.
-      logLevel: "error",
-      metafile: true,
-    });
-    pack ??= { code: outputFiles[0].text, files: Object.keys(metafile.inputs) };
-    const words = await findWords(outputFiles[0].text);
-    const isMentioned = (feature) => FEATURES[feature].some((name) => words.has(lastPart(name)));
-    const added = Object.keys(FEATURES).filter((feature) => !selected.has(feature) && isMentioned(feature));
-    for (const feature of added) selected.add(feature);
+export async function featureSelector(bundler, otherModules) {
+  const open = (contents) => bundler({ stdin: { contents, resolveDir: here }, plugins: [withoutCore], metafile: true });
+  const bundlePack = await open('export * as pack from "pack:entry";');
+  const bundleOthers = await open(otherModules.map((name) => `import "${name}";`).join(""));
+  const bundledWords = async (bundle) => findWords((await bundle()).outputFiles[0].text);
+
+  /** The words that a list of features uses, which never change. */
+  const featureWords = new Map();
+  function wordsOf(features) {
     // Unused exports count, so that a feature can name what the SDK's modules need.
-    const exports = added.map((name) => `export * as "${name}" from "./features/${name}.js";`);
-    contents = [...imports.splice(0), ...exports].join("\n");
+    const contents = features.map((name) => `export * as "${name}" from "./features/${name}.js";`).join("\n");
+    if (!featureWords.has(contents)) featureWords.set(contents, open(contents).then(bundledWords));
+    return featureWords.get(contents);
   }
 
-  const names = Object.keys(FEATURES).filter((feature) => selected.has(feature));
-  const omitted = Object.keys(FEATURES)
-    .flatMap((feature) => (selected.has(feature) ? [] : FEATURES[feature]))
-    .filter((name) => !name.startsWith("."));
-  const sources = {
-    "pack:features": `import "pack:omitted";${names.map((name) => `import "./features/${name}.js";`).join("")}`,
-    "pack:omitted": `import { omit } from "./install.js";\nomit(${JSON.stringify(omitted.join())});`,
-  };
+  let names = [];
+  async function select() {
+    const { outputFiles, metafile } = await bundlePack();
+    const pack = { code: outputFiles[0].text, files: Object.keys(metafile.inputs) };
+    const selected = new Set();
+    let words = new Set([...(await findWords(pack.code)), ...(await bundledWords(bundleOthers))]);
+    for (;;) {
+      const isMentioned = (feature) => FEATURES[feature].some((name) => words.has(lastPart(name)));
+      const added = Object.keys(FEATURES).filter((feature) => !selected.has(feature) && isMentioned(feature));
+      if (added.length === 0) break;
+      for (const feature of added) selected.add(feature);
+      words = await wordsOf(added);
+    }
+    names = Object.keys(FEATURES).filter((feature) => selected.has(feature));
+    return { names, pack };
+  }
+
   const plugin = {
     name: "features",
     setup({ onResolve, onLoad }) {
       onResolve({ filter: /^pack:(features|omitted)$/ }, ({ path }) => ({ path, namespace: "generated" }));
-      onLoad({ filter: /./, namespace: "generated" }, ({ path }) => ({ contents: sources[path], resolveDir: here }));
+      onLoad({ filter: /./, namespace: "generated" }, ({ path }) => ({
+        contents: generateModules(names)[path],
+        resolveDir: here,
+      }));
     },
   };
-  return { names, plugin, pack };
+  return { select, plugin };
+}
+
+function generateModules(names) {
+  const omitted = Object.keys(FEATURES)
+    .flatMap((feature) => (names.includes(feature) ? [] : FEATURES[feature]))
+    .filter((name) => !name.startsWith("."));
+  return {
+    "pack:features": `import "pack:omitted";${names.map((name) => `import "./features/${name}.js";`).join("")}`,
+    "pack:omitted": `import { omit } from "./install.js";\nomit(${JSON.stringify(omitted.join())});`,
+  };
 }

@@ -24,7 +24,8 @@ Object.assign(runner, { promises, runApart });
 if (!isDeferred) load();
 finishBuilding();
 
-export const flow = {
+// See ../engine.js.
+forebayFlow = {
   prepare: () => [],
   encodeRead() {},
   decodeRead() {},

@@ -120,23 +120,24 @@ ${source}`;
   });
 }
 
-/** Returns an esbuild plugin for a pack with the bundled `code`, which was made from `files`. */
-export function intlData({ code, files }, declaredLocales, cacheDirectory) {
+/** Returns an esbuild plugin. Before each build, `setPack` gives it the bundled `code` and the `files` that made it. */
+export function intlData(declaredLocales, cacheDirectory) {
+  let pack;
   let locales;
   let cached;
   function load(part) {
     if (!locales) {
-      const ownFiles = files.filter((file) => !file.includes("node_modules") && existsSync(file));
+      const ownFiles = pack.files.filter((file) => !file.includes("node_modules") && existsSync(file));
       locales = chooseLocales(
         declaredLocales,
         ownFiles.map((file) => readFileSync(file, "utf8")),
       );
-      cached = openCache(cacheDirectory);
+      cached ??= openCache(cacheDirectory);
       console.error(`including the locales ${locales.join(", ")}`);
     }
-    return generateModule(part, locales, code, cached);
+    return generateModule(part, locales, pack.code, cached);
   }
-  return {
+  const plugin = {
     name: "intl",
     setup({ onResolve, onLoad }) {
       onResolve({ filter: /^intl:/ }, ({ path }) => ({ path: path.slice("intl:".length), namespace: "intl" }));
@@ -146,4 +147,9 @@ export function intlData({ code, files }, declaredLocales, cacheDirectory) {
       }));
     },
   };
+  function setPack(next) {
+    pack = next;
+    locales = undefined;
+  }
+  return { plugin, setPack };
 }
