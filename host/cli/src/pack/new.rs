@@ -1,7 +1,7 @@
 //! `forebay pack new`: scaffolds a pack project.
 //!
-//! The project is a renamed copy of the `hello` or `ts-hello` example. The SDK and the WIT contract are not published,
-//! so they are vendored from copies embedded in this binary and always match it.
+//! The project is a renamed copy of the `hello` or `ts-hello` example. The SDK and the WIT contract are vendored from
+//! copies embedded in this binary, so they match it and need no registry.
 
 use std::fs;
 use std::io;
@@ -16,12 +16,12 @@ use crate::exit::CliError;
 use crate::output::print_as;
 
 pub(super) const HELP: &str = "\
-The project contains a connector, its manifest, fixtures, and vendored copies of the SDK and the WIT contract. \
-Develop it with `forebay dev DIR` and test it with `forebay pack test DIR`.
+The project contains a connector, its manifest, tests, fixtures and a copy of the SDK. Develop it with `forebay dev` \
+and test it with `forebay pack test`. A TypeScript project needs only Node.js and npm.
 
 Examples:
-  forebay pack new orders && forebay pack test orders
-  forebay pack new orders --lang ts";
+  forebay pack new orders && cd orders && forebay dev
+  forebay pack new orders --lang rust";
 
 /// Example names to replace with the new pack's name.
 const RUST_EXAMPLE_NAME: &str = "hello";
@@ -33,7 +33,7 @@ pub(crate) struct Arguments {
     #[arg(value_name = "NAME")]
     name: PackName,
     /// Connector language
-    #[arg(long, value_enum, default_value_t = Language::Rust)]
+    #[arg(long, value_enum, default_value_t = Language::Ts)]
     lang: Language,
     /// Directory to create; defaults to NAME
     #[arg(long, value_name = "DIR")]
@@ -46,11 +46,11 @@ pub(crate) struct Arguments {
 /// Supported guest languages.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Language {
-    /// Rust, with forebay-sdk
-    Rust,
     /// TypeScript (requires Node.js and npm)
     #[value(alias = "typescript")]
     Ts,
+    /// Rust (requires cargo)
+    Rust,
 }
 
 impl Language {
@@ -134,15 +134,11 @@ const VENDORED_FILES: [(&str, &str); 26] = embed_files! {
 
 const SDK_MANIFEST: &str = include_str!("../../../../sdk/rust/Cargo.toml");
 
-const GITIGNORE: &str = "/node_modules\n/target\n/target-guests\n*.fpk\n";
+const RUST_GITIGNORE: &str = "/target\n/target-guests\n/.forebay\n*.fpk\n";
+const TS_GITIGNORE: &str = "/node_modules\n/.forebay\n*.fpk\n";
 
-const PACKAGE_JSON: &str = r#"{
-  "private": true,
-  "type": "module",
-  "scripts": { "test": "forebay pack test" },
-  "devDependencies": { "@types/node": "^20", "typescript": "^7" }
-}
-"#;
+/// The directories in which `npx` and `pnpm dlx` put a package that they have fetched for one command.
+const TRANSIENT_DIRECTORIES: [&str; 2] = ["_npx", "dlx"];
 
 const TSCONFIG: &str = r#"{
   "compilerOptions": {
@@ -152,6 +148,7 @@ const TSCONFIG: &str = r#"{
     "target": "es2024",
     "lib": ["es2026", "webworker"],
     "module": "preserve",
+    "allowImportingTsExtensions": true,
     "types": ["node"],
     "paths": { "forebay-sdk": ["./forebay/sdk/index.ts"], "forebay-sdk/*": ["./forebay/sdk/*"] }
   },
@@ -164,7 +161,7 @@ pub(super) fn new(args: &Arguments) -> Result<(), CliError> {
     let dir = dir.clone().unwrap_or_else(|| PathBuf::from(name.as_str()));
     let files = match lang {
         Language::Rust => rust_project(name),
-        Language::Ts => ts_project(name),
+        Language::Ts => ts_project(name, &std::env::current_exe().unwrap_or_default()),
     };
     write(&dir, &files).map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => {
@@ -175,16 +172,45 @@ pub(super) fn new(args: &Arguments) -> Result<(), CliError> {
     let files = files.into_iter().map(|(path, _)| path).collect();
     let report = Report { name: name.to_string(), dir: dir.display().to_string(), files };
     let (dir, source) = (dir.display(), lang.source());
-    let text = format!("created {dir}; start editing at {dir}/{source}\nnext: forebay pack test {dir}\n");
+    let text = format!("created {dir}; start editing at {dir}/{source}\nnext: cd {dir} && forebay dev\n");
     Ok(print_as(*json, &report, &text)?)
 }
 
-/// Returns the relative path and contents of each file in a TypeScript project.
-fn ts_project(name: &PackName) -> Vec<(String, String)> {
+/// Returns the relative path and contents of each file in a TypeScript project, for the binary at `program`.
+fn ts_project(name: &PackName, program: &Path) -> Vec<(String, String)> {
     let template = TS_TEMPLATE.iter().map(|(path, text)| ((*path).to_owned(), rename(text, TS_EXAMPLE_NAME, name)));
     let vendored = TYPESCRIPT_SDK.iter().map(|(file, text)| (format!("forebay/sdk/{file}"), (*text).to_owned()));
-    let fixed = [("package.json", PACKAGE_JSON), ("tsconfig.json", TSCONFIG), (".gitignore", GITIGNORE)];
+    let package = package_json(name, program);
+    let fixed = [("package.json", package.as_str()), ("tsconfig.json", TSCONFIG), (".gitignore", TS_GITIGNORE)];
     template.chain(vendored).chain(fixed.map(|(path, text)| (path.to_owned(), text.to_owned()))).collect()
+}
+
+/// Renders `package.json`.
+///
+/// It depends on `forebay` only if this binary has just come from a registry and will not be on the `PATH`. Otherwise
+/// the registry may lack the package, or have somebody else's under that name.
+fn package_json(name: &PackName, program: &Path) -> String {
+    let has = |name: &str| program.iter().any(|part| part == name);
+    let is_transient = has("node_modules") && TRANSIENT_DIRECTORIES.into_iter().any(has);
+    let forebay =
+        if is_transient { format!("\n    \"forebay\": \"{}\",", env!("CARGO_PKG_VERSION")) } else { String::new() };
+    format!(
+        r#"{{
+  "name": "{name}",
+  "private": true,
+  "type": "module",
+  "scripts": {{
+    "dev": "forebay dev",
+    "test": "forebay pack test",
+    "build": "forebay pack build"
+  }},
+  "devDependencies": {{
+    "@types/node": "^20",{forebay}
+    "typescript": "^7"
+  }}
+}}
+"#
+    )
 }
 
 /// Returns the relative path and contents of each file in a Rust project.
@@ -194,7 +220,7 @@ fn rust_project(name: &PackName) -> Vec<(String, String)> {
     let generated = [
         ("Cargo.toml", crate_manifest(name)),
         ("forebay/sdk/Cargo.toml", sdk_manifest()),
-        (".gitignore", GITIGNORE.to_owned()),
+        (".gitignore", RUST_GITIGNORE.to_owned()),
     ];
     template.chain(vendored).chain(generated.map(|(path, text)| (path.to_owned(), text))).collect()
 }
@@ -289,7 +315,7 @@ mod tests {
         let name = "7-orders".parse().unwrap();
         let projects = [
             (rust_project(&name), "src/lib.rs", "hello again, world"),
-            (ts_project(&name), "src/pack.ts", "hello, ${subject}"),
+            (ts_project(&name, Path::new("forebay")), "src/pack.ts", "hello, ${subject}"),
         ];
         for (files, source, greeting) in projects {
             let text = |file_name: &str| &files.iter().find(|(path, _)| *path == file_name).unwrap().1;
@@ -300,6 +326,18 @@ mod tests {
             assert!(!text("pack.toml").contains("hello") && !text("README.md").contains("hello"));
             assert!(text(source).contains(greeting), "{source}");
         }
+    }
+
+    #[test]
+    fn project_depends_on_forebay_only_if_a_registry_has_just_provided_it() {
+        let dependency = |program: &str| {
+            let text = package_json(&"orders".parse().unwrap(), Path::new(program));
+            serde_json::from_str::<serde_json::Value>(&text).unwrap()["devDependencies"].get("forebay").cloned()
+        };
+        assert_eq!(dependency("/usr/lib/node_modules/forebay-linux-x64/bin/forebay"), None);
+        assert_eq!(dependency("/opt/dlx/forebay"), None);
+        let from_npx = dependency("/cache/_npx/1f/node_modules/forebay-linux-x64/bin/forebay");
+        assert_eq!(from_npx.unwrap(), env!("CARGO_PKG_VERSION"));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Follows `docs/tutorial/quick-start.md`: create a pack, test it, serve it and deliver an event.
+//! The projects of `forebay pack new`, and the examples: they pass their tests and can be served.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -20,7 +20,7 @@ fn forebay(dir: &Path, args: &[&str]) -> Output {
 async fn new_pack_passes_tests_and_serves_event() -> anyhow::Result<()> {
     let mut harness = Harness::prepare(&[], "").await?;
     let dir = harness.deployment.path().to_owned();
-    let output = forebay(&dir, &["pack", "new", "orders"]);
+    let output = forebay(&dir, &["pack", "new", "orders", "--lang", "rust"]);
     assert!(output.status.success(), "{output:?}");
     assert_eq!(forebay(&dir, &["pack", "new", "orders"]).status.code(), Some(4), "already exists");
 
@@ -58,7 +58,7 @@ async fn typescript_packs_pass_their_fixtures() -> anyhow::Result<()> {
         return Ok(());
     }
     let dir = tempfile::tempdir()?;
-    let output = forebay(dir.path(), &["pack", "new", "orders", "--lang", "ts"]);
+    let output = forebay(dir.path(), &["pack", "new", "orders"]);
     assert!(output.status.success(), "{output:?}");
     let test_output = forebay(dir.path(), &["pack", "test", "orders", "--json"]);
     assert!(test_output.status.success(), "{test_output:?}");
