@@ -6,6 +6,7 @@ use std::process::{Command as StdCommand, Stdio};
 
 use forebay_testkit::deployment::{Deployment, LOOPBACK_ALLOWED, destination};
 use forebay_testkit::http::{Connection, post};
+use forebay_testkit::optional;
 use forebay_testkit::process::free_address;
 use forebay_testkit::receiver::Reply;
 use forebay_testkit::sink::Sink;
@@ -38,6 +39,10 @@ impl Session {
             .args(extra_args)
             .current_dir(dir)
             .env("FOREBAY_GUEST_TARGET_DIR", guest_target_dir());
+        // An example's directory is shared with other tests.
+        if pack.is_absolute() {
+            command.args(["--data", "dev-data"]);
+        }
         let admin = free_address()?;
         command.arg("--intake").arg(free_address()?.to_string()).arg("--admin").arg(admin.to_string());
         command.stdin(Stdio::piped()).stdout(log_file.try_clone()?).stderr(log_file).kill_on_drop(true);
@@ -67,6 +72,17 @@ impl Session {
         Ok(())
     }
 
+    /// Returns the processes that the session has started, and theirs. It finds none without `/proc`.
+    fn descendants(&self) -> Vec<u32> {
+        fn children(pid: u32) -> Vec<u32> {
+            let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+            let lists = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok());
+            let own = Vec::from_iter(lists.collect::<String>().split_whitespace().filter_map(|pid| pid.parse().ok()));
+            own.iter().flat_map(|child| children(*child)).chain(own.iter().copied()).collect()
+        }
+        self.child.id().map(children).unwrap_or_default()
+    }
+
     async fn interrupt(mut self) -> anyhow::Result<String> {
         let pid = self.child.id().and_then(|id| Pid::from_raw(id.cast_signed())).expect("process has already exited");
         kill_process(pid, Signal::INT)?;
@@ -83,7 +99,12 @@ fn guest_target_dir() -> PathBuf {
 }
 
 fn new_pack(dir: &Path) {
-    let output = StdCommand::new(paths::binary()).args(["pack", "new", "orders"]).current_dir(dir).output();
+    forebay(dir, &["pack", "new", "orders", "--lang", "rust"]);
+}
+
+fn forebay(dir: &Path, args: &[&str]) {
+    let mut command = StdCommand::new(paths::binary());
+    let output = command.args(args).current_dir(dir).env("FOREBAY_GUEST_TARGET_DIR", guest_target_dir()).output();
     let output = output.expect("failed to run forebay");
     assert!(output.status.success(), "{output:?}");
 }
@@ -136,6 +157,106 @@ async fn dev_reloads_on_save_and_reports_build_errors() -> anyhow::Result<()> {
 
     let output = session.interrupt().await?;
     assert!(output.trim_end().ends_with("stopping"), "{output}");
+    Ok(())
+}
+
+/// Returns whether a process exists and is no zombie.
+fn is_running(pid: u32) -> bool {
+    std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
+}
+
+// GST-6
+#[tokio::test(flavor = "multi_thread")]
+async fn typescript_edits_reuse_the_build_process_which_ends_with_the_host() -> anyhow::Result<()> {
+    if paths::built_pack("ts-hello").is_none() {
+        optional::skip_test("the TypeScript example pack is not built (install Node.js and run `make guests`)");
+        return Ok(());
+    }
+    let temporary = tempfile::tempdir()?;
+    let dir = temporary.path();
+    forebay(dir, &["pack", "new", "orders"]);
+    let (source, shared) = (dir.join("orders/src/pack.ts"), dir.join("shared.ts"));
+    std::fs::write(&shared, "export const word = 'hello';")?;
+    replace_in_file(
+        &source,
+        "interface Greeting",
+        &format!("import {{ word }} from {};\ninterface Greeting", json!(shared)),
+    );
+    replace_in_file(&source, "`hello, ${subject}`", "`${word}, ${subject}`");
+    // Compiling the engine's functions is the slow part, and other tests have done it.
+    std::fs::create_dir_all(dir.join("orders/.forebay/cache"))?;
+    for file in std::fs::read_dir(guest_target_dir().join("compiled"))?.flatten() {
+        if file.path().extension().is_some_and(|extension| extension == "functions") {
+            std::fs::copy(file.path(), dir.join("orders/.forebay/cache").join(file.file_name()))?;
+        }
+    }
+    let mut session = Session::start(dir, &[])?;
+    session.wait_for_output("done: hello, world", 1).await?;
+    let bundles = |pid: &u32| {
+        std::fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|command| command.contains("build.js"))
+    };
+    let bundlers = Vec::from_iter(session.descendants().into_iter().filter(bundles));
+    assert_eq!(bundlers.len(), usize::from(cfg!(target_os = "linux")));
+
+    // An imported file outside the pack gets a syntax error, and then a type error, which is saved by rename.
+    std::fs::write(&shared, "export const word = ;")?;
+    session.wait_for_output("shared.ts:1:20", 1).await?;
+    session.wait_for_output("the previous version keeps serving", 1).await?;
+    std::fs::write(dir.join("saved"), "export const word: number = 'bye';")?;
+    std::fs::rename(dir.join("saved"), &shared)?;
+    session.wait_for_output("done: bye, world", 1).await?;
+    session.wait_for_output("error TS2322", 1).await?;
+
+    // Without its types the code is the same, and so is the file, also when another process builds it.
+    std::fs::write(&shared, "export const word = 'bye';")?;
+    session.wait_for_output("orders@2 is active", 2).await?;
+    session.wait_for_output("the types are correct again", 1).await?;
+    assert_eq!(Vec::from_iter(session.descendants().into_iter().filter(bundles)), bundlers);
+    forebay(dir, &["pack", "build", "orders", "--output", "built.fpk"]);
+    assert!(std::fs::read(dir.join("built.fpk"))? == std::fs::read(dir.join("orders/.forebay/dev-0.fpk"))?);
+
+    let descendants = session.descendants();
+    session.child.kill().await?;
+    let survivors = async || Ok(Vec::from_iter(descendants.iter().copied().filter(|pid| is_running(*pid))));
+    wait::until("the tools have ended", survivors, Vec::is_empty).await?;
+    Ok(())
+}
+
+// SIG-1
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_runs_survive_a_kill_and_edits_unless_they_are_in_the_way() -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let sources = scripted_pack(dir.path(), "")?;
+    for (key, result) in [("a", 7), ("b", 8)] {
+        let ops = json!([{"wait": {"name": "go", "key": key}}, {"result": result}]);
+        let fixture = json!({"flow": "child", "body": {"ops": ops}});
+        std::fs::write(sources.join(format!("fixtures/{key}.request.json")), fixture.to_string())?;
+    }
+    let mut session = Session::start(dir.path(), &[])?;
+    session.wait_for_output("wait for go a: waiting", 1).await?;
+    session.child.kill().await?;
+
+    let mut session = Session::start(dir.path(), &["--no-send"])?;
+    session.wait_for_output("wait for go a: waiting", 1).await?;
+    session.wait_for_output("scripted@1 is active", 1).await?;
+    session.send_line("b").await?;
+    session.wait_for_output("wait for go b: waiting", 1).await?;
+
+    // The edit resends `b`, whose earlier run would take the signal.
+    replace_in_file(&sources.join("pack.toml"), "\"api\"", "\"api\", \"added\"");
+    session.wait_for_output("the new destination `added`", 1).await?;
+    session.wait_for_output("goes on with scripted@1", 1).await?;
+    session.wait_for_output("which is in the way of", 1).await?;
+    for (key, result) in [("a", "result: 7"), ("b", "result: 8")] {
+        session.call("POST", "signals?tenant=default", json!({"pack": "scripted", "name": "go", "key": key})).await?;
+        session.wait_for_output(result, 1).await?;
+    }
+
+    // The old name gives up its routes.
+    replace_in_file(&sources.join("pack.toml"), "name = \"scripted\"", "name = \"renamed\"");
+    session.wait_for_output("renamed@1 is active", 1).await?;
+    let output = session.interrupt().await?;
+    assert_eq!(output.matches("which is in the way of").count(), 1, "{output}");
     Ok(())
 }
 
@@ -203,7 +324,7 @@ async fn dev_with_a_configuration_sends_real_steps() -> anyhow::Result<()> {
     let settings = format!("{LOOPBACK_ALLOWED}{}", destination("forge", sink.address(), ""));
     let deployment = Deployment::new(paths::binary(), Vec::new(), &settings)?;
     sink.set_reply(Reply::Status(http::StatusCode::NOT_FOUND));
-    let args = ["--config", "forebay.toml", "--secrets", "secrets", "--send", "opened_pushed_closed"];
+    let args = ["--config", "forebay.toml", "--send", "opened_pushed_closed"];
     let session = Session::start_with_pack(&bot, deployment.path(), &args)?;
     // The first flow dies, which must not block the second one of the same source.
     session.wait_for_output("step 0 to forge: GET /repos/octo/hello/", 2).await?;

@@ -1,60 +1,180 @@
 //! Builds a pack and activates it on the dev host.
+//!
+//! Types are checked after the activation, because they do not affect the code and can take longer than the rest.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use forebay_api as api;
-use forebay_core::model::pack::Manifest;
+use forebay_core::model::names::PackName;
+use forebay_core::model::pack::{GenerationNumber, Manifest};
 use forebay_platform::env::Env;
-use forebay_wasm::{InstantiationCheck, PackBuildOptions, build_pack};
+use forebay_wasm::{BuiltPack, InstantiationCheck, PackBuildOptions, Rebuilder, check_types};
+use tokio::sync::Mutex;
 
+use super::print_line;
 use crate::client::Client;
+use crate::exit::CliError;
 
 /// Maximum lines of compiler output to print after a failed build.
 const OUTPUT_LINES_MAX: usize = 200;
+/// How the announcements of slow work end. They are printed at once.
+const FIRST_BUILD_SUFFIX: &str = "(first build only)";
 
-/// Builds packs and installs them on the host.
-#[derive(Clone)]
+/// Builds one pack and installs it on the host.
 pub(super) struct Builder {
-    pub(super) client: Arc<Client>,
-    pub(super) target_directory: Option<PathBuf>,
-    pub(super) env: Env,
+    dir: PathBuf,
+    /// The pack file.
+    pub(super) output: PathBuf,
+    target_directory: Option<PathBuf>,
+    installer: Arc<Installer>,
+    rebuilder: Mutex<Rebuilder>,
+    /// The name under which the pack was last activated.
+    name: Mutex<Option<PackName>>,
+    /// Number of builds that have started.
+    builds: AtomicU64,
+    /// Whether type errors were the last thing that a check printed. A check holds the lock while it runs.
+    has_type_errors: Mutex<bool>,
+}
+
+/// Changes the packs of the dev host.
+pub(super) struct Installer {
+    client: Arc<Client>,
+    /// The host accepts one upload at a time.
+    upload: Mutex<()>,
+    env: Env,
 }
 
 /// A successfully built and activated pack.
 #[derive(Debug)]
 pub(super) struct ActivePack {
     pub(super) manifest: Arc<Manifest>,
+    pub(super) generation: GenerationNumber,
     /// Status line to print.
     pub(super) summary: String,
 }
 
+impl Installer {
+    pub(super) fn new(client: Arc<Client>, env: Env) -> Self {
+        Self { client, upload: Mutex::default(), env }
+    }
+
+    /// Deactivates what an earlier session has left under other names than these. It could hold their routes.
+    pub(super) async fn deactivate_all_but(&self, names: &[&PackName]) -> Result<(), CliError> {
+        let packs: api::Packs = self.client.get("/api/v1/packs").await?.json()?;
+        for pack in BTreeSet::from_iter(packs.items.iter().map(|item| &item.pack)) {
+            if !names.contains(&pack) {
+                self.deactivate(pack).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn deactivate(&self, pack: &PackName) -> Result<(), CliError> {
+        let request = api::Activate { generation: api::ActivationTarget::Keyword(api::ActivationKeyword::None) };
+        self.client.post_json(&format!("/api/v1/packs/{pack}/activate"), &request).await.map(drop)
+    }
+
+    async fn install(&self, file: Vec<u8>) -> Result<api::InstallResponse, CliError> {
+        let _guard = self.upload.lock().await;
+        self.client.post_file("/api/v1/packs?activate=true", file).await?.json()
+    }
+}
+
 impl Builder {
-    /// Builds, installs and activates the pack in `dir`. On failure, returns a message for the user.
-    pub(super) async fn build(&self, dir: PathBuf, output: PathBuf) -> Result<ActivePack, String> {
-        let start = self.env.clock.monotonic();
-        let target_directory = self.target_directory.clone();
-        let (source_dir, output_path) = (dir.clone(), output.clone());
+    pub(super) fn new(
+        dir: PathBuf,
+        output: PathBuf,
+        target_directory: Option<PathBuf>,
+        installer: Arc<Installer>,
+    ) -> Self {
+        Self {
+            dir,
+            output,
+            target_directory,
+            installer,
+            rebuilder: Mutex::default(),
+            name: Mutex::default(),
+            builds: AtomicU64::new(0),
+            has_type_errors: Mutex::default(),
+        }
+    }
+
+    /// Builds, installs and activates the pack. On failure, returns a message for the user.
+    pub(super) async fn build(self: &Arc<Self>) -> Result<ActivePack, String> {
+        let (installer, builder) = (&self.installer, Arc::clone(self));
+        let start = installer.env.clock.monotonic();
+        self.builds.fetch_add(1, Ordering::Relaxed);
+        let task = tokio::task::spawn_blocking(move || builder.write_file());
+        let manifest = task.await.map_err(|error| format!("build task failed: {error}"))??.report.manifest;
+        let file = std::fs::read(&self.output).map_err(|error| format!("{}: {error}", self.output.display()))?;
+        let api_error = |error: CliError| error.message().to_owned();
+        let mut name = self.name.lock().await;
+        if let Some(previous) = name.take_if(|name| *name != manifest.name) {
+            // It would keep its routes from the renamed pack.
+            installer.deactivate(&previous).await.map_err(api_error)?;
+        }
+        let api::InstallResponse { pack, generation, .. } = installer.install(file).await.map_err(api_error)?;
+        let elapsed = (installer.env.clock.monotonic() - start).as_secs_f64();
+        let summary = format!("{pack}@{generation} is active (built in {elapsed:.1} s)");
+        *name = Some(pack);
+        Ok(ActivePack { manifest, generation, summary })
+    }
+
+    /// Returns the source files that the builds have read, as far as they are known.
+    pub(super) async fn inputs(&self) -> Vec<PathBuf> {
+        self.rebuilder.lock().await.inputs().iter().cloned().collect()
+    }
+
+    /// Prints the type errors of the latest build, unless another one starts meanwhile.
+    pub(super) async fn report_types(self: Arc<Self>) {
+        let build = self.builds.load(Ordering::Relaxed);
+        let is_outdated = || self.builds.load(Ordering::Relaxed) != build;
+        let mut has_errors = self.has_type_errors.lock().await;
+        if is_outdated() {
+            return;
+        }
+        let builder = Arc::clone(&self);
         let task = tokio::task::spawn_blocking(move || {
             let mut lines = Vec::new();
-            let options = PackBuildOptions {
-                dir: &source_dir,
-                output: Some(&output_path),
-                target_directory: target_directory.as_deref(),
-                instantiation_check: InstantiationCheck::AtLoad,
-            };
-            build_pack(options, &mut |line| lines.push(line.to_owned()))
-                .map_err(|error| format_build_error(&lines, &error.to_string()))
+            match check_types(builder.options(), &mut |line| collect(&mut lines, line)) {
+                Ok(true) => Ok(()),
+                Ok(false) => {
+                    Err(format_build_error(&lines, "the pack runs, but `forebay pack build` rejects its types"))
+                }
+                Err(error) => Err(format_build_error(&lines, &format!("failed to check the types: {error}"))),
+            }
         });
-        let built = task.await.map_err(|error| format!("build task failed: {error}"))??;
-        let file = std::fs::read(&output).map_err(|error| format!("{}: {error}", output.display()))?;
-        let installed = self.client.post_file("/api/v1/packs?activate=true", file).await;
-        let installed: api::InstallResponse =
-            installed.and_then(|response| response.json()).map_err(|error| error.message().to_owned())?;
-        let elapsed = (self.env.clock.monotonic() - start).as_secs_f64();
-        let summary = format!("{}@{} is active (built in {elapsed:.1} s)", installed.pack, installed.generation);
-        Ok(ActivePack { manifest: built.report.manifest, summary })
+        let Some(outcome) = task.await.ok().filter(|_| !is_outdated()) else { return };
+        match &outcome {
+            Ok(()) if *has_errors => print_line("the types are correct again"),
+            Ok(()) => {}
+            Err(text) => print_line(text.trim()),
+        }
+        *has_errors = outcome.is_err();
     }
+
+    fn write_file(&self) -> Result<BuiltPack, String> {
+        let mut lines = Vec::new();
+        let built = self.rebuilder.blocking_lock().build(self.options(), &mut |line| collect(&mut lines, line));
+        built.map_err(|error| format_build_error(&lines, &error.to_string()))
+    }
+
+    fn options(&self) -> PackBuildOptions<'_> {
+        PackBuildOptions {
+            dir: &self.dir,
+            output: Some(&self.output),
+            target_directory: self.target_directory.as_deref(),
+            instantiation_check: InstantiationCheck::AtLoad,
+        }
+    }
+}
+
+/// Keeps a line of a tool's output in case the tool fails.
+fn collect(lines: &mut Vec<String>, line: &str) {
+    if line.ends_with(FIRST_BUILD_SUFFIX) { print_line(line) } else { lines.push(line.to_owned()) }
 }
 
 /// Formats the compiler output, without progress lines, followed by `reason`.

@@ -26,6 +26,8 @@ pub(super) struct FixtureSender {
     pub(super) intake: SocketAddr,
     pub(super) client: Arc<Client>,
     pub(super) secrets: PathBuf,
+    /// The host's compilation cache, which spares a simulation its own compilation.
+    pub(super) cache_dir: PathBuf,
     pub(super) credentials: Arc<Credentials>,
     /// The host's public URL, for signatures that cover it.
     pub(super) public_url: Option<String>,
@@ -46,7 +48,7 @@ impl FixtureSender {
     ) -> anyhow::Result<String> {
         let file = fixture::read(&dir.join(fixture::DIR), name)?;
         if self.may_simulate && needs_simulation(&file, manifest)? {
-            let flow = scenario::load(PackFile::parse(&std::fs::read(built)?)?, &built.with_extension("cache")).await?;
+            let flow = scenario::load(PackFile::parse(&std::fs::read(built)?)?, &self.cache_dir).await?;
             return Ok(format!("> {name}: simulated\n{}", scenario::play(&flow, &file).await?.text));
         }
         let mut text = String::new();

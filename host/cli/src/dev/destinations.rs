@@ -12,6 +12,7 @@ use forebay_core::model::pack::Manifest;
 use forebay_tenants::ApiPreset;
 use serde_json::{Value, json};
 
+use super::print_line;
 use super::setup::TENANT;
 use crate::client::Client;
 use crate::exit::CliError;
@@ -39,7 +40,7 @@ pub(super) struct DevDestinations {
 }
 
 /// Returns the destinations that a pack sends to or reads from.
-pub(super) fn names(manifest: &Manifest) -> impl Iterator<Item = String> {
+fn names(manifest: &Manifest) -> impl Iterator<Item = String> {
     let read = manifest.readers.iter().map(|reader| &reader.destination);
     manifest.destination_names().chain(read).map(ToString::to_string)
 }
@@ -93,8 +94,21 @@ impl DevDestinations {
         Ok(Self { declared, urls, tokens, apps })
     }
 
-    pub(super) fn names(&self) -> BTreeSet<String> {
-        self.declared.keys().cloned().collect()
+    /// Stores the destinations that an edit has added to a pack. They use the local receiver.
+    pub(super) async fn add(
+        &mut self,
+        manifest: &Manifest,
+        client: &Client,
+        receiver: SocketAddr,
+    ) -> Result<(), CliError> {
+        for name in names(manifest) {
+            if !self.declared.contains_key(&name) {
+                self.store_destination(&name, client, receiver).await?;
+                print_line(&format!("the new destination `{name}` goes to a local receiver"));
+                self.declared.insert(name, None);
+            }
+        }
+        Ok(())
     }
 
     /// Returns `true` if all destinations use the local receiver.
@@ -124,9 +138,13 @@ impl DevDestinations {
             client.put(&format!("/api/v1/credentials/{name}?tenant={TENANT}"), &credential).await?;
         }
         for name in self.declared.keys() {
-            client.put(&format!("/api/v1/destinations/{name}?reorder=true"), &self.document(name, receiver)).await?;
+            self.store_destination(name, client, receiver).await?;
         }
         Ok(())
+    }
+
+    async fn store_destination(&self, name: &str, client: &Client, receiver: SocketAddr) -> Result<(), CliError> {
+        client.put(&format!("/api/v1/destinations/{name}?reorder=true"), &self.document(name, receiver)).await.map(drop)
     }
 
     /// Says where each destination points that has a URL, and how to connect to each app.
@@ -177,8 +195,8 @@ mod tests {
         let destinations = DevDestinations::new(&[&parse_manifest(text).unwrap()], &args);
         let destinations = destinations.map_err(|error| error.message().to_string())?;
         let mut document = config();
-        for name in destinations.names() {
-            document["destinations"][&name] = destinations.document(&name, ([127, 0, 0, 1], 9).into());
+        for name in destinations.declared.keys() {
+            document["destinations"][name] = destinations.document(name, ([127, 0, 0, 1], 9).into());
         }
         let config = Config::load(&Sources { document: Some(document), ..Sources::default() }).unwrap();
         Ok(config.destinations.values().map(|destination| destination.url.to_string()).collect())

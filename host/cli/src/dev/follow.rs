@@ -38,66 +38,115 @@ pub(super) struct Follower {
 
 struct Followed {
     id: EventId,
-    /// The event's run and its code, once they are known. A signal has none.
-    run: Option<(WorkItemId, PackName, GenerationNumber)>,
+    /// The event's run, once it is known. A signal has none.
+    run: Option<FollowedRun>,
     /// The last line that was printed about each run, and about each of its steps.
     printed: BTreeMap<(WorkItemId, Option<u32>), String>,
 }
 
+/// What decides whether a run is in the way of a later one.
+struct FollowedRun {
+    id: WorkItemId,
+    pack: PackName,
+    generation: GenerationNumber,
+    source_key: Option<String>,
+    is_blocked: bool,
+    /// The name and key of each signal that it waits for.
+    signals: BTreeSet<(String, Option<String>)>,
+}
+
+impl FollowedRun {
+    fn new(run: &api::Run, source_key: Option<String>) -> Self {
+        let waits = run.steps.iter().filter(|step| {
+            step.kind == StepKind::Wait && step.state == StepState::Pending && step.target != CALLBACK_SIGNAL
+        });
+        Self {
+            id: run.id,
+            pack: run.pack.clone(),
+            generation: run.generation,
+            source_key,
+            is_blocked: run.state == WorkState::Blocked,
+            signals: waits.map(|step| (step.target.clone(), step.path.clone())).collect(),
+        }
+    }
+
+    /// Returns whether this run has other code than `later`, and blocks it or would take its signals.
+    fn obstructs(&self, later: &Self) -> bool {
+        self.pack == later.pack
+            && self.generation != later.generation
+            && ((later.is_blocked && self.source_key == later.source_key) || !self.signals.is_disjoint(&later.signals))
+    }
+}
+
+/// Prints forever, but not while someone else holds the lock.
+pub(super) async fn run(follower: Arc<Mutex<Follower>>) {
+    loop {
+        env::sleep(POLL_INTERVAL).await;
+        // The host is busy or stopping. The next poll catches up.
+        let _ = follower.lock().await.poll().await;
+    }
+}
+
 impl Follower {
-    /// Creates a follower that ignores the events that the host already has.
+    /// Creates a follower. Of the events that the host already has, it follows those whose runs have not ended.
     pub(super) async fn new(client: Arc<Client>, admin_flag: String) -> Result<Self, CliError> {
         let mut follower = Self { client, admin_flag, listed: BTreeSet::new(), followed: VecDeque::new() };
-        follower.new_events().await?;
+        let mut events = follower.new_events().await?;
+        events.retain(|event| event.status.is_some_and(|status| !status.is_terminal()));
+        follower.follow(&events);
         Ok(follower)
     }
 
-    /// Prints forever, but not while a fixture is being sent.
-    pub(super) async fn run(mut self, send_lock: Arc<Mutex<()>>) {
-        loop {
-            env::sleep(POLL_INTERVAL).await;
-            let _guard = send_lock.lock().await;
-            // The host is busy or stopping. The next poll catches up.
-            let _ = self.poll().await;
+    /// Says which runs of a pack do not get the code of its new generation.
+    pub(super) fn report_outdated(&self, pack: &PackName, active: GenerationNumber) {
+        for Followed { id, run, .. } in &self.followed {
+            if let Some(run) = run.as_ref().filter(|run| run.pack == *pack && run.generation != active) {
+                print_line(&format!("  {id} goes on with {}", format_generation(pack, run.generation)));
+            }
         }
+    }
+
+    fn follow(&mut self, events: &[api::EventSummary]) {
+        self.followed.extend(events.iter().map(|event| Followed { id: event.id, run: None, printed: BTreeMap::new() }));
     }
 
     async fn poll(&mut self) -> Result<(), CliError> {
         let new = self.new_events().await?;
-        self.followed.extend(new.into_iter().map(|id| Followed { id, run: None, printed: BTreeMap::new() }));
+        self.follow(&new);
         for Followed { id, .. } in self.followed.drain(..self.followed.len().saturating_sub(EVENTS_MAX)) {
             print_line(&format!("  {id} is no longer followed: see `forebay event show {id}`"));
         }
         for _ in 0..self.followed.len() {
             let Some(mut event) = self.followed.pop_front() else { break };
             let shown = self.show(&mut event).await;
-            if let Some((_, pack, generation)) = &event.run {
-                self.cancel_outdated(pack, *generation).await;
-            }
             if matches!(shown, Ok(false) | Err(CliError::Failed(_) | CliError::Unreachable(_))) {
                 self.followed.push_back(event);
             }
         }
+        self.cancel_obstacles().await;
         Ok(())
     }
 
     /// Returns the events that have arrived since the last call, oldest first.
-    async fn new_events(&mut self) -> Result<Vec<EventId>, CliError> {
+    async fn new_events(&mut self) -> Result<Vec<api::EventSummary>, CliError> {
         let page: api::List<api::EventSummary> =
             self.client.get(&format!("/api/v1/events?limit={EVENTS_MAX}")).await?.json()?;
         let known = std::mem::replace(&mut self.listed, page.items.iter().map(|event| event.id).collect());
-        Ok(page.items.iter().rev().map(|event| event.id).filter(|id| !known.contains(id)).collect())
+        Ok(page.items.into_iter().rev().filter(|event| !known.contains(&event.id)).collect())
     }
 
-    /// Ends the runs of earlier builds. They would block the lane of the new run, or take its signals.
-    async fn cancel_outdated(&self, pack: &PackName, generation: GenerationNumber) {
-        for Followed { run, .. } in &self.followed {
-            let Some((run, ..)) = run.as_ref().filter(|(_, own, older)| own == pack && *older < generation) else {
-                continue;
-            };
+    /// Ends the runs of earlier builds that are in the way of a later run.
+    async fn cancel_obstacles(&self) {
+        let runs = Vec::from_iter(self.followed.iter().filter_map(|event| event.run.as_ref()));
+        for (index, run) in runs.iter().enumerate() {
+            let Some(later) = runs[index + 1..].iter().find(|later| run.obstructs(later)) else { continue };
             // This is refused if the run has just ended.
-            if self.client.post(&format!("/api/v1/runs/{run}/cancel?force=true")).await.is_ok() {
-                print_line(&format!("  {} has replaced the code of {run}", format_generation(pack, generation)));
+            if self.client.post(&format!("/api/v1/runs/{}/cancel?force=true", run.id)).await.is_ok() {
+                let code = format_generation(&later.pack, later.generation);
+                print_line(&format!(
+                    "  {code} has replaced the code of {}, which is in the way of {}",
+                    run.id, later.id
+                ));
             }
         }
     }
@@ -107,7 +156,7 @@ impl Follower {
         let id = followed.id;
         let event: api::EventDetail = self.client.get(&format!("/api/v1/events/{id}")).await?.json()?;
         let Some(run) = event.runs.first() else { return Ok(false) };
-        followed.run = event.signal.is_none().then(|| (run.id, run.pack.clone(), run.generation));
+        followed.run = event.signal.is_none().then(|| FollowedRun::new(run, event.source_key.clone()));
         let mut print_if_new = |step: Option<u32>, line: String| {
             let is_new = followed.printed.insert((run.id, step), line.clone()).is_none_or(|last| last != line);
             if is_new {

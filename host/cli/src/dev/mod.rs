@@ -15,8 +15,8 @@ pub(super) mod sign;
 mod state;
 mod watcher;
 
-use std::collections::BTreeSet;
 use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,11 +29,10 @@ use forebay_server::telemetry;
 use forebay_server::{App, Config, FlagOverride, LaunchOptions, RunningApp, Sources};
 use forebay_wasm::parse_manifest;
 use http::Uri;
-use tempfile::TempDir;
 use tokio::sync::{Mutex, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
-use self::build::{ActivePack, Builder};
+use self::build::{ActivePack, Builder, Installer};
 use self::deliver::FixtureSender;
 use self::destinations::{DestinationArguments, DevDestinations};
 use self::follow::Follower;
@@ -47,14 +46,18 @@ use super::output::{print, sanitize_multiline};
 use super::serve::ShutdownSignals;
 
 const HELP: &str = "\
-Runs an in-process host, in a temporary data directory unless --data is given. Without --config, it generates secrets \
-to sign fixtures with, and prints emitted messages as they reach a local receiver. Scenarios, fixtures with stubbed \
+Runs an in-process host, and activates each pack again whenever one of its files is saved. Type errors are printed \
+afterwards, and do not keep the code from running. The host's data and generated secrets are kept in .forebay in the \
+first pack's directory, so runs go on after a restart. Delete that directory to start afresh.
+
+Without --config, emitted messages are printed as they reach a local receiver. Scenarios, fixtures with stubbed \
 \"responses\" and packs with state are simulated afresh each time, as in `pack test`. With --destination or --config, \
-nothing is simulated, and steps and readers call the destinations that you have chosen. One that has the name of an app \
-uses its connections, and the API preset of that name. `forebay destination set` changes any other key.
+nothing is simulated, and steps and readers call the destinations that you have chosen. One that has the name of an \
+app uses its connections, and the API preset of that name. `forebay destination set` changes any other key.
 
 Steps, children and results are printed as they happen, also for runs from `forebay run start`. A run that waits is shown \
-with the command that sends its signal.
+with the command that sends its signal. After an edit it keeps its code, and is cancelled only if a run of the new code \
+queues behind it or waits for the same signal.
 
 Interactive commands (followed by Enter):
   NAME or number   send that fixture
@@ -68,12 +71,16 @@ Examples:
   forebay dev orders billing --send new-order
   forebay dev orders --destination github=http://localhost:3000/api/v1
   forebay dev orders --destination github --bearer github=GITHUB_TOKEN
-  forebay dev orders --config forebay.toml --secrets secrets";
+  forebay dev orders --config forebay.toml";
 
 /// The address at which other commands look for the admin API.
 const DEFAULT_ADMIN: &str = "127.0.0.1:8081";
-/// Interval between scans for changed files.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The default data directory, relative to the first pack's directory.
+const DATA_DIR: &str = ".forebay";
+/// Interval between scans for changed files. A change is noticed after one to two of them.
+const POLL_INTERVAL: Duration = Duration::from_millis(40);
+/// A dev host has no traffic that its compiler could hold up.
+const COMPILER_THREADS: &str = "4";
 /// Capacity of the stdin line channel.
 const LINES_MAX: usize = 16;
 /// Maximum number of watched packs.
@@ -91,24 +98,27 @@ pub(super) struct Arguments {
     /// Fixture to send after each build; defaults to the first one
     #[arg(long, value_name = "NAME")]
     send: Option<String>,
+    /// Send no fixture until one is typed or saved
+    #[arg(long, conflicts_with = "send")]
+    no_send: bool,
     #[command(flatten)]
     destinations: DestinationArguments,
     /// Configuration file to use instead of the generated one
-    #[arg(long, value_name = "FILE", requires = "secrets")]
+    #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Data directory; defaults to a temporary directory
+    /// Data directory; defaults to .forebay in the first pack's directory
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Secrets directory, one file per secret; by default, secrets are generated
+    /// Secrets directory, one file per secret; by default, secrets are generated in the data directory
     #[arg(long, value_name = "DIR")]
     secrets: Option<PathBuf>,
     /// Listen address for webhooks
-    #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8080")]
+    #[arg(long, value_name = "ADDRESS", env = "FOREBAY_INTAKE_LISTEN", default_value = "127.0.0.1:8080")]
     intake: String,
     /// Listen address for the admin API
-    #[arg(long, value_name = "ADDRESS", default_value = DEFAULT_ADMIN)]
+    #[arg(long, value_name = "ADDRESS", env = "FOREBAY_ADMIN_LISTEN", default_value = DEFAULT_ADMIN)]
     admin: String,
-    /// Build directory, which packs can share; defaults to target-guests in each pack
+    /// Build directory, which packs can share; defaults to ~/.cache/forebay, or target-guests for Rust
     #[arg(long, value_name = "DIR", env = "FOREBAY_GUEST_TARGET_DIR")]
     target_directory: Option<PathBuf>,
 }
@@ -128,21 +138,24 @@ struct WatchedPack {
 struct BuildResult {
     pack: PackIndex,
     outcome: Result<ActivePack, String>,
+    /// The source files that the build has read.
+    inputs: Vec<PathBuf>,
 }
 
 /// The watched packs and the clients and the receiver attached to the dev host.
 struct DevSession {
     packs: Vec<WatchedPack>,
-    destinations: BTreeSet<String>,
+    /// The builder of each pack.
+    builders: Vec<Arc<Builder>>,
+    destinations: DevDestinations,
     sender: FixtureSender,
-    builder: Builder,
-    /// Serializes sends, so that the output of two fixtures, or of a fixture and its runs, does not interleave.
-    send_lock: Arc<Mutex<()>>,
+    /// A send also holds this lock, so that the outputs of fixtures and runs do not interleave.
+    follower: Arc<Mutex<Follower>>,
     build_tx: mpsc::Sender<BuildResult>,
-    temp_dir: TempDir,
     generates_secrets: bool,
-    _receiver: Option<LocalServer>,
-    follower: AbortOnDropHandle<()>,
+    /// Stands in for the destinations, unless there is a configuration file.
+    receiver: Option<LocalServer>,
+    follower_task: AbortOnDropHandle<()>,
 }
 
 pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
@@ -150,12 +163,12 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     telemetry::init_dev_logging().map_err(|error| CliError::Usage(error.to_string()))?;
     let (build_tx, mut build_rx) = mpsc::channel(PACKS_MAX);
     let (mut session, running) = DevSession::open(&args, build_tx).await?;
-    let first = session.initial_fixture(args.send.as_deref());
+    let first = if args.no_send { Ok(None) } else { session.initial_fixture(args.send.as_deref()) };
     let outcome = match first {
         Ok(first) => session.run_loop(first, &mut build_rx, &mut signals).await,
         Err(error) => Err(error),
     };
-    session.follower.abort();
+    session.follower_task.abort();
     print_line("stopping");
     let shutdown_result = running.shutdown(SHUTDOWN_TIMEOUT).await.map_err(|error| CliError::Failed(error.to_string()));
     outcome.and(shutdown_result)
@@ -164,10 +177,13 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
 impl DevSession {
     async fn open(args: &Arguments, build_tx: mpsc::Sender<BuildResult>) -> Result<(Self, RunningApp), CliError> {
         let env = Env::system();
-        let packs = args.dirs.iter().map(|dir| WatchedPack::open(dir)).collect::<Result<Vec<_>, _>>()?;
-        let dir = tempfile::Builder::new().prefix("forebay-dev-").tempdir()?;
-        let data = args.data.clone().unwrap_or_else(|| dir.path().join("data"));
-        let secrets = args.secrets.clone().unwrap_or_else(|| dir.path().join("secrets"));
+        let data = std::path::absolute(args.data.clone().unwrap_or_else(|| args.dirs[0].join(DATA_DIR)))?;
+        let mut packs = args.dirs.iter().map(|dir| WatchedPack::open(dir)).collect::<Result<Vec<_>, _>>()?;
+        let secrets = args.secrets.clone().unwrap_or_else(|| data.join("secrets"));
+        let data = setup::create_data_dir(&data).map_err(|error| {
+            CliError::Failed(format!("failed to create {}: {error}. Choose another with --data", data.display()))
+        })?;
+        packs.iter_mut().for_each(|pack| pack.watcher.ignore(&data));
         let manifests = || packs.iter().filter_map(|pack| pack.manifest.as_ref());
         let destinations = DevDestinations::new(&Vec::from_iter(manifests().map(Arc::as_ref)), &args.destinations)?;
         let (document, receiver) = match &args.config {
@@ -175,32 +191,26 @@ impl DevSession {
             None => (Some(destinations::config()), Some(LocalServer::start(print_delivery).await?)),
         };
         if args.secrets.is_none() {
-            std::fs::create_dir(&secrets)?;
+            setup::create_private_dir(&secrets)?;
             for manifest in manifests() {
                 setup::generate_secrets(manifest, &secrets, &env)?;
             }
         }
-        let mut config = load_config(args, document)?;
-        if config.intake.public_url.is_none() {
-            // Callback URLs must name the port before the host listens on it.
-            if config.intake.listen.port() == 0 {
-                config.intake.listen = std::net::TcpListener::bind(config.intake.listen)?.local_addr()?;
-            }
-            config.intake.public_url = Some(format!("http://{}", config.intake.listen));
-        }
+        let config = load_config(args, document)?;
         let tenant = config.tenants[0].to_string();
         let public_url = config.intake.public_url.clone();
-        let launch = LaunchOptions { data, secrets: Some(secrets.clone()), packs: Vec::new() };
+        let launch = LaunchOptions { data: data.clone(), secrets: Some(secrets.clone()), packs: Vec::new() };
         let running = App::start(config, launch).await.map_err(|error| CliError::Failed(error.to_string()))?;
         let admin: Uri = format!("http://{}", running.admin_addr()).parse().map_err(anyhow::Error::from)?;
         let client = Arc::new(Client::with_url(&admin, None)?);
         let intake = running.intake_addr();
         print_line(&format!(
-            "host started: webhooks at http://{intake}/in/{tenant}/ROUTE, admin API at http://{}",
+            "host started (pid {}): webhooks at http://{intake}/in/{tenant}/ROUTE, admin API at http://{}",
+            std::process::id(),
             running.admin_addr()
         ));
-        let is_default = running.admin_addr().to_string() == DEFAULT_ADMIN;
-        let admin_flag = if is_default { String::new() } else { format!(" --admin http://{}", running.admin_addr()) };
+        print_line(&format!("its data is kept in {}", data.display()));
+        let admin_flag = admin_flag(running.admin_addr());
         if let Some(receiver) = &receiver {
             destinations.store(&client, receiver.address).await?;
             destinations.describe(&admin_flag).iter().for_each(|line| print_line(line));
@@ -209,28 +219,35 @@ impl DevSession {
             intake,
             client: client.clone(),
             secrets,
+            cache_dir: data.join("cache"),
             credentials: running.credentials(),
             public_url,
             tenant,
             may_simulate: args.config.is_none() && destinations.are_local(),
             env: env.clone(),
         };
-        let send_lock = Arc::new(Mutex::new(()));
-        let follower = Follower::new(Arc::clone(&client), admin_flag).await?;
-        let follower = AbortOnDropHandle::new(env::spawn("dev follower", follower.run(Arc::clone(&send_lock))));
-        let builder = Builder { client, target_directory: args.target_directory.clone(), env };
+        let follower = Arc::new(Mutex::new(Follower::new(Arc::clone(&client), admin_flag).await?));
+        let follower_task = AbortOnDropHandle::new(env::spawn("dev follower", follow::run(Arc::clone(&follower))));
+        let installer = Arc::new(Installer::new(client, env));
+        if args.data.is_none() && args.config.is_none() {
+            installer.deactivate_all_but(&Vec::from_iter(manifests().map(|manifest| &manifest.name))).await?;
+        }
+        let builder = |(index, pack): (PackIndex, &WatchedPack)| {
+            let output = data.join(format!("dev-{index}.fpk"));
+            Arc::new(Builder::new(pack.dir.clone(), output, args.target_directory.clone(), Arc::clone(&installer)))
+        };
+        let builders = packs.iter().enumerate().map(builder).collect();
         let generates_secrets = args.secrets.is_none();
         let session = Self {
             packs,
-            destinations: destinations.names(),
+            builders,
+            destinations,
             sender,
-            builder,
-            send_lock,
-            build_tx,
-            temp_dir: dir,
-            generates_secrets,
-            _receiver: receiver,
             follower,
+            build_tx,
+            generates_secrets,
+            receiver,
+            follower_task,
         };
         Ok((session, running))
     }
@@ -279,8 +296,9 @@ impl DevSession {
             }
             tokio::select! {
                 () = signals.next() => return Ok(()),
-                Some(BuildResult { pack, outcome }) = build_rx.recv() => {
-                    let event = self.finish_build(pack, outcome);
+                Some(BuildResult { pack, outcome, inputs }) = build_rx.recv() => {
+                    self.packs[pack].watcher.add(inputs);
+                    let event = self.finish_build(pack, outcome).await;
                     actions = state.handle(event);
                 }
                 Some(line) = input.recv() => actions = state.handle(DevEvent::Input(&line, &self.fixtures())),
@@ -304,29 +322,23 @@ impl DevSession {
         }
     }
 
-    fn pack_file(&self, index: PackIndex) -> PathBuf {
-        self.temp_dir.path().join(format!("{index}.fpk"))
-    }
-
     fn build(&self, index: PackIndex) {
-        let dir = self.packs[index].dir.clone();
-        print_line(&format!("building {}", dir.display()));
-        let output = self.pack_file(index);
-        let (builder, build_tx) = (self.builder.clone(), self.build_tx.clone());
+        print_line(&format!("building {}", self.packs[index].dir.display()));
+        let (builder, build_tx) = (Arc::clone(&self.builders[index]), self.build_tx.clone());
         drop(env::spawn("dev build", async move {
-            let outcome = builder.build(dir, output).await;
+            let outcome = builder.build().await;
             // The send only fails if the loop has exited.
-            let _ = build_tx.send(BuildResult { pack: index, outcome }).await;
+            let _ = build_tx.send(BuildResult { pack: index, outcome, inputs: builder.inputs().await }).await;
         }));
     }
 
     fn send(&self, fixture: FixtureName) {
         let pack = &self.packs[fixture.pack];
         let Some(manifest) = pack.manifest.clone() else { return };
-        let (sender, send_lock, dir) = (self.sender.clone(), self.send_lock.clone(), pack.dir.clone());
-        let built = self.pack_file(fixture.pack);
+        let (sender, follower, dir) = (self.sender.clone(), self.follower.clone(), pack.dir.clone());
+        let built = self.builders[fixture.pack].output.clone();
         drop(env::spawn("dev fixture", async move {
-            let _guard = send_lock.lock().await;
+            let _guard = follower.lock().await;
             match sender.send(&dir, &built, &fixture.name, &manifest).await {
                 Ok(text) => print_line(text.trim_end()),
                 Err(error) => print_line(&format!("> {}: {error:#}", fixture.name)),
@@ -335,8 +347,8 @@ impl DevSession {
     }
 
     /// Prints and records a build result, and returns the matching state machine event.
-    fn finish_build(&mut self, index: PackIndex, outcome: Result<ActivePack, String>) -> DevEvent<'static> {
-        let ActivePack { manifest, summary } = match outcome {
+    async fn finish_build(&mut self, index: PackIndex, outcome: Result<ActivePack, String>) -> DevEvent<'static> {
+        let ActivePack { manifest, generation, summary } = match outcome {
             Ok(pack) => pack,
             Err(text) => {
                 print_line(text.trim());
@@ -345,15 +357,20 @@ impl DevSession {
                 return DevEvent::BuildFailed(index);
             }
         };
-        print_line(&summary);
         if self.generates_secrets
             && let Err(error) = setup::generate_secrets(&manifest, &self.sender.secrets, &self.sender.env)
         {
             print_line(&format!("failed to create the pack's secrets: {error}"));
         }
-        for name in destinations::names(&manifest).filter(|name| !self.destinations.contains(name)) {
-            print_line(&format!("new destination `{name}`: restart forebay dev to use it"));
+        if let Some(receiver) = &self.receiver
+            && let Err(error) = self.destinations.add(&manifest, &self.sender.client, receiver.address).await
+        {
+            print_line(&format!("failed to create the pack's destinations: {}", error.message()));
         }
+        print_line(&summary);
+        let (follower, name) = (Arc::clone(&self.follower), manifest.name.clone());
+        drop(env::spawn("dev runs", async move { follower.lock().await.report_outdated(&name, generation) }));
+        drop(env::spawn("dev types", Arc::clone(&self.builders[index]).report_types()));
         self.packs[index].manifest = Some(manifest);
         self.packs[index].active = true;
         DevEvent::Activated(index)
@@ -409,7 +426,7 @@ impl WatchedPack {
 
 fn load_config(args: &Arguments, document: Option<serde_json::Value>) -> Result<Config, CliError> {
     let flag = |flag, key, value: &str| FlagOverride { flag, key, value: value.to_owned() };
-    super::serve::load_config(Sources {
+    let mut config = super::serve::load_config(Sources {
         file: args.config.as_deref(),
         document,
         environment: std::env::vars_os().collect(),
@@ -418,8 +435,24 @@ fn load_config(args: &Arguments, document: Option<serde_json::Value>) -> Result<
             flag("--admin", "admin.listen", &args.admin),
             // A flow that cannot be replayed should fail during development, not after a restart in production.
             flag("forebay dev", "inbound.replay_percent", "100"),
+            flag("forebay dev", "compiler.threads", COMPILER_THREADS),
         ],
-    })
+    })?;
+    if config.intake.public_url.is_none() {
+        // Callback URLs must name the port before the host listens on it.
+        if config.intake.listen.port() == 0 {
+            config.intake.listen = std::net::TcpListener::bind(config.intake.listen)?.local_addr()?;
+        }
+        config.intake.public_url = Some(format!("http://{}", config.intake.listen));
+    }
+    Ok(config)
+}
+
+/// Returns what a command in this environment needs to reach the admin API at `address`, with a leading space.
+fn admin_flag(address: SocketAddr) -> String {
+    let default = std::env::var("FOREBAY_ADMIN_URL").unwrap_or_else(|_| format!("http://{DEFAULT_ADMIN}"));
+    let url = format!("http://{address}");
+    if default.trim_end_matches('/') == url { String::new() } else { format!(" --admin {url}") }
 }
 
 /// Returns a channel of stdin lines, which closes at EOF. The thread is detached because a blocking read cannot be

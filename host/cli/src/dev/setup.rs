@@ -1,9 +1,9 @@
-//! Generates the secrets for a dev host.
+//! Creates the data directory and the secrets for a dev host.
 
-use std::fs::OpenOptions;
+use std::fs::{DirBuilder, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
 
 use data_encoding::BASE64;
 use forebay_core::model::pack::Manifest;
@@ -14,6 +14,19 @@ use super::keypair;
 
 /// The tenant in the generated configuration.
 pub(crate) const TENANT: &str = "default";
+
+/// Creates the data directory if it is missing, and keeps a new one out of Git. Returns its canonical path.
+pub(super) fn create_data_dir(dir: &Path) -> io::Result<PathBuf> {
+    if !dir.exists() {
+        create_private_dir(dir)?;
+        std::fs::write(dir.join(".gitignore"), "*\n")?;
+    }
+    dir.canonicalize()
+}
+
+pub(super) fn create_private_dir(dir: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)
+}
 
 /// Generates any missing secrets for the pack's routes. Returns the names of the new files.
 pub(crate) fn generate_secrets(manifest: &Manifest, dir: &Path, env: &Env) -> io::Result<Vec<String>> {

@@ -2,11 +2,11 @@
 //!
 //! Polling works on every file system, and coalesces an editor's multi-step save into one change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
 
 use crate::fixture::{DIR, EXPECTED_SUFFIX, REQUEST_SUFFIX};
 
@@ -16,10 +16,14 @@ const FILES_MAX: usize = 10_000;
 const GENERATED_DIRS: [&str; 3] = ["target", "target-guests", "node_modules"];
 /// Files that a build writes.
 const GENERATED_FILES: [&str; 1] = ["Cargo.lock"];
-const PACK_SUFFIX: &str = ".fpk";
+/// Pack files, expected results, and logs. The loop's own output in a file would otherwise cause endless builds.
+const GENERATED_SUFFIXES: [&str; 4] = [".fpk", EXPECTED_SUFFIX, ".log", ".out"];
+/// Files that npm, pnpm and Yarn write after installing packages, even if the lock file stays the same.
+const INSTALLATION_MARKERS: [&str; 3] =
+    ["node_modules/.package-lock.json", "node_modules/.modules.yaml", "node_modules/.yarn-integrity"];
 
-/// Modification time and size of a file.
-type FileStamp = (SystemTime, u64);
+/// Inode, size and time of the last change. The modification time would not do, because tools can preserve it.
+type FileStamp = (u64, u64, i64, i64);
 
 /// The state of a directory tree at one point in time.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -38,6 +42,10 @@ pub(super) struct Changes {
 #[derive(Debug)]
 pub(super) struct Watcher {
     dir: PathBuf,
+    /// Further files to watch, wherever they are. Paths within the directory are relative to it.
+    extra_files: BTreeSet<PathBuf>,
+    /// A directory whose changes are not reported.
+    ignored: Option<PathBuf>,
     reported: Snapshot,
     last: Snapshot,
 }
@@ -45,13 +53,38 @@ pub(super) struct Watcher {
 impl Watcher {
     /// Starts watching `dir`. Existing files are not reported as changes.
     pub(super) fn new(dir: &Path) -> io::Result<Self> {
-        let snapshot = Snapshot::scan(dir)?;
-        Ok(Self { dir: dir.to_owned(), reported: snapshot.clone(), last: snapshot })
+        let (extra_files, empty) = (INSTALLATION_MARKERS.map(PathBuf::from).into(), Snapshot::default());
+        let mut watcher =
+            Self { dir: dir.to_owned(), extra_files, ignored: None, reported: empty.clone(), last: empty };
+        watcher.last = watcher.scan()?;
+        watcher.reported = watcher.last.clone();
+        Ok(watcher)
+    }
+
+    /// Stops watching the directory with this canonical path.
+    pub(super) fn ignore(&mut self, dir: &Path) {
+        self.ignored = Some(dir.to_owned());
+        for snapshot in [&mut self.reported, &mut self.last] {
+            snapshot.0.retain(|path, _| !self.dir.join(path).starts_with(dir));
+        }
+    }
+
+    /// Also watches these absolute paths from now on, such as imported files outside the directory.
+    pub(super) fn add(&mut self, files: Vec<PathBuf>) {
+        for file in files {
+            let path = file.strip_prefix(&self.dir).unwrap_or(&file);
+            let is_scanned = file.starts_with(&self.dir) && path.iter().all(|part| is_watched(&part.to_string_lossy()));
+            if !is_scanned && self.extra_files.insert(path.to_owned()) {
+                for snapshot in [&mut self.reported, &mut self.last] {
+                    snapshot.0.extend(stamp(&file).map(|stamp| (path.to_owned(), stamp)));
+                }
+            }
+        }
     }
 
     /// Rescans the directory. Changes are only reported once two consecutive scans agree.
     pub(super) fn poll(&mut self) -> io::Result<Changes> {
-        let snapshot = Snapshot::scan(&self.dir)?;
+        let snapshot = self.scan()?;
         let settled = snapshot == self.last;
         self.last = snapshot;
         if !settled {
@@ -61,11 +94,11 @@ impl Watcher {
         self.reported = self.last.clone();
         Ok(changes)
     }
-}
 
-impl Snapshot {
-    fn scan(dir: &Path) -> io::Result<Self> {
-        let mut files = BTreeMap::new();
+    fn scan(&self) -> io::Result<Snapshot> {
+        let dir = &self.dir;
+        let extra = self.extra_files.iter().filter_map(|path| Some((path.clone(), stamp(&dir.join(path))?)));
+        let mut files = BTreeMap::from_iter(extra);
         let mut dirs = vec![PathBuf::new()];
         while let Some(relative) = dirs.pop() {
             let entries = match fs::read_dir(dir.join(&relative)) {
@@ -77,13 +110,13 @@ impl Snapshot {
                 let entry = entry?;
                 let name = entry.file_name();
                 let name = name.to_string_lossy();
-                let Ok(metadata) = entry.metadata() else { continue };
-                if metadata.is_dir() {
-                    if !GENERATED_DIRS.contains(&&*name) && !name.starts_with('.') {
-                        dirs.push(relative.join(&*name));
-                    }
-                } else if is_watched(&name) {
-                    files.insert(relative.join(&*name), (metadata.modified()?, metadata.len()));
+                if !is_watched(&name) {
+                    continue;
+                }
+                if !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                    files.extend(stamp(&entry.path()).map(|stamp| (relative.join(&*name), stamp)));
+                } else if self.ignored != Some(entry.path()) {
+                    dirs.push(relative.join(&*name));
                 }
                 if files.len() > FILES_MAX {
                     let text = format!("more than {FILES_MAX} files: is this a pack directory?");
@@ -91,9 +124,17 @@ impl Snapshot {
                 }
             }
         }
-        Ok(Self(files))
+        Ok(Snapshot(files))
     }
+}
 
+/// Returns the stamp of a file, or of the file that it links to, if there is one.
+fn stamp(file: &Path) -> Option<FileStamp> {
+    let metadata = fs::metadata(file).ok().filter(fs::Metadata::is_file)?;
+    Some((metadata.ino(), metadata.len(), metadata.ctime(), metadata.ctime_nsec()))
+}
+
+impl Snapshot {
     fn diff(&self, later: &Self) -> Changes {
         let mut changes = Changes::default();
         let changed = later.0.iter().filter(|(path, stamp)| self.0.get(*path) != Some(stamp)).map(|(path, _)| path);
@@ -109,9 +150,11 @@ impl Snapshot {
     }
 }
 
-/// Returns `true` unless the file is generated or temporary.
+/// Returns `true` unless the file or directory is generated or temporary.
 fn is_watched(name: &str) -> bool {
-    let generated = GENERATED_FILES.contains(&name) || name.ends_with(PACK_SUFFIX) || name.ends_with(EXPECTED_SUFFIX);
+    let generated = GENERATED_DIRS.contains(&name)
+        || GENERATED_FILES.contains(&name)
+        || GENERATED_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
     // Editor swap and backup files.
     let temporary = name.starts_with('.') || name.ends_with('~') || name.ends_with(".swp") || name.starts_with('#');
     !generated && !temporary
@@ -160,6 +203,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         write(dir.path(), "pack.toml", "");
         let mut watcher = Watcher::new(dir.path()).unwrap();
+        watcher.ignore(&dir.path().join("data"));
         for generated in [
             "target/debug/x",
             "orders-0.1.0.fpk",
@@ -168,11 +212,42 @@ mod tests {
             "src/.lib.rs.swp",
             "src/lib.rs~",
             "node_modules/a/b.js",
+            "dev.log",
+            "data/forebay.db",
         ] {
             write(dir.path(), generated, "generated");
         }
         write(dir.path(), "fixtures/one.expected.json", "{}");
         assert_eq!(settle(&mut watcher), Changes::default());
+    }
+
+    #[test]
+    fn notices_renames_links_installations_and_imports_from_elsewhere() {
+        let root = tempfile::tempdir().unwrap();
+        let (root, dir) = (root.path(), &root.path().join("pack"));
+        for file in ["pack/src/pack.ts", "pack/.generated/client.ts", "shared/money.ts", "shared/linked.ts"] {
+            write(root, file, "old");
+        }
+        std::os::unix::fs::symlink(root.join("shared/linked.ts"), dir.join("src/linked.ts")).unwrap();
+        let mut watcher = Watcher::new(dir).unwrap();
+        watcher.add(
+            ["pack/src/pack.ts", "pack/.generated/client.ts", "shared/money.ts"].map(|file| root.join(file)).into(),
+        );
+        assert_eq!(settle(&mut watcher), Changes::default());
+
+        // The replacement has the same size and modification time.
+        let (source, replacement) = (dir.join("src/pack.ts"), root.join("replacement"));
+        write(root, "replacement", "new");
+        let modified = fs::metadata(&source).unwrap().modified().unwrap();
+        fs::File::options().write(true).open(&replacement).unwrap().set_modified(modified).unwrap();
+        fs::rename(replacement, source).unwrap();
+        assert!(settle(&mut watcher).source);
+        for file in
+            ["shared/money.ts", "shared/linked.ts", "pack/.generated/client.ts", "pack/node_modules/.package-lock.json"]
+        {
+            write(root, file, "a longer one");
+            assert!(settle(&mut watcher).source, "{file}");
+        }
     }
 
     #[test]

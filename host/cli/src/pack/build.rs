@@ -39,7 +39,7 @@ pub(crate) struct BuildArguments {
     /// Output file; defaults to NAME-VERSION.fpk in the pack directory
     #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// Build directory, which packs can share; defaults to target-guests in the pack directory
+    /// Build directory, which packs can share; defaults to ~/.cache/forebay, or target-guests for Rust
     #[arg(long, value_name = "DIR", env = "FOREBAY_GUEST_TARGET_DIR")]
     target_directory: Option<PathBuf>,
     /// Print JSON

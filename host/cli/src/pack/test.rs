@@ -52,7 +52,7 @@ pub(crate) struct Arguments {
     /// Update the expected results
     #[arg(long)]
     bless: bool,
-    /// Build directory, which packs can share; defaults to target-guests in the pack directory
+    /// Build directory, which packs can share; defaults to ~/.cache/forebay, or target-guests for Rust
     #[arg(long, value_name = "DIR", env = "FOREBAY_GUEST_TARGET_DIR")]
     target_directory: Option<PathBuf>,
     /// Print JSON
