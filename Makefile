@@ -232,6 +232,11 @@ bench-peers: test-setup pack-steps $(PEERS)/node_modules/.package-lock.json ## C
 	@$(BENCH) peers --packs $(PACKS) $(if $(BASELINE),--baseline $(BASELINE)) $(FLAGS) $(if $(RECORD),--json > $(PEERS_REPORT))
 	$(if $(RECORD),node tests/docs/comparison.js $(PEERS_REPORT))
 
+.PHONY: bench-edit-loop
+bench-edit-loop: ## Measure the time from saving a TypeScript file until `forebay dev` serves it
+	cargo build --locked --release --workspace --bin forebay --bin forebay-bench
+	@$(BENCH) edit-loop
+
 .PHONY: bench-old-snapshot
 bench-old-snapshot: test-setup pack-github ## Load PostgreSQL for ten minutes while a session holds a snapshot
 	cargo build --locked --release --workspace --bin forebay --bin forebay-bench

@@ -8,6 +8,7 @@ mod claim;
 mod disk_probe;
 mod drain;
 mod drr;
+mod edit_loop;
 mod flow;
 mod guest;
 mod hostile;
@@ -42,6 +43,7 @@ Examples:
   forebay-bench peers --rows five-steps --systems rust,restate --rounds 1
   forebay-bench waiting --pack steps.fpk
   forebay-bench runs --pack scripted.fpk --parts signals,answers
+  forebay-bench edit-loop
   forebay-bench drain --items 100000
   forebay-bench claim --json
   forebay-bench tenants
@@ -74,6 +76,8 @@ enum Benchmark {
     Waiting(waiting::Arguments),
     /// Measure waits for signals, a fan-out to children, and routes that answer
     Runs(runs::Arguments),
+    /// Measure the time in `forebay dev` from saving a TypeScript file until the new code answers a webhook
+    EditLoop(edit_loop::Arguments),
     /// Measure queue throughput with a native no-op flow
     Drain(drain::Arguments),
     /// Measure claim, renewal, finish and promotion latency under a large backlog
@@ -134,6 +138,7 @@ async fn main() -> anyhow::Result<()> {
         Benchmark::Peers(args) => peers::run(args, env).await,
         Benchmark::Waiting(args) => waiting::run(args, env).await,
         Benchmark::Runs(args) => runs::run(args, env).await,
+        Benchmark::EditLoop(args) => edit_loop::run(args, env).await,
         Benchmark::Drain(args) => drain::run(args, env).await,
         Benchmark::Claim(args) => claim::run(args, env).await,
         Benchmark::Tenants(args) => tenants::run(args, env).await,
