@@ -10,7 +10,7 @@ use anyhow::{Context, bail, ensure};
 use forebay_platform::env;
 use forebay_testkit::database::{self, DatabaseServer, Product, cluster as replicated};
 use forebay_testkit::deployment::{Deployment, TENANT, destination};
-use forebay_testkit::http::{self, Connection};
+use forebay_testkit::http::{self, Connection, HttpResponse};
 use forebay_testkit::process::{HostCommand, HostProcess};
 use forebay_testkit::proxy::Proxy;
 use futures_util::future::join_all;
@@ -47,6 +47,9 @@ timeline.lease_seconds = 2
 shutdown.timeout_seconds = 3
 store.shards = 2
 ";
+
+/// The default number of shards on a database server.
+const PARTITIONS: usize = 16;
 
 /// Retries come quickly, because the receiver fails many requests.
 pub(crate) const RETRIES: &str = "retry_initial_ms = 300\nretry_max_ms = 600";
@@ -134,7 +137,10 @@ impl Cluster {
             packs.push(soak.typescript_pack.clone());
         }
         for (name, ordering) in [("api", "none"), ("delayed", "none"), ("ordered", "exact"), (OPERATIONS, "none")] {
-            settings += &destination(name, receiver, &format!("ordering = '{ordering}'\n{RETRIES}"));
+            // Steps go to all shards, because otherwise one host could happen to send everything.
+            let partitions = if name == "api" && !campaign.has_faults() { PARTITIONS } else { 1 };
+            let extra = format!("ordering = '{ordering}'\npartitions = {partitions}\n{RETRIES}");
+            settings += &destination(name, receiver, &extra);
         }
         let count = if engine == Engine::Sqlite { 1 } else { setup.options.hosts.get() };
         let template = Template { campaign, binary: &setup.options.binary, packs, settings, dir };
@@ -183,7 +189,7 @@ impl Cluster {
             let mut reasons = None;
             let ready = within(RECOVERY_TIMEOUT, async {
                 loop {
-                    let response = http::get(host.command().admin, "/readyz").await?;
+                    let response = host.get("/readyz").await?;
                     if response.status.is_success() {
                         return Ok(());
                     }
@@ -266,11 +272,16 @@ impl Host {
         self.launcher.spawn(&HostCommand { binary: binary.to_owned(), ..self.command().clone() })
     }
 
-    pub(crate) async fn metrics(&self) -> anyhow::Result<Metrics> {
-        let mut request = ::http::Request::get("/metrics").header("host", "localhost").body(Default::default())?;
+    /// Sends a request with the admin token to the admin listener.
+    async fn get(&self, path: &str) -> anyhow::Result<HttpResponse> {
+        let mut request = ::http::Request::get(path).header("host", "localhost").body(Default::default())?;
         authorize(&mut request)?;
-        let scrape = async { Connection::open(self.command().admin).await?.send(request).await };
-        let response = within(RECOVERY_TIMEOUT, scrape).await.flatten().context("scraping the metrics")?;
+        Connection::open(self.command().admin).await?.send(request).await
+    }
+
+    pub(crate) async fn metrics(&self) -> anyhow::Result<Metrics> {
+        let response =
+            within(RECOVERY_TIMEOUT, self.get("/metrics")).await.flatten().context("scraping the metrics")?;
         ensure!(response.status == 200, "scraping the metrics: {response:?}");
         Ok(Metrics(String::from_utf8(response.body.into())?))
     }
