@@ -185,7 +185,7 @@ async fn typescript_edits_reuse_the_build_process_which_ends_with_the_host() -> 
     replace_in_file(&source, "`hello, ${subject}`", "`${word}, ${subject}`");
     // Compiling the engine's functions is the slow part, and other tests have done it.
     std::fs::create_dir_all(dir.join("orders/.forebay/cache"))?;
-    for file in std::fs::read_dir(guest_target_dir().join("compiled"))?.flatten() {
+    for file in std::fs::read_dir(guest_target_dir().join("compiled")).into_iter().flatten().flatten() {
         if file.path().extension().is_some_and(|extension| extension == "functions") {
             std::fs::copy(file.path(), dir.join("orders/.forebay/cache").join(file.file_name()))?;
         }
@@ -227,7 +227,7 @@ async fn typescript_edits_reuse_the_build_process_which_ends_with_the_host() -> 
 async fn waiting_runs_survive_a_kill_and_edits_unless_they_are_in_the_way() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     let sources = scripted_pack(dir.path(), "")?;
-    for (key, result) in [("a", 7), ("b", 8)] {
+    for (key, result) in [("a", 7), ("c", 8)] {
         let ops = json!([{"wait": {"name": "go", "key": key}}, {"result": result}]);
         let fixture = json!({"flow": "child", "body": {"ops": ops}});
         std::fs::write(sources.join(format!("fixtures/{key}.request.json")), fixture.to_string())?;
@@ -239,15 +239,15 @@ async fn waiting_runs_survive_a_kill_and_edits_unless_they_are_in_the_way() -> a
     let mut session = Session::start(dir.path(), &["--no-send"])?;
     session.wait_for_output("wait for go a: waiting", 1).await?;
     session.wait_for_output("scripted@1 is active", 1).await?;
-    session.send_line("b").await?;
-    session.wait_for_output("wait for go b: waiting", 1).await?;
+    session.send_line("c").await?;
+    session.wait_for_output("wait for go c: waiting", 1).await?;
 
-    // The edit resends `b`, whose earlier run would take the signal.
+    // The edit resends `c`, whose earlier run would take the signal.
     replace_in_file(&sources.join("pack.toml"), "\"api\"", "\"api\", \"added\"");
     session.wait_for_output("the new destination `added`", 1).await?;
     session.wait_for_output("goes on with scripted@1", 1).await?;
     session.wait_for_output("which is in the way of", 1).await?;
-    for (key, result) in [("a", "result: 7"), ("b", "result: 8")] {
+    for (key, result) in [("a", "result: 7"), ("c", "result: 8")] {
         session.call("POST", "signals?tenant=default", json!({"pack": "scripted", "name": "go", "key": key})).await?;
         session.wait_for_output(result, 1).await?;
     }
