@@ -74,7 +74,12 @@ impl Client {
 
     /// Creates a client for requests that load, compile or run packs, which may take minutes.
     pub(super) fn for_packs(args: &HostArguments) -> Result<Self, CliError> {
-        Ok(Self { timeout: PACK_TIMEOUT, ..Self::new(args)? })
+        Self::new(args).map(Self::with_pack_timeout)
+    }
+
+    /// Gives requests as much time as [`Self::for_packs`] does.
+    pub(super) fn with_pack_timeout(self) -> Self {
+        Self { timeout: PACK_TIMEOUT, ..self }
     }
 
     /// Creates a client for the admin API at `admin`.

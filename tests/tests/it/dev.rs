@@ -264,7 +264,9 @@ async fn waiting_runs_survive_a_kill_and_edits_unless_they_are_in_the_way() -> a
 async fn unknown_fixture_error_lists_available_ones() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
     new_pack(dir.path());
-    let mut session = Session::start(dir.path(), &["--send", "greting"])?;
+    // A configuration file needs no `--secrets`.
+    std::fs::write(dir.path().join("forebay.toml"), "tenants = ['acme']")?;
+    let mut session = Session::start(dir.path(), &["--send", "greting", "--config", "forebay.toml"])?;
     assert_eq!(session.child.wait().await?.code(), Some(2));
     let output = std::fs::read_to_string(&session.output)?;
     assert!(output.contains("unknown fixture `greting`; available: greeting, other"), "{output}");
@@ -324,7 +326,7 @@ async fn dev_with_a_configuration_sends_real_steps() -> anyhow::Result<()> {
     let settings = format!("{LOOPBACK_ALLOWED}{}", destination("forge", sink.address(), ""));
     let deployment = Deployment::new(paths::binary(), Vec::new(), &settings)?;
     sink.set_reply(Reply::Status(http::StatusCode::NOT_FOUND));
-    let args = ["--config", "forebay.toml", "--send", "opened_pushed_closed"];
+    let args = ["--config", "forebay.toml", "--secrets", "secrets", "--send", "opened_pushed_closed"];
     let session = Session::start_with_pack(&bot, deployment.path(), &args)?;
     // The first flow dies, which must not block the second one of the same source.
     session.wait_for_output("step 0 to forge: GET /repos/octo/hello/", 2).await?;

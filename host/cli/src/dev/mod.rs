@@ -55,9 +55,9 @@ Without --config, emitted messages are printed as they reach a local receiver. S
 nothing is simulated, and steps and readers call the destinations that you have chosen. One that has the name of an \
 app uses its connections, and the API preset of that name. `forebay destination set` changes any other key.
 
-Steps, children and results are printed as they happen, also for runs from `forebay run start`. A run that waits is shown \
-with the command that sends its signal. After an edit it keeps its code, and is cancelled only if a run of the new code \
-queues behind it or waits for the same signal.
+Steps, children and results are printed as they happen, also for runs from `forebay run start`. A run that waits is \
+shown with the command that sends its signal. After an edit it keeps its code, and is cancelled only if a run of the \
+new code queues behind it or waits for the same signal.
 
 Interactive commands (followed by Enter):
   NAME or number   send that fixture
@@ -202,7 +202,7 @@ impl DevSession {
         let launch = LaunchOptions { data: data.clone(), secrets: Some(secrets.clone()), packs: Vec::new() };
         let running = App::start(config, launch).await.map_err(|error| CliError::Failed(error.to_string()))?;
         let admin: Uri = format!("http://{}", running.admin_addr()).parse().map_err(anyhow::Error::from)?;
-        let client = Arc::new(Client::with_url(&admin, None)?);
+        let client = Arc::new(Client::with_url(&admin, None)?.with_pack_timeout());
         let intake = running.intake_addr();
         print_line(&format!(
             "host started (pid {}): webhooks at http://{intake}/in/{tenant}/ROUTE, admin API at http://{}",
