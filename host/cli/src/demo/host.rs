@@ -1,17 +1,18 @@
 //! The demo's host, which runs as a child process so that it can be killed.
 //!
 //! The parent writes a line of [`Setup`] to the child's standard input and keeps it open. The child answers with its
-//! [`Addresses`]. If the parent dies without cleaning up, the child sees the end of its input, removes the directory
-//! and exits.
+//! [`Addresses`]. If the parent dies without cleaning up, the child sees the end of its input, shuts down and
+//! removes the directory.
 
 use std::fs::{self, File};
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use forebay_server::{LaunchOptions, Sources};
+use forebay_server::{App, LaunchOptions, Sources, telemetry};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -30,6 +31,7 @@ const SECRETS_DIR: &str = "secrets";
 const LOG_FILE: &str = "host.log";
 /// Number of log lines that an error includes.
 const LOG_TAIL_LINES: usize = 12;
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Prefixes of the environment variables that would change how the host logs or where it exports traces.
 const IGNORED_VARIABLES: [&str; 2] = ["FOREBAY_", "OTEL_"];
 
@@ -141,7 +143,7 @@ fn into_anyhow(error: CliError) -> anyhow::Error {
     anyhow!("{}", error.message())
 }
 
-/// Runs the child's side: the host of `forebay serve`, with a configuration that takes nothing from the environment.
+/// Runs the child's side: an ordinary host, with a configuration that takes nothing from the environment.
 pub(super) async fn serve() -> Result<(), CliError> {
     let line = io::stdin().lines().next().transpose()?.unwrap_or_default();
     let Setup { dir, apis } = serde_json::from_str(&line).context("--child is only for the demo's own use")?;
@@ -166,13 +168,14 @@ pub(super) async fn serve() -> Result<(), CliError> {
         secrets: Some(dir.join(SECRETS_DIR)),
         packs: vec![dir.join(PACK_FILE)],
     };
-    let serving = crate::serve::serve(config, launch, |running| {
-        let addresses = Addresses { intake: running.intake_addr(), admin: running.admin_addr() };
-        // This only fails if the parent is gone.
-        let _ = print(&format!("{}\n", json!(addresses)));
-    });
-    tokio::select! {
-        result = serving => result,
-        _ = orphaned => Ok(fs::remove_dir_all(&dir)?),
-    }
+    telemetry::init_logging(&config.log).map_err(anyhow::Error::from)?;
+    let running = App::start(config, launch).await.map_err(anyhow::Error::from)?;
+    let addresses = Addresses { intake: running.intake_addr(), admin: running.admin_addr() };
+    // This only fails if the parent is gone.
+    let _ = print(&format!("{}\n", json!(addresses)));
+
+    let _ = orphaned.await;
+    // A host that is still running would create files while they are being removed. Nobody is left to hear of an error.
+    let _ = running.shutdown(SHUTDOWN_TIMEOUT).await;
+    Ok(fs::remove_dir_all(&dir)?)
 }
