@@ -20,7 +20,7 @@ The project contains a connector, its manifest, tests, fixtures and a copy of th
 and test it with `forebay pack test`. A TypeScript project needs only Node.js and npm.
 
 Examples:
-  forebay pack new orders && cd orders && forebay dev
+  forebay pack new orders && forebay dev orders
   forebay pack new orders --lang rust";
 
 /// Example names to replace with the new pack's name.
