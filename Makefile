@@ -49,7 +49,7 @@ help: ## List the targets
 
 .PHONY: setup
 setup:
-	@.ci/setup build rocksdb
+	@.ci/setup debug
 
 # There are no examples. Asking for them selects the dependencies' features as `cargo test` does, so that it reuses
 # everything that is compiled here.
@@ -60,7 +60,7 @@ build: setup ## Build a debug binary
 # Every release build selects the whole workspace, so that the benchmarks measure the binary that is distributed.
 .PHONY: release
 release:
-	@.ci/setup build
+	@.ci/setup release
 	cargo build --locked --release --workspace --bin forebay
 
 .PHONY: install
@@ -104,8 +104,12 @@ demo-pack: pack-checkout ## Rebuild the pack that `forebay demo` embeds, from gu
 test-setup:
 	@.ci/setup build rocksdb packs tests
 
+.PHONY: test-duration
+test-duration:
+	@echo "The tests take about 50 minutes on two cores, after the debug build."
+
 .PHONY: test
-test: test-setup guests ## Run all tests
+test: test-duration test-setup guests ## Run all tests
 	cargo test --locked --workspace --no-fail-fast
 	cd guest-examples && cargo test --locked --workspace
 	if [ -f $(PACKS)/ts-hello.fpk ]; then cd sdk/typescript && npm ci --ignore-scripts && npm run check; fi
@@ -331,6 +335,7 @@ $(FUZZ_TARGETS:%=fuzz-%): fuzz-%: fuzzer
 
 # With --workspace, the dependencies have the features of the other release builds, and are not compiled again.
 .PHONY: fuzzer
-fuzzer: setup
+fuzzer:
+	@.ci/setup build
 	RUSTC_WORKSPACE_WRAPPER=$(CURDIR)/tests/fuzz/instrument \
 	  cargo build --locked --release --workspace --features forebay-fuzz/libfuzzer --bin forebay-fuzz
