@@ -75,7 +75,7 @@ impl Bundler {
         tools_directory: &Path,
         progress: &mut dyn FnMut(&str),
     ) -> Result<Vec<u8>, LoadError> {
-        self.script.take_if(|script| script.job != job || !matches!(script.node.try_wait(), Ok(None)));
+        self.script.take_if(|script| script.job != job || !script.is_usable());
         let script = match &mut self.script {
             Some(script) => script,
             None => self.script.insert(Script::start(job, tools_directory, progress)?),
@@ -126,6 +126,11 @@ impl Script {
             .spawn()
             .map_err(node_error)?;
         Ok(Self { job, node, output: BufReader::new(reader), work_dir })
+    }
+
+    /// Returns `false` if the script has ended, or the user has cleared the cache that holds its files.
+    fn is_usable(&mut self) -> bool {
+        matches!(self.node.try_wait(), Ok(None)) && self.work_dir.path().join("build.js").exists()
     }
 
     /// Builds once, and returns whether that has succeeded.

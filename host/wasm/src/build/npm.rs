@@ -15,6 +15,9 @@ use crate::LoadError;
 /// Marker file containing the digest of the installed lock file.
 const INSTALL_MARKER: &str = ".installed";
 
+/// The oldest major version of Node.js that the tools run on.
+const NODE_VERSION_MIN: u32 = 20;
+
 /// A set of npm packages.
 pub(super) struct Tools {
     /// Where they are installed, relative to the target directory.
@@ -47,13 +50,13 @@ impl Tools {
 
     /// Installs the tools unless the locked versions are already installed.
     fn install(&self, tools_dir: &Path, progress: &mut dyn FnMut(&str)) -> Result<(), LoadError> {
-        require("node")?;
+        check_node_version(&version_of("node")?)?;
         let digest = HEXLOWER.encode(&Sha256::digest(self.lock));
         let marker = tools_dir.join(INSTALL_MARKER);
         if std::fs::read_to_string(&marker).is_ok_and(|installed| installed == digest) {
             return Ok(());
         }
-        require("npm")?;
+        version_of("npm")?;
         let files = [("package.json", self.package), ("package-lock.json", self.lock)];
         write_files(tools_dir, &files).map_err(access_error(tools_dir))?;
         progress(&format!("installing {} with `npm ci` (first build only)", self.description));
@@ -70,13 +73,26 @@ impl Tools {
     }
 }
 
-fn require(program: &str) -> Result<(), LoadError> {
-    Command::new(program).arg("--version").stdin(Stdio::null()).output().map(drop).map_err(|_| {
-        LoadError(format!(
-            "`{program}` is not installed: TypeScript packs need Node.js 20 or newer, with npm (on Debian: apt-get \
-             install nodejs npm)"
-        ))
-    })
+/// Returns what `program --version` prints.
+fn version_of(program: &str) -> Result<String, LoadError> {
+    let output = Command::new(program).arg("--version").stdin(Stdio::null()).output();
+    let output = output.map_err(|_| unsuitable_node(&format!("`{program}` is not installed")))?;
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
+/// Refuses a version such as `v18.20.4`, which cannot run the JavaScript engine.
+fn check_node_version(version: &str) -> Result<(), LoadError> {
+    match version.trim_start_matches('v').split('.').next().and_then(|major| major.parse::<u32>().ok()) {
+        Some(major) if major < NODE_VERSION_MIN => Err(unsuitable_node(&format!("`node` is {version}"))),
+        _ => Ok(()),
+    }
+}
+
+fn unsuitable_node(problem: &str) -> LoadError {
+    LoadError(format!(
+        "{problem}, but TypeScript packs need Node.js {NODE_VERSION_MIN} or newer, with npm: see \
+         https://nodejs.org/en/download"
+    ))
 }
 
 /// Writes files, given by their paths relative to `directory`.
@@ -91,4 +107,18 @@ pub(super) fn write_files(directory: &Path, files: &[(&str, impl AsRef<[u8]>)]) 
 /// Returns a function that describes a failure to access `directory`.
 pub(super) fn access_error(directory: &Path) -> impl Fn(io::Error) -> LoadError + Copy {
     move |error| LoadError(format!("failed to access {}: {error}", directory.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn old_node_is_named_with_the_version_to_install() {
+        let error = check_node_version("v18.20.4").unwrap_err();
+        assert!(error.0.starts_with("`node` is v18.20.4, but TypeScript packs need Node.js 20 or newer"), "{error}");
+        for version in ["v20.0.0", "v100.1.0", "the output of a wrapper"] {
+            assert!(check_node_version(version).is_ok(), "{version}");
+        }
+    }
 }

@@ -188,7 +188,7 @@ async function snapshot() {
 async function build() {
   const { names, pack } = await features.select();
   reportInputs(pack.files.filter((file) => file !== "<stdin>"));
-  if (names.length > 0) console.error(`including ${names.join(", ")}`);
+  if (names.length > 0) console.error(`including the runtime's support for ${names.join(", ")}`);
   // Tests get no locale or time zone that the pack lacks.
   intl.setPack(pack);
 
@@ -241,7 +241,9 @@ for await (const _ of createInterface({ input: process.stdin })) {
     await build();
     console.error("forebay:built");
   } catch (error) {
-    console.error(`${error instanceof BuildError ? error.message : error.stack}\nforebay:failed`);
+    // Any other error, such as the death of esbuild's process, could repeat. The next build starts a new script.
+    if (!(error instanceof BuildError)) throw error;
+    console.error(`${error.message}\nforebay:failed`);
   }
 }
 await Promise.all(disposers.map((dispose) => dispose()));

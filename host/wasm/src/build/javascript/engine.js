@@ -120,7 +120,7 @@ export async function loadEngine(options) {
       error =
         code === "ERR_SCRIPT_EXECUTION_TIMEOUT"
           ? `top-level code has run for ${EVALUATION_SECONDS_MAX} s: does it have an endless loop?`
-          : `top-level code has crashed the engine: ${message}`;
+          : `top-level code has crashed the engine (${message}): does it recurse without end?`;
     }
     return error ? { error } : { component: withMemory(empty, binaries[0], Buffer.from(exports.memory.buffer)) };
   };
