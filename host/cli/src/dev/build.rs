@@ -172,9 +172,13 @@ impl Builder {
     }
 }
 
-/// Keeps a line of a tool's output in case the tool fails.
+/// Prints a line of a tool's output if it always matters, and otherwise keeps it in case the tool fails.
 fn collect(lines: &mut Vec<String>, line: &str) {
-    if line.ends_with(FIRST_BUILD_SUFFIX) { print_line(line) } else { lines.push(line.to_owned()) }
+    if line.ends_with(FIRST_BUILD_SUFFIX) || line.starts_with("note: top-level code") {
+        print_line(line)
+    } else {
+        lines.push(line.to_owned())
+    }
 }
 
 /// Formats the compiler output, without progress lines, followed by `reason`.

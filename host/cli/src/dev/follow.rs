@@ -242,15 +242,15 @@ fn format_step(step: &api::Step) -> Option<String> {
 
 /// Describes how a run has ended, or why it does not go on.
 fn format_status(run: &api::Run) -> Option<String> {
-    let note = run.note.as_deref().unwrap_or("no note");
+    let note = run.note.as_ref().map(|note| format!(": {note}")).unwrap_or_default();
     let failure = run.failure.as_ref().map(|failure| failure.to_string().replace('\n', "\n    ")).unwrap_or_default();
     Some(match run.status {
         RunStatus::Succeeded => match (&run.result, run.result_bytes) {
-            (Some(result), _) => format!("done: {note}\n    result: {}", format_body(result.to_string().as_bytes())),
-            (None, 0) => format!("done: {note}"),
-            (None, bytes) => format!("done: {note}\n    result: {bytes} bytes; see `forebay run show {}`", run.id),
+            (Some(result), _) => format!("done{note}\n    result: {}", format_body(result.to_string().as_bytes())),
+            (None, 0) => format!("done{note}"),
+            (None, bytes) => format!("done{note}\n    result: {bytes} bytes; see `forebay run show {}`", run.id),
         },
-        RunStatus::Ignored => format!("ignored: {note}"),
+        RunStatus::Ignored => format!("ignored{note}"),
         RunStatus::Failed => format!("dead: {failure}"),
         RunStatus::Retrying => format!("failed, will retry: {failure}"),
         RunStatus::Cancelling | RunStatus::Cancelled => run.status.to_string(),

@@ -24,6 +24,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use forebay_core::model::pack::Manifest;
+use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_server::telemetry;
 use forebay_server::{App, Config, FlagOverride, LaunchOptions, RunningApp, Sources};
@@ -140,6 +141,7 @@ struct BuildResult {
     outcome: Result<ActivePack, String>,
     /// The source files that the build has read.
     inputs: Vec<PathBuf>,
+    started_at: Timestamp,
 }
 
 /// The watched packs and the clients and the receiver attached to the dev host.
@@ -296,8 +298,8 @@ impl DevSession {
             }
             tokio::select! {
                 () = signals.next() => return Ok(()),
-                Some(BuildResult { pack, outcome, inputs }) = build_rx.recv() => {
-                    self.packs[pack].watcher.add(inputs);
+                Some(BuildResult { pack, outcome, inputs, started_at }) = build_rx.recv() => {
+                    self.packs[pack].watcher.add(inputs, started_at);
                     let event = self.finish_build(pack, outcome).await;
                     actions = state.handle(event);
                 }
@@ -325,10 +327,12 @@ impl DevSession {
     fn build(&self, index: PackIndex) {
         print_line(&format!("building {}", self.packs[index].dir.display()));
         let (builder, build_tx) = (Arc::clone(&self.builders[index]), self.build_tx.clone());
+        let started_at = self.sender.env.clock.now();
         drop(env::spawn("dev build", async move {
             let outcome = builder.build().await;
+            let inputs = builder.inputs().await;
             // The send only fails if the loop has exited.
-            let _ = build_tx.send(BuildResult { pack: index, outcome, inputs: builder.inputs().await }).await;
+            let _ = build_tx.send(BuildResult { pack: index, outcome, inputs, started_at }).await;
         }));
     }
 

@@ -8,6 +8,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use forebay_core::model::time::Timestamp;
+
 use crate::fixture::{DIR, EXPECTED_SUFFIX, REQUEST_SUFFIX};
 
 /// Maximum number of files to watch. Real packs have far fewer.
@@ -70,13 +72,18 @@ impl Watcher {
     }
 
     /// Also watches these absolute paths from now on, such as imported files outside the directory.
-    pub(super) fn add(&mut self, files: Vec<PathBuf>) {
+    ///
+    /// One that has changed since `read_at` is reported, because the build may have read its earlier contents.
+    pub(super) fn add(&mut self, files: Vec<PathBuf>, read_at: Timestamp) {
         for file in files {
             let path = file.strip_prefix(&self.dir).unwrap_or(&file);
             let is_scanned = file.starts_with(&self.dir) && path.iter().all(|part| is_watched(&part.to_string_lossy()));
             if !is_scanned && self.extra_files.insert(path.to_owned()) {
+                let is_older =
+                    |(.., seconds, nanos): &FileStamp| seconds * 1_000 + nanos / 1_000_000 < read_at.as_millis();
+                let unchanged = stamp(&file).filter(is_older);
                 for snapshot in [&mut self.reported, &mut self.last] {
-                    snapshot.0.extend(stamp(&file).map(|stamp| (path.to_owned(), stamp)));
+                    snapshot.0.extend(unchanged.map(|stamp| (path.to_owned(), stamp)));
                 }
             }
         }
@@ -222,6 +229,17 @@ mod tests {
     }
 
     #[test]
+    fn notices_a_new_import_that_was_saved_during_the_build() {
+        let root = tempfile::tempdir().unwrap();
+        write(root.path(), "pack/src/pack.ts", "old");
+        let mut watcher = Watcher::new(&root.path().join("pack")).unwrap();
+        write(root.path(), "shared/money.ts", "new");
+        watcher.add(vec![root.path().join("shared/money.ts")], Timestamp::from_millis(0));
+        assert!(settle(&mut watcher).source);
+        assert_eq!(settle(&mut watcher), Changes::default());
+    }
+
+    #[test]
     fn notices_renames_links_installations_and_imports_from_elsewhere() {
         let root = tempfile::tempdir().unwrap();
         let (root, dir) = (root.path(), &root.path().join("pack"));
@@ -232,6 +250,7 @@ mod tests {
         let mut watcher = Watcher::new(dir).unwrap();
         watcher.add(
             ["pack/src/pack.ts", "pack/.generated/client.ts", "shared/money.ts"].map(|file| root.join(file)).into(),
+            Timestamp::from_millis(i64::MAX),
         );
         assert_eq!(settle(&mut watcher), Changes::default());
 
