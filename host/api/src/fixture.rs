@@ -1,6 +1,6 @@
 //! The format of a pack's `NAME.request.json` fixtures. The API exports stored runs in it.
 //!
-//! `docs/how-to/test-a-pack.md` describes the format for pack authors.
+//! `docs/reference/fixtures.md` describes the format for pack authors.
 
 use std::collections::BTreeMap;
 

@@ -20,7 +20,7 @@ section! {
         /// unless the listener is bound to loopback.
         #[schemars(length(min = 1))]
         token: Option<String> = None,
-        /// File with the token on its first line. Alternative to `admin.token`.
+        /// File with the token on its first line. Alternative to `admin.token`, and preferred to its variable.
         #[schemars(length(min = 1))]
         token_file: Option<String> = None,
         /// PEM file with the certificate chain, leaf first. Makes the listener serve only HTTPS. Reloaded on change.
@@ -66,7 +66,10 @@ pub(super) fn check_admin(admin: RawAdmin, report: &mut Report) -> AdminConfig {
         }
         (None, Some(file)) => Some(TokenSource::File(file.into())),
         (Some(_), Some(file)) => {
-            report.reject("admin.token_file", "must not be set together with `admin.token`");
+            // The variable also holds the CLI's token, so an operator's shell has it when running `doctor` or `serve`.
+            if !report.is_overridden("admin.token") {
+                report.reject("admin.token_file", "must not be set together with `admin.token`");
+            }
             Some(TokenSource::File(file.into()))
         }
     };

@@ -339,6 +339,8 @@ fn non_loopback_admin_listener_requires_token() {
     );
     let config = load(public, &[("FOREBAY_ADMIN_TOKEN", "a-token-of-20-letters")]).unwrap();
     assert!(matches!(config.admin.token, Some(TokenSource::Inline(_))));
+    let config = load("admin.token_file = '/run/token'", &[("FOREBAY_ADMIN_TOKEN", "the-token-of-a-client")]).unwrap();
+    assert!(matches!(config.admin.token, Some(TokenSource::File(_))));
 }
 
 #[test]

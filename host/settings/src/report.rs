@@ -90,6 +90,11 @@ impl Report {
         self.sources.insert(path.to_owned(), Source::Override(source));
     }
 
+    /// Returns `true` if the key at `path` was set by something other than the file.
+    pub fn is_overridden(&self, path: &str) -> bool {
+        matches!(self.sources.get(path), Some(Source::Override(_)))
+    }
+
     /// Deserializes a validated document. Returns `None` after reporting an error.
     pub fn deserialize<T: DeserializeOwned>(&mut self, document: Value) -> Option<T> {
         let result = serde_path_to_error::deserialize(document);
