@@ -204,14 +204,21 @@ async fn repeat(
     }
 }
 
-/// Reads from the API on one connection that lasts for the whole soak. The other clients connect for each request.
+/// Reads from the API on one connection for as long as the host keeps it. The other clients connect for each request.
 async fn read_api(run: &Run, host: &Host, stop: &impl Fn() -> bool) -> anyhow::Result<()> {
     let mut connection = Connection::open(host.command().admin).await?;
     let read = async |round: usize| {
         let path = API_READS[round % API_READS.len()];
         let mut request = api(Method::GET, path, &json!({}))?;
         authorize(&mut request)?;
-        let response = connection.send(request).await?;
+        let response = match connection.send(request.clone()).await {
+            Ok(response) => response,
+            // The host closes a connection after ten minutes.
+            Err(_) => {
+                connection = Connection::open(host.command().admin).await?;
+                connection.send(request).await?
+            }
+        };
         ensure!(response.status == 200 || asks_for_retry(&response), "{path}: {response:?}");
         Ok(())
     };
