@@ -181,7 +181,8 @@ async fn compiler_is_isolated_restarted_and_ends_with_its_host() -> anyhow::Resu
 
     let [first] = compilers(host_id)?[..] else { anyhow::bail!("expected one compiler") };
     let environment = fs::read_to_string(proc(first).join("environ"))?;
-    assert!(environment.split_terminator('\0').all(|name| name.contains("LIBRARY_PATH=")), "{environment}");
+    let others = Vec::from_iter(environment.split_terminator('\0').filter(|name| !name.contains("LIBRARY_PATH=")));
+    assert_eq!(others, ["RAYON_NUM_THREADS=1"]);
     assert_eq!(fs::read_to_string(proc(first).join("oom_score_adj"))?, "1000\n");
     for target in fs::read_dir(proc(first).join("fd"))?.filter_map(|entry| fs::read_link(entry.ok()?.path()).ok()) {
         ensure!(!target.starts_with(harness.deployment.path()), "inherited {}", target.display());

@@ -76,7 +76,7 @@ async fn panic_reports_message_and_location() {
         let failure = failure(&generation, json!({ "do": behavior, "message": "the moon is full" })).await;
         assert_eq!(failure.class, FailureClass::Panic);
         assert!(failure.message.contains("the moon is full"), "{failure}");
-        assert!(failure.message.contains("hostile/src/lib.rs:"), "{failure}");
+        assert!(failure.message.contains("panicked at src/lib.rs:"), "{failure}");
     }
 }
 
