@@ -76,7 +76,7 @@ function tabulate(code, map) {
   return { files, lines: lines.join() };
 }
 
-/** Removes this directory and its packages from the names of modules, so that a build gives the same bytes anywhere. */
+/** Removes this directory and its packages from the names of modules, so that a pack does not contain their paths. */
 function anonymize(code) {
   const [scripts, packages] = [here, `${here}../node_modules`].map((directory) => relative(".", directory));
   for (const before of ["// ", '"']) {
