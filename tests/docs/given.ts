@@ -33,6 +33,7 @@ export declare const invoice: { id: string };
 export declare const names: string[];
 export declare const orders: Order[];
 export declare const source: string;
+export declare const sendDigest: (context: typeof ctx) => Promise<void>;
 export declare const uploadUrl: string;
 
 // The shapes of payloads, which complete examples may leave out as well.
