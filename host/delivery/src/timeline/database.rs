@@ -12,8 +12,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DB, DBCompressionType, DBRawIterator,
-    ErrorKind, Options, ReadOptions, WriteBatch, WriteBufferManager, WriteOptions,
+    BlockBasedIndexType, BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamilyDescriptor, CompactOptions,
+    DB, DBCompressionType, DBRawIterator, ErrorKind, Options, ReadOptions, WriteBatch, WriteBufferManager,
+    WriteOptions,
 };
 
 use super::frame;
@@ -43,6 +44,9 @@ const WRITEBACK_BYTES: u64 = 512 << 10;
 /// tombstones directly in front of the next due messages.
 const DELETIONS_TRIGGER: usize = 2_048;
 const DELETIONS_WINDOW: usize = 4_096;
+/// A column family is rewritten once it has this many files, if they are smaller than [`SMALL_FILE_BYTES`] on average.
+const SMALL_FILES_MAX: usize = 4;
+const SMALL_FILE_BYTES: usize = 1 << 20;
 /// Maximum open files per shard.
 pub(super) const OPEN_FILES_MAX: i32 = 256;
 /// Open files of a shard with a small backlog: logs, manifest, directories and one table per column family.
@@ -260,7 +264,26 @@ impl Database {
     ///
     /// Table files are hard-linked. Concurrent writes are allowed.
     pub(super) fn create_checkpoint(&self, path: &Path) -> Result<(), IndexError> {
+        self.merge_small_files()?;
         Ok(Checkpoint::new(&self.db)?.create_checkpoint(path)?)
+    }
+
+    /// Compacts the column families that consist mostly of small files.
+    ///
+    /// Each checkpoint flushes a file. Its keys are usually above all earlier ones, so RocksDB moves it to the last
+    /// level unchanged, and keeps it there forever, even if it contains only tombstones.
+    fn merge_small_files(&self) -> Result<(), IndexError> {
+        let files = self.db.live_files()?;
+        let mut options = CompactOptions::default();
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        for family in ColumnFamily::ALL {
+            let own = || files.iter().filter(|file| file.column_family_name == family.as_str());
+            let (count, bytes) = (own().count(), own().map(|file| file.size).sum::<usize>());
+            if count >= SMALL_FILES_MAX && bytes / count < SMALL_FILE_BYTES {
+                self.db.compact_range_cf_opt(self.handle(family), None::<&[u8]>, None::<&[u8]>, &options);
+            }
+        }
+        Ok(())
     }
 
     /// Flushes all memtables, so that the next open has no WAL to replay.
@@ -303,5 +326,29 @@ impl Scan<'_> {
     /// Moves to the previous key.
     pub(super) fn retreat(&mut self) {
         self.iterator.prev();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checkpoints_do_not_accumulate_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let database = Database::open(&dir.path().join("index"), &MemoryBudget::new(8 << 20)).unwrap();
+        for round in 0..40_u64 {
+            let (mut batch, key) = (WriteBatch::new(), round.to_be_bytes());
+            database.put(&mut batch, ColumnFamily::Id, &key, b"due next year");
+            database.put(&mut batch, ColumnFamily::InFlight, &key, b"published at once");
+            database.delete(&mut batch, ColumnFamily::InFlight, &key);
+            database.write(batch).unwrap();
+            database.create_checkpoint(&dir.path().join(round.to_string())).unwrap();
+            let files = database.db.live_files().unwrap().len();
+            assert!(files <= 2 * SMALL_FILES_MAX, "{files} files after {round} checkpoints");
+        }
+        for round in 0..40_u64 {
+            assert!(database.get(ColumnFamily::Id, &round.to_be_bytes(), |_| Some(())).unwrap().is_some());
+        }
     }
 }
