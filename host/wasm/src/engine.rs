@@ -11,7 +11,9 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::num::NonZeroUsize;
 use std::sync::Arc;
 
-use wasmtime::{CacheStore, Config, Enabled, Engine, InstanceAllocationStrategy, PoolingAllocationConfig};
+use wasmtime::{
+    CacheStore, Config, Enabled, Engine, InstanceAllocationStrategy, Memory, MemoryType, PoolingAllocationConfig, Store,
+};
 
 use super::{GuestOptions, LoadError};
 
@@ -38,6 +40,10 @@ pub(super) const TABLE_ELEMENTS_MAX: usize = 20_000;
 /// this size. A smaller memory costs only its own size to reset.
 const MEMORY_RESIDENT_BYTES: usize = 2 * 1024 * 1024;
 const TABLE_RESIDENT_BYTES: usize = 64 * 1024;
+/// Number of idle slots from which a generation takes over one of them, instead of a slot that has never been used.
+///
+/// The slots of an unloaded generation stay resident. With wasmtime's default of 100, rollouts add up to 200 MiB.
+const IDLE_SLOTS_MAX: u32 = 32;
 /// Maximum size of wasmtime's per-instance metadata.
 const INSTANCE_BYTES_MAX: usize = 1024 * 1024;
 
@@ -51,8 +57,24 @@ pub(super) fn start(options: &GuestOptions) -> Result<Engine, LoadError> {
             error = format!("{error:#}"),
             "failed to reserve the guest instance pool; falling back to on-demand allocation"
         );
-        Engine::new(&self::config()).map_err(engine_error)
+        let engine = Engine::new(&self::config()).map_err(engine_error)?;
+        check_address_space(&engine)?;
+        Ok(engine)
     })
+}
+
+/// Fails unless the memories of one call fit in the address space. The host would otherwise start, and run nothing.
+fn check_address_space(engine: &Engine) -> Result<(), LoadError> {
+    let mut store = Store::new(engine, ());
+    for _ in 0..MEMORIES_PER_CALL {
+        Memory::new(&mut store, MemoryType::new(1, None)).map_err(|error| {
+            LoadError(format!(
+                "the address space is too small to run a pack ({error:#}): remove the limit on virtual memory, which \
+                 `ulimit -v` or systemd's `LimitAS` sets"
+            ))
+        })?;
+    }
+    Ok(())
 }
 
 /// The number of threads that compile a component.
@@ -122,6 +144,7 @@ fn pool(options: &GuestOptions) -> Result<PoolingAllocationConfig, LoadError> {
         .max_core_instance_size(INSTANCE_BYTES_MAX)
         .table_elements(TABLE_ELEMENTS_MAX)
         .max_memory_size(memory_bytes)
+        .max_unused_warm_slots(IDLE_SLOTS_MAX)
         .linear_memory_keep_resident(MEMORY_RESIDENT_BYTES)
         .table_keep_resident(TABLE_RESIDENT_BYTES)
         .pagemap_scan(Enabled::No);

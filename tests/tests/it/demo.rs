@@ -122,6 +122,17 @@ async fn demo_fails_and_cleans_up_if_its_host_dies() -> anyhow::Result<()> {
     Ok(())
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn demo_names_the_limit_if_no_pack_fits_the_address_space() -> anyhow::Result<()> {
+    let mut command = Command::new("sh");
+    command.args(["-c", "ulimit -v 4000000; exec \"$0\" demo"]).arg(paths::binary());
+    let output = command.kill_on_drop(true).output().await?;
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("`ulimit -v`"), "{output:?}");
+    Ok(())
+}
+
 #[tokio::test]
 async fn host_cleans_up_if_the_demo_is_killed() -> anyhow::Result<()> {
     let mut demo = Demo::start(&["--stay"])?;

@@ -344,6 +344,19 @@ async fn failed_call_does_not_affect_next_call() {
     }
 }
 
+#[test]
+fn rollouts_reuse_the_slots_of_earlier_generations() {
+    let cache = target_directory().join("guest-cache");
+    let engine = engine::start(&GuestOptions { instances_max: 100, ..options(cache) }).unwrap();
+    let generation = wat::parse_str(r#"(module (memory 1) (data (i32.const 0) "data"))"#).unwrap();
+    for _ in 0..100 {
+        let module = wasmtime::Module::new(&engine, &generation).unwrap();
+        wasmtime::Instance::new(&mut wasmtime::Store::new(&engine, ()), &module, &[]).unwrap();
+    }
+    let slots = engine.pooling_allocator_metrics().unwrap().unused_warm_memories();
+    assert!(slots <= 32, "{slots} idle slots keep memory resident");
+}
+
 // GST-1, GST-5: covers both the resident and the decommitted part of the slot's memory.
 #[test]
 fn reused_pool_slot_has_clean_memory() {

@@ -17,6 +17,9 @@ if (process.versions.node.startsWith("20.")) setFlagsFromString("--experimental-
 
 const EVALUATION_SECONDS_MAX = 20;
 
+/** An address in the first page. The engine's stack takes the first MiB, and grows downwards. */
+const UNUSED_STACK_ADDRESS = 1024;
+
 /** The names under which the first core module exports the addresses of the two libraries that follow it. */
 const LIBRARIES = { wit_dylib_initialize: "componentize_qjs_runtime.wasm", __wasm_call_ctors: "wit-dylib.wasm" };
 
@@ -122,6 +125,11 @@ export async function loadEngine(options) {
           ? `top-level code has run for ${EVALUATION_SECONDS_MAX} s: does it have an endless loop?`
           : `top-level code has crashed the engine (${message}): does it recurse without end?`;
     }
-    return error ? { error } : { component: withMemory(empty, binaries[0], Buffer.from(exports.memory.buffer)) };
+    if (error) return { error };
+    const memory = Buffer.from(exports.memory.buffer);
+    // The host frees the pages from the first data onwards when a pool slot passes to another pack. This includes the
+    // stack among them, which would otherwise stay resident in every slot that the pack has ever used.
+    memory[UNUSED_STACK_ADDRESS] = 1;
+    return { component: withMemory(empty, binaries[0], memory) };
   };
 }
