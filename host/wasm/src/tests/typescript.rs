@@ -56,6 +56,7 @@ async fn typescript_pack_has_the_whole_guest_interface() {
     assert!(hello_bytes < 2_200_000, "a pack without features has {hello_bytes} bytes");
     let PackFile { manifest, component, .. } = build();
     assert!(component.len() < 3_000_000, "{} bytes", component.len());
+    assert!(lowest_data_address(&component) < 4_096, "the stack is not part of the memory image");
     let generation = TestEngine::start().host.load(GenerationNumber(1), Arc::new(manifest), component).await.unwrap();
     check_globals(&generation).await;
     check_steps(&generation).await;
@@ -67,6 +68,9 @@ async fn typescript_pack_has_the_whole_guest_interface() {
     for (name, body, expected) in [
         ("throws", "{}", "panic: TypeError: cannot read property 'b' of undefined\n  at pack.ts:10"),
         ("throws", "{", "invalid_input: the body is not JSON (at pack.ts:10)"),
+        ("throwsNameless", "", "panic: ZodError: []"),
+        ("throwsObject", "", r#"panic: {"code":7}"#),
+        ("throwsWithoutPrototype", "", "panic: {}"),
         ("unawaited", "", "rejected: lost"),
         ("stuck", "", "use `ctx.sleep`"),
         ("loop", "", "`limits.fuel`"),
@@ -74,6 +78,23 @@ async fn typescript_pack_has_the_whole_guest_interface() {
     ] {
         case(&generation, name, body.as_bytes()).assert_fails(expected).await;
     }
+}
+
+/// Returns the address at which the image of the engine's memory starts.
+fn lowest_data_address(component: &[u8]) -> i32 {
+    use wasmparser::{DataKind, Operator, Parser, Payload};
+    let segments = Parser::new(0).parse_all(component).filter_map(|payload| match payload.unwrap() {
+        Payload::DataSection(segments) => Some(segments),
+        _ => None,
+    });
+    let addresses = segments.flatten().filter_map(|segment| match segment.unwrap().kind {
+        DataKind::Active { offset_expr, .. } => match offset_expr.get_operators_reader().read().unwrap() {
+            Operator::I32Const { value } => Some(value),
+            _ => None,
+        },
+        DataKind::Passive => None,
+    });
+    addresses.min().unwrap()
 }
 
 async fn check_globals(generation: &LoadedGeneration) {

@@ -92,6 +92,16 @@ const cases: Record<string, (ctx: Context) => unknown> = {
     for (;;);
   },
   allocate: () => new Uint8Array(1 << 30),
+  // The errors of zod convert to their message alone.
+  throwsNameless() {
+    throw Object.assign(new Error("[]"), { name: "ZodError", toString: () => "[]" });
+  },
+  throwsObject() {
+    throw { code: 7 };
+  },
+  throwsWithoutPrototype() {
+    throw Object.create(null);
+  },
 };
 
 // A run must not inherit this from the build.

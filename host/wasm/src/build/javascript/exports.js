@@ -85,6 +85,16 @@ function createContext(event, state, readings) {
   return new Context(Object.setPrototypeOf(event, Payload.prototype), timer, state, readings, steps);
 }
 
+/** Describes a thrown value. Its own conversion to a string may leave out an error's name, or fail. */
+function describe(error) {
+  try {
+    if (error instanceof Error) return toText(Error.prototype.toString.call(error));
+    return toText(typeof error === "object" ? JSON.stringify(error) : error);
+  } catch {
+    return "a value that cannot be printed was thrown";
+  }
+}
+
 /** Turns a `Failure` into the export's error result. Other exceptions trap, so their message is reported first. */
 function guarded(call) {
   return (...args) => {
@@ -95,7 +105,7 @@ function guarded(call) {
       // `build.js` puts the table in front of the bundle.
       const frames = mapStack(error?.stack, globalThis.forebaySourceLines);
       if (error instanceof Failure) throw lowerFailure(error, frames.split("\n")[1]?.trim());
-      diagnostics.panicked(toText(error) + frames);
+      diagnostics.panicked(describe(error) + frames);
       throw new Error("uncaught exception");
     }
   };
