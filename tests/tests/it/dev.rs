@@ -215,6 +215,21 @@ async fn typescript_edits_reuse_the_build_process_which_ends_with_the_host() -> 
     forebay(dir, &["pack", "build", "orders", "--output", "built.fpk"]);
     assert!(std::fs::read(dir.join("built.fpk"))? == std::fs::read(dir.join("orders/.forebay/dev-0.fpk"))?);
 
+    // An import does not exist yet, and then a tsconfig outside the pack decides what it refers to.
+    std::fs::write(&shared, "export { word } from './later';")?;
+    session.wait_for_output("the previous version keeps serving", 2).await?;
+    std::fs::write(dir.join("later.ts"), "export { word } from 'alias';")?;
+    session.wait_for_output("Could not resolve \"alias\"", 1).await?;
+    for word in ["first", "second"] {
+        std::fs::write(dir.join(format!("{word}.ts")), format!("export const word = '{word}';"))?;
+        let base = json!({"compilerOptions": {"paths": {"alias": [format!("./{word}.ts")]}}});
+        std::fs::write(dir.join("tsconfig.json"), base.to_string())?;
+        if word == "first" {
+            std::fs::write(dir.join("orders/tsconfig.json"), r#"{"extends": "../tsconfig.json"}"#)?;
+        }
+        session.wait_for_output(&format!("done: {word}, world"), 1).await?;
+    }
+
     let descendants = session.descendants();
     session.child.kill().await?;
     let survivors = async || Ok(Vec::from_iter(descendants.iter().copied().filter(|pid| is_running(*pid))));

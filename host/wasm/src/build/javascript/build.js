@@ -8,9 +8,9 @@
 // line `forebay:built` or `forebay:failed`, and names each of the author's files in a line `forebay:input PATH`. The
 // process ends with its input, so it does not outlive its parent.
 
-import { readFileSync, rmSync, writeFileSync } from "node:fs";
+import { existsSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { SourceMap } from "node:module";
-import { relative, resolve } from "node:path";
+import { dirname, relative, resolve } from "node:path";
 import { createInterface } from "node:readline";
 import { fileURLToPath } from "node:url";
 
@@ -92,6 +92,26 @@ function reportInputs(files) {
   }
 }
 
+/** Returns the files whose creation would fix an error of esbuild's, if it is about an import by path. */
+function missingFiles({ text, location }) {
+  const path = /^Could not resolve "([./].*)"$/.exec(text)?.[1];
+  if (!path || !location) return [];
+  const stem = resolve(dirname(location.file), path.replace(/\.js$/, ""));
+  return ["", ".ts", ".js", "/index.ts", "/index.js"].map((suffix) => stem + suffix);
+}
+
+/** Adds a tsconfig file to `files`, and those that it extends by path. */
+function addConfigs(file, files) {
+  if (files.has(file)) return files;
+  files.add(file);
+  // The format allows comments, so it cannot be parsed as JSON.
+  const bases = existsSync(file) ? /"extends"\s*:\s*(\[[^\]]*|"[^"]*")/.exec(readFileSync(file, "utf8"))?.[1] : "";
+  for (const [, base] of (bases ?? "").matchAll(/"([./][^"]*?)(?:\.json)?"/g)) {
+    addConfigs(resolve(dirname(file), `${base}.json`), files);
+  }
+  return files;
+}
+
 const disposers = [];
 const format = async (messages, kind) => (await formatMessages(messages, { kind })).join("").trimEnd();
 
@@ -127,9 +147,9 @@ async function bundler({ plugins, ...options }) {
   return () =>
     rebuild().catch(async (error) => {
       if (!error.errors) throw error;
-      reportInputs(error.errors.map(({ location }) => location?.file));
+      reportInputs(error.errors.flatMap((message) => [message.location?.file, ...missingFiles(message)]));
       let text = await format(error.errors.slice(0, MESSAGES_MAX), "error");
-      if (text.includes("Could not resolve")) {
+      if (/Could not resolve "[^./]/.test(text)) {
         text += "\nInstall npm packages with `npm install` in the pack's directory.";
       }
       if (text.includes("Top-level await")) {
@@ -186,6 +206,7 @@ async function snapshot() {
 }
 
 async function build() {
+  reportInputs(addConfigs(resolve("tsconfig.json"), new Set()));
   const { names, pack } = await features.select();
   reportInputs(pack.files.filter((file) => file !== "<stdin>"));
   if (names.length > 0) console.error(`including the runtime's support for ${names.join(", ")}`);
