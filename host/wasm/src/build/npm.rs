@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use sha2::{Digest, Sha256};
@@ -14,6 +15,11 @@ use crate::LoadError;
 
 /// Marker file containing the digest of the installed lock file.
 const INSTALL_MARKER: &str = ".installed";
+
+const WORK_DIR_PREFIX: &str = ".tmp";
+
+/// Age at which a work directory is removed. If `forebay dev` still uses it, its next build creates another.
+const ABANDONED_AFTER: Duration = Duration::from_hours(24);
 
 /// The oldest major version of Node.js that the tools run on.
 const NODE_VERSION_MIN: u32 = 20;
@@ -45,7 +51,10 @@ impl Tools {
         let lock = File::create(tools_dir.join(".lock")).map_err(io_error)?;
         lock.lock().map_err(io_error)?;
         self.install(&tools_dir, progress)?;
-        tempfile::tempdir_in(&tools_dir).map_err(io_error)
+        let work_dir = tempfile::Builder::new().prefix(WORK_DIR_PREFIX).tempdir_in(&tools_dir).map_err(io_error)?;
+        // The build does not depend on this.
+        let _ = remove_abandoned(&tools_dir, work_dir.path());
+        Ok(work_dir)
     }
 
     /// Installs the tools unless the locked versions are already installed.
@@ -71,6 +80,19 @@ impl Tools {
         }
         std::fs::write(&marker, digest).map_err(access_error(tools_dir))
     }
+}
+
+/// Removes the work directories of builds that were killed long before `newest` was created.
+fn remove_abandoned(tools_dir: &Path, newest: &Path) -> io::Result<()> {
+    let now = newest.metadata()?.modified()?;
+    for entry in std::fs::read_dir(tools_dir)? {
+        let entry = entry?;
+        let is_work_dir = entry.file_name().to_string_lossy().starts_with(WORK_DIR_PREFIX);
+        if is_work_dir && entry.metadata()?.modified()? + ABANDONED_AFTER < now {
+            std::fs::remove_dir_all(entry.path())?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns what `program --version` prints.
@@ -112,6 +134,21 @@ pub(super) fn access_error(directory: &Path) -> impl Fn(io::Error) -> LoadError 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_old_work_directories_are_removed() {
+        let tools = tempfile::tempdir().unwrap();
+        let path = |name| tools.path().join(name);
+        for name in [".tmpOld", "node_modules", ".tmpRunning", ".tmpNew"] {
+            std::fs::create_dir(path(name)).unwrap();
+        }
+        for name in [".tmpOld", "node_modules"] {
+            File::open(path(name)).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        }
+        remove_abandoned(tools.path(), &path(".tmpNew")).unwrap();
+        assert!(!path(".tmpOld").exists());
+        assert_eq!(tools.path().read_dir().unwrap().count(), 3);
+    }
 
     #[test]
     fn old_node_is_named_with_the_version_to_install() {
