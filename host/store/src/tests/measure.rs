@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use forebay_core::model::retention::RetentionPeriods;
 
 use super::*;
+use crate::engine::migrations;
 use crate::engine::sequences::Sequences;
 use crate::query::listing;
 use crate::query::live;
@@ -277,6 +278,13 @@ impl Fixture {
             // about 50 row reads to the next statement.
             RawConnection::Server(_) if Backend::current() == Backend::MariaDb => {
                 raw.execute("SET SESSION use_stat_tables = NEVER").await;
+            }
+            // MySQL counts its reads of the data dictionary too. They occur when a new session opens a table whose
+            // definition was evicted, so this opens all tables beforehand.
+            RawConnection::Server(_) if matches!(Backend::current(), Backend::MySql | Backend::Tidb) => {
+                let tables = migrations::tables(&mut raw.connection()).await.unwrap();
+                let selects = Vec::from_iter(tables.iter().map(|table| format!("SELECT 1 FROM `{table}` WHERE FALSE")));
+                raw.execute(&selects.join(" UNION ALL ")).await;
             }
             RawConnection::Server(_) => {}
         }
