@@ -150,6 +150,13 @@ async fn refused_commands_change_nothing() -> anyhow::Result<()> {
     fs::write(&bad, bytes)?;
     scalar(&bad, "UPDATE schema_migration SET compatible_from = 999 RETURNING version").await?;
     assert_refused("restore", &data, &bad, "run the newer binary").await;
+    for change in [
+        "UPDATE schema_migration SET compatible_from = 1, finished = 0 RETURNING version",
+        "DELETE FROM schema_migration RETURNING version",
+    ] {
+        scalar(&bad, change).await?;
+        assert_refused("restore", &data, &bad, "schema_migration").await;
+    }
 
     let mut other_program = open(&data.join(DATABASE)).await?;
     sqlx::query(COUNT_EVENTS).execute(&mut other_program).await?;

@@ -137,6 +137,11 @@ pub(crate) enum MigrationError {
          its work, and give this one an empty database or data directory"
     )]
     Unreleased,
+    #[error(
+        "the table `schema_migration` does not record the migrations that have built this database: restore a backup \
+         from before that table was changed"
+    )]
+    Unrecorded,
     #[error(transparent)]
     Database(#[from] sqlx::Error),
 }
@@ -236,10 +241,19 @@ pub(crate) async fn pending(
             Err(MigrationError::Database(error)) if is_missing_object(&error) => {
                 Err(MigrationError::Foreign("schema_migration".to_owned()))
             }
+            Ok(report) if report.from == 0 && tables.len() > 1 && !is_interrupted(connection).await? => {
+                Err(MigrationError::Unrecorded)
+            }
             result => result,
         };
     }
     tables.pop().map_or_else(|| Ok(report(migrations, 0)), |table| Err(MigrationError::Foreign(table)))
+}
+
+/// Returns `true` if a migration has started on an engine that can leave it half applied.
+async fn is_interrupted(connection: &mut Connection<'_>) -> Result<bool, sqlx::Error> {
+    let is_stepwise = dialect(connection.engine()).begin_exclusive.is_none();
+    Ok(is_stepwise && !connection.query_all::<Started>(query!(HISTORY)).await?.is_empty())
 }
 
 /// Applies the pending migrations. If there are none, this takes no lock and needs no DDL privilege.

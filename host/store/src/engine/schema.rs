@@ -278,9 +278,10 @@ async fn pending_migrations(connection: &mut SqliteConnection, path: &Path) -> R
 fn migration_error(path: &Path, error: &MigrationError) -> StoreError {
     match error {
         MigrationError::Foreign(_) => foreign_error(path),
-        MigrationError::Incompatible { .. } | MigrationError::Different { .. } | MigrationError::Unreleased => {
-            StoreError::InvalidState(format!("{}: {error}", path.display()))
-        }
+        MigrationError::Incompatible { .. }
+        | MigrationError::Different { .. }
+        | MigrationError::Unreleased
+        | MigrationError::Unrecorded => StoreError::InvalidState(format!("{}: {error}", path.display())),
         MigrationError::Database(error) => open_error(path, error),
     }
 }

@@ -146,7 +146,7 @@ pub async fn restore(
     if !fs::metadata(source).map_err(|error| failure(source, error))?.len().is_multiple_of(page_bytes.into()) {
         return Err(failure(source, "is truncated: copy it again, or use another backup"));
     }
-    let compatibility = migrations::compare(&mut Connection::sqlite(&mut connection), MIGRATIONS).await;
+    let compatibility = migrations::pending(&mut Connection::sqlite(&mut connection), MIGRATIONS).await;
     compatibility.map_err(|error| failure(source, error))?;
     let stored = StoredBlobs::load(&mut connection).await?;
     sqlx::raw_sql(FORK).execute(&mut connection).await?;

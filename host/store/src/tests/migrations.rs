@@ -182,6 +182,17 @@ async fn schema_of_another_build_is_refused() {
     assert!(error.to_string().contains("empty database"), "{error}");
 }
 
+// MIG-3
+#[apply(all_engines)]
+#[tokio::test]
+async fn tables_without_a_history_are_refused() {
+    let fixture = start().await;
+    let mut raw = RawConnection::open(&fixture).await;
+    raw.execute("DELETE FROM schema_migration").await;
+    let error = migrations::pending(&mut raw.connection(), MIGRATIONS).await.unwrap_err();
+    assert!(error.to_string().contains("`schema_migration` does not record"), "{error}");
+}
+
 // MIG-2
 #[apply(all_engines)]
 #[tokio::test]
