@@ -82,9 +82,15 @@ impl From<anyhow::Error> for CliError {
         // Include the whole context chain: the root cause alone lacks the file name.
         match error.downcast_ref::<io::Error>() {
             Some(cause) if cause.kind() == io::ErrorKind::BrokenPipe => CliError::OutputClosed,
-            Some(_) | None => CliError::Failed(format!("{error:#}")),
+            Some(_) | None => CliError::Failed(describe(&error)),
         }
     }
+}
+
+/// Joins an error with its causes, except those that the message before them already quotes.
+fn describe(error: &anyhow::Error) -> String {
+    let causes = error.chain().skip(1).map(ToString::to_string);
+    causes.fold(error.to_string(), |text, cause| if text.ends_with(&cause) { text } else { format!("{text}: {cause}") })
 }
 
 #[cfg(test)]
@@ -98,6 +104,12 @@ mod tests {
         let missing = Err::<(), _>(io::Error::from(io::ErrorKind::NotFound)).context("nowhere/fixtures").unwrap_err();
         let CliError::Failed(message) = CliError::from(missing) else { panic!("expected a generic failure") };
         assert!(message.starts_with("nowhere/fixtures: "), "{message}");
+    }
+
+    #[test]
+    fn quoted_cause_is_not_repeated() {
+        let error = anyhow::anyhow!("the disk is full").context("failed to write: the disk is full").context("backup");
+        assert_eq!(CliError::from(error).message(), "backup: failed to write: the disk is full");
     }
 
     #[test]
