@@ -40,6 +40,11 @@ async fn new_pack_passes_tests_and_serves_event() -> anyhow::Result<()> {
     assert!(forebay(&dir, &["pack", "test", "orders", "--bless"]).status.success());
     assert_eq!(std::fs::read_to_string(&expected)?, original);
 
+    // A failure can be the expected result, but must not become that unnoticed.
+    std::fs::write(dir.join("orders/fixtures/bad.request.json"), r#"{"body": {"kind": "greeting", "subject": 7}}"#)?;
+    let stdout = String::from_utf8(forebay(&dir, &["pack", "test", "orders", "--bless"]).stdout)?;
+    assert!(stdout.ends_with("note: bad now expects a run to fail\n1 of 4 fixtures blessed for orders\n"), "{stdout}");
+
     harness.deployment.host.packs = vec![dir.join("orders/orders-0.1.0.fpk")];
     harness.restart().await?;
     let delivery = signed("one", "greeting", r#"{"kind":"greeting","subject":"world"}"#);

@@ -135,7 +135,7 @@ const VENDORED_FILES: [(&str, &str); 26] = embed_files! {
 const SDK_MANIFEST: &str = include_str!("../../../../sdk/rust/Cargo.toml");
 
 const RUST_GITIGNORE: &str = "/target\n/target-guests\n/.forebay\n*.fpk\n";
-const TS_GITIGNORE: &str = "/node_modules\n/.forebay\n*.fpk\n";
+const TS_GITIGNORE: &str = "/node_modules\n/.forebay\n/target-guests\n*.fpk\n";
 
 /// The directories in which `npx` and `pnpm dlx` put a package that they have fetched for one command.
 const TRANSIENT_DIRECTORIES: [&str; 2] = ["_npx", "dlx"];

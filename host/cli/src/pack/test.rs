@@ -79,6 +79,8 @@ struct FixtureResult {
     error: Option<String>,
     /// Diff from the expected result to the actual one. Empty if they match.
     diff: String,
+    /// Whether the actual result includes a run that has failed.
+    has_failed_run: bool,
 }
 
 pub(super) async fn test(args: Arguments) -> Result<(), CliError> {
@@ -136,7 +138,8 @@ async fn run_fixture(
     bless: bool,
 ) -> anyhow::Result<FixtureResult> {
     let transcript = scenario::play(pack, &fixture::read(dir, &name)?).await;
-    let scenario::Transcript { text: actual, error } = transcript.with_context(|| format!("fixture {name}"))?;
+    let scenario::Transcript { text: actual, error, has_failed_run } =
+        transcript.with_context(|| format!("fixture {name}"))?;
     let expected_file = dir.join(format!("{name}{EXPECTED_SUFFIX}"));
     let expected = if expected_file.exists() { fixture::read_text(&expected_file)? } else { String::new() };
     let diff = diff(&expected, &actual);
@@ -149,7 +152,7 @@ async fn run_fixture(
             "blessed"
         }
     };
-    Ok(FixtureResult { name, status, error, diff })
+    Ok(FixtureResult { name, status, error, diff, has_failed_run })
 }
 
 fn format_report(report: &Report) -> String {
@@ -158,7 +161,13 @@ fn format_report(report: &Report) -> String {
         text.push_str(&format!("{status:<8} {name}\n"));
         text.push_str(diff);
     }
-    let passed = report.fixtures.iter().filter(|fixture| matches!(fixture.status, "same" | "blessed")).count();
-    text.push_str(&format!("{passed} of {} fixtures passed for {}\n", report.fixtures.len(), report.pack));
-    text
+    let with_status = |status| report.fixtures.iter().filter(move |fixture| fixture.status == status);
+    for fixture in with_status("blessed").filter(|fixture| fixture.has_failed_run) {
+        text.push_str(&format!("note: {} now expects a run to fail\n", fixture.name));
+    }
+    let (count, verb) = match with_status("blessed").count() {
+        0 => (with_status("same").count(), "passed"),
+        blessed => (blessed, "blessed"),
+    };
+    text + &format!("{count} of {} fixtures {verb} for {}\n", report.fixtures.len(), report.pack)
 }
