@@ -113,5 +113,10 @@ fn format_queue(pack: &PackName, queue: &api::Queue) -> String {
             &item.explanation,
         ]);
     }
-    format!("{}{} more blocked behind lane heads\n", table.render(), queue.blocked)
+    format!(
+        "{}{} more blocked behind lane heads\nfor runs that wait for steps or signals, see `forebay event show --pack \
+         {pack} --status waiting`\n",
+        table.render(),
+        queue.blocked
+    )
 }

@@ -113,8 +113,7 @@ pub fn check_secret<'t>(
     };
     let detail = format!("{consumer}: {reason}");
     if found.is_empty() {
-        let remedy =
-            "store it with `forebay secret set`, or create its file; work that needs it is rejected or delayed";
+        let remedy = "work that needs the secret is rejected or delayed until this is fixed";
         return Finding::failure(SECRETS_CHECK, detail).with_remedy(remedy);
     }
     let tenants = abbreviate(missing.iter().map(|(tenant, _)| tenant), TENANTS_LISTED_MAX);

@@ -68,7 +68,8 @@ impl std::fmt::Debug for Secret {
 pub enum SecretError {
     /// Neither a tenant file nor a shared file exists.
     #[error(
-        "missing secret `{name}` for tenant `{tenant}`: write it to {tenant}/{name} or {name} in the secrets directory"
+        "missing secret `{name}` for tenant `{tenant}`: run `forebay secret set {name} --tenant {tenant}`, or write it \
+         to {tenant}/{name} or {name} in the secrets directory"
     )]
     Missing {
         /// Tenant that needs the secret.

@@ -102,7 +102,8 @@ fn invalid_files_report_name_and_reason() {
         ("dir", "secret `dir`: is not a regular file"),
         (
             "absent",
-            "missing secret `absent` for tenant `acme`: write it to acme/absent or absent in the secrets directory",
+            "missing secret `absent` for tenant `acme`: run `forebay secret set absent --tenant acme`, or write it to \
+             acme/absent or absent in the secrets directory",
         ),
     ] {
         assert_eq!(fixture.reason("acme", name), expected);
