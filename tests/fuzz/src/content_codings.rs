@@ -41,9 +41,10 @@ async fn check_body(header: &str, bytes: &[u8]) -> bool {
     if let (Ok(whole), Ok(divided)) = (&decoded, receive(header, bytes, PIECES).await) {
         assert!(*whole == divided, "the content depends on the pieces");
     }
-    if let Some(encoded) = encode(header, bytes).await.filter(|_| decoded != Err(BodyError::Unsupported)) {
+    // An empty body is valid in every coding, even in one that is not supported.
+    let is_supported = receive(header, b"x", 1).await != Err(BodyError::Unsupported);
+    if is_supported && let Some(encoded) = encode(header, bytes).await {
         assert_eq!(receive(header, &encoded, PIECES).await.as_deref(), Ok(bytes));
-        // An empty body is valid in every coding.
         let cut = encoded.len().saturating_sub(1 + bytes.len() % 16).max(1);
         let truncated = receive(header, &encoded[..cut], 1).await;
         assert!(truncated.ok().is_none_or(|content| content == bytes), "accepted a part of the content");
@@ -121,5 +122,6 @@ fn seeds() -> Vec<Vec<u8>> {
     seeds.push(seed("zstd, gzip, gzip", &block_on(encode("gzip, gzip", &bomb)).unwrap()));
     seeds.push(seed("deflate", b"\x01\x02\0\xfd\xffhi"));
     seeds.push(seed("UTF-8, identity", text));
+    seeds.push(seed("zstd, zstd", b""));
     seeds
 }
