@@ -37,6 +37,8 @@ const WRITE_BUFFER_DIVISOR: usize = 2;
 const WRITE_BUFFER_BYTES_MAX: usize = 8 << 20;
 /// Total WAL size at which RocksDB flushes and deletes old logs.
 const WAL_BYTES_MAX: u64 = 64 << 20;
+/// Size at which the manifest is rewritten. It grows with every flush, by default to 1 GiB, and each checkpoint copies it.
+const MANIFEST_BYTES_MAX: usize = 1 << 20;
 /// Bytes after which a log or table file starts being written back. Otherwise each flush would sync many megabytes at
 /// once, and delay the commits of an SQLite database on the same disk.
 const WRITEBACK_BYTES: u64 = 512 << 10;
@@ -131,6 +133,7 @@ impl Database {
         options.set_max_background_jobs(BACKGROUND_JOBS);
         options.set_keep_log_file_num(INFO_LOGS_MAX);
         options.set_max_log_file_size(INFO_LOG_BYTES_MAX);
+        options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
         options.set_max_file_opening_threads(1);
         options.set_stats_dump_period_sec(0);
         let families = ColumnFamily::ALL
