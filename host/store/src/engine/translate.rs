@@ -19,6 +19,10 @@ use std::ops::Range;
 use super::dialect::{Engine, Lock};
 use super::syntax::{self, BATCH};
 
+/// With an offset, a lateral subquery runs once per row, in order, whatever the planner believes about the tables.
+/// PostgreSQL would otherwise turn it into a join, and might read its tables first.
+const LATERAL_END: &str = " OFFSET 0) AS found";
+
 /// A statement in one engine's SQL, with gaps for the values.
 #[derive(Default)]
 pub(super) struct Template(Vec<Piece>);
@@ -157,7 +161,7 @@ impl Translator<'_> {
             ([.., "{union_all}"], None) if self.engine == Engine::Postgres => {
                 self.joins_batch = true;
                 self.text("SELECT found.* FROM (").batch().text(") AS batch, LATERAL (");
-                self.copy(0..end - 1).text(") AS found");
+                self.copy(0..end - 1).text(LATERAL_END);
             }
             ([.., "{union_all}"], None) => self.rows("", " UNION ALL ", |this| {
                 this.text("SELECT * FROM (").copy(0..end - 1).text(") AS part");
@@ -195,9 +199,8 @@ impl Translator<'_> {
         let all = 0..self.tokens.len();
         self.joins_batch = true;
         if self.engine == Engine::Postgres {
-            // A lateral subquery runs once per row, in order, whatever the planner believes about the tables.
             self.text("SELECT found.* FROM (").batch().text(") AS input, LATERAL (WITH batch AS (SELECT input.*) ");
-            self.copy(all).text(" OFFSET 0) AS found");
+            self.copy(all).text(LATERAL_END);
         } else {
             let columns: Vec<_> = (0..self.names.len()).map(column).collect();
             self.text(&format!("WITH batch ({}) AS (", columns.join(", "))).batch().text(") ").copy(all);
@@ -483,7 +486,7 @@ mod tests {
         expect![[r#"
             SELECT * FROM (SELECT b FROM t LIMIT coalesce($n0, 0)) AS part UNION ALL SELECT * FROM (SELECT b FROM t LIMIT coalesce($n1, 0)) AS part
             SELECT * FROM (SELECT b FROM t LIMIT $n0) AS part UNION ALL SELECT * FROM (SELECT b FROM t LIMIT $n1) AS part
-            SELECT found.* FROM (SELECT unnest($n[]) AS column1) AS batch, LATERAL (SELECT b FROM t LIMIT batch.column1) AS found
+            SELECT found.* FROM (SELECT unnest($n[]) AS column1) AS batch, LATERAL (SELECT b FROM t LIMIT batch.column1 OFFSET 0) AS found
         "#]].assert_eq(&rendered("SELECT b FROM t LIMIT :n {union_all}", &["n"]));
     }
 

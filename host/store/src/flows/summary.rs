@@ -59,7 +59,7 @@ const FAILED_ATTEMPTS: &str = "
     WHERE message.id = :id AND logged.slot < :limit {union_all}";
 
 /// Selects the latest run of a child's Event.
-const CHILD: &str = "
+pub(crate) const CHILD: &str = "
     SELECT event.id AS event_id, work_item.id, {run_status} AS status
     FROM event {join} work_item AS original ON original.ordinal = {original_item}
     LEFT JOIN work_item AS replay {indexed_by:work_item_replays} ON original.replayed_at IS NOT NULL

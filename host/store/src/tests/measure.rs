@@ -221,6 +221,14 @@ impl Fixture {
         .await
     }
 
+    pub(super) async fn read_cost(&self, query: Query) -> u64 {
+        self.measure(async |tx, meter| {
+            tx.connection.query(query).await.unwrap();
+            meter.lap(tx).await
+        })
+        .await
+    }
+
     async fn search_costs<T, Id>(
         &self,
         search: impl AsyncFn(&mut Transaction<'_>, PageRequest<Id>) -> Page<T, Id>,

@@ -8,6 +8,8 @@ use super::backlog::BacklogShape;
 use super::measure::{Costs, start_measured};
 use super::publishing::{acquire, admit, record, shard};
 use super::*;
+use crate::engine::query;
+use crate::flows::summary;
 
 /// Delivers `rows` events. `source` maps each index to a source key.
 async fn fill(fixture: &Fixture, name: &str, rows: usize, source: impl Fn(usize) -> Option<String>) {
@@ -187,4 +189,17 @@ async fn cheap_stats_do_not_read_the_backlog() {
     raw.connection().execute_raw(analyze).await.unwrap();
     let busy = fixture.cheap_stats_cost().await;
     assert!(busy < idle + 500, "{busy} with a backlog, {idle} without");
+}
+
+#[apply(all_engines)]
+#[tokio::test]
+async fn child_is_found_without_reading_other_events() {
+    let fixture = start_measured().await;
+    let mut raw = RawConnection::open(&fixture).await;
+    raw.add_dead_history(5_000).await;
+    let analyze = raw.connection().engine().select("SELECT 1", "ANALYZE TABLE event, work_item", "ANALYZE");
+    raw.connection().execute_raw(analyze).await.unwrap();
+    let id: EventId = raw.connection().query_one(query!("SELECT id FROM event WHERE ordinal = 1")).await.unwrap();
+    let cost = fixture.read_cost(query!(summary::CHILD, id)).await;
+    assert!(cost < 500, "{cost}");
 }
