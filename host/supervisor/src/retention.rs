@@ -166,8 +166,8 @@ impl RetentionTask {
         }
     }
 
-    /// Deletes one page. A pass begins with source state, the audit log, parked events, rate buckets and the steps of
-    /// deleted runs, for which this returns `None`.
+    /// Deletes one page. A pass begins with source state, the audit log, parked events, rate buckets, the steps of
+    /// deleted runs and the counters of old generations, for which this returns `None`.
     async fn purge(&self, category: usize, cursor: Option<RetentionCursor>) -> Result<Option<PurgePage>, StoreError> {
         let (store, now) = (&self.shared.store, self.shared.env.now());
         if (category, cursor) == (0, None) {
@@ -179,7 +179,7 @@ impl RetentionTask {
             counter!(REMOVED, "kind" => "parked_events").increment(parked as u64);
             let buckets = store.purge_rate_buckets(now).await?;
             let is_full = [states, entries, parked, buckets].contains(&(PURGE_PAGE_MAX as usize));
-            if is_full || store.purge_journals().await? {
+            if is_full || store.purge_journals().await? || store.fold_old_counters().await? {
                 return Ok(None);
             }
         }

@@ -2,19 +2,27 @@
 //!
 //! Every write connection has a stripe of its own, so no transaction waits for another's counter row. Stripes are not
 //! reused after a restart. To bound their number, a host that starts folds all of them into stripe 0.
+//!
+//! Each generation of a pack has counters of its own, and claims read those of the whole pack. Retention therefore
+//! folds the counters of inactive generations too, and removes those that are zero.
 
-use crate::engine::{columns, query};
+use std::collections::BTreeMap;
+
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::storage::Usage;
 use forebay_platform::env::Env;
 
 use super::{COUNT_MESSAGES, COUNT_WORK_ITEMS, Transaction, usage};
+use crate::engine::{Connection, columns, query};
+use crate::{Store, StoreError};
 
-/// Maximum number of rows of each table that one start folds. A host leaves far fewer behind.
+/// Maximum number of rows of each table that one transaction folds.
 const FOLDED_ROWS_MAX: u32 = 1_024;
 
 const WORK_ITEMS: &str = "
-    SELECT pack, work_type, generation, state, stripe, count FROM work_item_counter WHERE stripe <> 0
+    SELECT pack, work_type, generation, state, stripe, count FROM work_item_counter AS counter
+    WHERE (stripe <> 0 OR count = 0) AND (:only_inactive = 0
+        OR NOT EXISTS (SELECT 1 FROM pack WHERE name = counter.pack AND active_generation = counter.generation))
     ORDER BY pack, work_type, generation, state, stripe LIMIT :limit";
 
 const MESSAGES: &str = "
@@ -31,8 +39,7 @@ const DELETE_USAGE: &str = "
 
 const DELETE_WORK_ITEMS: &str = "
     DELETE FROM work_item_counter
-    WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND state = :state AND stripe = :stripe
-        AND count = 0";
+    WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND state = :state AND count = 0";
 
 const DELETE_MESSAGES: &str = "DELETE FROM message_counter WHERE state = :state AND stripe = :stripe AND count = 0";
 
@@ -41,20 +48,49 @@ pub(crate) fn random(env: &Env) -> i64 {
     env.id_entropy().into_iter().take(7).fold(0, |stripe, byte| stripe << 8 | i64::from(byte))
 }
 
+impl Store {
+    /// Folds a page of the counters of inactive generations. Returns `true` if more may remain.
+    pub async fn fold_old_counters(&self) -> Result<bool, StoreError> {
+        self.write("fold_counters", |tx| Box::pin(fold_work_items(&mut tx.connection, Generations::Inactive))).await
+    }
+}
+
+/// The generations whose counters are folded.
+#[derive(PartialEq, Eq)]
+enum Generations {
+    All,
+    /// Leaves out the rows that writers are using all the time.
+    Inactive,
+}
+
+/// Folds a page of WorkItem counters. Returns `true` if the page was full.
+async fn fold_work_items(connection: &mut Connection<'_>, generations: Generations) -> Result<bool, sqlx::Error> {
+    let only_inactive = generations == Generations::Inactive;
+    let rows = connection.query(query!(WORK_ITEMS, only_inactive, limit = FOLDED_ROWS_MAX)).await?;
+    // The codes stay integers, because newer hosts may use some that this one does not know.
+    let rows: Vec<(PackName, i64, i64, i64, i64, i64)> =
+        rows.all(columns!(pack, work_type, generation, state, stripe, count))?;
+    let is_full = rows.len() == FOLDED_ROWS_MAX as usize;
+    let mut counters: BTreeMap<_, BTreeMap<i64, i64>> = BTreeMap::new();
+    for (pack, work_type, generation, state, stripe, count) in rows {
+        let changes = counters.entry((pack, work_type, generation, state)).or_default();
+        *changes.entry(0).or_default() += count;
+        *changes.entry(stripe).or_default() -= count;
+    }
+    for ((ref pack, work_type, generation, state), changes) in counters {
+        let add = |(stripe, count)| query!(COUNT_WORK_ITEMS, pack, work_type, generation, state, stripe, count);
+        connection.buffer(changes.into_iter().map(add));
+        connection.buffer(query!(DELETE_WORK_ITEMS, pack, work_type, generation, state));
+    }
+    Ok(is_full)
+}
+
 /// Moves all counts to stripe 0. It only adds and subtracts, so it is correct while the stripes are in use.
 pub(crate) async fn fold(tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
     let connection = &mut tx.connection;
-    let work_items = connection.query(query!(WORK_ITEMS, limit = FOLDED_ROWS_MAX)).await?;
     let messages = connection.query(query!(MESSAGES, limit = FOLDED_ROWS_MAX)).await?;
     let stored = connection.query(query!(USAGE, shared_stripes = usage::STRIPES, limit = FOLDED_ROWS_MAX)).await?;
-    // The codes stay integers, because newer hosts may use some that this one does not know.
-    let work_items: Vec<(PackName, i64, i64, i64, i64, i64)> =
-        work_items.all(columns!(pack, work_type, generation, state, stripe, count))?;
-    for (ref pack, work_type, generation, state, stripe, count) in work_items {
-        let add = |stripe: i64, count: i64| query!(COUNT_WORK_ITEMS, pack, work_type, generation, state, stripe, count);
-        connection.buffer([add(0, count), add(stripe, -count)]);
-        connection.buffer(query!(DELETE_WORK_ITEMS, pack, work_type, generation, state, stripe));
-    }
+    fold_work_items(connection, Generations::All).await?;
     for (state, stripe, count) in messages.all::<(i64, i64, i64)>(columns!(state, stripe, count))? {
         let add = |stripe: i64, count: i64| query!(COUNT_MESSAGES, state, stripe, count);
         connection.buffer([add(0, count), add(stripe, -count)]);

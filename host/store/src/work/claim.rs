@@ -141,16 +141,18 @@ const PROCESSING_ROWS: &str = "
     FROM work_item_counter WHERE pack = :pack AND state = {processing}";
 
 /// Finds the earliest `sort_key` from a given time among delayed and processing rows. Takes one index seek per counter
-/// row and queue class.
+/// and queue class.
 const NEXT_CLAIMABLE: &str = "
     SELECT min((
         SELECT {min}(sort_key) FROM work_item
         WHERE pack = counter.pack AND work_type = counter.work_type AND generation = counter.generation
             AND state = counter.state AND state IN ({claimable}) AND queue_class = class.code
             AND ready_tenant = '' AND sort_key >= :from))
-    FROM work_item_counter AS counter
-    CROSS JOIN (SELECT {interactive} AS code UNION ALL SELECT {default} UNION ALL SELECT {bulk}) AS class
-    WHERE counter.pack = :pack AND counter.state IN ({delayed}, {processing})";
+    FROM (
+        SELECT pack, work_type, generation, state FROM work_item_counter
+        WHERE pack = :pack AND state IN ({delayed}, {processing})
+        GROUP BY pack, work_type, generation, state) AS counter
+    CROSS JOIN (SELECT {interactive} AS code UNION ALL SELECT {default} UNION ALL SELECT {bulk}) AS class";
 
 /// Returns the distinct scopes that a request covers.
 pub(crate) fn scopes(request: &ClaimRequest) -> BTreeSet<Scope> {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use forebay_api::{DeletedRows, RetentionPass, RetentionPhase};
 use forebay_core::model::retention::{DAY, RetentionPeriods};
-use forebay_store::testing::{Fixture, done};
+use forebay_store::testing::{Fixture, RawConnection, done};
 use forebay_store::{FinishOutcome, PURGE_PAGE_MAX, StoreError};
 
 use super::super::retention::{RetentionOptions, RetentionTask};
@@ -104,4 +104,21 @@ async fn store_failure_is_retried() {
         (retention_task.progress().phase, retention_task.progress().last_pass),
         (RetentionPhase::Deleting, None)
     );
+}
+
+#[tokio::test]
+async fn pass_removes_the_counters_that_rollouts_leave_behind() {
+    let fixture = Fixture::new().await;
+    let mut raw = RawConnection::open(&fixture).await;
+    raw.execute(
+        "WITH RECURSIVE number (n) AS (SELECT 2 UNION ALL SELECT n + 1 FROM number WHERE n < 1000)
+        INSERT INTO work_item_counter (pack, work_type, generation, state, stripe, count)
+        SELECT 'github', 1, n, 1, column1, column2 FROM number, (VALUES (0, 1), (5, 2), (6, -3))",
+    )
+    .await;
+    let retention_task = retention_task(&fixture);
+    retention_task.tick().await;
+    fixture.advance(START_AFTER);
+    run_pass(&retention_task).await;
+    assert_eq!(raw.count("SELECT count(*) FROM work_item_counter").await, 0);
 }

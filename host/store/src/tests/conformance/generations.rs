@@ -235,3 +235,30 @@ async fn counter_drift_does_not_block_work() {
     assert_eq!(fixture.claim_on(SECOND).await.len(), 1);
     raw.close().await;
 }
+
+// STA-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn counters_of_inactive_generations_are_folded() {
+    const ROWS: &str = "SELECT count(*) FROM work_item_counter WHERE generation = 1";
+    let fixture = start().await;
+    for key in ["finished", "pending"] {
+        fixture.deliver(key, None).await;
+    }
+    fixture.finish_next(done(vec![])).await;
+    let mut raw = RawConnection::open(&fixture).await;
+    let while_active = raw.count(ROWS).await;
+    assert!(!fixture.store.fold_old_counters().await.unwrap());
+    assert_eq!(raw.count(ROWS).await, while_active);
+
+    fixture.stage(2, patterned_bytes(10)).await;
+    fixture.activate(SECOND).await;
+    assert!(!fixture.store.fold_old_counters().await.unwrap());
+    assert_eq!(raw.count(ROWS).await, 2, "only `ready` and `done` are not zero");
+
+    let item = fixture.claim_on(FIRST).await.pop().unwrap();
+    fixture.finish(&item, done(vec![])).await;
+    assert!(!fixture.store.fold_old_counters().await.unwrap());
+    assert_eq!(raw.count(ROWS).await, 1);
+    fixture.assert_counters_match().await;
+}
