@@ -42,6 +42,7 @@ fn seeds() -> Vec<Vec<u8>> {
     let seeds = [
         "https://app.example/in\npage=2&access_token=a&x=s3cr3t&s3cr3t=1&_method=PUT&token=",
         "https://app.example/in?account=1&a[b]=2\n%61ccount=2&account[]=3&x=1;account=4&a[c]=5&a.b",
+        "https://app.example/in?a%3Bb=1&;\na;b=2&;&c;d",
         "https://app.example/\nq=\"ü <redacted>\"#&&=&%ff=%",
     ];
     seeds.map(Vec::from).into()

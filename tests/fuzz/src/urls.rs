@@ -79,6 +79,7 @@ fn seeds() -> Vec<Vec<u8>> {
         "https://api.example/v1/?account=1\n/items/a%2Fb?page=2",
         "https://A.example.:8443/a/b\n/.x./%2e%2ex/..x;y",
         "http://a.example/a?b%20c=1\n?b+c=2",
+        "http://a.example/a?b%3Bc=1\n?b;c=2",
         "http://127.0.0.1:80/a\n/%252e%252e/",
         "http://0x7f.1/\n",
         "http://169.254.169.254\n?a",

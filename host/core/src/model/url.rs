@@ -326,8 +326,10 @@ impl FoldedName {
     }
 }
 
+/// Returns every name that a receiver may find in `query`. Some also separate parameters at `;`, and others do not.
 pub(super) fn parameter_names(query: &str) -> impl Iterator<Item = Vec<u8>> {
-    let names = query.split(['&', ';']).filter(|pair| !pair.is_empty()).filter_map(|pair| pair.split('=').next());
+    let pairs = query.split(['&', ';']).chain(query.split('&').filter(|pair| pair.contains(';')));
+    let names = pairs.filter(|pair| !pair.is_empty()).filter_map(|pair| pair.split('=').next());
     names.map(|name| decode_fully(name).into_iter().map(|byte| if byte == b'+' { b' ' } else { byte }).collect())
 }
 
@@ -466,6 +468,18 @@ mod tests {
             assert_eq!(forwarded(&format!("{name}=2")), format!("?{name}=2"));
         }
         assert_eq!(forwarded("[_method]=PUT&_method%00=PUT&.method=PUT&method=x"), "?method=x");
+    }
+
+    // CRD-3, FWD-4
+    #[test]
+    fn semicolon_may_separate_parameters_or_be_part_of_a_name() {
+        for (fixed, query) in
+            [("a=1", "x;a=2"), ("x=1;a=1", "a=2"), ("a%3Bb=1", "a;b=2"), ("a;b=1", "a%3Bb=2"), (";", ";")]
+        {
+            let base = parse(&format!("https://a.example/?{fixed}")).unwrap();
+            assert_eq!(join(&base, &format!("?{query}")), Err(PathError::ReservedParameter), "{fixed}");
+            assert_eq!(crate::model::query::forwarded(&base, query.as_bytes()), "", "{fixed}");
+        }
     }
 
     #[test]
