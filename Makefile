@@ -106,7 +106,7 @@ test-setup:
 
 .PHONY: test-duration
 test-duration:
-	@echo "The tests take about 50 minutes on two cores, after the debug build."
+	@echo "The tests take about an hour on two cores, after the debug build."
 
 .PHONY: test
 test: test-duration test-setup guests ## Run all tests
