@@ -31,7 +31,8 @@ struct Summary {
 
 impl Connector for Backfill {
     async fn run(ctx: &Context) -> Result<(), Failure> {
-        let (stripe, crm) = (ctx.destination("stripe"), ctx.destination("crm"));
+        let stripe = ctx.destination("stripe");
+        let crm = ctx.destination("crm");
         let mut summary = Summary::default();
         let mut request = stripe.get("/v1/customers");
         loop {

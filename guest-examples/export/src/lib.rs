@@ -29,7 +29,8 @@ impl Connector for Export {
         }
         completed?;
 
-        let (mut path, mut pages) = (format!("{job}/results?maxRecords=1000"), 0);
+        let mut path = format!("{job}/results?maxRecords=1000");
+        let mut pages = 0;
         loop {
             let page = salesforce.get(&path).await?;
             pages += 1;

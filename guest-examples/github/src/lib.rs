@@ -73,7 +73,9 @@ impl Notification {
             Self::PullRequest { repository, action, number, title, url, .. }
                 if matches!(action.as_str(), "opened" | "reopened") =>
             {
-                let (repository, title, url) = (repository.clone(), title.clone(), url.clone());
+                let repository = repository.clone();
+                let title = title.clone();
+                let url = url.clone();
                 Some(Self::Reminder { repository, number: *number, title, url })
             }
             _ => None,
@@ -130,7 +132,8 @@ struct PullRequestEvent {
 impl From<PullRequestEvent> for Notification {
     fn from(event: PullRequestEvent) -> Self {
         let Subject { number, title, html_url: url } = event.pull_request;
-        let (repository, by) = (event.repository.full_name, event.sender.login);
+        let repository = event.repository.full_name;
+        let by = event.sender.login;
         Self::PullRequest { repository, action: event.action, number, title, url, by }
     }
 }
@@ -146,7 +149,8 @@ struct IssueEvent {
 impl From<IssueEvent> for Notification {
     fn from(event: IssueEvent) -> Self {
         let Subject { number, title, html_url: url } = event.issue;
-        let (repository, by) = (event.repository.full_name, event.sender.login);
+        let repository = event.repository.full_name;
+        let by = event.sender.login;
         Self::Issue { repository, action: event.action, number, title, url, by }
     }
 }

@@ -75,7 +75,8 @@ pub(crate) fn router(
         waits: Arc::new(Waits::new(options.connections_max, store.clone())),
         store,
     });
-    let (operators, applications) = (Quota::with_reserve(REQUESTS_MAX), Quota::with_reserve(APPLICATION_REQUESTS_MAX));
+    let operators = Quota::with_reserve(REQUESTS_MAX);
+    let applications = Quota::with_reserve(APPLICATION_REQUESTS_MAX);
     operations.iter().fold(Router::new(), |router, operation| {
         let endpoint =
             Arc::new(Endpoint { operation: Arc::clone(operation), deps: deps.clone(), limits: Arc::clone(&limits) });
@@ -102,7 +103,8 @@ async fn limit(
     let _turn = if endpoint.operation.waits { endpoint.wait(&caller, &mut parts).await? } else { None };
     let tenant = caller.tenant.clone();
     let request_permit = quota.acquire(tenant.as_ref(), 1).map_err(|_| denied(ApiError::Busy))?;
-    let (is_large, limits) = (endpoint.operation.is_large, Arc::clone(&endpoint.limits));
+    let is_large = endpoint.operation.is_large;
+    let limits = Arc::clone(&endpoint.limits);
     let deadline = env::deadline(endpoint.operation.timeout);
     let respond = async move {
         let _permit = request_permit;
@@ -145,7 +147,9 @@ impl Endpoint {
         let query = Query::<WaitTime>::from_request_parts(parts, deps).await;
         let Ok(Some(duration)) = query.and_then(|Query(wait)| wait.duration()) else { return Ok(None) };
         let _waiting = limits.waits.admit(caller)?;
-        let (endpoint, own_caller, mut own_parts) = (Arc::clone(self), caller.clone(), parts.clone());
+        let endpoint = Arc::clone(self);
+        let own_caller = caller.clone();
+        let mut own_parts = parts.clone();
         limits.waits.read(caller, async move { endpoint.authorize(&own_caller, &mut own_parts).await }).await?;
         self.check_query(parts)?;
         wait_for_end(deps, scope::run_in_path(deps, parts).await?, duration).await?;

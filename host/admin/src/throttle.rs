@@ -50,7 +50,8 @@ impl Throttle {
         self.unlogged.fetch_add(1, Ordering::Relaxed);
         let now = self.clock.monotonic();
         if self.log.should_log(now) {
-            let (address, failures) = (connection.peer().ip(), self.unlogged.swap(0, Ordering::Relaxed));
+            let address = connection.peer().ip();
+            let failures = self.unlogged.swap(0, Ordering::Relaxed);
             tracing::warn!(%address, reason, failures, "refused an API token");
         }
         let now = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);

@@ -51,7 +51,9 @@ impl Waits {
         caller: &Caller,
         read: impl Future<Output = Result<T, ApiError>> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let (turn, tenant, store) = (self.turn(caller).await, caller.tenant.clone(), self.store.clone());
+        let turn = self.turn(caller).await;
+        let tenant = caller.tenant.clone();
+        let store = self.store.clone();
         let task = env::spawn("run request", async move {
             let _turn = turn;
             match tenant {

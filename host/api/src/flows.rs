@@ -226,7 +226,8 @@ impl Journal {
 impl From<journal::Step> for JournalStep {
     fn from(step: journal::Step) -> Self {
         let response = step.response().map(StepResponse::from);
-        let (operation, (outcome, finished_at)) = (step.operation, step.finished.unzip());
+        let operation = step.operation;
+        let (outcome, finished_at) = step.finished.unzip();
         let request = operation.request();
         Self {
             number: step.number,

@@ -50,7 +50,8 @@ pub(super) async fn backup(Arguments { file, store }: Arguments) -> Result<(), C
         );
     }
     let blobs = Some(forebay_store::backup_blobs_path(&file)).filter(|path| path.exists());
-    let (file, blobs) = (file.to_string_lossy(), blobs.as_deref().map(Path::to_string_lossy));
+    let file = file.to_string_lossy();
+    let blobs = blobs.as_deref().map(Path::to_string_lossy);
     let with_blobs = blobs.as_ref().map(|blobs| format!(" and {blobs}")).unwrap_or_default();
     let text = format!("wrote {file} ({bytes} bytes){with_blobs}; back up the secrets directory separately\n");
     Ok(print_as(

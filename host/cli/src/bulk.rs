@@ -203,7 +203,8 @@ impl Bulk {
         query: Query,
         to_targets: impl Fn(T) -> I,
     ) -> Result<Vec<Target>, CliError> {
-        let (mut targets, mut after) = (Vec::new(), None);
+        let mut targets = Vec::new();
+        let mut after = None;
         loop {
             let page = search::page(&self.client, &query, after, PAGE_ROWS_MAX as usize).await?;
             targets.extend(page.items.into_iter().flat_map(&to_targets));

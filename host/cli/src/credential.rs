@@ -173,7 +173,8 @@ fn read_trimmed(source: impl Read) -> io::Result<String> {
 }
 
 async fn rekey(host: &HostArguments) -> Result<(), CliError> {
-    let (client, mut total) = (Client::new(host)?, 0);
+    let client = Client::new(host)?;
+    let mut total = 0;
     loop {
         let Rekeyed { key_id, rekeyed, remaining } = client.post("/api/v1/rekey").await?.json()?;
         total += rekeyed;

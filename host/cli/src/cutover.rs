@@ -46,7 +46,8 @@ pub(super) struct Arguments {
 }
 
 pub(super) async fn run(Arguments { pack, step, lease, host }: Arguments) -> Result<(), CliError> {
-    let (client, path) = (Client::new(&host)?, format!("/api/v1/packs/{pack}/cutover"));
+    let client = Client::new(&host)?;
+    let path = format!("/api/v1/packs/{pack}/cutover");
     let response = loop {
         let Some(step) = step else { break client.get(&path).await? };
         let response = client.post_json(&path, &api::CutoverRequest { step, lease_ms: lease }).await?;

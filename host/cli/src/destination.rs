@@ -199,7 +199,8 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
 
 async fn bind(args: BindArguments) -> Result<(), CliError> {
     let BindArguments { target: TargetArguments { name, host }, tenant, url, credential, rate_limit, delete } = args;
-    let (client, path) = (Client::new(&host)?, format!("/api/v1/destinations/{name}/bindings/{tenant}"));
+    let client = Client::new(&host)?;
+    let path = format!("/api/v1/destinations/{name}/bindings/{tenant}");
     if delete {
         return client.delete(&path).await?.print(&host, |_: Binding| format!("unbound {name} from {tenant}\n"));
     }
@@ -239,7 +240,8 @@ async fn set(args: SetArguments) -> Result<(), CliError> {
     let query = Query::new(format!("/api/v1/destinations/{name}"))
         .param("reorder", reorder.then_some(true))
         .param("version", version);
-    let (client, path) = (Client::new(&host)?, query.as_str());
+    let client = Client::new(&host)?;
+    let path = query.as_str();
     let response = if replace { client.put(path, &document).await? } else { client.patch(path, &document).await? };
     response.print(&host, |DestinationUpdated { destination, notes }: DestinationUpdated| {
         let notes: String = notes.iter().map(|note| format!("note: {}\n", sanitize(note))).collect();
@@ -274,8 +276,8 @@ fn format_destination(destination: &DestinationStatus) -> String {
         settings.map(|settings| settings.permanent_statuses.join(", ")).filter(|list| !list.is_empty());
     let rules = settings.map(|settings| &settings.response_rules).filter(|rules| !rules.is_empty());
     let headers = settings.map(|settings| &settings.headers).filter(|headers| !headers.is_empty());
-    let (rules, headers) =
-        (rules.map(|rules| plural(rules.len() as u64, "rule")), headers.map(|headers| json!(headers)));
+    let rules = rules.map(|rules| plural(rules.len() as u64, "rule"));
+    let headers = headers.map(|headers| json!(headers));
     let pending = destination.pending.map(format_pending);
     let mut pairs: Vec<(_, Option<&dyn Display>)> = vec![
         ("destination", Some(&destination.name)),

@@ -69,7 +69,8 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     if targets.iter().map(|target| &target.name).collect::<BTreeSet<_>>().len() < targets.len() {
         return Err(CliError::Usage("--to has the same URL or name twice".to_owned()));
     }
-    let (provider, data) = (&args.provider, &args.host.data);
+    let provider = &args.provider;
+    let data = &args.host.data;
     // A running host would pick up the new secrets, and reject its webhooks.
     forebay_store::check_unlocked(data)?;
     let mut secrets = ImportedSecrets { directory: data.join("secrets"), replaced: Vec::new() };
@@ -89,7 +90,8 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
         }
     }
     write_private(data, "forward.toml", text.as_bytes())?;
-    let (public_url, tenants) = (config.intake.public_url.clone(), config.tenants.clone());
+    let public_url = config.intake.public_url.clone();
+    let tenants = config.tenants.clone();
     let [scheme, admin_scheme] = [&config.intake.tls_cert_file, &config.admin.tls_cert_file]
         .map(|file| if file.is_some() { "https" } else { "http" });
     let launch = LaunchOptions { data: data.clone(), secrets: None, packs: Vec::new() };

@@ -27,7 +27,8 @@ Exit codes:
 
 /// Replaces the flat list of subcommands in the help of `forebay` with [`GROUPS`].
 pub(super) fn with_overview(forebay: Command) -> Command {
-    let (header, literal) = (forebay.get_styles().get_header(), forebay.get_styles().get_literal());
+    let header = forebay.get_styles().get_header();
+    let literal = forebay.get_styles().get_literal();
     let mut template = String::from("{about}\n\n{usage-heading} {usage}\n");
     for (heading, names) in GROUPS {
         let _ = writeln!(template, "\n{header}{heading}:{header:#}");

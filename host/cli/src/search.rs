@@ -173,7 +173,8 @@ pub(super) async fn list<T: DeserializeOwned + Serialize>(
     Page { after, limit }: Page,
     table: fn(&[T]) -> String,
 ) -> Result<(), CliError> {
-    let (client, limit) = (Client::new(host)?, limit as usize);
+    let client = Client::new(host)?;
+    let limit = limit as usize;
     let mut found = List { items: Vec::new(), next: after };
     for _ in 0..LIST_PAGES_MAX {
         let page: List<T> = page(&client, &query, found.next, limit - found.items.len()).await?;

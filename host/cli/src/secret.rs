@@ -66,7 +66,8 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
     | Command::Set { target: Target { owner, .. }, .. }
     | Command::Delete(Target { owner, .. })) = &command;
     let Owner { tenant, host } = owner;
-    let (client, path) = (Client::new(host)?, format!("/api/v1/tenants/{tenant}/secrets"));
+    let client = Client::new(host)?;
+    let path = format!("/api/v1/tenants/{tenant}/secrets");
     match &command {
         Command::Show(_) => search::list_all(host, Query::new(path), secret_table).await,
         Command::Set { misplaced, .. } if !misplaced.is_empty() => {

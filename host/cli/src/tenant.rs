@@ -177,7 +177,8 @@ async fn set(args: &SetArguments, state: Option<TenantState>) -> Result<(), CliE
 }
 
 async fn follow_erasure(target: &Target) -> Result<(), CliError> {
-    let (name, mut shown) = (&target.name, String::new());
+    let name = &target.name;
+    let mut shown = String::new();
     eprintln!("erasing {name}; this continues if you stop waiting");
     while let Some(Tenant { erasure: Some(erasure), .. }) = target.find().await? {
         if std::mem::replace(&mut shown, format_erasure(&erasure)) != shown {
@@ -192,7 +193,8 @@ async fn follow_erasure(target: &Target) -> Result<(), CliError> {
 fn tenant_table(tenants: &[Tenant]) -> String {
     let mut table = Table::new(["TENANT", "STATE", "ORIGIN", "WEIGHT", "MIB", "ROWS", "QUOTA", "PACKS"]);
     for tenant in tenants {
-        let (Tenant { name, state, weight, storage, .. }, [mib, rows]) = (tenant, format_storage(&tenant.storage));
+        let Tenant { name, state, weight, storage, .. } = tenant;
+        let [mib, rows] = format_storage(&tenant.storage);
         table.row([name, state, &origin(tenant), weight, &mib, &rows, &storage.level, &format_packs(tenant)]);
     }
     table.render()

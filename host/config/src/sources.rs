@@ -92,7 +92,8 @@ impl Sources<'_> {
         let names = names.map(|(name, _)| name.to_string_lossy().into_owned());
         let unknown: Vec<_> = names.filter(|name| name.starts_with(ENV_PREFIX) && !known.contains(name)).collect();
         let services: Vec<_> = unknown.iter().filter_map(|name| name.strip_suffix("_SERVICE_HOST")).collect();
-        let (mut warnings, mut links) = (Vec::new(), Vec::new());
+        let mut warnings = Vec::new();
+        let mut links = Vec::new();
         for name in &unknown {
             if services.iter().any(|service| is_service_link(name, service)) {
                 links.push(name.as_str());

@@ -92,7 +92,9 @@ impl Permit {
         if amount <= self.amount {
             return Ok(());
         }
-        let (quota, before, after) = (&*self.quota, self.amount as u64, amount as u64);
+        let quota = &*self.quota;
+        let before = self.amount as u64;
+        let after = amount as u64;
         let weight = self.weight();
         let mut ledger = quota.ledger.lock();
         ledger.release(&self.tenant, before);

@@ -81,7 +81,9 @@ impl FairSemaphore {
 
     /// Like [`Self::acquire`], but returns `None` instead of waiting.
     pub fn try_acquire(self: &Arc<Self>, tenant: Option<&TenantName>, amount: u64) -> Option<FairPermit> {
-        let (holder, weight, amount) = (tenant.cloned(), self.weight(tenant), self.cost(amount));
+        let holder = tenant.cloned();
+        let weight = self.weight(tenant);
+        let amount = self.cost(amount);
         let mut state = self.state.lock();
         let is_granted = if state.queues.is_empty() {
             state.admits(&holder, weight, amount)

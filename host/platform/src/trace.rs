@@ -82,7 +82,8 @@ impl Span {
 
     fn start(name: &'static str, kind: SpanKind, parent: Option<TraceContext>, at: impl Fn() -> SystemTime) -> Self {
         let Some(tracer) = TRACER.get() else { return Self { context: parent, recording: None } };
-        let (parent, start) = (parent.map(|parent| to_sdk(parent, &kind)).unwrap_or_default(), at());
+        let parent = parent.map(|parent| to_sdk(parent, &kind)).unwrap_or_default();
+        let start = at();
         let builder = SpanBuilder::from_name(name).with_kind(kind).with_start_time(start);
         let span = builder.start_with_context(tracer, &parent);
         let context = from_sdk(span.span_context());
@@ -133,13 +134,15 @@ impl Span {
 }
 
 fn to_sdk(TraceContext { trace_id, span_id, sampled }: TraceContext, child: &SpanKind) -> Context {
-    let (trace_id, span_id) = (TraceId::from_bytes(trace_id), SpanId::from_bytes(span_id));
+    let trace_id = TraceId::from_bytes(trace_id);
+    let span_id = SpanId::from_bytes(span_id);
     let flags = TraceFlags::default().with_sampled(sampled);
     let is_remote = matches!(child, SpanKind::Server | SpanKind::Consumer);
     Context::new().with_remote_span_context(SpanContext::new(trace_id, span_id, flags, is_remote, TraceState::NONE))
 }
 
 fn from_sdk(context: &SpanContext) -> Option<TraceContext> {
-    let (trace_id, span_id) = (context.trace_id().to_bytes(), context.span_id().to_bytes());
+    let trace_id = context.trace_id().to_bytes();
+    let span_id = context.span_id().to_bytes();
     context.is_valid().then_some(TraceContext { trace_id, span_id, sampled: context.is_sampled() })
 }

@@ -222,7 +222,8 @@ impl RunningApp {
         let (registry, _) = self.destinations.as_ref().expect("destinations must load before the timeline");
         let destinations = registry.subscribe();
         let stop = CancellationToken::new();
-        let (store, env) = (self.store.clone(), self.env.clone());
+        let store = self.store.clone();
+        let env = self.env.clone();
         let timeline = Timeline::start(options, host_id, destinations, store, publisher, env, stop.clone()).await?;
         self.timeline = Some((timeline, stop.drop_guard()));
         Ok(())
@@ -239,7 +240,8 @@ impl RunningApp {
     ) -> Result<(), StartError> {
         let (threads, guest_runtime) = GuestRuntime::start().map_err(StartError::GuestRuntime)?;
         self.guest_runtime = Some(threads);
-        let (store, env) = (self.store.clone(), self.env.clone());
+        let store = self.store.clone();
+        let env = self.env.clone();
         let residents = Residents::new(residency, env.clone());
         let publisher = self.publisher.as_ref().expect("the publisher must start before the supervisor");
         publisher.set_resident_runs(residents.for_publisher());
@@ -284,7 +286,8 @@ impl RunningApp {
     /// Starts the deletion of expired rows and blobs, the erasure of deleted tenants and the measurement of quotas.
     pub(super) fn start_retention(&mut self, erasure_grace: Duration) {
         let (registry, _) = self.destinations.as_ref().expect("tenants must load before retention");
-        let (resources, retention) = (Arc::clone(registry.tenants().resources()), self.retention.clone());
+        let resources = Arc::clone(registry.tenants().resources());
+        let retention = self.retention.clone();
         let blobs = self.blobs.clone().expect("the publisher must start before retention");
         self.retention_service = Some(Service::spawn("retention", |stop| async move {
             let quotas = Arc::clone(&resources).run_quotas(stop.clone());
@@ -300,7 +303,8 @@ impl RunningApp {
         routes: RouteTable,
         secrets: Secrets,
     ) {
-        let (store, env) = (self.store.clone(), self.env.clone());
+        let store = self.store.clone();
+        let env = self.env.clone();
         let (registry, _) = self.destinations.as_ref().expect("tenants must load before intake");
         let apps = intake::Apps::new(store.clone(), routes.clone(), registry.tenants().clone(), env.clone());
         let intake = admin::IntakeRoutes {
@@ -317,8 +321,11 @@ impl RunningApp {
         if let (Some(supervisor), Some((timeline, _)), Some(publisher), Some(blobs), Some((destinations, _))) =
             (&self.supervisor, &self.timeline, &self.publisher, &self.blobs, &self.destinations)
         {
-            let (supervisor, timeline, publisher) = (supervisor.clone(), timeline.clone(), publisher.clone());
-            let (blobs, destinations) = (Arc::clone(blobs), destinations.clone());
+            let supervisor = supervisor.clone();
+            let timeline = timeline.clone();
+            let publisher = publisher.clone();
+            let blobs = Arc::clone(blobs);
+            let destinations = destinations.clone();
             let services = admin::Services { supervisor, timeline, publisher, blobs, intake, destinations, sends };
             self.stage.send_replace(Stage::Serving(Arc::new(services)));
         }

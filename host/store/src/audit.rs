@@ -107,7 +107,8 @@ async fn save(tx: &mut Transaction<'_>, entry: AuditEntry, payer: Option<TenantN
             tx.usage.add(&payer, Usage::row(bytes));
         }
     }
-    let (created_at, tenant) = (at, tenant.as_ref());
+    let created_at = at;
+    let tenant = tenant.as_ref();
     tx.connection.buffer(query!(
         SAVE, id, created_at, actor, address, operation, path, tenant, details, status, charged_to, bytes
     ));

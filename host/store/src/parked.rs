@@ -272,7 +272,8 @@ impl Store {
         events_min: u64,
         page: PageRequest<u64>,
     ) -> Result<Page<ParkedAccount, u64>, StoreError> {
-        let (after, limit) = (page.after.unwrap_or(0), page.limit.clamp(1, PAGE_ROWS_MAX));
+        let after = page.after.unwrap_or(0);
+        let limit = page.limit.clamp(1, PAGE_ROWS_MAX);
         let items: Vec<ParkedAccount> = self.query_all(query!(LIST_ACCOUNTS, after, events_min, limit)).await?;
         Ok(Page { next: items.get(limit as usize - 1).map(|account| account.id), items })
     }
@@ -285,14 +286,16 @@ impl Store {
         routes: &[RouteName],
         page: PageRequest<i64>,
     ) -> Result<Page<ParkedEvent, i64>, StoreError> {
-        let (after, limit) = (page.after.unwrap_or(0), page.limit.clamp(1, PARKED_PAGE_MAX) as usize);
+        let after = page.after.unwrap_or(0);
+        let limit = page.limit.clamp(1, PARKED_PAGE_MAX) as usize;
         let mut pooled = self.read_connection().await?;
         let mut connection = pooled.connection();
         let oldest =
             Vec::from_iter(routes.iter().map(|route| query!(OLDEST, app, account, route, after, limit = limit + 1)));
         let mut sizes: Vec<(i64, u64)> = connection.query(oldest).await?.all(columns!(ordinal, stored_bytes))?;
         sizes.sort_unstable();
-        let (mut ordinals, mut bytes) = (Vec::new(), 0);
+        let mut ordinals = Vec::new();
+        let mut bytes = 0;
         for &(ordinal, size) in sizes.iter().take(limit) {
             if bytes >= PAGE_BYTES_MAX {
                 break;
@@ -323,7 +326,8 @@ impl Store {
         for (ordinal, webhook) in webhooks {
             encoded.insert(ordinal, EncodedWebhook::encode(webhook).await?);
         }
-        let (rows, encoded) = (encoded.len(), Arc::new(encoded));
+        let rows = encoded.len();
+        let encoded = Arc::new(encoded);
         self.write_rows("hand_over", rows, move |tx| Box::pin(async move { hand_over(tx, &encoded).await })).await
     }
 
@@ -364,7 +368,9 @@ async fn park(
     request: &ParkRequest,
     encoded: &[EncodedAccount],
 ) -> Result<ParkOutcome, sqlx::Error> {
-    let (app, route, now) = (&request.app, &request.route, request.now);
+    let app = &request.app;
+    let route = &request.route;
+    let now = request.now;
     let mut reads = ReadBatch::default();
     let last = reads.add(query!(LOCK));
     let total = reads.add(query!(APP, app));
@@ -381,14 +387,19 @@ async fn park(
     let tenants = request.accounts.iter().filter_map(|(tenant, _)| tenant.clone()).collect();
     let existing = Authority::load(&mut tx.connection, tenants, HashSet::new()).await?;
 
-    let (mut outcome, mut added) = (ParkOutcome::default(), Amount::default());
-    let (mut rows, mut bodies, mut counters) = (Vec::new(), Vec::new(), Vec::new());
+    let mut outcome = ParkOutcome::default();
+    let mut added = Amount::default();
+    let mut rows = Vec::new();
+    let mut bodies = Vec::new();
+    let mut counters = Vec::new();
     for ((tenant, new), encoded) in request.accounts.iter().zip(encoded) {
         let tenant = tenant.as_ref().filter(|tenant| existing.check_tenant(tenant).is_ok());
         let is_full = held.get(&new.account).is_some_and(|held| held.reaches(ACCOUNT_MAX))
             || total.reaches(if tenant.is_some() { APP_MAX } else { UNKNOWN_MAX });
         let header_bytes: usize = new.headers.iter().map(|header| header.name.len() + header.value.len()).sum();
-        let (account, id, mut amount) = (new.account.as_str(), last + 1, Amount::default());
+        let account = new.account.as_str();
+        let id = last + 1;
+        let mut amount = Amount::default();
         for (event, (fingerprint, body)) in new.events.iter().zip(&encoded.events) {
             if !known.insert(*fingerprint) {
                 outcome.duplicates += 1;
@@ -443,7 +454,8 @@ async fn hand_over(
     let events = lock(tx, webhooks.keys().copied().collect()).await?;
     let group = Vec::from_iter(events.iter().map(|event| &webhooks[&event.ordinal]));
     let results = materialize::apply(tx, &group, OnBusy::Wait).await?;
-    let (mut outcomes, mut taken) = (Vec::new(), Vec::new());
+    let mut outcomes = Vec::new();
+    let mut taken = Vec::new();
     for (event, result) in events.into_iter().zip(results) {
         if let Ok(Some(EnqueueOutcome::Stored { .. } | EnqueueOutcome::Duplicate { .. })) = result {
             taken.push(event);

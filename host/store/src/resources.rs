@@ -254,7 +254,9 @@ row_struct! {
 
 async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> Result<ResourceOutcome, sqlx::Error> {
     let ResourceChange { key, op, expected, count_max, now } = change;
-    let (kind, tenant, name) = (&*key.kind, key.tenant(), key.name.as_str());
+    let kind = &*key.kind;
+    let tenant = key.tenant();
+    let name = key.name.as_str();
     let head: u64 = tx.connection.query_one(query!(LOCK_HEAD)).await?;
     let row: Option<LockedResource> = tx.connection.query_optional(query!(LOCK, kind, tenant, name)).await?;
     let current = row.as_ref().filter(|row| !row.removed).map_or(0, |row| row.version);

@@ -105,7 +105,8 @@ impl RewindGuard {
         let [writer @ .., _, _] = env.id_entropy();
         // Without its sign, the ID can be written as a literal on every engine.
         let witness = LiveWitness::create(connection, i64::from_be_bytes(writer) & i64::MAX, slots).await?;
-        let (file, url) = (options.data.join(WITNESS_FILE), options.database_url.clone());
+        let file = options.data.join(WITNESS_FILE);
+        let url = options.database_url.clone();
         Ok(Arc::new(Self { witness: Arc::new(witness), file, url, env: env.clone() }))
     }
 
@@ -140,7 +141,8 @@ impl Store {
         if witness.writer == own.get().writer {
             return Ok(own.check().map(|()| true)?);
         }
-        let (witness, now) = (witness.clone(), self.guard.env.now());
+        let witness = witness.clone();
+        let now = self.guard.env.now();
         let verdict = self.write_feed("verify_witness", 1, move |tx| Box::pin(judge(tx, witness, now))).await?;
         if let Verdict::NewlyLost(rewinds) = verdict {
             own.current.send_modify(|current| current.rewinds = current.rewinds.max(rewinds));
@@ -200,7 +202,8 @@ impl Store {
     /// Runs forever. Failed writes are tracked by `health`, and the next beat makes up for them.
     async fn beat(&self) {
         let _ = self.prune_writers().await;
-        let (own, mut changes) = (&self.guard.witness, self.subscribe_witness());
+        let own = &self.guard.witness;
+        let mut changes = self.subscribe_witness();
         changes.mark_changed();
         loop {
             if changes.borrow_and_update().has_changed() {
@@ -303,7 +306,8 @@ async fn prune(tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
 /// the keys after all data, and the insert fails without the last of them.
 pub(crate) async fn is_restored(url: &DatabaseUrl, witness: &Witness) -> Result<bool, StoreError> {
     let mut session = server::session(url).await?;
-    let (mut connection, writer) = (session.connection(), witness.writer);
+    let mut connection = session.connection();
+    let writer = witness.writer;
     connection.begin();
     connection.buffer(query!(CREATE_WRITER, writer, beat = 0_u64, seen_at = witness.seen_at));
     let beat: u64 = connection.query_one(query!(LAST_BEAT, writer)).await?;

@@ -98,7 +98,8 @@ impl ConnectionRunner {
         tenants: TenantDirectory,
         public_url: Option<String>,
     ) -> Self {
-        let (table, directory) = (Arc::clone(&routes), tenants.clone());
+        let table = Arc::clone(&routes);
+        let directory = tenants.clone();
         credentials.set_flow_check(move |id, kind| !flows(&table, &directory, id, kind).is_empty());
         let turns = FairSemaphore::new(TURNS, tenants.clone());
         Self { store, env, credentials, routes, tenants, public_url, turns }
@@ -107,7 +108,8 @@ impl ConnectionRunner {
     /// Runs until the task is aborted. It does nothing while no credential changes and none is in a phase.
     pub(super) async fn run(self) {
         let mut watch = self.credentials.watch_phases();
-        let (mut followed, mut tasks) = (BTreeSet::new(), FuturesUnordered::new());
+        let mut followed = BTreeSet::new();
+        let mut tasks = FuturesUnordered::new();
         loop {
             gauge!(PENDING).set(followed.len() as f64);
             tokio::select! {
@@ -125,7 +127,8 @@ impl ConnectionRunner {
 
     /// Advances a connection until it is in no phase, and returns its identity.
     async fn follow(&self, id: CredentialId) -> CredentialId {
-        let (mut watched, mut failures) = (None, 0);
+        let mut watched = None;
+        let mut failures = 0;
         while let Some(phase) = self.credentials.pending_phase(&id).transpose() {
             let result = match phase {
                 Ok(phase) => self.advance(&id, &phase, self.age(&id, &phase, &mut watched)).await,

@@ -30,7 +30,8 @@ const CHECK_TIME_MAX: Duration = Duration::from_secs(20);
 impl DryRunner {
     /// Carries out a valid request to drain a generation.
     pub(super) async fn drain(&self, pack: &PackName, request: &api::Drain) -> Result<DrainReport, RolloutError> {
-        let (from, mut report) = (request.generation, DrainReport::default());
+        let from = request.generation;
+        let mut report = DrainReport::default();
         if request.after.is_none() {
             let target = request.to.map_or(DrainTarget::DeadLetter, DrainTarget::WithoutSteps);
             report.rows = match request.dry_run {
@@ -58,7 +59,8 @@ impl DryRunner {
             return Ok(());
         }
         let flow = GenerationCache::new(self).get((pack.clone(), to)).await?;
-        let (deadline, mut compatible) = (self.env.clock.monotonic() + CHECK_TIME_MAX, Vec::new());
+        let deadline = self.env.clock.monotonic() + CHECK_TIME_MAX;
+        let mut compatible = Vec::new();
         for run in runs {
             match self.forecast_drain(&flow, run.id).await? {
                 DrainForecast::Continues => compatible.push(run),

@@ -279,7 +279,9 @@ impl Supervisor {
     /// Creates a supervisor without starting any pools or tasks.
     fn new(options: SuperviseOptions, deps: SupervisorDeps) -> Self {
         let probes = PressureProbes::new(deps.store.clone(), options.directory.clone());
-        let (generations, tasks, stop) = (Generations::default(), TaskSet::default(), CancellationToken::new());
+        let generations = Generations::default();
+        let tasks = TaskSet::default();
+        let stop = CancellationToken::new();
         let loader = Loader::new(deps.store.clone(), deps.guests.clone());
         let routes = Arc::new(Routes::new(deps.store.clone(), deps.routes.clone(), options.tenants.clone()));
         let pools = Arc::new(Pools::new(options.clone(), deps.clone(), generations.clone(), stop.clone()));

@@ -135,7 +135,8 @@ impl OperationalEvents {
     }
 
     fn message(&self, incidents: &mut [Incident<'_>], now: Timestamp) -> NewMessage {
-        let (id, destination) = (MessageId::new(now, self.env.id_entropy()), self.options.destination.clone());
+        let id = MessageId::new(now, self.env.id_entropy());
+        let destination = self.options.destination.clone();
         let message =
             NewMessage::new(id, destination, "application/json", body(incidents, now).to_string().into(), now);
         NewMessage { headers: vec![type_header(incidents[0].0.kind.into())], ..message }

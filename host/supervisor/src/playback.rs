@@ -74,7 +74,8 @@ pub(super) struct Played {
 impl<'a> Playback<'a> {
     /// Reads the journal of `recording` in pages.
     pub(super) async fn load(store: &'a Store, recording: &Recording) -> Result<Self, StoreError> {
-        let (run, count) = (recording.run, recording.step_count as usize);
+        let run = recording.run;
+        let count = recording.step_count as usize;
         let mut endpoints = Vec::with_capacity(count);
         while endpoints.len() < count {
             let page = store.step_summaries(run, endpoints.len() as u32).await?;
@@ -86,7 +87,8 @@ impl<'a> Playback<'a> {
                     .map(|step| endpoint(step.kind, &step.target, step.method.as_deref().zip(step.path.as_deref()))),
             );
         }
-        let (mut steps, mut held_bytes) = (Vec::with_capacity(endpoints.len()), 0);
+        let mut steps = Vec::with_capacity(endpoints.len());
+        let mut held_bytes = 0;
         while steps.len() < endpoints.len() {
             let (_, page) = store.journal_entries(run, &[], steps.len() as u32).await?;
             if page.is_empty() {
@@ -124,7 +126,8 @@ impl<'a> Playback<'a> {
         start: usize,
     ) -> Result<Played, StoreError> {
         let mut played = Played { start, ..Played::from(Ok(RunOutcome::Unanswered)) };
-        let (mut unused, mut outstanding) = (Unused::new(&self.steps), BTreeMap::new());
+        let mut unused = Unused::new(&self.steps);
+        let mut outstanding = BTreeMap::new();
         let mut context =
             StepContext { base_urls, ..StepContext::unstored(self.run, manifest, Some(PUBLIC_URL), self.started_at) };
         played.outcome = loop {

@@ -40,7 +40,8 @@ impl Pool {
         let env = deps.env.clone();
         let executors = Executors::new(deps);
         let handle = SchedulerHandle::default();
-        let (stop_claiming, stop_renewing) = (CancellationToken::new(), CancellationToken::new());
+        let stop_claiming = CancellationToken::new();
+        let stop_renewing = CancellationToken::new();
         tracing::info!(
             pack = %executors.pack(),
             executors = executors.slots(),

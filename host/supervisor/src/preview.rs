@@ -82,8 +82,8 @@ impl DryRunner {
             after: Cost::default(),
             timed_out: false,
         };
-        let (mut events, mut baselines) =
-            (RecentEvents::new(self, Some(pack.clone()), last), GenerationCache::new(self));
+        let mut events = RecentEvents::new(self, Some(pack.clone()), last);
+        let mut baselines = GenerationCache::new(self);
         while let Some(page) = events.next_page().await? {
             let mut pairs = Vec::with_capacity(page.len());
             // A signal has no flow.
@@ -125,7 +125,8 @@ impl DryRunner {
         preview: &mut Preview,
     ) -> Result<(), StoreError> {
         let flows = pairs.into_iter().map(|(baseline, detail)| {
-            let (runner, candidate) = (self.clone(), Arc::clone(candidate));
+            let runner = self.clone();
+            let candidate = Arc::clone(candidate);
             let remaining = deadline.saturating_sub(self.env.clock.monotonic());
             // Guests may be CPU-bound, so run them on their dedicated runtime.
             env::spawn_on(&self.guest_runtime, "preview", async move {
@@ -149,7 +150,8 @@ impl DryRunner {
         candidate: &LoadedGeneration,
         detail: &EventDetail,
     ) -> Result<Comparison, StoreError> {
-        let (mut comparison, event) = (Comparison::default(), &detail.event);
+        let mut comparison = Comparison::default();
+        let event = &detail.event;
         for item in &detail.work_items {
             if item.replayed_at.is_some() {
                 continue;
@@ -191,7 +193,8 @@ impl DryRunner {
         start: usize,
         cost: &mut Cost,
     ) -> Result<Played, StoreError> {
-        let (manifest, route) = (generation.manifest(), &recording.event.route);
+        let manifest = generation.manifest();
+        let route = &recording.event.route;
         let is_route = manifest.routes.iter().any(|declared| declared.path == *route && declared.signal.is_none());
         if !is_route && manifest.schedule(route).is_none() && !manifest.has_flow(route) {
             cost.failures += 1;

@@ -67,7 +67,8 @@ impl Recording {
         item: &Run,
         now: Timestamp,
     ) -> Result<Option<Self>, StoreError> {
-        let (mut timer, is_cancelled) = (None, item.status == RunStatus::Cancelled);
+        let mut timer = None;
+        let is_cancelled = item.status == RunStatus::Cancelled;
         if item.work_type == WorkType::WorkflowActionApply {
             timer = store.load_actions(&[item.id]).await?.remove(&item.id);
             let is_obsolete = !is_cancelled && item.output_sha256 == Some(hex(RunRecord::empty().output_digest));
@@ -86,7 +87,9 @@ impl Recording {
         } else {
             RecordedReads::Retained(stored.readings)
         };
-        let (run, attempt, step_count) = (item.id, item.attempt.max(1), item.step_count);
+        let run = item.id;
+        let attempt = item.attempt.max(1);
+        let step_count = item.step_count;
         let seed = RandomSeed::derive(store.random_key(), event, timer.as_ref());
         Ok(Some(Self {
             run,
@@ -126,9 +129,11 @@ impl Recording {
 
     /// Returns a fixture that repeats the run, or `None` if its responses exceed [`Self::FIXTURE_BYTES_MAX`].
     pub async fn to_fixture(&self, runner: &DryRunner) -> Result<Option<Scenario>, StoreError> {
-        let (store, mut base_urls) = (&runner.store, BTreeMap::new());
+        let store = &runner.store;
+        let mut base_urls = BTreeMap::new();
         let mut responses = BTreeMap::<String, Vec<Response>>::new();
-        let (mut start, mut bytes) = (0, 0);
+        let mut start = 0;
+        let mut bytes = 0;
         while start < self.step_count {
             let page = store.step_page(self.run, start).await?;
             start = page.last().ok_or_else(journal_changed)?.number + 1;

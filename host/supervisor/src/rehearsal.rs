@@ -64,7 +64,8 @@ enum Rehearsal {
 impl DryRunner {
     /// Predicts the outcomes of replays without creating them. Those for which the time does not suffice are unknown.
     pub async fn forecast_replays(&self, batch: Vec<Replay>) -> Result<Vec<ReplayForecast>, RolloutError> {
-        let (deadline, mut cache) = (self.env.clock.monotonic() + TIMEOUT, GenerationCache::new(self));
+        let deadline = self.env.clock.monotonic() + TIMEOUT;
+        let mut cache = GenerationCache::new(self);
         let parents = Vec::from_iter(batch.iter().map(|request| request.parent));
         let mut forecasts = Vec::with_capacity(batch.len());
         for (id, check) in parents.into_iter().zip(self.store.check_replays(batch).await?) {
@@ -155,7 +156,8 @@ impl DryRunner {
     /// Runs a flow on the journal of `recording`. Guests may be CPU-bound, so this happens on their runtime.
     async fn rehearse(&self, flow: &Arc<LoadedGeneration>, recording: Recording, origin: Origin) -> Rehearsal {
         let permit = self.rehearsals.acquire(Some(&recording.event.tenant), 1).await;
-        let (flow, journal) = (Arc::clone(flow), StoredJournal::new(self.store.clone(), recording.run));
+        let flow = Arc::clone(flow);
+        let journal = StoredJournal::new(self.store.clone(), recording.run);
         let limits = flow.manifest().limits;
         let limits = GuestLimits { deadline: limits.deadline.min(self.deadline_max), ..limits };
         let rehearsal = async move {

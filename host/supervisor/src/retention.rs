@@ -169,7 +169,8 @@ impl RetentionTask {
     /// Deletes one page. A pass begins with source state, the audit log, parked events, rate buckets, the steps of
     /// deleted runs and the counters of old generations, for which this returns `None`.
     async fn purge(&self, category: usize, cursor: Option<RetentionCursor>) -> Result<Option<PurgePage>, StoreError> {
-        let (store, now) = (&self.shared.store, self.shared.env.now());
+        let store = &self.shared.store;
+        let now = self.shared.env.now();
         if (category, cursor) == (0, None) {
             let states = store.purge_states(now).await?;
             counter!(REMOVED, "kind" => "states").increment(states as u64);
@@ -188,7 +189,8 @@ impl RetentionTask {
 
     /// Ends a pass by discarding the blobs of the runs that are gone, and those that attempts have left behind.
     async fn discard_unused_blobs(&self) -> Result<(), StoreError> {
-        let (clock, mut cursor) = (&self.shared.env.clock, None);
+        let clock = &self.shared.env.clock;
+        let mut cursor = None;
         loop {
             let started_at = clock.monotonic();
             cursor = self.shared.store.discard_unused_blobs(cursor).await?;

@@ -141,7 +141,8 @@ impl Rollouts {
         number: GenerationNumber,
         expected: Option<GenerationNumber>,
     ) -> Result<Activation, RolloutError> {
-        let (rollouts, pack) = (self.clone(), pack.clone());
+        let rollouts = self.clone();
+        let pack = pack.clone();
         let task = env::spawn("activation", async move { rollouts.switch_to(pack, number, expected).await });
         match task.await {
             Ok(switch) => switch,
@@ -225,7 +226,8 @@ impl Rollouts {
         }
         let drained = self.dry_runner.drain(pack, request).await?;
         if !request.dry_run {
-            let (DrainReport { rows, replayed, remaining, .. }, to) = (&drained, request.to.map(|to| to.0));
+            let DrainReport { rows, replayed, remaining, .. } = &drained;
+            let to = request.to.map(|to| to.0);
             tracing::info!(generation = %generation_label(pack, from), to, rows, replayed, remaining, "generation drained");
             self.reconcile_now().await;
         }
@@ -249,7 +251,8 @@ impl Rollouts {
                 )));
             }
         };
-        let (current, before) = (number.map(|number| number.0), previous.map(|number| number.0));
+        let current = number.map(|number| number.0);
+        let before = previous.map(|number| number.0);
         tracing::info!(%pack, generation = current, previous = before, "active generation changed");
         self.reconcile_now().await;
         Ok(Activation { pack, active: number, previous })
@@ -300,7 +303,8 @@ pub(super) async fn parse_pack_file(bytes: Bytes) -> Result<PackFile, LoadError>
 /// Route-version validation: work can move to another generation only if that generation declares all routes and flows
 /// of the original one.
 fn check_drain_target(from: &Generation, to: &Generation) -> Result<(), RolloutError> {
-    let (old, new): (Manifest, Manifest) = (parse_manifest(&from.manifest)?, parse_manifest(&to.manifest)?);
+    let old: Manifest = parse_manifest(&from.manifest)?;
+    let new: Manifest = parse_manifest(&to.manifest)?;
     let names = |manifest: Manifest| {
         BTreeSet::from_iter(manifest.routes.iter().map(|route| &route.path).chain(manifest.all_flows()).cloned())
     };

@@ -110,7 +110,8 @@ impl ScheduleRunner {
         active: &[ActiveGeneration],
         tenants: &TenantDirectory,
     ) -> Result<(), StoreError> {
-        let (now, mut inputs) = (self.env.now(), (tenants.revision(), Vec::new()));
+        let now = self.env.now();
+        let mut inputs = (tenants.revision(), Vec::new());
         for ActiveGeneration { pack, number, manifest } in active {
             inputs.1.extend(
                 manifest.schedules.iter().map(|declared| (pack.clone(), *number, latest_tick(&declared.cadence, now))),
@@ -166,7 +167,8 @@ impl ScheduleRunner {
     /// Stores the Events before recording their ticks. After a crash in between, the second Event is a duplicate.
     async fn enqueue(&self, ticks: &[Tick]) -> Result<(), StoreError> {
         let schedules = self.store.schedules(ticks.iter().map(|tick| tick.schedule.clone()).collect()).await?;
-        let (mut webhooks, mut recorded) = (Vec::new(), Vec::new());
+        let mut webhooks = Vec::new();
+        let mut recorded = Vec::new();
         for tick in ticks {
             match schedules.get(&tick.schedule) {
                 Some(status) if tick.fires(status) => webhooks.push(self.store.enqueue(self.webhook(tick))),
@@ -182,7 +184,8 @@ impl ScheduleRunner {
 
     fn webhook(&self, tick: &Tick) -> Webhook {
         let ScheduleId { tenant, pack, name } = tick.schedule.clone();
-        let (now, body) = (self.env.now(), tick_body(&name, tick.at));
+        let now = self.env.now();
+        let body = tick_body(&name, tick.at);
         let event = NewEvent {
             id: EventId::new(now, self.env.id_entropy()),
             work_item_id: WorkItemId::new(now, self.env.id_entropy()),

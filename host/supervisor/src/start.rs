@@ -95,7 +95,8 @@ async fn validate_startup_packs(
         };
         // An unparsable manifest opens no routes, so it cannot conflict. Readiness reports it.
         if let Ok(manifest) = parse_manifest(&generation.manifest) {
-            let (pack, number) = (generation.pack, generation.number);
+            let pack = generation.pack;
+            let number = generation.number;
             if is_configured(&manifest) {
                 if !store.is_shared() || previous_forwards.lines().any(|name| name == pack.as_str()) {
                     removed.push(pack);
@@ -128,7 +129,8 @@ async fn install_if_new(
         && (!is_configured || serving == Some(existing))
     {
         if serving != Some(existing) {
-            let (generation, serving) = (generation_label(&pack, existing), serving.map(|serving| serving.0));
+            let generation = generation_label(&pack, existing);
+            let serving = serving.map(|serving| serving.0);
             tracing::warn!(generation, serving, "pack file is already installed but inactive; not activating it");
         }
         return Ok(None);

@@ -39,7 +39,8 @@ impl DryRunner {
         last: u32,
         _permit: &UploadPermit,
     ) -> Result<Verification, RolloutError> {
-        let (mut events, mut cache) = (RecentEvents::new(self, pack, last), GenerationCache::new(self));
+        let mut events = RecentEvents::new(self, pack, last);
+        let mut cache = GenerationCache::new(self);
         let mut verification = Verification::default();
         while let Some(page) = events.next_page().await? {
             for detail in page {

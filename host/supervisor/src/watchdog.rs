@@ -176,7 +176,8 @@ impl Watchdog {
                 && shared.generations.get(&end.pack, end.generation).is_some()
                 && shared.pools.preconditions().verdict(&end.pack) == Verdict::Met
         };
-        let (mut previous, mut overdue) = (std::mem::take(&mut self.queues), Vec::new());
+        let mut previous = std::mem::take(&mut self.queues);
+        let mut overdue = Vec::new();
         for first in queues.ends.iter().filter(is_claimable) {
             let pack = &first.pack;
             if self.queues.contains_key(pack) || queues.ends.iter().any(|end| end.pack == *pack && is_leased(end)) {
@@ -261,7 +262,8 @@ impl Watchdog {
     /// Shortens the retry delays and leases of runs that exceed their maximum.
     async fn shorten_run_waits(&mut self, queues: &QueueProgress, now: Timestamp) -> Result<(), StoreError> {
         let options = &self.supervisor.shared.options.execute;
-        let (retry_max, lease) = (options.retry.max, options.lease);
+        let retry_max = options.retry.max;
+        let lease = options.lease;
         let is_too_long = |end: &QueueEnd| {
             let longest = if end.state == WorkState::Processing { lease } else { retry_max };
             end.waits_until() > Some(now + longest + CLOCK_TOLERANCE)

@@ -138,7 +138,8 @@ impl Tenants {
         {
             return Err(Hold::unusable(format!("tenant `{tenant}` is in the state `{state}`")));
         }
-        let (policy, binding) = (&destination.access, self.resources.binding(tenant, &destination.name)?);
+        let policy = &destination.access;
+        let binding = self.resources.binding(tenant, &destination.name)?;
         let binding = binding.as_deref();
         let rate_limit = binding.and_then(|binding| binding.rate_limit);
         let limits = Limits { tenant: rate_limit.or(policy.rate_limit), total: policy.total_rate_limit };
@@ -200,7 +201,8 @@ impl Tenants {
         let Some(name) = bound_name.or(policy.credential.as_ref()) else { return Ok(None) };
         // A binding must neither choose among the shared credentials nor redirect one to its own server.
         let may_share = policy.allow_shared_credential && bound_name.is_none() && !has_url;
-        let (own, shared) = (own(name), CredentialId { tenant: None, name: name.clone() });
+        let own = own(name);
+        let shared = CredentialId { tenant: None, name: name.clone() };
         let is_shared = may_share && !self.credentials.exists(&own) && self.credentials.exists(&shared);
         Ok(Some(if is_shared { shared } else { own }))
     }

@@ -190,7 +190,8 @@ fn headers_for(hop: &Hop, own: &HeaderMap, destination: &Destination, access: &A
 /// Returns the URL of `hop` without the base URL's path and query, which may hold a token.
 fn visible_target(hop: &Hop, scope: Scope<'_>, access: &Access) -> String {
     let target = url::relative_to(scope.base, &hop.url).unwrap_or_else(|| {
-        let (url, path) = (hop.url.to_string(), scope.base.path().trim_end_matches('/'));
+        let url = hop.url.to_string();
+        let path = scope.base.path().trim_end_matches('/');
         if path.len() < Access::MASKED_BYTES_MIN { url } else { url.replace(path, "/*") }
     });
     String::from_utf8_lossy(&access.mask(target.into())).into_owned()

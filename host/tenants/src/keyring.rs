@@ -105,7 +105,8 @@ impl Keyring {
 
     pub(crate) fn open<T: DeserializeOwned>(&self, entry: &Entry) -> Result<T, TenantError> {
         let Sealed { key_id, data } = entry.parse()?;
-        let (keys, resource) = (self.keys()?, &entry.resource.key);
+        let keys = self.keys()?;
+        let resource = &entry.resource.key;
         let key = keys.iter().find(|key| key.id == key_id).ok_or_else(|| {
             TenantError::Conflict(format!(
                 "{} `{}` is encrypted with key {key_id}, which this host lacks: add the key to {ENCRYPTION_KEY_FILE}",

@@ -106,7 +106,8 @@ impl ResourceCache {
 
     /// Releases a page of runs of each hold that has ended. Returns `true` if more may remain.
     async fn release_held(&self) -> Result<bool, StoreError> {
-        let (tenants, mut has_more) = (self.tenants(), false);
+        let tenants = self.tenants();
+        let mut has_more = false;
         for (tenant, work_type) in self.store.holds().await? {
             let is_deleted = tenants.get(&tenant).is_some_and(|tenant| tenant.state == TenantState::Deleting);
             if is_deleted || tenants.holds_runs(&tenant, work_type) {

@@ -131,7 +131,8 @@ impl RateLimiter {
             return Ok(());
         };
         block.phase = Phase::RequestedAt(now);
-        let (destination, requests) = (destination.clone(), block.size);
+        let destination = destination.clone();
+        let requests = block.size;
         queued.push((consumer, RateReservation { destination, tenant, limit, requests, now: self.env.now() }));
         if !std::mem::replace(is_flushing, true) {
             env::spawn_on(&self.runtime, "rate limiter", Arc::clone(self).flush());

@@ -257,7 +257,8 @@ impl ResourceCache {
         expected: u64,
         op: ResourceOp,
     ) -> Result<bool, TenantError> {
-        let (now, count_max) = (self.env.now(), key.tenant.as_ref().map(|_| RESOURCES_PER_KIND_MAX));
+        let now = self.env.now();
+        let count_max = key.tenant.as_ref().map(|_| RESOURCES_PER_KIND_MAX);
         let change = ResourceChange { key: key.clone(), op, expected: Some(expected), count_max, now };
         let outcome = self.store.change_resource(change).await.inspect_err(|_| self.record_failure())?;
         let tenant = || format!("tenant `{}`", key.tenant.as_ref().map_or("", TenantName::as_str));

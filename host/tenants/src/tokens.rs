@@ -94,7 +94,8 @@ impl ResourceCache {
 
     /// Deletes a token and returns it.
     pub async fn revoke_token(&self, tenant: Option<&TenantName>, name: &TokenName) -> Result<Token, TenantError> {
-        let (key, mut revoked) = (ResourceKey::new(KIND, tenant, name.as_str()), None);
+        let key = ResourceKey::new(KIND, tenant, name.as_str());
+        let mut revoked = None;
         let purge = |entry: Option<&Entry>| {
             revoked = entry.and_then(load);
             Ok(entry.map(|_| ResourceOp::Purge))

@@ -63,7 +63,8 @@ pub(super) struct Permits {
 impl PermitSource {
     /// Waits for the permits of the pack, the tenant and the pool.
     pub(super) async fn acquire(&self, deadline: Instant) -> Result<Permits, Failure> {
-        let (pool, tenant) = (&self.pool, self.tenant.as_ref());
+        let pool = &self.pool;
+        let tenant = self.tenant.as_ref();
         // Acquire the pack's permit first, so that a call waiting for it does not occupy a pool slot.
         let pack = wait_for("the pack's concurrency limit", self.pack.acquire(tenant, 1), deadline).await?;
         // This wait does not count as pressure, which would slow the claims of other tenants.

@@ -70,7 +70,8 @@ pub(super) fn check_declared<'a>(
     imports: impl Iterator<Item = &'a str>,
     declared: &[ImportName],
 ) -> Result<(), LoadError> {
-    let (mut full_names, mut names) = (Vec::new(), Vec::new());
+    let mut full_names = Vec::new();
+    let mut names = Vec::new();
     for full_name in imports {
         let name = full_name.split(['/', '@']).nth(1).unwrap_or(full_name);
         if !IMPLICIT_IMPORTS.contains(&name) && !declared.iter().any(|import| import.as_str() == name) {
@@ -81,7 +82,8 @@ pub(super) fn check_declared<'a>(
     if names.is_empty() {
         return Ok(());
     }
-    let (full_names, names) = (full_names.join(", "), names.join(", "));
+    let full_names = full_names.join(", ");
+    let names = names.join(", ");
     reject(format!("imports {full_names}, which pack.toml does not declare: add {names} to `imports`"))
 }
 
@@ -126,7 +128,8 @@ fn check_file_type(component: &[u8]) -> Result<(), LoadError> {
 fn decode_world(component: &[u8]) -> Result<(Resolve, WorldId), LoadError> {
     let features = WasmFeatures::default() - WasmFeatures::MULTI_MEMORY;
     if let Err(error) = Validator::new_with_features(features).validate_all(component) {
-        let (message, offset) = (error.message(), error.offset());
+        let message = error.message();
+        let offset = error.offset();
         return reject(if message.starts_with("unexpected end") {
             format!("the component is truncated: unexpected end at byte {}. Copy or rebuild it", component.len())
         } else {

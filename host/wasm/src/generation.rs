@@ -149,7 +149,8 @@ impl GuestHost {
 impl SharedEngine {
     /// Checks that the manifest's memory limit fits the instance pool.
     fn check_memory(&self, manifest: &Manifest) -> Result<(), LoadError> {
-        let (requested, allowed) = (manifest.limits.memory_bytes, self.memory_bytes_max);
+        let requested = manifest.limits.memory_bytes;
+        let allowed = self.memory_bytes_max;
         if requested <= allowed {
             return Ok(());
         }

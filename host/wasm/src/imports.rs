@@ -171,7 +171,8 @@ impl CallState {
         let spent = std::mem::replace(&mut self.log, LogBudget::new(self.manifest.limits.log_bytes));
         if spent.lines_truncated > 0 {
             let LogOrigin { generation, event, call } = &self.origin;
-            let (lines, bytes) = (spent.lines_truncated, spent.bytes_truncated);
+            let lines = spent.lines_truncated;
+            let bytes = spent.bytes_truncated;
             tracing::warn!(target: "guest", generation, event, call, lines, bytes, "guest log output truncated");
         }
     }

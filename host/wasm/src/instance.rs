@@ -234,7 +234,8 @@ impl StepState {
 
     fn push(&mut self, command: Command, content_bytes: u64, manifest: &Manifest) -> Result<(), Failure> {
         self.command_bytes += content_bytes + COMMAND_OVERHEAD_BYTES;
-        let (bytes, bytes_max) = (self.command_bytes, manifest.limits.output_bytes);
+        let bytes = self.command_bytes;
+        let bytes_max = manifest.limits.output_bytes;
         if bytes > bytes_max {
             return Err(bad_output(format!(
                 "the {} steps started or withdrawn since the last await total {bytes} bytes, which exceeds {bytes_max}: \

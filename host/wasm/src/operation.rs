@@ -152,7 +152,8 @@ fn validate_child(child: steps::Child, manifest: &Manifest) -> Result<ChildRun, 
 
 fn validate_response(response: types::HttpResponse, manifest: &Manifest) -> Result<StepResponse, Failure> {
     let types::HttpResponse { status, headers, body } = response;
-    let (bytes, limit) = (body.len(), manifest.limits.response_bytes);
+    let bytes = body.len();
+    let limit = manifest.limits.response_bytes;
     if bytes as u64 > limit {
         return Err(bad_output(format!(
             "the response has a body of {bytes} bytes, which exceeds {limit}: raise `limits.response_kib`"
@@ -164,7 +165,8 @@ fn validate_response(response: types::HttpResponse, manifest: &Manifest) -> Resu
 
 /// Formats an operation for an error message. The parts that carry payload data appear only as digests.
 pub fn describe_operation(operation: &Operation) -> String {
-    let (target, body) = (operation.target(), digest(operation.body()));
+    let target = operation.target();
+    let body = digest(operation.body());
     let key = operation.key().map_or("none".to_owned(), |key| digest(key.as_bytes()));
     let end = match operation.due() {
         Some(Due::At(at)) => format!(" until {at}"),
@@ -175,7 +177,8 @@ pub fn describe_operation(operation: &Operation) -> String {
         Operation::Request(request) => {
             let StepRequest { method, path, content_type, headers, .. } = request;
             let (path, query) = path.split_once('?').unwrap_or((path, ""));
-            let (query, headers) = (digest(query.as_bytes()), digest(format!("{content_type}{headers:?}").as_bytes()));
+            let query = digest(query.as_bytes());
+            let headers = digest(format!("{content_type}{headers:?}").as_bytes());
             let details = format!("query {query}, headers {headers}, body {body}{}", describe_options(request));
             match url::split_origin(path) {
                 ("", _) => format!("`{method} {path:.200}` to `{target}` ({details})"),

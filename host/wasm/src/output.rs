@@ -63,7 +63,8 @@ fn validate_output(output: types::Output, steps: u32, manifest: &Manifest, since
         types::StateChange::Set(state) => StateChange::Set(state.into()),
         types::StateChange::Delete => StateChange::Delete,
     };
-    let (count, limit) = (messages.len() + timers.len(), manifest.limits.messages);
+    let count = messages.len() + timers.len();
+    let limit = manifest.limits.messages;
     if ignored {
         if count > 0 || state != StateChange::Keep {
             return Err(bad_output("an ignored event cannot send messages or change timers or state"));
@@ -101,7 +102,8 @@ fn check_state(change: &StateChange, manifest: &Manifest) -> Result<(), Failure>
 
 /// Checks that `bytes` is JSON within `limits.response_kib`. `what` names it in the error, which does not quote it.
 pub(super) fn validate_json(bytes: Vec<u8>, what: fmt::Arguments<'_>, manifest: &Manifest) -> Result<Bytes, Failure> {
-    let (size, limit) = (bytes.len(), manifest.limits.response_bytes);
+    let size = bytes.len();
+    let limit = manifest.limits.response_bytes;
     if size as u64 > limit {
         return Err(bad_output(format!(
             "{what} is {size} bytes, which exceeds {limit}: pass a reference to the data, or raise `limits.response_kib`"

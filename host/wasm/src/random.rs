@@ -76,7 +76,8 @@ impl Sequences {
 
     /// Discards the rest of the last block.
     fn secure_bytes(&mut self, length: u32) -> Option<Vec<u8>> {
-        let (RandomSeed(secret), first) = (self.secret?, self.blocks);
+        let RandomSeed(secret) = self.secret?;
+        let first = self.blocks;
         self.blocks += u64::from(length.div_ceil(BLOCK_BYTES));
         let blocks = (first..self.blocks).flat_map(|block| hmac(&secret, [&block.to_be_bytes(), self.call.as_bytes()]));
         Some(blocks.take(length as usize).collect())

@@ -34,7 +34,8 @@ pub(super) fn check_response(
     if matches!(status, 204 | 205 | 304) && !body.is_empty() {
         return Err(format!("has a body, which the status {status} does not allow: remove it, or use 200"));
     }
-    let (count, bytes) = (headers.len(), headers.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>());
+    let count = headers.len();
+    let bytes = headers.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>();
     if count > HEADERS_MAX || bytes > HEADER_BYTES_MAX {
         return Err(format!(
             "has {count} headers (maximum {HEADERS_MAX}) of {bytes} bytes in total (maximum {HEADER_BYTES_MAX})"

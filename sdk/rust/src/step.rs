@@ -161,7 +161,8 @@ impl<'a, D> StepFuture<'a, D> {
     /// Takes the result if the executor has received it.
     pub(crate) fn take_result(&mut self) -> Option<Result<(u32, Response), Failure>> {
         let slot = self.slot.as_ref()?;
-        let (handle, result) = (slot.handle.get()?, slot.result.take()?);
+        let handle = slot.handle.get()?;
+        let result = slot.result.take()?;
         self.slot = None;
         Some(match result {
             Ok(response) => Ok((handle, response)),

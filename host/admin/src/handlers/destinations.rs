@@ -248,7 +248,9 @@ async fn remove(
     let version = change(&deps, &name, operation, expected).await?;
     if name.is_owned() && !has_pending {
         // Every host reads all gates, so a tenant must not be able to accumulate them.
-        let (destination, origin, now) = (name.clone(), GateOrigin::Operator, deps.env.now());
+        let destination = name.clone();
+        let origin = GateOrigin::Operator;
+        let now = deps.env.now();
         deps.store
             .set_gate(GateChange { destination, tenant: None, gate: Gate::Open, reason: None, origin, now })
             .await?;

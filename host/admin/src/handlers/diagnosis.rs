@@ -56,7 +56,8 @@ pub(super) async fn diagnose(deps: &AdminDeps, detail: &MessageDetail) -> Result
 
 /// Returns a sentence, with a leading space, for each fault of the host that may hold back an unfinished message.
 fn host_faults(deps: &AdminDeps, shard: ShardId, detail: &MessageDetail) -> Vec<String> {
-    let (now, mut faults) = (deps.env.now(), Vec::new());
+    let now = deps.env.now();
+    let mut faults = Vec::new();
     let lead = detail.summary.created_at.since(now);
     if lead > CLOCK_TOLERANCE {
         let seconds = lead.as_secs();
@@ -229,7 +230,8 @@ fn diagnose_state(detail: &MessageDetail) -> Diagnosis {
 }
 
 fn diagnose_blocked(reason: BlockReason, entry: &MessageEntry) -> Diagnosis {
-    let (tenant, destination) = (&entry.tenant, &entry.destination);
+    let tenant = &entry.tenant;
+    let destination = &entry.destination;
     let lane = format!("{tenant}/{destination}");
     let show_lane = format!("See forebay lane show {lane}");
     let (explanation, advice) = match reason {

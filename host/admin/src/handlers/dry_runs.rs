@@ -44,7 +44,8 @@ async fn preview_generation(
     Path(pack): Path<PackName>,
     JsonBody(request): JsonBody<api::PreviewRequest>,
 ) -> Reply<api::Preview> {
-    let (number, against) = (request.generation, parse_baseline(&request.against)?);
+    let number = request.generation;
+    let against = parse_baseline(&request.against)?;
     let supervisor = &deps.services()?.supervisor;
     let permit = supervisor.rollouts().try_acquire_upload()?;
     Ok(Json(

@@ -88,7 +88,8 @@ async fn set_gate(
     JsonBody(mut request): JsonBody<api::SetGate>,
 ) -> Reply<api::SetGate> {
     request.tenant = caller.resolve_tenant(request.tenant)?;
-    let (destination, tenant) = (request.destination.clone(), request.tenant.clone());
+    let destination = request.destination.clone();
+    let tenant = request.tenant.clone();
     caller.resolve_tenant(destination.owner())?;
     if let (Some(_), Some(pack)) = (&caller.tenant, destination.pack()) {
         // Every host reads all gates, so a tenant must not be able to invent any number of them.

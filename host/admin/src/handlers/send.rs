@@ -113,8 +113,11 @@ async fn accept(
     headers: &HeaderMap,
     body: Body,
 ) -> Result<api::SendResponse, ApiError> {
-    let (services, started) = (deps.services()?, deps.env.clock.monotonic());
-    let (own_tenant, own_services, env) = (tenant.clone(), Arc::clone(&services), deps.env.clone());
+    let services = deps.services()?;
+    let started = deps.env.clock.monotonic();
+    let own_tenant = tenant.clone();
+    let own_services = Arc::clone(&services);
+    let env = deps.env.clone();
     let parse = move |json| Sender { tenant: own_tenant, services: own_services, now: env.now(), env }.parse(json);
     let (mut request, permit) = receive(deps, caller, &tenant, headers, body, parse).await?;
     require_bindings(&services, caller, &mut request)?;

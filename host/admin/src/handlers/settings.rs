@@ -44,7 +44,8 @@ async fn modify(
     let services = deps.synced_services().await?;
     let defaults = find(&services, &pack, &tenant)?.defaults;
     if let Some((name, _)) = overrides.iter().find(|(name, value)| value.is_some() && !defaults.contains_key(*name)) {
-        let (name, declared) = (quotable(name), Vec::from_iter(defaults.into_keys()).join(", "));
+        let name = quotable(name);
+        let declared = Vec::from_iter(defaults.into_keys()).join(", ");
         return Err(ApiError::Unprocessable(format!(
             "pack `{pack}` has no setting `{name}`; its manifest declares [{declared}]"
         )));

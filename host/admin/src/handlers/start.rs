@@ -143,11 +143,15 @@ async fn store(
     body: Body,
     parse: Parse,
 ) -> Result<Stored, ApiError> {
-    let (services, tenant, started) = (deps.services()?, owner.tenant(), deps.env.clock.monotonic());
+    let services = deps.services()?;
+    let tenant = owner.tenant();
+    let started = deps.env.clock.monotonic();
     let parser = Parser { tenant: tenant.clone(), routes: services.intake.table.clone(), env: deps.env.clone() };
     let (webhook, permit) =
         send::receive(deps, caller, &tenant, headers, body, move |json| parse(&parser, &json)).await?;
-    let (pack, route, run) = (webhook.pack.clone(), webhook.route.clone(), webhook.events[0].work_item_id);
+    let pack = webhook.pack.clone();
+    let route = webhook.route.clone();
+    let run = webhook.events[0].work_item_id;
 
     let elapsed = deps.env.clock.monotonic().saturating_sub(started);
     let mut span = Span::entry("send", SpanKind::Server, trace::extract(headers), elapsed);

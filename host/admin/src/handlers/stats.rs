@@ -53,7 +53,8 @@ enum Range {
 }
 
 async fn stats(State(deps): Deps, Query(options): Query<StatsOptions>) -> Reply<api::StatsReport> {
-    let (pack, now) = (options.pack.as_ref(), deps.env.now());
+    let pack = options.pack.as_ref();
+    let now = deps.env.now();
     if let Some(pack) = pack {
         deps.check_installed(pack).await?;
     }

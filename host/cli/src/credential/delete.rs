@@ -16,7 +16,8 @@ use crate::exit::CliError;
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(target: Target, force: bool, no_wait: bool) -> Result<(), CliError> {
-    let (client, name) = (Client::new(&target.host)?, &target.name);
+    let client = Client::new(&target.host)?;
+    let name = &target.name;
     let response = client.delete(target.query("").param("force", force.then_some(true)).as_str()).await?;
     let deadline = env::deadline(DISCONNECT_TIMEOUT);
     let mut runs = BTreeSet::new();

@@ -70,7 +70,8 @@ pub(super) async fn run(Arguments { target, kind, keys, force }: Arguments) -> R
     let preset = pairs.extract_if(.., |(key, _)| *key == "preset").last().map(|(_, name)| name);
     let preset = preset.map(ApiPreset::find).transpose().map_err(|reason| usage(format!("`preset` {reason}")))?;
     let defaults = preset.map(|preset| &preset.credential);
-    let (client, types) = (Client::new(&target.host)?, Types::load());
+    let client = Client::new(&target.host)?;
+    let types = Types::load();
     let path = target.query("").param("force", force.then_some(true));
 
     let response = match kind.as_deref().or_else(|| defaults?.get("type")?.as_str()) {

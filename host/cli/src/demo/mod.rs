@@ -78,7 +78,8 @@ async fn present(tour: &mut Tour, args: &Arguments, signals: &mut ShutdownSignal
         ))?);
     }
     let admin = tour.host.addresses()?.admin;
-    let (console, order) = (console_url("http", admin), tour::LOAD_ORDERS.start);
+    let console = console_url("http", admin);
+    let order = tour::LOAD_ORDERS.start;
     print(&format!(
         "\nThe host is still running, and its console is at {console}\n\
          In another terminal, list the latest orders, and ship one:\n   \

@@ -39,7 +39,8 @@ pub(super) struct Sender {
 impl Sender {
     /// Generates the secrets of the routes in the directory `secrets`.
     pub(super) fn new(secrets: PathBuf) -> anyhow::Result<Self> {
-        let (manifest, env) = (PackFile::parse(PACK)?.manifest, Env::system());
+        let manifest = PackFile::parse(PACK)?.manifest;
+        let env = Env::system();
         setup::generate_secrets(&manifest, &secrets, &env)?;
         Ok(Self { manifest, secrets, http: http_client(&Uri::from_static("http://127.0.0.1"), None)?, env })
     }

@@ -104,7 +104,8 @@ impl Builder {
 
     /// Builds, installs and activates the pack. On failure, returns a message for the user.
     pub(super) async fn build(self: &Arc<Self>) -> Result<ActivePack, String> {
-        let (installer, builder) = (&self.installer, Arc::clone(self));
+        let installer = &self.installer;
+        let builder = Arc::clone(self);
         let start = installer.env.clock.monotonic();
         self.builds.fetch_add(1, Ordering::Relaxed);
         let task = tokio::task::spawn_blocking(move || builder.write_file());

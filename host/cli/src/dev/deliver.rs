@@ -68,13 +68,17 @@ impl FixtureSender {
     }
 
     async fn start(&self, flow: &str, entry: &Entry, manifest: &Manifest) -> anyhow::Result<String> {
-        let (pack, flow, source_key) = (manifest.name.clone(), flow.parse()?, entry.source.clone());
+        let pack = manifest.name.clone();
+        let flow = flow.parse()?;
+        let source_key = entry.source.clone();
         let request = api::StartRun { pack, flow, input: entry.body.clone(), source_key, idempotency_key: None };
         self.post("/api/v1/runs", &request).await.map(|()| "started".to_owned())
     }
 
     async fn signal(&self, name: &str, entry: &Entry, manifest: &Manifest) -> anyhow::Result<String> {
-        let (pack, name, key) = (manifest.name.clone(), name.parse()?, entry.key.clone().unwrap_or_default());
+        let pack = manifest.name.clone();
+        let name = name.parse()?;
+        let key = entry.key.clone().unwrap_or_default();
         let request = api::SendSignal { pack, name, key, body: entry.body.clone(), idempotency_key: None };
         self.post("/api/v1/signals", &request).await.map(|()| "sent".to_owned())
     }

@@ -121,7 +121,8 @@ impl DevDestinations {
     /// The local receiver gets no credential. It would make requests wait for a connection, and then follow its `api_url`.
     fn document(&self, name: &str, receiver: SocketAddr) -> Value {
         let Some(url) = self.urls.get(name) else { return json!({ "url": format!("http://{receiver}/{name}") }) };
-        let (mut document, is_app) = (json!({ "url": url }), self.apps.contains(name));
+        let mut document = json!({ "url": url });
+        let is_app = self.apps.contains(name);
         if is_app || self.tokens.contains_key(name) {
             document["credential"] = name.into();
         }

@@ -200,7 +200,8 @@ impl Follower {
     async fn command_for(&self, run: &api::Run, step: &api::Step) -> Result<Option<String>, CliError> {
         Ok(match (step.kind, step.state) {
             (StepKind::Wait, StepState::Pending) if step.target != CALLBACK_SIGNAL => {
-                let (api::Run { pack, tenant, .. }, key) = (run, shell_word(step.path.as_deref().unwrap_or_default()));
+                let api::Run { pack, tenant, .. } = run;
+                let key = shell_word(step.path.as_deref().unwrap_or_default());
                 let tenant = if tenant.as_str() == "default" { String::new() } else { format!(" --tenant {tenant}") };
                 Some(format!(
                     "forebay run signal {pack} {} {key} --body '{{}}'{tenant}{}",
@@ -220,7 +221,8 @@ impl Follower {
 
 /// Describes a step, unless it is a request on its first attempt.
 fn format_step(step: &api::Step) -> Option<String> {
-    let (target, path) = (&step.target, step.path.as_deref().unwrap_or_default());
+    let target = &step.target;
+    let path = step.path.as_deref().unwrap_or_default();
     let title = match step.kind {
         StepKind::Request if target.is_empty() => format!("{} {path}", display_or(&step.method, "")),
         StepKind::Request => format!("to {target}: {} {path}", display_or(&step.method, "")),

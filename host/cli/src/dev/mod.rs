@@ -326,7 +326,8 @@ impl DevSession {
 
     fn build(&self, index: PackIndex) {
         print_line(&format!("building {}", self.packs[index].dir.display()));
-        let (builder, build_tx) = (Arc::clone(&self.builders[index]), self.build_tx.clone());
+        let builder = Arc::clone(&self.builders[index]);
+        let build_tx = self.build_tx.clone();
         let started_at = self.sender.env.clock.now();
         drop(env::spawn("dev build", async move {
             let outcome = builder.build().await;
@@ -339,7 +340,9 @@ impl DevSession {
     fn send(&self, fixture: FixtureName) {
         let pack = &self.packs[fixture.pack];
         let Some(manifest) = pack.manifest.clone() else { return };
-        let (sender, follower, dir) = (self.sender.clone(), self.follower.clone(), pack.dir.clone());
+        let sender = self.sender.clone();
+        let follower = self.follower.clone();
+        let dir = pack.dir.clone();
         let built = self.builders[fixture.pack].output.clone();
         drop(env::spawn("dev fixture", async move {
             let _guard = follower.lock().await;
@@ -372,7 +375,8 @@ impl DevSession {
             print_line(&format!("failed to create the pack's destinations: {}", error.message()));
         }
         print_line(&summary);
-        let (follower, name) = (Arc::clone(&self.follower), manifest.name.clone());
+        let follower = Arc::clone(&self.follower);
+        let name = manifest.name.clone();
         drop(env::spawn("dev runs", async move { follower.lock().await.report_outdated(&name, generation) }));
         drop(env::spawn("dev types", Arc::clone(&self.builders[index]).report_types()));
         self.packs[index].manifest = Some(manifest);

@@ -55,7 +55,8 @@ pub(super) struct Watcher {
 impl Watcher {
     /// Starts watching `dir`. Existing files are not reported as changes.
     pub(super) fn new(dir: &Path) -> io::Result<Self> {
-        let (extra_files, empty) = (INSTALLATION_MARKERS.map(PathBuf::from).into(), Snapshot::default());
+        let extra_files = INSTALLATION_MARKERS.map(PathBuf::from).into();
+        let empty = Snapshot::default();
         let mut watcher =
             Self { dir: dir.to_owned(), extra_files, ignored: None, reported: empty.clone(), last: empty };
         watcher.last = watcher.scan()?;

@@ -57,7 +57,8 @@ pub(super) async fn run(
 }
 
 async fn discard_all(host: &HostArguments, query: &Query) -> Result<(), CliError> {
-    let (client, mut total) = (Client::new(host)?, api::DiscardedEvents { discarded: 0, more: true });
+    let client = Client::new(host)?;
+    let mut total = api::DiscardedEvents { discarded: 0, more: true };
     while total.more {
         let api::DiscardedEvents { discarded, more } = client.delete(query.as_str()).await?.json()?;
         total = api::DiscardedEvents { discarded: total.discarded + discarded, more };

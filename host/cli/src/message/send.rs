@@ -75,7 +75,8 @@ struct MessageArguments {
 }
 
 pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
-    let (client, query) = (Client::new(&args.host)?, Query::new("/api/v1/messages").param("tenant", args.tenant));
+    let client = Client::new(&args.host)?;
+    let query = Query::new("/api/v1/messages").param("tenant", args.tenant);
     let response = match args.batch {
         Some(file) => client.post_file(query.as_str(), read(&file)?).await?,
         None => client.post_json(query.as_str(), &args.message.into_request()?).await?,

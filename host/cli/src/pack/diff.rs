@@ -16,7 +16,8 @@ const SEARCH_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Returns the changed lines with their context, or an empty string if the lines are equal.
 pub(crate) fn diff(before: &str, after: &str) -> String {
-    let (old, new): (Vec<&str>, Vec<&str>) = (before.lines().collect(), after.lines().collect());
+    let old: Vec<&str> = before.lines().collect();
+    let new: Vec<&str> = after.lines().collect();
     let mut lines = Vec::new();
     let deadline = env::deadline(SEARCH_TIME_MAX).into_std();
     for hunk in group_diff_ops(capture_diff_slices_deadline(Algorithm::Myers, &old, &new, Some(deadline)), CONTEXT) {

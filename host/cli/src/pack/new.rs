@@ -171,7 +171,8 @@ pub(super) fn new(args: &Arguments) -> Result<(), CliError> {
     })?;
     let files = files.into_iter().map(|(path, _)| path).collect();
     let report = Report { name: name.to_string(), dir: dir.display().to_string(), files };
-    let (dir, source) = (dir.display(), lang.source());
+    let dir = dir.display();
+    let source = lang.source();
     let text = format!("created {dir}; start editing at {dir}/{source}\nnext: cd {dir} && forebay dev\n");
     Ok(print_as(*json, &report, &text)?)
 }

@@ -86,7 +86,8 @@ fn format_preview(preview: &api::Preview) -> String {
         text.push_str("timed out before all events were compared: use a smaller --last\n");
     }
     let per_event = |total: u64| total / preview.events.max(1);
-    let (before, after) = (&preview.before, &preview.after);
+    let before = &preview.before;
+    let after = &preview.after;
     let _ = writeln!(text, "failures  {} before, {} after", before.failures, after.failures);
     let _ = writeln!(text, "fuel      {} before, {} after, per event", per_event(before.fuel), per_event(after.fuel));
     let _ = writeln!(

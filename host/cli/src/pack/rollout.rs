@@ -172,8 +172,8 @@ pub(super) async fn show(args: ShowArguments) -> Result<(), CliError> {
 }
 
 pub(super) async fn activate(ActivateArguments { target, host }: ActivateArguments) -> Result<(), CliError> {
-    let (path, request) =
-        (format!("/api/v1/packs/{}/activate", target.pack), api::Activate { generation: target.generation });
+    let path = format!("/api/v1/packs/{}/activate", target.pack);
+    let request = api::Activate { generation: target.generation };
     let response = Client::for_packs(&host)?.post_json(&path, &request).await?;
     response.print(&host, |activation| format!("{}\n", format_activation(&activation)))?;
     print_warnings(&host).await
@@ -184,7 +184,8 @@ pub(super) async fn drain(args: DrainArguments) -> Result<(), CliError> {
         args;
     let to = to.map(GenerationNumber);
     let mut request = api::Drain { generation: number, to, dead_letter, allow_repeats, dry_run, after: None };
-    let (client, path) = (Client::for_packs(&host)?, format!("/api/v1/packs/{pack}/drain"));
+    let client = Client::for_packs(&host)?;
+    let path = format!("/api/v1/packs/{pack}/drain");
     let mut total = api::DrainReport::default();
     loop {
         let page: api::DrainReport = client.post_json(&path, &request).await?.json()?;
@@ -210,8 +211,8 @@ pub(super) async fn drain(args: DrainArguments) -> Result<(), CliError> {
 
 fn format_drain(pack: &PackName, request: &api::Drain, report: &api::DrainReport) -> String {
     let mut text: String = report.conflicts.iter().map(|conflict| format_conflict(conflict) + "\n").collect();
-    let (from, would_be) =
-        (format_generation(pack, request.generation), if request.dry_run { "would be " } else { "" });
+    let from = format_generation(pack, request.generation);
+    let would_be = if request.dry_run { "would be " } else { "" };
     let rows = plural(report.rows, "run");
     text += &match request.to {
         Some(to) => format!("{rows} {would_be}moved to {pack}@{to}"),

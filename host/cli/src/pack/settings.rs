@@ -37,7 +37,8 @@ pub(crate) struct Arguments {
 }
 
 pub(super) async fn run(Arguments { pack, tenant, set, unset, host }: Arguments) -> Result<(), CliError> {
-    let (client, path) = (Client::new(&host)?, format!("/api/v1/packs/{pack}/settings/{tenant}"));
+    let client = Client::new(&host)?;
+    let path = format!("/api/v1/packs/{pack}/settings/{tenant}");
     let mut overrides: BTreeMap<_, _> = unset.into_iter().map(|key| (key, None)).collect();
     overrides.extend(set.into_iter().map(|(key, value)| (key, Some(value))));
     let response = if overrides.is_empty() {

@@ -327,7 +327,8 @@ impl Model for Protocol {
             let visible = |row: &usize| state.rows[*row].is_claimable_by_legacy() && self.passes_guard(state, *row);
             actions.extend((0..EVENTS).filter(visible).map(Action::LegacySelect));
         }
-        let (first, (legacy_replays, replays)) = (state.rows[0], state.replays);
+        let first = state.rows[0];
+        let (legacy_replays, replays) = state.replays;
         // Legacy replays are committed before the Event has a WorkItem.
         if first.item == Item::Missing && first.finalized > 0 && legacy_replays == 0 {
             actions.push(Action::LegacyReplay);

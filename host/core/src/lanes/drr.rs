@@ -151,7 +151,8 @@ impl<K: Copy + Eq + Hash> Drr<K> {
     }
 
     fn allocate(&mut self, key: K, parent: usize) -> usize {
-        let (slot, node) = (self.free.pop().unwrap_or(self.nodes.len()), Node::new(parent, self.start));
+        let slot = self.free.pop().unwrap_or(self.nodes.len());
+        let node = Node::new(parent, self.start);
         if slot == self.nodes.len() {
             self.keys.push(key);
             self.nodes.push(node);

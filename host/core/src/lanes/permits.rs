@@ -128,7 +128,8 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
     pub fn register(&mut self, shard: S, shard_weight: u32, spec: &StreamSpec) -> StreamId {
         let new_queue = || self.queues.insert(Drr::new(MESSAGE_DRR_OPTIONS, DrrStart::Fresh));
         let holder = *self.tenants.entry(spec.tenant.clone()).or_insert_with(new_queue);
-        let (holder_weight, weight) = (spec.tenant_weight, spec.destination_weight);
+        let holder_weight = spec.tenant_weight;
+        let weight = spec.destination_weight;
         let part = Part { holder, holder_weight, name: spec.destination.clone(), weight };
         let id = *self.stream_ids.entry((shard, spec.tenant.clone(), spec.destination.clone())).or_insert_with(|| {
             StreamId(self.streams.insert(Stream {
@@ -314,7 +315,8 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
         while let Some(Reverse((_, _, tenant))) = tenants.pop() {
             let next_size = |key: Key<S>| self.streams[key.stream().0].requests[0];
             let Some(key) = self.queues[tenant].select(|key| message_cost(next_size(key))) else { continue };
-            let (id, bytes) = (key.stream(), next_size(key));
+            let id = key.stream();
+            let bytes = next_size(key);
             if self.host_standing(id, bytes) == Standing::Refused {
                 continue;
             }
@@ -379,14 +381,16 @@ impl<S: Copy + Ord + Hash> PermitAllocator<S> {
     }
 
     fn take(&mut self, id: StreamId, bytes: u32) {
-        let (Stream { shard, part, .. }, bytes) = (&self.streams[id.0], self.accounted(bytes));
+        let Stream { shard, part, .. } = &self.streams[id.0];
+        let bytes = self.accounted(bytes);
         self.messages.take(part, 1);
         self.bytes.take(part, bytes);
         shard_shares(&mut self.shard_messages, *shard).take(part, 1);
     }
 
     fn put_back(&mut self, id: StreamId, bytes: u32) {
-        let (Stream { shard, part, .. }, bytes) = (&self.streams[id.0], self.accounted(bytes));
+        let Stream { shard, part, .. } = &self.streams[id.0];
+        let bytes = self.accounted(bytes);
         self.messages.release(part, 1);
         self.bytes.release(part, bytes);
         shard_shares(&mut self.shard_messages, *shard).release(part, 1);

@@ -262,7 +262,9 @@ impl Destination {
     /// Creates an unsigned destination with [`DEFAULT_DELIVERY_POLICY`] and [`DEFAULT_DEADLINE`].
     pub fn new(name: DestinationName, url: http::Uri) -> Self {
         let DeliveryPolicy { retry, uncertain, ordering, limits, weight } = DEFAULT_DELIVERY_POLICY;
-        let (secret, deadline, permanent_statuses) = (None, DEFAULT_DEADLINE, Vec::new());
+        let secret = None;
+        let deadline = DEFAULT_DEADLINE;
+        let permanent_statuses = Vec::new();
         let access = AccessPolicy::default();
         Self {
             name,

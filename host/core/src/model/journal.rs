@@ -412,7 +412,8 @@ impl<'a> StepContext<'a> {
             options.timeout = options.timeout.or(declared.timeout);
             options.hosts.clone_from(&declared.hosts);
         }
-        let (response_bytes_max, blob_bytes_max) = (self.limits.response_bytes, self.limits.blob_bytes);
+        let response_bytes_max = self.limits.response_bytes;
+        let blob_bytes_max = self.limits.blob_bytes;
         let tag = StepTag { number: step.number, report_uncertain, throttles_lane, is_timer: false };
         NewMessage {
             id: step.message,

@@ -44,8 +44,8 @@ impl RateLimit {
         };
         let (requests, period) = rate.split_once('/')?;
         let (units, unit) = UNITS.into_iter().find_map(|(suffix, unit)| Some((period.strip_suffix(suffix)?, unit)))?;
-        let (requests, seconds) =
-            (count(requests)?, if units.is_empty() { unit } else { count(units)?.checked_mul(unit)? });
+        let requests = count(requests)?;
+        let seconds = if units.is_empty() { unit } else { count(units)?.checked_mul(unit)? };
         let burst = burst.unwrap_or(Self::default_burst(requests, seconds));
         (seconds <= DAY_SECONDS).then_some(Self { requests, seconds, burst })
     }
@@ -87,7 +87,8 @@ pub struct Bucket {
 impl Bucket {
     /// Reserves `requests`, and returns how long the caller must wait before making them.
     pub fn reserve(&mut self, limit: RateLimit, requests: u32, now: Timestamp) -> Duration {
-        let (per_period, period_ms) = (u128::from(limit.requests) * REQUEST_DEBT, u128::from(limit.seconds) * 1_000);
+        let per_period = u128::from(limit.requests) * REQUEST_DEBT;
+        let period_ms = u128::from(limit.seconds) * 1_000;
         let drained = now.since(self.updated_at).as_millis() * per_period / period_ms;
         let debt = u128::from(self.debt).saturating_sub(drained) + u128::from(requests) * REQUEST_DEBT;
         // Transactions may commit slightly out of time order, which must not drain an interval twice. A larger gap is

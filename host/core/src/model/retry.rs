@@ -22,7 +22,8 @@ impl RetryPolicy {
     /// Returns a policy whose last attempt comes after [`OUTAGE_HORIZON`], even if jitter halves every delay.
     pub const fn outlasting_outage(initial: Duration, max: Duration) -> Self {
         let mut remaining = 2 * OUTAGE_HORIZON.as_millis();
-        let (mut delay, mut failures_max) = (initial.as_millis(), 2);
+        let mut delay = initial.as_millis();
+        let mut failures_max = 2;
         while 0 < delay && delay < max.as_millis() && delay < remaining {
             remaining -= delay;
             delay *= 2;

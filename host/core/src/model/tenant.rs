@@ -193,7 +193,8 @@ impl TenantDirectory {
 
     /// Returns up to `limit` names from `start` on, in order, of all tenants or of those in `state`.
     pub fn page(&self, state: Option<TenantState>, start: Bound<&TenantName>, limit: usize) -> Vec<TenantName> {
-        let (all, range) = (self.0.read(), (start, Bound::Unbounded));
+        let all = self.0.read();
+        let range = (start, Bound::Unbounded);
         match state {
             Some(state) => all.by_state[state as usize].range(range).take(limit).cloned().collect(),
             None => all.tenants.range(range).take(limit).map(|(name, _)| name.clone()).collect(),

@@ -22,7 +22,10 @@ impl TraceContext {
             let is_lowercase_hex = field.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
             u128::from_str_radix(field, 16).ok().filter(|_| is_lowercase_hex)
         };
-        let (version, trace_id, span_id, flags) = (hex(2)?, hex(32)?, u64::try_from(hex(16)?).ok()?, hex(2)?);
+        let version = hex(2)?;
+        let trace_id = hex(32)?;
+        let span_id = u64::try_from(hex(16)?).ok()?;
+        let flags = hex(2)?;
         // Later versions may append fields.
         if version == 0xff || (version == 0 && fields.next().is_some()) || trace_id == 0 || span_id == 0 {
             return None;
@@ -33,7 +36,8 @@ impl TraceContext {
 
 impl fmt::Display for TraceContext {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (trace_id, span_id) = (u128::from_be_bytes(self.trace_id), u64::from_be_bytes(self.span_id));
+        let trace_id = u128::from_be_bytes(self.trace_id);
+        let span_id = u64::from_be_bytes(self.span_id);
         write!(f, "00-{trace_id:032x}-{span_id:016x}-{:02x}", u8::from(self.sampled))
     }
 }

@@ -236,7 +236,8 @@ pub fn join(base: &Uri, path_and_query: &str) -> Result<Uri, PathError> {
         return Ok(base.clone());
     }
     check_path(path_and_query)?;
-    let ((path, query), base_query) = (split_query(path_and_query), base.query().unwrap_or_default());
+    let (path, query) = split_query(path_and_query);
+    let base_query = base.query().unwrap_or_default();
     if ReservedNames::of(base_query).are_set_by(query) {
         return Err(PathError::ReservedParameter);
     }

@@ -55,7 +55,8 @@ impl Blobs {
             .map_err(|error| self.database_failed(&error))?;
         let usable = rows.iter().filter_map(|row| row.usable_by(tenant, pack.as_ref()?));
         let usable: HashMap<_, _> = usable.map(|blob| (blob.id, blob)).collect();
-        let (mut pieces, mut consumed) = (Vec::new(), 0);
+        let mut pieces = Vec::new();
+        let mut consumed = 0;
         for attachment in attachments {
             let (blob, range) =
                 attachment.resolve(usable.get(&attachment.blob).copied()).map_err(AttachError::Invalid)?;

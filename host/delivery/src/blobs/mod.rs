@@ -233,7 +233,8 @@ impl Blobs {
     /// Reports a failure to the operator, and returns its cause.
     fn fail(&self, cause: Unavailable, detail: impl Display) -> Unavailable {
         counter!(FAILURES, "cause" => <&'static str>::from(cause)).increment(1);
-        let (now, remedy) = (self.env.clock.monotonic(), cause.remedy());
+        let now = self.env.clock.monotonic();
+        let remedy = cause.remedy();
         if self.failure_log.should_log(now) {
             tracing::error!(%detail, remedy, "{cause}");
         }

@@ -119,12 +119,15 @@ impl Blobs {
 
 impl Writer<'_> {
     async fn write<E>(&mut self, body: impl Stream<Item = Result<Bytes, E>>) -> Result<Blob, WriteError<E>> {
-        let (blobs, NewBlob { tenant, expected_bytes, inline_bytes_max, is_repeatable, .. }) = (self.blobs, self.new);
+        let blobs = self.blobs;
+        let NewBlob { tenant, expected_bytes, inline_bytes_max, is_repeatable, .. } = self.new;
         self.reserve(expected_bytes.unwrap_or(0)).await?;
         self.check_disk(expected_bytes.unwrap_or(0))?;
         let part_bytes = if matches!(blobs.backend, Backend::Bucket(_)) { BUCKET_PART_BYTES } else { SMALL_PART_BYTES };
         let buffers = if is_repeatable { &blobs.buffers } else { &blobs.write_response_buffers };
-        let (mut body, mut part, mut permit) = (pin!(body), Vec::new(), None);
+        let mut body = pin!(body);
+        let mut part = Vec::new();
+        let mut permit = None;
         let mut confirm_at = env::deadline(CONFIRM_INTERVAL);
         loop {
             let mut chunk = match timeout_at(confirm_at, body.next()).await {
@@ -157,7 +160,9 @@ impl Writer<'_> {
 
     /// Checks that the next part may be written, and creates the file or the upload for it.
     async fn prepare<E>(&mut self, part_bytes: usize, is_last: bool) -> Result<(), WriteError<E>> {
-        let (blobs, id, size) = (self.blobs, self.id, self.written + part_bytes as u64);
+        let blobs = self.blobs;
+        let id = self.id;
+        let size = self.written + part_bytes as u64;
         self.reserve(size).await?;
         match &blobs.backend {
             Backend::Directory { path, .. } if self.written == 0 => {
@@ -180,7 +185,8 @@ impl Writer<'_> {
     ///
     /// The transfer goes on while the database is unavailable. The store reports that itself.
     async fn confirm(&mut self) -> Result<(), Unavailable> {
-        let (store, tenant) = (&self.blobs.store, self.new.tenant);
+        let store = &self.blobs.store;
+        let tenant = self.new.tenant;
         let (is_wanted, usage) = tokio::join!(store.is_blob_wanted(self.id), store.usage(std::slice::from_ref(tenant)));
         if let Ok(usage) = usage {
             let held = u64::try_from(usage.get(tenant).blob_bytes).unwrap_or(0);
@@ -191,7 +197,9 @@ impl Writer<'_> {
 
     /// Checks that the blob may reach `size`, and reserves the quota for it.
     async fn reserve<E>(&mut self, size: u64) -> Result<(), WriteError<E>> {
-        let (blobs, id, NewBlob { origin, expected_bytes, bytes_max, .. }) = (self.blobs, self.id, self.new);
+        let blobs = self.blobs;
+        let id = self.id;
+        let NewBlob { origin, expected_bytes, bytes_max, .. } = self.new;
         if size > bytes_max {
             return Err(WriteError::OverLimit);
         }
@@ -215,11 +223,13 @@ impl Writer<'_> {
     ///
     /// A reservation counts against its own tenant, but promises no disk space. So this is repeated for every part.
     fn check_disk(&self, size: u64) -> Result<(), Unavailable> {
-        let (blobs, tenant) = (self.blobs, self.new.tenant);
+        let blobs = self.blobs;
+        let tenant = self.new.tenant;
         let Backend::Directory { path, reserve_bytes } = &blobs.backend else { return Ok(()) };
         let Some(disk) = env::disk(path) else { return Ok(()) };
         let spare = disk.free.checked_sub(reserve_bytes.saturating_add(size - self.written));
-        let (held, weight) = (self.other_bytes + size, blobs.store.tenants().weight(tenant));
+        let held = self.other_bytes + size;
+        let weight = blobs.store.tenants().weight(tenant);
         if spare.is_some_and(|spare| leaves_spare_capacity(held, weight, spare)) {
             return Ok(());
         }
@@ -228,7 +238,9 @@ impl Writer<'_> {
     }
 
     async fn write_part(&mut self, part: Vec<u8>) -> Result<(), Unavailable> {
-        let (blobs, id, length) = (self.blobs, self.id, part.len() as u64);
+        let blobs = self.blobs;
+        let id = self.id;
+        let length = part.len() as u64;
         match &blobs.backend {
             Backend::Directory { .. } => blobs.attempt(id, self.append(&part).map_err(io_error)).await?,
             Backend::Bucket(bucket) => {
@@ -254,7 +266,9 @@ impl Writer<'_> {
 
     /// Writes the last part, and makes the object durable.
     async fn finish(&mut self, part: Vec<u8>) -> Result<(), Unavailable> {
-        let (blobs, id, path) = (self.blobs, self.id, self.blobs.path(self.id));
+        let blobs = self.blobs;
+        let id = self.id;
+        let path = self.blobs.path(self.id);
         if let (Backend::Bucket(bucket), None) = (&blobs.backend, &self.upload) {
             self.count(part.len() as u64);
             return blobs.attempt(id, bucket.put(&path, part.into())).await.map(drop);

@@ -126,7 +126,9 @@ impl AdmissionQueue {
 
 fn pop_batch(queue: &mut VecDeque<QueuedClaim>) -> Option<AdmissionBatch> {
     let QueuedClaim { lease, mut latest, .. } = *queue.front()?;
-    let (mut claims, mut skipped, mut bytes) = (Vec::new(), Vec::new(), Ledger::new(BYTES_PER_CALL_MAX));
+    let mut claims = Vec::new();
+    let mut skipped = Vec::new();
+    let mut bytes = Ledger::new(BYTES_PER_CALL_MAX);
     while claims.len() < ADMISSIONS_PER_CALL_MAX
         && let Some(next) = queue.pop_front()
     {

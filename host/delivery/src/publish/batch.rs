@@ -347,7 +347,8 @@ impl Engine {
     ///
     /// The gate is written to the store, where shards pick it up like any operator change.
     async fn pause(&self, lease: ShardLease, message: &ClaimedMessage) {
-        let (tenant, destination) = (&message.tenant, &message.destination);
+        let tenant = &message.tenant;
+        let destination = &message.destination;
         tracing::error!(%tenant, %destination, "destination returned 410 Gone; pausing its lanes");
         let change = GateChange {
             destination: destination.clone(),

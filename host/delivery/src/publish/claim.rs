@@ -81,7 +81,8 @@ impl Claim {
         settlements: mpsc::Sender<Settlement>,
         drain_token: TaskTrackerToken,
     ) -> Self {
-        let (result, permit) = (ClaimResult::NotAdmitted, Some(permit));
+        let result = ClaimResult::NotAdmitted;
+        let permit = Some(permit);
         Self {
             message,
             route,

@@ -310,7 +310,8 @@ impl Attempt<'_> {
     ///
     /// Without it, a failure is judged by its status. A 2xx status may hide an error, so the outcome is unknown (HTP-6).
     async fn read_prefix(&self, reply: &mut Reply<'_>) -> Result<(), Box<AttemptReport>> {
-        let (call, status) = (self.payload.step.as_ref(), reply.status.as_u16());
+        let call = self.payload.step.as_ref();
+        let status = reply.status.as_u16();
         let unreadable = |cause: String| {
             let error =
                 format!("destination returned HTTP {status}, but its `response_rules` could not be applied: {cause}");

@@ -149,7 +149,8 @@ impl Publisher {
         };
         let owned = Arc::new(client(&options.tenant_networks)?.with_connections_max(options.tenant_connections_max));
         let shared = Arc::new(client(allow_networks)?.with_outside(Arc::clone(&owned)));
-        let (http, tenant_http) = (Arc::clone(&shared), Arc::clone(&owned));
+        let http = Arc::clone(&shared);
+        let tenant_http = Arc::clone(&owned);
         let make_adapter = move |destination: &Arc<Destination>| {
             adapter(Arc::clone(if destination.name.is_owned() { &owned } else { &shared }), Arc::clone(destination))
         };
@@ -158,8 +159,8 @@ impl Publisher {
         set_partitions(&store, destinations);
         let outcomes = OutcomeRecorder::new(store.clone());
         let permit_pool = PermitPool::new(in_flight_limits, Arc::clone(&env.clock), metrics::in_flight());
-        let (admission_queues, admission_wait) =
-            (SizeClass::ALL.map(|_| AdmissionQueue::new()), metrics::admission_wait());
+        let admission_queues = SizeClass::ALL.map(|_| AdmissionQueue::new());
+        let admission_wait = metrics::admission_wait();
         Ok(Self {
             engine: Arc::new(Engine {
                 store,
@@ -222,7 +223,8 @@ impl Publisher {
         for (message, permit) in batch {
             match self.engine.routes.get(&message.destination) {
                 Some(route) => {
-                    let (send_deadline, settlements) = (send_deadline.clone(), settlements.clone());
+                    let send_deadline = send_deadline.clone();
+                    let settlements = settlements.clone();
                     let drain_token = self.unsettled.token();
                     let claims = &mut claims[SizeClass::of(message.bytes as usize) as usize];
                     claims.push(Claim::new((message, permit), route, send_deadline, now, settlements, drain_token));

@@ -114,7 +114,8 @@ impl Publisher {
                 send_settlement(settlements, &message, ClaimResult::Recalled, Some(permit));
                 return None;
             };
-            let (send_deadline, drain_token) = (send_deadline.clone(), self.unsettled.token());
+            let send_deadline = send_deadline.clone();
+            let drain_token = self.unsettled.token();
             let mut claim = Claim::new((message, permit), route, send_deadline, now, settlements.clone(), drain_token);
             claim.settle_on_drop(ClaimResult::Recalled);
             Some(claim)
@@ -126,7 +127,8 @@ impl Publisher {
 impl DirectSteps {
     /// Obtains the credential and rate limit capacity for each claim. Returns `None` if none of them can be sent.
     pub(crate) fn prepare(shards: Vec<ClaimedSteps>, payload_of: impl Fn(MessageId) -> Payload) -> Option<Self> {
-        let (mut owner, mut steps) = (None, Vec::new());
+        let mut owner = None;
+        let mut steps = Vec::new();
         for ClaimedSteps { publisher, lease, latest, claims } in shards {
             // While a tenant is connecting, its steps take the ordinary path, which tells them apart.
             let (granted, _postponed) = publisher.engine.refresh_routes(claims, |_| None);

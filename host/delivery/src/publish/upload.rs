@@ -63,7 +63,8 @@ impl Upload {
 
     /// Reads the whole body for its signatures, which have to precede it.
     pub(super) async fn read_ahead(&self, mut update: impl FnMut(&[u8]), timer: &Timer) -> Result<(), Unavailable> {
-        let (_pause, mut parts) = (timer.pause(), self.body.stream());
+        let _pause = timer.pause();
+        let mut parts = self.body.stream();
         while let Some(part) = parts.try_next().await? {
             for frame in part.chunks(FRAME_BYTES) {
                 update(frame);
@@ -87,7 +88,8 @@ impl Upload {
         response: impl Future<Output = Result<Result<Response<B>, E>, F>>,
         timer: &Timer,
     ) -> Result<Result<Result<Result<Response<B>, E>, F>, Elapsed>, Incomplete> {
-        let (mut response, mut fill) = (pin!(response), pin!(maybe_done(self.fill(timer))));
+        let mut response = pin!(response);
+        let mut fill = pin!(maybe_done(self.fill(timer)));
         let answer = timer.limit(async {
             tokio::select! {
                 biased;

@@ -81,7 +81,8 @@ impl Actor {
 
     /// Cleans up after a panic and waits out the backoff. Returns `true` if the actor should restart.
     async fn handle_panic(&mut self, reason: String) -> bool {
-        let (shard, panics) = (&self.shard, self.panics);
+        let shard = &self.shard;
+        let panics = self.panics;
         let ShardContext { options, env, publisher, stop, .. } = &*shard.ctx;
         shard.status.set_remote(false);
         shard.status.set_request_sender(None);
@@ -140,7 +141,9 @@ impl Actor {
     }
 
     fn report_fault(&self, reason: &str, recovery: FaultRecovery) {
-        let (shard, panics, reason) = (self.shard.id, self.panics, reason.to_owned());
+        let shard = self.shard.id;
+        let panics = self.panics;
+        let reason = reason.to_owned();
         self.shard.status.set_fault(ShardFault { shard, panics, reason, recovery });
     }
 }

@@ -117,7 +117,8 @@ impl ResourceMonitor {
 
 fn log_level_changes(previous: &ResourcePressure, current: &ResourcePressure) {
     for resource in Resource::ALL {
-        let (previous, current) = (previous.level(resource), current.level(resource));
+        let previous = previous.level(resource);
+        let current = current.level(resource);
         let resource = resource.as_str();
         match current {
             _ if previous == current => {}

@@ -139,7 +139,8 @@ pub(super) fn time_source(store: &Store, env: &Env, stop: &CancellationToken) ->
     if !store.uses_database_clock() {
         return TimeSource::System;
     }
-    let (store, env) = (store.clone(), env.clone());
+    let store = store.clone();
+    let env = env.clone();
     let task = move |samples, stop| clock::watch_database(store.clone(), env.clone(), samples, stop);
     TimeSource::Database(spawn_watcher("database clock", None, stop, task))
 }

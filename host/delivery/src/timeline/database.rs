@@ -281,7 +281,8 @@ impl Database {
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         for family in ColumnFamily::ALL {
             let own = || files.iter().filter(|file| file.column_family_name == family.as_str());
-            let (count, bytes) = (own().count(), own().map(|file| file.size).sum::<usize>());
+            let count = own().count();
+            let bytes = own().map(|file| file.size).sum::<usize>();
             if count >= SMALL_FILES_MAX && bytes / count < SMALL_FILE_BYTES {
                 self.db.compact_range_cf_opt(self.handle(family), None::<&[u8]>, None::<&[u8]>, &options);
             }

@@ -54,7 +54,9 @@ impl ServiceEvidence {
     fn merge(&self, mut turn: ServiceWindow) {
         let mut open = self.open.lock();
         if let Some(earlier) = open.remove(&turn.shard) {
-            let (started_at, ended_at, claims) = (earlier.started_at, turn.ended_at, earlier.claims + turn.claims);
+            let started_at = earlier.started_at;
+            let ended_at = turn.ended_at;
+            let claims = earlier.claims + turn.claims;
             let longest = if turn.gap_max_ms > earlier.gap_max_ms { turn } else { earlier };
             turn = ServiceWindow { started_at, ended_at, claims, ..longest };
         }

@@ -63,7 +63,8 @@ impl FeedReader {
     /// An empty page is sent only if it has a gap or is the first to reach the end of the feed.
     pub(super) async fn run(mut self, pages: mpsc::Sender<Page>) {
         let mut updates = self.store.subscribe_feed(self.shard);
-        let (mut has_reached_end, mut appended) = (false, None);
+        let mut has_reached_end = false;
+        let mut appended = None;
         while !pages.is_closed() {
             let page = match self.next_page(appended.take(), &mut updates).await {
                 Ok(page) => page,

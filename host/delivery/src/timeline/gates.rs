@@ -63,7 +63,8 @@ pub(super) async fn watch_gates(
     gates: watch::Sender<Option<Arc<Gates>>>,
     stop: CancellationToken,
 ) {
-    let (mut changes, mut published) = (store.subscribe_gates(), None);
+    let mut changes = store.subscribe_gates();
+    let mut published = None;
     while !stop.is_cancelled() {
         changes.mark_unchanged();
         if let Err(error) = refresh(&store, &tenants, &gates, &mut published).await {
@@ -84,7 +85,8 @@ async fn refresh(
     gates: &watch::Sender<Option<Arc<Gates>>>,
     published: &mut Option<(u64, u64)>,
 ) -> Result<(), StoreError> {
-    let (mut version, revision) = (store.gates_version().await?, tenants.revision());
+    let mut version = store.gates_version().await?;
+    let revision = tenants.revision();
     if published.is_none_or(|(published, _)| published != version) {
         let rows;
         (version, rows) = store.witnessed_gates().await?;

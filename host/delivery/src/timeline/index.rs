@@ -208,7 +208,8 @@ impl Index {
             if matches!(name.ordering, OrderingDomain::Key(_)) && name != *RELEASED {
                 index.lanes.key_lanes.take(&name.tenant, 1, 1);
             }
-            let (queue, persisted) = (index.load_queue(number, pending)?, Some([pending, members]));
+            let queue = index.load_queue(number, pending)?;
+            let persisted = Some([pending, members]);
             index.lanes.lanes.push(Lane { queue, members, persisted, is_vacant, ..Lane::new(name) });
             scan.advance();
         }

@@ -49,7 +49,8 @@ impl IndexStats {
     /// Returns the highest pressure level indicated by any statistic.
     pub(super) fn level(&self) -> PressureLevel {
         let threshold = |fraction: f64, limit: f64| (fraction * limit).ceil() as u64;
-        let (tight, exhausted) = (TIGHT_FRACTION, EXHAUSTED_FRACTION);
+        let tight = TIGHT_FRACTION;
+        let exhausted = EXHAUSTED_FRACTION;
         let files = PressureLevel::from_usage(
             self.level0_files,
             threshold(tight, f64::from(LEVEL0_SLOWDOWN)),

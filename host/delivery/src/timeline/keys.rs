@@ -205,7 +205,8 @@ pub(super) fn entry(id: MessageId) -> Vec<u8> {
 }
 
 pub(super) fn in_flight(epoch: u64, claim: ClaimKey) -> Vec<u8> {
-    let (generation, seq) = (claim.generation.to_be_bytes(), claim.seq.to_be_bytes());
+    let generation = claim.generation.to_be_bytes();
+    let seq = claim.seq.to_be_bytes();
     key(IN_FLIGHT, &[&epoch.to_be_bytes(), claim.id.as_bytes(), &generation, &seq])
 }
 

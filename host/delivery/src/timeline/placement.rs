@@ -158,7 +158,8 @@ impl HostHeartbeat {
         refresh: Arc<Notify>,
         stop: CancellationToken,
     ) {
-        let (mut next_heartbeat, mut outage) = (Duration::ZERO, OutageGrace::default());
+        let mut next_heartbeat = Duration::ZERO;
+        let mut outage = OutageGrace::default();
         while !stop.is_cancelled() {
             let now = self.env.clock.monotonic();
             if now >= next_heartbeat {

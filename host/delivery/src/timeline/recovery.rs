@@ -85,7 +85,9 @@ fn outcome(row: &MessageEntry, destinations: &Destinations, now: Timestamp) -> O
     let attempt = row.attempt.max(1);
     let transition = after_attempt(row.id, attempt, row.expire_at, &outcome, &retry, policy, now);
     let error = Some("the host stopped during this attempt or failed to record its outcome".to_owned());
-    let (id, generation, attempt) = (row.id, row.generation, row.attempt);
+    let id = row.id;
+    let generation = row.generation;
+    let attempt = row.attempt;
     OutcomeRecord {
         id,
         generation,

@@ -406,7 +406,8 @@ impl Schedule {
         destinations: &Destinations,
     ) -> Option<LaneNumber> {
         let mode = destinations.ordering_of(&row.destination);
-        let (tenant, destination) = (row.tenant.clone(), row.destination.clone());
+        let tenant = row.tenant.clone();
+        let destination = row.destination.clone();
         let ordering = mode.domain(row.ordering_key.as_deref());
         if !belongs_in_queue(row.state, ordering.is_ordered()) {
             return None;
@@ -457,7 +458,8 @@ impl Schedule {
         permits: &ShardPermits,
         now: Timestamp,
     ) {
-        let (state, lane) = (&self.lanes[number], batch.lane(number));
+        let state = &self.lanes[number];
+        let lane = batch.lane(number);
         let is_deleted = self.is_transient(&lane.name) && !self.tenants.serves(&lane.name.tenant);
         if is_deleted {
             // The lane will never be served, so nothing else would remove its stale entries.
@@ -644,7 +646,8 @@ impl Schedule {
         destinations: &Destinations,
     ) {
         for destination in destinations.changed_since(previous) {
-            let (new, old) = (destinations.get(destination), previous.get(destination));
+            let new = destinations.get(destination);
+            let old = previous.get(destination);
             let url_changed = new.map(|destination| &destination.url) != old.map(|destination| &destination.url);
             for endpoint in self.endpoints.of_destination(destination) {
                 *changes.endpoints.entry(endpoint).or_default() |= url_changed;
@@ -681,11 +684,13 @@ impl Schedule {
                 delivery_policy(destinations, self.endpoints.destination(endpoint)).map(|policy| policy.limits);
             let lanes = self.endpoints.lanes(endpoint);
             let end = lanes.len().min(from + (updates_max - updates));
-            let (mut is_newly_gated, mut is_new_tenant) = (false, false);
+            let mut is_newly_gated = false;
+            let mut is_new_tenant = false;
             for &number in &lanes[from..end] {
                 let ScheduledLane { lane, tenant_id, failing_since, .. } = &mut self.lanes[number];
                 let name = &batch.lane(number).name;
-                let (gate, id) = (effective_gate(&self.gates, &self.tenants, name), self.tenants.id(&name.tenant));
+                let gate = effective_gate(&self.gates, &self.tenants, name);
+                let id = self.tenants.id(&name.tenant);
                 if std::mem::replace(tenant_id, id) != id {
                     (is_new_tenant, *failing_since) = (true, None);
                 }

@@ -193,7 +193,8 @@ impl<'s> Session<'s> {
                 "recovering attempts without a recorded outcome"
             );
             let now = self.trusted_time().await?;
-            let (store, destinations) = (&self.ctx.store, self.config.destinations());
+            let store = &self.ctx.store;
+            let destinations = self.config.destinations();
             let rows = recovery::recover_attempts(store, lease, destinations, rows, now, |_| false).await;
             self.queues.apply(&rows.map_err(SessionEnd::Store)?, None, destinations, self.clock.now())?;
         }
@@ -334,7 +335,8 @@ impl<'s> Session<'s> {
                 amount(1)
             }
             (WorkClass::Gc, Some(now)) => {
-                let (destinations, permits) = (self.config.destinations(), self.claimer.permits());
+                let destinations = self.config.destinations();
+                let permits = self.claimer.permits();
                 amount(self.sweep.turn(&mut self.queues, destinations, permits, now, started_at)?)
             }
             (WorkClass::OutcomeAndControl, _) => amount(self.control_turn(lease, now).await?),
@@ -411,7 +413,8 @@ impl<'s> Session<'s> {
         }
         let now = now.filter(|_| !self.config.has_changes() && !self.claimer.timer.is_deferred(self.clock.monotonic()));
         let deadline = self.lease.deadline(lease, &self.ctx.env.clock);
-        let (destinations, pressure) = (self.config.destinations(), &self.backpressure.pressure);
+        let destinations = self.config.destinations();
+        let pressure = &self.backpressure.pressure;
         let mut records = 0;
         for _ in 0..runs {
             let Some(request) = (records < STEPS_MAX).then(|| self.inbox.take_steps()).flatten() else { break };
@@ -479,7 +482,9 @@ impl<'s> Session<'s> {
 
     /// Handles new requests and advances the reports. Returns the number of requests and lanes processed.
     fn query_turn(&mut self) -> Result<usize, IndexError> {
-        let (lease, now, monotonic) = (self.lease.lease(), self.clock.now(), self.clock.monotonic());
+        let lease = self.lease.lease();
+        let now = self.clock.now();
+        let monotonic = self.clock.monotonic();
         let mut processed = self.handle_requests(now)?;
         processed += self.inspection.advance(&self.queues, lease.shard, self.blocked, now, QUERY_BATCH_MAX - processed);
         if self.inspection.is_complete() {
@@ -580,7 +585,8 @@ impl<'s> Session<'s> {
 
     /// Returns the time until the next timer fires, capped at the poll interval.
     fn idle_timeout(&self, earliest: Timestamp) -> Duration {
-        let (monotonic, poll) = (self.clock.monotonic(), self.ctx.options.poll);
+        let monotonic = self.clock.monotonic();
+        let poll = self.ctx.options.poll;
         let delays = [&self.claimer.timer, &self.expirer.timer].map(|timer| timer.ready_in(earliest, monotonic));
         delays.into_iter().flatten().min().unwrap_or(poll).min(poll)
     }
@@ -613,7 +619,8 @@ impl<'s> Session<'s> {
     /// Claiming stops for slow destinations and continues for the others, so a slow one delays only its own lanes.
     async fn wind_down(&mut self, end: SessionEnd) -> SessionEnd {
         let stop = &self.ctx.stop;
-        let (deadline, mut slow_deadline) = (env::deadline(DRAIN_TIMEOUT), env::deadline(SLOW_AFTER));
+        let deadline = env::deadline(DRAIN_TIMEOUT);
+        let mut slow_deadline = env::deadline(SLOW_AFTER);
         let mut active = self.queues.claims().active_lanes();
         loop {
             active.retain(|key, _| self.queues.claims().is_active(key));

@@ -429,7 +429,8 @@ impl Shard {
                 Err(rejection) => rejection.as_str(),
             };
             self.metrics.record_checkpoint_rejection(rejection);
-            let (epoch, number) = (row.epoch, row.number);
+            let epoch = row.epoch;
+            let number = row.number;
             tracing::error!(shard = self.id.0, epoch, number, reason = rejection, "shard checkpoint rejected");
         }
         Ok(None)

@@ -166,11 +166,18 @@ impl Entry {
     /// Decodes a DUE value. Returns `None` if it is malformed.
     pub(super) fn decode_due(lane: LaneNumber, id: MessageId, value: &[u8]) -> Option<Self> {
         let mut fields = FieldReader::new(value);
-        let (generation, bytes, flags, expire_at) = (fields.u32()?, fields.u32()?, fields.u8()?, fields.time()?);
-        let (seq, eligible_at, ordered, order) = (fields.u64()?, fields.time()?, fields.u8()?, fields.u64()?);
+        let generation = fields.u32()?;
+        let bytes = fields.u32()?;
+        let flags = fields.u8()?;
+        let expire_at = fields.time()?;
+        let seq = fields.u64()?;
+        let eligible_at = fields.time()?;
+        let ordered = fields.u8()?;
+        let order = fields.u64()?;
         let fingerprint = if flags & OVERFLOW_MEMBER == 0 { None } else { Some(i64::from_be_bytes(fields.bytes()?)) };
         fields.finish()?;
-        let (expire_at, retried) = ((flags & EXPIRES != 0).then_some(expire_at), flags & RETRIED != 0);
+        let expire_at = (flags & EXPIRES != 0).then_some(expire_at);
+        let retried = flags & RETRIED != 0;
         let order = (ordered == 1).then_some(order);
         Some(Self {
             id,
@@ -211,7 +218,9 @@ impl KeyRecord {
     /// Decodes a KEY value. Returns `None` if it is malformed.
     pub(super) fn decode(lane: LaneNumber, value: &[u8]) -> Option<Self> {
         let mut fields = FieldReader::new(value);
-        let (members, is_offered, id) = (fields.u64()?, fields.u8()? == 1, MessageId::from_bytes(fields.bytes()?));
+        let members = fields.u64()?;
+        let is_offered = fields.u8()? == 1;
+        let id = MessageId::from_bytes(fields.bytes()?);
         Some(Self { first: Entry::decode_due(lane, id, fields.rest())?, members, is_offered })
     }
 }
@@ -317,7 +326,8 @@ pub(super) fn encode_order(ordering: Ordering) -> Vec<u8> {
 /// Decodes an ORDER value. Returns `None` if it is malformed.
 pub(super) fn decode_order(value: &[u8]) -> Option<Ordering> {
     let mut fields = FieldReader::new(value);
-    let (kind, domains) = (fields.u8()?, u16::from_be_bytes(fields.bytes()?));
+    let kind = fields.u8()?;
+    let domains = u16::from_be_bytes(fields.bytes()?);
     fields.finish()?;
     match kind {
         UNORDERED => Some(Ordering::None),
@@ -353,7 +363,8 @@ impl ShardState {
             return None;
         }
         let shard = ShardId(u16::from_be_bytes(fields.bytes()?));
-        let (epoch, applied) = (fields.u64()?, fields.u64()?);
+        let epoch = fields.u64()?;
+        let applied = fields.u64()?;
         fields.finish()?;
         Some(Self { shard, epoch, applied })
     }

@@ -258,7 +258,8 @@ impl Check<'_> {
 
     /// Checks that the index follows the feed, and returns the repair that it needs.
     fn check_feed(&mut self, watch: &mut Watch, audit: Option<&Audit>) -> Option<(Stage, Repair)> {
-        let (last_seq, has_outbox) = (self.progress.row.last_seq, self.progress.outbox_first.is_some());
+        let last_seq = self.progress.row.last_seq;
+        let has_outbox = self.progress.outbox_first.is_some();
         // The previous position was reached before the end of the feed was read, so it cannot be beyond it.
         let is_ahead = (watch.previous.as_ref().zip(audit))
             .is_some_and(|(previous, audit)| previous.epoch == audit.epoch && previous.applied > last_seq);
@@ -289,7 +290,8 @@ impl Check<'_> {
         let Some(verdicts) = &audit.verdicts else { return Ok(()) };
         let is_idle = audit.idle_after.is_some()
             && watch.previous.as_ref().is_some_and(|previous| previous.idle_after == audit.idle_after);
-        let (mut doubts, mut heads) = (Vec::new(), HashSet::new());
+        let mut doubts = Vec::new();
+        let mut heads = HashSet::new();
         for (row, verdict) in rows.into_iter().zip(verdicts) {
             let is_overlong = row.entry.state == MessageState::Publishing
                 && row.admitted_at.is_some_and(|at| at + ATTEMPT_TIME_MAX < self.now);
@@ -333,7 +335,8 @@ impl Check<'_> {
     }
 
     async fn repair(&mut self, watch: &Watch, stage: Stage, repair: Repair) -> Result<(), StoreError> {
-        let (shard, action) = (self.progress.row.shard.0, repair.as_str());
+        let shard = self.progress.row.shard.0;
+        let action = repair.as_str();
         tracing::error!(shard, %stage, action, "shard disagrees with the database; repairing");
         // A rebuild reads the feed, so it would not find a message that has lost its outbox row.
         let aged = watch.suspects.iter().filter(|suspects| suspects.age >= STALL_AFTER);

@@ -48,7 +48,8 @@ impl ClaimMetrics {
 
     /// Counts a limiter decision. Only changes are logged, since a busy pack makes thousands of decisions per second.
     pub(super) fn record_admission(&mut self, shape: Option<Shape>, admission: Admission) {
-        let (decision, reason) = (admission.as_str(), admission.reason());
+        let decision = admission.as_str();
+        let reason = admission.reason();
         let shape = shape.map_or("none", Shape::as_str);
         let labels = [
             ("pack", self.pack.to_string()),

@@ -56,7 +56,8 @@ impl PressureProbes {
     /// `probe` is the result of the store's readiness probe and is passed through.
     pub fn measure(&self, probe: ProbeStatus) -> HostPressure {
         let waits = self.store.take_pool_waits();
-        let (memory, disk) = (env::memory(), env::disk(&self.directory));
+        let memory = env::memory();
+        let disk = env::disk(&self.directory);
         let pressure = HostPressure {
             probe,
             pool: pool_level(waits.longest, waits.timeouts),

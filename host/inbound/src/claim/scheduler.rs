@@ -154,7 +154,8 @@ impl CentralClaimScheduler {
     /// Records the store's health, and gives the executors a limiter for their streaks and handoffs that reflects it.
     fn set_health(&mut self, store: StoreHealth) {
         self.health = store;
-        let (handle, calls_waiting) = (self.handle.clone(), self.options.calls_waiting.clone());
+        let handle = self.handle.clone();
+        let calls_waiting = self.options.calls_waiting.clone();
         self.executors.set_limiter(move || {
             // The rows reuse a slot and its place in the budget, so only the other inputs restrict them.
             let pressure = Pressure {
@@ -318,7 +319,8 @@ impl CentralClaimScheduler {
 
     /// Sends a claim with the configured timeout. If its commit is unconfirmed, tracks it for later release.
     async fn claim(&mut self, request: ClaimRequest) -> Result<(Vec<ClaimedWorkItem>, ClaimTimes), String> {
-        let (sent, sent_at) = (self.env.clock.monotonic(), request.now);
+        let sent = self.env.clock.monotonic();
+        let sent_at = request.now;
         self.executors.progress().record_claim();
         let request_copy = request.clone();
         let result = timeout(self.options.timeout, self.executors.service().claims.claim(request)).await;
@@ -410,7 +412,8 @@ impl CentralClaimScheduler {
         // Query the shared row count only if it could change the decision.
         let may_grant = matches!(admit(&pressure), Admission::Grant { .. } | Admission::Shrink { .. });
         if self.options.max_processing_rows.is_some() && may_grant {
-            let (pack, now) = (self.executors.pack(), self.env.now());
+            let pack = self.executors.pack();
+            let now = self.env.now();
             match timeout(self.options.timeout, self.store.processing_rows(pack, now)).await {
                 Ok(Ok(ProcessingRows { rows, stale })) => {
                     let saturate = |rows| u32::try_from(rows).unwrap_or(u32::MAX);

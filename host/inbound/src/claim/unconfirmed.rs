@@ -45,7 +45,8 @@ impl UnconfirmedClaims {
                 Err(_) => self.0.push_back(claim),
                 Ok(rows) => {
                     for (work_item_id, epoch) in rows {
-                        let (lease, now) = (claim.request.lease, env.now());
+                        let lease = claim.request.lease;
+                        let now = env.now();
                         let disposition = Disposition::Release;
                         let finish = Finish {
                             work_item_id,

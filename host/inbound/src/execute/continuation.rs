@@ -83,7 +83,8 @@ impl LiveRun {
 
     /// Catches up with the journal after `claim`. Returns `false` if the run must be replayed instead.
     pub(super) async fn catch_up(&mut self, claim: &ClaimedWorkItem, journal: &StoredJournal) -> bool {
-        let (item, cursor) = (&self.item, &mut self.execution.run.cursor);
+        let item = &self.item;
+        let cursor = &mut self.execution.run.cursor;
         let is_same_attempt = (item.generation, item.attempt) == (claim.generation, claim.attempt);
         if !is_same_attempt || cursor.stored_cancellation() != claim.cancellation {
             return false;

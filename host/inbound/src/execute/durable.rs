@@ -98,7 +98,8 @@ impl Start {
         settings: Option<Arc<Settings>>,
         now: Timestamp,
     ) -> Result<Self, Failure> {
-        let (page, is_resumed) = (std::mem::take(&mut input.journal.steps), input.journal.input.is_some());
+        let page = std::mem::take(&mut input.journal.steps);
+        let is_resumed = input.journal.input.is_some();
         // Running without a recorded step would send it again.
         if item.journal_bytes > 0 && page.is_empty() {
             return Err(Failure::new(FailureClass::Host, "the journal is incomplete"));
@@ -193,10 +194,13 @@ impl Execution {
         };
         // A failure waits for the outstanding requests. Otherwise the next event of its source could overtake them, and
         // a replay would repeat them. One that ends a replay early has not come across all of them.
-        let (cursor, is_recorded) = (&self.run.cursor, self.unrecorded.is_none());
-        let (has_outstanding, unseen) = (cursor.outstanding().any(|kind| kind == StepKind::Request), cursor.started());
+        let cursor = &self.run.cursor;
+        let is_recorded = self.unrecorded.is_none();
+        let has_outstanding = cursor.outstanding().any(|kind| kind == StepKind::Request);
+        let unseen = cursor.started();
         if has_outstanding || (is_recorded && has_unfinished_request(journal, unseen).await?) {
-            let (messages, changes) = (Vec::new(), FlowChanges::default());
+            let messages = Vec::new();
+            let changes = FlowChanges::default();
             return Ok(ExecutionOutcome::Suspended { messages, reads: RecordedReads::NONE, changes });
         }
         // Once the flow knows of its cancellation, any other failure is one of its compensation, and must be seen.
@@ -213,7 +217,8 @@ impl Execution {
 
     /// Returns `true` if a new step has an absolute URL that the tenant's current base URLs leave without a destination.
     pub(super) fn has_unresolved_url(&self, event: &Event, host: HostContext<'_>) -> bool {
-        let (cursor, manifest) = (&self.run.cursor, &self.manifest);
+        let cursor = &self.run.cursor;
+        let manifest = &self.manifest;
         if !cursor.needs_base_urls() {
             return false;
         }
@@ -311,7 +316,9 @@ impl Execution {
                 let record = Box::new(RunRecord { output_digest: output.digest(), reads });
                 changes.state = state_change(output.state, event, &self.manifest, now)?;
                 changes.result = output.result;
-                let (note, messages, timers) = (output.note, output.messages, output.timers);
+                let note = output.note;
+                let messages = output.messages;
+                let timers = output.timers;
                 Ok(ExecutionOutcome::Completed { note, messages, timers, steps, record, changes })
             }
             RunOutcome::Cancelled { .. } | RunOutcome::Unanswered | RunOutcome::RetryStep { .. } => {

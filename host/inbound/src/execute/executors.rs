@@ -135,7 +135,8 @@ impl Executors {
         }
         let metrics = ExecutorMetrics::new(&deps.pack);
         metrics.progress.record_progress(deps.env.clock.monotonic());
-        let (draining, release) = (CancellationToken::new(), CancellationToken::new());
+        let draining = CancellationToken::new();
+        let release = CancellationToken::new();
         let tenants = deps.options.tenants.clone();
         let slots = Slots::new(slots, tenants.clone());
         let body_budget = FairSemaphore::new(deps.options.bodies_bytes_max, tenants.clone());
@@ -387,7 +388,8 @@ impl Shared {
 
     /// Starts the rows that have a small body and get a permit immediately. Returns the remaining rows.
     async fn start_small(self: &Arc<Self>, rows: Vec<ClaimedRow>) -> Vec<ClaimedRow> {
-        let (mut ready, mut remaining) = (Vec::new(), Vec::new());
+        let mut ready = Vec::new();
+        let mut remaining = Vec::new();
         for row in rows {
             let tenant = Some(&row.item.tenant);
             match self.inputs.size_hint(&row.item).and_then(|bytes| self.body_budget.try_acquire(tenant, bytes)) {
@@ -429,7 +431,8 @@ impl Shared {
 
     /// Loads the rows that acquired a permit and releases those interrupted by shutdown.
     async fn start_acquired(self: &Arc<Self>, results: Vec<AcquireResult>) {
-        let (mut ready, mut to_release) = (Vec::new(), Vec::new());
+        let mut ready = Vec::new();
+        let mut to_release = Vec::new();
         for result in results {
             match result {
                 AcquireResult::Acquired(row) => ready.push(row),
@@ -472,7 +475,8 @@ impl Shared {
     /// Spawns the executions of a batch. Their reads are batched together.
     fn execute_all(self: &Arc<Self>, rows: Vec<ClaimedRow>, mut inputs: Inputs) {
         let runtime = &self.deps.runtime;
-        let (mut ready, mut missing) = (Vec::new(), Vec::new());
+        let mut ready = Vec::new();
+        let mut missing = Vec::new();
         for row in rows {
             match inputs.take(&row.item) {
                 Ok(input) => ready.push((row, input)),
@@ -530,7 +534,8 @@ impl Shared {
     async fn fail_without_input(self: Arc<Self>, row: ClaimedRow, reason: &'static str) {
         let failure = Failure::new(FailureClass::Host, reason);
         self.metrics.record_failure(failure.class);
-        let (retry, now) = (&self.deps.options.retry, self.deps.env.now());
+        let retry = &self.deps.options.retry;
+        let now = self.deps.env.now();
         let failed_head = FailedHeadPolicy::DEFAULT;
         let disposition = outcome::failure_disposition(failure, &row.item, failed_head, retry, now);
         self.record(row, disposition, failed_head).await;
@@ -544,7 +549,8 @@ impl Shared {
         entry: Entry,
         mut guard: Option<ResidentGuard<LiveRun>>,
     ) {
-        let (residents, is_new) = (&self.deps.residents, row.item.journal_bytes == 0);
+        let residents = &self.deps.residents;
+        let is_new = row.item.journal_bytes == 0;
         let place = match self.expected_run_bytes.load(Ordering::Relaxed) {
             bytes @ 1.. if guard.is_none() => residents.0.reserve(&row.item.tenant, bytes).await,
             _ => None,
@@ -647,7 +653,8 @@ impl Shared {
         disposition: Disposition,
         failed_head: FailedHeadPolicy,
     ) -> usize {
-        let (sent, sent_at) = (self.monotonic(), self.deps.env.now());
+        let sent = self.monotonic();
+        let sent_at = self.deps.env.now();
         let lease_duration = self.deps.options.lease;
         let lease = LeaseToken::new(sent_at, self.deps.env.id_entropy());
         let successor = Some(SuccessorLease { lease, lease_duration });

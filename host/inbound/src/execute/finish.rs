@@ -76,7 +76,8 @@ impl Recorder {
         let RecordResult::Unstorable(reason) = &result else { return result };
         let failure = Failure::new(FailureClass::Host, format!("flow output cannot be stored: {reason}"));
         self.metrics.record_failure(failure.class);
-        let (retry, now) = (&self.retry, self.env.now());
+        let retry = &self.retry;
+        let now = self.env.now();
         let fallback = outcome::failure_disposition(failure, &row.item, failed_head, retry, now);
         match self.send(row, fallback, Vec::new(), None).await {
             RecordResult::Applied { .. } => RecordResult::Replaced,
@@ -92,7 +93,8 @@ impl Recorder {
         followers: Vec<(WorkItemId, Disposition)>,
         successor: Option<SuccessorLease>,
     ) -> RecordResult {
-        let (Self { store, env, metrics, .. }, ClaimedRow { item, lease, .. }) = (self, row);
+        let Self { store, env, metrics, .. } = self;
+        let ClaimedRow { item, lease, .. } = row;
         let mut finish = Finish { followers, successor, ..self.finish(item, disposition) };
         let mut claims = self.claim_steps(item, &mut finish, &[]).await;
         let mut backoff = Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX);

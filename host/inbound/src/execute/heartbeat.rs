@@ -90,7 +90,8 @@ impl WorkLeaseRenewer {
     ///
     /// Leases that expire while the request is pending are cancelled immediately.
     async fn renew(&self, renewal: Renewal) -> Option<BTreeSet<WorkItemId>> {
-        let (rows, time_limit) = (renewal.rows.len(), self.lease_duration / 2);
+        let rows = renewal.rows.len();
+        let time_limit = self.lease_duration / 2;
         let mut response = pin!(timeout(time_limit, self.store.renew(renewal)));
         let response = loop {
             tokio::select! {

@@ -66,7 +66,8 @@ impl InputLoader {
 
     /// Returns the input size in bytes of each item, in order. A missing input counts as empty.
     pub(super) async fn sizes(&self, items: &[&ClaimedWorkItem]) -> Result<Vec<u64>, LoadError> {
-        let (events, actions) = (event_ids(items), action_ids(items));
+        let events = event_ids(items);
+        let actions = action_ids(items);
         let store = &self.store;
         let sizes =
             query_with_retry(|| async { Ok((store.event_sizes(&events).await?, store.action_sizes(&actions).await?)) });

@@ -60,7 +60,8 @@ pub(super) fn disposition(
     Some(match outcome {
         ExecutionOutcome::Ignored { reason, steps, reads, changes } => {
             let record = RunRecord { output_digest: ignored_digest(&reason), reads };
-            let (note, changes) = (Some(truncate_message(reason)), changes.boxed());
+            let note = Some(truncate_message(reason));
+            let changes = changes.boxed();
             Disposition::Done { note, ignored: true, messages: steps, record, changes }
         }
         ExecutionOutcome::Cancelled { reason, journal } => {
@@ -69,7 +70,8 @@ pub(super) fn disposition(
                 cancellation: Some(Cancellation::Completed),
                 ..FlowChanges::default()
             };
-            let (note, changes) = (Some(reason), changes.boxed());
+            let note = Some(reason);
+            let changes = changes.boxed();
             Disposition::Done { note, ignored: false, messages: Vec::new(), record: RunRecord::empty(), changes }
         }
         ExecutionOutcome::ObsoleteTimer => {
@@ -86,7 +88,8 @@ pub(super) fn disposition(
                 messages.extend(action);
             }
             messages.extend(steps);
-            let (note, changes) = (note.map(truncate_message), changes.boxed());
+            let note = note.map(truncate_message);
+            let changes = changes.boxed();
             Disposition::Done { note, ignored: false, messages, record: *record, changes }
         }
         ExecutionOutcome::Suspended { messages, reads, changes } => {
@@ -199,7 +202,8 @@ impl Emitter<'_> {
     /// Returns a timer's key and, unless it is cancelled, the message to the pack's own flow that will fire it.
     fn timer(&self, timer: TimerChange, position: usize, now: Timestamp) -> (TimerKey, Option<NewMessage>) {
         let (TimerChange::Set { name, .. } | TimerChange::Cancel { name }) = &timer;
-        let (key, pack) = (TimerKey::new(self.event, name), &self.event.pack);
+        let key = TimerKey::new(self.event, name);
+        let pack = &self.event.pack;
         let TimerChange::Set { name, body, due } = timer else { return (key, None) };
         let action = NewMessage {
             id: self.id(u32::try_from(position).expect("a flow emits a bounded number of messages")),

@@ -69,7 +69,8 @@ impl From<Outcome> for FlowTrace {
 
 impl From<&FlowTrace> for api::Outcome {
     fn from(trace: &FlowTrace) -> Self {
-        let (steps, outcome) = (trace.steps.iter().map(Into::into).collect(), outcome(&trace.outcome));
+        let steps = trace.steps.iter().map(Into::into).collect();
+        let outcome = outcome(&trace.outcome);
         if trace.is_cancelled {
             return Self { steps, cancelled: true, waiting: None, failure: None, ..outcome };
         }

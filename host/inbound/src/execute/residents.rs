@@ -142,7 +142,8 @@ pub(super) struct Place<R> {
 impl<R: Send + 'static> Cache<R> {
     pub(super) fn new(options: ResidencyOptions, env: Env) -> Arc<Self> {
         let state = State { entries: HashMap::new(), holdings: HashMap::new(), bytes: 0, is_sweeping: false };
-        let (runs, bytes) = (gauge!("forebay_resident_runs"), gauge!("forebay_resident_bytes"));
+        let runs = gauge!("forebay_resident_runs");
+        let bytes = gauge!("forebay_resident_bytes");
         Arc::new(Self { options, env, state: Mutex::new(state), place_freed: Notify::new(), runs, bytes })
     }
 
@@ -158,7 +159,8 @@ impl<R: Send + 'static> Cache<R> {
         let _turn = turn.lock().await;
         loop {
             let freed = self.place_freed.notified();
-            let (now, mut evicted) = (self.env.clock.monotonic(), Vec::new());
+            let now = self.env.clock.monotonic();
+            let mut evicted = Vec::new();
             let until = {
                 let mut state = self.state.lock();
                 if state.try_take(tenant, RunSize { bytes, steps: 0 }, self.options.entry_bytes_max(), &mut evicted) {
@@ -196,7 +198,8 @@ impl<R: Send + 'static> Cache<R> {
             return false;
         }
         let size = RunSize { bytes: size.bytes.max(self.options.run_bytes_min()), ..size };
-        let (resident, mut evicted) = (&guard.resident, Vec::new());
+        let resident = &guard.resident;
+        let mut evicted = Vec::new();
         let mut state = self.state.lock();
         // The same run can be claimed again while its previous execution is ending.
         if state.entries.get(&resident.id).is_some_and(|entry| !Arc::ptr_eq(&entry.resident, resident)) {
@@ -208,8 +211,8 @@ impl<R: Send + 'static> Cache<R> {
             if has_advanced || place.is_some() { self.options.bytes_max } else { self.options.entry_bytes_max() };
         let is_kept = state.try_take(&resident.tenant, size, bytes_max, &mut evicted);
         if is_kept {
-            let (holding, now) =
-                (state.holdings.entry(resident.tenant.clone()).or_default(), self.env.clock.monotonic());
+            let holding = state.holdings.entry(resident.tenant.clone()).or_default();
+            let now = self.env.clock.monotonic();
             holding.by_steps.insert((size.steps, resident.id));
             if has_advanced {
                 holding.waits_until = now + PROGRESS_GAP_MAX;
@@ -249,7 +252,8 @@ impl<R: Send + 'static> Cache<R> {
     }
 
     fn evict_idle(&self) {
-        let (now, state) = (self.env.clock.monotonic(), self.state.lock());
+        let now = self.env.clock.monotonic();
+        let state = self.state.lock();
         let idle = state.entries.values().filter(|entry| now >= entry.since + IDLE_MAX);
         let idle: Vec<_> = idle.map(|entry| Arc::clone(&entry.resident)).collect();
         drop(state);
@@ -358,7 +362,8 @@ impl<R> Resident<R> {
 impl<R> Drop for ResidentGuard<R> {
     fn drop(&mut self) {
         let Some(cache) = self.run.is_none().then(|| self.resident.cache.upgrade()).flatten() else { return };
-        let (mut state, tenant) = (cache.state.lock(), &self.resident.tenant);
+        let mut state = cache.state.lock();
+        let tenant = &self.resident.tenant;
         if state.remove(&self.resident) {
             if let Some(holding) = state.holdings.get_mut(tenant) {
                 holding.waits_until = cache.env.clock.monotonic() + PROGRESS_GAP_MAX;

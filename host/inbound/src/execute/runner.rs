@@ -111,7 +111,8 @@ impl FlowRunner {
         event: &Event,
         policy: RouteLanePolicy,
     ) -> Option<Disposition> {
-        let (retry, now) = (&self.deps.options.retry, self.deps.env.now());
+        let retry = &self.deps.options.retry;
+        let now = self.deps.env.now();
         let mut disposition = outcome::disposition(outcome, item, event, policy.failed_head, retry, now)?;
         if let (Disposition::Done { messages, .. }, Some(resources)) = (&mut disposition, &self.deps.resources)
             && messages.iter().any(|message| message.destination.message_type().is_some())

@@ -281,7 +281,8 @@ impl Simulation {
 
     /// Adds a run to the end of its lanes.
     fn create(&mut self, mut trigger: Trigger) -> RunIndex {
-        let (index, event) = (self.runs.len(), &trigger.event);
+        let index = self.runs.len();
+        let event = &trigger.event;
         let route = self.flow.manifest().routes.iter().find(|route| route.path == event.route);
         let ordering = route.filter(|_| trigger.timer.is_none()).map_or(Ordering::Source, |route| route.ordering);
         let source = event.source_key.clone().filter(|_| ordering != Ordering::None).map(Lane::Source);
@@ -321,7 +322,9 @@ impl Simulation {
         let mut requests = Vec::new();
         for &run in runs {
             let Trigger { event, timer, attempt, reads: recorded, .. } = self.runs[run].trigger.clone();
-            let (timer, state, settings) = (timer.as_ref(), self.state(&event), self.settings.as_ref());
+            let timer = timer.as_ref();
+            let state = self.state(&event);
+            let settings = self.settings.as_ref();
             let seed = self.runs[run].trigger.seed();
             let invocation =
                 Invocation { timer, seed, state: state.as_deref(), settings, ..Invocation::new(&event, attempt) };
@@ -335,7 +338,9 @@ impl Simulation {
                 }
             });
         }
-        let (settings, transport, deadline) = (self.settings.clone(), Arc::clone(&self.transport), self.deadline());
+        let settings = self.settings.clone();
+        let transport = Arc::clone(&self.transport);
+        let deadline = self.deadline();
         let flow: Arc<dyn Flow> = Arc::<LoadedGeneration>::clone(&self.flow);
         let fetched = read_all(&flow, GenerationNumber(1), settings, requests, transport, Env::system(), deadline);
         let mut fetched = fetched.await.into_iter();

@@ -53,7 +53,8 @@ pub(super) fn conclude(span: &mut Span, disposition: &mut Disposition) {
 fn adopt(span: &Span, messages: &mut [NewMessage], update: Option<&mut JournalUpdate>) {
     messages.iter_mut().for_each(|message| message.trace = span.context());
     let Some(JournalUpdate { steps, effects, .. }) = update.filter(|_| span.context().is_some()) else { return };
-    let (mut by_number, mut by_key) = (BTreeMap::new(), BTreeMap::new());
+    let mut by_number = BTreeMap::new();
+    let mut by_key = BTreeMap::new();
     for step in steps.iter().filter(|step| step.operation.request().is_none()) {
         let context = mark(span, step);
         by_number.insert(step.number, context);

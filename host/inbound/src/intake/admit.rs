@@ -97,7 +97,8 @@ impl Intake {
     pub(super) fn new(options: IntakeOptions, deps: IntakeDeps) -> Arc<Self> {
         let IntakeDeps { store, routes, secrets, apps, rejections, env } = deps;
         let metrics = IntakeMetrics::new();
-        let (in_flight, bytes_in_flight) = (metrics.in_flight.clone(), metrics.bytes_in_flight.clone());
+        let in_flight = metrics.in_flight.clone();
+        let bytes_in_flight = metrics.bytes_in_flight.clone();
         Arc::new(Self {
             budget: Budget::new(&options, in_flight, bytes_in_flight),
             uploads: Uploads::new(options.upload_bytes_max, metrics.upload_bytes.clone()),
@@ -193,7 +194,8 @@ impl Intake {
         let deadline = env::deadline(self.options.deadline);
         let (bytes, upload) =
             self.receive(body, self.options.body_bytes_max, entry.tenant.as_ref(), connection, deadline).await?;
-        let (body_bytes, received) = (bytes.len(), self.monotonic());
+        let body_bytes = bytes.len();
+        let received = self.monotonic();
 
         let submission = Submission {
             secrets: self.route_secrets(&entry)?,
@@ -240,7 +242,8 @@ impl Intake {
             Err(Rejection::TooLarge) => Err(Rejection::CallbackTooLarge),
             result => result,
         }?;
-        let (body_bytes, received) = (bytes.len(), self.monotonic());
+        let body_bytes = bytes.len();
+        let received = self.monotonic();
         let webhook = recipient.callback(&token, parts, bytes, &self.env);
         let span = self.start_span(parts, &webhook, started, received);
         let accepted = self.accept(webhook, body_bytes, span, deadline).await?;
@@ -315,7 +318,8 @@ impl Intake {
 
     /// Opens the span of a verified request. Other requests get none, so that strangers cannot flood the collector.
     fn start_span(&self, parts: &Parts, webhook: &Webhook, started: Duration, received: Duration) -> Span {
-        let (parent, verified) = (trace::extract(&parts.headers), self.monotonic());
+        let parent = trace::extract(&parts.headers);
+        let verified = self.monotonic();
         let mut span = Span::entry("intake", SpanKind::Server, parent, verified.saturating_sub(started));
         span.set("forebay.tenant", &webhook.tenant);
         span.set("forebay.pack", &webhook.pack);
@@ -380,9 +384,11 @@ impl Intake {
         permit: impl Borrow<RequestPermit> + Send + 'static,
         deadline: Instant,
     ) -> Result<Accepted, Rejection> {
-        let (receipt_id, first_event, first_run) =
-            (webhook.receipt_id, webhook.events[0].id, webhook.events[0].work_item_id);
-        let (store, unfinished) = (self.store.clone(), self.unfinished.token());
+        let receipt_id = webhook.receipt_id;
+        let first_event = webhook.events[0].id;
+        let first_run = webhook.events[0].work_item_id;
+        let store = self.store.clone();
+        let unfinished = self.unfinished.token();
         let task = env::spawn("intake enqueue", async move {
             let queued = RequestPermit::wait_for_writer(permit.borrow(), webhook.events.len()).await;
             let result = store.enqueue(webhook).await;

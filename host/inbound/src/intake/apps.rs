@@ -111,7 +111,8 @@ impl Apps {
     pub fn describe(&self, parked: ParkedAccount) -> api::ParkedAccount {
         let reason = self.check_parked(&parked).err().unwrap_or(ParkedReason::HandingOver);
         let ParkedAccount { app, account, route, amount, last_at, .. } = parked;
-        let (tenant, full) = (self.owner(&app, &account), amount.reaches(ACCOUNT_MAX));
+        let tenant = self.owner(&app, &account);
+        let full = amount.reaches(ACCOUNT_MAX);
         api::ParkedAccount {
             app,
             account,
@@ -182,7 +183,8 @@ impl Apps {
 
     /// Returns the routes that have the pack and the app of `entry`, if that has one.
     pub(super) fn pack_routes(&self, entry: &RouteEntry) -> Option<PackRoutes> {
-        let (app, mut entries) = (app_of(entry)?.clone(), self.routes.app_routes());
+        let app = app_of(entry)?.clone();
+        let mut entries = self.routes.app_routes();
         entries.retain(|other| other.pack == entry.pack && app_of(other) == Some(&app));
         Some(PackRoutes { app, pack: entry.pack.clone(), entries })
     }
@@ -203,7 +205,8 @@ impl Apps {
         self.sync().await?;
         let Ok(tenant) = recipient() else { return Ok(HandedOver::default()) };
 
-        let (now, mut seed) = (self.env.now(), IdEntropy::default());
+        let now = self.env.now();
+        let mut seed = IdEntropy::default();
         self.env.entropy.fill(seed.as_flattened_mut());
         let readmit = |(position, event): (usize, ParkedEvent)| {
             let entry = routes.get(&event.route)?;

@@ -63,7 +63,8 @@ impl Budget {
     /// Like [`Self::admit`], for events whose accounts belong to no tenant.
     pub(super) fn admit_unknown(&self, bytes: usize) -> Result<RequestPermit, Rejection> {
         let acquire = |quota: &Arc<Quota>, amount| quota.acquire(None, amount).map_err(|_| Rejection::ParkingBusy);
-        let (request, bytes) = (acquire(&self.unknown_requests, 1)?, acquire(&self.unknown_bytes, bytes)?);
+        let request = acquire(&self.unknown_requests, 1)?;
+        let bytes = acquire(&self.unknown_bytes, bytes)?;
         Ok(RequestPermit { request, bytes, queue: None })
     }
 

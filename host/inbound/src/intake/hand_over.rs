@@ -30,7 +30,8 @@ const PAGES_PER_ACCOUNT_MAX: usize = 64;
 /// Runs until `stop` is cancelled.
 pub(super) async fn run(apps: Apps, stop: CancellationToken) {
     let passes = async {
-        let (log, mut reported) = (RateLimitedLog::default(), BTreeSet::new());
+        let log = RateLimitedLog::default();
+        let mut reported = BTreeSet::new();
         loop {
             if let Err(error) = pass(&apps, &mut reported).await
                 && log.should_log(apps.env.clock.monotonic())
@@ -66,7 +67,9 @@ pub(super) async fn pass(apps: &Apps, reported: &mut BTreeSet<CredentialName>) -
 /// Hands over the events of each account that has a recipient, and returns the problems of the others.
 async fn visit_accounts(apps: &Apps) -> Result<Vec<Finding>, StoreError> {
     apps.sync().await?;
-    let (mut crowded, mut failure, mut after) = (BTreeMap::new(), None, None);
+    let mut crowded = BTreeMap::new();
+    let mut failure = None;
+    let mut after = None;
     loop {
         let page = apps.store.list_parked(0, PageRequest { after, limit: PAGE_ROWS_MAX }).await?;
         for parked in page.items {

@@ -56,7 +56,8 @@ pub(super) fn extract(route: &Route, headers: &HeaderMap, body: &[u8], extent: E
         QueueClassRule::Fixed(_) => None,
         QueueClassRule::ByValue { location, .. } => Some(location),
     };
-    let (webhook_rule, type_rule) = (route.dedup_key.as_ref(), route.event_type.as_ref());
+    let webhook_rule = route.dedup_key.as_ref();
+    let type_rule = route.event_type.as_ref();
     let pointers = [webhook_rule, source_rule, type_rule, class_rule].map(|rule| rule.and_then(leading_pointer));
     let payload = form::payload(body);
     let json = payload.as_deref().unwrap_or(body);

@@ -104,7 +104,8 @@ impl RejectionLog {
 /// Finds the route that `path` was meant for, ignoring case, extra slashes and a wrong prefix.
 fn intended_route(routes: &RouteTable, path: &str) -> Option<Arc<RouteEntry>> {
     let mut segments = path.rsplit('/').filter(|segment| !segment.is_empty());
-    let (route, tenant) = (segments.next()?, segments.next()?);
+    let route = segments.next()?;
+    let tenant = segments.next()?;
     let find = |path: String| routes.find(&path.to_ascii_lowercase());
     find(format!("/in/{tenant}/{route}")).or_else(|| find(format!("/in/{route}")))
 }

@@ -175,7 +175,8 @@ impl RouteSecret {
         if public_url.is_none() && self.verification.as_ref().is_some_and(Verification::signs_uri) {
             return Err(PUBLIC_URL_UNSET.to_owned());
         }
-        let (tenant, name) = (&self.tenant, &self.name);
+        let tenant = &self.tenant;
+        let name = &self.name;
         let values = secrets.get(tenant, name).map_err(|error| error.to_string())?;
         let Some(verification) = &self.verification else { return Ok(()) };
         verify::check_secrets(verification, &values).map_err(|expected| {

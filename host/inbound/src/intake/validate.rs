@@ -110,8 +110,8 @@ impl Submission {
         let (Envelope { content_type, companion, query, anomalies, .. }, parts) = self.open();
         let is_kept = |name: &HeaderName| self.entry.route.keep_headers.contains(name);
         let headers = retained_headers(&self.headers, is_kept, companion, query);
-        let (receipt_id, events) =
-            (ReceiptId::new(self.now, self.entropy[0]), self.events(parts, anomalies, &self.entropy));
+        let receipt_id = ReceiptId::new(self.now, self.entropy[0]);
+        let events = self.events(parts, anomalies, &self.entropy);
         Webhook { content_type, headers, ..self.entry.webhook(tenant, receipt_id, self.now, events) }
     }
 
@@ -129,7 +129,8 @@ impl Submission {
             AccountRule::PerRequest(rule) => keys::account(rule, &self.headers, &body),
             AccountRule::PerEvent(_) => None,
         };
-        let (mut groups, mut indexes) = (Vec::<(String, Vec<Part>)>::new(), HashMap::new());
+        let mut groups = Vec::<(String, Vec<Part>)>::new();
+        let mut indexes = HashMap::new();
         for mut part in parts {
             let account = match &app.account {
                 _ if is_foreign => None,
@@ -192,7 +193,8 @@ impl Submission {
 
     /// Derives the keys and IDs of the events of one receipt. Each also gets the `common` anomalies.
     fn events(&self, parts: Vec<Part>, common: Anomalies, entropy: &IdEntropy) -> Vec<NewEvent> {
-        let (route, now) = (&self.entry.route, self.now);
+        let route = &self.entry.route;
+        let now = self.now;
         let to_event = |(position, Part { body, extent, anomaly }): (usize, Part)| {
             let keys = keys::extract(route, &self.headers, &body, extent);
             let [_, event, work_item] = if position == 0 { *entropy } else { derive_entropy(entropy, position) };

@@ -57,7 +57,8 @@ impl Certificate {
     pub(super) fn watch(self) -> watch::Receiver<TlsAcceptor> {
         let Self { listener, files, pem, acceptor } = self;
         let (sender, receiver) = watch::channel(acceptor);
-        let (failing, mut last) = (gauge!(RELOAD_FAILING, "listener" => listener), Ok(pem));
+        let failing = gauge!(RELOAD_FAILING, "listener" => listener);
+        let mut last = Ok(pem);
         env::spawn("certificate reload", async move {
             while !sender.is_closed() {
                 env::sleep(POLL_INTERVAL).await;

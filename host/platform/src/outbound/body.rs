@@ -157,7 +157,8 @@ fn parse_codings(headers: &HeaderMap) -> Option<Vec<Coding>> {
 fn decode(encoded: Chunks, coding: Coding) -> Chunks {
     let corrupt = move || BodyError::Corrupt(coding.into());
     let produced = Arc::new(AtomicU64::new(0));
-    let (output_bytes, mut input_bytes) = (Arc::clone(&produced), 0);
+    let output_bytes = Arc::clone(&produced);
+    let mut input_bytes = 0;
     let input = encoded.map(move |chunk| {
         let chunk = chunk.map_err(io::Error::other)?;
         input_bytes += chunk.len() as u64;

@@ -273,7 +273,8 @@ impl Service<Uri> for Dialer {
     }
 
     fn call(&mut self, url: Uri) -> Self::Future {
-        let (channels, for_host) = (self.channels.clone(), self.host_channels.count());
+        let channels = self.channels.clone();
+        let for_host = self.host_channels.count();
         let connecting = Self { tenant: REQUESTER.try_with(Clone::clone).unwrap_or(None), ..self.clone() }.connect(url);
         Box::pin(async move { Ok(TokioIo::new(Channel::new(connecting.await?, [channels.count(), for_host]))) })
     }

@@ -72,7 +72,8 @@ impl Resolver {
             return Ok(answer.clone());
         }
         let (sender, receiver) = oneshot::channel();
-        let (resolver, key) = (Arc::clone(self), name.to_owned());
+        let resolver = Arc::clone(self);
+        let key = name.to_owned();
         std::thread::Builder::new().name("resolver".to_owned()).spawn(move || {
             let result = (resolver.look_up)(&key).map_err(|error| error.to_string());
             resolver.running.lock().remove(&key);

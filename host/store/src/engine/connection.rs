@@ -237,7 +237,8 @@ impl Connection<'_> {
     pub(super) fn run(&mut self, commands: Vec<Command<'static>>) -> BoxFuture<'_, Result<Vec<Output>, CommitError>> {
         Box::pin(async move {
             let mut all = std::mem::take(&mut self.buffered);
-            let (buffered, clock) = (all.len(), self.time_query.take());
+            let buffered = all.len();
+            let clock = self.time_query.take();
             all.extend(commands);
             let requested = all.len();
             all.extend(Command::from_queries(self.appended.take()));
@@ -285,7 +286,8 @@ async fn run_script(
     connection: &mut SqliteConnection,
     commands: &mut [Command<'_>],
 ) -> Result<Vec<Output>, CommitError> {
-    let (mut sql, mut arguments) = (String::new(), SqliteArguments::default());
+    let mut sql = String::new();
+    let mut arguments = SqliteArguments::default();
     commands.iter_mut().for_each(|command| command.prepare(&mut sql, &mut arguments));
     let stream = connection.fetch_many(sqlx::query_with(AssertSqlSafe(sql), arguments));
     Response::read(stream, SqliteQueryResult::rows_affected, Row::Sqlite).await.into_outputs(Engine::Sqlite, commands)

@@ -86,7 +86,8 @@ impl Driver {
     }
 
     async fn run(&mut self, queries: Vec<Query>) -> Result<Vec<Output>, sqlx::Error> {
-        let (commands, engine) = (Command::from_queries(queries), self.engine());
+        let commands = Command::from_queries(queries);
+        let engine = self.engine();
         Ok(self.send(Request::new(engine, &commands)).await.into_outputs(engine, &commands)?)
     }
 

@@ -65,7 +65,8 @@ impl InlineConnection {
     }
 
     fn execute(&mut self, command: &Command<'_>) -> Result<Output, sqlx::Error> {
-        let (connection, mut output) = (self.0.get_mut(), Output::default());
+        let connection = self.0.get_mut();
+        let mut output = Output::default();
         let (Command::Guard(query) | Command::Query { query, .. }) = command else {
             connection
                 .prepare_cached(command.text())

@@ -196,7 +196,8 @@ impl Primary {
             tracing::info!(server = node.name, "connected to the database primary again");
         }
         self.url.prefer(address);
-        let (node, slot) = (Arc::new(node), Arc::new(Mutex::new(Slot::Idle(driver))));
+        let node = Arc::new(node);
+        let slot = Arc::new(Mutex::new(Slot::Idle(driver)));
         state.node = Some(Arc::clone(&node));
         state.slots.retain(|slot| slot.strong_count() > 0);
         state.slots.push(Arc::downgrade(&slot));

@@ -157,7 +157,8 @@ impl ReadPool {
     }
 
     fn new(pool: Pool, connections: u32, timeout: Duration, env: Env) -> Self {
-        let (queries, reserved) = (Quota::new("read", connections), Quota::new("read_reserved", RESERVED_CONNECTIONS));
+        let queries = Quota::new("read", connections);
+        let reserved = Quota::new("read_reserved", RESERVED_CONNECTIONS);
         Self { connections, timeout, pool, env, waits: WaitCounters::default(), queries, reserved }
     }
 

@@ -36,7 +36,8 @@ pub(super) enum Command<'a> {
 impl Command<'_> {
     /// Returns the commands for `queries`, merged into batches of bounded size.
     pub(super) fn from_queries(queries: impl IntoIterator<Item = Query>) -> Vec<Self> {
-        let (mut commands, mut bytes) = (Vec::new(), 0);
+        let mut commands = Vec::new();
+        let mut bytes = 0;
         for query in queries {
             let size = query.encoded_size();
             match commands.last_mut() {
@@ -208,7 +209,8 @@ impl Response {
         affected: fn(&S) -> u64,
         row: fn(R) -> Row,
     ) -> Self {
-        let (mut outputs, mut rows) = (Vec::new(), Vec::new());
+        let mut outputs = Vec::new();
+        let mut rows = Vec::new();
         loop {
             match stream.try_next().await {
                 Ok(Some(Either::Left(summary))) => {

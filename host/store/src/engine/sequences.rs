@@ -211,7 +211,8 @@ async fn fetch_blocks(
         Some(witness) => Some(witness.begin(connection).seal(connection).await?),
         None => None,
     };
-    let (mut reads, mut ends) = (ReadBatch::default(), Vec::new());
+    let mut reads = ReadBatch::default();
+    let mut ends = Vec::new();
     for name in indexes.iter().map(|index| NAMES[*index]) {
         // The update locks the row, so the read below returns the value just written.
         reads.add(query!("UPDATE sequence SET last = last + :block WHERE name = :name", name, block));

@@ -174,7 +174,8 @@ impl Server {
             packet_bytes: self.packet_bytes(),
             ..SessionOptions::new(Arc::clone(&self.primary))
         };
-        let (lock_wait, idle) = (self.timeouts.lock_wait.as_secs(), self.timeouts.idle.map(|idle| idle.as_secs()));
+        let lock_wait = self.timeouts.lock_wait.as_secs();
+        let idle = self.timeouts.idle.map(|idle| idle.as_secs());
         let send = idle.map(|idle| idle.max(SEND_TIMEOUT_MIN_SECONDS));
         if self.engine == Engine::Postgres {
             // One statement does the work of many `SET LOCAL`s. `num_nulls` keeps the values out of the response.

@@ -170,7 +170,8 @@ impl Session {
                 return Err(CommitError::BeforeCommit(errors::detected(Class::Other, message)));
             }
         };
-        let (mut first, count) = (all.len(), commands.len());
+        let mut first = all.len();
+        let count = commands.len();
         let searches = self.engine() == Engine::Postgres
             && commands.iter().any(|command| matches!(command, Command::Query { query, .. } if query.is_search()));
         all.extend(searches.then_some(Command::Setup(PLAN_FOR_VALUES)));

@@ -77,9 +77,11 @@ impl Sql {
     }
 
     fn prepared(&self, rows: usize) -> &Prepared {
-        let (translations, rows) = (self.translations(), rows.next_power_of_two());
+        let translations = self.translations();
+        let rows = rows.next_power_of_two();
         translations.prepared[rows.ilog2() as usize].get_or_init(|| {
-            let (mut sql, mut slots) = (String::new(), Vec::new());
+            let mut sql = String::new();
+            let mut slots = Vec::new();
             let execution = Execution { engine: Engine::Sqlite, rows, lock: None };
             translations.sqlite.render(&mut sql, execution, &mut |sql, gap| {
                 sql.push('?');
@@ -203,7 +205,8 @@ impl Query {
 
     /// Appends the statement for the MySQL family, with the values as literals.
     pub(super) fn render(&self, sql: &mut String, engine: Engine) {
-        let (execution, columns) = (Execution { engine, rows: self.rows, lock: self.lock }, self.sql.names.len());
+        let execution = Execution { engine, rows: self.rows, lock: self.lock };
+        let columns = self.sql.names.len();
         let template = &self.sql.translations().mysql;
         template.render(sql, execution, &mut |sql, gap| literal::push(sql, &self.values[gap.first_value(columns)]));
     }

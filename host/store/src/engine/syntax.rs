@@ -14,7 +14,8 @@ const PLACEHOLDERS: &[&str] =
 /// A token is a word, a `:parameter`, a `{placeholder}`, a quoted string or identifier, or one punctuation mark.
 pub(super) const fn next_token(text: &str) -> (&str, &str) {
     let text = text.trim_ascii_start();
-    let (bytes, mut end) = (text.as_bytes(), 1);
+    let bytes = text.as_bytes();
+    let mut end = 1;
     match bytes {
         [] => end = 0,
         [b':', b':', ..] => end = 2,
@@ -55,7 +56,8 @@ pub(super) const fn unquote(token: &str) -> &str {
 /// Panics unless `names` are exactly the parameters of `text`, and all of its placeholders exist.
 pub(super) const fn check(text: &str, names: &[&str]) {
     let mut used = 0_u64;
-    let (mut previous, mut rest) = ("", text);
+    let mut previous = "";
+    let mut rest = text;
     while let (token, after) = next_token(rest)
         && !token.is_empty()
     {
@@ -76,7 +78,8 @@ pub(super) const fn check(text: &str, names: &[&str]) {
 
 /// Checks the parameters of a batched `INSERT` or `DELETE`, which are named after its columns. Returns them as a mask.
 const fn check_columns(mut rest: &str, names: &[&str]) -> u64 {
-    let (mut previous, mut used) = ("", 0);
+    let mut previous = "";
+    let mut used = 0;
     loop {
         let (token, after) = next_token(rest);
         if equals(token, BATCH) {
@@ -131,7 +134,8 @@ pub(super) const fn position(names: &[&str], name: &str) -> usize {
 
 /// `==` is not available in constant functions.
 const fn equals(left: &str, right: &str) -> bool {
-    let (mut left, mut right) = (left.as_bytes(), right.as_bytes());
+    let mut left = left.as_bytes();
+    let mut right = right.as_bytes();
     while let ([first, left_rest @ ..], [second, right_rest @ ..]) = (left, right)
         && *first == *second
     {

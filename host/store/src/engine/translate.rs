@@ -111,13 +111,16 @@ pub(super) fn translate(engine: Engine, text: &str, names: &[&str]) -> Template 
 /// Translates `text` into an SQLite statement for one row of its batch. The parameters are numbered like `names`.
 pub(super) fn translate_single_row(text: &str, names: &[&str]) -> String {
     let template = translate_with(Engine::Sqlite, text, names, |translator| translator.single_row());
-    let (mut sql, execution) = (String::new(), Execution { engine: Engine::Sqlite, rows: 1, lock: None });
+    let mut sql = String::new();
+    let execution = Execution { engine: Engine::Sqlite, rows: 1, lock: None };
     template.render(&mut sql, execution, &mut |sql, gap| sql.push_str(&format!("?{}", gap.first_value(0) + 1)));
     sql
 }
 
 fn translate_with(engine: Engine, text: &str, names: &[&str], form: fn(&mut Translator<'_>) -> Option<()>) -> Template {
-    let (mut tokens, mut is_spaced, mut rest) = (Vec::new(), Vec::new(), text);
+    let mut tokens = Vec::new();
+    let mut is_spaced = Vec::new();
+    let mut rest = text;
     while let (token, after) = syntax::next_token(rest)
         && !token.is_empty()
     {
@@ -137,7 +140,8 @@ fn translate_with(engine: Engine, text: &str, names: &[&str], form: fn(&mut Tran
 pub(crate) fn explainable(text: &str) -> &'static str {
     let words = text.split(|character: char| !character.is_alphanumeric() && !"_:".contains(character));
     let names: std::collections::BTreeSet<_> = words.filter_map(syntax::parameter).collect();
-    let (mut sql, execution) = (String::new(), Execution { engine: Engine::Sqlite, rows: 32, lock: None });
+    let mut sql = String::new();
+    let execution = Execution { engine: Engine::Sqlite, rows: 32, lock: None };
     translate(Engine::Sqlite, text, &Vec::from_iter(names)).render(&mut sql, execution, &mut |sql, _| sql.push('?'));
     sql.leak()
 }
@@ -155,7 +159,8 @@ struct Translator<'a> {
 
 impl Translator<'_> {
     fn statement(&mut self) -> Option<()> {
-        let (tokens, end) = (self.tokens, self.tokens.len());
+        let tokens = self.tokens;
+        let end = self.tokens.len();
         let batch = tokens.iter().position(|token| *token == BATCH);
         match (tokens, batch) {
             ([.., "{union_all}"], None) if self.engine == Engine::Postgres => {
@@ -177,7 +182,8 @@ impl Translator<'_> {
     }
 
     fn single_row(&mut self) -> Option<()> {
-        let (tokens, end) = (self.tokens, self.tokens.len());
+        let tokens = self.tokens;
+        let end = self.tokens.len();
         match (tokens, tokens.iter().position(|token| *token == BATCH)) {
             ([.., "{union_all}"], None) => self.copy(0..end - 1),
             (_, None) => self.copy(0..end),
@@ -398,7 +404,8 @@ impl Translator<'_> {
     }
 
     fn token(&mut self, token: &str) {
-        let (engine, name) = (self.engine, syntax::unquote(token));
+        let engine = self.engine;
+        let name = syntax::unquote(token);
         if let Some(name) = syntax::parameter(token) {
             let index = syntax::position(self.names, name);
             return if self.joins_batch { _ = self.text("batch.").text(&column(index)) } else { self.list(&[index]) };

@@ -282,7 +282,9 @@ impl FromStr for DatabaseUrl {
         let mut take = |names: &[&str]| {
             parameters.extract_if(.., |(name, _)| names.contains(&name.as_str())).last().map(|(_, value)| value)
         };
-        let (mode, ca, dialect) = (take(&MODE_PARAMETERS), take(&CA_PARAMETERS), take(&["dialect"]));
+        let mode = take(&MODE_PARAMETERS);
+        let ca = take(&CA_PARAMETERS);
+        let dialect = take(&["dialect"]);
         if dialect.as_ref().is_some_and(|dialect| dialect != "tidb") {
             return Err("invalid dialect: expected tidb".to_owned());
         }

@@ -195,7 +195,8 @@ impl WitnessSlot {
     }
 
     fn advance(&self, number: u64) -> Query {
-        let (current, slot) = (self.witness.current.borrow(), self.slot);
+        let current = self.witness.current.borrow();
+        let slot = self.slot;
         query!(ADVANCE, number, writer = current.writer, slot, confirmed = current.commits[slot as usize])
     }
 }

@@ -204,7 +204,8 @@ pub(super) fn write(
     finished: Vec<FinishedStep>,
     updates: Vec<(WorkItemId, JournalUpdate)>,
 ) {
-    let (mut steps, mut positions) = (Vec::new(), BTreeMap::new());
+    let mut steps = Vec::new();
+    let mut positions = BTreeMap::new();
     for (id, update) in updates {
         tx.connection.buffer(update.truncate.map(|length| query!(TRUNCATE, id, length)));
         // Only a retry, or a step that takes the place of an inherited one, can have a row already.
@@ -282,7 +283,8 @@ fn decode_head(row: &Row) -> Result<(WorkItemId, JournalHead), sqlx::Error> {
 }
 
 fn insert_step(work_item_id: WorkItemId, step: Step) -> Query {
-    let (operation, request) = (&step.operation, step.operation.request());
+    let operation = &step.operation;
+    let request = step.operation.request();
     let due_at = if let Some(Due::At(at)) = operation.due() { Some(at) } else { None };
     let answer_status = if let Operation::Respond(response) = operation { Some(response.status) } else { None };
     let (outcome, finished_at) = step.finished.unzip();

@@ -82,7 +82,9 @@ impl StoredLogs {
         let sizes = self.sizes.entry(id).or_default();
         let mut change = 0;
         for segment in log.into_segments() {
-            let (number, logged_at, bytes) = (segment.number, segment.at, (segment.bytes() as u64).cast_signed());
+            let number = segment.number;
+            let logged_at = segment.at;
+            let bytes = (segment.bytes() as u64).cast_signed();
             change += bytes - sizes.insert(number, bytes).unwrap_or(0);
             let lines =
                 segment.into_lines().map(|(level, line)| Header { name: level.to_string(), value: line.into() });

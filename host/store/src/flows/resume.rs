@@ -146,7 +146,9 @@ impl OpenSteps {
         outcomes: Vec<(StepKey, StepOutcome)>,
         now: Timestamp,
     ) -> Result<(), sqlx::Error> {
-        let (mut finished, mut waits, mut timers) = (Vec::new(), Vec::new(), Vec::new());
+        let mut finished = Vec::new();
+        let mut waits = Vec::new();
+        let mut timers = Vec::new();
         for (key @ (work_item, number), outcome) in outcomes {
             let Some(OpenStep { kind, message_id }) = self.steps.remove(&key) else { continue };
             waits.extend((kind == StepKind::Wait).then_some(key));

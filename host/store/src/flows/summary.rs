@@ -122,7 +122,8 @@ impl Store {
     pub async fn step_page(&self, id: WorkItemId, start: u32) -> Result<Vec<journal::Step>, StoreError> {
         let sizes: Vec<u64> =
             self.query_all(query!(SIZES, id, start, end = start.saturating_add(PAGE_STEPS_MAX))).await?;
-        let (mut end, mut bytes) = (start, 0);
+        let mut end = start;
+        let mut bytes = 0;
         for size in sizes {
             end += 1;
             bytes += size;
@@ -136,7 +137,8 @@ impl Store {
 
 /// Selects a page of the steps `start..end`.
 fn select(id: WorkItemId, start: u32, end: u32, only: Only) -> Query {
-    let (only_pending, only_children) = (only == Only::Pending, only == Only::Children);
+    let only_pending = only == Only::Pending;
+    let only_children = only == Only::Children;
     query!(SELECT, id, start, end, only_pending, only_children, limit = PAGE_STEPS_MAX)
 }
 
@@ -228,7 +230,9 @@ pub(crate) async fn progress(
     // What short runs leave of their share goes to the long ones.
     last_steps.sort_unstable_by_key(|&(id, last)| (last, id));
     let mut unfinished = last_steps.iter().filter(|(id, _)| !runs[id]).count() as u32;
-    let (mut progress, mut scans, mut budget) = (HashMap::new(), Vec::new(), SCAN_ROWS_MAX as u32);
+    let mut progress = HashMap::new();
+    let mut scans = Vec::new();
+    let mut budget = SCAN_ROWS_MAX as u32;
     for (id, last) in last_steps {
         let step_count = last + 1;
         let mut pending_step_count = None;

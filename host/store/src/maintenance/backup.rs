@@ -211,7 +211,8 @@ impl StoredBlobs {
         if self.blobs.is_empty() {
             return Ok(0);
         }
-        let (source, directory) = (source.join(&self.prefix), target.join(&self.prefix));
+        let source = source.join(&self.prefix);
+        let directory = target.join(&self.prefix);
         for path in [target, &directory] {
             DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(path)?;
             inherit_owner(path, path.parent().unwrap_or(path));

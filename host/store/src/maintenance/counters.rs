@@ -175,7 +175,8 @@ async fn compare(connection: &mut Connection<'_>) -> Result<Vec<(Counter, Counte
         .await?
         .all(|row| Ok((Counter::decode(row)?, row.get("counted")?, row.get("actual")?)))?;
     let usage = connection.query(query!(USAGE, exact = EXACT)).await?.all(|row| {
-        let (tenant, actual): (TenantName, Usage) = (row.get("tenant")?, row.read()?);
+        let tenant: TenantName = row.get("tenant")?;
+        let actual: Usage = row.read()?;
         Ok([
             (Counter::Rows(tenant.clone()), row.get("counted_rows")?, actual.rows),
             (Counter::Bytes(tenant.clone()), row.get("counted_bytes")?, actual.bytes),

@@ -294,7 +294,8 @@ impl<'s> MessageSet<'s> {
     }
 
     fn new(tx: &Transaction<'_>, shards: &'s mut ShardSet, entries: HashMap<MessageId, Entry>) -> Self {
-        let (tenants, is_shared) = (tx.tenants.clone(), tx.connection.engine().is_server());
+        let tenants = tx.tenants.clone();
+        let is_shared = tx.connection.engine().is_server();
         Self { entries, failures: Vec::new(), tenants, shards, database_now: tx.connection.time(), is_shared }
     }
 
@@ -381,7 +382,9 @@ impl<'s> MessageSet<'s> {
                 if entry.logged_attempts > 0 && tenants.level(&entry.tenant) >= QuotaLevel::Overrun {
                     return true;
                 }
-                let (ordinal, index, number) = (entry.ordinal, entry.logged_attempts, entry.failed_attempts);
+                let ordinal = entry.ordinal;
+                let index = entry.logged_attempts;
+                let number = entry.failed_attempts;
                 entry.logged_attempts += 1;
                 let started_at = entry.lifecycle.admitted_at.unwrap_or(now);
                 self.failures.push((ordinal, index, LoggedAttempt { number, started_at, status, error, trace }));
@@ -524,7 +527,8 @@ impl<'s> MessageSet<'s> {
         let mut handoffs = BTreeMap::new();
         let mut drained_actions = Vec::new();
         let mut failed = HashMap::new();
-        let (mut steps, mut timers) = (Vec::new(), Vec::new());
+        let mut steps = Vec::new();
+        let mut timers = Vec::new();
         for (id, mut entry) in self.entries {
             let has_fired = entry.lifecycle.state == MessageState::HandedOff;
             match entry.finish_step(id) {

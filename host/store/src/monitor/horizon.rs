@@ -108,7 +108,8 @@ impl Horizon {
     /// Records an observation, and logs the start and the end of a problem.
     pub(super) fn record(&self, holder: Option<Holder>) {
         gauge!(AGE).set(holder.as_ref().map_or(0.0, |holder| holder.age as f64));
-        let (now, mut state) = (self.env.clock.monotonic(), self.state.lock());
+        let now = self.env.clock.monotonic();
+        let mut state = self.state.lock();
         let xid = holder.as_ref().map(|holder| &holder.xid);
         let since = state.held.take().filter(|(held, _)| Some(held) == xid).map_or(now, |(_, since)| since);
         state.held = xid.map(|xid| (xid.clone(), since));

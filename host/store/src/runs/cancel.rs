@@ -114,11 +114,14 @@ pub(super) async fn apply(
     let runs = reads.add(sorted.iter().map(|&id| query!(LOCK, id)));
     let suspended = reads.add(sorted.iter().map(|&id| query!(HAVE_SUSPENDED, id)));
     let results = reads.fetch(&mut tx.connection).await?;
-    let (runs, suspended): (Vec<LockedRun>, Vec<WorkItemId>) = (results.read(runs)?, results.read(suspended)?);
+    let runs: Vec<LockedRun> = results.read(runs)?;
+    let suspended: Vec<WorkItemId> = results.read(suspended)?;
     let mirrors = runs.iter().filter(|run| run.is_mirror && !run.state.is_terminal());
     let verdicts = ownership::take(tx, mirrors.map(|run| (run.ordinal, run.epoch)).collect(), now).await?;
 
-    let (mut outcomes, mut requested, mut ended) = (HashMap::new(), Vec::new(), Vec::new());
+    let mut outcomes = HashMap::new();
+    let mut requested = Vec::new();
+    let mut ended = Vec::new();
     for run in runs {
         let can_compensate = mode == CancelMode::Compensate && run.journal_bytes > 0 && suspended.contains(&run.id);
         let (outcome, list) = match run.cancellation {

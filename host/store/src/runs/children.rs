@@ -99,7 +99,9 @@ pub(super) async fn start(
     now: Timestamp,
 ) -> Result<(), sqlx::Error> {
     let mut families = Families::lock(tx, children.iter().map(|new| new.step.0).collect()).await?;
-    let (mut events, mut adoptions, mut outcomes) = (Vec::new(), Vec::new(), Vec::new());
+    let mut events = Vec::new();
+    let mut adoptions = Vec::new();
+    let mut outcomes = Vec::new();
     for new in children {
         let lineage = match families.admit(&new) {
             Ok(lineage) => lineage,

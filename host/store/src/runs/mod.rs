@@ -96,8 +96,11 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
     let sources = tx.connection.query(runs.into_iter().map(|id| query!(SOURCES, id))).await?;
     let sources = std::collections::HashMap::<WorkItemId, Source>::from_iter(sources.all(columns!(id, source))?);
 
-    let (mut waits, mut children, mut events) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut responses, mut withdrawn) = (Vec::new(), Vec::new());
+    let mut waits = Vec::new();
+    let mut children = Vec::new();
+    let mut events = Vec::new();
+    let mut responses = Vec::new();
+    let mut withdrawn = Vec::new();
     for (run, effect) in effects {
         match effect {
             Effect::Wait { number, address, bytes_max } => {

@@ -125,7 +125,8 @@ impl Rendezvous {
 
     /// Queues the signals whose Events the transaction has inserted.
     pub(super) fn add_signals(&mut self, tx: &mut Transaction<'_>, now: Timestamp) {
-        let (signals, expire_at) = (std::mem::take(&mut tx.effects.signals), now + SIGNAL_LIFETIME);
+        let signals = std::mem::take(&mut tx.effects.signals);
+        let expire_at = now + SIGNAL_LIFETIME;
         tx.connection.buffer(signals.into_iter().map(|NewSignal { event_id, ordinal, name, address }| {
             self.add(address);
             query!(INSERT_SIGNAL, event_id, ordinal, name = name.as_str(), address, expire_at, is_consumed = false)
@@ -141,7 +142,8 @@ impl Rendezvous {
         now: Timestamp,
     ) -> Result<(), sqlx::Error> {
         let rows = tx.connection.query_all(steps.iter().map(|&(run, number)| query!(CONSUMED, run, number))).await?;
-        let (mut outstanding, mut released) = (Vec::new(), Vec::new());
+        let mut outstanding = Vec::new();
+        let mut released = Vec::new();
         for WithdrawnStep { work_item_id, number, finished_at, message_id, event_id, address } in rows {
             outstanding.extend(finished_at.is_none().then_some(((work_item_id, number), message_id)));
             released.extend(event_id.map(|event_id| query!(RELEASE, event_id)));
@@ -163,7 +165,8 @@ impl Rendezvous {
             let queues = self.read_queues(tx, now).await?;
             let keys = queues.values().flat_map(|(_, waits)| waits).map(QueuedWait::step);
             let open = OpenSteps::lock(tx, keys.collect()).await?;
-            let (mut pairs, mut dead) = (Vec::new(), Vec::new());
+            let mut pairs = Vec::new();
+            let mut dead = Vec::new();
             let mut unfinished = BTreeMap::new();
             for (address, (signals, waits)) in queues {
                 let (live, ended): (Vec<_>, Vec<_>) = waits.into_iter().partition(|wait| open.is_awaited(wait.step()));

@@ -132,7 +132,8 @@ impl Store {
         waiters
             .task
             .call_once(|| self.writer.spawn("run waiters", Arc::clone(waiters).run(Arc::clone(&self.read_pool))));
-        let ((found_tx, found), (committed_tx, committed)) = (oneshot::channel(), oneshot::channel());
+        let (found_tx, found) = oneshot::channel();
+        let (committed_tx, committed) = oneshot::channel();
         let since = waiters.clock.monotonic();
         let waiter = Waiter { milestone, since, read_at: None, found: Some(found_tx), committed: Some(committed_tx) };
         let _registration = waiters.register(run, waiter);
@@ -218,7 +219,8 @@ impl Waiters {
 async fn read(pool: &ReadPool, keys: &[Key]) -> Result<HashMap<WorkItemId, Progress>, sqlx::Error> {
     let runs = BTreeSet::from_iter(keys.iter().map(|(run, _)| *run));
     let queries = Vec::from_iter(runs.into_iter().map(|id| query!(PROGRESS, id, bytes_max = INLINE_BODY_BYTES_MAX)));
-    let (mut pooled, deadline) = (pool.acquire().await?, env::deadline(pool.timeout()));
+    let mut pooled = pool.acquire().await?;
+    let deadline = env::deadline(pool.timeout());
     let rows = timeout_at(deadline, pooled.connection().query(queries)).await.map_err(std::io::Error::from)??;
     Ok(HashMap::from_iter(rows.all(columns!(id, progress))?))
 }
@@ -261,7 +263,8 @@ impl Registry {
 
 /// Returns the time of a waiter's next poll. It is a multiple of a power of two, so that waiters share their polls.
 fn next_poll(since: Duration, now: Duration, poll_ms_min: u64) -> Duration {
-    let (age_ms, now_ms) = (now.saturating_sub(since).as_millis() as u64, now.as_millis() as u64);
+    let age_ms = now.saturating_sub(since).as_millis() as u64;
+    let now_ms = now.as_millis() as u64;
     let interval_ms = (age_ms / POLLS_PER_AGE).next_power_of_two().clamp(poll_ms_min, POLL_MS_MAX);
     Duration::from_millis((now_ms + 1).next_multiple_of(interval_ms))
 }

@@ -141,10 +141,12 @@ pub(super) async fn advance(
     let mut reads = ReadBatch::default();
     let runs = reads.add(wind_downs.iter().map(|wind_down| query!(LOCK_RUN, id = wind_down.run)));
     // Each run gets a few steps even if others have used up the page, so short journals never reach the table.
-    let (mut budget, share) = (PAGE_STEPS as u32, PAGE_STEPS.div_ceil(wind_downs.len().max(1)) as u32);
+    let mut budget = PAGE_STEPS as u32;
+    let share = PAGE_STEPS.div_ceil(wind_downs.len().max(1)) as u32;
     let mut ranges = Vec::new();
     for wind_down in &mut wind_downs {
-        let (start, count) = (wind_down.next_step, budget.max(share).min(wind_down.end_step - wind_down.next_step));
+        let start = wind_down.next_step;
+        let count = budget.max(share).min(wind_down.end_step - wind_down.next_step);
         (wind_down.next_step, budget) = (start + count, budget.saturating_sub(count));
         ranges.push((*wind_down, start..start + count));
     }
@@ -259,7 +261,8 @@ async fn try_lock_children(
         let runs: Vec<(WorkItemId, WorkState)> = results.read_with(handle, columns!(id, state))?;
         Ok(runs.into_iter().filter(|(_, state)| !state.is_terminal()).map(|(id, _)| id).collect())
     };
-    let (locked, all) = (unfinished(locked)?, unfinished(all)?);
+    let locked = unfinished(locked)?;
+    let all = unfinished(all)?;
     let finished = children.iter().copied().filter(|child| !all.contains(child)).collect();
     let busy = parents.into_iter().zip(children).filter(|(_, child)| all.contains(child) && !locked.contains(child));
     let busy_parents = busy.map(|(parent, _)| parent).collect();

@@ -189,7 +189,8 @@ impl Store {
         let mut groups = vec![ends];
         for range in &waiting {
             let (Scope { pack, work_type, generation }, class) = range.clone();
-            let (after, limit) = (cursor.0.get(range).copied().unwrap_or(-1), WAITING_ROWS_MAX);
+            let after = cursor.0.get(range).copied().unwrap_or(-1);
+            let limit = WAITING_ROWS_MAX;
             groups.push(vec![query!(WAITING, pack = &pack, work_type, generation, class, after, limit)]);
         }
         let mut reads = self.read_primary(groups).await?;

@@ -203,7 +203,8 @@ pub(crate) async fn acquire(
     if candidates.is_empty() {
         return Ok(Vec::new());
     }
-    let (lease, until) = (grant.lease, tx.time(grant.now) + grant.lease_duration);
+    let lease = grant.lease;
+    let until = tx.time(grant.now) + grant.lease_duration;
     tx.connection.buffer_exact(candidates.iter().map(|row| {
         let Candidate { ordinal, state, sort_key, epoch, class, .. } = *row;
         let Scope { ref pack, work_type, generation } = row.scope;

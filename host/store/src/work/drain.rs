@@ -168,7 +168,8 @@ impl Store {
         run: RunVersion,
         replay: Replay,
     ) -> Result<bool, StoreError> {
-        let (target, rows) = (DrainTarget::DeadLetter, vec![run.ordinal]);
+        let target = DrainTarget::DeadLetter;
+        let rows = vec![run.ordinal];
         let drain = Drain { pack: pack.clone(), from, target, rows, version: Some(run), now: replay.now };
         self.write("replace_run", move |tx| Box::pin(replace(tx, drain, replay))).await
     }

@@ -83,7 +83,8 @@ impl Duplicates {
             Difference::None => (ordinal, EXACT),
             Difference::Type | Difference::Body => variant_key(ordinal, event),
         };
-        let (tenant, received_at) = (webhook.tenant.clone(), webhook.received_at);
+        let tenant = webhook.tenant.clone();
+        let received_at = webhook.received_at;
         let body = (difference == Difference::Body).then(|| body.clone());
         let body_bytes = event.body.len() as u64;
         let first = Duplicate { tenant, count: 0, received_at, event_type: event.event_type.clone(), body_bytes, body };
@@ -100,13 +101,15 @@ impl Duplicates {
             live.sort_unstable();
             self.0.retain(|(ordinal, _), _| live.binary_search(ordinal).is_ok());
         }
-        let (mut rows, mut variants) = (Vec::new(), Vec::new());
+        let mut rows = Vec::new();
+        let mut variants = Vec::new();
         for ((ordinal, fingerprint), Duplicate { tenant, count, received_at, event_type, body_bytes, body }) in self.0 {
             if fingerprint != EXACT {
                 variants.push(((ordinal, fingerprint), tenant, count, body_bytes));
             }
             let row = |part: i64, codec: Option<i64>, bytes: Option<Bytes>| {
-                let (count, event_type) = (if part == 0 { count } else { 0 }, event_type.as_deref());
+                let count = if part == 0 { count } else { 0 };
+                let event_type = event_type.as_deref();
                 query!(UPSERT, ordinal, fingerprint, part, count, received_at, event_type, body_bytes, codec, bytes)
             };
             match body {

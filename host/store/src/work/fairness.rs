@@ -66,7 +66,9 @@ impl ReadyPages {
             let rows_max = limit - candidates.len();
             if rows_max > 0 && !pages.is_empty() {
                 let (ranges, pages) = pages.into_iter().unzip();
-                let (shares, queues, taken) = (&request.shares, BTreeMap::new(), Vec::new());
+                let shares = &request.shares;
+                let queues = BTreeMap::new();
+                let taken = Vec::new();
                 let selection = Selection { shares, tier, ranges, rows_max, queues, taken };
                 candidates.extend(selection.complete(tx, pages, request.rows()).await?);
             }

@@ -255,7 +255,8 @@ async fn lock_parents(
     let locked = reads.add(parents.iter().map(|&id| query!(LOCK_PARENT, id).with_lock(lock)));
     let existing = reads.add(parents.iter().map(|&id| query!(LOCK_PARENT, id).with_lock(Lock::None)));
     let results = reads.fetch(&mut tx.connection).await?;
-    let (locked, existing) = (BTreeSet::from_iter(results.read(locked)?), BTreeSet::from_iter(results.read(existing)?));
+    let locked = BTreeSet::from_iter(results.read(locked)?);
+    let existing = BTreeSet::from_iter(results.read(existing)?);
     Ok(&existing - &locked)
 }
 
@@ -300,10 +301,13 @@ impl Plan<'_> {
             return Ok(FinishOutcome::Applied);
         }
         let scope = head.scope.clone();
-        let (offered, mut taken) = (finish.followers.len(), 0);
-        let (mut next, mut followers) = (Some((head, finish.disposition)), finish.followers.into_iter());
+        let offered = finish.followers.len();
+        let mut taken = 0;
+        let mut next = Some((head, finish.disposition));
+        let mut followers = finish.followers.into_iter();
         while let Some((row, disposition)) = next.take() {
-            let (departure, is_done) = (row.departure(), matches!(disposition, Disposition::Done { .. }));
+            let departure = row.departure();
+            let is_done = matches!(disposition, Disposition::Done { .. });
             if self.update(row, disposition, finish.now) {
                 self.lanes.advance(departure)?;
             }
@@ -563,7 +567,8 @@ impl ItemUpdate {
     fn set_rare_columns(&self) -> Option<Query> {
         let changes = &self.changes.as_ref()?.changes;
         let delivered = self.journal().filter(|journal| journal.delivers_cancellation).map(|_| Cancellation::Delivered);
-        let (has_timers, cancellation) = (self.has_timers(), changes.cancellation.or(delivered));
+        let has_timers = self.has_timers();
+        let cancellation = changes.cancellation.or(delivered);
         (has_timers != self.row.has_timers || cancellation.is_some() || changes.result.is_some()).then(|| {
             query!(
                 SET_RARE_COLUMNS,

@@ -67,7 +67,8 @@ row_struct! {
 impl Store {
     /// Returns up to `limit` followers for each of `heads`, in lane order.
     pub async fn followers(&self, heads: &[&ClaimedWorkItem], limit: u32) -> Result<Vec<Vec<Follower>>, StoreError> {
-        let (mut route, mut source) = (Vec::new(), Vec::new());
+        let mut route = Vec::new();
+        let mut source = Vec::new();
         for backlog in heads.iter().filter_map(|head| head.backlog) {
             match backlog.lanes.route {
                 Some(lane_id) => route.push(query!(IN_ROUTE_LANE, lane_id, limit)),

@@ -181,7 +181,9 @@ impl Owners {
         tx: &mut Transaction<'_>,
         webhooks: &[&Webhook],
     ) -> Result<Vec<bool>, sqlx::Error> {
-        let (mut are_stored, mut derived, mut variants) = (vec![true; webhooks.len()], Vec::new(), Vec::new());
+        let mut are_stored = vec![true; webhooks.len()];
+        let mut derived = Vec::new();
+        let mut variants = Vec::new();
         for (index, webhook) in webhooks.iter().enumerate() {
             for event in &webhook.events {
                 let key = EventKey::new(webhook, event);
@@ -235,7 +237,8 @@ impl Owners {
 
     /// Locks the owners of `keys`, and replaces what is known about them with their current state.
     async fn lock(&mut self, tx: &mut Transaction<'_>, keys: Vec<EventKey>) -> Result<(), sqlx::Error> {
-        let (mut reads, expected) = (ReadBatch::default(), keys.len());
+        let mut reads = ReadBatch::default();
+        let expected = keys.len();
         // After waiting for a lock, PostgreSQL shows the holder's WorkItem only to the next statement.
         reads.add(keys.iter().map(|key| key.clone().owner(Lock::Update)));
         let current = reads.add(keys.into_iter().map(|key| key.owner(Lock::Update)));

@@ -115,7 +115,8 @@ impl Lanes {
 
     /// Adds statements to `reads` that wait for the lanes that are not locked yet, and create the missing ones.
     pub(super) fn lock(&mut self, tx: &mut Transaction<'_>, reads: &mut ReadBatch, keys: Vec<LaneKey>) -> LaneReads {
-        let (mut unlocked, mut missing) = (Vec::new(), BTreeSet::new());
+        let mut unlocked = Vec::new();
+        let mut missing = BTreeSet::new();
         for key in keys {
             match self.id(&key) {
                 Some(id) if self.locked.contains_key(&id) => {}
@@ -180,12 +181,14 @@ impl Lanes {
         item: i64,
         now: Timestamp,
     ) -> Result<LanePosition, sqlx::Error> {
-        let (mut lanes, mut last) = (LaneIds::default(), 0);
+        let mut lanes = LaneIds::default();
+        let mut last = 0;
         for key in keys {
             let row = self.id(&key).and_then(|id| self.locked.get(&id)).ok_or_else(|| corrupt("lane", "no row"))?;
             (lanes, last) = (lanes.with(key.kind, row.id), last.max(row.lane.last));
         }
-        let (ordinal, mut blockers) = (tx.sequences.lane_ordinal(last, now), Blockers::NONE);
+        let ordinal = tx.sequences.lane_ordinal(last, now);
+        let mut blockers = Blockers::NONE;
         for id in lanes.ids() {
             self.locked.entry(id).and_modify(|row| blockers += row.lane.append(item, ordinal));
         }

@@ -124,7 +124,10 @@ pub(crate) async fn apply(
     let (mut owners, mut lanes, offers, usage) = look_up(tx, &webhooks, lane_keys.concat(), on_busy).await?;
     let refused = over_quota(tx, group, &owners, usage).await?;
 
-    let (mut results, mut admitted, mut arrivals, mut needed) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut results = Vec::new();
+    let mut admitted = Vec::new();
+    let mut arrivals = Vec::new();
+    let mut needed = Vec::new();
     for (webhook, keys) in webhooks.into_iter().zip(lane_keys) {
         let authorized = tx.authority.check(&webhook.tenant, &webhook.pack, webhook.generation);
         if refused.contains(&results.len()) {
@@ -161,9 +164,11 @@ async fn over_quota(
     owners: &Owners,
     mut usage: UsageByTenant,
 ) -> Result<HashSet<usize>, sqlx::Error> {
-    let (mut positions, mut late) = (Vec::new(), Vec::new());
+    let mut positions = Vec::new();
+    let mut late = Vec::new();
     for (position, EncodedWebhook { webhook, is_accepted, .. }) in group.iter().enumerate() {
-        let (tenant, quota) = (&webhook.tenant, tx.tenants.quota(&webhook.tenant));
+        let tenant = &webhook.tenant;
+        let quota = tx.tenants.quota(&webhook.tenant);
         if *is_accepted || quota.admits(usage.get(tenant) + tx.usage.get(tenant)) {
             // Assumes that each event is new, and gets a WorkItem.
             webhook.events.iter().for_each(|event| usage.add(tenant, webhook.usage_of(event) + Usage::rows(1)));
@@ -188,7 +193,8 @@ async fn look_up(
     lane_keys: Vec<LaneKey>,
     on_busy: OnBusy,
 ) -> Result<(Owners, Lanes, Offers, UsageByTenant), sqlx::Error> {
-    let (mut reads, mut lanes) = (ReadBatch::default(), Lanes::default());
+    let mut reads = ReadBatch::default();
+    let mut lanes = Lanes::default();
     let tenants =
         tx.authority.look_up(tx.connection.engine(), &mut reads, webhooks.iter().map(|webhook| &webhook.tenant));
     let limited = webhooks.iter().map(|webhook| &webhook.tenant);
@@ -221,7 +227,8 @@ impl<'a> Plan<'a> {
         {
             return EnqueueOutcome::Conflict;
         }
-        let (mut events, mut counts) = (Vec::with_capacity(arrivals.len()), EnqueueCounts::default());
+        let mut events = Vec::with_capacity(arrivals.len());
+        let mut counts = EnqueueCounts::default();
         let mode = self.offers.mode(&encoded.webhook);
         for (arrival, body) in arrivals.iter().zip(&encoded.bodies) {
             let owner = owners.get(arrival);
@@ -384,7 +391,8 @@ impl PlannedWorkItem {
     /// Returns the item's lanes, at most one of each kind.
     fn lanes(&self) -> impl Iterator<Item = LaneKey> + '_ {
         let projection = self.projection.as_ref().map(|projection| &projection.route);
-        let (tenant, pack) = (&self.tenant, &self.scope.pack);
+        let tenant = &self.tenant;
+        let pack = &self.scope.pack;
         lanes(tenant, pack, self.route_lane.as_ref(), projection, self.source_key.as_deref())
     }
 

@@ -109,7 +109,8 @@ impl LockedLanes {
         mut reads: ReadBatch,
         departures: &[Departure],
     ) -> Result<ReadResults, sqlx::Error> {
-        let (mut route, mut source) = (Vec::new(), Vec::new());
+        let mut route = Vec::new();
+        let mut source = Vec::new();
         for &Departure { lanes, after } in departures {
             route.extend(lanes.route.map(|lane_id| query!(ROUTE_SUCCESSORS, lane_id, after)));
             source.extend(lanes.source.map(|lane_id| query!(SOURCE_SUCCESSORS, lane_id, after)));

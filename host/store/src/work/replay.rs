@@ -216,7 +216,9 @@ impl Store {
         let sizes: Vec<(WorkItemId, Option<u64>, u64)> = rows.all(columns!(id, last_step, journal_bytes))?;
         let sizes: HashMap<_, _> =
             sizes.into_iter().map(|(id, last, bytes)| (id, (last.unwrap_or(0), bytes))).collect();
-        let (mut parts, mut part, mut total) = (Vec::new(), Vec::new(), (0, 0));
+        let mut parts = Vec::new();
+        let mut part = Vec::new();
+        let mut total = (0, 0);
         for request in batch {
             let (steps, bytes) = sizes.get(&request.parent).copied().unwrap_or_default();
             total = (total.0 + steps, total.1 + bytes);

@@ -162,7 +162,8 @@ async fn observe(
 }
 
 fn decode_observation(kind: LaneKind, row: &Row) -> Result<Observation, sqlx::Error> {
-    let (first, lanes): (i64, LaneIds) = (row.get("ordinal")?, row.read()?);
+    let first: i64 = row.get("ordinal")?;
+    let lanes: LaneIds = row.read()?;
     let other_head = (lanes.ids().count() == 2).then_some(row.get("other_head")?);
     Ok(Observation {
         suspect: Suspect { kind, lane_id: row.get("id")?, first, lanes },

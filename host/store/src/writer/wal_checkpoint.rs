@@ -106,7 +106,8 @@ pub(crate) fn start(path: PathBuf, alarm: Alarm) -> Checkpointer {
 }
 
 async fn run(path: PathBuf, trigger: Arc<Notify>, restart: Arc<AtomicBool>, alarm: Alarm) {
-    let (wal, mut alarm_at) = (schema::wal_path(&path), None::<Instant>);
+    let wal = schema::wal_path(&path);
+    let mut alarm_at = None::<Instant>;
     loop {
         let is_triggered = timeout_at(env::deadline(SIZE_CHECK_INTERVAL), trigger.notified()).await.is_ok();
         let bytes = std::fs::metadata(&wal).map_or(0, |metadata| metadata.len());

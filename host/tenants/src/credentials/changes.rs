@@ -88,7 +88,8 @@ impl Credentials {
                 Change::Replace(spec) => (old.and_then(Result::ok), spec.clone(), author == Author::Tenant),
                 Change::Patch(patch) => {
                     let old = old.ok_or_else(|| not_found(&key))??;
-                    let (spec, is_tenant_defined) = (patched(&old, patch, author)?, old.is_tenant_defined);
+                    let spec = patched(&old, patch, author)?;
+                    let is_tenant_defined = old.is_tenant_defined;
                     (Some(old), spec, is_tenant_defined)
                 }
             };

@@ -188,7 +188,8 @@ pub struct Credentials {
 impl Credentials {
     pub(crate) fn new(resources: Arc<ResourceCache>, keyring: Arc<Keyring>, clients: TokenClients, env: Env) -> Self {
         let permits = FairSemaphore::new(REFRESHES_MAX, resources.tenants().clone());
-        let (stopped, tasks) = (CancellationToken::new(), TaskTracker::new());
+        let stopped = CancellationToken::new();
+        let tasks = TaskTracker::new();
         let flow_check: RwLock<Box<FlowCheck>> = RwLock::new(Box::new(|_, _| false));
         Self { resources, keyring, clients, env, runtime: Handle::current(), permits, stopped, tasks, flow_check }
     }

@@ -222,7 +222,8 @@ impl Credentials {
 
     /// Returns the phase of a credential as of the last sync, unless its tenant is being erased.
     pub fn pending_phase(&self, id: &CredentialId) -> Result<Option<PendingPhase>, TenantError> {
-        let (key, tenants) = (id.key(), self.resources.tenants());
+        let key = id.key();
+        let tenants = self.resources.tenants();
         let state = id.tenant.as_ref().and_then(|name| tenants.get(name)).map(|tenant| tenant.state);
         let Some(entry) = self.resources.get(&key).filter(|_| state != Some(TenantState::Deleting)) else {
             return Ok(None);
@@ -422,7 +423,9 @@ impl Credentials {
         id: &CredentialId,
         mut decide: impl FnMut(&mut Document) -> Step,
     ) -> Result<bool, TenantError> {
-        let (key, mut exists, mut marked) = (id.key(), false, None);
+        let key = id.key();
+        let mut exists = false;
+        let mut marked = None;
         let apply = |entry: Option<&Entry>| {
             (exists, marked) = (entry.is_some(), None);
             let Some(entry) = entry else { return Ok(None) };

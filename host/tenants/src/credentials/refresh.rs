@@ -296,7 +296,8 @@ impl Credentials {
             false => hold("is not set: run forebay credential set"),
         })?;
         let active = self.active(&entry)?;
-        let (document, now) = (&active.document, self.env.now());
+        let document = &active.document;
+        let now = self.env.now();
         if document.oauth2().is_none() {
             return Ok(active);
         }
@@ -322,7 +323,8 @@ impl Credentials {
 
     /// Returns `true` if a `401` should replace the credential's access token.
     pub(crate) fn is_renewable(&self, active: &ActiveCredential) -> bool {
-        let (token, now) = (active.document.session.access_token.as_ref(), self.env.now());
+        let token = active.document.session.access_token.as_ref();
+        let now = self.env.now();
         let is_old = |token: &AccessToken| token.age(now) >= RENEWABLE_AGE_MIN || token.is_misdated(now);
         active.document.can_refresh() && token.is_some_and(is_old)
     }
@@ -367,7 +369,9 @@ impl Credentials {
         if !is_allowed || is_disabled || active.is_refreshing.swap(true, Ordering::Relaxed) {
             return;
         }
-        let (this, entry, active) = (Arc::clone(self), Arc::clone(entry), Arc::clone(active));
+        let this = Arc::clone(self);
+        let entry = Arc::clone(entry);
+        let active = Arc::clone(active);
         let task = async move {
             if let Err(error) = this.refresh(&entry, &active).await {
                 tracing::warn!(credential = entry.resource.key.name, %error, "failed to refresh a credential");
@@ -382,9 +386,11 @@ impl Credentials {
         let permit = self.permits.acquire(entry.resource.key.tenant.as_ref(), 1);
         let Some(_permit) = self.stopped.run_until_cancelled(permit).await else { return Ok(()) };
         let Some(spec) = active.document.oauth2() else { return Ok(()) };
-        let (key, session) = (&entry.resource.key, &active.document.session);
+        let key = &entry.resource.key;
+        let session = &active.document.session;
         let Some(grant) = session.grant(spec) else { return Ok(()) };
-        let (caller, started_at) = (self.caller(key, &active.document), self.env.clock.monotonic());
+        let caller = self.caller(key, &active.document);
+        let started_at = self.env.clock.monotonic();
         let mut marked = active.document.clone();
         (marked.session.phase, marked.session.access_token) = (Phase::Refreshing, active.access_token().cloned());
         let is_won = self.resources.compare_and_swap(key, entry.resource.version, self.seal(key, &marked)?).await?;

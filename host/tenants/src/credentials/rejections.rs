@@ -59,14 +59,16 @@ impl Credentials {
         if is_saved || rejections.is_saving.swap(true, Ordering::Relaxed) {
             return;
         }
-        let (this, active) = (Arc::clone(self), Arc::clone(active));
+        let this = Arc::clone(self);
+        let active = Arc::clone(active);
         let task = async move { this.save_mark(&active).await };
         env::spawn_on(&self.runtime, "credential rejections", self.tasks.track_future(task));
     }
 
     /// Stores the mark, unless the grant has been replaced. After a failure, a later response tries again.
     async fn save_mark(&self, active: &ActiveCredential) {
-        let (rejections, key) = (&active.rejections, &active.rejections.key);
+        let rejections = &active.rejections;
+        let key = &active.rejections.key;
         let mark = |entry: Option<&Entry>| {
             let Some(entry) = entry else { return Ok(None) };
             let mut document: Document = self.keyring.open(entry)?;

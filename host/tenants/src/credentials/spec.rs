@@ -55,7 +55,8 @@ fn render_token(client: &OAuth2Spec, token: &str) -> Result<Option<Rendered>, Te
 
 /// Returns the `name=value` that carries an access token in the query, if it does, and the strings to mask.
 pub(super) fn render_query(spec: &CredentialSpec, access_token: Option<&str>) -> Option<(String, Vec<String>)> {
-    let (name, token) = (spec.oauth2()?.query_param.as_deref()?, access_token?);
+    let name = spec.oauth2()?.query_param.as_deref()?;
+    let token = access_token?;
     let encode = |text: &str| String::from_iter(form_urlencoded::byte_serialize(text.as_bytes()));
     // Links to further pages repeat the parameter. If its name is masked too, they can be followed (CRD-9).
     let secrets = vec![format!("{name}={token}"), token.to_owned(), encode(token)];

@@ -103,7 +103,8 @@ struct Script {
 impl Script {
     fn start(job: Job, tools_directory: &Path, progress: &mut dyn FnMut(&str)) -> Result<Self, LoadError> {
         let work_dir = TOOLS.work_dir(tools_directory, progress)?;
-        let (dir, io_error) = (work_dir.path(), access_error(work_dir.path()));
+        let dir = work_dir.path();
+        let io_error = access_error(work_dir.path());
         let world = generate_world(&job.imports);
         let wit = [("forebay-connector.wit", contract::WIT), ("pack.wit", world.as_str())];
         for (directory, files) in [("", SCRIPTS), ("sdk", TYPESCRIPT_SDK), ("wit", &wit[..])] {

@@ -201,7 +201,8 @@ fn build(
         BuildRule::Rust { path } => componentize(&compile(&options.dir.join(path), &options.target(), progress)?)?,
         BuildRule::Prebuilt { path } => read_prebuilt(&options.dir.join(path))?,
         BuildRule::JavaScript(module) => {
-            let (job, tools) = (Job::new(&manifest, options.dir, &module, &[])?, options.tools());
+            let job = Job::new(&manifest, options.dir, &module, &[])?;
+            let tools = options.tools();
             let type_check = (module.check_types && types == Types::Checked)
                 .then(|| TypeCheck::start(&job.pack_dir, &job.entry, &tools, progress))
                 .transpose()?;
@@ -362,7 +363,8 @@ fn run_command(
     let io_error = |error: std::io::Error| LoadError(format!("failed to run {name}: {error}"));
     let mut child =
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().map_err(io_error)?;
-    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
+    let stdout = child.stdout.take();
+    let stderr = child.stderr.take();
     let output = std::thread::scope(|scope| {
         // Drain both pipes concurrently, or the child could block on a full one.
         let output = scope.spawn(move || {
@@ -407,7 +409,8 @@ fn componentize(core: &[u8]) -> Result<Vec<u8>, LoadError> {
     let encoded =
         wit_component::ComponentEncoder::default().module(core).and_then(|encoder| encoder.validate(true).encode());
     encoded.map_err(|error| {
-        let (error, origin) = (format!("{error:#}"), Outline::read(core).origin);
+        let error = format!("{error:#}");
+        let origin = Outline::read(core).origin;
         LoadError(if error.contains("`wasi") {
             format!("the module imports WASI, which guests do not have: {error}. {}", origin.wasi_advice())
         } else {

@@ -42,7 +42,8 @@ impl TypeCheck {
         progress: &mut dyn FnMut(&str),
     ) -> Result<Self, LoadError> {
         let work_dir = TOOLS.work_dir(target_directory, progress)?;
-        let (dir, io_error) = (work_dir.path(), access_error(work_dir.path()));
+        let dir = work_dir.path();
+        let io_error = access_error(work_dir.path());
         // The SDK need not satisfy the pack's options.
         let sdk = Vec::from_iter(TYPESCRIPT_SDK.iter().map(|(name, text)| (*name, format!("// @ts-nocheck\n{text}"))));
         write_files(&dir.join("node_modules/forebay-bundled-sdk"), &sdk).map_err(io_error)?;
@@ -194,7 +195,7 @@ export default connector({
     fn types_describe_the_sandbox_and_follow_the_packs_options() {
         if !target_directory().join("packs/ts-hello.fpk").exists() {
             return optional::skip_test(
-                "the TypeScript example pack is not built (install Node.js and run `make guests`)",
+                "the TypeScript example pack is not built (install Node.js and run `make packs`)",
             );
         }
         expect![[r#"

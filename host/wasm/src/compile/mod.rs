@@ -86,7 +86,8 @@ impl Compiler {
 
     /// Returns the cached component, or validates, compiles and caches it. Dropping the future ends the compilation.
     pub(super) async fn get_or_compile(self: &Arc<Self>, component: Bytes) -> Result<Component, GenerationError> {
-        let (compiler, bytes) = (Arc::clone(self), component.clone());
+        let compiler = Arc::clone(self);
+        let bytes = component.clone();
         let (digest, cached) = blocking(move || {
             let digest = Sha256::digest(bytes).into();
             Ok((digest, compiler.cache.get(&compiler.engine, &digest)))

@@ -78,7 +78,10 @@ fn serve_after_warmup(
     head: impl FnMut(usize) -> u64,
     mut churn: impl FnMut(&mut Drr<usize>),
 ) -> Vec<(usize, u64)> {
-    let (mut counts, mut cold_keys, mut warmup, mut remaining) = (vec![0_u8; keys], keys, 0, SERVICES);
+    let mut counts = vec![0_u8; keys];
+    let mut cold_keys = keys;
+    let mut warmup = 0;
+    let mut remaining = SERVICES;
     let mut served = serve_while(drr, limits, head, |drr, key| {
         churn(drr);
         if cold_keys == 0 {
@@ -105,7 +108,8 @@ fn latency_stays_within_nested_bounds() {
         drr.randomize_cursor(rng.random());
         let paths = hierarchy.paths();
         // At least one key stays backlogged. With a first pass all must, or the warm-up would not end.
-        let (steady, keys) = (rng.random_range(0..paths.len()), paths.len());
+        let steady = rng.random_range(0..paths.len());
+        let keys = paths.len();
         let churn_probability = if start == DrrStart::Fresh { 0.3 } else { 0.0 };
         let is_churning: Vec<bool> = (0..keys).map(|id| id != steady && rng.random_bool(churn_probability)).collect();
         let cost_max = |id: usize| hierarchy.keys[paths[id].0][paths[id].1].cost_max;
@@ -149,7 +153,8 @@ fn inner_ring_persists_across_outer_visits() {
     let limits = TurnLimits { items_max: 1, cost_max: 1 << 20, visits_max: 64 };
     let ledger = Ledger::new(serve(&mut drr, limits, 4_000, |_| 40_000), groups.len());
     let totals: Vec<u64> = (0..groups.len()).map(|key| ledger.total(key)).collect();
-    let (min, max) = (totals.iter().min().unwrap(), totals.iter().max().unwrap());
+    let min = totals.iter().min().unwrap();
+    let max = totals.iter().max().unwrap();
     assert!(max - min <= 2 * OPTIONS.quantum + 40_000, "{totals:?}");
 }
 

@@ -245,7 +245,8 @@ impl Cursor {
 
     /// Records that the guest has started a step.
     pub fn start(&mut self, operation: &Operation, limits: &GuestLimits) -> Result<(), StartError> {
-        let (number, bytes) = (self.started, operation_bytes(operation));
+        let number = self.started;
+        let bytes = operation_bytes(operation);
         self.total_bytes += bytes;
         self.check_step(operation, limits).map_err(StartError::Limit)?;
         self.has_responded |= operation.kind() == StepKind::Respond;
@@ -336,7 +337,8 @@ impl Cursor {
     }
 
     fn check_size(&self, limits: &GuestLimits) -> Result<(), Failure> {
-        let (bytes, bytes_max) = (self.total_bytes, limits.journal_bytes);
+        let bytes = self.total_bytes;
+        let bytes_max = limits.journal_bytes;
         if bytes <= bytes_max {
             return Ok(());
         }

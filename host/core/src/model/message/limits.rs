@@ -29,7 +29,8 @@ pub fn check_content_type(content_type: String) -> Result<String, String> {
 
 /// Checks that a header is well-formed and not reserved, and converts its name to lowercase.
 pub fn check_header(name: &str, value: Bytes) -> Result<Header, String> {
-    let (name_bytes, value_bytes) = (name.len(), value.len());
+    let name_bytes = name.len();
+    let value_bytes = value.len();
     if name_bytes > HEADER_NAME_BYTES_MAX || value_bytes > HEADER_VALUE_BYTES_MAX {
         return Err(format!(
             "message header is too long: the name has {name_bytes} bytes (maximum {HEADER_NAME_BYTES_MAX}) and the \

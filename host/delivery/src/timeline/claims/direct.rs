@@ -101,7 +101,8 @@ impl Claims {
         } else {
             0
         };
-        let (reason, now) = (schedule.block_reason(lane, now.earliest), now.earliest);
+        let reason = schedule.block_reason(lane, now.earliest);
+        let now = now.earliest;
         // The end of the predecessor's attempt cannot lift any other reason.
         if matches!(reason, None | Some(BlockReason::LaneFull | BlockReason::CircuitOpen))
             && let Some(Claim { state: ClaimState::Active(permit), entry, .. }) = predecessor

@@ -67,7 +67,8 @@ impl<'a> IndexBatch<'a> {
             return *number;
         }
         if let OrderingDomain::Key(key) = &name.ordering {
-            let (tenant, destination) = (name.tenant.clone(), name.destination.clone());
+            let tenant = name.tenant.clone();
+            let destination = name.destination.clone();
             let overflow = LaneName { tenant, destination, ordering: OrderingDomain::Overflow };
             if let Some(&lane) = self.lanes.numbers.get(&overflow)
                 && self.is_in_use(OverflowKey { lane, fingerprint: OrderingDomain::fingerprint(key) })

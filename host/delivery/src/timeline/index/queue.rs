@@ -113,7 +113,8 @@ impl LaneQueue {
 
     /// Records an insertion, caching the entry if the cache stays contiguous.
     pub(super) fn insert(&mut self, entry: &Entry) {
-        let (is_fully_cached, start) = (self.cache.len() as u64 == self.len, ScanStart::inclusive(entry));
+        let is_fully_cached = self.cache.len() as u64 == self.len;
+        let start = ScanStart::inclusive(entry);
         self.start = match self.start {
             Some(previous) if !self.is_empty() => Some(previous.min(start)),
             Some(_) | None => Some(start),

@@ -70,7 +70,8 @@ impl IndexBatch<'_> {
         let mut cursors =
             queue.cursors().filter(|cursors| cursors.since == since).unwrap_or_else(|| Cursors::new(since));
         // Everything before this key has been dequeued, though perhaps not committed yet.
-        let (first, mut search) = (start.key(number), Search::Exhausted);
+        let first = start.key(number);
+        let mut search = Search::Exhausted;
         if let Some(from) = cursors.arrivals {
             let from = keys::due(number, from).max(first.clone());
             let scan = self.database.scan(ColumnFamily::Timeline, &from, keys::due_end(number));

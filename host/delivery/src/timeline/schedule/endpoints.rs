@@ -344,7 +344,8 @@ impl Endpoints {
 
     /// Parks or unparks the endpoint to match its state, and tracks whether it still needs permits.
     pub(super) fn sync_parking(&mut self, number: EndpointNumber) {
-        let (key, state) = (Key::Endpoint(number), &self.endpoints[number.0]);
+        let key = Key::Endpoint(number);
+        let state = &self.endpoints[number.0];
         self.drr.set_parked(key, self.is_parked(number));
         if state.requested.is_some() || self.drr.active_children(key) > 0 {
             self.idle.remove(&number);

@@ -153,7 +153,8 @@ impl Checkpointer {
             Ok(CreatedCheckpoint { row, uploaded_bytes }) => {
                 self.due_at = now + interval;
                 metrics.record_checkpoint(uploaded_bytes);
-                let (applied, bytes) = (row.applied, row.bytes);
+                let applied = row.applied;
+                let bytes = row.bytes;
                 tracing::info!(shard, applied, bytes, uploaded_bytes, "shard checkpoint created");
                 self.newest = Some(row.clone());
                 Ok(row)

@@ -75,7 +75,8 @@ impl<'s> Claimer<'s> {
         if queues.schedule().is_idle() && !queues.schedule().has_waiters() {
             return Ok(Amount::default());
         }
-        let (ctx, metrics) = (self.ctx, self.metrics);
+        let ctx = self.ctx;
+        let metrics = self.metrics;
         if !std::mem::replace(&mut self.has_claimed, true) {
             // Start at a random lane, so that frequent ownership changes do not favor the same lanes.
             queues.schedule_mut().randomize_start(u64::from(ctx.env.id_entropy()[0]));
@@ -131,7 +132,8 @@ impl<'s> Claimer<'s> {
         if claimed > 0 {
             pending.iter().for_each(|pending| self.metrics.record_claim(pending, now.earliest));
             evidence.record(lease.shard, &pending, now.earliest);
-            let (steps, latest) = (queues.activate_claims(pending), TimeUpperBound::new(now.latest, now.at));
+            let steps = queues.activate_claims(pending);
+            let latest = TimeUpperBound::new(now.latest, now.at);
             // If the run has stopped waiting, the claims are dropped, which releases them.
             _ = reply.send(publisher.hold_steps(lease, lease_deadline, steps, latest, &self.settlement_tx));
         }

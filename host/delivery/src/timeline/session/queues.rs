@@ -36,7 +36,8 @@ impl Queues {
         destinations: &Destinations,
         now: Timestamp,
     ) -> Result<Self, IndexError> {
-        let (schedule, numbers) = (Schedule::new(options.tenants.clone()), index.lane_numbers());
+        let schedule = Schedule::new(options.tenants.clone());
+        let numbers = index.lane_numbers();
         let mut queues = Self { index, schedule, claims: Claims::new(options.claimed_max) };
         for &number in &numbers {
             queues.schedule.register(number, &queues.index.lane(number).name, destinations);
@@ -151,7 +152,8 @@ impl Queues {
         now: Interval,
     ) -> Result<(), IndexError> {
         // Expiring entries have left their queues, but still refer to their lanes.
-        let (expiring, mut referenced) = (self.index.expiring(now.latest, lanes_max)?, HashSet::new());
+        let expiring = self.index.expiring(now.latest, lanes_max)?;
+        let mut referenced = HashSet::new();
         if expiring.has_more {
             return Ok(());
         }

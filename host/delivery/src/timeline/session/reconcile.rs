@@ -148,10 +148,12 @@ fn read_queue_page(
     after: Option<Position>,
     budget: usize,
 ) -> Result<QueuePage, IndexError> {
-    let (ordering, horizon) = (&queues.index().lane(number).name.ordering, queues.schedule().reconciliation.horizon());
+    let ordering = &queues.index().lane(number).name.ordering;
+    let horizon = queues.schedule().reconciliation.horizon();
     if *ordering == OrderingDomain::Overflow {
         let mut entries = queues.index().members_after(number, after, budget)?;
-        let (last_member, is_last) = (entries.last().map(Entry::member_position), entries.len() < budget);
+        let last_member = entries.last().map(Entry::member_position);
+        let is_last = entries.len() < budget;
         entries.retain(|entry| entry.eligible_at <= horizon || *entry == entry.as_unresolved());
         return Ok(QueuePage { number, ordered: true, entries, last_member, is_last });
     }

@@ -150,7 +150,8 @@ fn lane_view(
     blocked: Option<BlockReason>,
     now: Timestamp,
 ) -> LaneView {
-    let (state, circuit) = (schedule.lane(number), schedule.circuit(number));
+    let state = schedule.lane(number);
+    let circuit = schedule.circuit(number);
     let head_reason = lane.is_head_unresolved().then_some(BlockReason::OrderingHead);
     LaneView {
         lane: lane.name.to_string(),

@@ -190,7 +190,8 @@ async fn read_batch(batch_reader: &BatchReader, waiters: Vec<Waiter>) {
 /// Reads for one generation and tenant. Each event gets its reply as soon as its own keys are resolved.
 async fn read_partition(batch_reader: &BatchReader, partition: Vec<Waiter>) {
     let Some(first) = partition.first() else { return };
-    let (flow, tenant) = (Arc::clone(&first.request.flow), first.request.tenant.clone());
+    let flow = Arc::clone(&first.request.flow);
+    let tenant = first.request.tenant.clone();
     let connection_run = first.request.connection_run;
     let now = partition.iter().map(|waiter| waiter.request.received_at).max().unwrap_or_default();
     let deadline = partition.iter().map(|waiter| waiter.request.deadline).max().unwrap_or(first.request.deadline);

@@ -177,7 +177,8 @@ pub(super) fn check_status(
     headers: &HeaderMap,
     now: Timestamp,
 ) -> Result<(), ReadCallError> {
-    let (code, verdict) = (status.as_u16(), Verdict::of(status, headers, now));
+    let code = status.as_u16();
+    let verdict = Verdict::of(status, headers, now);
     // A guest that decodes `403` as a missing record would take a rate limit for one.
     if is_decoded(reader, status) && (code == 429 || !matches!(verdict, Verdict::Throttled(_))) {
         return Ok(());

@@ -69,7 +69,8 @@ impl Simulation {
         if !content_type.is_empty() && headers.iter().all(|header| header.name != "content-type") {
             headers.push(Header { name: "content-type".to_owned(), value: content_type.to_owned().into() });
         }
-        let (index, content) = (self.signals.all.len(), StepResponse { headers, ..StepResponse::ok(body) });
+        let index = self.signals.all.len();
+        let content = StepResponse { headers, ..StepResponse::ok(body) };
         let expire_at = self.now + SIGNAL_LIFETIME;
         self.signals.all.push(Signal { address: address.clone(), content, expire_at, is_consumed: false });
         self.signals.queue(address).available.insert(index);
@@ -121,7 +122,8 @@ impl Simulation {
 
     /// Returns the stubs for the new steps of an update, and removes the outcomes that they replace.
     pub(super) fn take_stubs(&self, update: &mut JournalUpdate, messages: &[NewMessage]) -> BTreeMap<u32, Stub> {
-        let (due_times, mut stubs) = (due_times(messages), BTreeMap::new());
+        let due_times = due_times(messages);
+        let mut stubs = BTreeMap::new();
         // A step that has already failed has no effect.
         for step in update.steps.iter_mut().filter(|step| !matches!(step.finished, Some((Err(_), _)))) {
             let sent_at = due_times.get(&step.message).filter(|_| step.operation.kind() == StepKind::Request);
@@ -152,7 +154,8 @@ impl Simulation {
         let due_times = due_times(messages);
         let mut stubbed_signals = BTreeSet::new();
         for step in &update.steps {
-            let (key, kind) = ((run, step.number), step.operation.kind());
+            let key = (run, step.number);
+            let kind = step.operation.kind();
             match (stubs.get(&step.number).cloned(), due_times.get(&step.message)) {
                 (Some(Stub::Ends(Answer { outcome, at, position })), _) => {
                     self.agenda
@@ -198,7 +201,8 @@ impl Simulation {
         };
         let is_open = |step: &Step| step.finished.is_none() && step.operation.kind().has_timer();
         let withdrawn = run.journal.iter().filter(|step| is_open(step) || gives_back(step));
-        let (withdrawn, id) = (Vec::from_iter(withdrawn.map(|step| step.number)), run.item.id);
+        let withdrawn = Vec::from_iter(withdrawn.map(|step| step.number));
+        let id = run.item.id;
         let error = |kind, message| Err(StepError { kind, message });
         let reported = match ending {
             Ending::Done(result) => Ok(StepResponse::ok(result.unwrap_or_default())),

@@ -72,7 +72,8 @@ impl Entropy for NoEntropy {
 impl SimulatedRun {
     pub(super) fn new(index: RunIndex, trigger: Trigger, lanes: Vec<Lane>, now: Timestamp) -> Self {
         let item = work_item(&trigger);
-        let (event, action) = (trigger.event.clone(), trigger.timer.clone());
+        let event = trigger.event.clone();
+        let action = trigger.timer.clone();
         let lineage = Lineage::root(item.id);
         Self {
             trigger,
@@ -150,7 +151,8 @@ impl SimulatedRun {
                 format!("step {number} waits for a callback that never arrives")
             }
             Operation::Wait { address, .. } => {
-                let (name, key) = (&address.name, &address.key);
+                let name = &address.name;
+                let key = &address.key;
                 format!("step {number} waits for the signal `{name}` with the key `{key}`, which never arrives")
             }
             Operation::Child(child) => format!("step {number} waits for the child `{}`, which never ends", child.flow),
@@ -189,7 +191,8 @@ impl Simulation {
             Err(failure) => return self.end(index, Err(failure.clone()), Ending::Dead(failure)),
         };
         let SimulatedRun { item, trigger, journal, .. } = &mut self.runs[index];
-        let (event, retry) = (trigger.event.clone(), ExecuteOptions::default().retry);
+        let event = trigger.event.clone();
+        let retry = ExecuteOptions::default().retry;
         execution.run.advance(&*journal).await;
         let host = HostContext {
             now: self.now,
@@ -248,7 +251,8 @@ impl Simulation {
 
     /// Starts a guest at the beginning of the run's journal.
     async fn start(&mut self, index: RunIndex) -> Result<Execution, Failure> {
-        let (manifest, deadline) = (self.flow.manifest(), self.deadline());
+        let manifest = self.flow.manifest();
+        let deadline = self.deadline();
         let SimulatedRun { item, trigger, input, readings, journal, .. } = &mut self.runs[index];
         let readings = readings.clone().unwrap_or(Ok(Vec::new()))?;
         input.journal.steps = journal.page(0).await?;
@@ -269,7 +273,9 @@ impl Simulation {
         JournalUpdate { positions, ..JournalUpdate::default() }.apply(&mut journal);
 
         let RecordedInput { state, settings, .. } = execution.seen().clone();
-        let (timer, state, settings) = (trigger.timer.as_ref(), state.as_deref(), settings.as_ref());
+        let timer = trigger.timer.as_ref();
+        let state = state.as_deref();
+        let settings = settings.as_ref();
         let invocation = Invocation {
             timer,
             seed: trigger.seed(),

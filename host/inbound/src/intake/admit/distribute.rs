@@ -124,7 +124,8 @@ impl Intake {
         accounts: Vec<AccountEvents>,
         progress: &mut Progress,
     ) -> Vec<Admitted> {
-        let (mut admitted, mut unknown) = (Vec::new(), Vec::new());
+        let mut admitted = Vec::new();
+        let mut unknown = Vec::new();
         for events in accounts {
             let Some(tenant) = self.apps.owner(app, &events.account) else {
                 unknown.push(events);
@@ -233,9 +234,11 @@ impl Intake {
         let with_owner = |Admitted { events, permit }| ((self.apps.owner(app, &events.account), events), permit);
         let (accounts, permits): (Vec<_>, Vec<_>) = unplaced.into_iter().map(with_owner).unzip();
         let route = &request.entry.route;
-        let (app, now) = (app.clone(), self.env.now());
+        let app = app.clone();
+        let now = self.env.now();
         let parking = ParkRequest { app, route: route.path.clone(), reused_key: route.reused_key, accounts, now };
-        let (store, unfinished) = (self.store.clone(), self.unfinished.token());
+        let store = self.store.clone();
+        let unfinished = self.unfinished.token();
         let task = env::spawn("intake park", async move {
             let result = store.park(parking).await;
             drop((turn, permits, unfinished));

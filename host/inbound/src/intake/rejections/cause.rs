@@ -26,7 +26,8 @@ pub(super) fn without_route(rejection: Rejection, path: &str) -> String {
 
 /// Explains the rejection of a request that was meant for `entry`.
 pub(super) fn for_route(rejection: Rejection, entry: &RouteEntry, header_names: &[String]) -> String {
-    let (tenant, route) = (entry.tenant.as_ref().map_or("", TenantName::as_str), &entry.route);
+    let tenant = entry.tenant.as_ref().map_or("", TenantName::as_str);
+    let route = &entry.route;
     let secret = route.verification.secret().map_or("", SecretName::as_str);
     match rejection {
         Rejection::SignatureMismatch => {

@@ -93,7 +93,8 @@ impl Login {
     }
 
     async fn open(&self) -> Result<Box<dyn Socket>, sqlx::Error> {
-        let (host, port) = (self.options.get_host(), self.options.get_port());
+        let host = self.options.get_host();
+        let port = self.options.get_port();
         let directory = self.options.get_socket().cloned().or_else(|| host.starts_with('/').then(|| host.into()));
         if let Some(directory) = directory {
             return self.secure(UnixStream::connect(directory.join(format!(".s.PGSQL.{port}"))).await?).await;

@@ -129,7 +129,8 @@ impl Client {
         for statement in self.obsolete.drain(..) {
             frontend::close(STATEMENT, &statement.name, output)?;
         }
-        let (mut statements, mut sql) = (Vec::with_capacity(commands.len()), String::new());
+        let mut statements = Vec::with_capacity(commands.len());
+        let mut sql = String::new();
         for command in commands {
             sql.clear();
             let parameters = command.bind(&mut sql);

@@ -50,7 +50,8 @@ impl<'a> Parameters<'a> {
     pub(crate) fn push(&mut self, sql: &mut String, value: Cow<'a, Value>) {
         let is_same =
             |known: &Parameter<'_>| matches!(known, Parameter::Value(known) if std::ptr::eq(&**known, &*value));
-        let (known, (name, _)) = (self.0.iter().position(is_same), describe(value.kind()));
+        let known = self.0.iter().position(is_same);
+        let (name, _) = describe(value.kind());
         let index = known.unwrap_or_else(|| {
             self.0.push(Parameter::Value(value));
             self.0.len() - 1
@@ -70,7 +71,8 @@ impl<'a> Parameters<'a> {
             Parameter::Value(value) => Ok(encode(value, output)),
             Parameter::Array { values, stride } => {
                 let dimension = ArrayDimension { len: values.len().div_ceil(*stride).try_into()?, lower_bound: 1 };
-                let (elements, (_, oid)) = (values.iter().step_by(*stride), describe(values[0].kind()));
+                let elements = values.iter().step_by(*stride);
+                let (_, oid) = describe(values[0].kind());
                 array_to_sql([dimension], oid, elements, |value, output| Ok(encode(value, output)), output)?;
                 Ok(IsNull::No)
             }

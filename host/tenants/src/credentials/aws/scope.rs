@@ -16,7 +16,9 @@ pub(super) fn infer(host: &str) -> (Option<&str>, Option<&str>) {
     let host = host.trim_end_matches('.');
     let Some(name) = DOMAINS.iter().find_map(|domain| host.strip_suffix(domain)) else { return (None, None) };
     let mut labels = name.rsplit('.').filter(|label| !VARIANTS.contains(label));
-    let (last, previous, prefix) = (labels.next().unwrap_or_default(), labels.next(), labels.next());
+    let last = labels.next().unwrap_or_default();
+    let previous = labels.next();
+    let prefix = labels.next();
     let global = host.ends_with(GLOBAL_DOMAIN).then_some(GLOBAL_REGION);
     match (previous, last) {
         (_, "s3" | "s3-external-1") => (Some("s3"), global),

@@ -186,7 +186,8 @@ impl Credentials {
         if let Some(tenant) = id.tenant.as_ref().filter(|tenant| request.create_tenant && !tenants.serves(tenant)) {
             self.resources.update_tenant(tenant, &TenantUpdate { create: true, ..TenantUpdate::default() }).await?;
         }
-        let (token, expires_at) = (self.new_token(id), self.env.now() + LINK_LIFETIME);
+        let token = self.new_token(id);
+        let expires_at = self.env.now() + LINK_LIFETIME;
         let url = format!("{public_url}/connect/{}/{token}", provider.segment);
         let link = Link {
             stage: Stage::Issued { token },
@@ -279,7 +280,8 @@ impl Credentials {
         target.document.check_idle().map_err(LinkError::Refused)?;
         let (tokens, requested_at) = {
             let _permit = self.permits.acquire(id.tenant.as_ref(), 1).await;
-            let (caller, now) = (self.caller(&key, &target.document), self.env.now());
+            let caller = self.caller(&key, &target.document);
+            let now = self.env.now();
             let tokens = oauth::exchange(caller, client, Grant::Code { code, pending, query }).await;
             (tokens.map_err(|error| LinkError::TokenRequestFailed(error.to_string()))?, now)
         };

@@ -45,7 +45,8 @@ impl<'a> LinkPage<'a> {
             return None;
         }
         let mut segments = path.rsplit('/');
-        let (last, segment) = (segments.next()?, segments.next()?);
+        let last = segments.next()?;
+        let segment = segments.next()?;
         (segments.next()? == "connect").then_some(Self { request, segment, last })
     }
 }
@@ -79,7 +80,8 @@ impl Credentials {
         let return_url = link.return_url.clone();
 
         // The code works only once, so the exchange goes on if the browser disconnects.
-        let (this, own_id) = (Arc::clone(self), id.clone());
+        let this = Arc::clone(self);
+        let own_id = id.clone();
         let task = self.tasks.track_future(async move {
             let result = this.finish_link(&own_id, &link, &pending, &query).await;
             report(&own_id, &result);
@@ -99,7 +101,8 @@ impl Credentials {
 }
 
 fn report(id: &CredentialId, result: &Result<Progress, LinkError>) {
-    let (credential, tenant) = (id.name.as_str(), id.tenant.as_ref().map(TenantName::as_str));
+    let credential = id.name.as_str();
+    let tenant = id.tenant.as_ref().map(TenantName::as_str);
     let outcome = result.as_ref().map_or_else(LinkError::code, <&str>::from);
     counter!(OUTCOMES, "outcome" => outcome).increment(1);
     match result {

@@ -33,7 +33,8 @@ pub(super) async fn issue(caller: Caller<'_>, provider: &Provider<'_>, id: &str)
     let url = url.ok_or_else(|| failed("the installation ID is malformed"))?.replace(PLACEHOLDER, id);
     let placeholders = provider.placeholders().map_err(failed)?;
     let response = call(caller, provider, &placeholders, Method::POST, &url, placeholders.get("jwt")).await?;
-    let (body, now) = (response::decode(&response), caller.env.now());
+    let body = response::decode(&response);
+    let now = caller.env.now();
     let Some(access) = response::token(&body["token"]) else {
         let is_removed = response.status == StatusCode::NOT_FOUND && body.is_object();
         let is_suspended = response.status == StatusCode::FORBIDDEN && Words::of(&body).include("suspended");

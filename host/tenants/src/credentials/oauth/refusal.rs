@@ -78,7 +78,8 @@ pub(super) struct Words(String);
 
 impl Words {
     pub(super) fn of(body: &Value) -> Self {
-        let (mut words, mut pending) = (String::new(), vec![body]);
+        let mut words = String::new();
+        let mut pending = vec![body];
         while let Some(value) = pending.pop() {
             match value {
                 Value::String(text) => {

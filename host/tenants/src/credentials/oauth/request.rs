@@ -151,7 +151,8 @@ impl<'a> Provider<'a> {
     }
 
     fn jwt(&self, key: &PrivateKey, placeholders: &Placeholders) -> Result<String, String> {
-        let (spec, now) = (self.spec, self.env.now().as_millis() / 1_000);
+        let spec = self.spec;
+        let now = self.env.now().as_millis() / 1_000;
         let mut claims = json!({
             "iss": key.file.client_email.as_ref().unwrap_or(&spec.client_id),
             "iat": now - JWT_BACKDATING_S,
@@ -215,7 +216,8 @@ impl<'a> Provider<'a> {
 
     /// Adds the client's parameters, or returns its `Authorization` header.
     fn authenticate(&self, parameters: &mut Parameters<'_>, placeholders: &Placeholders) -> Option<String> {
-        let (id, secret) = (self.spec.client_id.as_str(), placeholders.get("client_secret"));
+        let id = self.spec.client_id.as_str();
+        let secret = placeholders.get("client_secret");
         let basic = |id: &str, secret: &str| format!("Basic {}", BASE64.encode(format!("{id}:{secret}").as_bytes()));
         match self.spec.client_auth {
             ClientAuth::Basic if !secret.is_empty() => return Some(basic(&encode(id), &encode(secret))),

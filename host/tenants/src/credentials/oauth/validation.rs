@@ -65,7 +65,8 @@ fn validate_urls(spec: &OAuth2Spec, file: &KeyFile) -> Result<(), String> {
 }
 
 fn validate_grant(spec: &OAuth2Spec, file: &KeyFile) -> Result<(), String> {
-    let (has_key, is_installed) = (spec.private_key.is_some(), spec.installation_token_url.is_some());
+    let has_key = spec.private_key.is_some();
+    let is_installed = spec.installation_token_url.is_some();
     let has_secret = spec.client_secret.is_some() || has_key || !spec.secret_params.is_empty();
     let signs = is_installed || spec.client_auth == ClientAuth::PrivateKeyJwt;
     let names_installation = |url: &String| url::split_origin(url).1.contains(installation::PLACEHOLDER);
