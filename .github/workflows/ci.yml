@@ -87,7 +87,7 @@ jobs:
           version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
           rustup toolchain install "$version" --profile minimal --target wasm32-unknown-unknown
           rustup default "$version"
-      - run: make test-dist
+      - run: make dist && tests/dist/run target/dist
       - uses: actions/upload-artifact@v7
         with:
           name: dist-${{ matrix.platform }}

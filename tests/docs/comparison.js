@@ -1,4 +1,4 @@
-// Generates everything that shows the result of `make bench-peers`: the chart, and a section of two pages.
+// Generates everything that shows the result of `make bench NAME=peers`: the chart, and a section of two pages.
 //
 //   node tests/docs/comparison.js          regenerates them from tests/bench/peers/result.json
 //   node tests/docs/comparison.js REPORT   first replaces that file with the output of `forebay-bench peers --json`

@@ -97,7 +97,8 @@ export function checkRust(pages) {
       const [before, body, after] = wrapRust(text, variables);
       writeFileSync(join(directory, `${name}.rs`), before + "\n".repeat(line) + body + after);
     }
-    const env = { CARGO_TARGET_DIR: join(ROOT, "target"), ...process.env };
+    const target = process.env.FOREBAY_GUEST_TARGET_DIR ?? join(ROOT, "target/guests");
+    const env = { ...process.env, CARGO_TARGET_DIR: target };
     await promisify(execFile)("cargo", ["check", "--tests", "--quiet", "--message-format=short"], {
       cwd: directory,
       env,

@@ -1,4 +1,5 @@
-// Compares the `Intl` of packs with that of Node.js, on random locales, options and values. Run by `make test-intl`.
+// Compares the `Intl` of packs with that of Node.js, on random locales, options and values. Run by
+// `make campaign NAME=intl`.
 //
 // Usage: node matrix.js RUNTIME_DIRECTORY [CASES_PER_SUBJECT [LOCALE,... [SUBJECT,...]]]
 // The directory is a copy of host/wasm/src/build/javascript with its packages installed. The runtime runs in V8 here,
@@ -19,7 +20,8 @@ const EXAMPLES_MAX = 12;
 const [directory, cases = 20_000, localeList = LOCALES, only] = process.argv.slice(2);
 const locales = localeList.split(/,\s*/);
 
-let state = 1;
+let state = Number(process.env.SEED ?? 1);
+console.log(`SEED=${state}`);
 const random = (limit) => Math.floor(((state = (state * 48_271) % 0x7fff_ffff) / 0x7fff_ffff) * limit);
 const pick = (items) => items[random(items.length)];
 const repeat = (length, create) => Array.from({ length }, create);

@@ -52,6 +52,7 @@ pub struct Browser {
 impl Browser {
     /// Starts a browser. Reports the test as skipped and returns `None` if `chromedriver` is not installed.
     pub async fn start() -> anyhow::Result<Option<Self>> {
+        optional::assert_needed("browser");
         let Some(program) = find_driver() else {
             optional::skip_test("chromedriver is not installed (apt-get install chromium-driver)");
             return Ok(None);

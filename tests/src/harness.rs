@@ -2,7 +2,6 @@
 
 use std::fs::DirBuilder;
 use std::os::unix::fs::{DirBuilderExt, symlink};
-use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::sync::Arc;
 
@@ -55,26 +54,16 @@ impl Harness {
 
     /// Like [`Self::prepare`], but configures no destinations.
     pub async fn prepare_without_destinations(packs: &[&str]) -> anyhow::Result<Self> {
-        let packs: Vec<PathBuf> = packs.iter().map(|name| paths::pack(name)).collect();
-        let deployment = Deployment::new(paths::binary(), packs, &format!("{SETTINGS}{LOOPBACK_ALLOWED}"))?;
+        let deployment = deployment(packs, &format!("{SETTINGS}{LOOPBACK_ALLOWED}"))?;
         Ok(Self { deployment, sink: Arc::new(Sink::start().await?), host: None })
     }
 
     /// Like [`Self::prepare`], but uses an existing sink, which other hosts may share.
     pub fn prepare_with_sink(sink: Arc<Sink>, packs: &[&str], settings: &str) -> anyhow::Result<Self> {
-        let packs: Vec<PathBuf> = packs.iter().map(|name| paths::pack(name)).collect();
         let destinations =
             ["notifications", "sink"].map(|name| destination(name, sink.address(), DESTINATION_SETTINGS));
         let settings = format!("{SETTINGS}{LOOPBACK_ALLOWED}{}{settings}", destinations.concat());
-        Ok(Self { deployment: Deployment::new(paths::binary(), packs, &settings)?, sink, host: None })
-    }
-
-    /// Lets the host use the packs that other hosts have compiled, which takes seconds in a debug build.
-    pub fn share_compiled_packs(&self) -> anyhow::Result<()> {
-        let (shared, data) = (paths::target_dir().join("compiled-packs"), &self.deployment.host.data);
-        std::fs::create_dir_all(&shared)?;
-        DirBuilder::new().recursive(true).mode(0o700).create(data)?;
-        Ok(symlink(shared, data.join("cache"))?)
+        Ok(Self { deployment: deployment(packs, &settings)?, sink, host: None })
     }
 
     /// Starts the host and waits until it is ready. Panics if it is already running.
@@ -147,6 +136,18 @@ impl Harness {
         let request = delivery.request(&intake.to_string(), &format!("/in/{TENANT}/{route}"))?;
         Connection::open(intake).await?.send(request).await
     }
+}
+
+/// Creates the directory of a host that serves the given example packs.
+///
+/// All such hosts share one compilation cache, because compiling a pack takes seconds in a debug build.
+pub fn deployment(packs: &[&str], settings: &str) -> anyhow::Result<Deployment> {
+    let deployment = Deployment::new(paths::binary(), packs.iter().map(|name| paths::pack(name)).collect(), settings)?;
+    let cache = paths::target_dir().join("compiled-packs");
+    std::fs::create_dir_all(&cache)?;
+    DirBuilder::new().mode(0o700).create(&deployment.host.data)?;
+    symlink(cache, deployment.host.data.join("cache"))?;
+    Ok(deployment)
 }
 
 /// Builds a webhook signed with the test host's GitHub secret.

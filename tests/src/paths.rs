@@ -11,7 +11,7 @@ pub fn binary() -> PathBuf {
 
 /// Returns the file of an example or test pack. Panics if it has not been built.
 pub fn pack(name: &str) -> PathBuf {
-    built_pack(name).unwrap_or_else(|| panic!("pack `{name}` not found; run `make guests` to build it"))
+    built_pack(name).unwrap_or_else(|| panic!("pack `{name}` not found; run `make packs` to build it"))
 }
 
 /// Returns the file of an example or test pack, or `None` if it has not been built. Some packs need optional toolchains.

@@ -1,6 +1,6 @@
 //! Finds and runs external programs.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 use forebay_testkit::optional::skip_test;
@@ -17,6 +17,20 @@ pub fn find(name: &str) -> Option<PathBuf> {
         skip_test(&format!("{name} is not installed"));
     }
     program
+}
+
+/// Returns a command that runs `forebay` in `dir`, to work on the example packs or on a new one.
+///
+/// All builds share a target directory. New Rust packs get their own optimization level, which builds faster and keeps
+/// their dependencies apart from those of the examples. Cargo would otherwise rebuild these each time that a test of
+/// one kind follows a test of the other, because only their `--remap-path-prefix` flags differ.
+pub fn forebay(dir: &Path, args: &[&str]) -> std::process::Command {
+    let mut command = std::process::Command::new(paths::binary());
+    command.args(args).current_dir(dir).env("FOREBAY_GUEST_TARGET_DIR", paths::target_dir().join("guests"));
+    if !args.iter().any(|argument| Path::new(argument).starts_with(paths::root().join("guest-examples"))) {
+        command.env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "1");
+    }
+    command
 }
 
 /// Runs `command` and returns its standard output. If it fails, the error contains both output streams.

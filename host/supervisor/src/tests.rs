@@ -28,7 +28,7 @@ fn options() -> SuperviseOptions {
 
 fn deps(harness: &Harness) -> SupervisorDeps {
     let guests = GuestOptions {
-        cache_dir: harness.directory().join("cache"),
+        cache_dir: forebay_wasm::testing::shared_cache(),
         instances_max: 4,
         parked_max: 0,
         long_calls_max: 1,

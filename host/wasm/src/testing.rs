@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 use crate::{InstantiationCheck, PackBuildOptions, PackFile, build_pack};
 
-/// Returns an example or test pack as built by `make guests`, rebuilding it if its sources are newer.
+/// Returns an example or test pack as built by `make packs`, rebuilding it if its sources are newer.
 pub fn example(name: &str) -> PackFile {
     static BUILD_LOCK: Mutex<()> = Mutex::new(());
     let _guard = BUILD_LOCK.lock();
@@ -32,6 +32,11 @@ pub fn example(name: &str) -> PackFile {
         panic!("{error}\n{}", lines.join("\n"));
     }
     PackFile::parse(&std::fs::read(&file).unwrap()).unwrap()
+}
+
+/// Returns a compilation cache for tests to share, because compiling a pack takes seconds in a debug build.
+pub fn shared_cache() -> PathBuf {
+    target_directory().join("compiled-packs")
 }
 
 /// Returns cargo's target directory. Test executables are in `TARGET/PROFILE/deps`.

@@ -36,8 +36,8 @@ pub(crate) enum Engine {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Campaign {
-    /// They suffer faults, of which at least this many must be confirmed.
-    Chaos { faults: usize },
+    /// They suffer faults, of which each kind must be confirmed.
+    Chaos,
     /// They run for a long time, with all features in use.
     Soak,
     /// They are replaced by another binary, and back.
@@ -46,7 +46,7 @@ pub(crate) enum Campaign {
 
 impl Campaign {
     pub(crate) fn has_faults(self) -> bool {
-        matches!(self, Self::Chaos { .. })
+        self == Self::Chaos
     }
 }
 

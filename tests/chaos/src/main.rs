@@ -46,9 +46,10 @@ enum Command {
     Run {
         #[command(flatten)]
         options: RunOptions,
-        /// Minimum number of confirmed faults, divided among the engines. Each kind occurs at least once
-        #[arg(long, default_value = "1000")]
-        faults: usize,
+        /// Duration, of which single and replicated databases get half each. It is exceeded if that is necessary to
+        /// inject each kind of fault once
+        #[arg(long, default_value = "15")]
+        minutes: u32,
     },
     /// Run hosts under a steady load, and check that their memory, descriptors and latency stay flat
     Soak {
@@ -93,7 +94,7 @@ struct RunOptions {
 /// What the driver does to the hosts while the workload runs.
 #[derive(Clone)]
 enum Script {
-    Chaos { faults: usize },
+    Chaos { duration: Duration },
     Soak(Soak),
     Upgrade(Upgrade),
 }
@@ -108,7 +109,7 @@ struct Setup {
 async fn main() -> anyhow::Result<ExitCode> {
     let (options, script) = match Command::parse() {
         Command::Check { history } => return check_file(&history).map(exit_code),
-        Command::Run { options, faults } => (options, Script::Chaos { faults }),
+        Command::Run { options, minutes } => (options, Script::Chaos { duration: Duration::from_secs(60) * minutes }),
         Command::Soak { options, soak } => (options, Script::Soak(soak)),
         Command::Upgrade { options, upgrade } => (options, Script::Upgrade(upgrade)),
     };
@@ -122,7 +123,7 @@ fn exit_code(has_passed: bool) -> ExitCode {
     if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-async fn run_all(mut options: RunOptions, script: Script) -> anyhow::Result<bool> {
+async fn run_all(mut options: RunOptions, mut script: Script) -> anyhow::Result<bool> {
     use Engine::*;
     let (defaults, possible): (&[Engine], &[Engine]) = match script {
         Script::Chaos { .. } => {
@@ -139,6 +140,14 @@ async fn run_all(mut options: RunOptions, script: Script) -> anyhow::Result<bool
         skip_test(&format!("the programs for {engine:?} are not installed"));
     }
     ensure!(!options.engines.is_empty(), "no engine can be tested");
+    // Two cores cannot keep up with both groups at once.
+    let (single, replicated): (Vec<Engine>, _) = options.engines.iter().partition(|engine| engine.topology().is_none());
+    if let Script::Chaos { duration } = &mut script
+        && !single.is_empty()
+        && !replicated.is_empty()
+    {
+        *duration /= 2;
+    }
     let setup = &Setup { options, script };
     let options = &setup.options;
     let seed = options.seed.unwrap_or_else(|| history::now().cast_unsigned());
@@ -152,8 +161,6 @@ async fn run_all(mut options: RunOptions, script: Script) -> anyhow::Result<bool
         run::run(setup, engine, seed, &dir).await?;
         check_file(&dir.join(run::HISTORY_FILE))
     };
-    // Two cores cannot keep up with both groups at once.
-    let (single, replicated): (Vec<Engine>, _) = options.engines.iter().partition(|engine| engine.topology().is_none());
     let mut results = Vec::new();
     for group in [single, replicated] {
         results.extend(try_join_all(group.into_iter().map(&run)).await?);

@@ -50,12 +50,8 @@ pub(crate) async fn run(setup: &Setup, engine: Engine, seed: u64, dir: &Path) ->
     let (options, mut rng) = (&setup.options, StdRng::seed_from_u64(seed.wrapping_add(engine as u64)));
     let pack = std::fs::read(&options.pack).with_context(|| format!("reading {}", options.pack.display()))?;
     let history = Arc::new(History::create(&dir.join(HISTORY_FILE))?);
-    // A round with a failover takes much longer, because it waits for a full recovery.
-    let share = |engine: &Engine| if engine.topology().is_some() { 1 } else { 10 };
     let campaign = match setup.script {
-        Script::Chaos { faults } => {
-            Campaign::Chaos { faults: (faults * share(&engine)).div_ceil(options.engines.iter().map(share).sum()) }
-        }
+        Script::Chaos { .. } => Campaign::Chaos,
         Script::Soak(_) => Campaign::Soak,
         Script::Upgrade(_) => Campaign::Upgrade,
     };
@@ -114,9 +110,9 @@ impl Run {
         self.cluster.wait_until_serving().await?;
         self.cluster.wait_until_ready().await?;
         let result = match &setup.script {
-            Script::Chaos { .. } => {
+            Script::Chaos { duration } => {
                 let plan = Plan::new(self.engine, self.cluster.hosts.len(), StdRng::from_rng(&mut rng));
-                self.under_load(&Workload::default(), rng, self.inject_faults(plan)).await
+                self.under_load(&Workload::default(), rng, self.inject_faults(plan, *duration)).await
             }
             Script::Soak(soak) => soak.run(self, rng).await,
             Script::Upgrade(upgrade) => upgrade.run(self, &setup.options.binary, rng).await,
@@ -132,9 +128,10 @@ impl Run {
         Ok(())
     }
 
-    async fn inject_faults(&self, mut plan: Plan) -> anyhow::Result<()> {
+    async fn inject_faults(&self, mut plan: Plan, duration: Duration) -> anyhow::Result<()> {
+        let end = env::deadline(duration);
         for round in (1..).take_while(|_| !self.has_failed()) {
-            if plan.has_tried_all() && self.check(Checker::confirmed_faults) >= self.required_faults() {
+            if plan.has_tried_all() && env::has_passed(end) {
                 break;
             }
             self.inject_round(plan.next_round()).await?;
@@ -184,15 +181,11 @@ impl Run {
         }
         self.history.record(Entry::Settled { since });
         self.cluster.wait_until_ready().await?;
-        if let Campaign::Chaos { faults } = self.cluster.campaign {
+        if self.cluster.campaign.has_faults() {
             let confirmed = self.check(Checker::confirmed_faults);
-            eprintln!("{:?}: {confirmed} of {faults} faults, recovery took {} ms", self.engine, now() - since);
+            eprintln!("{:?}: {confirmed} faults, recovery took {} ms", self.engine, now() - since);
         }
         Ok(())
-    }
-
-    fn required_faults(&self) -> usize {
-        if let Campaign::Chaos { faults } = self.cluster.campaign { faults } else { 0 }
     }
 
     async fn probe_readiness(&self) {

@@ -1,8 +1,8 @@
 //! Fuzz targets for the parsers of untrusted input.
 //!
 //! Each module is a [`Subject`]: an ordinary function that panics if a property is violated. `make test` runs it on its
-//! seeds and on random mutations of them, which needs no instrumented build. `make fuzz` drives the [`TARGETS`], which
-//! group related subjects, with libFuzzer.
+//! seeds and on random mutations of them, which needs no instrumented build. `make campaign NAME=fuzz` drives the
+//! [`TARGETS`], which group related subjects, with libFuzzer.
 //!
 //! After fixing a bug that a target has found, add the input to the subject's seeds, without its first byte.
 
@@ -54,7 +54,7 @@ pub struct Subject {
 
 /// Subjects that are fuzzed together. The first byte of an input selects one of them.
 pub struct Target {
-    /// The name by which `make fuzz` knows the target.
+    /// The name by which `make campaign NAME=fuzz` knows the target.
     pub name: &'static str,
     subjects: &'static [Subject],
 }

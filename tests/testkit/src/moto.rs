@@ -28,8 +28,9 @@ pub struct Server {
 impl Server {
     /// Starts a server and creates `bucket`. Returns `None` if moto is not installed and the test may be skipped.
     pub async fn start(bucket: &str) -> anyhow::Result<Option<Self>> {
+        optional::assert_needed("s3");
         let Some(program) = find_program() else {
-            optional::skip_test("moto_server not found: install Python and run `make test`, or set MOTO_SERVER");
+            optional::skip_test("moto_server not found: install Python and run `.ci/setup s3`, or set MOTO_SERVER");
             return Ok(None);
         };
         let address = free_address()?;

@@ -8,6 +8,19 @@ const TESTS_ENV_VAR: &str = "TESTS";
 /// Value of [`TESTS_ENV_VAR`] that forbids skipping.
 const ALL: &str = "all";
 
+/// Checks that the running part of `tests/plan.toml`, if there is one, lists `group` in its `needs`.
+///
+/// # Panics
+///
+/// Panics if it does not, because the test would pass only where something else has installed that group.
+pub fn assert_needed(group: &str) {
+    let Ok(needs) = std::env::var("TEST_NEEDS") else { return };
+    assert!(
+        needs.split(',').any(|need| need == group),
+        "in tests/plan.toml, move this test to a part that needs {group}"
+    );
+}
+
 /// Reports that the current test is skipped.
 ///
 /// # Panics

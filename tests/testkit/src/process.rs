@@ -1,14 +1,14 @@
 //! Runs a host as a child process, so that tests can kill it to simulate a crash.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use forebay_platform::env::{self, Env};
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
@@ -21,8 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const LOG_TAIL_LINES: usize = 12;
 /// The ports that hosts listen on.
 const PORTS: Range<u16> = 10_240..30_720;
-/// Spacing between the first ports tried by processes with consecutive PIDs.
-const PORT_STRIDE: u32 = 101;
+/// Number of ports that a process reserves at a time.
+const BLOCK_PORTS: u16 = 64;
 
 /// Arguments for starting `forebay serve`.
 #[derive(Debug, Clone)]
@@ -59,14 +59,30 @@ pub struct HostProcess {
 /// The port is below Linux's ephemeral range. Within that range, a client dialing a killed host could be assigned the
 /// same port and connect to itself.
 pub fn free_address() -> anyhow::Result<SocketAddr> {
-    static NEXT_OFFSET: AtomicU32 = AtomicU32::new(0);
-    for _ in 0..PORTS.len() {
-        // Offset by the PID, so that concurrent test processes try different ports.
-        let offset =
-            std::process::id().wrapping_mul(PORT_STRIDE).wrapping_add(NEXT_OFFSET.fetch_add(1, Ordering::Relaxed));
-        let port = PORTS.start + u16::try_from(offset % u32::from(PORTS.end - PORTS.start))?;
+    static RESERVED: Mutex<Range<u16>> = Mutex::new(0..0);
+    let mut reserved = RESERVED.lock();
+    loop {
+        let Some(port) = reserved.next() else {
+            *reserved = reserve_ports()?;
+            continue;
+        };
         if let Ok(listener) = TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
             return Ok(listener.local_addr()?);
+        }
+    }
+}
+
+/// Returns TCP ports that no other test process uses until this one exits.
+///
+/// The lock is the UDP port with the number of the first one.
+fn reserve_ports() -> anyhow::Result<Range<u16>> {
+    // Starting at another block in each process gives the connections of an earlier one time to close.
+    let blocks = PORTS.step_by(BLOCK_PORTS.into());
+    let start = std::process::id() as usize % blocks.len();
+    for first in blocks.clone().cycle().skip(start).take(blocks.len()) {
+        if let Ok(lock) = UdpSocket::bind((Ipv4Addr::LOCALHOST, first)) {
+            std::mem::forget(lock);
+            return Ok(first..first + BLOCK_PORTS);
         }
     }
     bail!("no free port between {} and {}", PORTS.start, PORTS.end)

@@ -117,7 +117,6 @@ async fn run_event(harness: &Harness, id: &str) -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn hostile_components_are_refused_within_the_limits() -> anyhow::Result<()> {
     let mut harness = Harness::prepare(&["github"], "").await?;
-    harness.share_compiled_packs()?;
     harness.restart().await?;
     // The pack is cached now, so these limits do not apply to it.
     let limits = [("FOREBAY_COMPILER_MEMORY_MIB", "96".to_owned()), ("FOREBAY_COMPILER_CPU_SECONDS", "1".to_owned())];
@@ -157,7 +156,6 @@ async fn hostile_components_are_refused_within_the_limits() -> anyhow::Result<()
 #[tokio::test(flavor = "multi_thread")]
 async fn compiler_is_isolated_restarted_and_ends_with_its_host() -> anyhow::Result<()> {
     let mut harness = Harness::prepare(&["github"], "").await?;
-    harness.share_compiled_packs()?;
     // Packs that are given at startup are stored before they are compiled.
     let (slow, binary) = (harness.deployment.path().join("slow.fpk"), paths::binary().with_extension("replaced"));
     fs::write(&slow, pack(&expensive_types())?)?;

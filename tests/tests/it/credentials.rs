@@ -78,7 +78,7 @@ impl Provider {
         let probe =
             Command::new("node").args(["-e", "require.resolve('oidc-provider')"]).current_dir(&dir).output().await;
         if !probe.is_ok_and(|output| output.status.success()) {
-            skip_test("oidc-provider is not installed: install Node.js and run `make test`");
+            skip_test("oidc-provider is not installed: install Node.js and run `.ci/setup oauth`");
             return Ok(None);
         }
         let (address, intake) = (free_address()?, free_address()?);

@@ -22,7 +22,7 @@ fn run(data: &Path, arguments: &[&str]) -> anyhow::Result<()> {
 async fn doctor_leaves_no_lock_file_and_startup_names_an_unusable_one() -> anyhow::Result<()> {
     let harness = Harness::prepare(&[], "").await?;
     let host = &harness.deployment.host;
-    std::fs::create_dir(&host.data)?;
+    std::fs::remove_file(host.data.join("cache"))?;
     run(&host.data, &["doctor"])?;
     assert_eq!(std::fs::read_dir(&host.data)?.count(), 0);
 

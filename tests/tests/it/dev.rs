@@ -2,15 +2,14 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Command as StdCommand, Stdio};
+use std::process::Stdio;
 
 use forebay_testkit::deployment::{Deployment, LOOPBACK_ALLOWED, destination};
 use forebay_testkit::http::{Connection, post};
-use forebay_testkit::optional;
 use forebay_testkit::process::free_address;
 use forebay_testkit::receiver::Reply;
 use forebay_testkit::sink::Sink;
-use forebay_tests::{paths, wait};
+use forebay_tests::{paths, programs, wait};
 use forebay_wasm::PackFile;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
@@ -32,13 +31,8 @@ impl Session {
     fn start_with_pack(pack: &Path, dir: &Path, extra_args: &[&str]) -> anyhow::Result<Self> {
         let output = dir.join("output");
         let log_file = std::fs::File::create(&output)?;
-        let mut command = Command::new(paths::binary());
-        command
-            .arg("dev")
-            .arg(pack)
-            .args(extra_args)
-            .current_dir(dir)
-            .env("FOREBAY_GUEST_TARGET_DIR", guest_target_dir());
+        let mut command = Command::from(programs::forebay(dir, &["dev", &pack.to_string_lossy()]));
+        command.args(extra_args);
         // An example's directory is shared with other tests.
         if pack.is_absolute() {
             command.args(["--data", "dev-data"]);
@@ -93,19 +87,12 @@ impl Session {
     }
 }
 
-/// Returns the target directory of `make guests`, so that its build cache is reused.
-fn guest_target_dir() -> PathBuf {
-    paths::binary().ancestors().nth(2).expect("binary is not in a target directory").join("guests")
-}
-
 fn new_pack(dir: &Path) {
     forebay(dir, &["pack", "new", "orders", "--lang", "rust"]);
 }
 
 fn forebay(dir: &Path, args: &[&str]) {
-    let mut command = StdCommand::new(paths::binary());
-    let output = command.args(args).current_dir(dir).env("FOREBAY_GUEST_TARGET_DIR", guest_target_dir()).output();
-    let output = output.expect("failed to run forebay");
+    let output = programs::forebay(dir, args).output().expect("failed to run forebay");
     assert!(output.status.success(), "{output:?}");
 }
 
@@ -168,8 +155,7 @@ fn is_running(pid: u32) -> bool {
 // GST-6
 #[tokio::test(flavor = "multi_thread")]
 async fn typescript_edits_reuse_the_build_process_which_ends_with_the_host() -> anyhow::Result<()> {
-    if paths::built_pack("ts-hello").is_none() {
-        optional::skip_test("the TypeScript example pack is not built (install Node.js and run `make guests`)");
+    if !crate::pack_new::has_typescript() {
         return Ok(());
     }
     let temporary = tempfile::tempdir()?;
@@ -185,7 +171,7 @@ async fn typescript_edits_reuse_the_build_process_which_ends_with_the_host() -> 
     replace_in_file(&source, "`hello, ${subject}`", "`${word}, ${subject}`");
     // Compiling the engine's functions is the slow part, and other tests have done it.
     std::fs::create_dir_all(dir.join("orders/.forebay/cache"))?;
-    for file in std::fs::read_dir(guest_target_dir().join("compiled")).into_iter().flatten().flatten() {
+    for file in std::fs::read_dir(paths::target_dir().join("guests/compiled")).into_iter().flatten().flatten() {
         if file.path().extension().is_some_and(|extension| extension == "functions") {
             std::fs::copy(file.path(), dir.join("orders/.forebay/cache").join(file.file_name()))?;
         }

@@ -1,4 +1,5 @@
-//! The archive and the npm packages of `make dist`. `make test-dist` goes further, with a release build and a registry.
+//! The archive and the npm packages of `make dist`. `make test-all PART=packages` goes further, with a release build
+//! and a registry.
 
 use std::fs;
 use std::os::unix::process::ExitStatusExt;

@@ -20,7 +20,7 @@ use crate::startup::assert_startup_fails;
 const POSTGRES: Topology = Topology::Postgres(Replication::Asynchronous);
 const MARIADB: Topology = Topology::MariaDb(Replication::Asynchronous);
 
-/// Starting a cluster is slow, so only `make cluster-long` runs the variations.
+/// Starting a cluster is slow, so only `make campaign NAME=failover` runs the variations.
 fn is_long_run() -> bool {
     std::env::var_os("FOREBAY_CLUSTER_LONG").is_some()
 }

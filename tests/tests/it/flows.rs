@@ -106,7 +106,6 @@ impl TestEnv {
         })
         .await?;
         let mut harness = Harness::prepare(&[], &(destination("api", api.address, API_SETTINGS) + settings)).await?;
-        harness.share_compiled_packs()?;
         harness.deployment.host.packs = vec![write_pack(&harness, manifest)?];
         let config = &harness.deployment.host.config;
         std::fs::write(config, std::fs::read_to_string(config)?.replace("tenants = [", "tenants = ['other', "))?;

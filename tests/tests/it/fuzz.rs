@@ -1,4 +1,5 @@
-//! Runs the fuzz targets on their seeds and on a fixed sequence of mutations. `make fuzz` searches much further.
+//! Runs the fuzz targets on their seeds and on a fixed sequence of mutations. `make campaign NAME=fuzz` searches much
+//! further.
 
 use std::panic::catch_unwind;
 
@@ -109,9 +110,9 @@ fn aws_signatures_match_a_reference_verifier() {
 }
 
 #[test]
-fn makefile_runs_every_target() {
-    let line = format!("FUZZ_TARGETS ?= {}\n", TARGETS.map(|target| target.name).join(" "));
-    assert!(include_str!("../../../Makefile").contains(&line), "the Makefile lacks the line: {line}");
+fn campaign_runs_every_target() {
+    let line = format!("{{FUZZ_TARGETS:-{}}}", TARGETS.map(|target| target.name).join(" "));
+    assert!(include_str!("../../fuzz/run").contains(&line), "tests/fuzz/run lacks {line}");
 }
 
 fn run(subject: &Subject, mutations: usize) {

@@ -1,19 +1,15 @@
 //! The projects of `forebay pack new`, and the examples: they pass their tests and can be served.
 
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Output;
 
 use forebay_testkit::optional;
 use forebay_tests::harness::{Harness, event_ids, signed};
-use forebay_tests::paths;
-use forebay_tests::wait;
+use forebay_tests::{paths, programs, wait};
 use serde_json::Value;
 
 fn forebay(dir: &Path, args: &[&str]) -> Output {
-    let guests = paths::binary().ancestors().nth(2).expect("binary is not in a target directory").join("guests");
-    let mut command = Command::new(paths::binary());
-    command.args(args).current_dir(dir).env("FOREBAY_GUEST_TARGET_DIR", guests);
-    command.output().expect("failed to run forebay")
+    programs::forebay(dir, args).output().expect("failed to run forebay")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -56,10 +52,18 @@ async fn new_pack_passes_tests_and_serves_event() -> anyhow::Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn typescript_packs_pass_their_fixtures() -> anyhow::Result<()> {
-    if paths::built_pack("ts-hello").is_none() {
-        optional::skip_test("the TypeScript example pack is not built (install Node.js and run `make guests`)");
+/// Returns whether TypeScript packs can be built, and reports a skipped test if not.
+pub(crate) fn has_typescript() -> bool {
+    let is_built = paths::built_pack("ts-hello").is_some();
+    if !is_built {
+        optional::skip_test("the TypeScript example pack is not built (install Node.js and run `make packs`)");
+    }
+    is_built
+}
+
+#[test]
+fn new_typescript_pack_passes_its_tests() -> anyhow::Result<()> {
+    if !has_typescript() {
         return Ok(());
     }
     let dir = tempfile::tempdir()?;
@@ -76,7 +80,7 @@ async fn typescript_packs_pass_their_fixtures() -> anyhow::Result<()> {
     let build_output = forebay(dir.path(), &["pack", "build", "orders"]);
     let stderr = String::from_utf8_lossy(&build_output.stderr);
     assert!(!build_output.status.success() && stderr.contains("pack.ts:3"), "{stderr}");
-    test_examples("src/pack.ts")
+    Ok(())
 }
 
 /// Only the first two tests pass. Most of the others use something that Node.js has and a pack lacks.
@@ -132,23 +136,44 @@ fn check_unit_tests(pack: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn example_packs_pass_their_fixtures() -> anyhow::Result<()> {
-    test_examples("src/lib.rs")
+#[test]
+fn rust_examples_pass_their_fixtures() -> anyhow::Result<()> {
+    examples_with("src/lib.rs")?.iter().try_for_each(|name| test_example(name))
 }
 
-/// Runs `pack test` on every example that has this source file.
-fn test_examples(source_file: &str) -> anyhow::Result<()> {
-    let (dir, mut tested) = (tempfile::tempdir()?, 0);
+/// The example that uses Octokit and Stripe's client.
+const VENDORS_EXAMPLE: &str = "refund-bot";
+
+#[test]
+fn vendors_clients_run_unmodified() -> anyhow::Result<()> {
+    if has_typescript() { test_example(VENDORS_EXAMPLE) } else { Ok(()) }
+}
+
+#[test]
+fn other_typescript_examples_pass_their_fixtures() -> anyhow::Result<()> {
+    if !has_typescript() {
+        return Ok(());
+    }
+    examples_with("src/pack.ts")?.iter().filter(|name| *name != VENDORS_EXAMPLE).try_for_each(|name| test_example(name))
+}
+
+/// Returns the names of the examples that have this source file.
+fn examples_with(source_file: &str) -> anyhow::Result<Vec<String>> {
+    let mut names = Vec::new();
     for entry in std::fs::read_dir(paths::root().join("guest-examples"))? {
-        let example = entry?.path();
-        if example.join(source_file).exists() {
-            let example = example.to_str().expect("path is not UTF-8");
-            let test_output = forebay(dir.path(), &["pack", "test", example, "--output", "tested.fpk"]);
-            assert!(test_output.status.success(), "{example}: {test_output:?}");
-            tested += 1;
+        let entry = entry?;
+        if entry.path().join(source_file).exists() {
+            names.push(entry.file_name().to_string_lossy().into_owned());
         }
     }
-    assert!(tested > 0);
+    assert!(names.len() > 1);
+    Ok(names)
+}
+
+fn test_example(name: &str) -> anyhow::Result<()> {
+    let dir = tempfile::tempdir()?;
+    let example = paths::root().join("guest-examples").join(name);
+    let output = forebay(dir.path(), &["pack", "test", &example.to_string_lossy(), "--output", "tested.fpk"]);
+    assert!(output.status.success(), "{name}: {output:?}");
     Ok(())
 }

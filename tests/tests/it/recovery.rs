@@ -39,7 +39,7 @@ async fn deliver(harness: &Harness, events: u64, behavior: Value) -> anyhow::Res
     Ok(ids)
 }
 
-// RPL-3, RPL-4: `make recovery-long` runs this with 10,000 events.
+// RPL-3, RPL-4: `make campaign NAME=recovery` runs this with 10,000 events.
 #[tokio::test(flavor = "multi_thread")]
 async fn events_dead_from_pack_bug_recover_with_two_commands() -> anyhow::Result<()> {
     let total = std::env::var("FOREBAY_RECOVERY_EVENTS").map_or(Ok(300), |events| events.parse())?;

@@ -1,4 +1,4 @@
-//! Checks the API against its OpenAPI document with Schemathesis. `make schemathesis` runs the long form.
+//! Checks the API against its OpenAPI document with Schemathesis. `make campaign NAME=schemathesis` runs the long form.
 
 use std::path::PathBuf;
 
@@ -15,7 +15,7 @@ const SHORT_FORM: &str = "--phases coverage,fuzzing --max-examples 5 --no-shrink
 #[tokio::test(flavor = "multi_thread")]
 async fn api_conforms_to_its_openapi_document() -> anyhow::Result<()> {
     let Some(program) = std::env::var_os("SCHEMATHESIS").map(PathBuf::from).filter(|path| path.exists()) else {
-        skip_test("Schemathesis is not installed: set SCHEMATHESIS to its executable, or run `make test`");
+        skip_test("Schemathesis is not installed: set SCHEMATHESIS to its executable, or run `.ci/setup schemathesis`");
         return Ok(());
     };
     // Schemathesis takes IDs from the lists, and so gets to check real responses.

@@ -7,13 +7,13 @@ use std::time::Duration;
 use anyhow::Context;
 use forebay_platform::env::Env;
 use forebay_testkit::database::Backend;
-use forebay_testkit::deployment::{Deployment, LOOPBACK_ALLOWED, TENANT, destination};
+use forebay_testkit::deployment::{LOOPBACK_ALLOWED, TENANT, destination};
 use forebay_testkit::github::push_body;
 use forebay_testkit::http::{self, Connection};
 use forebay_testkit::proxy::Proxy;
 use forebay_testkit::receiver::{Receiver, Reply};
 use forebay_testkit::{apply, local_servers};
-use forebay_tests::harness::signed;
+use forebay_tests::harness::{deployment, signed};
 use forebay_tests::{paths, wait};
 use serde_json::Value;
 use tokio::sync::watch;
@@ -39,7 +39,7 @@ async fn delivery_takes_few_round_trips_and_resumes_after_a_resize() -> anyhow::
     .await?;
     let destination = destination("notifications", receiver.address, "");
     let settings = format!("{LOOPBACK_ALLOWED}{destination}[database]\nurl = \"{url}\"\n");
-    let deployment = Deployment::new(paths::binary(), vec![paths::pack("github")], &settings)?;
+    let deployment = deployment(&["github"], &settings)?;
     let (intake, admin) = (deployment.host.intake, deployment.host.admin);
     let forebay = |args: &[&str]| -> std::io::Result<Output> {
         let variables = [("FOREBAY_DATABASE_URL", url.clone()), ("FOREBAY_ADMIN_URL", format!("http://{admin}"))];

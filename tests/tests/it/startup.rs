@@ -170,6 +170,7 @@ async fn recovering_postgres_is_not_blamed_on_the_password() -> anyhow::Result<(
 #[tokio::test(flavor = "multi_thread")]
 async fn data_files_are_private_whatever_the_umask() -> anyhow::Result<()> {
     let mut harness = Harness::prepare(&[], "").await?;
+    std::fs::remove_dir_all(&harness.deployment.host.data)?;
     harness.deployment.host.limits = Some("umask 0".to_owned());
     harness.restart().await?;
     for name in ["forebay.sqlite", "forebay.sqlite-wal", "checkpoints", "timeline", "cache"] {

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use super::source::{Source, assert_no_findings, files, root};
+use super::source::{Source, assert_no_findings, files, production_files, root};
 
 /// Patterns banned from source files, with the reason. They are split so that this file does not match them.
 const BANNED_PATTERNS: [(&str, &str); 6] = [
@@ -58,6 +58,41 @@ fn source_has_no_banned_patterns() {
         }
     }
     assert_no_findings(findings, "remove these banned patterns:");
+}
+
+#[test]
+fn each_let_binds_one_value() {
+    let mut findings = Vec::new();
+    for file in production_files("") {
+        findings.extend(tuple_bindings(file.production()).map(|line| format!("{}:{line}", file.path)));
+    }
+    assert_no_findings(findings, "write `let a = x; let b = y;` instead of `let (a, b) = (x, y);`:");
+}
+
+/// Returns the numbers of the lines on which a `let` builds a tuple only to take it apart.
+fn tuple_bindings(text: &str) -> impl Iterator<Item = usize> {
+    let is_tuple = |statement: &str| {
+        let value = statement.split_once('=').map_or("", |(_, value)| value.trim_start());
+        let mut depth = 0;
+        let end = value.find(|character| {
+            depth += i32::from(character == '(') - i32::from(character == ')');
+            depth == 0
+        });
+        value.starts_with('(') && end.is_some_and(|end| value[end..].starts_with(");"))
+    };
+    let bindings = text.match_indices(" let (").filter(move |(start, _)| is_tuple(&text[*start..]));
+    bindings.map(|(start, _)| text[..=start].lines().count())
+}
+
+#[test]
+fn tuple_bindings_are_recognized() {
+    let text = "    let (a, b) = (f(x), y);
+        let (a, b) = (x + y).split();
+        let (a, b) = pair(x, y);
+        let (Some(a), Some(b)) = (x, y) else { return };
+        let (mut a, b): (Vec<_>, u8) =
+            (Vec::new(), [0; 2].len());";
+    assert_eq!(Vec::from_iter(tuple_bindings(text)), [1, 5]);
 }
 
 #[test]
@@ -155,7 +190,7 @@ fn markdown_has_no_local_paths_or_todos() {
 fn repository_is_self_contained() {
     let external = [concat!("/wo", "rk/"), concat!("../sh", "ared")];
     let mut sources: Vec<Source> = ["rs", "md", "toml"].into_iter().flat_map(files).collect();
-    for path in ["Makefile", ".ci/js-guest", ".ci/run", ".ci/setup"] {
+    for path in ["Makefile", ".ci/build-packs", ".ci/run", ".ci/setup"] {
         let text = std::fs::read_to_string(root().join(path)).expect("failed to read file");
         sources.push(Source { path: path.to_owned(), text });
     }

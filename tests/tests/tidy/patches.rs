@@ -1,4 +1,4 @@
-//! Checks that the patches of `make chaos-bugs` and `make upgrade` still match the source.
+//! Checks that the patches of `make campaign NAME=chaos-bugs` and `make campaign NAME=upgrade` still match the source.
 
 use super::source::{Source, assert_no_findings, files, root};
 
@@ -26,5 +26,8 @@ fn patches_still_apply() {
     patches.retain(|patch| patch.path.starts_with("tests/chaos/"));
     assert!(patches.len() > 1);
     let outdated = patches.into_iter().filter(|patch| !applies(patch)).map(|patch| patch.path);
-    assert_no_findings(outdated.collect(), "update these patches, and run `make chaos-bugs` or `make upgrade`:");
+    assert_no_findings(
+        outdated.collect(),
+        "update these patches, and run `make campaign NAME=chaos-bugs` or `make campaign NAME=upgrade`:",
+    );
 }

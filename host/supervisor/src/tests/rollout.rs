@@ -41,7 +41,7 @@ impl TestHost {
     async fn start_with(fixture: Fixture, packs: Vec<PackFile>) -> Self {
         fixture.store.activate(&pack(), None, None, fixture.now()).await.unwrap();
         let guests = GuestOptions {
-            cache_dir: fixture.directory.path().join("cache"),
+            cache_dir: forebay_wasm::testing::shared_cache(),
             instances_max: 4,
             parked_max: 0,
             long_calls_max: 1,

@@ -56,7 +56,7 @@ async fn run_in_pack(generation: &LoadedGeneration, subject: &str) -> Results {
 #[tokio::test]
 async fn packs_compute_what_node_computes() {
     if !target_directory().join("packs/ts-hello.fpk").exists() {
-        return optional::skip_test("the TypeScript example pack is not built (install Node.js and run `make guests`)");
+        return optional::skip_test("the TypeScript example pack is not built (install Node.js and run `make packs`)");
     }
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/packs/ts-oracle");
     install_packages(&dir);
@@ -82,7 +82,7 @@ async fn packs_compute_what_node_computes() {
 #[test]
 fn unavailable_node_module_fails_the_build() {
     if !target_directory().join("packs/ts-hello.fpk").exists() {
-        return optional::skip_test("the TypeScript example pack is not built (install Node.js and run `make guests`)");
+        return optional::skip_test("the TypeScript example pack is not built (install Node.js and run `make packs`)");
     }
     let directory = tempfile::tempdir().unwrap();
     let manifest = include_str!("../../../../tests/packs/ts-oracle/pack.toml");

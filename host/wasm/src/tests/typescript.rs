@@ -50,7 +50,7 @@ async fn note(flow: &TestFlow<'_>) -> String {
 #[tokio::test]
 async fn typescript_pack_has_the_whole_guest_interface() {
     let Ok(hello) = fs::read(target_directory().join("packs/ts-hello.fpk")) else {
-        return optional::skip_test("the TypeScript example pack is not built (install Node.js and run `make guests`)");
+        return optional::skip_test("the TypeScript example pack is not built (install Node.js and run `make packs`)");
     };
     let hello_bytes = PackFile::parse(&hello).unwrap().component.len();
     assert!(hello_bytes < 2_200_000, "a pack without features has {hello_bytes} bytes");

@@ -239,7 +239,7 @@ impl<'a> Bench<'a> {
                 (host_binary(args.binary.as_deref())?, &args.packs)
             };
             let pack = packs.join(if system.is_typescript_pack() { "ts-steps.fpk" } else { "steps.fpk" });
-            ensure!(pack.is_file(), "{} is missing: `make bench-peers` builds it", pack.display());
+            ensure!(pack.is_file(), "{} is missing: `make bench NAME=peers` builds it", pack.display());
             builds.insert(system, Build { binary, pack, cache: tempfile::tempdir()? });
         }
         if is_in_memory(&std::env::temp_dir()) {

@@ -147,7 +147,6 @@ struct Progress {
 }
 
 struct Requirements {
-    faults: usize,
     kinds: Vec<FaultKind>,
     counts: &'static [&'static str],
 }
@@ -231,9 +230,6 @@ impl Checker {
         let missing = names.filter(|name| self.counts.get(*name).is_none_or(|count| *count == 0));
         let mut gaps: Vec<_> = missing.map(|name| format!("no {name}")).collect();
         gaps.extend(self.missing_faults().iter().map(|kind| format!("no confirmed {kind:?}")));
-        if self.confirmed_faults() < required.faults {
-            gaps.push(format!("only {} of {} faults", self.confirmed_faults(), required.faults));
-        }
         gaps
     }
 
@@ -246,9 +242,9 @@ impl Checker {
         match entry {
             Entry::Started { engine, campaign, .. } => {
                 self.requirements = Some(match *campaign {
-                    Campaign::Chaos { faults } => Requirements { faults, kinds: engine.required_faults(), counts: &[] },
-                    Campaign::Soak => Requirements { faults: 0, kinds: Vec::new(), counts: &SOAK_COUNTS },
-                    Campaign::Upgrade => Requirements { faults: 0, kinds: Vec::new(), counts: &UPGRADE_COUNTS },
+                    Campaign::Chaos => Requirements { kinds: engine.required_faults(), counts: &[] },
+                    Campaign::Soak => Requirements { kinds: Vec::new(), counts: &SOAK_COUNTS },
+                    Campaign::Upgrade => Requirements { kinds: Vec::new(), counts: &UPGRADE_COUNTS },
                 });
                 self.clock.stepped_by = Some(engine.trusted_clock_step());
             }

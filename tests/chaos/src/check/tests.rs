@@ -14,7 +14,7 @@ struct Script {
 }
 
 fn on(engine: Engine) -> Script {
-    let campaign = Campaign::Chaos { faults: 10 };
+    let campaign = Campaign::Chaos;
     Script { records: Vec::new(), now: 0, stream: "a" }.then(Entry::Started { engine, seed: 0, campaign })
 }
 
@@ -442,7 +442,7 @@ fn vacuous_run_does_not_pass() {
     for (stream, feature) in [("c", Feature::Forward), ("d", Feature::Send), ("e", Feature::Tenant)] {
         script = script.stream(stream).submit(feature, 0, |_| ()).receive(0, OK);
     }
-    for kind in Engine::Sqlite.required_faults().into_iter().chain([FaultKind::Kill]) {
+    for kind in Engine::Sqlite.required_faults() {
         script = script.then(Entry::FaultEnded { fault: fault(kind), evidence: Some(String::new()) });
     }
     let complete = script.then(Entry::Finished {});

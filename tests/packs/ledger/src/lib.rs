@@ -1,6 +1,6 @@
-//! A test guest for `make chaos`. It counts each source's flows in its state and reports them in order, so a receiver
-//! can tell if a flow was skipped, repeated or reordered. Each request repeats the responses that the run has seen, in
-//! the order in which it saw them. A run also reports each signal that it has consumed.
+//! A test guest for `make campaign NAME=chaos`. It counts each source's flows in its state and reports them in order,
+//! so a receiver can tell if a flow was skipped, repeated or reordered. Each request repeats the responses that the run
+//! has seen, in the order in which it saw them. A run also reports each signal that it has consumed.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;

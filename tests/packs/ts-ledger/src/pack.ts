@@ -1,4 +1,5 @@
-// A test guest for `make soak`. It reports its runs as `tests/packs/ledger` does, so one checker verifies both.
+// A test guest for `make campaign NAME=soak`. It reports its runs as `tests/packs/ledger` does, so one checker verifies
+// both.
 //
 // Some operations first use a further feature, and verify the result. If it is wrong, the run fails without a report,
 // and the checker finds the operation lost.

@@ -77,12 +77,8 @@ impl Backend {
         self.lease(self.server().create_migrated(&|url| block_on(async || migrate(url).await)))
     }
 
-    /// Runs `test` on this backend, unless the comma-separated list in `ENGINES` leaves it out.
+    /// Runs `test` on this backend.
     pub fn run(self, test: fn()) {
-        let is_listed = |list: String| list.split(',').any(|name| name.eq_ignore_ascii_case(&format!("{self:?}")));
-        if !std::env::var("ENGINES").ok().filter(|list| !list.is_empty()).is_none_or(is_listed) {
-            return;
-        }
         if !self.product().is_none_or(Product::is_installed) || self == Self::PgBouncer && !PgBouncer::is_installed() {
             return skip_test(&format!("the server for {self:?} is not installed"));
         }

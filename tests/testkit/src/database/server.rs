@@ -11,6 +11,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::daemon::{Guard, Home, fast_temp_dir, find_binary, wait_until};
+use crate::optional;
 use crate::process::free_address;
 
 pub(super) const USER: &str = "forebay";
@@ -37,13 +38,15 @@ impl Product {
     }
 
     pub(super) fn binary(self) -> anyhow::Result<PathBuf> {
+        let group = format!("{self:?}").to_lowercase();
+        optional::assert_needed(&group);
         let binary = match self {
             Self::MariaDb => find_binary("mariadbd"),
             Self::MySql => std::env::var_os("MYSQLD").map(PathBuf::from).filter(|path| path.is_file()),
             // Its other programs are next to the file that a link leads to.
             Self::Postgres => find_binary("postgres").and_then(|path| path.canonicalize().ok()),
         };
-        binary.with_context(|| format!("{self:?} is not installed: run `.ci/setup tests`"))
+        binary.with_context(|| format!("{self:?} is not installed: run `.ci/setup {group}`"))
     }
 }
 

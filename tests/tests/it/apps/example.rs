@@ -84,7 +84,7 @@ struct Example {
 impl Example {
     async fn start() -> anyhow::Result<Option<Self>> {
         if paths::built_pack("crm-app").is_none() || !Crm::is_installed().await {
-            skip_test("the example or oidc-provider is missing: install Node.js and run `make test`");
+            skip_test("the example or oidc-provider is missing: install Node.js and run `make check`");
             return Ok(None);
         }
         let Some(browser) = Browser::start().await? else { return Ok(None) };

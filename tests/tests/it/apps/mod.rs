@@ -48,7 +48,6 @@ impl Host {
         let public_url = format!("http://{}", command.intake);
         command.env.push(("FOREBAY_INTAKE_PUBLIC_URL", public_url.clone()));
         command.env.push(("FOREBAY_ADMIN_TOKEN", ADMIN_TOKEN.to_owned()));
-        harness.share_compiled_packs()?;
         harness.restart().await?;
         Ok(Self { harness, public_url })
     }

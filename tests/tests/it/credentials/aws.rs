@@ -15,7 +15,6 @@ async fn start_host(packs: &[&str]) -> anyhow::Result<Harness> {
     let mut host = Harness::prepare_without_destinations(packs).await?;
     host.deployment.host.env.push(("FOREBAY_INTAKE_PUBLIC_URL", hubspot::PUBLIC_URL.to_owned()));
     host.deployment.add_secret("hubspot", hubspot::SECRET)?;
-    host.share_compiled_packs()?;
     host.restart().await?;
     Ok(host)
 }

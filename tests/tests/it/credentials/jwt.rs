@@ -20,7 +20,7 @@ impl Setup {
         let dir = paths::root().join("tests/oauth-provider");
         let probe = Command::new("node").args(["-e", "require.resolve('jose')"]).current_dir(&dir).output().await;
         if !probe.is_ok_and(|output| output.status.success()) {
-            skip_test("oidc-provider is not installed: install Node.js and run `make test`");
+            skip_test("oidc-provider is not installed: install Node.js and run `.ci/setup oauth`");
             return Ok(None);
         }
         let address = free_address()?;

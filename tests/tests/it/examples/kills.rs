@@ -38,7 +38,7 @@ const DESTINATIONS: [&str; 7] = ["stripe", "mail", "salesforce", "warehouse", "c
 const RUST_EXAMPLES: [(&str, &str); 3] = [("dunning", "first_wait_seconds=1"), ("export", ""), ("backfill", "")];
 const TYPESCRIPT_EXAMPLES: [(&str, &str); 2] =
     [("approval", "decision_seconds=4 payout_delay_seconds=1"), ("twilio-call", "")];
-/// `make flows-long` raises this.
+/// `make campaign NAME=flows` raises this.
 const KILLS_DEFAULT: u32 = 4;
 
 // SLP-1, SIG-1, SIG-3, SIG-4, CHD-1, RUN-1, RUN-2, ANS-1, CAN-1, STP-4
@@ -95,7 +95,6 @@ async fn start_hosts(examples: &[(&str, &str)], services: SocketAddr) -> anyhow:
     let mut hosts = Vec::new();
     for _ in 0..count {
         let mut host = Harness::prepare(&Vec::from_iter(examples.iter().map(|(pack, _)| *pack)), &settings).await?;
-        host.share_compiled_packs()?;
         for name in ["dunning", "expenses", "slack", "twilio"] {
             host.deployment.add_secret(name, SECRET)?;
         }

@@ -34,7 +34,7 @@ fn repeat(name: &str, steps: usize, destinations: &[&str]) -> Value {
     json!([{"loop": {"steps": steps, "calls": calls}}])
 }
 
-/// Returns a size that `make flows-long` raises.
+/// Returns a size that `make campaign NAME=flows` raises.
 fn size(variable: &str, default: usize) -> anyhow::Result<usize> {
     std::env::var(variable).map_or(Ok(default), |text| text.parse().context(variable.to_owned()))
 }

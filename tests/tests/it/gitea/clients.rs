@@ -30,7 +30,7 @@ use super::{Gitea, REPO, USER, call, set_bearer_token};
 const PACKS: [&str; 2] = ["ts-clients", "refund-bot"];
 /// The key of both `localstripe` and the mock.
 const KEY: &str = "sk_test_only_for_this_test";
-/// `make test-gitea` raises this.
+/// `make campaign NAME=vendor-kills` raises this.
 const KILLS_DEFAULT: usize = 4;
 
 /// The three servers. The host reaches `localstripe` through a proxy.
@@ -49,7 +49,9 @@ impl Servers {
         let (python, description) = (tools.join("localstripe/bin/python"), tools.join("openai.com.json"));
         let files = [tools.join("localstripe/bin/localstripe"), description.clone(), scripts.join("node_modules")];
         if !files.iter().all(|file| file.exists()) || PACKS.iter().any(|pack| paths::built_pack(pack).is_none()) {
-            skip_test("the API servers or their packs are missing: install Node.js and Python, and run `make test`");
+            skip_test(
+                "the API servers or their packs are missing: install Node.js and Python, and run `make test-all`",
+            );
             return Ok(None);
         }
         let Some(gitea) = Gitea::start().await? else { return Ok(None) };
@@ -79,7 +81,6 @@ impl Servers {
             format!("[destinations.{name}]\nurl = 'http://{url}'\ncredential = '{name}'\nretry_initial_ms = 50\n")
         });
         let mut harness = Harness::prepare_with_sink(Arc::new(Sink::start().await?), &PACKS, &settings.concat())?;
-        harness.share_compiled_packs()?;
         harness.restart().await?;
         for (name, _, token) in destinations {
             set_bearer_token(&harness, name, token).await?;

@@ -44,7 +44,9 @@ impl Gitea {
     async fn start() -> anyhow::Result<Option<Self>> {
         let binary = std::env::var_os("GITEA").unwrap_or_else(|| "gitea".into());
         if Command::new(&binary).arg("--version").output().await.is_err() {
-            skip_test("Gitea is not installed: set GITEA to its binary, or install micromamba and run `make test`");
+            skip_test(
+                "Gitea is not installed: set GITEA to its binary, or install micromamba and run `.ci/setup vendors`",
+            );
             return Ok(None);
         }
         let (dir, address) = (TempDir::new()?, free_address()?);

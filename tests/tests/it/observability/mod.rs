@@ -27,11 +27,11 @@ use tokio::process::Command;
 
 const ROUTE: &str = "/in/demo/ordered";
 
-/// Returns a program that `.ci/setup tests` installs, or reports the test as skipped.
+/// Returns a program that `.ci/setup monitoring` installs, or reports the test as skipped.
 fn tool(name: &str) -> Option<PathBuf> {
     let path = paths::binary().ancestors().nth(2)?.join("monitoring").join(name);
     if !path.exists() {
-        skip_test(&format!("{} is missing: run `.ci/setup tests`", path.display()));
+        skip_test(&format!("{} is missing: run `.ci/setup monitoring`", path.display()));
         return None;
     }
     Some(path)

@@ -3,7 +3,7 @@
 //! After each cut, the host restarts on what is left of its data directory. The trace also yields the database that a
 //! cut at any earlier moment would have left, so many more of those are checked without a restart.
 //!
-//! `make power-loss` runs more rounds.
+//! `make campaign NAME=power-loss` runs more rounds.
 
 mod steps;
 
@@ -56,16 +56,10 @@ async fn acknowledged_events_survive_power_loss() -> anyhow::Result<()> {
     println!("FOREBAY_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let mut checked = BTreeMap::new();
-    for _ in 0..rounds()? {
-        run_round(&mut rng, &mut checked).await?;
-        println!("databases checked so far: {checked:?}");
-    }
+    run_round(&mut rng, &mut checked).await?;
+    println!("databases checked: {checked:?}");
     assert_eq!(checked.len(), 4, "every kind of moment must be covered: {checked:?}");
     Ok(())
-}
-
-fn rounds() -> anyhow::Result<u32> {
-    Ok(std::env::var("FOREBAY_POWER_ROUNDS").map_or(Ok(1), |rounds| rounds.parse())?)
 }
 
 async fn run_round(rng: &mut StdRng, checked: &mut BTreeMap<Moment, usize>) -> anyhow::Result<()> {

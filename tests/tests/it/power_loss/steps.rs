@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::{CLIENTS, CUT_TIMEOUT, SAMPLES, random_survival, rounds, stored_ids, wait_for_cut};
+use super::{CLIENTS, CUT_TIMEOUT, SAMPLES, random_survival, stored_ids, wait_for_cut};
 
 /// `memory.resident_mib` and `inbound.replay_percent` before each cut.
 const RESIDENCY: [(u32, u32); 4] = [(160, 0), (0, 0), (160, 50), (160, 0)];
@@ -61,10 +61,7 @@ async fn steps_are_durable_before_they_are_sent() -> anyhow::Result<()> {
     let seed = seed();
     println!("FOREBAY_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
-    for _ in 0..rounds()? {
-        run_round(&mut rng).await?;
-    }
-    Ok(())
+    run_round(&mut rng).await
 }
 
 async fn run_round(rng: &mut StdRng) -> anyhow::Result<()> {

@@ -5,7 +5,7 @@
 
 use std::fs::{self, DirBuilder};
 use std::io::Write;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use forebay_testkit::deployment::Deployment;
 use forebay_testkit::http::Connection;
 use forebay_testkit::process::HostProcess;
 use forebay_testkit::receiver::{ReceivedRequest, Receiver, Reply};
-use forebay_tests::paths;
+use forebay_tests::harness;
 use forebay_tests::release::Files;
 use http::Request;
 use parking_lot::Mutex;
@@ -88,7 +88,7 @@ impl Site {
         })
         .await?;
 
-        let mut deployment = Deployment::new(paths::binary(), Vec::new(), "")?;
+        let mut deployment = harness::deployment(&[], "")?;
         let root = deployment.path().to_owned();
         let create_directory = |path: &std::path::Path| DirBuilder::new().recursive(true).mode(0o700).create(path);
         for (name, contents) in files {
@@ -99,10 +99,6 @@ impl Site {
         let host = &mut deployment.host;
         let configuration = std::str::from_utf8(&files[CONFIGURATION])?;
         fs::write(&host.config, configuration.replace("RECEIVER", &receiver.address.to_string()))?;
-        let compiled = paths::target_dir().join("compiled-packs");
-        create_directory(&compiled)?;
-        create_directory(&host.data)?;
-        symlink(compiled, host.data.join("cache"))?;
         host.env.extend(clock.env());
 
         let mut database = None;

@@ -1,7 +1,6 @@
 //! Helpers that check schedulers against the bounds in `lanes/testing.rs` over random configurations.
 //!
-//! Each run prints its seed; set `FOREBAY_TEST_SEED` to reproduce it. `FOREBAY_DRR_CONFIGURATIONS` sets the number of
-//! configurations.
+//! Each run prints its seed; set `FOREBAY_TEST_SEED` to reproduce it.
 
 use std::collections::HashMap;
 
@@ -12,7 +11,7 @@ use super::{Drr, DrrOptions};
 pub(in crate::lanes) use crate::lanes::testing::{Share, work_until};
 use crate::lanes::turn::{Offer, Turn, TurnLimits};
 
-/// Default number of configurations per test.
+/// Number of configurations per test.
 const CONFIGURATIONS: u64 = 1_000;
 
 /// Offsets that keep the keys of groups and subgroups apart from those of leaves.
@@ -79,10 +78,10 @@ pub(in crate::lanes) fn serve_while(
 
 /// Runs `check` once per configuration, each with its own seeded RNG.
 pub(in crate::lanes) fn for_random_configurations(mut check: impl FnMut(&mut StdRng)) {
-    let env_u64 = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let seed = env_u64("FOREBAY_TEST_SEED").unwrap_or_else(|| SysRng.try_next_u64().unwrap());
+    let given = std::env::var("FOREBAY_TEST_SEED").ok().and_then(|text| text.parse::<u64>().ok());
+    let seed = given.unwrap_or_else(|| SysRng.try_next_u64().unwrap());
     println!("FOREBAY_TEST_SEED={seed}");
-    for round in 0..env_u64("FOREBAY_DRR_CONFIGURATIONS").unwrap_or(CONFIGURATIONS) {
+    for round in 0..CONFIGURATIONS {
         check(&mut StdRng::seed_from_u64(seed.wrapping_add(round)));
     }
 }

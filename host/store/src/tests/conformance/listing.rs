@@ -196,7 +196,7 @@ async fn messages_filter_by_time_type_key_and_failure() {
     }
 }
 
-// RPL-5: `make recovery-long` runs this with a million events.
+// RPL-5: `make campaign NAME=recovery` runs this with a million events.
 #[apply(all_engines)]
 #[tokio::test]
 async fn search_pages_read_a_bounded_number_of_rows() {

@@ -1,4 +1,5 @@
-// `Intl`, and the methods that depend on it. Each locale adds seconds to the build, so `make test-intl` covers more.
+// `Intl`, and the methods that depend on it. Each locale adds seconds to the build, so `make campaign NAME=intl` covers
+// more.
 import { attempt } from "../attempt.js";
 
 const JULY = new Date("2026-07-01T22:30:05.678Z");

@@ -255,7 +255,6 @@ async fn two_hosts_share_signals_children_and_answers() -> anyhow::Result<()> {
     let (first, mut peer) = (&host.env.harness.deployment.host, Harness::prepare(&[], "").await?);
     let second = &mut peer.deployment.host;
     (second.config, second.packs, second.env) = (first.config.clone(), first.packs.clone(), first.env.clone());
-    peer.share_compiled_packs()?;
     peer.restart().await?;
     host.peer = Some(peer);
     host.check_each_feature().await
