@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
+use std::ptr;
 
 use anyhow::{Context, ensure};
 use serde::Deserialize;
@@ -86,44 +87,49 @@ impl Plan {
 
     /// Returns the jobs of all parts, in the plan's order, with only the tests whose names contain `filter`.
     pub(crate) fn jobs<'a>(&'a self, binaries: &'a [Binary], filter: &str) -> anyhow::Result<Vec<Job<'a>>> {
-        self.validate(binaries)?;
+        let mut tests = Vec::new();
+        for binary in binaries {
+            for name in &binary.tests {
+                let id = binary.id(name);
+                let owner = self.parts.iter().find(|part| matches_any(&part.tests, &id));
+                let owner = owner.filter(|part| part.tier < Tier::Campaign);
+                let owner = owner.with_context(|| format!("no tier runs the test `{id}`"))?;
+                tests.push(Test { id, binary, name, owner });
+            }
+        }
         let mut jobs = Vec::new();
         for part in &self.parts {
             let commands = part.commands.iter().filter(|command| command.contains(filter));
             jobs.extend(commands.map(|command| Job { part, work: Work::Command(command) }));
-            for binary in binaries {
-                let is_selected = |id: String| id.contains(filter) && self.runs(part, &id);
-                let names: Vec<&str> =
-                    binary.tests.iter().map(String::as_str).filter(|name| is_selected(binary.id(name))).collect();
-                let batches = names.chunks(part.batch.map_or(1, NonZeroUsize::get));
-                jobs.extend(batches.map(|names| Job { part, work: Work::Tests { binary, names: names.to_vec() } }));
+            let mut selected = part.select(&tests)?;
+            selected.retain(|test| test.id.contains(filter));
+            let suites = selected.chunk_by(|a, b| ptr::eq(a.binary, b.binary));
+            for batch in suites.flat_map(|suite| suite.chunks(part.batch.map_or(1, NonZeroUsize::get))) {
+                let names = batch.iter().map(|test| test.name).collect();
+                jobs.push(Job { part, work: Work::Tests { binary: batch[0].binary, names } });
             }
         }
         Ok(jobs)
     }
+}
 
-    fn runs(&self, part: &Part, id: &str) -> bool {
-        let is_repeated = matches_any(&part.repeats, id) && !matches_any(&part.skips, id);
-        is_repeated || self.owner(id).is_some_and(|owner| owner.name == part.name)
-    }
+struct Test<'a> {
+    id: String,
+    binary: &'a Binary,
+    name: &'a str,
+    owner: &'a Part,
+}
 
-    fn owner(&self, id: &str) -> Option<&Part> {
-        self.parts.iter().find(|part| matches_any(&part.tests, id))
-    }
-
-    fn validate(&self, binaries: &[Binary]) -> anyhow::Result<()> {
-        let ids: Vec<String> =
-            binaries.iter().flat_map(|binary| binary.tests.iter().map(|name| binary.id(name))).collect();
-        for id in &ids {
-            ensure!(self.owner(id).is_some_and(|part| part.tier < Tier::Campaign), "no tier runs the test `{id}`");
+impl Part {
+    /// Returns the tests that this part owns or repeats. Fails if one of its patterns selects none.
+    fn select<'t, 'a>(&self, tests: &'t [Test<'a>]) -> anyhow::Result<Vec<&'t Test<'a>>> {
+        let is_repeated = |id| matches_any(&self.repeats, id) && !matches_any(&self.skips, id);
+        let selected = Vec::from_iter(tests.iter().filter(|test| ptr::eq(test.owner, self) || is_repeated(&test.id)));
+        for pattern in self.tests.iter().chain(&self.repeats) {
+            let is_used = selected.iter().any(|test| matches(pattern, &test.id));
+            ensure!(is_used, "the pattern `{pattern}` of the part `{}` selects no test", self.name);
         }
-        for part in &self.parts {
-            for pattern in part.tests.iter().chain(&part.repeats) {
-                let is_used = ids.iter().any(|id| matches(pattern, id) && self.runs(part, id));
-                ensure!(is_used, "the pattern `{pattern}` of the part `{}` selects no test", part.name);
-            }
-        }
-        Ok(())
+        Ok(selected)
     }
 }
 
@@ -133,9 +139,11 @@ fn matches_any(patterns: &[String], id: &str) -> bool {
 
 /// Returns whether all of `id` matches `pattern`, in which `*` stands for any text.
 fn matches(pattern: &str, id: &str) -> bool {
-    let Some((prefix, pattern)) = pattern.split_once('*') else { return pattern == id };
-    let Some(id) = id.strip_prefix(prefix) else { return false };
-    (0..=id.len()).filter_map(|start| id.get(start..)).any(|rest| matches(pattern, rest))
+    let mut pieces = pattern.split('*');
+    let Some(rest) = pieces.next().and_then(|first| id.strip_prefix(first)) else { return false };
+    let Some(last) = pieces.next_back() else { return rest.is_empty() };
+    let after = |rest, piece| str::split_once(rest, piece).map(|(_, after)| after);
+    rest.strip_suffix(last).and_then(|middle| pieces.try_fold(middle, after)).is_some()
 }
 
 #[cfg(test)]
@@ -156,6 +164,16 @@ mod tests {
         let repeating = "repeats = ['it::a::*']\nskips = ['*mysql']";
         let jobs = jobs(&["tests = ['*::on_mysql']", "tests = ['*']\nbatch = 2", repeating]).unwrap();
         assert_eq!(jobs, ["0: it::a::on_mysql", "1: it::a::on_sqlite it::b", "1: it::c", "2: it::a::on_sqlite"]);
+    }
+
+    #[test]
+    fn star_stands_for_any_text() {
+        for pattern in ["it::a::b", "*", "it::*", "*::b", "it::*::b", "*a*", "it*::*::*b", "it::a::b*"] {
+            assert!(matches(pattern, "it::a::b"), "{pattern}");
+        }
+        for pattern in ["it::a", "a*", "*a", "it::a::*::b", "*b*a*"] {
+            assert!(!matches(pattern, "it::a::b"), "{pattern}");
+        }
     }
 
     #[test]
