@@ -19,13 +19,6 @@ use crate::plan::{Job, Tier, Work};
 /// Also the resolution of the tests' times.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long a test and a command may take.
-#[derive(Clone, Copy)]
-pub(crate) struct TimeLimits {
-    pub(crate) test: Duration,
-    pub(crate) command: Duration,
-}
-
 pub(crate) struct Outcome {
     pub(crate) id: String,
     pub(crate) duration: Duration,
@@ -44,19 +37,19 @@ impl Drop for Group {
     }
 }
 
-/// Returns an outcome for each of the job's tests. If one ends its process, the others get a new one.
-pub(crate) async fn run(job: &Job<'_>, log: &Path, limits: TimeLimits) -> anyhow::Result<Vec<Outcome>> {
+/// Returns an outcome for each of the job's tests. If one exceeds `limit` or crashes, the rest get a new process.
+pub(crate) async fn run(job: &Job<'_>, log: &Path, limit: Duration) -> anyhow::Result<Vec<Outcome>> {
     let ids = job.ids();
     let mut outcomes = Vec::new();
     while outcomes.len() < ids.len() {
-        let (command, markers, limit) = match &job.work {
+        let (command, markers) = match &job.work {
             Work::Tests { binary, names } => {
                 let names = &names[outcomes.len()..];
                 let mut command = binary.command();
                 command.args(["--test-threads=1", "--nocapture", "--exact"]).args(names);
-                (command, names.iter().map(|name| format!("test {name} ")).collect(), limits.test)
+                (command, names.iter().map(|name| format!("test {name} ")).collect())
             }
-            Work::Command(script) => (shell(script), vec![String::new()], limits.command),
+            Work::Command(script) => (shell(script), vec![String::new()]),
         };
         let process = spawn(command, job, log).with_context(|| format!("starting {}", ids[outcomes.len()]))?;
         outcomes.extend(follow(process, log, &ids[outcomes.len()..], &markers, limit).await?);
@@ -177,7 +170,7 @@ mod tests {
         let directory = tempfile::tempdir()?;
         let executable = std::env::current_exe()?;
         let binary = Binary { name: "self".into(), executable, package_dir: ".".into(), tests: Vec::new() };
-        let limits = TimeLimits { test: Duration::from_secs(5), command: Duration::MAX };
+        let limit = Duration::from_secs(5);
         for (env, expected) in [
             ("", [None, None]),
             ("FIRST = 'panic'", [Some("failed"), None]),
@@ -187,7 +180,7 @@ mod tests {
         ] {
             let part: Part = toml::from_str(&format!("name = ''\ntier = 'test'\nabout = ''\nenv = {{ {env} }}"))?;
             let work = Work::Tests { binary: &binary, names: vec!["job::tests::first", "job::tests::second"] };
-            let outcomes = run(&Job { part: &part, work }, &directory.path().join("log"), limits).await?;
+            let outcomes = run(&Job { part: &part, work }, &directory.path().join("log"), limit).await?;
             assert_eq!(Vec::from_iter(outcomes.iter().map(|outcome| outcome.failure.as_deref())), expected, "{env}");
         }
         Ok(())

@@ -20,13 +20,10 @@ use forebay_platform::env::{self, Env};
 use futures_util::{StreamExt, stream};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::job::TimeLimits;
 use crate::plan::{Job, Part, Plan, Tier};
 use crate::report::Report;
 
 const PLAN_FILE: &str = "tests/plan.toml";
-/// A test gets twice as long as its longest wait, so that a wait that times out can say what it was for.
-const TIME_LIMITS: TimeLimits = TimeLimits { test: Duration::from_secs(240), command: Duration::from_secs(60 * 60) };
 /// Time beyond its duration in which a campaign that keeps its own time must have reached its verdict.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// Most tests spend part of their time waiting for a process, a sync or a timer.
@@ -111,7 +108,7 @@ fn prepare(jobs: &[Job<'_>]) -> anyhow::Result<()> {
 }
 
 async fn run_tier(jobs: &[Job<'_>], plan: &Plan, parts: &[&Part], options: &Options) -> anyhow::Result<bool> {
-    let mut report = run_jobs(jobs, options, TIME_LIMITS).await?;
+    let mut report = run_jobs(jobs, options).await?;
     let times = options.binaries.with_file_name("times.txt");
     std::fs::write(&times, report.times())?;
     println!("The time of each suite and of the slowest tests is in {}\n", times.display());
@@ -139,9 +136,8 @@ async fn run_campaign(jobs: &[Job<'_>], options: &Options) -> anyhow::Result<boo
     let minutes = options.minutes;
     let duration = Duration::from_secs(60) * minutes;
     let deadline = env::deadline(if *keeps_time { duration + VERDICT_TIMEOUT } else { duration });
-    let limits = TimeLimits { test: Duration::MAX, command: Duration::MAX };
     let mut rounds = 0;
-    while let Ok(report) = tokio::time::timeout_at(deadline, run_jobs(jobs, options, limits)).await {
+    while let Ok(report) = tokio::time::timeout_at(deadline, run_jobs(jobs, options)).await {
         let report = report?;
         rounds += 1;
         report.print_findings();
@@ -161,14 +157,14 @@ async fn run_campaign(jobs: &[Job<'_>], options: &Options) -> anyhow::Result<boo
     Ok(rounds > 0)
 }
 
-async fn run_jobs(jobs: &[Job<'_>], options: &Options, limits: TimeLimits) -> anyhow::Result<Report> {
+async fn run_jobs(jobs: &[Job<'_>], options: &Options) -> anyhow::Result<Report> {
     let cores = std::thread::available_parallelism()?.get();
     let concurrency = options.jobs.map_or(cores * JOBS_PER_CORE, NonZeroUsize::get);
     let total: usize = jobs.iter().map(|job| job.ids().len()).sum();
     let mut running = stream::iter(jobs.iter().enumerate())
         .map(async |(index, job)| {
             let log = options.binaries.with_file_name(format!("{}-{index}.log", job.part.name));
-            job::run(job, &log, limits).await.map(|outcomes| (job, outcomes))
+            job::run(job, &log, job.time_limit()).await.map(|outcomes| (job, outcomes))
         })
         .buffer_unordered(concurrency);
 

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::ptr;
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use serde::Deserialize;
@@ -68,6 +69,18 @@ pub(crate) enum Work<'a> {
 }
 
 impl Job<'_> {
+    /// Returns the time after which one of this job's tests is taken to hang.
+    pub(crate) fn time_limit(&self) -> Duration {
+        match (self.part.tier, &self.work) {
+            (Tier::Campaign, _) => Duration::MAX,
+            // A command may have much to compile.
+            (_, Work::Command(_)) => Duration::from_mins(45),
+            // This is twice the tests' longest wait, so that a wait that times out can say what it was for.
+            (Tier::Test, _) => Duration::from_mins(4),
+            (Tier::Check | Tier::TestAll, _) => Duration::from_mins(10),
+        }
+    }
+
     /// Returns the names of this job's tests in the report.
     pub(crate) fn ids(&self) -> Vec<String> {
         match &self.work {

@@ -36,7 +36,7 @@ impl Report {
         for Outcome { id, duration, output, failure } in outcomes {
             *count += 1;
             *total += duration;
-            self.notices.extend(output.lines().filter(|line| line.contains(NOTICE)).map(str::to_owned));
+            self.notices.extend(output.lines().filter(|line| line.starts_with(NOTICE)).map(str::to_owned));
             if let Some(failure) = failure {
                 let lines: Vec<&str> = output.trim().lines().collect();
                 let tail = lines[lines.len().saturating_sub(OUTPUT_LINES_MAX)..].join("\n    ");
