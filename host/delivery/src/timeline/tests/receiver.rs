@@ -73,7 +73,10 @@ impl Receiver {
 
     /// Waits until exactly `count` requests are hanging.
     pub(super) async fn wait_for_hanging(&self, count: u32) {
-        self.shared.hanging.subscribe().wait_for(|hanging| *hanging == Some(count)).await.unwrap();
+        let mut hanging = self.shared.hanging.subscribe();
+        let wait = hanging.wait_for(|hanging| *hanging == Some(count));
+        let is_reached = tokio::time::timeout_at(env::deadline(TIMEOUT), wait).await.is_ok();
+        assert!(is_reached, "{:?} requests hang instead of {count}", self.hanging());
     }
 
     pub(super) fn hanging(&self) -> Option<u32> {
