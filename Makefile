@@ -100,7 +100,7 @@ lint: ## Check formatting, lints, API documentation, the console's types, script
 	RUSTDOCFLAGS='--deny warnings' cargo doc --locked --workspace --no-deps --document-private-items
 	@if $(call has,npm); then cd tests/console && npm ci --ignore-scripts --no-audit --no-fund && npm test; fi
 	@if $(call has,actionlint); then actionlint .github/workflows/*.yml; fi
-	@if $(call has,shellcheck); then shellcheck --severity warning $$(git grep -lE '^#!.*bash' -- ':!*.*'); fi
+	@if $(call has,shellcheck); then shellcheck --severity warning .ci/* $$(git grep -lE '^#!.*bash' -- ':!*.*'); fi
 	@if $(call has,cargo-deny); then $(call DENY,Cargo.toml) licenses bans sources; \
 	  $(call DENY,guest-examples/Cargo.toml) --allow license-not-encountered --allow license-exception-not-encountered \
 	    licenses bans sources; fi
