@@ -28,7 +28,7 @@ impl PgBouncer {
 
     /// Like [`PgBouncer::start`], but reaches the server at `target`, such as a proxy on the loopback interface.
     pub fn start_through(server: &DatabaseServer, target: SocketAddr) -> anyhow::Result<Self> {
-        let binary = find_binary("pgbouncer").context("PgBouncer is not installed: run `.ci/setup tests`")?;
+        let binary = find_binary("pgbouncer").context("PgBouncer is not installed: run `.ci/setup pgbouncer`")?;
         let (home, address) = (Home::unprivileged(&fast_temp_dir())?, free_address()?);
         // Round robin moves clients between server connections, which exposes any reliance on session state.
         let config = format!(

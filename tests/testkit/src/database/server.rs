@@ -232,7 +232,7 @@ impl DatabaseServer {
     fn initialize(&self) -> anyhow::Result<()> {
         let (program, arguments) = match self.product {
             Product::MariaDb => (
-                find_binary("mariadb-install-db").context("MariaDB is not installed: run `.ci/setup tests`")?,
+                find_binary("mariadb-install-db").context("MariaDB is not installed: run `.ci/setup mariadb`")?,
                 "--no-defaults --datadir=~/data --auth-root-authentication-method=normal --skip-test-db",
             ),
             Product::MySql => (self.product.binary()?, "--no-defaults --datadir=~/data --initialize-insecure"),
