@@ -217,6 +217,9 @@ enum Commit {
 /// Runs the guest with `outcomes`, and returns them unless they had to go back to the publisher in the meantime.
 async fn advance(run: &mut LiveRun, outcomes: Vec<HeldOutcome>, journal: &StoredJournal) -> Vec<HeldOutcome> {
     run.is_ahead = true;
+    if !journal.read_earlier_outcomes(&mut run.execution.run.cursor, outcomes.len()).await {
+        return Vec::new();
+    }
     for HeldOutcome { number, record, .. } in &outcomes {
         if let Some((outcome, at)) = record.step_outcome.clone() {
             run.execution.run.cursor.finish(*number, outcome, at);

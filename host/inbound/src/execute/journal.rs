@@ -36,6 +36,13 @@ impl StoredJournal {
         entries.map(|(entries, _)| cursor.add_finished(entries)).is_ok()
     }
 
+    /// Like [`Self::read_outcomes`], for a run that is about to receive `offered` outcomes without a claim. These must
+    /// not overtake the ones that have been recorded for its other steps.
+    pub(super) async fn read_earlier_outcomes(&self, cursor: &mut Cursor, offered: usize) -> bool {
+        let has_other_steps = cursor.outstanding().nth(offered).is_some();
+        !has_other_steps || matches!(self.store.is_waiting(self.id).await, Ok(true)) || self.read_outcomes(cursor).await
+    }
+
     /// Brings the cursor of a resident run up to date. Returns `false` if the run must be replayed instead.
     pub(super) async fn refresh(&self, cursor: &mut Cursor) -> bool {
         let (numbers, start) = cursor.unsettled();

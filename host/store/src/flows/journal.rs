@@ -46,6 +46,8 @@ pub(crate) const ENTRIES: &str = "
 const OUTSTANDING: &str = "
     SELECT number FROM step WHERE work_item_id = :id AND number >= :start AND finished_at IS NULL ORDER BY number";
 
+const WAITING: &str = "SELECT id FROM work_item WHERE id = :id AND state = {waiting}";
+
 /// `last_write` follows [`StepEntry::has_written`].
 pub(crate) const HEADS: &str = "
     SELECT work_item.id, flow_input.started_at, flow_input.document, flow_input.settings, work_item_read.total,
@@ -161,6 +163,11 @@ impl Store {
     /// Returns the numbers of the steps from `start` on that have no outcome, in order.
     pub async fn outstanding_steps(&self, id: WorkItemId, start: u32) -> Result<Vec<u32>, StoreError> {
         self.query_all(query!(OUTSTANDING, id, start)).await
+    }
+
+    /// Returns `true` if a WorkItem is `waiting`, so that no outcome has been recorded since it last suspended.
+    pub async fn is_waiting(&self, id: WorkItemId) -> Result<bool, StoreError> {
+        Ok(self.query_optional::<WorkItemId>(query!(WAITING, id)).await?.is_some())
     }
 
     /// Returns the steps of a WorkItem whose numbers are in `numbers`, in order. Each can have several megabytes.

@@ -223,6 +223,25 @@ async fn guest_that_saw_an_outcome_that_was_never_stored_is_replayed() {
     assert_eq!(env.progress().await, (WorkState::Waiting, paths(&["/first", "/first", "/after-b", "/after-a"]), 2));
 }
 
+// STP-11, STP-12
+#[tokio::test]
+async fn response_does_not_overtake_a_recorded_outcome() {
+    for is_claimed_in_between in [false, true] {
+        let env = TestEnv::new("3").await;
+        let (a, b) = (env.host(), env.host());
+        env.claim(&a).await;
+        env.record(env.attempt(2, "x").await).await;
+        if is_claimed_in_between {
+            env.claim(&b).await;
+        }
+        env.record(env.attempt(1, "y").await).await;
+        assert!(env.respond(&a, 0, "z").await);
+        env.claim(&a).await;
+        let expected = paths(&["/first", "/first", "/first", "/after-x", "/after-y", "/after-z"]);
+        assert_eq!(env.progress().await, (WorkState::Waiting, expected, 1 + u32::from(is_claimed_in_between)));
+    }
+}
+
 // STP-12
 #[tokio::test]
 async fn failure_waits_for_outstanding_steps() {
