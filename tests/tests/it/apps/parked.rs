@@ -95,8 +95,9 @@ async fn parked_events_are_shown_discarded_and_handed_over_once_across_a_crash()
     host.harness.restart().await?;
     send(&host, "c", &[json!(1)]).await?;
     expected.push("c#0".to_owned());
-    let remaining = async || host.get("parked/events?app=crm&account=1&limit=1").await;
-    wait::until("the hand-over ends", remaining, |page| page["items"] == json!([])).await?;
+    // A single page would not tell, because it is empty if its events are handed over while it is read.
+    let remaining = async || dedup_keys(&host, "parked/events?app=crm&account=1").await;
+    wait::until("the hand-over ends", remaining, Vec::is_empty).await?;
     assert_eq!(send(&host, "a", &backlog[..3]).await?["duplicates"], 3);
     expected.reverse();
     assert_eq!(dedup_keys(&host, "events?tenant=acme&route=all").await?, expected);
