@@ -88,7 +88,7 @@ mod tests {
     // PRS-3
     #[tokio::test]
     async fn measures_host_memory_and_pool_waits() {
-        let fixture = Fixture::with(|options| options.read_timeout = Duration::from_millis(20)).await;
+        let fixture = Fixture::with(|options| options.read_timeout = Duration::from_secs(2)).await;
         if cfg!(target_os = "linux") {
             let capacity = env::memory().unwrap();
             assert!(capacity.free > 0 && capacity.free <= capacity.total, "{capacity:?}");

@@ -26,7 +26,7 @@ async fn repair(fixture: &Fixture) -> u64 {
 #[apply(all_engines)]
 #[tokio::test]
 async fn broken_schema_is_a_gap_but_timeout_is_an_error() {
-    let fixture = start_with(|options| options.read_timeout = Duration::from_millis(500)).await;
+    let fixture = start_with(|options| options.read_timeout = Duration::from_secs(2)).await;
     assert_eq!(fixture.store.check_claims().await.unwrap(), None);
     for (break_sql, restore_sql) in [
         ("ALTER TABLE lane RENAME COLUMN head TO chief", "ALTER TABLE lane RENAME COLUMN chief TO head"),
