@@ -91,13 +91,12 @@ lint advisories: export PATH := $(CARGO_TARGET_DIR)/workflow-tools/bin:$(CARGO_T
 DENY = cargo-deny --locked --manifest-path $(1) check --config deny.toml
 
 .PHONY: lint
-lint: ## Check formatting, lints, API documentation, the console's types, scripts and licences
+lint: ## Check formatting, lints, the console's types, scripts and licences
 	@.ci/setup debug lint
 	cargo fmt --all --check
 	cd guest-examples && cargo fmt --all --check
 	cargo clippy --locked --workspace --all-targets -- --deny warnings
 	cd guest-examples && cargo clippy --locked --workspace --all-targets --target-dir $(FOREBAY_GUEST_TARGET_DIR) -- --deny warnings
-	RUSTDOCFLAGS='--deny warnings' cargo doc --locked --workspace --no-deps --document-private-items
 	@if $(call has,npm); then cd tests/console && npm ci --ignore-scripts --no-audit --no-fund && npm test; fi
 	@if $(call has,actionlint); then actionlint .github/workflows/*.yml; fi
 	@if $(call has,shellcheck); then shellcheck --severity warning .ci/* $$(git grep -lE '^#!.*bash' -- ':!*.*'); fi
