@@ -4,6 +4,8 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 3 * * 1"
   workflow_call:
 
 permissions:
@@ -20,7 +22,7 @@ jobs:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 150
+    timeout-minutes: 300
     # The tests need Debian's packages, and some need root.
     container:
       image: rust:1.95-bookworm
@@ -42,7 +44,8 @@ jobs:
         with:
           path: ${{ env.FOREBAY_CI_CACHE }}
           key: check-${{ matrix.runner }}-${{ hashFiles('Cargo.lock', 'Cargo.toml', '.ci/setup') }}
-      - run: .ci/run
+      # Releases and the weekly run leave nothing out.
+      - run: .ci/run ${{ (github.ref_type == 'tag' || github.event_name == 'schedule') && 'test-all' || 'check' }}
 
   # A release publishes these artifacts, so the job uses no cache.
   dist:
