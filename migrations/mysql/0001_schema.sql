@@ -154,6 +154,13 @@ CREATE TABLE parked_app (
     stored_bytes BIGINT NOT NULL
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
+CREATE TABLE used_signature (
+    digest  BINARY(32) NOT NULL PRIMARY KEY,
+    account BINARY(32) NOT NULL,
+    used_at BIGINT NOT NULL,
+    KEY used_signature_age (used_at)
+) ENGINE = InnoDB COLLATE = utf8mb4_bin;
+
 CREATE TABLE lane (
     id           BIGINT NOT NULL PRIMARY KEY,
     tenant       VARCHAR(63) NOT NULL,

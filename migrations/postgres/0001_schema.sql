@@ -153,6 +153,14 @@ CREATE TABLE parked_app (
     stored_bytes BIGINT NOT NULL
 );
 
+CREATE TABLE used_signature (
+    digest  BYTEA NOT NULL PRIMARY KEY,
+    account BYTEA NOT NULL,
+    used_at BIGINT NOT NULL
+);
+
+CREATE INDEX used_signature_age ON used_signature (used_at);
+
 CREATE TABLE lane (
     id           BIGINT PRIMARY KEY,
     tenant       TEXT COLLATE "C" NOT NULL,

@@ -187,6 +187,15 @@ CREATE TABLE parked_app (
     stored_bytes INTEGER NOT NULL
 ) STRICT, WITHOUT ROWID;
 
+-- The account for which a signed message has counted, if its signature does not cover the account. Both are digests.
+CREATE TABLE used_signature (
+    digest  BLOB NOT NULL PRIMARY KEY,
+    account BLOB NOT NULL,
+    used_at INTEGER NOT NULL
+) STRICT, WITHOUT ROWID;
+
+CREATE INDEX used_signature_age ON used_signature (used_at);
+
 -- A FIFO queue of WorkItems. Both enqueue and completion update this row.
 CREATE TABLE lane (
     id           INTEGER PRIMARY KEY,

@@ -28,6 +28,15 @@ impl TlsProxy {
     pub async fn start(upstream: SocketAddr) -> anyhow::Result<Self> {
         let chain = CertificateDer::pem_file_iter(certificate("localhost.pem"))?.collect::<Result<_, _>>()?;
         let key = PrivateKeyDer::from_pem_file(certificate("localhost.key"))?;
+        Self::start_with(chain, key, upstream).await
+    }
+
+    /// Like [`Self::start`], with other certificates.
+    pub async fn start_with(
+        chain: Vec<CertificateDer<'static>>,
+        key: PrivateKeyDer<'static>,
+        upstream: SocketAddr,
+    ) -> anyhow::Result<Self> {
         let config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key)?;
         let acceptor = TlsAcceptor::from(Arc::new(config));
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.context("failed to bind TLS listener")?;

@@ -14,7 +14,7 @@ use utoipa::PartialSchema;
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::operation::{Content, JsonContent};
-use crate::scope::{Caller, check_packs};
+use crate::scope::{Caller, check_wholes};
 
 /// The request body of a batch operation.
 #[derive(Deserialize)]
@@ -36,12 +36,12 @@ impl<Id: PartialSchema> JsonContent for Ids<Id> {
 pub(crate) struct Batch<Id> {
     /// The IDs that the caller may act on, in order.
     pub(crate) ids: Vec<Id>,
-    /// The others, reported as not found.
+    /// The others, with the reason.
     skipped: Vec<api::Skipped>,
 }
 
 impl<Id: Display + Copy> Batch<Id> {
-    /// Sets aside the IDs outside the caller's tenant.
+    /// Sets aside the IDs outside the caller's tenant, and those that are part of something that it may not change.
     pub(crate) async fn confine(
         deps: &AdminDeps,
         caller: &Caller,
@@ -51,36 +51,20 @@ impl<Id: Display + Copy> Batch<Id> {
         if !(1..=BATCH_IDS_MAX).contains(&ids.len()) {
             return Err(ApiError::Invalid(format!("`ids` must contain 1 to {BATCH_IDS_MAX} IDs")));
         }
-        if caller.tenant.is_none() {
+        if caller.is_operator() {
             return Ok(Self { ids, skipped: Vec::new() });
         }
         let rows: Vec<_> = ids.iter().copied().map(row).collect();
+        let owners = deps.store.owners(&rows).await?;
         let mut batch = Self { ids: Vec::new(), skipped: Vec::new() };
-        for (owner, id) in deps.store.owners(&rows).await?.into_iter().zip(ids) {
-            if owner == caller.tenant {
-                batch.ids.push(id);
-            } else {
-                batch.skipped.push(skipped(id, &deps.not_found(row(id))));
+        for ((id, owner), whole) in ids.into_iter().zip(owners).zip(check_wholes(deps, caller, &rows).await?) {
+            let is_foreign = caller.tenant.is_some() && owner != caller.tenant;
+            match if is_foreign { Err(deps.not_found(row(id))) } else { whole } {
+                Ok(()) => batch.ids.push(id),
+                Err(error) => batch.skipped.push(skipped(id, &error)),
             }
         }
         Ok(batch)
-    }
-
-    /// Also sets aside the IDs that belong to a pack which the caller's tenant no longer has.
-    pub(crate) async fn require_packs(
-        mut self,
-        deps: &AdminDeps,
-        caller: &Caller,
-        row: fn(Id) -> RowId,
-    ) -> Result<Self, ApiError> {
-        let rows: Vec<_> = self.ids.iter().copied().map(row).collect();
-        for (result, id) in check_packs(deps, caller, &rows).await?.into_iter().zip(std::mem::take(&mut self.ids)) {
-            match result {
-                Ok(()) => self.ids.push(id),
-                Err(error) => self.skipped.push(skipped(id, &error)),
-            }
-        }
-        Ok(self)
     }
 
     /// Returns the result of the batch. `check` turns an item's outcome into the reason why it was skipped.

@@ -6,11 +6,10 @@
 //!
 //! A result and a response are what a flow has chosen to give to the tenant, so they are not hidden.
 //!
-//! A callback URL is a credential for sending a signal. It is masked for every token that may only read (ACC-14).
+//! A callback URL is a credential for sending a signal. It is masked for everyone but operators (ACC-14).
 //!
-//! So is the absolute URL of a request, often. A token that may not read gets only its origin (URL-2).
-
-use std::ops::Range;
+//! A token that may not read gets no payloads or responses from the operations that it may call (ACC-2), and only the
+//! origin of an absolute URL, which is often a credential too (URL-2).
 
 use axum::body::{Body, to_bytes};
 use axum::response::Response;
@@ -33,8 +32,12 @@ const OPERATIONAL_TYPE_PREFIX: &str = "forebay.";
 
 pub(crate) fn message(caller: &Caller, message: MessageDetail) -> api::MessageDetail {
     let mut detail = api::MessageDetail::from(message);
+    if !caller.has_role(Role::Read) {
+        detail.headers.clear();
+        detail.body.withhold();
+    }
     let api::MessageSummary { destination, event_id, event_type, .. } = &detail.summary;
-    if caller.manages(destination) {
+    if caller.manages(destination) && caller.has_role(Role::Read) {
         return detail;
     }
     if event_id.is_none() && event_type.as_ref().is_some_and(|name| name.starts_with(OPERATIONAL_TYPE_PREFIX)) {
@@ -48,7 +51,9 @@ pub(crate) fn run(deps: &AdminDeps, caller: &Caller, run: &mut api::Run) {
     if !caller.has_role(Role::Read) {
         for step in run.steps.iter_mut().filter(|step| step.kind == StepKind::Request) {
             step.path.iter_mut().chain(&mut step.redirected_to).for_each(keep_origin);
+            step.failed_attempts.iter_mut().for_each(|attempt| attempt.response.clear());
         }
+        withhold_reads(run);
     }
     if caller.tenant.is_none() {
         return;
@@ -57,9 +62,7 @@ pub(crate) fn run(deps: &AdminDeps, caller: &Caller, run: &mut api::Run) {
         let failure = run.failure.as_mut().map(|failure| &mut failure.message);
         run.note.iter_mut().chain(failure).for_each(|text| WITHHELD.clone_into(text));
     }
-    if let Some(reads) = &mut run.reads {
-        (reads.recorded, reads.records) = (false, Vec::new());
-    }
+    withhold_reads(run);
     for step in &mut run.steps {
         let is_shared = is_shared_request(caller, step.kind, &step.target);
         if is_shared {
@@ -77,7 +80,7 @@ pub(crate) fn run_detail(deps: &AdminDeps, caller: &Caller, detail: &mut api::Ru
         detail.logs = api::Logs { lines: Vec::new(), truncated: false, withheld: true };
     }
     if caller.tenant.is_none() {
-        return;
+        return run(deps, caller, &mut detail.run);
     }
     // The log is read after the run. Newer lines may quote a step that is not among those that are checked here.
     let finished_steps = detail.run.step_count - detail.run.pending_step_count;
@@ -96,6 +99,13 @@ pub(crate) fn run_detail(deps: &AdminDeps, caller: &Caller, detail: &mut api::Ru
             response.body.withhold();
             response.redirected_to = None;
         }
+    }
+}
+
+fn withhold_reads(run: &mut api::Run) {
+    if let Some(reads) = &mut run.reads {
+        reads.recorded = false;
+        reads.records.clear();
     }
 }
 
@@ -130,11 +140,11 @@ fn is_child_failure(kind: StepKind, error: &StepError) -> bool {
     kind == StepKind::Call && error.kind == StepErrorKind::Failed
 }
 
-/// Masks the callback URLs in a response, unless the caller may send signals anyway.
+/// Masks the callback URLs in a response, unless the caller may send any signal anyway.
 ///
 /// A flow hands such a URL on, so it can be in any request, message, Event, state, result or log line.
 pub(crate) async fn callback_urls(caller: &Caller, response: Response) -> Response {
-    if caller.has_role(Role::Send) {
+    if caller.is_operator() {
         return response;
     }
     let (parts, body) = response.into_parts();
@@ -144,17 +154,24 @@ pub(crate) async fn callback_urls(caller: &Caller, response: Response) -> Respon
 }
 
 /// Returns `None` if `text` contains no callback URL. The slash may be escaped for JSON or for a URL, even repeatedly.
+///
+/// A token counts even if it is cut off, as at the end of an excerpt, because the few missing digits could be guessed.
 fn mask_callback_tokens(text: &str) -> Option<String> {
     const SEPARATOR_BYTES_MAX: usize = 8;
+    /// The digits that name the run and the step.
+    const PUBLIC_DIGITS: usize = 40;
     let mut masked = None;
     for (start, word) in text.match_indices("callbacks") {
         let end = start + word.len();
-        let candidates = (end + 1..=end + SEPARATOR_BYTES_MAX).map(|start| start..start + CallbackToken::LENGTH);
-        let is_token =
-            |range: &Range<usize>| text.get(range.clone()).is_some_and(|text| text.parse::<CallbackToken>().is_ok());
-        // An escape such as `%2f` ends in digits that could begin a token, so the last match is the real one.
-        if let Some(range) = candidates.rev().find(is_token) {
-            masked.get_or_insert_with(|| text.to_owned()).replace_range(range, &"*".repeat(CallbackToken::LENGTH));
+        let latest = end + SEPARATOR_BYTES_MAX;
+        let digits = |start: usize| {
+            let rest = text.as_bytes().get(start..).unwrap_or_default();
+            start..start + rest.iter().take_while(|byte| byte.is_ascii_hexdigit()).count()
+        };
+        if let Some(digits) = (end + 1..=latest).map(digits).find(|digits| digits.len() > PUBLIC_DIGITS) {
+            // An escape such as `%2f` ends in digits that are not the token's.
+            let range = digits.end.saturating_sub(CallbackToken::LENGTH).clamp(digits.start, latest)..digits.end;
+            masked.get_or_insert_with(|| text.to_owned()).replace_range(range.clone(), &"*".repeat(range.len()));
         }
     }
     masked
@@ -163,8 +180,8 @@ fn mask_callback_tokens(text: &str) -> Option<String> {
 /// Fails if the fixture of a run needs responses that the caller may not see. Without them, it would test another run.
 pub(crate) fn check_fixture(caller: &Caller, recording: &Recording, fixture: &Scenario) -> Result<(), ApiError> {
     let mut responses = fixture.scenario.iter().flat_map(|entry| entry.responses.iter().flatten());
-    if !caller.has_role(Role::Send) && responses.clone().any(|(name, _)| name == "step:callback") {
-        let reason = "the run has callback URLs, which are masked for a token that may only read";
+    if !caller.is_operator() && responses.clone().any(|(name, _)| name == "step:callback") {
+        let reason = "the run has callback URLs, which only an operator of all tenants may see";
         return Err(ApiError::Forbidden(reason.to_owned()));
     }
     // The failure of a child may quote a shared destination too.
@@ -198,6 +215,8 @@ mod tests {
             let text = |token: &str| format!(r#"ä callbacks "https://example.com/callbacks{slash}{token}"&next"#);
             assert_eq!(mask_callback_tokens(&text(&token.to_string())), Some(text(&"*".repeat(72))), "{slash}");
         }
+        let cut = format!("/callbacks/{}…", &token.to_string()[..71]);
+        assert_eq!(mask_callback_tokens(&cut), Some(format!("/callbacks/{}…", "*".repeat(71))));
         assert_eq!(mask_callback_tokens("/callbacks/0123 and callbacksä"), None);
     }
 }

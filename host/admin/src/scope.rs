@@ -2,6 +2,9 @@
 //!
 //! Each operation declares a [`Role`] and a [`Scope`], which [`Caller::check`] and [`confine`] enforce. To a token that
 //! is limited to a tenant, the rows of other tenants do not exist.
+//!
+//! Changing a part needs the rights to the whole (ACC-10): an emitted message is part of its run, and runs, state and
+//! settings are part of their pack. [`confine`] and `Batch::confine` apply this to every operation.
 
 use std::fmt::Display;
 use std::str::FromStr;
@@ -27,6 +30,8 @@ pub(crate) enum Scope {
     Host,
     /// The `tenant` path or query parameter must be the token's, and defaults to it.
     Tenant,
+    /// Like `Tenant`, and the `pack` parameter must be a pack that the tenant has.
+    Pack,
     /// The destination `{name}` must be one of the tenant's own.
     Destination,
     /// The Event `{id}` must belong to the tenant.
@@ -63,6 +68,11 @@ impl Caller {
 
     pub(crate) fn has_role(&self, role: Role) -> bool {
         self.roles.iter().any(|own| own.includes(role))
+    }
+
+    /// Returns `true` if the caller may operate all tenants, and so may interfere with any run.
+    pub(crate) fn is_operator(&self) -> bool {
+        self.tenant.is_none() && self.has_role(Role::Operate)
     }
 
     /// Returns `false` for a tenant that merely uses `destination`.
@@ -122,6 +132,13 @@ pub(crate) async fn confine(
     let path = RawPathParams::from_request_parts(parts, deps).await.map_err(ApiError::invalid)?;
     let row = match scope {
         Scope::Host | Scope::Tenant => return confine_parameter(caller, &path, &mut parts.uri),
+        Scope::Pack => {
+            let tenant = confine_parameter(caller, &path, &mut parts.uri)?;
+            if let Some(pack) = parameter(&path, &parts.uri, "pack")? {
+                check_pack(deps, caller, &pack)?;
+            }
+            return Ok(tenant);
+        }
         Scope::Handler => return Ok(caller.tenant.clone()),
         Scope::Destination => {
             let owner = parse_first::<DestinationName>(&path)?.owner();
@@ -135,28 +152,43 @@ pub(crate) async fn confine(
         Scope::Message => RowId::Message(parse_first(&path)?),
     };
     let owner = deps.store.owners(&[row]).await?.pop().flatten();
-    if caller.tenant.is_none() || caller.tenant == owner { Ok(owner) } else { Err(deps.not_found(row)) }
+    if caller.tenant.is_some() && caller.tenant != owner {
+        return Err(deps.not_found(row));
+    }
+    if !parts.method.is_safe() {
+        check_wholes(deps, caller, &[row]).await?.into_iter().collect::<Result<(), _>>()?;
+    }
+    Ok(owner)
 }
 
-/// Returns, for each row, why the caller may not put it to work again (ACC-10).
-///
-/// A pack reaches the operator's destinations, so a tenant that has lost one must not run it or resend its messages.
-pub(crate) async fn check_packs(
+/// Returns, for each row, why the caller may not change what the row is a part of.
+pub(crate) async fn check_wholes(
     deps: &AdminDeps,
     caller: &Caller,
     rows: &[RowId],
 ) -> Result<Vec<Result<(), ApiError>>, ApiError> {
-    let Some(tenant) = &caller.tenant else { return Ok(rows.iter().map(|_| Ok(())).collect()) };
-    let services = deps.services()?;
-    let check = |pack: Option<PackName>| match pack {
-        Some(pack)
-            if !services.resources().tenants().grants(tenant, &pack, services.intake.table.is_forward(&pack)) =>
-        {
-            caller.require_host(&format!("repeat work of pack `{pack}`, which the tenant no longer has"))
-        }
-        _ => Ok(()),
+    if caller.is_operator() {
+        return Ok(rows.iter().map(|_| Ok(())).collect());
+    }
+    let check = |(row, pack): (&RowId, Option<PackName>)| match (row, pack) {
+        (_, None) => Ok(()),
+        // Ending a sleep or failing a request steers the run, which is more than an application may do even to its own.
+        (RowId::Message(_), Some(_)) if !caller.has_role(Role::Operate) => Err(ApiError::Forbidden(
+            "this message is part of a run, so changing it needs the role `operate`".to_owned(),
+        )),
+        (_, Some(pack)) => check_pack(deps, caller, &pack),
     };
-    Ok(deps.store.required_packs(rows).await?.into_iter().map(check).collect())
+    Ok(rows.iter().zip(deps.store.packs_of(rows).await?).map(check).collect())
+}
+
+/// Fails if the caller's tenant does not have `pack`, which is the operator's and reaches the operator's destinations.
+pub(crate) fn check_pack(deps: &AdminDeps, caller: &Caller, pack: &PackName) -> Result<(), ApiError> {
+    let Some(tenant) = &caller.tenant else { return Ok(()) };
+    let services = deps.services()?;
+    if services.resources().tenants().grants(tenant, pack, services.intake.table.is_forward(pack)) {
+        return Ok(());
+    }
+    caller.require_host(&format!("use pack `{pack}`, which the tenant does not have"))
 }
 
 /// Returns the run `{id}` of a request.
@@ -168,14 +200,18 @@ fn parse_first<T: FromStr<Err: Display>>(path: &RawPathParams) -> Result<T, ApiE
     path.iter().next().map_or("", |(_, text)| text).parse().map_err(ApiError::invalid)
 }
 
-/// Checks the `tenant` parameter of the path or the query. If there is none, adds the caller's to the query.
+/// Parses the parameter `name` of the path or the query.
+fn parameter<T: FromStr<Err: Display>>(path: &RawPathParams, uri: &Uri, name: &str) -> Result<Option<T>, ApiError> {
+    let in_path = path.iter().find(|(key, _)| *key == name).map(|(_, text)| text.parse::<T>());
+    let mut query = form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
+    let value = in_path.or_else(|| query.find(|(key, _)| key == name).map(|(_, text)| text.parse()));
+    value.transpose().map_err(|error| ApiError::Invalid(format!("parameter `{name}`: {error}")))
+}
+
+/// Checks the `tenant` parameter. If there is none, adds the caller's to the query.
 fn confine_parameter(caller: &Caller, path: &RawPathParams, uri: &mut Uri) -> Result<Option<TenantName>, ApiError> {
+    let requested = parameter(path, uri, "tenant")?;
     let query = uri.query().unwrap_or_default();
-    let in_path = path.iter().find(|(name, _)| *name == "tenant").map(|(_, text)| text.parse::<TenantName>());
-    let in_query =
-        || form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "tenant").map(|(_, text)| text.parse());
-    let requested = in_path.or_else(in_query).transpose();
-    let requested = requested.map_err(|error| ApiError::Invalid(format!("parameter `tenant`: {error}")))?;
     if let (None, Some(own)) = (&requested, &caller.tenant) {
         *uri = format!("{}?tenant={own}&{query}", uri.path()).parse().map_err(ApiError::invalid)?;
     }

@@ -240,7 +240,7 @@ pub struct RunResult(Box<RawValue>);
 impl RunResult {
     /// Wraps a stored result. One that is nested too deeply for a client to parse becomes a string.
     pub fn new(json: &[u8]) -> Self {
-        let is_parsable = serde_json::from_slice::<serde_json::Value>(json).is_ok();
+        let is_parsable = forebay_core::json::check(json).is_ok();
         let raw = serde_json::from_slice(json).ok().filter(|_| is_parsable);
         raw.map_or_else(|| Self::from_value(&String::from_utf8_lossy(json).into()), Self)
     }

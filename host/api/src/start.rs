@@ -18,7 +18,7 @@ pub const WAIT_MS_MAX: u32 = 60_000;
 pub struct StartRun {
     /// Pack name. Its active generation executes the run.
     pub pack: PackName,
-    /// One of the `flows` in the pack's manifest.
+    /// One of the `api.flows` in the pack's manifest. An operator of all tenants can start any of its `flows`.
     pub flow: RouteName,
     /// Any JSON value, which the flow receives byte for byte as the body of its event. Defaults to null.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -49,7 +49,8 @@ pub struct StartedRun {
 pub struct SendSignal {
     /// The pack whose runs can receive the signal.
     pub pack: PackName,
-    /// What the signal means, such as `decision`. The name `callback` is reserved.
+    /// What the signal means, such as `decision`. Except for an operator of all tenants, it must be one of the `api.signals`
+    /// in the pack's manifest. The name `callback` is reserved.
     pub name: SignalName,
     /// What it is about, such as the ID of an expense. At most 512 bytes, and empty by default.
     #[serde(default)]

@@ -5,6 +5,8 @@ use std::process::ExitCode;
 
 use forebay_store::StoreError;
 
+use super::output::sanitize_multiline;
+
 /// Exit code for usage errors, the same as clap's.
 pub(super) const USAGE: u8 = 2;
 
@@ -57,7 +59,7 @@ impl CliError {
             CliError::OutputClosed => return ExitCode::SUCCESS,
         };
         // If stderr is not writable, the exit code still reports the failure.
-        let _ = writeln!(io::stderr(), "forebay: {message}");
+        let _ = writeln!(io::stderr(), "forebay: {}", sanitize_multiline(&message));
         ExitCode::from(code)
     }
 }

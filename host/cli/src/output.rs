@@ -4,6 +4,7 @@ use std::fmt::{Display, Write as _};
 use std::io::{self, Write as _};
 
 use forebay_api as api;
+use forebay_core::model::escape::{escape_controls, is_control};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 
@@ -12,10 +13,11 @@ const CELL_CHARS_MAX: usize = 60;
 /// Placeholder for a missing value.
 pub(super) const NONE: &str = "–";
 
-/// Writes text to standard output.
+/// Writes text or JSON to standard output. Control characters that are still in it are escaped.
 pub(super) fn print(text: &str) -> io::Result<()> {
     let mut stdout = io::stdout().lock();
-    stdout.write_all(text.as_bytes())?;
+    // JSON can have a carriage return only as whitespace.
+    stdout.write_all(escape_controls(&text.replace('\r', " "), "\n").as_bytes())?;
     stdout.flush()
 }
 
@@ -83,7 +85,7 @@ pub(super) fn format_headers_and_body(headers: &[api::HeaderValue], body: &api::
     let mut text = String::from("\n");
     for header in headers {
         let value = header.value.as_deref().unwrap_or("(redacted)");
-        let _ = writeln!(text, "{}: {}", sanitize_multiline(&header.name), sanitize_multiline(value));
+        let _ = writeln!(text, "{}: {}", sanitize(&header.name), sanitize(value));
     }
     if !headers.is_empty() {
         text.push('\n');
@@ -110,25 +112,13 @@ pub(super) fn next_page_hint(next: Option<&str>) -> String {
 
 /// Replaces control characters with U+FFFD.
 pub(super) fn sanitize(text: &str) -> String {
-    text.chars().map(|character| if character.is_control() { '\u{fffd}' } else { character }).collect()
+    text.chars().map(|character| if is_control(character) { '\u{fffd}' } else { character }).collect()
 }
 
 /// Like [`sanitize`], but preserves newlines and tabs.
 pub(super) fn sanitize_multiline(text: &str) -> String {
-    let is_allowed = |character: char| character == '\n' || character == '\t' || !character.is_control();
+    let is_allowed = |character: char| character == '\n' || character == '\t' || !is_control(character);
     text.chars().map(|character| if is_allowed(character) { character } else { '\u{fffd}' }).collect()
-}
-
-/// Like [`sanitize_multiline`], for JSON, whose value must not change. Its strings can hold U+007F to U+009F unescaped.
-pub(super) fn sanitize_json(json: &str) -> String {
-    let escape = |character: char| {
-        if character.is_control() && !character.is_ascii_whitespace() {
-            format!("\\u{:04x}", u32::from(character))
-        } else {
-            character.into()
-        }
-    };
-    json.chars().map(escape).collect()
 }
 
 fn truncate(text: &str) -> String {

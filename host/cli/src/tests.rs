@@ -12,7 +12,7 @@ use http::StatusCode;
 
 use super::client::{Query, api_error};
 use super::exit::CliError;
-use super::output::{Table, format_fields, sanitize_json, sanitize_multiline};
+use super::output::{Table, format_fields, sanitize_multiline};
 use super::time::parse_delay_ms;
 use super::{Cli, run};
 
@@ -218,7 +218,6 @@ fn output_is_aligned_and_sanitized() {
     .assert_eq(&format_fields(&[("event", Some(&"evt_1")), ("note", None), ("run", Some(&"a\tb"))]));
     assert_eq!(format_fields(&[("why", Some(&"Error\nat run\n"))]), "why  Error\n     at run\n");
     assert_eq!(sanitize_multiline("a\n\tb\u{7}"), "a\n\tb\u{fffd}");
-    assert_eq!(sanitize_json("[\n\"é\u{7f}\u{9b}\"]"), "[\n\"é\\u007f\\u009b\"]");
 }
 
 /// Starts a host with ephemeral ports and the given TOML settings.

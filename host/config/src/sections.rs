@@ -79,7 +79,7 @@ section! {
         #[schemars(range(min = 0, max = 1_024))]
         pub workers_per_pack: u32 = 64,
         /// Maximum `processing` runs per pack, across all hosts that share the database. Setting it makes the
-        /// hosts take turns when they claim. If unset, each host applies a local limit of three times
+        /// hosts take turns when they claim, and on a database server adds a claim to each step. If unset, each host applies a local limit of three times
         /// `inbound.workers_per_pack`: per executor, one running item and two whose outcome is being recorded.
         #[schemars(range(min = 1, max = 65_536))]
         pub max_processing_rows: Option<u32> = None,
@@ -111,7 +111,8 @@ section! {
 section! {
     /// Flow execution.
     pub struct FlowConfig {
-        /// Wall-clock deadline for one flow, covering `prepare`, reads and `run`. Packs can only lower it.
+        /// Time that a flow may take between two awaits, including `prepare` and reads, but not waits for a core. Packs
+        /// can only lower it.
         #[serde(rename = "deadline_ms", with = "Millis")]
         #[schemars(range(min = 10, max = 600_000))]
         pub deadline: Duration = Duration::from_secs(10),

@@ -3,6 +3,7 @@
 pub mod compat;
 pub mod health;
 pub mod http;
+pub mod json;
 pub mod lanes;
 pub mod model;
 pub mod pointer;

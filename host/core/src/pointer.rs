@@ -81,8 +81,9 @@ impl<'pointer> Target<'pointer> {
     /// Advances into the object member `name`, or returns `None` if the next token does not match.
     pub fn enter_member(self, name: &str) -> Option<Self> {
         let (token, child) = self.split()?;
-        let matches =
-            if token.contains('~') { token.replace("~1", "/").replace("~0", "~") == name } else { token == name };
+        // An escape takes two bytes. Testing the length first keeps a long token from being unescaped for each short key.
+        let is_escaped = token.len() <= 2 * name.len() && token.contains('~');
+        let matches = if is_escaped { token.replace("~1", "/").replace("~0", "~") == name } else { token == name };
         matches.then_some(child)
     }
 

@@ -3,6 +3,7 @@
 pub mod env;
 pub mod eviction;
 pub mod listener;
+pub mod offload;
 pub mod outbound;
 pub mod quota;
 pub mod rate_limited_log;

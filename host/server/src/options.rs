@@ -21,7 +21,7 @@ use forebay_platform::outbound::{ClientOptions, PoolLimits};
 use forebay_platform::secrets::{Secret, Secrets};
 use forebay_store::{BLOB_DIRECTORY, DatabaseUrl, LeaseClock, Store, StoreOptions, TransactionTimeouts};
 use forebay_tenants::Tenants;
-use forebay_wasm::{CompileLimits, GuestHost, GuestOptions, long_calls_max};
+use forebay_wasm::{CompileLimits, GuestHost, GuestOptions, turns_max};
 
 use super::RunningApp;
 use super::descriptors::DescriptorBudget;
@@ -84,7 +84,7 @@ pub(super) fn guest(config: &Config, directories: &Directories) -> GuestOptions 
         cache_dir: directories.cache.clone(),
         instances_max: GUEST_INSTANCES_MAX,
         parked_max: residency(config).runs_max(),
-        long_calls_max: long_calls_max(),
+        turns_max: turns_max(),
         memory_bytes_max: config.memory.guest_bytes_max as u64,
         compile_limits: CompileLimits {
             memory_bytes: config.compiler.memory_bytes as u64,

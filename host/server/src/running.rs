@@ -83,10 +83,9 @@ impl Service {
     }
 }
 
-/// Returns the number of guest threads: one per core, plus one so that short calls never wait behind long-running ones
-/// (see `long_calls_max`), even on a single core.
+/// Returns the number of guest threads: one for each guest that may compute, and one for the executors' other work.
 pub(super) fn guest_threads() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from) + 1
+    forebay_wasm::turns_max() + 1
 }
 
 /// The tokio runtime for guests. Shuts down in the background on drop, because a blocking drop panics in async code.

@@ -5,6 +5,9 @@
 
 pub mod traces;
 
+use std::io::{self, Write};
+
+use forebay_core::model::escape::escape_controls;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tracing_subscriber::EnvFilter;
 
@@ -21,7 +24,7 @@ pub fn init_logging(config: &LogConfig) -> Result<(), TelemetryError> {
     let filter = filter(level_directive(config.level))?;
     let subscriber = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(|| EscapingStderr { line_break: "\\n" })
         // Drop lines that cannot be written, for example on a full disk. Reporting the failure on stderr would panic.
         .log_internal_errors(false);
     // Ignore the error: a second host in the same process reuses the existing subscriber.
@@ -35,9 +38,30 @@ pub fn init_logging(config: &LogConfig) -> Result<(), TelemetryError> {
 /// Installs a stderr subscriber for pack development: all guest logs, plus host warnings and errors.
 pub fn init_dev_logging() -> Result<(), TelemetryError> {
     let filter = filter(DEV_FILTER)?;
-    let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).without_time();
+    // Stack traces stay readable, and their indented lines cannot pass for entries.
+    let writer = || EscapingStderr { line_break: "\n      | " };
+    let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer).without_time();
     let _ = subscriber.log_internal_errors(false).with_ansi(false).try_init();
     Ok(())
+}
+
+/// Escapes the control characters in each log entry, whichever field they are in (OBS-12).
+struct EscapingStderr {
+    /// Replaces a line feed within an entry.
+    line_break: &'static str,
+}
+
+impl Write for EscapingStderr {
+    /// The subscriber passes one whole entry, with its final line feed.
+    fn write(&mut self, entry: &[u8]) -> io::Result<usize> {
+        let text = String::from_utf8_lossy(entry.strip_suffix(b"\n").unwrap_or(entry));
+        io::stderr().write_all((escape_controls(&text, self.line_break) + "\n").as_bytes())?;
+        Ok(entry.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        io::stderr().flush()
+    }
 }
 
 /// Validates `FOREBAY_LOG`, if it is set.

@@ -119,6 +119,11 @@ impl Report {
         self.problems.is_empty()
     }
 
+    /// Returns `true` if there are as many problems as [`Self::into_messages`] lists.
+    pub(crate) fn is_full(&self) -> bool {
+        self.problems.len() >= PROBLEMS_MAX
+    }
+
     /// Returns the problems without their sources.
     pub fn into_problems(self) -> impl Iterator<Item = Problem> {
         self.problems.into_iter().map(|(_, problem)| problem)

@@ -12,6 +12,8 @@ use crate::schema::{SOCKET_ADDRESS, choices, properties, strings, variants};
 
 /// Minimum Jaro-Winkler similarity (0 to 1) for a "did you mean" suggestion.
 const SIMILARITY_MIN: f64 = 0.8;
+/// Longer names get no suggestion. The similarity takes time for each pair of characters.
+const SIMILAR_BYTES_MAX: usize = 64;
 
 /// Reports every violation of `schema` in the `value` at `path`, and returns whether the value is still usable.
 ///
@@ -47,6 +49,11 @@ fn validate_table(schema: &Value, path: &str, table: &mut Map<String, Value>, re
         let entry = schema["properties"].get(key).unwrap_or(&schema["additionalProperties"]);
         if entry.is_object() {
             return validate(entry, &join(path, key), value, report);
+        }
+        // A document can have thousands of keys, and only the first problems are shown.
+        if report.is_full() {
+            report.reject(&join(path, key), "is not a known key");
+            return false;
         }
         let known: Vec<&str> = properties(schema).map(|(key, _)| key).collect();
         let hint = match closest(key, &known) {
@@ -123,7 +130,7 @@ fn describe(schema: &Value, choices: &[&str]) -> String {
 
 /// Returns the candidate that `name` is most likely a misspelling of, ignoring case.
 pub fn closest<'c>(name: &str, candidates: &[&'c str]) -> Option<&'c str> {
-    let name = name.to_lowercase();
+    let name = Some(name).filter(|name| name.len() <= SIMILAR_BYTES_MAX)?.to_lowercase();
     let scored =
         candidates.iter().map(|candidate| (strsim::jaro_winkler(&name, &candidate.to_lowercase()), *candidate));
     let (similarity, best) = scored.max_by(|left, right| left.0.total_cmp(&right.0))?;

@@ -37,6 +37,7 @@ mod rewind;
 mod runs;
 mod sharding;
 mod shards;
+mod signatures;
 mod transaction;
 mod watchdog;
 mod work;

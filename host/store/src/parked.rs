@@ -15,7 +15,7 @@ use forebay_core::model::anomaly::Anomalies;
 use forebay_core::model::event::Header;
 use forebay_core::model::names::{CredentialName, RouteName, TenantName};
 use forebay_core::model::pack::ReusedKey;
-use forebay_core::model::parking::{ACCOUNT_MAX, APP_MAX, Amount, UNKNOWN_MAX};
+use forebay_core::model::parking::{Amount, Room};
 use forebay_core::model::time::Timestamp;
 use sha2::{Digest, Sha256};
 
@@ -68,7 +68,9 @@ pub struct ParkOutcome {
     pub parked: usize,
     /// Events that were parked already.
     pub duplicates: usize,
-    /// Events that were not stored, because their account or app has reached its bound.
+    /// Events that were not stored. See [`Room::Drop`].
+    pub dropped: usize,
+    /// Events that were not stored. See [`Room::Refuse`].
     pub refused: usize,
 }
 
@@ -238,7 +240,7 @@ impl ParkRequest {
 }
 
 impl Store {
-    /// Parks events durably. The new events of one account are stored or refused together.
+    /// Parks events durably. The new events of one account are all stored, or none is.
     pub async fn park(&self, request: ParkRequest) -> Result<ParkOutcome, StoreError> {
         let rows = request.accounts.iter().map(|(_, account)| account.events.len()).sum();
         let bytes: usize = request.accounts.iter().map(|(_, account)| account.body_bytes()).sum();
@@ -394,19 +396,20 @@ async fn park(
     let mut counters = Vec::new();
     for ((tenant, new), encoded) in request.accounts.iter().zip(encoded) {
         let tenant = tenant.as_ref().filter(|tenant| existing.check_tenant(tenant).is_ok());
-        let is_full = held.get(&new.account).is_some_and(|held| held.reaches(ACCOUNT_MAX))
-            || total.reaches(if tenant.is_some() { APP_MAX } else { UNKNOWN_MAX });
+        let room = Room::of(tenant, held.get(&new.account).copied().unwrap_or_default(), total);
         let header_bytes: usize = new.headers.iter().map(|header| header.name.len() + header.value.len()).sum();
         let account = new.account.as_str();
         let id = last + 1;
         let mut amount = Amount::default();
         for (event, (fingerprint, body)) in new.events.iter().zip(&encoded.events) {
-            if !known.insert(*fingerprint) {
-                outcome.duplicates += 1;
-                continue;
-            }
-            if is_full {
-                outcome.refused += 1;
+            let skipped = match room {
+                _ if !known.insert(*fingerprint) => Some(&mut outcome.duplicates),
+                Room::Available => None,
+                Room::Drop => Some(&mut outcome.dropped),
+                Room::Refuse => Some(&mut outcome.refused),
+            };
+            if let Some(count) = skipped {
+                *count += 1;
                 continue;
             }
             last += 1;

@@ -131,6 +131,15 @@ impl Store {
         self.writer.submit(Request::Claim, request).await
     }
 
+    /// Waits until the claims that have returned, and their Events, are durable. A claim on SQLite does not wait for that.
+    pub async fn sync_claims(&self) -> Result<(), StoreError> {
+        if self.is_shared() {
+            return Ok(());
+        }
+        // Any other write is answered after a sync, which covers all earlier commits.
+        self.write_urgent("sync_claims", |_| Box::pin(async { Ok(()) })).await
+    }
+
     /// Extends leases and returns the items that the caller still owns. The caller must stop working on the others.
     pub async fn renew(&self, renewal: Renewal) -> Result<Vec<WorkItemId>, StoreError> {
         self.writer.submit(Request::Renew, renewal).await

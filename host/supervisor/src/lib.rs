@@ -186,7 +186,7 @@ pub enum SuperviseError {
     /// Two files contain the same pack.
     #[error("pack `{0}` is specified more than once: pass only one file per pack")]
     DuplicatePack(PackName),
-    /// Two packs declare the same route.
+    /// Two routes conflict.
     #[error(transparent)]
     Conflict(#[from] RouteConflict),
     /// A pack could not be read.

@@ -12,7 +12,7 @@ use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{GenerationNumber, GuestLimits};
 use forebay_platform::env;
 use forebay_store::{EventDetail, StoreError};
-use forebay_wasm::{Invocation, LoadedGeneration, Run};
+use forebay_wasm::{Deadline, Invocation, LoadedGeneration, Run};
 use futures_util::{StreamExt, stream};
 
 use super::Recording;
@@ -205,7 +205,7 @@ impl DryRunner {
         let invocation = Invocation { state, ..recording.invocation() };
         let limits = GuestLimits { deadline: manifest.limits.deadline.min(self.deadline_max), ..manifest.limits };
         let started_at = self.env.clock.monotonic();
-        let first = generation.start_dry_run(invocation, &recording.reads, env::deadline(limits.deadline)).await;
+        let first = generation.start_dry_run(invocation, &recording.reads, Deadline::after(limits.deadline)).await;
         let mut run = Run::new(Cursor::new(Origin::Own, Vec::new()), first, limits);
         let base_urls = self.transport.base_urls(&recording.event.tenant, manifest);
         let played = playback.play(&mut run, manifest, &base_urls, start).await?;

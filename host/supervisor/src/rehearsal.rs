@@ -15,7 +15,7 @@ use forebay_core::model::step::Operation;
 use forebay_inbound::execute::{StoredJournal, TracedStep};
 use forebay_platform::env;
 use forebay_store::{Replay, ReplayCheck, ReplayOutcome, Store, StoreError};
-use forebay_wasm::{Invocation, JournalSource, LoadedGeneration, Run};
+use forebay_wasm::{Deadline, Invocation, JournalSource, LoadedGeneration, Run};
 
 use super::Recording;
 use super::dry_run::{DryRunner, GenerationCache, TIMEOUT};
@@ -165,7 +165,7 @@ impl DryRunner {
             let cursor = Cursor::new(origin, journal.page(0).await.ok()?);
             let state = recording.state.as_deref().filter(|_| flow.manifest().state.is_some());
             let invocation = Invocation { state, ..recording.invocation() };
-            let first = flow.start_dry_run(invocation, &recording.reads, env::deadline(limits.deadline)).await;
+            let first = flow.start_dry_run(invocation, &recording.reads, Deadline::after(limits.deadline)).await;
             let mut run = Run::new(cursor, first, limits);
             run.advance(&journal).await;
             Some(Rehearsal::of(&run))

@@ -166,8 +166,8 @@ impl RetentionTask {
         }
     }
 
-    /// Deletes one page. A pass begins with source state, the audit log, parked events, rate buckets, the steps of
-    /// deleted runs and the counters of old generations, for which this returns `None`.
+    /// Deletes one page. A pass begins with source state, the audit log, parked events, rate buckets, used
+    /// signatures, the steps of deleted runs and the counters of old generations, for which this returns `None`.
     async fn purge(&self, category: usize, cursor: Option<RetentionCursor>) -> Result<Option<PurgePage>, StoreError> {
         let store = &self.shared.store;
         let now = self.shared.env.now();
@@ -179,7 +179,8 @@ impl RetentionTask {
             let parked = store.purge_parked(self.policy().events, now).await?;
             counter!(REMOVED, "kind" => "parked_events").increment(parked as u64);
             let buckets = store.purge_rate_buckets(now).await?;
-            let is_full = [states, entries, parked, buckets].contains(&(PURGE_PAGE_MAX as usize));
+            let signatures = store.purge_signatures(now).await?;
+            let is_full = [states, entries, parked, buckets, signatures].contains(&(PURGE_PAGE_MAX as usize));
             if is_full || store.purge_journals().await? || store.fold_old_counters().await? {
                 return Ok(None);
             }

@@ -31,7 +31,7 @@ fn deps(harness: &Harness) -> SupervisorDeps {
         cache_dir: forebay_wasm::testing::shared_cache(),
         instances_max: 4,
         parked_max: 0,
-        long_calls_max: 1,
+        turns_max: 2,
         memory_bytes_max: 64 * 1024 * 1024,
         compile_limits: CompileLimits::DEFAULT,
     };
@@ -76,7 +76,10 @@ async fn route_conflict_fails_startup_before_install() {
     let before = harness.store.serving_generations().await.unwrap().len();
     let packs = vec![unloadable_pack("one", "same"), unloadable_pack("other", "same")];
     let error = Supervisor::start(options(), packs, deps(&harness)).await.err().unwrap();
-    assert!(matches!(&error, SuperviseError::Conflict(conflict) if conflict.path == "same"), "{error}");
+    assert!(
+        matches!(&error, SuperviseError::Conflict(forebay_inbound::intake::RouteConflict::Path { path, .. }) if path == "same"),
+        "{error}"
+    );
     assert_eq!(harness.store.serving_generations().await.unwrap().len(), before);
 }
 

@@ -11,6 +11,7 @@ use forebay_core::model::message::fold_header;
 use forebay_core::model::names::{CredentialName, DestinationName, TenantName};
 use forebay_core::model::tenant::TenantState;
 use forebay_core::model::url::{self, decode_fully};
+use forebay_platform::offload;
 use forebay_platform::semaphore::FairSemaphore;
 use http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use memchr::memmem;
@@ -279,6 +280,11 @@ impl Access {
         self.signer_for(hop).map_or(Ok(()), |signer| signer.sign(hop, headers, body))
     }
 
+    /// Returns `true` if [`Self::sign`] adds a signature to `hop`.
+    pub fn signs(&self, hop: &Hop) -> bool {
+        self.signer_for(hop).is_some()
+    }
+
     /// Returns `true` if a streamed body has to be read in advance, because [`Self::sign`] needs its digest.
     pub fn needs_digest(&self, hop: &Hop) -> bool {
         self.signer_for(hop).is_some_and(AwsSigner::needs_digest)
@@ -296,6 +302,12 @@ impl Access {
     pub(crate) fn is_disclosed_by(&self, url: &Uri) -> bool {
         let decoded = decode_fully(&url.to_string());
         self.secrets().any(|secret| memmem::find(&decoded, &decode_fully(secret)).is_some())
+    }
+
+    /// Calls `work`, which masks `bytes` of a body. If that takes long, it runs in a turn of the tenant.
+    pub(crate) async fn offload_masking<T>(&self, bytes: usize, work: impl FnOnce() -> T) -> T {
+        let tenant = self.windows.as_ref().map(|(_, tenant)| tenant);
+        offload::compute(tenant, bytes * self.secrets().count(), work).await
     }
 
     /// Returns the length of the longest secret that is masked.
@@ -321,7 +333,8 @@ impl Access {
 
     /// Overwrites verbatim copies of the credential, and of the base URL's query parameters, with asterisks.
     pub(crate) fn mask(&self, mut body: Bytes) -> Bytes {
-        for secret in self.secrets() {
+        let bytes = body.len();
+        for secret in self.secrets().filter(|secret| secret.len() <= bytes) {
             // The search takes linear time, even if the server chooses both the token and the body.
             let mut masked = None;
             for start in memmem::find_iter(&body, secret) {
@@ -330,20 +343,6 @@ impl Access {
             body = masked.map_or(body, Bytes::from);
         }
         body
-    }
-
-    /// Masks the secrets in a short excerpt, which may end in the middle of one.
-    ///
-    /// A guest must never see the result. By having its guesses echoed, it could learn the credential byte by byte.
-    pub fn mask_excerpt(&self, excerpt: Bytes) -> Bytes {
-        let mut masked = Vec::from(self.mask(excerpt));
-        for secret in self.secrets() {
-            let mut starts = 0..masked.len().saturating_sub(Self::MASKED_BYTES_MIN - 1);
-            if let Some(start) = starts.find(|start| secret.as_bytes().starts_with(&masked[*start..])) {
-                masked[start..].fill(b'*');
-            }
-        }
-        masked.into()
     }
 
     /// Returns the credential, and each `name=value` of the base URL's query. A bare value or the path is not masked,

@@ -42,7 +42,7 @@ impl Binding {
             value.transpose().map_err(|error| TenantError::Invalid(format!("`{name}`: {error}")))
         }
         Ok(Self {
-            url: field("url", url.map(url::parse))?,
+            url: field("url", url.map(url::parse_base))?,
             credential: field("credential", credential.map(str::parse::<CredentialName>))?,
             rate_limit: field("rate_limit", rate_limit.map(str::parse::<RateLimit>))?,
         })

@@ -250,25 +250,35 @@ impl ReplyBody<'_> {
     }
 
     /// Returns the whole body, once [`Self::fill`] has returned `true`.
-    pub fn into_bytes(self) -> Bytes {
+    pub async fn into_bytes(self) -> Bytes {
         assert!(self.is_complete, "a partial body may end in a partial secret");
-        self.access.mask(self.buffer.freeze())
+        let Self { access, buffer, .. } = self;
+        access.offload_masking(buffer.len(), || access.mask(buffer.freeze())).await
     }
 
     /// Returns the next part of the body, starting with the buffered one, or `None` at the end.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, BodyError> {
         // A secret that begins in the last bytes may continue in the next chunk.
         let held_bytes = self.access.secret_bytes_max().saturating_sub(1);
-        self.fill(held_bytes as u64).await?;
-        let mut masked = self.access.mask(self.buffer.split().freeze());
+        // Those are searched again. Waiting for as many new ones keeps that linear, however small the chunks are.
+        self.fill(2 * held_bytes as u64).await?;
+        let Self { access, buffer, .. } = self;
+        let mut masked = access.offload_masking(buffer.len(), || access.mask(buffer.split().freeze())).await;
         if !self.is_complete {
             self.buffer.extend_from_slice(&masked.split_off(masked.len() - held_bytes));
         }
         Ok(Some(masked).filter(|masked| !masked.is_empty()))
     }
 
-    /// Returns the start of the buffered bytes, for an operator. See [`Access::mask_excerpt`].
+    /// Returns the start of the buffered bytes, for an operator.
+    ///
+    /// It is cut after masking, and only whole copies are masked. Masking a secret's start at the cut would confirm the
+    /// guesses of a sender whose input the server quotes, byte by byte (CRD-1).
     pub fn excerpt(&self, bytes_max: usize) -> Bytes {
-        self.access.mask_excerpt(Bytes::copy_from_slice(&self.buffer[..self.buffer.len().min(bytes_max)]))
+        let held_bytes = self.access.secret_bytes_max().saturating_sub(1);
+        let window = &self.buffer[..self.buffer.len().min(bytes_max + held_bytes)];
+        let is_whole = self.is_complete && window.len() == self.buffer.len();
+        let safe_bytes = if is_whole { window.len() } else { window.len().saturating_sub(held_bytes) };
+        self.access.mask(Bytes::copy_from_slice(window)).slice(..safe_bytes.min(bytes_max))
     }
 }

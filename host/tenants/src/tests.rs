@@ -150,10 +150,7 @@ async fn static_credentials_are_sent_protected_and_masked() {
         access.authenticate(&mut headers);
         assert!(headers.len() == 1 && headers["x-key"].as_bytes().ends_with(TOKEN.as_bytes()), "{name}");
     }
-    assert_eq!(
-        access.mask_excerpt(format!("a {TOKEN} b {}", &TOKEN[..13]).into()),
-        "a ******************* b *************"
-    );
+    assert_eq!(access.mask(format!("a {TOKEN} b").into()), "a ******************* b");
     for spec in [bearer(""), bearer("a\nb"), json!({"type": "api_key", "header": "host", "key": "k"})] {
         let result = cluster.hosts[0].credentials.set(&id("acme"), &serde_json::from_value(spec).unwrap()).await;
         assert!(matches!(result, Err(TenantError::Invalid(_))));

@@ -5,6 +5,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::model::blob::{Blob, unknown_blob};
@@ -12,8 +13,8 @@ use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::BlobId;
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::Manifest;
+use forebay_platform::env;
 use futures_util::future::BoxFuture;
-use tokio::time::timeout_at;
 use wasmtime::{StoreContextMut, Trap};
 
 use crate::failure::Stop;
@@ -39,6 +40,7 @@ pub trait BlobSource: Send + Sync {
 }
 
 /// The blobs that one call of `run` may read.
+#[derive(Clone)]
 pub(super) struct BlobAccess {
     source: Arc<dyn BlobSource>,
     tenant: TenantName,
@@ -76,16 +78,24 @@ pub(super) async fn read_blob(
     mut store: StoreContextMut<'_, CallState>,
     (id, offset, length): (String, u64, u32),
 ) -> wasmtime::Result<(Vec<u8>,)> {
-    let CallState { blobs, preemption, manifest, .. } = store.data_mut();
-    let (Some(blobs), Some(preemption)) = (blobs, preemption) else {
+    let CallState { blobs, deadline, manifest, .. } = store.data_mut();
+    let (Some(blobs), Some(deadline)) = (blobs, deadline.clone()) else {
         return Err(Stop(bad_output("blobs are available only in `run`")).into());
     };
-    let timed_out = |_| {
+    let timed_out = || {
         let advice = "if the flow reads much between two awaits, raise `limits.deadline_ms`";
         Err(host_failure(format!("the object store did not answer before the flow's deadline; {advice}")))
     };
-    let read = timeout_at(preemption.yield_turn(), blobs.read(&id, offset, length, manifest));
-    let bytes = read.await.unwrap_or_else(timed_out).map_err(Stop)?;
+    // The guest is polled only on its turns. A read that waited for those could hold a database connection meanwhile.
+    let mut access = blobs.clone();
+    let manifest = Arc::clone(manifest);
+    let read = env::spawn("blob read", async move {
+        let bytes = deadline.timeout(Duration::ZERO, access.read(&id, offset, length, &manifest)).await;
+        (access, bytes)
+    });
+    let (access, bytes) = read.await.map_err(|error| Stop(host_failure(error.to_string())))?;
+    *blobs = access;
+    let bytes = bytes.unwrap_or_else(timed_out).map_err(Stop)?;
     let fuel = store.get_fuel()?.checked_sub(FUEL_PER_READ + bytes.len() as u64 * FUEL_PER_BYTE);
     store.set_fuel(fuel.ok_or(Trap::OutOfFuel)?)?;
     // The guest may pass what it has read to `codecs`, although that is more than any output.

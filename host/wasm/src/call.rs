@@ -1,11 +1,10 @@
 //! A single guest call, with its own store, instance and resource limits.
 //!
-//! The deadline is enforced in two ways. Running wasm yields at every epoch tick and traps once the deadline has
-//! passed. Every other wait, such as for an instance, has a timeout.
+//! Running wasm yields its core at every epoch tick (see `cores`), and traps there once the deadline has passed.
 //!
 //! ```text
-//! wait for a permit ──> instantiate ──> call ──> lift the result ──> drop store, instance, permit
-//!        └───────────────────┴─ timeout ─┴─ fuel, epochs, limiter ─┘
+//! wait for permits ──> instantiate ──> call ──> lift the result ──> drop store, instance, permits
+//!                      └──── turns, deadline, fuel, limiter ────┘
 //! ```
 //!
 //! Fuel, the deadline and the log budget apply to a segment. Only `run` can have more than one (see `instance`).
@@ -14,7 +13,6 @@ use std::sync::{Arc, OnceLock};
 
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::names::TenantName;
-use forebay_platform::env;
 use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
@@ -22,10 +20,11 @@ use wasmtime::{AsContextMut, Engine, Store, StoreContextMut, Trap, UpdateDeadlin
 
 use super::blobs::BlobSource;
 use super::contract::Connector;
+use super::cores::{Cores, yield_once};
+use super::deadline::Deadline;
 use super::failure::{classify, classify_instantiation, deadline as deadline_failure};
 use super::imports::{CallState, LinkedComponent};
-use super::long_calls::{LongCallLimiter, Turn};
-use super::ticker::{TICK, Ticker, TickerGuard};
+use super::ticker::{Ticker, TickerGuard};
 use super::waiting::WaitingCalls;
 
 /// Lifting budget on top of the output and the result. Records and lists take more space in the host than in guest
@@ -40,7 +39,7 @@ pub(super) struct InstancePool {
     pub(super) shares: Arc<FairSemaphore>,
     pub(super) waiting: WaitingCalls,
     pub(super) ticker: Ticker,
-    pub(super) long_calls: LongCallLimiter,
+    pub(super) cores: Arc<Cores>,
     pub(super) blobs: OnceLock<Arc<dyn BlobSource>>,
 }
 
@@ -61,8 +60,18 @@ pub(super) struct Permits {
 }
 
 impl PermitSource {
-    /// Waits for the permits of the pack, the tenant and the pool.
-    pub(super) async fn acquire(&self, deadline: Instant) -> Result<Permits, Failure> {
+    /// Waits for the permits of the pack, the tenant and the pool. That spends nothing of `deadline`, but the call is not
+    /// run if it takes longer than what remains.
+    pub(super) async fn acquire(&self, deadline: &Deadline) -> Result<Permits, Failure> {
+        deadline.excluding(self.acquire_until(deadline.instant())).await
+    }
+
+    /// Runs `guest` on the tenant's turns. Returns `None` if it outlasts `deadline`.
+    pub(super) async fn compute<T>(&self, deadline: &Deadline, guest: impl Future<Output = T>) -> Option<T> {
+        self.pool.cores.compute(self.tenant.as_ref(), deadline, guest).await
+    }
+
+    async fn acquire_until(&self, deadline: Instant) -> Result<Permits, Failure> {
         let pool = &self.pool;
         let tenant = self.tenant.as_ref();
         // Acquire the pack's permit first, so that a call waiting for it does not occupy a pool slot.
@@ -73,20 +82,6 @@ impl PermitSource {
         let permit = wait_for("a guest instance", Arc::clone(&pool.permits).acquire_owned(), deadline).await?;
         let permit = permit.expect("the semaphore is never closed");
         Ok(Permits { _running: pool.ticker.enter(), _pool: permit, _share: share, _pack: pack })
-    }
-}
-
-/// Decides at each epoch tick whether a guest goes on.
-pub(super) struct Preemption {
-    deadline: Instant,
-    turn: Turn,
-}
-
-impl Preemption {
-    /// Gives up the guest's turn on a core before it waits for I/O. Returns the deadline of that wait.
-    pub(super) fn yield_turn(&self) -> Instant {
-        self.turn.release();
-        self.deadline
     }
 }
 
@@ -102,28 +97,28 @@ impl Call {
     pub(super) async fn start(
         source: &PermitSource,
         linked: &LinkedComponent,
-        mut state: CallState,
-        deadline: Instant,
+        state: CallState,
+        deadline: &Deadline,
     ) -> Result<Self, Failure> {
         let permits = source.acquire(deadline).await?;
         let limits = state.manifest.limits;
-        state.preemption = Some(Preemption { deadline, turn: source.pool.long_calls.turn(source.tenant.as_ref()) });
         let mut store = Store::new(&source.pool.engine, state);
         store.limiter(|state| &mut state.memory);
         let lifted_bytes_max = usize::try_from(limits.output_bytes + limits.response_bytes).unwrap_or(usize::MAX);
         store.set_hostcall_fuel(lifted_bytes_max.saturating_add(LIFT_OVERHEAD_BYTES));
         store.epoch_deadline_callback(|store| {
-            Ok(match &store.data().preemption {
-                Some(Preemption { deadline, turn }) if !env::has_passed(*deadline) => {
-                    UpdateDeadline::YieldCustom(1, Box::pin(turn.clone().next(*deadline)))
-                }
-                Some(_) | None => UpdateDeadline::Interrupt,
+            let has_time = store.data().deadline.as_ref().is_some_and(|deadline| !deadline.has_passed());
+            Ok(if has_time {
+                UpdateDeadline::YieldCustom(1, Box::pin(yield_once()))
+            } else {
+                UpdateDeadline::Interrupt
             })
         });
-        let result = match begin_segment(store.as_context_mut(), deadline) {
-            Ok(()) => with_deadline(deadline, linked.instantiate_async(&mut store)).await,
-            Err(error) => Some(Err(error)),
+        let instantiation = async {
+            begin_segment(store.as_context_mut(), deadline.clone())?;
+            linked.instantiate_async(&mut store).await
         };
+        let result = source.compute(deadline, instantiation).await;
         match result {
             Some(Ok(connector)) => Ok(Self { store, connector, permits }),
             Some(Err(error)) => Err(classify_instantiation(&error, store.data(), &limits)),
@@ -131,8 +126,8 @@ impl Call {
         }
     }
 
-    /// Releases the instance, and returns the result with the fuel consumed. `result` is `None` if [`with_deadline`]
-    /// timed out.
+    /// Releases the instance, and returns the result with the fuel consumed. `result` is that of
+    /// [`PermitSource::compute`].
     pub(super) fn finish<T>(mut self, result: Option<wasmtime::Result<T>>) -> (Result<T, Failure>, u64) {
         let fuel = end_segment(self.store.as_context_mut());
         let state = self.store.data();
@@ -145,10 +140,8 @@ impl Call {
 }
 
 /// Gives the guest its fuel, its deadline and the rest of the current epoch tick.
-pub(super) fn begin_segment(mut store: StoreContextMut<'_, CallState>, deadline: Instant) -> wasmtime::Result<()> {
-    if let Some(preemption) = &mut store.data_mut().preemption {
-        preemption.deadline = deadline;
-    }
+pub(super) fn begin_segment(mut store: StoreContextMut<'_, CallState>, deadline: Deadline) -> wasmtime::Result<()> {
+    store.data_mut().deadline = Some(deadline);
     store.set_epoch_deadline(1);
     store.set_fuel(store.data().manifest.limits.fuel)
 }
@@ -160,13 +153,10 @@ pub(super) fn charge_fuel(store: &mut StoreContextMut<'_, CallState>, fuel: u64)
     left.map(drop).ok_or_else(|| Trap::OutOfFuel.into())
 }
 
-/// Ends the guest's turn and renews its log budget. Returns the fuel consumed since [`begin_segment`].
+/// Renews the guest's log budget. Returns the fuel consumed since [`begin_segment`].
 pub(super) fn end_segment(mut store: StoreContextMut<'_, CallState>) -> u64 {
     let remaining = store.get_fuel().unwrap_or(0);
     let state = store.data_mut();
-    if let Some(preemption) = &state.preemption {
-        preemption.turn.release();
-    }
     state.renew_log_budget();
     state.manifest.limits.fuel.saturating_sub(remaining)
 }
@@ -174,11 +164,4 @@ pub(super) fn end_segment(mut store: StoreContextMut<'_, CallState>) -> u64 {
 async fn wait_for<T>(resource: &str, permit: impl Future<Output = T>, deadline: Instant) -> Result<T, Failure> {
     let timed_out = |_| Failure::new(FailureClass::NotRun, format!("timed out waiting for {resource}"));
     tokio::time::timeout_at(deadline, permit).await.map_err(timed_out)
-}
-
-/// Awaits `step`, returning `None` on timeout.
-///
-/// The timeout fires two ticks after the deadline, so that a running guest traps first and produces a backtrace.
-pub(super) async fn with_deadline<T>(deadline: Instant, step: impl Future<Output = T>) -> Option<T> {
-    tokio::time::timeout_at(deadline + 2 * TICK, step).await.ok()
 }

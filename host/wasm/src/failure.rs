@@ -109,7 +109,8 @@ fn describe_trap(trap: Trap) -> String {
 /// Formats the guest's backtrace as ` in a, called from b, ..`. Returns an empty string if there is none.
 fn format_backtrace(error: &wasmtime::Error) -> String {
     let Some(backtrace) = error.downcast_ref::<WasmBacktrace>() else { return String::new() };
-    let names: Vec<String> = backtrace.frames().iter().filter_map(|frame| frame.func_name().map(demangle)).collect();
+    let names = backtrace.frames().iter().filter_map(|frame| frame.func_name().map(demangle));
+    let names = Vec::from_iter(names.take(FRAMES_SHOWN_MAX + 1));
     let mut stack = String::new();
     for (index, name) in names.iter().take(FRAMES_SHOWN_MAX).enumerate() {
         stack.push_str(if index == 0 { " in " } else { ", called from " });

@@ -11,22 +11,22 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::{GenerationNumber, GuestLimits, Manifest, Reader};
 use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead};
 use forebay_core::model::tenant::TenantDirectory;
-use forebay_platform::env::{self, Env};
+use forebay_platform::env::Env;
 use forebay_platform::semaphore::FairSemaphore;
 use futures_util::FutureExt;
 use http::header;
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
 use wasmtime::component::Component;
 use wasmtime::{Engine, Store, Trap};
 
-use super::call::{Call, InstancePool, PermitSource, with_deadline};
+use super::call::{Call, InstancePool, PermitSource};
 use super::compile::{Compiler, blocking};
 use super::contract::{Connector, PACKAGE, ReadResponse, VERSION, lower_event, lower_response};
+use super::cores::Cores;
+use super::deadline::Deadline;
 use super::dry_run::DryRunResult;
 use super::failure::describe_denial;
 use super::imports::{CallState, EntryPoint, LinkedComponent, Logging, link};
-use super::long_calls::LongCallLimiter;
 use super::output::validate_reads;
 use super::reads::{DecodedRecords, ReadContext, ReadRequest, replay_reads, validate_records, validate_request};
 use super::run::{JournalSource, Run, Segment};
@@ -75,7 +75,7 @@ impl GuestHost {
             shares: FairSemaphore::new(options.instances_max as usize / 2, TenantDirectory::default()),
             waiting: WaitingCalls::default(),
             ticker: Ticker::start(&engine)?,
-            long_calls: LongCallLimiter::new(options.long_calls_max),
+            cores: Cores::new(options.turns_max),
             blobs: Default::default(),
             engine,
         };
@@ -238,7 +238,7 @@ impl LoadedGeneration {
     }
 
     /// Calls `prepare` if the pack has readers. The first segment of `run` shares `deadline` with this call.
-    pub async fn prepare(&self, invocation: Invocation<'_>, deadline: Instant) -> Result<Vec<RequestedRead>, Failure> {
+    pub async fn prepare(&self, invocation: Invocation<'_>, deadline: Deadline) -> Result<Vec<RequestedRead>, Failure> {
         self.call_prepare(invocation, Logging::Enabled, deadline).await.0
     }
 
@@ -247,26 +247,26 @@ impl LoadedGeneration {
         &self,
         invocation: Invocation<'_>,
         logging: Logging,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> (Result<Vec<RequestedRead>, Failure>, u64) {
         if self.manifest.readers.is_empty() {
             return (Ok(Vec::new()), 0);
         }
         let state = CallState::for_call(&self.manifest, invocation, EntryPoint::Prepare, logging);
         let source = self.permit_source(Some(&invocation.event.tenant));
-        let mut call = match Call::start(&source, self.linked(), state, deadline).await {
+        let mut call = match Call::start(&source, self.linked(), state, &deadline).await {
             Ok(call) => call,
             Err(failure) => return (Err(failure), 0),
         };
         let event = lower_event(invocation, &self.manifest);
         let flow = call.connector.forebay_connector_flow();
-        let result = with_deadline(deadline, flow.call_prepare(&mut call.store, &event, invocation.state)).await;
+        let result = source.compute(&deadline, flow.call_prepare(&mut call.store, &event, invocation.state)).await;
         let (result, fuel) = call.finish(result);
         (result.and_then(|reads| validate_reads(reads, &self.manifest)), fuel)
     }
 
     /// Calls `run` until the flow ends or first awaits a step. A [`Run`] continues from there.
-    pub async fn run(&self, invocation: Invocation<'_>, readings: &[Reading], deadline: Instant) -> Segment {
+    pub async fn run(&self, invocation: Invocation<'_>, readings: &[Reading], deadline: Deadline) -> Segment {
         self.call_run(invocation, readings, Logging::Enabled, deadline).await
     }
 
@@ -275,14 +275,14 @@ impl LoadedGeneration {
         invocation: Invocation<'_>,
         readings: &[Reading],
         logging: Logging,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Segment {
         if let Some(settings) = &self.manifest.forward {
             return forward::run(settings, &self.manifest, invocation.event).into();
         }
         let state = CallState::for_call(&self.manifest, invocation, EntryPoint::Run, logging);
         let source = self.permit_source(Some(&invocation.event.tenant));
-        match Call::start(&source, self.linked(), state, deadline).await {
+        match Call::start(&source, self.linked(), state, &deadline).await {
             Ok(call) => instance::run(call, source, invocation, readings, deadline).await,
             Err(failure) => Err(failure).into(),
         }
@@ -294,13 +294,14 @@ impl LoadedGeneration {
         reader: &Reader,
         keys: &[String],
         context: &ReadContext,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Result<ReadRequest, Failure> {
         let state = CallState::for_read(self.manifest(), self.number(), reader, keys, context, EntryPoint::EncodeRead);
-        let mut call =
-            Call::start(&self.permit_source(context.tenant.as_ref()), self.linked(), state, deadline).await?;
+        let source = self.permit_source(context.tenant.as_ref());
+        let mut call = Call::start(&source, self.linked(), state, &deadline).await?;
         let flow = call.connector.forebay_connector_flow();
-        let result = with_deadline(deadline, flow.call_encode_read(&mut call.store, reader.name.as_str(), keys)).await;
+        let result =
+            source.compute(&deadline, flow.call_encode_read(&mut call.store, reader.name.as_str(), keys)).await;
         validate_request(call.finish(result).0?, reader, self.manifest())
     }
 
@@ -311,25 +312,30 @@ impl LoadedGeneration {
         keys: &[String],
         mut response: ReadResponse,
         context: &ReadContext,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Result<DecodedRecords, Failure> {
         // Cookies may contain credentials.
         response.headers.remove(header::SET_COOKIE);
         let state = CallState::for_read(self.manifest(), self.number(), reader, keys, context, EntryPoint::DecodeRead);
-        let mut call =
-            Call::start(&self.permit_source(context.tenant.as_ref()), self.linked(), state, deadline).await?;
+        let source = self.permit_source(context.tenant.as_ref());
+        let mut call = Call::start(&source, self.linked(), state, &deadline).await?;
         let response = lower_response(&response);
         let flow = call.connector.forebay_connector_flow();
-        let result =
-            with_deadline(deadline, flow.call_decode_read(&mut call.store, reader.name.as_str(), keys, &response))
-                .await;
+        let result = source
+            .compute(&deadline, flow.call_decode_read(&mut call.store, reader.name.as_str(), keys, &response))
+            .await;
         validate_records(call.finish(result).0?, keys, self.manifest())
     }
 
     /// Calls `prepare` and then `run`, with the reads recorded by the original run. The flow logs nothing, in any
     /// segment. The fuel of the result includes that of `prepare`.
-    pub async fn start_dry_run(&self, invocation: Invocation<'_>, reads: &RecordedReads, deadline: Instant) -> Segment {
-        let (requested, fuel) = self.call_prepare(invocation, Logging::Muted, deadline).await;
+    pub async fn start_dry_run(
+        &self,
+        invocation: Invocation<'_>,
+        reads: &RecordedReads,
+        deadline: Deadline,
+    ) -> Segment {
+        let (requested, fuel) = self.call_prepare(invocation, Logging::Muted, deadline.clone()).await;
         let segment = match requested.and_then(|requested| replay_reads(&requested, reads)) {
             Ok(readings) => self.call_run(invocation, &readings, Logging::Muted, deadline).await,
             Err(failure) => Err(failure).into(),
@@ -351,7 +357,7 @@ impl LoadedGeneration {
             Ok(page) => Cursor::new(Origin::Own, page),
             Err(failure) => return DryRunResult { outcome: Err(failure), fuel: 0 },
         };
-        let first = self.start_dry_run(invocation, reads, env::deadline(deadline)).await;
+        let first = self.start_dry_run(invocation, reads, Deadline::after(deadline)).await;
         let mut run = Run::new(cursor, first, GuestLimits { deadline, ..self.manifest.limits });
         run.advance(journal).await;
         DryRunResult { outcome: run.outcome().cloned().unwrap_or(Ok(RunOutcome::Unanswered)), fuel: run.fuel }

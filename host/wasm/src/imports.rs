@@ -17,9 +17,9 @@ use wasmtime::Engine;
 use wasmtime::component::{Component, HasSelf, Linker};
 
 use super::blobs::BlobAccess;
-use super::call::Preemption;
 use super::codecs::{OpenDigests, add_codecs_to_linker};
 use super::contract::{ConnectorPre, clock, config, diagnostics, log, types};
+use super::deadline::Deadline;
 use super::instance::{StepState, add_steps_to_linker};
 use super::limits::MemoryLimiter;
 use super::random::{RandomSeed, Sequences, add_random_to_linker};
@@ -56,8 +56,8 @@ pub(super) struct CallState {
     pub(super) steps: Option<StepState>,
     /// Present only in `run`.
     pub(super) blobs: Option<BlobAccess>,
-    /// Absent in a trial instantiation.
-    pub(super) preemption: Option<Preemption>,
+    /// Of the current segment. Absent in a trial instantiation.
+    pub(super) deadline: Option<Deadline>,
     pub(super) manifest: Arc<Manifest>,
     /// Whether an earlier execution has written the log lines of this segment.
     is_replay: bool,
@@ -146,7 +146,7 @@ impl CallState {
             logging: Logging::Enabled,
             steps: None,
             blobs: None,
-            preemption: None,
+            deadline: None,
             is_replay: false,
             segment: 0,
             log_buffer: LogBuffer::default(),
@@ -260,23 +260,28 @@ impl diagnostics::Host for CallState {
 /// Remaining log budget of a segment, with counters for truncated output.
 struct LogBudget {
     bytes_left: u64,
+    lines_left: u64,
     lines_truncated: u64,
     bytes_truncated: u64,
 }
 
 impl LogBudget {
+    /// Maximum number of lines. The host adds far more to a short line than the line takes from the budget.
+    const LINES_MAX: u64 = 4_096;
+
     fn new(bytes: u64) -> Self {
-        Self { bytes_left: bytes, lines_truncated: 0, bytes_truncated: 0 }
+        Self { bytes_left: bytes, lines_left: Self::LINES_MAX, lines_truncated: 0, bytes_truncated: 0 }
     }
 
     /// Charges `line` to the budget and returns the prefix that fits, or `None` if nothing does.
     fn admit<'line>(&mut self, line: &'line str) -> Option<&'line str> {
         let remaining = usize::try_from(self.bytes_left).unwrap_or(usize::MAX);
-        if remaining == 0 {
+        if remaining == 0 || self.lines_left == 0 {
             self.lines_truncated += 1;
             self.bytes_truncated += line.len() as u64;
             return None;
         }
+        self.lines_left -= 1;
         let prefix_len = line.floor_char_boundary(remaining.min(line.len()));
         let excess = line.len() - prefix_len;
         // Charge one byte for an empty line, or a guest could flood the log for free.
@@ -313,5 +318,7 @@ mod tests {
         let mut budget = LogBudget::new(2);
         let written = (0..10).filter(|_| budget.admit("").is_some()).count();
         assert_eq!((written, budget.lines_truncated), (2, 8));
+        let mut budget = LogBudget::new(1 << 20);
+        assert_eq!((0..10_000).filter(|_| budget.admit("").is_some()).count() as u64, LogBudget::LINES_MAX);
     }
 }

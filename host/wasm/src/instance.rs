@@ -16,14 +16,14 @@ use forebay_core::model::time::Timestamp;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::time::Instant;
 use wasmtime::component::Linker;
 use wasmtime::{AsContextMut, StoreContextMut, WasmBacktrace};
 
 use crate::Invocation;
 use crate::blobs::{BlobAccess, read_blob};
-use crate::call::{Call, PermitSource, Permits, begin_segment, end_segment, with_deadline};
+use crate::call::{Call, PermitSource, Permits, begin_segment, end_segment};
 use crate::contract::{PACKAGE, VERSION, lower_completion, lower_event, lower_readings, steps};
+use crate::deadline::Deadline;
 use crate::failure::{Stop, classify, deadline as deadline_failure};
 use crate::imports::CallState;
 use crate::operation::validate_step;
@@ -70,7 +70,7 @@ struct Pause {
 struct Resumption {
     completion: Completion,
     is_replay: bool,
-    deadline: Instant,
+    deadline: Deadline,
 }
 
 /// The holder's side of a call of `run`.
@@ -95,7 +95,7 @@ pub(super) async fn run(
     source: PermitSource,
     invocation: Invocation<'_>,
     readings: &[Reading],
-    deadline: Instant,
+    deadline: Deadline,
 ) -> Segment {
     let Call { mut store, connector, permits } = call;
     let manifest = Arc::clone(&store.data().manifest);
@@ -142,14 +142,15 @@ pub(super) async fn run(
 
 impl Guest {
     /// Polls the call until the guest awaits a step or ends.
-    async fn execute(mut self: Box<Self>, deadline: Instant) -> Segment {
+    async fn execute(mut self: Box<Self>, deadline: Deadline) -> Segment {
         self.is_paused = false;
-        let stopped = poll_fn(|context| match self.call.poll_unpin(context) {
+        let Self { call, mailbox, source, .. } = &mut *self;
+        let stopped = poll_fn(|context| match call.poll_unpin(context) {
             Poll::Ready(last) => Poll::Ready(Err(last)),
             // Without a pause, the guest has yielded at an epoch tick or reads a blob, and will wake the task.
-            Poll::Pending => self.mailbox.lock().pause.take().map_or(Poll::Pending, |pause| Poll::Ready(Ok(pause))),
+            Poll::Pending => mailbox.lock().pause.take().map_or(Poll::Pending, |pause| Poll::Ready(Ok(pause))),
         });
-        match with_deadline(deadline, stopped).await {
+        match source.compute(&deadline, stopped).await {
             Some(Ok(Pause { commands, fuel, linear_memory_bytes })) => {
                 self.is_paused = true;
                 self.linear_memory_bytes = linear_memory_bytes;
@@ -166,16 +167,16 @@ impl Instance for Guest {
         mut self: Box<Self>,
         completion: Completion,
         is_replay: bool,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> BoxFuture<'static, Segment> {
         Box::pin(async move {
             if self.permits.is_none() {
-                match self.source.acquire(deadline).await {
+                match self.source.acquire(&deadline).await {
                     Ok(permits) => self.permits = Some(permits),
                     Err(failure) => return Err(failure).into(),
                 }
             }
-            self.mailbox.lock().resumption = Some(Resumption { completion, is_replay, deadline });
+            self.mailbox.lock().resumption = Some(Resumption { completion, is_replay, deadline: deadline.clone() });
             self.execute(deadline).await
         })
     }

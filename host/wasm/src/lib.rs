@@ -1,7 +1,7 @@
 //! Builds, validates and runs packs as WebAssembly components. No other crate uses wasmtime.
 //!
 //! Invariants:
-//! - Every call runs in a fresh instance with size limits, and with a fuel limit and a wall-clock deadline between
+//! - Every call runs in a fresh instance with size limits, and with a fuel limit and a deadline between
 //!   two awaits. A failed call affects only its own store.
 //! - A guest can access only what its manifest declares.
 //! - The same event, state, journal and generation always produce the same output.
@@ -13,6 +13,8 @@ mod check;
 mod codecs;
 mod compile;
 mod contract;
+mod cores;
+mod deadline;
 mod dry_run;
 mod engine;
 mod failure;
@@ -22,7 +24,6 @@ mod imports;
 mod instance;
 mod limits;
 mod log_buffer;
-mod long_calls;
 mod manifest;
 mod operation;
 mod origin;
@@ -62,11 +63,12 @@ pub use self::check::ComponentInterfaces;
 pub use self::codecs::{decode_text, is_plain_json};
 pub use self::compile::{CompileLimits, compiler_entry_point};
 pub use self::contract::ReadResponse;
+pub use self::cores::turns_max;
+pub use self::deadline::Deadline;
 pub use self::dry_run::{DryRunResult, Outcome, ignored_digest};
 pub use self::forward::FORWARD_BYTES_MAX;
 pub use self::generation::{GuestHost, GuestUsage, LoadedGeneration};
 pub use self::log_buffer::LogBuffer;
-pub use self::long_calls::long_calls_max;
 pub use self::manifest::{MANIFEST_SCHEMA, PRESETS, latest_tick, next_tick, parse_manifest, verify_names};
 pub use self::operation::describe_operation;
 pub use self::package::PACK_BYTES_MAX;
@@ -84,8 +86,8 @@ pub struct GuestOptions {
     pub instances_max: u32,
     /// Maximum number of instances that wait for a step, in addition.
     pub parked_max: u32,
-    /// Maximum number of calls running past their first epoch tick. Should be less than the number of guest threads.
-    pub long_calls_max: usize,
+    /// Maximum number of guests that compute at once. Should be less than the number of guest threads.
+    pub turns_max: usize,
     /// Largest memory limit that a manifest may request, in bytes.
     pub memory_bytes_max: u64,
     /// Limits on each compilation. A pack that exceeds them is rejected.

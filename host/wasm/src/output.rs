@@ -2,7 +2,7 @@
 //!
 //! Output that passes validation can always be stored and sent.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::time::Duration;
 
@@ -109,9 +109,8 @@ pub(super) fn validate_json(bytes: Vec<u8>, what: fmt::Arguments<'_>, manifest: 
             "{what} is {size} bytes, which exceeds {limit}: pass a reference to the data, or raise `limits.response_kib`"
         )));
     }
-    // Merely skipping over the value would accept text that its readers cannot parse, such as very deep nesting.
-    match serde_json::from_slice::<serde_json::Value>(&bytes) {
-        Ok(_) => Ok(bytes.into()),
+    match forebay_core::json::check(&bytes) {
+        Ok(()) => Ok(bytes.into()),
         Err(error) => Err(bad_output(format!("{what} is not valid JSON: {error}"))),
     }
 }
@@ -231,6 +230,7 @@ pub(super) fn validate_reads(
         return Err(bad_output(format!("requested {key_count} keys (maximum {KEYS_PER_EVENT_MAX} per event)")));
     }
     let mut merged: Vec<RequestedRead> = Vec::new();
+    let mut seen = HashSet::new();
     for read in reads {
         let reader = &find_reader(&read.reader, manifest)?.name;
         let index = match merged.iter().position(|request| request.reader == *reader) {
@@ -247,7 +247,7 @@ pub(super) fn validate_reads(
                     "key for reader `{reader}` is {bytes} bytes long (expected 1 to {READ_KEY_BYTES_MAX})"
                 )));
             }
-            if !merged[index].keys.contains(&key) {
+            if seen.insert((index, key.clone())) {
                 merged[index].keys.push(key);
             }
         }

@@ -3,21 +3,24 @@
 use forebay_core::model::event::Header;
 use forebay_core::model::message::limits::HEADERS_MAX;
 use forebay_core::model::step::StepResponse;
+use http::header::CONTENT_TYPE;
 use http::{HeaderName, HeaderValue};
 
 /// Maximum size of all names and values together. Proxies commonly reject more.
 const HEADER_BYTES_MAX: usize = 16 * 1_024;
-/// Headers that describe the connection or the framing, which only the server knows.
-const SERVER_HEADERS: [&str; 9] = [
-    "connection",
-    "content-length",
-    "keep-alive",
-    "proxy-authenticate",
-    "proxy-connection",
-    "te",
-    "trailer",
-    "transfer-encoding",
-    "upgrade",
+/// The headers that affect nothing but their own response (ANS-3).
+///
+/// All tenants share the origin, and browsers and proxies act on an open-ended set of names, many of which begin with
+/// `x-`. The last four are those that providers ask for.
+const ALLOWED_HEADERS: [&str; 8] = [
+    "content-type",
+    "content-language",
+    "content-disposition",
+    "retry-after",
+    "validation-token",
+    "x-adobesign-clientid",
+    "x-hook-secret",
+    "x-slack-no-retry",
 ];
 
 /// Checks that a response can be sent, and converts its header names to lowercase.
@@ -49,11 +52,16 @@ fn check_header(name: &str, value: Vec<u8>) -> Result<Header, String> {
     let Ok(name) = HeaderName::from_bytes(name.as_bytes()) else {
         return Err("has an invalid header name: use letters, digits and `-`".to_owned());
     };
-    if SERVER_HEADERS.contains(&name.as_str()) {
-        return Err(format!("sets the header `{name}`, which only the server may set: remove it"));
-    }
     if HeaderValue::from_bytes(&value).is_err() {
         return Err(format!("has a line break or another control character in the header `{name}`"));
+    }
+    if !ALLOWED_HEADERS.contains(&name.as_str()) {
+        let allowed = ALLOWED_HEADERS.join(", ");
+        return Err(format!("sets the header `{name}`, which only the server may set: use only {allowed}"));
+    }
+    // A browser applies the headers inside the parts of `multipart/x-mixed-replace`, including `set-cookie`.
+    if name == CONTENT_TYPE && String::from_utf8_lossy(&value).to_ascii_lowercase().contains("multipart/") {
+        return Err("has a multipart content type, whose parts could set any header: use another".to_owned());
     }
     Ok(Header { name: name.as_str().to_owned(), value: value.into() })
 }

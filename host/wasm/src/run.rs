@@ -10,14 +10,12 @@ use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::journal::{Completion, Cursor, Next, PAGE_STEPS, StartError, Step, StepEntry, StepOutcome};
 use forebay_core::model::pack::GuestLimits;
 use forebay_core::model::step::{Operation, StepKind};
-use forebay_platform::env;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
-use tokio::time::Instant;
 
 use crate::operation::describe_operation;
 use crate::output::bad_output;
-use crate::{Outcome, RunOutcome};
+use crate::{Deadline, Outcome, RunOutcome};
 
 /// What a guest did between two awaits.
 pub struct Segment {
@@ -60,7 +58,7 @@ pub trait Instance: Send {
         self: Box<Self>,
         completion: Completion,
         is_replay: bool,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> BoxFuture<'static, Segment>;
 
     /// Releases the permits of a running call until the next [`Self::resume`].
@@ -206,7 +204,7 @@ impl Run {
         let Some(SegmentEnd::Awaits(instance)) = self.guest.take() else { unreachable!("the guest has not ended") };
         // A long replay never waits for anything, and must not keep its thread from other runs.
         tokio::task::consume_budget().await;
-        let deadline = env::deadline(self.limits.deadline);
+        let deadline = Deadline::after(self.limits.deadline);
         let segment = instance.resume(completion, self.cursor.replaying().is_some(), deadline).await;
         self.fuel += segment.fuel;
         (self.commands, self.guest) = (segment.commands, Some(segment.end));

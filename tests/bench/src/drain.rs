@@ -158,6 +158,7 @@ pub(super) fn manifest(queue: &Queue) -> Manifest {
         forward: None,
         schedules: Vec::new(),
         flows: Vec::new(),
+        api: Default::default(),
         connections: Vec::new(),
     }
 }

@@ -19,7 +19,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_testkit::github::push_body;
 use forebay_wasm::{
-    CompileLimits, GuestHost, GuestOptions, Invocation, LoadedGeneration, PackFile, SegmentEnd, long_calls_max,
+    CompileLimits, Deadline, GuestHost, GuestOptions, Invocation, LoadedGeneration, PackFile, SegmentEnd, turns_max,
 };
 use serde::Serialize;
 use tokio::runtime::{Builder, Handle};
@@ -129,7 +129,7 @@ fn options(cache: PathBuf) -> GuestOptions {
         cache_dir: cache,
         instances_max: 64,
         parked_max: 0,
-        long_calls_max: long_calls_max(),
+        turns_max: turns_max(),
         memory_bytes_max: 64 * 1024 * 1024,
         compile_limits: CompileLimits::DEFAULT,
     }
@@ -169,10 +169,10 @@ fn event(pack: &PackFile, headers: &[(&str, &str)], body: Vec<u8>) -> Event {
 }
 
 async fn host_flow(generation: &LoadedGeneration, event: &Event) -> anyhow::Result<()> {
-    let deadline = env::deadline(DEADLINE);
+    let deadline = Deadline::after(DEADLINE);
     let to_anyhow = |failure: forebay_core::model::failure::Failure| anyhow::anyhow!("{failure}");
     let invocation = Invocation::new(event, 1);
-    generation.prepare(invocation, deadline).await.map_err(to_anyhow)?;
+    generation.prepare(invocation, deadline.clone()).await.map_err(to_anyhow)?;
     match generation.run(invocation, &[], deadline).await.end {
         SegmentEnd::Ended(outcome) => outcome.map(drop).map_err(to_anyhow),
         SegmentEnd::Awaits(_) => Ok(()),

@@ -2,11 +2,12 @@
 //!
 //! Each scenario gets a new host with default settings. Well-behaved tenants have clients that each submit a message or
 //! a webhook, and wait until it has reached the receiver. Latency covers all of that, including retries. Other clients
-//! read from the API.
+//! read from the API. The quiet tenant also runs a flow that computes for 50 ms between two steps, while one of the hostile
+//! tenants has hundreds that loop.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use forebay_testkit::hostile::{Attack, HostileTenant, unanswered_resolver};
 use forebay_testkit::http::Connection;
 use forebay_testkit::receiver::{Receiver, Reply};
 use forebay_testkit::tenant::{Target, Tenant};
+use forebay_wasm::PackFile;
 use http::{Request, StatusCode};
 use http_body_util::Full;
 use parking_lot::Mutex;
@@ -45,6 +47,16 @@ const HEAD_START: Duration = Duration::from_secs(5);
 const REMINDERS: usize = 100;
 const DAY_MS: u64 = 86_400_000;
 const PUSH_BYTES: usize = 6_900;
+const COMPUTATION: Duration = Duration::from_millis(50);
+/// Only the deadline ends a loop in this pack.
+const FLOWS_MANIFEST: &str = "
+name = 'flows'
+version = '1'
+imports = ['config', 'clock', 'random', 'log']
+destinations = ['api']
+limits = { fuel = 1_000_000_000_000 }
+routes = [{ path = 'flows', verify = 'plain' }]
+";
 const ADMIN_TOKEN: &str = "benchmark-admin-token";
 
 #[derive(Debug, Args)]
@@ -52,6 +64,12 @@ pub(super) struct Arguments {
     /// Path of the github example pack
     #[arg(long, value_name = "FILE")]
     pack: PathBuf,
+    /// Path of the scripted test pack
+    #[arg(long, value_name = "FILE")]
+    scripted: PathBuf,
+    /// Number of the hostile tenants whose flows loop
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    looping: usize,
     /// Duration of each scenario
     #[arg(long, value_name = "N", default_value_t = 30, value_parser = clap::value_parser!(u64).range(2..=3_600))]
     seconds: u64,
@@ -79,14 +97,16 @@ enum Workload {
     Sends,
     Webhooks,
     Reads,
+    Flows,
 }
 
-const WORKLOADS: [Workload; 3] = [Workload::Sends, Workload::Webhooks, Workload::Reads];
+const BUSY_WORKLOADS: [Workload; 3] = [Workload::Sends, Workload::Webhooks, Workload::Reads];
+const QUIET_WORKLOADS: [Workload; 4] = [Workload::Sends, Workload::Webhooks, Workload::Reads, Workload::Flows];
 
 #[derive(Debug, Serialize)]
 struct Scenario {
     neighbours: Neighbours,
-    services: [Service; 3],
+    services: [Service; 4],
     /// Anonymous memory after half of the time, and at the end. These differ little if memory is bounded.
     anonymous_mib: [u64; 2],
     peak_resident_mib: u64,
@@ -106,8 +126,9 @@ struct Service {
 
 pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
     let machine = Machine::detect();
-    let busy = measure(&args, Neighbours::Busy, env).await?;
-    let hostile = measure(&args, Neighbours::Hostile, env).await?;
+    let mut rounds = None;
+    let busy = measure(&args, Neighbours::Busy, &mut rounds, env).await?;
+    let hostile = measure(&args, Neighbours::Hostile, &mut rounds, env).await?;
     if args.json {
         println!("{:#}", json!({"machine": machine, "database": args.database, "scenarios": [busy, hostile]}));
         return Ok(());
@@ -129,12 +150,18 @@ pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
         );
     }
     for (attack, (accepted, refused)) in &hostile.attacks {
-        println!("  attack   {attack:<17} {accepted:>5} accepted, {refused:>5} refused");
+        println!("  attack   {attack:<19} {accepted:>5} accepted, {refused:>5} refused");
     }
     Ok(())
 }
 
-async fn measure(args: &Arguments, neighbours: Neighbours, env: &Env) -> anyhow::Result<Scenario> {
+/// `rounds` is the computation of the quiet tenant's flow, which the first scenario determines.
+async fn measure(
+    args: &Arguments,
+    neighbours: Neighbours,
+    rounds: &mut Option<u64>,
+    env: &Env,
+) -> anyhow::Result<Scenario> {
     eprintln!("  measuring beside {neighbours:?} tenants for {} s", args.seconds);
     let arrivals = Arrivals::start().await?;
     let server = start_server(args.database)?;
@@ -143,9 +170,10 @@ async fn measure(args: &Arguments, neighbours: Neighbours, env: &Env) -> anyhow:
         settings += &format!("database.url = {:?}\n", server.create_database()?);
     }
     settings += "publish = { allow_networks = ['127.0.0.0/8'], tenant_networks = ['127.0.0.0/8'] }\n";
-    settings += &destination("notifications", arrivals.receiver.address, "");
+    settings += &["notifications", "api"].map(|name| destination(name, arrivals.receiver.address, "")).concat();
     let binary = args.binary.clone().unwrap_or(std::env::current_exe()?.with_file_name("forebay"));
     let mut deployment = Deployment::new(binary, vec![args.pack.clone()], &settings)?;
+    deployment.host.packs.push(write_flows_pack(&args.scripted, deployment.path())?);
     deployment.host.env.push(("LD_PRELOAD", unanswered_resolver(deployment.path())?.display().to_string()));
     let host = deployment.host.start(env).await?;
     let (intake, admin) = (deployment.host.intake, deployment.host.admin);
@@ -156,14 +184,20 @@ async fn measure(args: &Arguments, neighbours: Neighbours, env: &Env) -> anyhow:
     }
     let quiet = tenants.remove(0);
     arrivals.add_destination(&quiet).await?;
+    let rounds = match *rounds {
+        Some(rounds) => rounds,
+        None => *rounds.insert(calibrate(&quiet, &arrivals, env).await?),
+    };
 
     let (mut busy, mut hostile) = (Vec::new(), Vec::new());
-    for tenant in tenants {
+    for (number, tenant) in tenants.into_iter().enumerate() {
         if neighbours == Neighbours::Hostile {
-            hostile.push(HostileTenant::start(tenant, &Attack::ALL).await?);
+            let mut attacks = [&Attack::HOLDING[..], &[Attack::PaddedResponses, Attack::ExpandingCredential]].concat();
+            attacks.extend((number < args.looping).then_some(Attack::LoopingFlows));
+            hostile.push(HostileTenant::start(tenant, &attacks).await?);
         } else {
             arrivals.add_destination(&tenant).await?;
-            busy.push(Clients::start_all(&tenant, BUSY_CLIENTS, &arrivals, env));
+            busy.push(Clients::start_all(&tenant, BUSY_WORKLOADS, BUSY_CLIENTS, rounds, &arrivals, env));
         }
     }
     env::sleep(HEAD_START).await;
@@ -173,7 +207,7 @@ async fn measure(args: &Arguments, neighbours: Neighbours, env: &Env) -> anyhow:
     quiet.call("POST", "messages", &json!({"messages": Vec::from_iter((0..REMINDERS).map(reminder))})).await?;
 
     let duration = Duration::from_secs(args.seconds);
-    let clients = Clients::start_all(&quiet, QUIET_CLIENTS, &arrivals, env);
+    let clients = Clients::start_all(&quiet, QUIET_WORKLOADS, QUIET_CLIENTS, rounds, &arrivals, env);
     let mut anonymous_mib = [0; 2];
     for sample in &mut anonymous_mib {
         env::sleep(duration / 2).await;
@@ -191,6 +225,35 @@ async fn measure(args: &Arguments, neighbours: Neighbours, env: &Env) -> anyhow:
     Ok(Scenario { neighbours, services, anonymous_mib, peak_resident_mib, attacks })
 }
 
+fn write_flows_pack(scripted: &Path, directory: &Path) -> anyhow::Result<PathBuf> {
+    let path = directory.join("flows.fpk");
+    let component = PackFile::parse(&std::fs::read(scripted)?)?.component;
+    std::fs::write(&path, PackFile::encode(FLOWS_MANIFEST, &component)?)?;
+    Ok(path)
+}
+
+/// Returns the webhook of a flow that computes between two steps, the second of which carries `key`.
+fn flow_request(tenant: &Tenant, key: &str, rounds: u64) -> anyhow::Result<Request<Full<Bytes>>> {
+    let ops = json!([{"call": {"path": "/"}}, {"compute": rounds}, {"call": {"path": format!("/{key}")}}]);
+    Ok(Request::post(format!("/in/{}/flows", tenant.name)).body(json!({"ops": ops}).to_string().into())?)
+}
+
+/// Returns the rounds that take [`COMPUTATION`] on an idle host.
+async fn calibrate(tenant: &Tenant, arrivals: &Arrivals, env: &Env) -> anyhow::Result<u64> {
+    const ROUNDS: u64 = 500_000_000;
+    let time = async |rounds| {
+        let arrival = arrivals.expect("calibration");
+        let started_at = env.clock.monotonic();
+        Connection::open(tenant.target.intake).await?.send(flow_request(tenant, "calibration", rounds)?).await?;
+        arrival.await?;
+        anyhow::Ok(env.clock.monotonic() - started_at)
+    };
+    // The first flow waits until the pack is compiled.
+    time(0).await?;
+    let computation = time(ROUNDS).await?.saturating_sub(time(0).await?);
+    Ok((ROUNDS as f64 * COMPUTATION.div_duration_f64(computation)) as u64)
+}
+
 /// The receiver of well-behaved tenants, which tells each client when its message has arrived.
 struct Arrivals {
     receiver: Receiver,
@@ -202,8 +265,9 @@ impl Arrivals {
         let waiting = Arc::<Mutex<HashMap<String, oneshot::Sender<()>>>>::default();
         let clients = waiting.clone();
         let receiver = Receiver::start(move |request| {
-            // The host prefixes the idempotency key with its owner.
-            if let Some(client) = request.id.rsplit(':').next().and_then(|key| clients.lock().remove(key)) {
+            // The host prefixes the idempotency key with its owner. A flow puts its key into the path.
+            let keys = [request.id.rsplit(':').next(), request.path.rsplit('/').next()];
+            if let Some(client) = keys.into_iter().flatten().find_map(|key| clients.lock().remove(key)) {
                 let _ = client.send(());
             }
             Reply::Delayed(RESPONSE_TIME)
@@ -241,15 +305,26 @@ struct Observations {
 }
 
 impl Clients {
-    fn start_all(tenant: &Tenant, count: usize, arrivals: &Arc<Arrivals>, env: &Env) -> [Self; 3] {
-        WORKLOADS.map(|workload| {
+    fn start_all<const N: usize>(
+        tenant: &Tenant,
+        workloads: [Workload; N],
+        count: usize,
+        rounds: u64,
+        arrivals: &Arc<Arrivals>,
+        env: &Env,
+    ) -> [Self; N] {
+        workloads.map(|workload| {
             let observations = Arc::<Mutex<Observations>>::default();
             let start = |number| {
                 let (tenant, observations) = (tenant.clone(), observations.clone());
-                let client = Client { tenant, workload, number, observations, connection: None };
+                let client = Client { tenant, workload, number, rounds, observations, connection: None };
                 AbortOnDropHandle::new(env::spawn("client", client.run(arrivals.clone(), env.clone())))
             };
-            let count = if workload == Workload::Reads { READERS } else { count };
+            let count = match workload {
+                Workload::Sends | Workload::Webhooks => count,
+                Workload::Reads => READERS,
+                Workload::Flows => 1,
+            };
             let tasks = (0..count).map(start).collect();
             Self { workload, observations, _tasks: tasks }
         })
@@ -276,6 +351,8 @@ struct Client {
     tenant: Tenant,
     workload: Workload,
     number: usize,
+    /// What a flow computes.
+    rounds: u64,
     observations: Arc<Mutex<Observations>>,
     connection: Option<Connection>,
 }
@@ -296,6 +373,7 @@ impl Client {
                     (tenant.target.admin, tenant.send_request(&message)?)
                 }
                 Workload::Webhooks => (tenant.target.intake, tenant.webhook_request(&key, push.clone())?),
+                Workload::Flows => (tenant.target.intake, flow_request(tenant, &key, self.rounds)?),
                 Workload::Reads => (tenant.target.admin, tenant.request("GET", "destinations", Bytes::new())?),
             };
             let arrival = (workload != Workload::Reads).then(|| arrivals.expect(&key));

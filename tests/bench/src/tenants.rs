@@ -20,12 +20,11 @@ use forebay_inbound::execute::{ExecuteOptions, ExecutorDeps, Flow, Generations, 
 use forebay_inbound::service::WorkItemService;
 use forebay_platform::env::{self, Env};
 use forebay_supervisor::Pool;
-use forebay_wasm::{FlowOutput, Invocation, RunOutcome, Segment};
+use forebay_wasm::{Deadline, FlowOutput, Invocation, RunOutcome, Segment};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use serde::Serialize;
 use tokio::runtime::{Handle, Runtime};
-use tokio::time::Instant;
 
 use super::drain::manifest;
 use super::queue::{self, Database, Queue, StoreArguments};
@@ -144,11 +143,11 @@ impl Flow for BusyFlow {
         &self.manifest
     }
 
-    fn prepare<'a>(&'a self, _: Invocation<'a>, _: Instant) -> BoxFuture<'a, Result<Vec<RequestedRead>, Failure>> {
+    fn prepare<'a>(&'a self, _: Invocation<'a>, _: Deadline) -> BoxFuture<'a, Result<Vec<RequestedRead>, Failure>> {
         ready(Ok(Vec::new())).boxed()
     }
 
-    fn run<'a>(&'a self, _: Invocation<'a>, _: &'a [Reading], _: Instant) -> BoxFuture<'a, Segment> {
+    fn run<'a>(&'a self, _: Invocation<'a>, _: &'a [Reading], _: Deadline) -> BoxFuture<'a, Segment> {
         let end = self.env.clock.monotonic() + self.duration;
         while self.env.clock.monotonic() < end {
             std::hint::spin_loop();

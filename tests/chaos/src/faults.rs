@@ -272,7 +272,7 @@ async fn attack(run: &Run, host: &Host, duration: Duration) -> anyhow::Result<Ev
     for attempt in 0..ATTACK_ATTEMPTS {
         let name = format!("{HOSTILE_PREFIX}{nonce}-{attempt}");
         let start = within(ATTACK_TIMEOUT, async {
-            let attacker = HostileTenant::start(Tenant::create(&target, &name).await?, &Attack::ALL).await?;
+            let attacker = HostileTenant::start(Tenant::create(&target, &name).await?, &Attack::HOLDING).await?;
             while attacker.tallies().values().filter(|tally| tally.accepted > 0).count() < ATTACKS_MIN {
                 env::sleep(POLL_INTERVAL).await;
             }

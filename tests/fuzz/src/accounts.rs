@@ -17,7 +17,7 @@ use crate::keys::{ELEMENTS_MAX, assert_key};
 use crate::{Subject, route, sample, split_lines};
 
 /// The properties above, and their seeds.
-pub const SUBJECT: Subject = Subject { check, seeds };
+pub const SUBJECT: Subject = Subject::new(check, seeds);
 
 static ROUTE: LazyLock<Route> = LazyLock::new(|| {
     route("verify = 'github'\napp = 'crm'\nevent_list = { pointer = '/e' }\naccount = { pointer = '/a' }")

@@ -10,7 +10,7 @@ use forebay_core::model::signal::{CallbackToken, SignalAddress};
 use crate::Subject;
 
 /// The properties above, and their seeds.
-pub const SUBJECT: Subject = Subject { check, seeds };
+pub const SUBJECT: Subject = Subject::new(check, seeds);
 
 const BASE: &str = "https://hooks.example";
 

@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 use crate::{Subject, split_lines};
 
 /// The properties above, and their seeds.
-pub const SUBJECT: Subject = Subject { check, seeds };
+pub const SUBJECT: Subject = Subject::new(check, seeds);
 
 const SAFE_INTEGER_MAX: u64 = (1 << 53) - 1;
 

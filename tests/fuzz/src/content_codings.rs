@@ -3,7 +3,7 @@
 //! The input is a line with a `Content-Encoding`, and bytes. These are tried as an encoded body, and as content to encode.
 //!
 //! - Whatever a body expands to, it comes in small chunks, and the reader can stop. A decoder that ran ahead would exceed
-//!   the fuzzer's limits on time and memory.
+//!   the limits on time and memory.
 //! - The content does not depend on how the network has divided the body.
 //! - Encoded content is restored. If the body is cut short, no part of the content passes for the whole.
 
@@ -23,7 +23,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use crate::{Subject, split_lines};
 
 /// The properties above, and their seeds.
-pub const SUBJECT: Subject = Subject { check, seeds };
+pub const SUBJECT: Subject = Subject::new(check, seeds).with_memory_mib(48);
 
 /// The reader stops after this much content.
 const CONTENT_BYTES_MAX: usize = 256 * 1024;
@@ -72,7 +72,7 @@ async fn receive(header: &str, body: &[u8], pieces: usize) -> Result<Vec<u8>, Bo
     };
     let read = async {
         let response = sender.send_request(Request::new(Empty::<Bytes>::new())).await.unwrap();
-        let mut body = DecodedBody::wrap(response).into_body();
+        let mut body = DecodedBody::wrap(None, response).into_body();
         let mut content = Vec::new();
         while content.len() < CONTENT_BYTES_MAX
             && let Some(chunk) = body.chunk().await?
@@ -120,6 +120,9 @@ fn seeds() -> Vec<Vec<u8>> {
     // Each block repeats one byte 128 Ki times. Three codings can hold far more of them than any reader accepts.
     let bomb = [&[0x28, 0xb5, 0x2f, 0xfd, 0, 0x38][..], &[2, 0, 0x10, b'x'].repeat(20_000)].concat();
     seeds.push(seed("zstd, gzip, gzip", &block_on(encode("gzip, gzip", &bomb)).unwrap()));
+    // Five bytes hold four empty blocks, for each of which a decoder may build its tables.
+    let padded = [&b"\x1f\x8b\x08\0\0\0\0\0\0\0"[..], &[0x02, 0x08, 0x20, 0x80, 0].repeat(200_000)].concat();
+    seeds.push(seed("gzip, gzip", &block_on(encode("gzip", &padded)).unwrap()));
     seeds.push(seed("deflate", b"\x01\x02\0\xfd\xffhi"));
     seeds.push(seed("UTF-8, identity", text));
     seeds.push(seed("zstd, zstd", b""));

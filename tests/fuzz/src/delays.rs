@@ -17,7 +17,7 @@ use http::{HeaderValue, StatusCode};
 use crate::{NOW, Subject, parse_headers, split_lines};
 
 /// The properties above, and their seeds.
-pub const SUBJECT: Subject = Subject { check, seeds };
+pub const SUBJECT: Subject = Subject::new(check, seeds);
 
 /// Larger numbers are Unix times.
 const SECONDS_MAX: u64 = 999_999_999;

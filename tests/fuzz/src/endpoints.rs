@@ -13,7 +13,7 @@ use url::Url;
 use crate::{Subject, split_lines};
 
 /// The properties above, and their seeds.
-pub const SUBJECT: Subject = Subject { check, seeds };
+pub const SUBJECT: Subject = Subject::new(check, seeds);
 
 fn check(input: &[u8]) -> bool {
     let Some(([template, value], _)) = split_lines(input) else { return false };

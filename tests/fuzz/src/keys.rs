@@ -19,7 +19,7 @@ use serde_json::Value;
 use crate::{Subject, route, sample, split_lines};
 
 /// The properties above, and their seeds.
-pub const SUBJECT: Subject = Subject { check, seeds };
+pub const SUBJECT: Subject = Subject::new(check, seeds);
 
 /// Intake keeps the rest of a longer batch in one event.
 pub(crate) const ELEMENTS_MAX: usize = 5_000;

@@ -4,6 +4,8 @@
 //! seeds and on random mutations of them, which needs no instrumented build. `make campaign NAME=fuzz` drives the
 //! [`TARGETS`], which group related subjects, with libFuzzer.
 //!
+//! Every subject also fails if a small input buys much work (SHR-8). See [`Subject::check`].
+//!
 //! After fixing a bug that a target has found, add the input to the subject's seeds, without its first byte.
 
 pub mod accounts;
@@ -12,6 +14,7 @@ pub mod codecs;
 pub mod content_codings;
 pub mod delays;
 pub mod endpoints;
+pub mod json;
 pub mod keys;
 pub mod links;
 pub mod manifests;
@@ -21,16 +24,28 @@ pub mod redirects;
 pub mod response_rules;
 pub mod signatures;
 pub mod sigv4;
+pub mod token_requests;
 pub mod token_responses;
 pub mod url_mapping;
 pub mod urls;
+
+use std::time::Duration;
 
 use forebay_core::model::pack::{GenerationNumber, Route};
 use forebay_core::model::time::Timestamp;
 use forebay_inbound::intake::Sample;
 use http::{HeaderMap, HeaderName, HeaderValue};
+use rustix::time::{ClockId, clock_gettime};
 
 const NOW: Timestamp = Timestamp::from_millis(1_800_000_000_000);
+
+/// The memory that a subject may hold at once, unless it declares more.
+const MEMORY_MIB_MAX: u64 = 8;
+/// The allocations that any input may cause, and those for each of its bytes. Most quadratic loops allocate.
+const ALLOCATIONS_MAX: u64 = 100_000;
+const ALLOCATIONS_PER_BYTE_MAX: u64 = 100;
+/// Catches the loops that do not. It is the thread's CPU time, which does not depend on the load of the machine.
+const CPU_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// The targets. `FUZZ_TARGETS` in the Makefile lists their names.
 pub const TARGETS: [Target; 8] = [
@@ -39,17 +54,46 @@ pub const TARGETS: [Target; 8] = [
     Target { name: "packs", subjects: &[manifests::SUBJECT, pack_files::SUBJECT] },
     Target { name: "urls", subjects: &[urls::SUBJECT, url_mapping::SUBJECT, redirects::SUBJECT] },
     Target { name: "responses", subjects: &[delays::SUBJECT, response_rules::SUBJECT] },
-    Target { name: "decoding", subjects: &[content_codings::SUBJECT, codecs::SUBJECT] },
-    Target { name: "oauth", subjects: &[token_responses::SUBJECT, endpoints::SUBJECT, links::SUBJECT] },
+    Target { name: "decoding", subjects: &[content_codings::SUBJECT, codecs::SUBJECT, json::SUBJECT] },
+    Target {
+        name: "oauth",
+        subjects: &[token_responses::SUBJECT, endpoints::SUBJECT, links::SUBJECT, token_requests::SUBJECT],
+    },
     Target { name: "sigv4", subjects: &[sigv4::SUBJECT] },
 ];
 
 /// The properties of one parser, and the inputs from which the search for a violation starts.
 pub struct Subject {
-    /// Asserts the properties. Returns whether the input is valid, so that tests can tell that both cases occur.
-    pub check: fn(&[u8]) -> bool,
+    properties: fn(&[u8]) -> bool,
+    memory_mib_max: u64,
     /// Returns the initial corpus.
     pub seeds: fn() -> Vec<Vec<u8>>,
+}
+
+impl Subject {
+    const fn new(properties: fn(&[u8]) -> bool, seeds: fn() -> Vec<Vec<u8>>) -> Self {
+        Self { properties, memory_mib_max: MEMORY_MIB_MAX, seeds }
+    }
+
+    /// For a decoder whose own limit on memory is higher.
+    const fn with_memory_mib(self, memory_mib_max: u64) -> Self {
+        Self { memory_mib_max, ..self }
+    }
+
+    /// Asserts the properties, and the limits on memory, allocations and CPU time, which include the reference
+    /// implementation's. Returns whether the input is valid, so that tests can tell that both cases occur.
+    pub fn check(&self, input: &[u8]) -> bool {
+        let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap();
+        let started = cpu_time();
+        let mut is_valid = false;
+        let allocated = allocation_counter::measure(|| is_valid = (self.properties)(input));
+        let elapsed = cpu_time() - started;
+        let allocations_max = ALLOCATIONS_MAX + ALLOCATIONS_PER_BYTE_MAX * input.len() as u64;
+        assert!(allocated.bytes_max <= self.memory_mib_max << 20, "held {} bytes at once", allocated.bytes_max);
+        assert!(allocated.count_total <= allocations_max, "allocated {} times", allocated.count_total);
+        assert!(elapsed <= CPU_TIME_MAX, "computed for {elapsed:?}");
+        is_valid
+    }
 }
 
 /// Subjects that are fuzzed together. The first byte of an input selects one of them.
@@ -63,7 +107,7 @@ impl Target {
     /// Asserts the properties of the subject that `input` selects.
     pub fn check(&self, input: &[u8]) {
         if let Some((selector, input)) = input.split_first() {
-            (self.subjects[usize::from(*selector) % self.subjects.len()].check)(input);
+            self.subjects[usize::from(*selector) % self.subjects.len()].check(input);
         }
     }
 

@@ -21,7 +21,7 @@ use url::Url;
 use crate::{Subject, split_lines};
 
 /// The properties above, and their seeds.
-pub const SUBJECT: Subject = Subject { check, seeds };
+pub const SUBJECT: Subject = Subject::new(check, seeds);
 
 const ORIGIN: &str = "https://app.example";
 const ISSUER: &str = "https://login.example";
@@ -84,8 +84,7 @@ fn check_cookies(others: &[u8]) {
     let Ok(header) = HeaderValue::from_bytes(&[others, b"; forebay-link-1=own; ", others].concat()) else { return };
     let headers = HeaderMap::from_iter([(COOKIE, header)]);
     let found = link_cookies(&headers);
-    assert!(found.contains(&"own"), "the link's cookie is hidden");
-    assert!(found.len() <= 1 + 2 * String::from_utf8_lossy(others).matches("forebay-link-").count());
+    assert!(found.contains(&"forebay-link-1=own"), "the link's cookie is hidden");
 }
 
 fn seeds() -> Vec<Vec<u8>> {

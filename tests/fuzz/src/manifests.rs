@@ -16,7 +16,7 @@ use forebay_wasm::{PRESETS, latest_tick, next_tick, parse_manifest};
 use crate::{NOW, Subject, manifest};
 
 /// The properties above, and their seeds.
-pub const SUBJECT: Subject = Subject { check, seeds };
+pub const SUBJECT: Subject = Subject::new(check, seeds);
 
 /// Ten minutes after each of Europe's clock changes in 2026.
 const CLOCK_CHANGES: [Timestamp; 2] =

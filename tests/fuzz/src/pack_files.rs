@@ -13,7 +13,7 @@ use ring::digest::{SHA256, digest};
 use crate::{Subject, manifest};
 
 /// The properties above, and their seeds.
-pub const SUBJECT: Subject = Subject { check, seeds };
+pub const SUBJECT: Subject = Subject::new(check, seeds).with_memory_mib(256);
 
 fn check(input: &[u8]) -> bool {
     assert_eq!(PackFile::parse(&encode(input)).unwrap().component, input);

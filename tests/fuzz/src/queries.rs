@@ -7,20 +7,20 @@
 //! - No token and no method override is forwarded.
 
 use forebay_core::model::query::{QUERY_BYTES_MAX, forwarded, retain};
-use forebay_core::model::url::{join, normalize, parse};
+use forebay_core::model::url::{join, normalize, parse_base};
 use url::Url;
 
 use crate::urls::assert_keeps_parameters;
 use crate::{Subject, split_lines};
 
 /// The properties above, and their seeds.
-pub const SUBJECT: Subject = Subject { check, seeds };
+pub const SUBJECT: Subject = Subject::new(check, seeds);
 
 const SECRET: &str = "s3cr3t";
 
 fn check(input: &[u8]) -> bool {
     let Some(([base, query], _)) = split_lines(input) else { return false };
-    let Ok(base) = normalize(base).and_then(|base| parse(&base)) else { return false };
+    let Ok(base) = normalize(base).and_then(|base| parse_base(&base)) else { return false };
     let Some(stored) = retain(query, &[], |text| text.contains(SECRET)).header else { return false };
     let stored = str::from_utf8(&stored.value).unwrap();
     assert!(stored.len() <= QUERY_BYTES_MAX && stored.bytes().all(|byte| byte.is_ascii_graphic()), "{stored}");

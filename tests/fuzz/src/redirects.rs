@@ -9,7 +9,7 @@
 //! - A chain is bounded and never drops TLS, and its method changes only to a `GET` without a body.
 
 use forebay_core::http::{Hop, REDIRECTS_MAX, Redirects, Scope};
-use forebay_core::model::url::{is_absolute, normalize, parse};
+use forebay_core::model::url::{is_absolute, normalize, parse_base};
 use http::header::LOCATION;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use url::Url;
@@ -19,11 +19,11 @@ use crate::urls::{assert_keeps_parameters, covers};
 use crate::{Subject, split_lines};
 
 /// The properties above, and their seeds.
-pub const SUBJECT: Subject = Subject { check, seeds };
+pub const SUBJECT: Subject = Subject::new(check, seeds);
 
 fn check(input: &[u8]) -> bool {
     let Some(([base, pattern, target], responses)) = split_lines(input) else { return false };
-    let Ok(base) = normalize(base).and_then(|base| parse(&base)) else { return false };
+    let Ok(base) = normalize(base).and_then(|base| parse_base(&base)) else { return false };
     let Ok(target) = (if is_absolute(target) { normalize(target) } else { Ok(target.to_owned()) }) else {
         return false;
     };
@@ -71,5 +71,6 @@ fn seeds() -> Vec<Vec<u8>> {
         "http://api.example/\nfiles.example\nhttp://files.example/a\n308 https://files.example:8443\n302 \\\\x@api.example",
         "https://api.example/v1/\n[::1]\n/a\n307 ?again",
     ];
-    seeds.map(Vec::from).into()
+    let many = format!("https://api.example/?{}\n\n/a\n307 ?{}", "a&".repeat(30), "b&".repeat(2_000));
+    seeds.into_iter().chain([many.as_str()]).map(Vec::from).collect()
 }

@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::{NOW, Subject, parse_headers, split_lines};
 
 /// The properties above, and their seeds.
-pub const SUBJECT: Subject = Subject { check, seeds };
+pub const SUBJECT: Subject = Subject::new(check, seeds);
 
 /// The number of places at which a document is cut.
 const CUTS_MAX: usize = 64;

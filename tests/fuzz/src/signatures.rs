@@ -24,7 +24,7 @@ use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, Ed25519KeyPa
 use crate::{NOW, Subject, parse_headers, route, sample, split_lines};
 
 /// The properties above, and their seeds.
-pub const SUBJECT: Subject = Subject { check, seeds };
+pub const SUBJECT: Subject = Subject::new(check, seeds);
 
 const URL: &str = "https://hooks.example/in/n/r";
 /// Intake does not verify forms with more fields.

@@ -23,7 +23,7 @@ use ring::hmac;
 use crate::{Subject, parse_headers, split_lines};
 
 /// The properties above, and their seeds.
-pub const SUBJECT: Subject = Subject { check, seeds };
+pub const SUBJECT: Subject = Subject::new(check, seeds);
 
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 const RESERVED_IN_PATH: &AsciiSet = &RESERVED.remove(b'/');

@@ -20,7 +20,7 @@ use crate::urls::covers;
 use crate::{NOW, Subject, parse_headers, split_lines};
 
 /// The properties above, and their seeds.
-pub const SUBJECT: Subject = Subject { check, seeds };
+pub const SUBJECT: Subject = Subject::new(check, seeds);
 
 const MESSAGE_BYTES_MAX: usize = 80;
 

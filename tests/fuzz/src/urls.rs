@@ -16,7 +16,7 @@ use url::{ParseError, Url};
 use crate::{Subject, split_lines};
 
 /// The properties above, and their seeds.
-pub const SUBJECT: Subject = Subject { check, seeds };
+pub const SUBJECT: Subject = Subject::new(check, seeds);
 
 static GUARD: LazyLock<Guard> = LazyLock::new(|| Guard::new(&[], &[]).unwrap());
 

@@ -2,6 +2,7 @@
 
 mod leaks;
 mod matrix;
+mod roles;
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};

@@ -8,6 +8,7 @@ mod http_rules;
 mod presets;
 mod resident;
 mod runs;
+mod slots;
 mod urls;
 mod view;
 

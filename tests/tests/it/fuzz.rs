@@ -8,6 +8,11 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
+/// A long input takes about as long as this many short ones.
+const MUTATIONS_PER_LONG_INPUT: usize = 100;
+/// Two such ranges make an input as long as the fuzzer's.
+const REPEATED_BYTES: usize = 4_096;
+
 // ADM-4
 #[test]
 fn only_genuine_signatures_are_accepted() {
@@ -93,6 +98,17 @@ fn token_responses_yield_only_usable_grants() {
     run(&forebay_fuzz::token_responses::SUBJECT, 5_000);
 }
 
+// SHR-8
+#[test]
+fn token_requests_are_bounded() {
+    run(&forebay_fuzz::token_requests::SUBJECT, 1_000);
+}
+
+#[test]
+fn json_check_matches_a_reference_parser() {
+    run(&forebay_fuzz::json::SUBJECT, 2_000);
+}
+
 #[test]
 fn variables_cannot_move_an_endpoint() {
     run(&forebay_fuzz::endpoints::SUBJECT, 3_000);
@@ -117,7 +133,7 @@ fn campaign_runs_every_target() {
 
 fn run(subject: &Subject, mutations: usize) {
     let check = |input: &[u8]| {
-        catch_unwind(|| (subject.check)(input)).unwrap_or_else(|_| panic!("input: b\"{}\"", input.escape_ascii()))
+        catch_unwind(|| subject.check(input)).unwrap_or_else(|_| panic!("input: b\"{}\"", input.escape_ascii()))
     };
     let seeds = (subject.seeds)();
     for seed in &seeds {
@@ -126,6 +142,24 @@ fn run(subject: &Subject, mutations: usize) {
     let mut rng = StdRng::seed_from_u64(0);
     let valid = (0..mutations).filter(|_| check(&mutate(&seeds, &mut rng))).count();
     assert!((mutations / 50..mutations).contains(&valid), "{valid} of {mutations} inputs are valid");
+    for _ in 0..mutations / MUTATIONS_PER_LONG_INPUT {
+        check(&lengthen(seeds.choose(&mut rng).unwrap(), &mut rng));
+    }
+}
+
+/// Repeats two short ranges of a seed, to provoke work that grows with the product of their lengths.
+fn lengthen(seed: &[u8], rng: &mut StdRng) -> Vec<u8> {
+    let mut starts = [(); 2].map(|()| rng.random_range(0..seed.len().max(1)));
+    starts.sort_unstable();
+    let mut input = seed.to_vec();
+    for start in starts.into_iter().rev() {
+        let piece = &seed[start..seed.len().min(start + rng.random_range(1..=8))];
+        input.splice(
+            start..start,
+            piece.iter().copied().cycle().take(REPEATED_BYTES / piece.len().max(1) * piece.len()),
+        );
+    }
+    input
 }
 
 /// Replaces a few short ranges of a seed with a random byte or a piece of another seed.

@@ -11,6 +11,7 @@ mod cluster;
 mod coalescing;
 mod compilation;
 mod console;
+mod costly_input;
 mod crash;
 mod credentials;
 mod cutover;

@@ -20,13 +20,13 @@ const ADMIN_TOKEN: &str = "a-token-of-20-letters";
 /// The number of destinations that a tenant may have.
 const DESTINATIONS: usize = 16;
 
-async fn prepare(packs: &[&str], settings: &str) -> anyhow::Result<Harness> {
+pub(crate) async fn prepare(packs: &[&str], settings: &str) -> anyhow::Result<Harness> {
     let harness = Harness::prepare(packs, &format!("[admin]\ntoken = '{ADMIN_TOKEN}'\n{settings}")).await?;
     edit_config(&harness, |text| text.replace("[publish]", "[publish]\ntenant_networks = ['127.0.0.0/8', '::1/128']"))?;
     Ok(harness)
 }
 
-async fn create_tenant(harness: &Harness, name: &str) -> anyhow::Result<Tenant> {
+pub(crate) async fn create_tenant(harness: &Harness, name: &str) -> anyhow::Result<Tenant> {
     let host = &harness.deployment.host;
     let (admin_token, route) = (Some(ADMIN_TOKEN.to_owned()), "github".to_owned());
     Tenant::create(&Target { intake: host.intake, admin: host.admin, admin_token, route }, name).await
@@ -57,7 +57,7 @@ async fn wait_for_gauge(admin: SocketAddr, name: &str, condition: impl Fn(f64) -
 
 /// Creates a destination for each of `settings`, and waits until a message to each has had an attempt. Returns the
 /// states of the messages.
-async fn send_to_each(tenant: &Tenant, settings: Vec<Value>) -> anyhow::Result<Vec<Value>> {
+pub(crate) async fn send_to_each(tenant: &Tenant, settings: Vec<Value>) -> anyhow::Result<Vec<Value>> {
     let mut messages = Vec::new();
     for (number, settings) in settings.iter().enumerate() {
         tenant.set_destination(&format!("d{number}"), settings).await?;

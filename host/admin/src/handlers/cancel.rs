@@ -15,7 +15,7 @@ use crate::error::ApiError;
 use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Path, Query, Reply};
 use crate::operation::{Class, Operation, post};
-use crate::scope::{Caller, Role, Scope, check_packs};
+use crate::scope::{Caller, Role, Scope};
 
 /// Number of pages of steps and children that a request ends before it responds. A background task ends the rest.
 const WIND_DOWN_PAGES_MAX: usize = 4;
@@ -59,10 +59,6 @@ async fn cancel(
     Path(id): Path<WorkItemId>,
     Query(options): Query<CancelOptions>,
 ) -> Reply<api::RunDetail> {
-    // Compensating puts the pack to work (ACC-10).
-    if !options.force {
-        check_packs(&deps, &caller, &[RowId::WorkItem(id)]).await?.into_iter().collect::<Result<(), _>>()?;
-    }
     check(&deps, id, submit(&deps, vec![id], options.mode()).await?[0])?;
     Ok(Json(runs::resource(deps, caller, id).await?))
 }
@@ -73,10 +69,7 @@ async fn cancel_batch(
     Query(options): Query<CancelOptions>,
     JsonBody(ids): JsonBody<Ids<WorkItemId>>,
 ) -> Reply<api::BatchResult> {
-    let mut batch = Batch::confine(&deps, &caller, ids, RowId::WorkItem).await?;
-    if !options.force {
-        batch = batch.require_packs(&deps, &caller, RowId::WorkItem).await?;
-    }
+    let batch = Batch::confine(&deps, &caller, ids, RowId::WorkItem).await?;
     let outcomes = submit(&deps, batch.ids.clone(), options.mode()).await?;
     Ok(Json(batch.summarize(outcomes, |id, outcome| check(&deps, id, outcome))))
 }

@@ -13,6 +13,7 @@ use forebay_store::{MessageDetail, ShardId, UNSEQUENCED};
 
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
+use crate::scope::Caller;
 
 /// Every message waits briefly for its Publish Admission. Only a longer wait is reported as a lack of capacity.
 const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -25,7 +26,11 @@ struct Diagnosis {
     advice: Option<String>,
 }
 
-pub(super) async fn diagnose(deps: &AdminDeps, detail: &MessageDetail) -> Result<api::MessageDiagnosis, ApiError> {
+pub(super) async fn diagnose(
+    deps: &AdminDeps,
+    caller: &Caller,
+    detail: &MessageDetail,
+) -> Result<api::MessageDiagnosis, ApiError> {
     let entry = &detail.summary.entry;
     let id = entry.id;
     let shard = deps.store.message_shard(id).await?;
@@ -35,7 +40,8 @@ pub(super) async fn diagnose(deps: &AdminDeps, detail: &MessageDetail) -> Result
         MessageState::Scheduled | MessageState::RetryWait => diagnose_pending(deps, shard, detail).await?,
         _ => diagnose_state(detail),
     };
-    if !entry.state.is_terminal() {
+    // The state of the host is for those who may read all tenants.
+    if !entry.state.is_terminal() && caller.tenant.is_none() {
         diagnosis.explanation.extend(host_faults(deps, shard, detail));
     }
     if entry.state.is_pending() && is_resolvable(entry.state, detail.uncertain_attempts) {

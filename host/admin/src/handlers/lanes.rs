@@ -15,7 +15,7 @@ use crate::error::ApiError;
 use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Query, Reply};
 use crate::operation::{Operation, get, post};
-use crate::scope::{Caller, Role, Scope};
+use crate::scope::{Caller, Role, Scope, check_pack};
 
 /// Circuit state of a healthy lane.
 const CIRCUIT_CLOSED: &str = "closed";
@@ -92,6 +92,7 @@ async fn set_gate(
     let tenant = request.tenant.clone();
     caller.resolve_tenant(destination.owner())?;
     if let (Some(_), Some(pack)) = (&caller.tenant, destination.pack()) {
+        check_pack(&deps, &caller, &pack)?;
         // Every host reads all gates, so a tenant must not be able to invent any number of them.
         deps.check_installed(&pack).await?;
     }

@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::State;
 use forebay_api as api;
 use forebay_core::model::ids::{EventId, MessageId};
-use forebay_core::model::message::{MessageState, Resolution};
+use forebay_core::model::message::MessageState;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_store::{
@@ -24,7 +24,7 @@ use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Page, Paged, Path, Period, Query, Reply};
 use crate::operation::{Class, Operation, get, post};
 use crate::redact;
-use crate::scope::{Caller, Role, Scope, check_packs};
+use crate::scope::{Caller, Role, Scope};
 
 /// Maximum delay. Guards against values given in the wrong unit.
 const DELAY_MAX: Duration = Duration::from_secs(10 * 366 * 86_400);
@@ -45,19 +45,23 @@ pub(super) fn operations() -> Vec<Operation> {
             .requires(Role::Send, Scope::Message)
             .class(Class::Application)
             .summary("Cancels a message before publishing starts")
-            .description("A cancelled message is never published. This operation is idempotent.")
+            .description(
+                "A cancelled message is never published. This operation is idempotent. A message that a run has emitted \
+                 needs the role `operate`.",
+            )
             .errors(&[codes::TOO_LATE]),
         post("/api/v1/messages/cancel", "cancel_messages", cancel_batch)
             .requires(Role::Send, Scope::Handler)
             .class(Class::Application)
             .audit_values(&["ids"])
             .summary("Cancels a batch of messages")
-            .skips(&[codes::NOT_FOUND, codes::TOO_LATE]),
+            .skips(&[codes::NOT_FOUND, codes::FORBIDDEN, codes::TOO_LATE]),
         post("/api/v1/messages/{id}/reschedule", "reschedule_message", reschedule)
             .requires(Role::Send, Scope::Message)
             .class(Class::Application)
             .audit_values(&["due_at", "delay_ms"])
             .summary("Changes a message's due time before publishing starts")
+            .description("A message that a run has emitted needs the role `operate`.")
             .errors(&[codes::TOO_LATE]),
         post("/api/v1/messages/redrive", "redrive_messages", redrive)
             .requires(Role::Operate, Scope::Handler)
@@ -123,7 +127,7 @@ async fn show(
     Query(options): Query<ShowOptions>,
 ) -> Reply<api::DiagnosedMessage> {
     let message = find(&deps, id).await?;
-    let diagnosis = if options.why { Some(diagnose(&deps, &message).await?) } else { None };
+    let diagnosis = if options.why { Some(diagnose(&deps, &caller, &message).await?) } else { None };
     Ok(Json(api::DiagnosedMessage { message: redact::message(&caller, message), diagnosis }))
 }
 
@@ -158,7 +162,6 @@ async fn reschedule(
     Path(id): Path<MessageId>,
     JsonBody(request): JsonBody<api::Reschedule>,
 ) -> Reply<api::MessageDetail> {
-    check_pack(&deps, &caller, id).await?;
     let now = deps.env.now();
     let api::Reschedule { due_at, delay_ms } = request;
     let due = parse_due(due_at, delay_ms, now).map_err(ApiError::Unprocessable)?;
@@ -180,7 +183,6 @@ async fn redrive(
     JsonBody(ids): JsonBody<Ids<MessageId>>,
 ) -> Reply<api::BatchResult> {
     let batch = Batch::confine(&deps, &caller, ids, RowId::Message).await?;
-    let batch = batch.require_packs(&deps, &caller, RowId::Message).await?;
     let outcomes = deps.store.redrive(batch.ids.clone(), deps.env.now()).await?;
     Ok(Json(batch.summarize(outcomes, |id, outcome| match outcome {
         RedriveOutcome::Redriven { .. } => Ok(()),
@@ -196,10 +198,6 @@ async fn resolve(
     Path(id): Path<MessageId>,
     JsonBody(request): JsonBody<api::Resolve>,
 ) -> Reply<api::MessageDetail> {
-    // A message that is resolved as dead cannot be redriven either.
-    if request.resolution == Resolution::Retry {
-        check_pack(&deps, &caller, id).await?;
-    }
     match deps.store.resolve(id, request.resolution, deps.env.now()).await? {
         ResolveOutcome::Resolved => {}
         ResolveOutcome::NotUncertain(state) => return Err(ApiError::NotUncertain(state)),
@@ -236,10 +234,6 @@ pub(super) fn check_time(time: Timestamp, now: Timestamp) -> Result<Timestamp, S
         time if time > now + DELAY_MAX => Err(TOO_FAR.to_owned()),
         time => Ok(time),
     }
-}
-
-async fn check_pack(deps: &AdminDeps, caller: &Caller, id: MessageId) -> Result<(), ApiError> {
-    check_packs(deps, caller, &[RowId::Message(id)]).await?.into_iter().collect()
 }
 
 async fn find(deps: &AdminDeps, id: MessageId) -> Result<MessageDetail, ApiError> {

@@ -164,7 +164,6 @@ async fn replay(
         caller.require_host("choose the generation")?;
     }
     let batch = Batch::confine(&deps, &caller, ids, RowId::WorkItem).await?;
-    let batch = batch.require_packs(&deps, &caller, RowId::WorkItem).await?;
     let now = deps.env.now();
     let requests = Vec::from_iter(batch.ids.iter().map(|&parent| {
         let child = WorkItemId::new(now, deps.env.id_entropy());

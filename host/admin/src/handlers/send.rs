@@ -22,6 +22,7 @@ use forebay_core::model::names::{DestinationName, MessageType, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_inbound::intake::{SendPermit, retry_after};
 use forebay_platform::env::Env;
+use forebay_platform::offload::INLINE_BYTES_MAX;
 use forebay_platform::trace::{self, Span, SpanKind};
 use forebay_store::{SendItem, SendKey, SendOutcome, SendRequest};
 use forebay_tenants::Access;
@@ -40,8 +41,8 @@ use crate::extract::{Deps, Query};
 use crate::operation::{Class, JsonContent, Operation, post};
 use crate::scope::{Caller, Role, Scope};
 
-/// Larger requests are parsed on the blocking pool, so that they do not stall other connections.
-const INLINE_BYTES_MAX: usize = 256 * 1_024;
+/// What a message counts as, in bytes to parse. It is matched against all subscriptions, and copied for each match.
+const MESSAGE_WORK_BYTES: usize = 1_024;
 
 const RESPONSES: &str = "forebay_send_responses_total";
 
@@ -152,7 +153,9 @@ pub(super) async fn receive<T: Send + 'static>(
         return Err(ApiError::NotFound(format!("tenant `{tenant}`")));
     }
     deps.check_enabled(tenant)?;
-    let is_large = json.len() > INLINE_BYTES_MAX;
+    // A large request is parsed on the blocking pool, so that it does not stall other connections.
+    let messages_max = || json.iter().filter(|byte| **byte == b'{').count();
+    let is_large = json.len() > INLINE_BYTES_MAX || messages_max() * MESSAGE_WORK_BYTES > INLINE_BYTES_MAX;
     let turn = if is_large { Some(services.sends.wait_for_core(tenant, permit.deadline()).await?) } else { None };
     let parse = move || parse(json).map(|request| (request, permit));
     match turn {

@@ -16,11 +16,11 @@ use crate::scope::{Role, Scope};
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/packs/{pack}/settings/{tenant}", "show_settings", show)
-            .requires(Role::Read, Scope::Tenant)
+            .requires(Role::Read, Scope::Pack)
             .summary("Returns a pack's settings in a tenant")
             .errors(&[codes::CONFLICT]),
         patch("/api/v1/packs/{pack}/settings/{tenant}", "patch_settings", modify)
-            .requires(Role::Admin, Scope::Tenant)
+            .requires(Role::Admin, Scope::Pack)
             .summary("Overrides a pack's settings in a tenant")
             .description("Flows that are waiting for steps keep the settings that they started with.")
             .errors(&[codes::CONFLICT]),

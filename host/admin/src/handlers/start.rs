@@ -2,6 +2,7 @@
 //!
 //! Both are admitted like the messages of the send API, and stored as Events (RUN-1, SIG-1).
 
+use std::fmt::Display;
 use std::sync::Arc;
 
 use axum::Json;
@@ -73,6 +74,7 @@ struct Stored {
 
 /// Converts the request of one tenant into an Event.
 struct Parser {
+    caller: Caller,
     tenant: TenantName,
     routes: RouteTable,
     env: Env,
@@ -146,7 +148,8 @@ async fn store(
     let services = deps.services()?;
     let tenant = owner.tenant();
     let started = deps.env.clock.monotonic();
-    let parser = Parser { tenant: tenant.clone(), routes: services.intake.table.clone(), env: deps.env.clone() };
+    let routes = services.intake.table.clone();
+    let parser = Parser { caller: caller.clone(), tenant: tenant.clone(), routes, env: deps.env.clone() };
     let (webhook, permit) =
         send::receive(deps, caller, &tenant, headers, body, move |json| parse(&parser, &json)).await?;
     let pack = webhook.pack.clone();
@@ -177,6 +180,7 @@ impl Parser {
     fn start(&self, json: &[u8]) -> Result<Webhook, ApiError> {
         let api::StartRun { pack, flow, input, source_key, idempotency_key } = parse_object(json)?;
         let (recipient, manifest) = self.recipient(pack)?;
+        self.check_offered(&flow, &manifest.api.flows, "api.flows")?;
         if !manifest.flows.contains(&flow) {
             let declared = Vec::from_iter(manifest.flows.iter().map(RouteName::as_str)).join(", ");
             return Err(ApiError::UnknownFlow { pack: recipient.pack, flow, declared });
@@ -195,6 +199,7 @@ impl Parser {
             let reason = format!("the name `{name}` is reserved: send a request to the run's callback URL instead");
             return Err(ApiError::Unprocessable(reason));
         }
+        self.check_offered(&name, &manifest.api.signals, "api.signals")?;
         if key.len() > KEY_BYTES_MAX {
             return Err(ApiError::Unprocessable(format!("`key` must have at most {KEY_BYTES_MAX} bytes")));
         }
@@ -205,6 +210,16 @@ impl Parser {
         let idempotency_key =
             idempotency_key.map(check_idempotency_key).transpose().map_err(ApiError::Unprocessable)?;
         Ok(recipient.signal(SignalAddress { name, key }, body, idempotency_key.as_deref(), &self.env))
+    }
+
+    /// Fails unless the pack offers `name` under `key`, or the caller is an operator (ACC-15).
+    fn check_offered<T: PartialEq + Display>(&self, name: &T, offered: &[T], key: &str) -> Result<(), ApiError> {
+        if self.caller.is_operator() || offered.contains(name) {
+            return Ok(());
+        }
+        Err(ApiError::Forbidden(format!(
+            "the pack does not offer `{name}` to this token: add it to `{key}` in pack.toml"
+        )))
     }
 
     fn recipient(&self, pack: PackName) -> Result<(Recipient, Arc<Manifest>), ApiError> {
@@ -246,7 +261,7 @@ mod tests {
         let active = ActiveGeneration { pack: manifest.name.clone(), number: GenerationNumber(3), manifest };
         let (tenant, routes): (TenantName, _) = ("acme".parse().unwrap(), RouteTable::empty());
         routes.replace(&TenantDirectory::new([tenant.clone()]), &[active]).unwrap();
-        Parser { tenant, routes, env: Env::system() }
+        Parser { caller: Caller::root(Caller::LOCAL), tenant, routes, env: Env::system() }
     }
 
     // RUN-1

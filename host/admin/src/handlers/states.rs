@@ -18,15 +18,15 @@ use crate::scope::{Role, Scope};
 pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/states", "list_states", list)
-            .requires(Role::Read, Scope::Tenant)
+            .requires(Role::Read, Scope::Pack)
             .summary("Lists the sources that have state, ordered by key")
             .errors(&[codes::NOT_FOUND]),
         get("/api/v1/state", "show_state", show)
-            .requires(Role::Read, Scope::Tenant)
+            .requires(Role::Read, Scope::Pack)
             .summary("Returns the state of a source")
             .errors(&[codes::NOT_FOUND]),
         delete("/api/v1/state", "delete_state", remove)
-            .requires(Role::Operate, Scope::Tenant)
+            .requires(Role::Operate, Scope::Pack)
             .audit_values(&["pack"])
             .summary("Deletes the state of a source, and returns its last value")
             .description("A flow that has already started keeps the state that it saw, and may write it again.")

@@ -20,7 +20,7 @@ use super::deliver::format_body;
 use super::print_line;
 use crate::client::Client;
 use crate::exit::CliError;
-use crate::output::{display_or, format_generation};
+use crate::output::{display_or, format_generation, sanitize};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of events that are followed at a time, and that are picked up in one poll.
@@ -160,7 +160,8 @@ impl Follower {
         let mut print_if_new = |step: Option<u32>, line: String| {
             let is_new = followed.printed.insert((run.id, step), line.clone()).is_none_or(|last| last != line);
             if is_new {
-                print_line(&format!("  {id} {line}"));
+                // Further lines are indented, so that they cannot pass for those of another event.
+                print_line(&format!("  {id} {}", line.replace('\n', "\n    ")));
             }
             is_new
         };
@@ -176,7 +177,7 @@ impl Follower {
             if format_step(step).is_some_and(|line| print_if_new(Some(step.number), line))
                 && let Some(command) = self.command_for(run, step).await?
             {
-                print_line(&format!("    to send it: {command}"));
+                print_line(&format!("    to send it: {}", sanitize(&command)));
             }
         }
         if let Some(line) = format_status(run) {
@@ -245,12 +246,12 @@ fn format_step(step: &api::Step) -> Option<String> {
 /// Describes how a run has ended, or why it does not go on.
 fn format_status(run: &api::Run) -> Option<String> {
     let note = run.note.as_ref().map(|note| format!(": {note}")).unwrap_or_default();
-    let failure = run.failure.as_ref().map(|failure| failure.to_string().replace('\n', "\n    ")).unwrap_or_default();
+    let failure = run.failure.as_ref().map(ToString::to_string).unwrap_or_default();
     Some(match run.status {
         RunStatus::Succeeded => match (&run.result, run.result_bytes) {
-            (Some(result), _) => format!("done{note}\n    result: {}", format_body(result.to_string().as_bytes())),
+            (Some(result), _) => format!("done{note}\nresult: {}", format_body(result.to_string().as_bytes())),
             (None, 0) => format!("done{note}"),
-            (None, bytes) => format!("done{note}\n    result: {bytes} bytes; see `forebay run show {}`", run.id),
+            (None, bytes) => format!("done{note}\nresult: {bytes} bytes; see `forebay run show {}`", run.id),
         },
         RunStatus::Ignored => format!("ignored{note}"),
         RunStatus::Failed => format!("dead: {failure}"),

@@ -14,7 +14,7 @@ use crate::bulk::{Bulk, note};
 use crate::client::{ApiResponse, Client, HostArguments, Query};
 use crate::exit::CliError;
 use crate::input::read;
-use crate::output::{sanitize, sanitize_json};
+use crate::output::sanitize;
 use crate::search::EventFilter;
 use crate::time::parse_delay_ms;
 
@@ -135,7 +135,7 @@ pub(super) async fn start(args: StartArguments) -> Result<(), CliError> {
     note(&started);
     let (response, run) =
         wait_for_end(&client, run.id, timeout_ms.map_or(Duration::MAX, Duration::from_millis)).await?;
-    let result = run.result.as_ref().map(|result| format!("{}\n", sanitize_json(&result.to_string())));
+    let result = run.result.as_ref().map(|result| format!("{result}\n"));
     response.print(&host, |_: api::Run| result.unwrap_or_default())?;
     check_outcome(&run)
 }

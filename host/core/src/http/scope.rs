@@ -4,6 +4,8 @@
 //! - A hop that is not [outside](Hop::is_outside) has a URL that [`url::join`] has built from the base URL (CRD-3).
 //! - Once a hop is outside, all later ones are, even if they lead back to the base URL.
 
+use std::collections::HashSet;
+
 use http::header::LOCATION;
 use http::uri::Scheme;
 use http::{HeaderMap, Method, Request, StatusCode, Uri};
@@ -12,6 +14,8 @@ use crate::model::url::{self, HostPattern, PathError, UrlError};
 
 /// Maximum number of redirects that one attempt follows.
 pub const REDIRECTS_MAX: u32 = 10;
+/// Maximum length of a `Location` that is followed, which is also that of a step's URL.
+const LOCATION_BYTES_MAX: usize = 16 * 1024;
 
 /// The URLs that a request may reach.
 #[derive(Debug, Clone, Copy)]
@@ -147,11 +151,13 @@ impl Scope<'_> {
 
     /// Resolves a `Location` as browsers do. Removes the base URL's parameters, which servers often copy into it.
     fn resolve(&self, from: &Uri, location: &[u8]) -> Option<Uri> {
-        let mut target = ::url::Url::parse(&from.to_string()).ok()?.join(str::from_utf8(location).ok()?).ok()?;
+        let location = str::from_utf8(location).ok().filter(|location| location.len() <= LOCATION_BYTES_MAX)?;
+        let mut target = ::url::Url::parse(&from.to_string()).ok()?.join(location).ok()?;
         target.set_fragment(None);
         if let Some((fixed, query)) = self.base.query().zip(target.query()) {
             // The spelling may have changed on the way.
-            let is_fixed = |pair| fixed.split('&').any(|fixed| url::decode_fully(fixed) == url::decode_fully(pair));
+            let fixed: HashSet<_> = fixed.split('&').map(url::decode_fully).collect();
+            let is_fixed = |pair| fixed.contains(&url::decode_fully(pair));
             let query = Vec::from_iter(query.split('&').filter(|pair| !is_fixed(pair))).join("&");
             target.set_query(Some(query.as_str()).filter(|query| !query.is_empty()));
         }

@@ -94,13 +94,17 @@ impl Layout {
         Layout(counts)
     }
 
+    /// Returns `true` if a pack that uses the `admitted` classes mixes bulk with other work.
+    pub fn is_divided(admitted: QueueClasses) -> bool {
+        admitted.contains(QueueClass::Bulk) && !BULK_CLASSES.is_superset(admitted)
+    }
+
     /// Divides `executors` according to `profile`, for a pack that uses the `admitted` classes.
     ///
     /// All executors are shared unless the pack mixes bulk with other work. A single executor is always shared; with
     /// two, the latency reservation takes priority.
     pub fn new(profile: Profile, executors: u32, admitted: QueueClasses) -> Self {
-        let mixed = admitted.contains(QueueClass::Bulk) && !BULK_CLASSES.is_superset(admitted);
-        if !mixed || executors < 2 {
+        if !Self::is_divided(admitted) || executors < 2 {
             return Self::all_shared(executors);
         }
         let reserved = (executors / RESERVED_DIVISOR).max(1);

@@ -33,6 +33,8 @@ pub enum Anomaly {
     QueryTruncated,
     /// The route of an app finds no account in the event, so it stays parked.
     AccountMissing,
+    /// Another account has used the request's signature, so the event stays parked.
+    SignatureReused,
 }
 
 /// A bit set of anomalies.

@@ -12,6 +12,7 @@ pub mod cancellation;
 pub mod change_log;
 pub mod destination;
 pub mod destination_lane;
+pub mod escape;
 pub mod event;
 pub mod failure;
 pub mod flow;

@@ -14,7 +14,7 @@ use super::names::{
 use super::queue::{QueueClass, QueueClasses};
 use super::step::StepResponse;
 use super::url::HostPattern;
-use super::verification::Verification;
+use super::verification::{SignedPart, Verification};
 use crate::named_enum;
 
 /// Number of an installed, immutable version of a pack, starting at 1.
@@ -52,12 +52,23 @@ pub struct Manifest {
     pub state: Option<StatePolicy>,
     /// Sources of periodic events.
     pub schedules: Vec<Schedule>,
-    /// Flows that the API and other runs can start. The names differ from those of routes and schedules.
+    /// Flows that other runs and operators can start. The names differ from those of routes and schedules.
     pub flows: Vec<RouteName>,
+    /// What applications and tenants may reach through the API.
+    pub api: ApiAccess,
     /// Flows that only the host starts, for at most one entry per app. Their names differ from all of the above.
     pub connections: Vec<ConnectionFlows>,
     /// Set if the pack has no component, and runs the built-in forwarding flow instead.
     pub forward: Option<Forward>,
+}
+
+/// The flows and signals that a pack offers to applications and tenants (ACC-15).
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ApiAccess {
+    /// Those of the pack's `flows` that they may start.
+    pub flows: Vec<RouteName>,
+    /// The signals that they may send.
+    pub signals: Vec<SignalName>,
 }
 
 /// What a pack says about a destination that it uses. The operator creates the destination itself.
@@ -241,7 +252,7 @@ pub struct GuestLimits {
     pub fuel: u64,
     /// Total size of all linear memories, in bytes.
     pub memory_bytes: u64,
-    /// Wall-clock time between two awaits. The time until the first one includes `prepare` and batch reads.
+    /// Time between two awaits, without waits for a core. The first includes `prepare` and batch reads.
     pub deadline: Duration,
     /// Total output size, in bytes.
     pub output_bytes: u64,
@@ -326,6 +337,37 @@ pub struct Route {
     pub handshake: Option<Handshake>,
 }
 
+impl Route {
+    /// Iterates over all rules that read a request, each with its key in the manifest.
+    pub fn rules(&self) -> impl Iterator<Item = (&'static str, &KeyRule)> {
+        let class_rule = match &self.queue_class {
+            QueueClassRule::Fixed(_) => None,
+            QueueClassRule::ByValue { location, .. } => Some(location),
+        };
+        let rules = [
+            ("account", self.app.as_ref().map(|app| app.account.location())),
+            ("dedup_key", self.dedup_key.as_ref()),
+            ("event_type", self.event_type.as_ref()),
+            ("queue_class", class_rule),
+            ("source_key", self.source_key.as_ref()),
+        ];
+        rules.into_iter().filter_map(|(key, rule)| Some((key, rule?)))
+    }
+
+    /// Returns `true` if a request could name another account and keep its signature (APP-21).
+    ///
+    /// Only the raw body pins an account. Signed headers and form fields are concatenated, so bytes can move between them.
+    pub fn has_movable_account(&self) -> bool {
+        let (Some(app), Verification::Signature { scheme, .. }) = (&self.app, &self.verification) else { return false };
+        !app.account.location().headers().is_empty() || scheme.signed.contains(&SignedPart::Form)
+    }
+
+    /// Returns the route's handshake if that signs its challenge with the route's secret.
+    pub fn signing_handshake(&self) -> Option<&Handshake> {
+        self.handshake.as_ref().filter(|handshake| handshake.uses_route_secret())
+    }
+}
+
 /// How the route of an app finds the tenant of each event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AppRoute {
@@ -344,6 +386,14 @@ pub enum AccountRule {
     PerEvent(KeyRule),
     /// The request names one account for all of its events. Pointers refer to the whole body.
     PerRequest(KeyRule),
+}
+
+impl AccountRule {
+    /// Returns where the account is, in an event or in the request.
+    pub fn location(&self) -> &KeyRule {
+        let (Self::PerEvent(rule) | Self::PerRequest(rule)) = self;
+        rule
+    }
 }
 
 /// Policy for a webhook that has a known key but a different payload.
@@ -389,12 +439,12 @@ pub enum KeyRule {
 }
 
 impl KeyRule {
-    /// Returns `true` if the rule can read the header `name`.
-    pub fn reads_header(&self, name: &HeaderName) -> bool {
+    /// Returns the headers that the rule can read.
+    pub fn headers(&self) -> Vec<&HeaderName> {
         match self {
-            KeyRule::Header(header) => header == name,
-            KeyRule::First(rules) => rules.iter().any(|rule| rule.reads_header(name)),
-            _ => false,
+            KeyRule::Header(header) => vec![header],
+            KeyRule::First(rules) => rules.iter().flat_map(KeyRule::headers).collect(),
+            _ => Vec::new(),
         }
     }
 }

@@ -6,16 +6,39 @@ use std::ops::AddAssign;
 
 use macro_rules_attribute::apply;
 
+use super::names::TenantName;
 use crate::named_enum;
 
-/// What one account can have parked on one route.
+/// What one account can have parked on one route. A connected one may exceed it up to [`UNKNOWN_MAX`].
 pub const ACCOUNT_MAX: Amount = Amount { events: 10_000, bytes: 64 << 20 };
 
-/// What an app can have parked before events of unknown accounts are refused.
+/// What an app can have parked before events of unknown accounts are dropped.
 pub const UNKNOWN_MAX: Amount = Amount { events: 100_000, bytes: 1 << 30 };
 
 /// What an app can have parked in all. The difference from [`UNKNOWN_MAX`] is reserved for connected accounts.
 pub const APP_MAX: Amount = Amount { events: 200_000, bytes: 2 << 30 };
+
+/// What happens to an event that has to be parked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Room {
+    /// It is parked.
+    Available,
+    /// It is acknowledged, but not stored. A provider that gets errors disables the URL that all accounts share.
+    Drop,
+    /// Its request gets a `503`, although the account is connected and within its bound.
+    Refuse,
+}
+
+impl Room {
+    /// Decides for an account of `tenant`, given what the account and its app have parked.
+    pub fn of(tenant: Option<&TenantName>, account: Amount, app: Amount) -> Self {
+        match (tenant, account.reaches(ACCOUNT_MAX), app.reaches(UNKNOWN_MAX)) {
+            (None, true, _) | (None, _, true) | (Some(_), true, true) => Self::Drop,
+            _ if app.reaches(APP_MAX) => Self::Refuse,
+            _ => Self::Available,
+        }
+    }
+}
 
 /// Why events are parked.
 #[apply(named_enum!)]

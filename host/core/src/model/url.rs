@@ -3,6 +3,7 @@
 //! The configuration and the HTTP client share these rules, so a URL accepted at startup is called as written. Errors
 //! quote at most the host, because the rest of a URL may contain a token.
 
+use std::collections::HashSet;
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 use std::str::FromStr;
@@ -16,6 +17,8 @@ use crate::text::{string_schema, text_form};
 const NAME_LENGTH_MAX: usize = 253;
 /// Maximum length of a DNS label (RFC 1035).
 const LABEL_LENGTH_MAX: usize = 63;
+/// Maximum number of parameters of a base URL. Each is compared with those of every request, and masked in responses.
+const BASE_PARAMETERS_MAX: usize = 32;
 
 /// Reason why a URL is invalid. Messages are phrased to follow the setting's name: "`url` must …".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -41,6 +44,9 @@ pub enum UrlError {
     /// The port is malformed or out of range.
     #[error("must have a port between 1 and 65535")]
     Port,
+    /// The query of a base URL has too many parameters.
+    #[error("must not have more than {BASE_PARAMETERS_MAX} query parameters")]
+    Parameters,
 }
 
 /// The host of a URL.
@@ -146,6 +152,13 @@ pub fn parse(text: &str) -> Result<Uri, UrlError> {
     Host::from_url(&url)?;
     port_or_default(&url)?;
     Ok(url)
+}
+
+/// Like [`parse`], for a URL to which requests add a path or parameters.
+pub fn parse_base(text: &str) -> Result<Uri, UrlError> {
+    let url = parse(text)?;
+    let parameters = url.query().unwrap_or_default().split(['&', ';']).count();
+    if parameters > BASE_PARAMETERS_MAX { Err(UrlError::Parameters) } else { Ok(url) }
 }
 
 /// Returns the URL that `fetch` would request for `text`, according to the WHATWG URL Standard.
@@ -272,11 +285,10 @@ pub fn relative_to(base: &Uri, url: &Uri) -> Option<String> {
     if path.is_empty() && url.path() != base.path() {
         return None;
     }
-    let is_fixed = |pair: &str| {
-        let mut fixed = base.query().into_iter().flat_map(|query| query.split('&'));
-        // The length of a mask says nothing, because an access token may have been replaced since.
-        fixed.any(|fixed| fixed == pair || !pair.is_empty() && pair.bytes().all(|byte| byte == b'*'))
-    };
+    let fixed: HashSet<&str> = base.query().into_iter().flat_map(|query| query.split('&')).collect();
+    // The length of a mask says nothing, because an access token may have been replaced since.
+    let is_mask = |pair: &str| !fixed.is_empty() && !pair.is_empty() && pair.bytes().all(|byte| byte == b'*');
+    let is_fixed = |pair: &str| fixed.contains(pair) || is_mask(pair);
     let query = Vec::from_iter(url.query().unwrap_or_default().split('&').filter(|pair| !is_fixed(pair))).join("&");
     let relative = if query.is_empty() { path.to_owned() } else { format!("{path}?{query}") };
     check_path(&relative).ok().map(|()| relative)

@@ -102,17 +102,10 @@ pub struct ClaimedWorkItem {
     pub journal_bytes: u64,
     /// Whether the run is being cancelled.
     pub cancellation: Cancellation,
-    /// Set if items wait behind this one, and its executor may run them too.
-    pub backlog: Option<Backlog>,
-}
-
-/// Identifies the items that wait behind a claimed head.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Backlog {
-    /// The head's lanes.
-    pub lanes: LaneIds,
-    /// The head's queue class.
+    /// Decides which slots may execute it.
     pub class: QueueClass,
+    /// Its lanes, if items wait behind it there and its executor may run them too.
+    pub backlog: Option<LaneIds>,
 }
 
 /// Transition of a WorkItem after a failed execution.

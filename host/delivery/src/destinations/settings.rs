@@ -409,7 +409,7 @@ fn parse_key<T: FromStr<Err: Display>>(text: Option<&str>, path: &str, report: &
 }
 
 fn parse_url(text: &str) -> Result<http::Uri, String> {
-    url::parse(text).map_err(|error| match error {
+    url::parse_base(text).map_err(|error| match error {
         UrlError::UserInfo => format!("{error}: sign with `secret` instead"),
         error => error.to_string(),
     })

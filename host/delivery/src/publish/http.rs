@@ -24,6 +24,7 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::query::{QUERY_HEADER, forwarded};
 use forebay_core::model::step::StepCall;
 use forebay_platform::env::{self, Env};
+use forebay_platform::offload;
 use forebay_platform::outbound::{
     Channels, ConnectError, DecodedBody, Dialer, Pool, PoolLimits, find_cause, root_cause,
 };
@@ -209,7 +210,7 @@ impl HttpAdapter {
                 .map_err(|incomplete| attempt.abandoned(&incomplete, &hop, was_sent(&connection)))?,
         };
         let report = match response {
-            Ok(Ok(Ok(response))) => return Ok(DecodedBody::wrap(response)),
+            Ok(Ok(Ok(response))) => return Ok(DecodedBody::wrap(Some(identity.tenant), response)),
             Ok(Ok(Err(error))) => {
                 // No operator will correct such a URL. A name gets a few attempts whether it is denied or unknown,
                 // because a tenant must not be able to tell which (ACC-11).
@@ -273,19 +274,28 @@ impl Attempt<'_> {
         let fail = |result: AttemptResult, hop: &Hop| Box::new(AttemptReport::from(result).at(hop));
         let signer = self.identity.add_to(headers, hop, self.payload, env.now());
         let mut signer = signer.map_err(|error| fail(AttemptResult::from_build_error(&error), hop))?;
-        let mut hasher = self.access.needs_digest(hop).then(Sha256::new);
-        let body = match upload {
-            None => SignedBody::Bytes(if hop.is_retrieval { &[] } else { &self.payload.body }),
-            Some(_) if signer.is_none() && hasher.is_none() => SignedBody::Streamed,
-            Some(upload) => {
-                let update = |frame: &[u8]| {
-                    signer.iter_mut().for_each(|signer| signer.update(frame));
-                    hasher.iter_mut().for_each(|hasher| hasher.update(frame));
-                };
-                upload.read_ahead(update, &self.timer).await.map_err(|cause| self.postponed(cause))?;
-                hasher.map_or(SignedBody::Streamed, |hasher| SignedBody::Digest(hasher.finalize().into()))
-            }
+        let is_hashed = if upload.is_some() { self.access.needs_digest(hop) } else { self.access.signs(hop) };
+        let mut hasher = is_hashed.then(Sha256::new);
+        let passes = signer.as_ref().map_or(0, |_| self.identity.secrets.len()) + usize::from(is_hashed);
+        let mut update = |part: &[u8]| {
+            signer.iter_mut().for_each(|signer| signer.update(part));
+            hasher.iter_mut().for_each(|hasher| hasher.update(part));
         };
+        // A server that redirects or fails has the body hashed again and again, without having to read it.
+        let tenant = Some(self.identity.tenant);
+        match upload {
+            _ if passes == 0 || hop.is_retrieval => {}
+            Some(upload) => {
+                let read = Box::pin(offload::run(tenant, upload.read_ahead(update, &self.timer)));
+                read.await.map_err(|cause| self.postponed(cause))?;
+            }
+            None => {
+                for part in self.payload.body.chunks(offload::INLINE_BYTES_MAX) {
+                    offload::compute(tenant, self.payload.body.len() * passes, || update(part)).await;
+                }
+            }
+        }
+        let body = hasher.map_or(SignedBody::Streamed, |hasher| SignedBody::Digest(hasher.finalize().into()));
         if let Some(signer) = signer {
             headers.insert(WEBHOOK_SIGNATURE, signer.finish());
         }
@@ -374,7 +384,7 @@ impl Attempt<'_> {
         let (result, excerpt) = match reply.unfollowed {
             None => (
                 AttemptResult::from_response(status, verdict, &self.destination.permanent_statuses),
-                reply.body.excerpt(AttemptTrace::RESPONSE_BYTES_MAX),
+                self.excerpt(reply),
             ),
             Some(error) => {
                 let error = format!("destination returned HTTP {status}, which was not followed because {error}");
@@ -383,20 +393,23 @@ impl Attempt<'_> {
                     Some(_) => AttemptResult::Permanent { status: Some(status), error },
                     None => AttemptResult::Failed { status: Some(status), error },
                 };
-                (result, describe_location(&reply.headers))
+                (result, self.mask_and_cut(describe_location(&reply.headers)))
             }
         };
-        AttemptReport {
-            response: mask_url(excerpt.into(), self.access.base_url(self.destination)),
-            delay: verdict.delay(),
-            is_unrelated: reply.hop.is_outside,
-            ..result.into()
-        }
+        AttemptReport { response: excerpt, delay: verdict.delay(), is_unrelated: reply.hop.is_outside, ..result.into() }
     }
 
     /// Returns the start of what has been read of a response's body, for the attempt log.
     pub(super) fn excerpt(&self, reply: &Reply<'_>) -> Bytes {
-        mask_url(reply.body.excerpt(AttemptTrace::RESPONSE_BYTES_MAX).into(), self.access.base_url(self.destination))
+        let url = self.access.base_url(self.destination);
+        let url_bytes = url.path_and_query().map_or(0, |target| target.as_str().len());
+        self.mask_and_cut(reply.body.excerpt(AttemptTrace::RESPONSE_BYTES_MAX + url_bytes))
+    }
+
+    /// Masks the base URL in `text` before cutting it, because a cut copy would no longer be found.
+    fn mask_and_cut(&self, text: Bytes) -> Bytes {
+        let masked = mask_url(text.into(), self.access.base_url(self.destination));
+        Bytes::copy_from_slice(&masked[..masked.len().min(AttemptTrace::RESPONSE_BYTES_MAX)])
     }
 
     /// Returns the report for a request that was sent, but whose response did not arrive, or not all of it.
@@ -425,7 +438,7 @@ impl Attempt<'_> {
 fn describe_location(headers: &HeaderMap) -> Bytes {
     let location =
         headers.get(LOCATION).into_iter().flat_map(|value| value.as_bytes()).take_while(|byte| **byte != b'?');
-    b"location: ".iter().chain(location).copied().take(AttemptTrace::RESPONSE_BYTES_MAX).collect()
+    b"location: ".iter().chain(location).copied().collect()
 }
 
 /// Drives `call`, aborting it if the send deadline passes before the request is sent.

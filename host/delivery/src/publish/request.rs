@@ -13,7 +13,7 @@ use forebay_platform::trace;
 use forebay_store::Payload;
 use http::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 
-use super::sign::{InvalidSecret, Signer, sign};
+use super::sign::{InvalidSecret, Signer};
 
 const TENANT: HeaderName = HeaderName::from_static("forebay-tenant");
 const WEBHOOK_ID: HeaderName = HeaderName::from_static("webhook-id");
@@ -63,9 +63,9 @@ pub(super) struct Identity<'a> {
 }
 
 impl Identity<'_> {
-    /// Adds the host's headers to a hop of `payload`, and signs it at `now`.
+    /// Adds the host's headers to a hop of `payload`, and starts its signature at `now`.
     ///
-    /// If the body has attachments, the caller must pass it to the returned signer and add the signature.
+    /// The caller must pass the body to the returned signer, and add the signature.
     pub(super) fn add_to(
         &self,
         headers: &mut HeaderMap,
@@ -79,14 +79,8 @@ impl Identity<'_> {
         let seconds = now.as_millis().div_euclid(1_000);
         headers.insert(TENANT, HeaderValue::from_str(self.tenant.as_str()).expect("tenants are printable ASCII"));
         headers.insert(WEBHOOK_TIMESTAMP, HeaderValue::from(seconds));
-        let has_attachments = payload.step.as_ref().is_some_and(|step| !step.options.attachments.is_empty());
-        let mut signer = None;
-        if !self.secrets.is_empty() && has_attachments && !hop.is_retrieval {
-            signer = Some(Signer::new(self.secrets, &payload.idempotency_key, seconds)?);
-        } else if !self.secrets.is_empty() {
-            let body = if hop.is_retrieval { &[] } else { &payload.body[..] };
-            headers.insert(WEBHOOK_SIGNATURE, sign(self.secrets, &payload.idempotency_key, seconds, body)?);
-        }
+        let signer = (!self.secrets.is_empty()).then(|| Signer::new(self.secrets, &payload.idempotency_key, seconds));
+        let signer = signer.transpose()?;
         let key = webhook_id(&payload.idempotency_key)?;
         if payload.step.is_some() && !hop.is_retrieval {
             headers.entry(self.idempotency_header).or_insert_with(|| key.clone());

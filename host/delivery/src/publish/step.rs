@@ -50,7 +50,7 @@ pub(super) async fn conclude(
     if is_doubtful && !matches!(report.result, AttemptResult::Busy { .. }) {
         report.result = report.result.into_unknown();
     } else if is_retried && body == Ok(Ok(true)) {
-        report.step_outcome = Some(Ok(into_response(reply, None)));
+        report.step_outcome = Some(Ok(into_response(reply, None).await));
     }
     report
 }
@@ -65,7 +65,7 @@ async fn read(attempt: &Attempt<'_>, call: &StepCall, mut reply: Reply<'_>) -> A
     // If the flow fails because of this response, its author needs the explanation.
     let response = if status >= 400 { attempt.excerpt(&reply) } else { Bytes::new() };
     let outcome: StepOutcome = match body {
-        Ok(blob) => Ok(into_response(reply, blob)),
+        Ok(blob) => Ok(into_response(reply, blob).await),
         Err(ReadError::TooLarge(limit)) => Err(StepError {
             kind: StepErrorKind::TooLarge,
             message: format!("the body of the HTTP {status} response exceeds {limit}"),
@@ -101,12 +101,12 @@ pub(super) async fn reserve_window(attempt: &Attempt<'_>, reply: &mut Reply<'_>)
 }
 
 /// Converts a reply whose whole body has been buffered, or is in `blob`.
-fn into_response(reply: Reply<'_>, blob: Option<Blob>) -> StepResponse {
+async fn into_response(reply: Reply<'_>, blob: Option<Blob>) -> StepResponse {
     // A session cookie is as good as the credential that obtained it.
     let visible = reply.headers.iter().filter(|(name, _)| **name != SET_COOKIE);
     let headers = visible
         .map(|(name, value)| Header { name: name.to_string(), value: Bytes::copy_from_slice(value.as_bytes()) })
         .collect();
-    let body = if blob.is_some() { Bytes::new() } else { reply.body.into_bytes() };
+    let body = if blob.is_some() { Bytes::new() } else { reply.body.into_bytes().await };
     StepResponse { status: reply.status.as_u16(), headers, body, blob, redirected_to: reply.redirected_to }
 }

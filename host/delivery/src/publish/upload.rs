@@ -68,7 +68,7 @@ impl Upload {
         while let Some(part) = parts.try_next().await? {
             for frame in part.chunks(FRAME_BYTES) {
                 update(frame);
-                tokio::task::consume_budget().await;
+                tokio::task::yield_now().await;
             }
         }
         Ok(())

@@ -131,6 +131,7 @@ impl CentralClaimScheduler {
         let store = executors.service().repository.clone();
         let metrics = ClaimMetrics::new(executors.pack());
         let watcher = QueueWatcher::new(executors.pack().clone(), store.clone(), env.clone(), options.poll);
+        executors.set_budget(options.max_processing_rows);
         let mut scheduler = Self {
             options,
             store,

@@ -4,7 +4,7 @@
 //! steps, or with the run's result. Guests have no side effects, so it does no harm if that transaction does not apply.
 //!
 //! Anything unusual is left to the ordinary way, on which the publisher records the outcomes and the run is claimed: a
-//! failure, a slow guest, a host under pressure. The guest keeps the progress that it has made.
+//! failure, a slow guest, no free slot, a host under pressure. The guest keeps the progress that it has made.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -14,25 +14,25 @@ use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::journal::JournalUpdate;
 use forebay_core::model::pack::Coalescing;
 use forebay_core::model::work_item::ClaimedWorkItem;
-use forebay_platform::env::Env;
+use forebay_platform::env::{self, Env};
 use forebay_store::{Continuation, Disposition, FinishOutcome, HeldOutcome, ResidentRuns, StoreError};
 use forebay_wasm::RunOutcome;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 
 use super::durable::Execution;
 use super::finish::{Recorder, send_steps};
 use super::input::Input;
 use super::journal::StoredJournal;
 use super::metrics::{StageTimes, Tally};
+use super::occupancy::OccupiedSlot;
 use super::outcome::RouteLanePolicy;
 use super::residents::{Cache, Place, ResidencyOptions, Resident, ResidentGuard, RunSize};
 use super::runner::FlowRunner;
 use super::span;
 
-/// How long outcomes are held back while their run commits something else.
-const LOCK_WAIT_MAX: Duration = Duration::from_millis(250);
-/// How long they are held back while the guest runs. A slower guest goes on, and its run is claimed meanwhile.
-const GUEST_TIME_MAX: Duration = Duration::from_millis(100);
+/// How long outcomes are held back while their run commits something else, waits for a slot and computes. A slower
+/// guest goes on in its slot, and its run is claimed meanwhile.
+const HOLD_MAX: Duration = Duration::from_millis(500);
 
 /// The runs that a host keeps in memory while they wait for steps. Clones share state.
 #[derive(Clone)]
@@ -58,7 +58,7 @@ impl Residents {
     ) -> bool {
         let is_kept = run.execution.is_resumable() && self.0.keep(guard, run.size(), place);
         if is_kept {
-            run.execution.run.park();
+            run.execution.park();
         }
         is_kept
     }
@@ -84,7 +84,7 @@ impl LiveRun {
     /// Catches up with the journal after `claim`. Returns `false` if the run must be replayed instead.
     pub(super) async fn catch_up(&mut self, claim: &ClaimedWorkItem, journal: &StoredJournal) -> bool {
         let item = &self.item;
-        let cursor = &mut self.execution.run.cursor;
+        let cursor = self.execution.cursor_mut();
         let is_same_attempt = (item.generation, item.attempt) == (claim.generation, claim.attempt);
         if !is_same_attempt || cursor.stored_cancellation() != claim.cancellation {
             return false;
@@ -99,7 +99,10 @@ impl LiveRun {
 
     pub(super) fn size(&self) -> RunSize {
         let state_bytes = self.execution.seen().state.as_ref().map_or(0, |state| state.len() as u64);
-        RunSize { bytes: self.execution.run.memory_bytes() + state_bytes, steps: self.execution.run.cursor.started() }
+        RunSize {
+            bytes: self.execution.run().memory_bytes() + state_bytes,
+            steps: self.execution.run().cursor.started(),
+        }
     }
 }
 
@@ -117,19 +120,17 @@ pub(super) struct Continuer<'a> {
 impl Continuer<'_> {
     /// Continues `resident` with the outcomes that have been offered to it.
     pub(super) async fn run(&self, resident: Arc<Resident<LiveRun>>) {
-        let guard = timeout(LOCK_WAIT_MAX, resident.lock()).await;
+        let give_up_at = env::deadline(HOLD_MAX);
+        let entered = timeout_at(give_up_at, self.enter(&resident)).await;
         let mut outcomes = resident.take_outcomes();
-        let Ok(mut guard) = guard else { return };
-        // The store decides what a cancelled run receives.
-        let can_continue =
-            |run: &&LiveRun| !run.is_ahead && run.execution.run.cursor.stored_cancellation() != Cancellation::Requested;
-        let Some(run) = guard.run.as_ref().filter(can_continue) else { return };
-        outcomes.retain(|outcome| run.execution.run.cursor.awaits(outcome.number, outcome.record.id));
+        let Ok(Some((mut guard, slot))) = entered else { return };
+        let Some(run) = guard.run.as_ref() else { return };
+        outcomes.retain(|outcome| run.execution.run().cursor.awaits(outcome.number, outcome.record.id));
         let Some(mut run) = guard.run.take_if(|_| !outcomes.is_empty()) else { return };
 
         let started = self.monotonic();
         let journal = StoredJournal::new(self.recorder.store.clone(), run.item.id);
-        let outcomes = advance(&mut run, outcomes, &journal).await;
+        let outcomes = advance(&mut run, slot, outcomes, &journal, give_up_at).await;
         let times = StageTimes { run: self.monotonic().saturating_sub(started), ..StageTimes::default() };
         let disposition = if outcomes.is_empty() { None } else { self.conclude(&mut run, &journal).await };
         let is_done = matches!(disposition, Some(Disposition::Done { .. }));
@@ -156,11 +157,23 @@ impl Continuer<'_> {
         *guard.run = run;
     }
 
+    /// Waits for exclusive access to the run, and for a slot. Returns `None` if the run cannot continue without a claim.
+    async fn enter(&self, resident: &Arc<Resident<LiveRun>>) -> Option<(ResidentGuard<LiveRun>, OccupiedSlot)> {
+        let guard = resident.lock().await;
+        // The store decides what a cancelled run receives.
+        let can_continue = |run: &&LiveRun| {
+            !run.is_ahead && run.execution.run().cursor.stored_cancellation() != Cancellation::Requested
+        };
+        let item = &guard.run.as_ref().filter(can_continue)?.item;
+        let slot = self.runner.occupy(item).await;
+        Some((guard, slot))
+    }
+
     /// Returns what to commit, or `None` if the run needs a claim for that.
     async fn conclude(&self, run: &mut LiveRun, journal: &StoredJournal) -> Option<Disposition> {
         let LiveRun { item, input, policy, execution, .. } = run;
         // A retry reads the stored outcome.
-        if matches!(execution.run.outcome(), Some(Ok(RunOutcome::RetryStep { .. }))) {
+        if matches!(execution.run().outcome(), Some(Ok(RunOutcome::RetryStep { .. }))) {
             return None;
         }
         let outcome = execution.conclude(item, &input.event, journal, self.runner.host()).await.ok()?;
@@ -215,18 +228,24 @@ enum Commit {
 }
 
 /// Runs the guest with `outcomes`, and returns them unless they had to go back to the publisher in the meantime.
-async fn advance(run: &mut LiveRun, outcomes: Vec<HeldOutcome>, journal: &StoredJournal) -> Vec<HeldOutcome> {
+async fn advance(
+    run: &mut LiveRun,
+    slot: OccupiedSlot,
+    outcomes: Vec<HeldOutcome>,
+    journal: &StoredJournal,
+    give_up_at: Instant,
+) -> Vec<HeldOutcome> {
     run.is_ahead = true;
-    if !journal.read_earlier_outcomes(&mut run.execution.run.cursor, outcomes.len()).await {
+    if !journal.read_earlier_outcomes(run.execution.cursor_mut(), outcomes.len()).await {
         return Vec::new();
     }
     for HeldOutcome { number, record, .. } in &outcomes {
         if let Some((outcome, at)) = record.step_outcome.clone() {
-            run.execution.run.cursor.finish(*number, outcome, at);
+            run.execution.cursor_mut().finish(*number, outcome, at);
         }
     }
-    let mut guest = pin!(run.execution.run.advance(journal));
-    if timeout(GUEST_TIME_MAX, &mut guest).await.is_ok() {
+    let mut guest = pin!(run.execution.advance(&slot, journal));
+    if timeout_at(give_up_at, &mut guest).await.is_ok() {
         return outcomes;
     }
     drop(outcomes);

@@ -15,7 +15,7 @@ use forebay_core::model::journal::{
 };
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::pack::{GuestLimits, Manifest};
-use forebay_core::model::reading::{Reading, RecordedReads, RunRecord};
+use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead, RunRecord};
 use forebay_core::model::step::{Operation, StepKind};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::url_mapping;
@@ -23,10 +23,12 @@ use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_platform::env::Entropy;
 use forebay_tenants::Settings;
 use forebay_wasm::{
-    Invocation, JournalSource, LogBuffer, RandomSeed, Run, RunOutcome, Segment, StateChange, describe_operation,
+    Deadline, Invocation, JournalSource, LogBuffer, RandomSeed, Run, RunOutcome, StateChange, describe_operation,
 };
 
+use super::flow::Flow;
 use super::input::Input;
+use super::occupancy::OccupiedSlot;
 use super::outcome::ExecutionOutcome;
 use super::reads::ReadTransport;
 
@@ -39,7 +41,8 @@ const COSTLY_REPLAY_FUEL: u64 = 400_000_000;
 
 /// What an execution starts from, before its guest has run.
 pub(super) struct Start {
-    manifest: Arc<Manifest>,
+    pub(super) flow: Arc<dyn Flow>,
+    seed: RandomSeed,
     seen: RecordedInput,
     is_resumed: bool,
     cursor: Cursor,
@@ -48,7 +51,8 @@ pub(super) struct Start {
 
 /// A guest, from its first segment to its end. It can outlive several suspensions.
 pub(super) struct Execution {
-    pub(super) run: Run,
+    /// Private, so that nothing advances it without a slot.
+    run: Run,
     pub(super) log: LogBuffer,
     manifest: Arc<Manifest>,
     seen: RecordedInput,
@@ -94,7 +98,8 @@ impl Start {
     pub(super) fn new(
         item: &ClaimedWorkItem,
         input: &mut Input,
-        manifest: &Arc<Manifest>,
+        flow: Arc<dyn Flow>,
+        seed: RandomSeed,
         settings: Option<Arc<Settings>>,
         now: Timestamp,
     ) -> Result<Self, Failure> {
@@ -110,9 +115,9 @@ impl Start {
             let JournalHead { handled, last_write, .. } = input.journal;
             Origin::Inherited { handled, last_write, bytes: item.journal_bytes }
         };
-        let seen = seen_input(input, manifest, settings, now);
+        let seen = seen_input(input, flow.manifest(), settings, now);
         let cursor = Cursor::new(origin, page).with_cancellation(item.cancellation);
-        Ok(Self { manifest: Arc::clone(manifest), seen, is_resumed, cursor, log: LogBuffer::default() })
+        Ok(Self { flow, seed, seen, is_resumed, cursor, log: LogBuffer::default() })
     }
 
     /// Makes the execution collect its log lines in `log`.
@@ -121,14 +126,9 @@ impl Start {
     }
 
     /// Returns the arguments for the guest.
-    pub(super) fn invocation<'a>(
-        &'a self,
-        item: &ClaimedWorkItem,
-        input: &'a Input,
-        seed: RandomSeed,
-    ) -> Invocation<'a> {
+    fn invocation<'a>(&'a self, item: &ClaimedWorkItem, input: &'a Input) -> Invocation<'a> {
         Invocation {
-            seed,
+            seed: self.seed,
             timer: input.action.as_ref(),
             state: self.seen.state.as_deref(),
             settings: self.seen.settings.as_ref(),
@@ -143,12 +143,32 @@ impl Start {
         self.is_resumed
     }
 
-    /// Creates the execution from the guest's first segment, and the readings that it received.
-    pub(super) fn execution(self, first: Segment, readings: Vec<Reading>, limits: GuestLimits) -> Execution {
+    /// Calls `prepare`, and returns the keys to read.
+    pub(super) async fn prepare(
+        &self,
+        _: &OccupiedSlot,
+        item: &ClaimedWorkItem,
+        input: &Input,
+        deadline: Deadline,
+    ) -> Result<Vec<RequestedRead>, Failure> {
+        self.flow.prepare(self.invocation(item, input), deadline).await
+    }
+
+    /// Executes the guest's first segment. `limits` apply to the later ones.
+    pub(super) async fn run(
+        self,
+        _: &OccupiedSlot,
+        item: &ClaimedWorkItem,
+        input: &Input,
+        readings: Vec<Reading>,
+        deadline: Deadline,
+        limits: GuestLimits,
+    ) -> Execution {
+        let first = self.flow.run(self.invocation(item, input), &readings, deadline).await;
         Execution {
             run: Run::new(self.cursor, first, limits),
             log: self.log,
-            manifest: self.manifest,
+            manifest: Arc::clone(self.flow.manifest()),
             seen: self.seen,
             unrecorded: (!self.is_resumed).then_some(readings),
             needs_replay: false,
@@ -157,6 +177,24 @@ impl Start {
 }
 
 impl Execution {
+    pub(super) fn run(&self) -> &Run {
+        &self.run
+    }
+
+    pub(super) fn cursor_mut(&mut self) -> &mut Cursor {
+        &mut self.run.cursor
+    }
+
+    /// See [`Run::advance`].
+    pub(super) async fn advance(&mut self, _: &OccupiedSlot, journal: &dyn JournalSource) {
+        self.run.advance(journal).await;
+    }
+
+    /// See [`Run::park`].
+    pub(super) fn park(&mut self) {
+        self.run.park();
+    }
+
     /// Determines what to commit once the run has advanced as far as it can.
     pub(super) async fn conclude(
         &mut self,

@@ -8,6 +8,7 @@
 //! waits only for its own share of the memory. A waiting row is treated like a running one: its lease is renewed, and it is
 //! released on shutdown.
 
+use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -39,6 +40,7 @@ use super::journal::StoredJournal;
 use super::leases::LeaseTable;
 use super::loader::{InputLoader, Inputs, LoadError, SMALL_BODY_BYTES, journal_memory};
 use super::metrics::{DrainProgress, ExecutorMetrics, StageTimes};
+use super::occupancy::Occupancy;
 use super::reads::{BatchReader, ReadBatcher, ReadTransport};
 use super::residents::{Continue, Resident, ResidentGuard};
 use super::row::{ClaimTimes, ClaimedRow};
@@ -147,7 +149,12 @@ impl Executors {
         let leases = LeaseTable::default();
         let inputs = InputLoader::new(&deps);
         let deps = Arc::new(deps);
-        let runner = FlowRunner { deps: Arc::clone(&deps), metrics: metrics.clone(), release: release.clone() };
+        let runner = FlowRunner {
+            deps: Arc::clone(&deps),
+            occupancy: Occupancy::new(&deps.options),
+            metrics: metrics.clone(),
+            release: release.clone(),
+        };
         let recorder = Recorder {
             store: deps.service.repository.clone(),
             lanes: deps.lanes.clone(),
@@ -278,6 +285,11 @@ impl Executors {
         *self.shared.limiter.write() = Box::new(limiter);
     }
 
+    /// Sets the drain budget, which then also bounds the runs that continue without a claim (PRS-2).
+    pub fn set_budget(&self, rows: Option<NonZeroU32>) {
+        self.shared.runner.occupancy.set_budget(rows);
+    }
+
     /// Creates the lease renewer for these executors. Exactly one must be running.
     pub fn lease_renewer(&self) -> WorkLeaseRenewer {
         WorkLeaseRenewer {
@@ -339,7 +351,7 @@ impl Executors {
 /// Returns the function that continues a resident run of these executors, unless they have stopped taking on work.
 fn continue_run(shared: Weak<Shared>) -> Continue<LiveRun> {
     Arc::new(move |resident| {
-        let Some(shared) = shared.upgrade().filter(|shared| shared.fresh_rows_max() > 0) else {
+        let Some(shared) = shared.upgrade().filter(|shared| shared.may_continue()) else {
             return drop(resident.take_outcomes());
         };
         env::spawn_on(&shared.deps.runtime.clone(), "continuation", async move {
@@ -370,6 +382,11 @@ impl Shared {
 
     /// Starts an execution for each row, as memory for its body becomes free.
     async fn start(self: Arc<Self>, rows: Vec<ClaimedRow>) {
+        // A read is the only request that needs no commit first. A handoff has claimed its row in a durable one.
+        let may_read = rows.iter().any(|row| row.handoffs == 0 && self.has_readers(&row.item));
+        if may_read && self.deps.service.repository.sync_claims().await.is_err() {
+            return self.release_rows(rows).await;
+        }
         let rows = self.start_small(rows).await;
         if rows.is_empty() {
             return;
@@ -508,12 +525,21 @@ impl Shared {
         if self.draining.is_cancelled() { 0 } else { self.limiter.read()() }
     }
 
+    /// Returns whether a response may continue its run. Only claims can keep to a budget that other hosts share.
+    fn may_continue(&self) -> bool {
+        let is_budget_shared = self.runner.occupancy.has_budget() && self.deps.service.repository.is_shared();
+        !is_budget_shared && self.fresh_rows_max() > 0
+    }
+
+    fn has_readers(&self, item: &ClaimedWorkItem) -> bool {
+        let flow = self.deps.generations.get(&self.deps.pack, item.generation);
+        flow.is_some_and(|flow| !flow.manifest().readers.is_empty())
+    }
+
     /// Flows with readers have no streaks, because only claimed rows may cause requests (SCH-4). A head that suspends
     /// would have loaded its followers in vain.
     fn may_lead_streak(&self, item: &ClaimedWorkItem) -> bool {
-        let backlog = item.backlog.filter(|_| !self.expects_suspension.load(Ordering::Relaxed));
-        let flow = backlog.and_then(|_| self.deps.generations.get(&self.deps.pack, item.generation));
-        flow.is_some_and(|flow| flow.manifest().readers.is_empty())
+        item.backlog.is_some() && !self.expects_suspension.load(Ordering::Relaxed) && !self.has_readers(item)
     }
 
     /// Loads the followers of `heads`, and spawns their executions.

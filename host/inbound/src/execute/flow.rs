@@ -5,10 +5,11 @@ use std::sync::Arc;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::pack::{Manifest, Reader};
 use forebay_core::model::reading::{Reading, RequestedRead};
-use forebay_wasm::{DecodedRecords, Invocation, LoadedGeneration, ReadContext, ReadRequest, ReadResponse, Segment};
+use forebay_wasm::{
+    Deadline, DecodedRecords, Invocation, LoadedGeneration, ReadContext, ReadRequest, ReadResponse, Segment,
+};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
-use tokio::time::Instant;
 
 /// The entry points of one generation. The executor drops any call that outlives its deadline.
 pub trait Flow: Send + Sync {
@@ -19,7 +20,7 @@ pub trait Flow: Send + Sync {
     fn prepare<'a>(
         &'a self,
         invocation: Invocation<'a>,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> BoxFuture<'a, Result<Vec<RequestedRead>, Failure>>;
 
     /// Builds the request that looks up `keys`. Only called on flows with readers.
@@ -28,7 +29,7 @@ pub trait Flow: Send + Sync {
         reader: &'a Reader,
         _keys: &'a [String],
         _context: &'a ReadContext,
-        _deadline: Instant,
+        _deadline: Deadline,
     ) -> BoxFuture<'a, Result<ReadRequest, Failure>> {
         ready(Err(no_reader(reader))).boxed()
     }
@@ -40,7 +41,7 @@ pub trait Flow: Send + Sync {
         _keys: &'a [String],
         _response: ReadResponse,
         _context: &'a ReadContext,
-        _deadline: Instant,
+        _deadline: Deadline,
     ) -> BoxFuture<'a, Result<DecodedRecords, Failure>> {
         ready(Err(no_reader(reader))).boxed()
     }
@@ -50,7 +51,7 @@ pub trait Flow: Send + Sync {
         &'a self,
         invocation: Invocation<'a>,
         readings: &'a [Reading],
-        deadline: Instant,
+        deadline: Deadline,
     ) -> BoxFuture<'a, Segment>;
 }
 
@@ -62,7 +63,7 @@ impl Flow for LoadedGeneration {
     fn prepare<'a>(
         &'a self,
         invocation: Invocation<'a>,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> BoxFuture<'a, Result<Vec<RequestedRead>, Failure>> {
         LoadedGeneration::prepare(self, invocation, deadline).boxed()
     }
@@ -72,7 +73,7 @@ impl Flow for LoadedGeneration {
         reader: &'a Reader,
         keys: &'a [String],
         context: &'a ReadContext,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> BoxFuture<'a, Result<ReadRequest, Failure>> {
         LoadedGeneration::encode_read(self, reader, keys, context, deadline).boxed()
     }
@@ -83,7 +84,7 @@ impl Flow for LoadedGeneration {
         keys: &'a [String],
         response: ReadResponse,
         context: &'a ReadContext,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> BoxFuture<'a, Result<DecodedRecords, Failure>> {
         LoadedGeneration::decode_read(self, reader, keys, response, context, deadline).boxed()
     }
@@ -92,7 +93,7 @@ impl Flow for LoadedGeneration {
         &'a self,
         invocation: Invocation<'a>,
         readings: &'a [Reading],
-        deadline: Instant,
+        deadline: Deadline,
     ) -> BoxFuture<'a, Segment> {
         LoadedGeneration::run(self, invocation, readings, deadline).boxed()
     }

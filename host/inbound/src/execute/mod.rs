@@ -16,6 +16,7 @@
 //! Invariants:
 //! - This module never polls the queue. Rows arrive through [`Executors::dispatch`]. A slot may go on to later items of
 //!   the same lane, in a `streak` or a handoff, but only as far as the scheduler's limiter allows.
+//! - Every call of a guest needs an `OccupiedSlot`, however its run came to execute (`occupancy`).
 //! - A row is finished exactly once, or not at all if its lease is lost. Its slot is always released, even on panic.
 //! - An Event is loaded only after memory is reserved for its body. The lease is renewed while the row waits.
 //!   The memory stays reserved until the outcome is recorded, because a flow's output is about as large as its input.
@@ -34,6 +35,7 @@ mod journal;
 mod leases;
 mod loader;
 mod metrics;
+mod occupancy;
 mod outcome;
 mod reads;
 mod report;

@@ -10,13 +10,11 @@ use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::pack::{Coalescing, GuestLimits};
 use forebay_core::model::reading::{Reading, RequestedRead};
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
-use forebay_platform::env;
 use forebay_platform::trace::Span;
 use forebay_store::Disposition;
 use forebay_tenants::Settings;
-use forebay_wasm::{LogBuffer, RandomSeed};
+use forebay_wasm::{Deadline, LogBuffer, RandomSeed};
 use futures_util::FutureExt;
-use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::durable::{Execution, HostContext, Start, final_input, seen_input};
@@ -25,6 +23,7 @@ use super::input::Input;
 use super::journal::StoredJournal;
 use super::leases::LeaseGuard;
 use super::metrics::{ExecutorMetrics, StageTimes};
+use super::occupancy::{Occupancy, OccupiedSlot};
 use super::outcome::{self, ExecutionOutcome, RouteLanePolicy};
 use super::reads::{BatchTicket, EventReads};
 use super::row::ClaimedRow;
@@ -40,6 +39,7 @@ const DEADLINE_GRACE: Duration = Duration::from_millis(100);
 /// Runs the flows of one pack. It writes nothing to the store.
 pub(super) struct FlowRunner {
     pub(super) deps: Arc<ExecutorDeps>,
+    pub(super) occupancy: Occupancy,
     pub(super) metrics: ExecutorMetrics,
     /// Aborts all executions, which then release their rows.
     pub(super) release: CancellationToken,
@@ -101,6 +101,11 @@ impl FlowRunner {
         disposition.set_log(log.lines());
         span::conclude(&mut span, &mut disposition);
         Some(Executed { disposition, policy, times, span, execution })
+    }
+
+    /// Waits for a slot in which `item` may execute.
+    pub(super) async fn occupy(&self, item: &ClaimedWorkItem) -> OccupiedSlot {
+        self.occupancy.occupy(item, self.deps.generations.queue_classes(&self.deps.pack)).await
     }
 
     /// Turns an outcome into what the store records. Returns `None` if the lease was lost.
@@ -202,13 +207,22 @@ impl FlowRunner {
         log: &LogBuffer,
         times: &mut StageTimes,
     ) -> Result<Concluded, Failure> {
+        let wait_start = self.monotonic();
+        let slot = self.occupy(item).await;
+        times.load += self.monotonic().saturating_sub(wait_start);
         let mut execution = match entry {
-            Entry::Start(ticket) => self.start(flow, item, input, ticket, log, times).await?,
+            Entry::Start(ticket) => {
+                let seed =
+                    RandomSeed::derive(self.deps.service.repository.random_key(), &input.event, input.action.as_ref());
+                let settings = self.settings(&input.event)?;
+                let start = Start::new(item, input, Arc::clone(flow), seed, settings, self.deps.env.now())?;
+                self.start(&slot, start.with_log(log.clone()), item, input, ticket, times).await?
+            }
             Entry::Resident(execution) => *execution,
         };
         let run_start = self.monotonic();
         let journal = StoredJournal::new(self.deps.service.repository.clone(), item.id);
-        execution.run.advance(&journal).await;
+        execution.advance(&slot, &journal).await;
         times.run += self.monotonic().saturating_sub(run_start);
         // A refusal is final, and this host may not have seen a new binding yet.
         if let Some(resources) = &self.deps.resources
@@ -225,39 +239,38 @@ impl FlowRunner {
     /// Runs `prepare`, its reads and the first segment of `run` under a single deadline.
     async fn start(
         &self,
-        flow: &Arc<dyn Flow>,
+        slot: &OccupiedSlot,
+        start: Start,
         item: &ClaimedWorkItem,
         input: &mut Input,
         ticket: BatchTicket,
-        log: &LogBuffer,
         times: &mut StageTimes,
     ) -> Result<Execution, Failure> {
+        let flow = &Arc::clone(&start.flow);
         let limit = flow.manifest().limits.deadline.min(self.deps.options.deadline_max);
-        let deadline = env::deadline(limit);
-        let seed = RandomSeed::derive(self.deps.service.repository.random_key(), &input.event, input.action.as_ref());
+        let deadline = Deadline::after(limit);
         let execution = async {
             let prepare_start = self.monotonic();
-            let settings = self.settings(&input.event)?;
-            let start = Start::new(item, input, flow.manifest(), settings, self.deps.env.now())?.with_log(log.clone());
             let readings = if start.is_resumed() {
                 drop(ticket);
                 self.metrics.resumed_by_replay.increment(1);
                 std::mem::take(&mut input.journal.readings)
             } else {
-                let reads = flow.prepare(start.invocation(item, input, seed), deadline).await;
+                let reads = start.prepare(slot, item, input, deadline.clone()).await;
                 let prepared_at = self.monotonic();
                 times.prepare = prepared_at.saturating_sub(prepare_start);
-                let readings = self.read(flow, item, &input.event, ticket, reads?, deadline).await;
+                let readings = self.read(flow, item, &input.event, ticket, reads?, deadline.clone()).await;
                 times.read =
                     (!readings.as_ref().is_ok_and(Vec::is_empty)).then(|| self.monotonic().saturating_sub(prepared_at));
                 readings?
             };
             let run_start = self.monotonic();
-            let first = flow.run(start.invocation(item, input, seed), &readings, deadline).await;
+            let limits = GuestLimits { deadline: limit, ..flow.manifest().limits };
+            let execution = start.run(slot, item, input, readings, deadline.clone(), limits).await;
             times.run = self.monotonic().saturating_sub(run_start);
-            Ok(start.execution(first, readings, GuestLimits { deadline: limit, ..flow.manifest().limits }))
+            Ok(execution)
         };
-        timeout_at(deadline + DEADLINE_GRACE, execution).await.unwrap_or_else(|_| {
+        deadline.timeout(DEADLINE_GRACE, execution).await.unwrap_or_else(|| {
             Err(Failure::new(FailureClass::Deadline, format!("flow exceeded its deadline of {} ms", limit.as_millis())))
         })
     }
@@ -277,7 +290,7 @@ impl FlowRunner {
         event: &Event,
         ticket: BatchTicket,
         reads: Vec<RequestedRead>,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Result<Vec<Reading>, Failure> {
         if reads.is_empty() {
             return Ok(Vec::new());

@@ -24,10 +24,9 @@ use forebay_core::model::pack::{GenerationNumber, Ordering};
 use forebay_core::model::reading::{Reading, RecordedReads};
 use forebay_core::model::step::Operation;
 use forebay_core::model::time::Timestamp;
-use forebay_platform::env::{self, Env};
+use forebay_platform::env::Env;
 use forebay_tenants::Settings;
-use forebay_wasm::{Invocation, LoadedGeneration, RandomSeed, replay_reads};
-use tokio::time::Instant;
+use forebay_wasm::{Deadline, Invocation, LoadedGeneration, RandomSeed, replay_reads};
 
 use self::effects::Signals;
 use self::run::SimulatedRun;
@@ -370,8 +369,8 @@ impl Simulation {
         state.expire_at.is_none_or(|expire_at| self.now < expire_at).then(|| state.value.clone())
     }
 
-    fn deadline(&self) -> Instant {
-        env::deadline(self.flow.manifest().limits.deadline)
+    fn deadline(&self) -> Deadline {
+        Deadline::after(self.flow.manifest().limits.deadline)
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use forebay_core::model::failure::Failure;
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::reading::{Reading, RequestedRead};
-use forebay_wasm::{FlowOutput, Invocation, ReadResponse, RunOutcome, Segment};
+use forebay_wasm::{Deadline, FlowOutput, Invocation, ReadResponse, RunOutcome, Segment};
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use tokio::time::Instant;
@@ -29,11 +29,11 @@ impl Flow for NoopFlow {
         &self.manifest
     }
 
-    fn prepare<'a>(&'a self, _: Invocation<'a>, _: Instant) -> BoxFuture<'a, Result<Vec<RequestedRead>, Failure>> {
+    fn prepare<'a>(&'a self, _: Invocation<'a>, _: Deadline) -> BoxFuture<'a, Result<Vec<RequestedRead>, Failure>> {
         ready(Ok(Vec::new())).boxed()
     }
 
-    fn run<'a>(&'a self, _: Invocation<'a>, _: &'a [Reading], _: Instant) -> BoxFuture<'a, Segment> {
+    fn run<'a>(&'a self, _: Invocation<'a>, _: &'a [Reading], _: Deadline) -> BoxFuture<'a, Segment> {
         ready(Ok(RunOutcome::Completed(FlowOutput::EMPTY)).into()).boxed()
     }
 }

@@ -20,12 +20,11 @@ use forebay_platform::env::{Env, ManualClock};
 use forebay_store::testing::RawConnection;
 use forebay_store::testing::{Fixture, GENERATION, ROUTE, START, pack};
 use forebay_store::{ClaimRequest, EnqueueOutcome, NewEvent, Store, Webhook};
-use forebay_wasm::{FlowOutput, Invocation, RunOutcome, Segment};
+use forebay_wasm::{Deadline, FlowOutput, Invocation, RunOutcome, Segment};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc};
-use tokio::time::Instant;
 
 use super::stubs::DisabledTransport;
 use super::{
@@ -101,6 +100,7 @@ pub fn manifest(failed_head: FailedHeadPolicy) -> Manifest {
         forward: None,
         schedules: Vec::new(),
         flows: Vec::new(),
+        api: Default::default(),
         connections: Vec::new(),
     }
 }
@@ -296,11 +296,11 @@ impl Flow for ScriptedFlow {
         &self.manifest
     }
 
-    fn prepare<'a>(&'a self, _: Invocation<'a>, _: Instant) -> BoxFuture<'a, Result<Vec<RequestedRead>, Failure>> {
+    fn prepare<'a>(&'a self, _: Invocation<'a>, _: Deadline) -> BoxFuture<'a, Result<Vec<RequestedRead>, Failure>> {
         async { Ok(Vec::new()) }.boxed()
     }
 
-    fn run<'a>(&'a self, invocation: Invocation<'a>, _: &'a [Reading], _: Instant) -> BoxFuture<'a, Segment> {
+    fn run<'a>(&'a self, invocation: Invocation<'a>, _: &'a [Reading], _: Deadline) -> BoxFuture<'a, Segment> {
         async move {
             let Invocation { event, attempt, timer, .. } = invocation;
             let step = (self.script)(event, attempt);

@@ -49,10 +49,6 @@ use super::uploads::{Upload, Uploads};
 use super::validate::{IdEntropy, Submission, ValidatedRequest, resolve_aliases};
 use super::{IntakeDeps, IntakeOptions};
 
-/// Bodies up to this size are hashed and parsed inline. Larger ones go to the blocking pool, so that they do not stall
-/// other connections on the same thread.
-const INLINE_VALIDATION_BYTES_MAX: usize = 256 * 1024;
-
 /// Time beyond the request deadline that shutdown waits for in-flight requests.
 const DRAIN_SLACK: Duration = Duration::from_secs(5);
 
@@ -66,6 +62,8 @@ pub(super) struct Intake {
     pub(super) apps: Apps,
     /// Limits the writes that park events.
     parking: Arc<Semaphore>,
+    /// Limits the writes that tie signatures to accounts. A flood of events to park must not hold them up.
+    claiming: Semaphore,
     /// Unfinished requests and store writes. Closed at shutdown.
     unfinished: TaskTracker,
     pub(super) rejections: RejectionLog,
@@ -105,7 +103,8 @@ impl Intake {
             answers: Answers::new(&options, store.clone(), metrics.waiting.clone()),
             callbacks: Callbacks::new(store.clone(), routes.clone(), options.tenants.clone()),
             apps,
-            parking: Arc::new(Semaphore::new(distribute::PARKING_WRITES_MAX)),
+            parking: Arc::new(Semaphore::new(distribute::WRITES_MAX)),
+            claiming: Semaphore::new(distribute::WRITES_MAX),
             unfinished: TaskTracker::new(),
             rejections,
             options,
@@ -214,10 +213,10 @@ impl Intake {
                 let span = self.start_span(parts, &webhook, started, received);
                 Ok(Outcome::Accepted(self.accept(webhook, body_bytes, span, deadline).await?, entry))
             }
-            ValidatedRequest::Accounts(accounts) => {
+            ValidatedRequest::Accounts(accounts, signed) => {
                 connection.authenticate_shared();
                 let request = distribute::AppRequest { parts, entry, started, received, deadline };
-                Box::pin(self.distribute(request, accounts)).await
+                Box::pin(self.distribute(request, accounts, signed)).await
             }
         }
     }
@@ -352,14 +351,14 @@ impl Intake {
         Ok((bytes, upload))
     }
 
-    /// Validates a request. A large body waits for its tenant's turn on the blocking pool, and can be evicted until then.
+    /// Validates a request. A costly one waits for its tenant's turn on the blocking pool, and can be evicted until then.
     async fn validate(
         &self,
         submission: Submission,
         upload: Upload,
         deadline: Instant,
     ) -> Result<ValidatedRequest, Rejection> {
-        if submission.body.len() <= INLINE_VALIDATION_BYTES_MAX {
+        if submission.is_cheap() {
             return submission.validate();
         }
         let turn = tokio::select! {
@@ -418,7 +417,7 @@ impl Intake {
 
     fn route_secrets(&self, entry: &RouteEntry) -> Result<Arc<[Secret]>, Rejection> {
         match &entry.route.app {
-            Some(app) => self.apps.secrets(&app.name).map_err(|error| self.secret_rejection(&error)),
+            Some(app) => self.apps.secrets(&app.name, &entry.route).map_err(|error| self.secret_rejection(&error)),
             None => self.lookup_secrets(entry, entry.route.verification.secret()),
         }
     }

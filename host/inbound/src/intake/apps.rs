@@ -12,6 +12,7 @@ use forebay_core::model::event::Header;
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::names::{CredentialName, PackName, RouteName, TenantName};
+use forebay_core::model::pack::Route;
 use forebay_core::model::parking::{ACCOUNT_MAX, ParkedReason};
 use forebay_core::model::query::QUERY_HEADER;
 use forebay_core::model::storage::QuotaLevel;
@@ -100,7 +101,7 @@ impl Apps {
         if public_url.is_none() && route.verification.signs_uri() {
             return Err(PUBLIC_URL_UNSET.to_owned());
         }
-        let values = self.secrets(app).map_err(|error| error.to_string())?;
+        let values = self.secrets(app, route).map_err(|error| error.to_string())?;
         verify::check_secrets(&route.verification, &values)
             .map_err(|expected| format!("a webhook secret of app `{app}` is not a valid key: expected {expected}"))?;
         let token = route.handshake.as_ref().and_then(Handshake::secret);
@@ -130,8 +131,17 @@ impl Apps {
         self.tenants.credentials()
     }
 
-    pub(super) fn secrets(&self, app: &CredentialName) -> Result<Arc<[Secret]>, TenantError> {
-        self.tenants.credentials().webhook_secrets(app)
+    /// Returns the secrets of a route of `app`. A handshake never signs with the client secret (ADM-9).
+    pub(super) fn secrets(&self, app: &CredentialName, route: &Route) -> Result<Arc<[Secret]>, TenantError> {
+        if route.signing_handshake().is_some() {
+            self.credentials().require_webhook_secrets(app)?;
+        }
+        self.credentials().webhook_secrets(app)
+    }
+
+    /// Returns `true` if any route of `app` lets a request change its account. It would accept the others' requests too.
+    pub(super) fn has_movable_accounts(&self, app: &CredentialName) -> bool {
+        self.routes.app_routes().iter().any(|entry| app_of(entry) == Some(app) && entry.route.has_movable_account())
     }
 
     /// Catches up with the connections and tenants that other hosts have changed. Concurrent calls share a query.

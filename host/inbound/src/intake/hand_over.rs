@@ -89,7 +89,7 @@ async fn visit_accounts(apps: &Apps) -> Result<Vec<Finding>, StoreError> {
     }
     let describe = |((app, severity), count): ((CredentialName, Severity), usize)| {
         let state =
-            if severity == Severity::Failure { "at their bound, which refuses more" } else { "near their bound" };
+            if severity == Severity::Failure { "at their bound, which can drop more" } else { "near their bound" };
         let detail = format!("the parked events of {count} of the accounts of app `{app}` are {state}");
         Finding::new(CHECK, severity, detail).with_remedy(REMEDY)
     };
@@ -110,8 +110,7 @@ async fn drain(apps: &Apps, parked: &ParkedAccount) -> Result<(), StoreError> {
 fn check_app(app: &CredentialName, total: Amount) -> Option<Finding> {
     let severity = severity(total, UNKNOWN_MAX)?;
     let state = if severity == Severity::Failure { "at" } else { "near" };
-    let detail =
-        format!("the parked events of app `{app}` are {state} the bound that refuses those of unknown accounts");
+    let detail = format!("the parked events of app `{app}` are {state} the bound that drops those of unknown accounts");
     Some(Finding::new(CHECK, severity, detail).with_remedy(REMEDY))
 }
 

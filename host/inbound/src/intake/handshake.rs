@@ -105,7 +105,7 @@ pub(super) fn reply_to_body<'s>(
     let value = value.filter(|value| value.len() <= CHALLENGE_BYTES_MAX);
     match (handshake, kind.as_deref(), value) {
         (Handshake::Slack, Some("url_verification"), Some(challenge)) => Ok(Some(HandshakeReply::Text(challenge))),
-        (Handshake::Zoom, Some("endpoint.url_validation"), Some(token)) => {
+        (Handshake::Zoom, Some("endpoint.url_validation"), Some(token)) if is_token(token.as_bytes()) => {
             let encrypted = HEXLOWER.encode(&sign(&token, secret())?);
             Ok(Some(HandshakeReply::Json(json!({ "plainToken": token, "encryptedToken": encrypted }).to_string())))
         }
@@ -135,9 +135,9 @@ fn is_token(bytes: &[u8]) -> bool {
     (1..=SIGNED_TOKEN_BYTES_MAX).contains(&bytes.len()) && bytes.iter().copied().all(is_token_byte)
 }
 
-/// Returns whether `byte` is in the base64 or base64url alphabet, or is a dot.
+/// Returns whether `byte` is in the base64 or base64url alphabet. Without a dot, a token cannot be a JWT.
 fn is_token_byte(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/' | b'=' | b'-' | b'_' | b'.')
+    byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/' | b'=' | b'-' | b'_')
 }
 
 fn check_length(value: String) -> Result<String, Rejection> {

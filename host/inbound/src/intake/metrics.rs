@@ -57,7 +57,7 @@ pub fn describe() {
     describe_counter!(ANOMALIES, "Events stored with an anomaly");
     describe_counter!(DUPLICATES, "Duplicate events, identical to the first or kept as a variant");
     describe_counter!(MALFORMED, "Connections closed because of invalid HTTP or oversized headers");
-    describe_counter!(PARKING, "Events that were parked, refused at a bound or handed over, by outcome");
+    describe_counter!(PARKING, "Events that were parked, dropped or refused at a bound, or handed over, by outcome");
     describe_gauge!(PARKED_EVENTS, "Events that wait for a tenant, by app, across all hosts");
     describe_gauge!(PARKED_BYTES, Unit::Bytes, "Size of the events that wait for a tenant, by app, across all hosts");
 }

@@ -7,15 +7,25 @@ use bytes::Bytes;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::step::StepResponse;
 use forebay_platform::env::Entropy;
-use http::header::{ACCEPT_ENCODING, ALLOW, CONNECTION, CONTENT_TYPE, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS};
+use http::header::{ACCEPT_ENCODING, ALLOW, CONNECTION, CONTENT_TYPE, RETRY_AFTER};
 use http::{HeaderName, HeaderValue, Response, StatusCode};
 use http_body_util::Full;
+use hyper::body::Body;
 
 /// Maximum `Retry-After` in seconds. The minimum is 1 (ADM-2).
 const RETRY_AFTER_SECONDS_MAX: u16 = 30;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
+
+/// Keep a browser from running, framing or embedding a response as part of the shared origin, and a cache from storing it.
+const PROTECTIVE_HEADERS: [(&str, &str); 5] = [
+    ("cache-control", "no-store"),
+    ("content-security-policy", "sandbox; default-src 'none'; frame-ancestors 'none'"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("referrer-policy", "no-referrer"),
+    ("x-content-type-options", "nosniff"),
+];
 
 macro_rules! rejections {
     ($($status:ident $code:literal $message:literal { $($(#[$doc:meta])* $name:ident $reason:literal)+ })+) => {
@@ -153,7 +163,7 @@ rejections! {
     }
     SERVICE_UNAVAILABLE "parking_full"
     "Some events belong to no tenant that can take them, and there is no room to park them. Retry later." {
-        /// An account or the app has reached its bound on parked events.
+        /// The app has reached its bound on the parked events of connected accounts.
         ParkingFull "parking_full"
         /// Events of unknown accounts arrive faster than they can be parked.
         ParkingBusy "parking_busy"
@@ -187,11 +197,14 @@ pub(super) struct Distribution {
     /// Events that were stored or parked already.
     pub(super) duplicates: usize,
     pub(super) parked: usize,
+    /// Events for which there was no room to park them (APP-18).
+    pub(super) dropped: usize,
 }
 
 /// Builds the default response to a request on the route of an app.
-pub(super) fn distributed(Distribution { stored, duplicates, parked }: Distribution) -> Response<Full<Bytes>> {
-    json(StatusCode::ACCEPTED, format!(r#"{{"stored":{stored},"duplicates":{duplicates},"parked":{parked}}}"#))
+pub(super) fn distributed(Distribution { stored, duplicates, parked, dropped }: Distribution) -> Response<Full<Bytes>> {
+    let counts = format!(r#"{{"stored":{stored},"duplicates":{duplicates},"parked":{parked},"dropped":{dropped}}}"#);
+    json(StatusCode::ACCEPTED, counts)
 }
 
 /// Whether a webhook is new or a duplicate.
@@ -215,6 +228,19 @@ pub(super) fn chosen(StepResponse { status, headers, body, .. }: &StepResponse) 
     response.headers_mut().extend(headers.iter().filter_map(|header| {
         Some((HeaderName::try_from(&header.name).ok()?, HeaderValue::from_maybe_shared(header.value.clone()).ok()?))
     }));
+    protect(response)
+}
+
+/// Confines a response whose content a pack, a tenant or the sender influences (ANS-3).
+fn protect(mut response: Response<Full<Bytes>>) -> Response<Full<Bytes>> {
+    let has_body = !response.body().is_end_stream();
+    let headers = response.headers_mut();
+    if has_body {
+        headers.entry(CONTENT_TYPE).or_insert(TEXT);
+    }
+    for (name, value) in PROTECTIVE_HEADERS {
+        headers.insert(name, HeaderValue::from_static(value));
+    }
     response
 }
 
@@ -229,23 +255,17 @@ pub(super) enum HandshakeReply {
     Empty,
 }
 
-/// Builds a handshake response. `nosniff` prevents browsers from rendering an echoed challenge as HTML.
+/// Builds a handshake response.
 pub(super) fn handshake(reply: HandshakeReply) -> Response<Full<Bytes>> {
-    let mut response = match reply {
-        HandshakeReply::Text(text) => {
-            let mut response = Response::new(Full::new(text.into()));
-            response.headers_mut().insert(CONTENT_TYPE, TEXT);
-            response
-        }
+    protect(match reply {
+        HandshakeReply::Text(text) => Response::new(Full::new(text.into())),
         HandshakeReply::Json(text) => json(StatusCode::OK, text),
         HandshakeReply::Empty => {
             let mut response = Response::new(Full::default());
             *response.status_mut() = StatusCode::NO_CONTENT;
             response
         }
-    };
-    response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    response
+    })
 }
 
 /// Builds the error response for a rejected request.

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use forebay_core::health::{self, Finding};
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::ids::ReceiptId;
-use forebay_core::model::names::{PackName, SecretName, TenantName};
+use forebay_core::model::names::{PackName, RouteName, SecretName, TenantName};
 use forebay_core::model::pack::{GenerationNumber, Manifest, Route};
 use forebay_core::model::tenant::{TenantDirectory, TenantState};
 use forebay_core::model::time::Timestamp;
@@ -185,16 +185,46 @@ impl RouteSecret {
     }
 }
 
-/// Error returned when two packs declare the same route path.
+/// Error returned when two routes cannot both be served.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("packs `{first}` and `{second}` both declare the route `{path}`: rename one, or serve only one of them")]
-pub struct RouteConflict {
-    /// The first pack that declares the path.
-    pub first: PackName,
-    /// The second pack that declares the path.
-    pub second: PackName,
-    /// The conflicting path.
-    pub path: String,
+pub enum RouteConflict {
+    /// Two packs declare the same route path.
+    #[error("packs `{first}` and `{second}` both declare the route `{path}`: rename one, or serve only one of them")]
+    Path {
+        /// The first pack that declares the path.
+        first: PackName,
+        /// The second pack that declares the path.
+        second: PackName,
+        /// The conflicting path.
+        path: String,
+    },
+    /// A handshake would sign with a secret that has another purpose (ADM-9).
+    #[error(
+        "the handshake of route `{signer}` signs with the secret that route `{other}` uses for something else: give it \
+         a `secret` or an `app` of its own"
+    )]
+    Secret {
+        /// The route whose handshake signs.
+        signer: RouteName,
+        /// The route that would accept those signatures.
+        other: RouteName,
+    },
+}
+
+/// Checks that a secret with which a handshake signs is used only by routes that have the same handshake.
+fn check_purposes(routes: &[&Route]) -> Result<(), RouteConflict> {
+    for signer in routes.iter().filter(|route| route.signing_handshake().is_some()) {
+        let secret = signer.verification.secret();
+        let has_other_purpose = |other: &&&Route| {
+            let verifies = other.app.is_some() == signer.app.is_some() && other.verification.secret() == secret;
+            let is_token = signer.app.is_none() && other.handshake.as_ref().and_then(Handshake::secret) == secret;
+            other.handshake != signer.handshake && (verifies || is_token)
+        };
+        if let Some(other) = routes.iter().find(has_other_purpose) {
+            return Err(RouteConflict::Secret { signer: signer.path.clone(), other: other.path.clone() });
+        }
+    }
+    Ok(())
 }
 
 impl RouteTable {
@@ -207,7 +237,7 @@ impl RouteTable {
     ///
     /// # Errors
     ///
-    /// [`RouteConflict`] if two packs declare the same path. The table is then unchanged.
+    /// [`RouteConflict`] if two routes share a path, or a secret that they must not. The table is then unchanged.
     pub fn replace(&self, tenants: &TenantDirectory, active: &[ActiveGeneration]) -> Result<(), RouteConflict> {
         let mut by_path = HashMap::new();
         for ActiveGeneration { pack, number, manifest } in active {
@@ -219,7 +249,7 @@ impl RouteTable {
                     is_forward: manifest.forward.is_some(),
                 };
                 if let Some(first) = by_path.insert(route.path.to_string(), entry) {
-                    return Err(RouteConflict {
+                    return Err(RouteConflict::Path {
                         first: first.pack,
                         second: pack.clone(),
                         path: route.path.to_string(),
@@ -227,6 +257,7 @@ impl RouteTable {
                 }
             }
         }
+        check_purposes(&Vec::from_iter(active.iter().flat_map(|generation| &generation.manifest.routes)))?;
         let by_pack = active.iter().map(|generation| (generation.pack.clone(), generation.clone())).collect();
         *self.entries.write() = RouteMap { tenants: tenants.clone(), by_path, by_pack };
         Ok(())

@@ -91,7 +91,7 @@ impl Sample<'_> {
         self.route.app.as_ref().map(|app| self.submission().to_accounts(app)).unwrap_or_default()
     }
 
-    fn submission(&self) -> Submission {
+    pub(super) fn submission(&self) -> Submission {
         Submission {
             entry: Arc::new(RouteEntry {
                 tenant: self.route.app.is_none().then(|| self.tenant.clone()),

@@ -10,10 +10,11 @@ use forebay_core::model::anomaly::{Anomalies, Anomaly};
 use forebay_core::model::event::{CONTENT_TYPE_BYTES_MAX, Header};
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::names::TenantName;
-use forebay_core::model::pack::{AccountRule, AppRoute, KeyRule, QueueClassRule, Route};
+use forebay_core::model::pack::{AccountRule, AppRoute, KeyRule, Route};
 use forebay_core::model::query::QUERY_HEADER;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::verification::{SignedPart, Verification};
+use forebay_platform::offload::INLINE_BYTES_MAX;
 use forebay_platform::secrets::Secret;
 use forebay_store::{AccountEvents, NewEvent, Webhook};
 use http::header::{CONTENT_ENCODING, CONTENT_TYPE};
@@ -28,8 +29,11 @@ use super::response::HandshakeReply;
 use super::response::Rejection;
 use super::routes::RouteEntry;
 use super::split::{COMPANION_BYTES_MAX, COMPANION_HEADER, Part, Split, split};
-use super::verify::{SignedRequest, verify};
+use super::verify::{SignedDigest, SignedRequest, passes_max, signed_digest, verify};
 use super::{form, keys, query};
+
+/// What the IDs and digests of one event of a batch count as, in bytes to hash.
+const EVENT_WORK_BYTES: usize = 64;
 
 /// Random bytes for the ids of the receipt, the first event and the first work item.
 pub(super) type IdEntropy = [[u8; 10]; 3];
@@ -52,8 +56,8 @@ pub(super) struct Submission {
 pub(super) enum ValidatedRequest {
     /// A webhook to be stored.
     Webhook(Webhook),
-    /// The events of a request to an app's route, by account.
-    Accounts(Vec<AccountEvents>),
+    /// The events of a request to an app's route, by account, and the digest of what was signed.
+    Accounts(Vec<AccountEvents>, SignedDigest),
     /// A handshake, with the response to send.
     Handshake(HandshakeReply),
 }
@@ -69,6 +73,21 @@ struct Envelope {
 }
 
 impl Submission {
+    /// Returns `true` if [`Self::validate`] takes too little time to stall the other connections of its thread.
+    ///
+    /// A small request can be costly: each secret takes a pass over the body, and each event one over its headers.
+    pub(super) fn is_cheap(&self) -> bool {
+        let route = &self.entry.route;
+        let verified_bytes = self.body.len() * passes_max(&route.verification, &self.secrets);
+        if verified_bytes > INLINE_BYTES_MAX || route.event_list.is_none() {
+            return verified_bytes <= INLINE_BYTES_MAX;
+        }
+        let names = route.rules().flat_map(|(_, rule)| rule.headers());
+        let header_bytes: usize = names.filter_map(|name| self.headers.get(name)).map(|value| value.len()).sum();
+        let events_max = 1 + self.body.iter().filter(|byte| **byte == b',').count();
+        verified_bytes + events_max * (EVENT_WORK_BYTES + header_bytes) <= INLINE_BYTES_MAX
+    }
+
     /// Verifies the signature and classifies the request as a webhook or a handshake.
     pub(super) fn validate(self) -> Result<ValidatedRequest, Rejection> {
         let signed =
@@ -99,7 +118,10 @@ impl Submission {
             }
         }
         match (&self.entry.route.app, &self.entry.tenant) {
-            (Some(app), _) => Ok(ValidatedRequest::Accounts(self.to_accounts(app))),
+            (Some(app), _) => {
+                let digest = signed_digest(&app.name, &self.entry.route.verification, signed, self.now)?;
+                Ok(ValidatedRequest::Accounts(self.to_accounts(app), digest))
+            }
             (None, Some(tenant)) => Ok(ValidatedRequest::Webhook(self.to_webhook(tenant.clone()))),
             (None, None) => Err(Rejection::NoRoute),
         }
@@ -122,8 +144,7 @@ impl Submission {
     pub(super) fn to_accounts(&self, app: &AppRoute) -> Vec<AccountEvents> {
         let (Envelope { body, content_type, companion, query, anomalies }, parts) = self.open();
         let route = &*self.entry.route;
-        let (AccountRule::PerRequest(rule) | AccountRule::PerEvent(rule)) = &app.account;
-        let is_foreign = self.has_unsigned_account(rule) && !is_json_container(&body);
+        let is_foreign = self.has_unsigned_account(app.account.location()) && !is_json_container(&body);
         let anomalies: Anomalies = anomalies.iter().chain(is_foreign.then_some(Anomaly::BodyNotJson)).collect();
         let of_request = match &app.account {
             AccountRule::PerRequest(rule) => keys::account(rule, &self.headers, &body),
@@ -167,7 +188,7 @@ impl Submission {
     fn has_unsigned_account(&self, rule: &KeyRule) -> bool {
         let Verification::Signature { scheme, .. } = &self.entry.route.verification else { return false };
         let is_signed = |name: &HeaderName| scheme.signed.contains(&SignedPart::Header(name.clone()));
-        self.headers.keys().any(|name| rule.reads_header(name) && !is_signed(name))
+        rule.headers().into_iter().any(|name| self.headers.contains_key(name) && !is_signed(name))
     }
 
     /// Separates the bodies of the events from what they have in common.
@@ -228,11 +249,7 @@ fn is_json_container(body: &[u8]) -> bool {
 }
 
 fn is_read_by_rules(route: &Route, name: &HeaderName) -> bool {
-    let class_rule = match &route.queue_class {
-        QueueClassRule::Fixed(_) => None,
-        QueueClassRule::ByValue { location, .. } => Some(location),
-    };
-    route.source_key.iter().chain(&route.event_type).chain(class_rule).any(|rule| rule.reads_header(name))
+    route.rules().any(|(_, rule)| rule.headers().contains(&name))
 }
 
 /// Gives aliased headers the names that the route's rules use. If a request has both names, the alias is dropped.

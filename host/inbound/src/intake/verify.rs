@@ -15,9 +15,10 @@ mod url;
 use std::borrow::Cow;
 
 use data_encoding::BASE64;
+use forebay_core::model::names::CredentialName;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::verification::{
-    SignatureFormat, SignatureScheme, SignedPart, TimestampLocation, TimestampRule, TimestampUnit, Verification,
+    Algorithm, SignatureFormat, SignatureScheme, SignedPart, TimestampLocation, TimestampUnit, Verification,
 };
 use forebay_platform::secrets::Secret;
 use http::header::AUTHORIZATION;
@@ -68,6 +69,34 @@ pub(super) fn verify(
     }
 }
 
+/// Identifies a signed message of an app, however its signature and the unsigned rest of the request are spelled.
+pub(super) type SignedDigest = [u8; 32];
+
+/// Returns the digest of what a verified request's signature covers, or of the body if it has none.
+pub(super) fn signed_digest(
+    app: &CredentialName,
+    verification: &Verification,
+    request: SignedRequest<'_>,
+    now: Timestamp,
+) -> Result<SignedDigest, Rejection> {
+    let hash = Sha256::new_with_prefix(format!("{app}/"));
+    let Verification::Signature { scheme, .. } = verification else {
+        return Ok(hash.chain_update(request.body).finalize().into());
+    };
+    let timestamp = checked_timestamp(scheme, request, now)?;
+    let uris = url::candidates(scheme, request.uri);
+    let parts = signed_parts(scheme, request, &uris[0], &timestamp)?;
+    Ok(parts.iter().fold(hash, |hash, part| hash.chain_update(part)).finalize().into())
+}
+
+/// Returns how often [`verify`] may hash the body, but at least one.
+pub(super) fn passes_max(verification: &Verification, secrets: &[Secret]) -> usize {
+    let Verification::Signature { scheme, .. } = verification else { return 1 };
+    let is_one_pass =
+        matches!(scheme.algorithm, Algorithm::Hmac { .. }) || matches!(scheme.form, SignatureFormat::Prefixed(_));
+    secrets.len().max(1) * if is_one_pass { 1 } else { SIGNATURES_MAX }
+}
+
 /// Checks that at least one secret is valid for the scheme. The error describes the expected format.
 pub(super) fn check_secrets(verification: &Verification, secrets: &[Secret]) -> Result<(), &'static str> {
     match verification {
@@ -110,10 +139,7 @@ fn verify_signature(
     now: Timestamp,
 ) -> Result<(), Rejection> {
     let signature_header = single_ascii_header(request.headers, &scheme.header)?;
-    let timestamp = match &scheme.timestamp {
-        Some(rule) => checked_timestamp(rule, request, signature_header, now)?,
-        None => Cow::Borrowed(""),
-    };
+    let timestamp = checked_timestamp(scheme, request, now)?;
     let signatures = parse_signatures(scheme, signature_header)?;
     let keys: Vec<Key> = secrets.iter().filter_map(|secret| Key::from_secret(scheme.algorithm, secret)).collect();
     if keys.is_empty() {
@@ -163,17 +189,17 @@ fn parse_signatures(scheme: &SignatureScheme, header: &str) -> Result<Vec<Signat
     if (1..=SIGNATURES_MAX).contains(&signatures.len()) { Ok(signatures) } else { Err(Rejection::SignatureMalformed) }
 }
 
-/// Returns the signature timestamp as sent, after checking that it is within the tolerance window.
+/// Returns the signature timestamp as sent, after checking that it is within the tolerance window. Empty if there is none.
 fn checked_timestamp<'request>(
-    rule: &TimestampRule,
+    scheme: &SignatureScheme,
     request: SignedRequest<'request>,
-    signature_header: &'request str,
     now: Timestamp,
 ) -> Result<Cow<'request, str>, Rejection> {
+    let Some(rule) = &scheme.timestamp else { return Ok(Cow::Borrowed("")) };
     let text = match &rule.location {
         TimestampLocation::Header(name) => Cow::Borrowed(single_ascii_header(request.headers, name)?),
         TimestampLocation::Field(name) => {
-            let mut found = field_values(signature_header, name);
+            let mut found = field_values(single_ascii_header(request.headers, &scheme.header)?, name);
             let first = found.next().ok_or(Rejection::SignatureMissing)?;
             if found.next().is_some() {
                 return Err(Rejection::SignatureRepeated);

@@ -1,8 +1,8 @@
 //! Response bodies without their content codings.
 //!
 //! A body is decoded only as fast as it is read, so the reader's limit on decoded bytes also bounds the work. Decoders
-//! yield to the runtime after every chunk. A few bytes can make one fill its window, so the reader must reserve
-//! [`DecodedBody::window_bytes`] before it reads.
+//! run in their tenant's [turns](crate::offload), and yield after every slice of input and every chunk of output. A few
+//! bytes can make one fill its window, so the reader must reserve [`DecodedBody::window_bytes`] before it reads.
 
 use std::io;
 use std::pin::Pin;
@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use async_compression::tokio::bufread::{BrotliDecoder, DeflateDecoder, GzipDecoder, ZlibDecoder, ZstdDecoder};
 use async_compression::zstd::DParameter;
 use bytes::Bytes;
+use forebay_core::model::names::TenantName;
 use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use http::header::{CONTENT_ENCODING, CONTENT_LENGTH};
 use http::{HeaderMap, Response};
@@ -21,17 +22,21 @@ use tokio::io::{AsyncBufReadExt, AsyncRead};
 use tokio_util::io::{ReaderStream, StreamReader};
 
 use super::root_cause;
+use crate::offload;
 
 /// Maximum number of codings applied on top of each other.
 const CODINGS_MAX: usize = 3;
-/// Maximum size of a decoded chunk, and thus of the work between two yields.
+/// Maximum input of a decoder between two yields. Input that produces no output takes the longest.
+const SLICE_BYTES_MAX: usize = 8 * 1024;
+/// Maximum output of a decoder between two yields.
 const CHUNK_BYTES_MAX: usize = 32 * 1024;
 /// The window of the `zstd` coding is at most 8 MiB (RFC 9659).
 const ZSTD_WINDOW_LOG_MAX: u32 = 23;
 /// The window of `br` is at most 16 MiB (RFC 7932).
 const BROTLI_WINDOW_LOG_MAX: u32 = 24;
 /// Number of bytes that a decoder may consume beyond twice its output. Empty blocks could otherwise keep it busy.
-const PADDING_BYTES_MAX: u64 = 1 << 20;
+/// A `zstd` decoder needs a whole block of up to 128 KiB before it produces anything.
+const PADDING_BYTES_MAX: u64 = 256 * 1024;
 
 type Chunks = BoxStream<'static, Result<Bytes, BodyError>>;
 
@@ -40,7 +45,7 @@ pub struct DecodedBody(Source);
 
 enum Source {
     Plain(Incoming),
-    Encoded { chunks: Chunks, window_bytes: u64 },
+    Encoded { chunks: Chunks, window_bytes: u64, tenant: Option<TenantName> },
 }
 
 /// Reason why a body cannot be read. Messages never quote the response.
@@ -82,7 +87,9 @@ impl Coding {
 
 impl DecodedBody {
     /// Wraps the body of `response`. If it is encoded, removes the headers that describe the encoded form.
-    pub fn wrap(response: Response<Incoming>) -> Response<Self> {
+    ///
+    /// Decoding counts against `tenant`.
+    pub fn wrap(tenant: Option<&TenantName>, response: Response<Incoming>) -> Response<Self> {
         let (mut head, body) = response.into_parts();
         // The headers of a response to `HEAD`, or of a `304`, describe a body that is not there.
         if body.is_end_stream() || !head.headers.contains_key(CONTENT_ENCODING) {
@@ -97,7 +104,7 @@ impl DecodedBody {
         };
         head.headers.remove(CONTENT_ENCODING);
         head.headers.remove(CONTENT_LENGTH);
-        Response::from_parts(head, Self(Source::Encoded { chunks, window_bytes }))
+        Response::from_parts(head, Self(Source::Encoded { chunks, window_bytes, tenant: tenant.cloned() }))
     }
 
     /// Returns the memory that decoding may take from the first read to the last, or zero if it is negligible.
@@ -124,7 +131,7 @@ impl DecodedBody {
                 // Only trailers are not data, and they come last.
                 Ok(frame.and_then(|frame| frame.into_data().ok()))
             }
-            Source::Encoded { chunks, .. } => chunks.try_next().await,
+            Source::Encoded { chunks, tenant, .. } => Box::pin(offload::run(tenant.as_ref(), chunks.try_next())).await,
         }
     }
 }
@@ -159,7 +166,7 @@ fn decode(encoded: Chunks, coding: Coding) -> Chunks {
     let produced = Arc::new(AtomicU64::new(0));
     let output_bytes = Arc::clone(&produced);
     let mut input_bytes = 0;
-    let input = encoded.map(move |chunk| {
+    let input = encoded.map_ok(slices).try_flatten().then(after_yield).map(move |chunk| {
         let chunk = chunk.map_err(io::Error::other)?;
         input_bytes += chunk.len() as u64;
         let is_padded = input_bytes > 2 * output_bytes.load(Ordering::Relaxed) + PADDING_BYTES_MAX;
@@ -170,11 +177,18 @@ fn decode(encoded: Chunks, coding: Coding) -> Chunks {
         .try_flatten()
         .map_err(move |error| error.downcast::<BodyError>().unwrap_or_else(|_| corrupt()))
         .inspect_ok(move |chunk| _ = produced.fetch_add(chunk.len() as u64, Ordering::Relaxed))
-        .then(|chunk| async {
-            tokio::task::yield_now().await;
-            chunk
-        })
+        .then(after_yield)
         .boxed()
+}
+
+fn slices(mut chunk: Bytes) -> Chunks {
+    let next = move || (!chunk.is_empty()).then(|| Ok(chunk.split_to(chunk.len().min(SLICE_BYTES_MAX))));
+    stream::iter(std::iter::from_fn(next)).boxed()
+}
+
+async fn after_yield<T>(item: T) -> T {
+    tokio::task::yield_now().await;
+    item
 }
 
 async fn decoder(

@@ -115,7 +115,7 @@ impl Client {
         }
         let url = request.uri().clone();
         let failure = match timeout_at(deadline, self.pool.request(tenant, request)).await {
-            Ok(Ok(response)) => return Ok(DecodedBody::wrap(response)),
+            Ok(Ok(response)) => return Ok(DecodedBody::wrap(tenant, response)),
             Ok(Err(error)) => classify_error(&error),
             Err(_elapsed) => CallFailure::TimedOut,
         };

@@ -21,6 +21,7 @@ use forebay_core::model::url::{Host, UrlError, port_or_default};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use http::Uri;
+use http::uri::Scheme;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder, MaybeHttpsStream};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
@@ -34,8 +35,8 @@ use super::guard::{AddressDenied, Guard, canonical};
 use super::proxy::Proxy;
 use super::resolver::Resolver;
 use super::{find_cause, root_cause};
-use crate::env;
 use crate::rate_limited_log::RateLimitedLog;
+use crate::{env, offload};
 
 /// Total timeout for DNS, TCP and TLS. Request deadlines are usually shorter; this bounds the pool's background
 /// connects.
@@ -305,7 +306,13 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, url: Uri) -> Self::Future {
-        let connecting = timeout_at(env::deadline(CONNECT_TIMEOUT), self.inner.call(url));
+        let is_tls = url.scheme() == Some(&Scheme::HTTPS);
+        let tenant = REQUESTER.try_with(Clone::clone).unwrap_or(None);
+        let connecting = self.inner.call(url);
+        // The server decides how many signatures its certificates take to verify.
+        let connecting =
+            async move { if is_tls { offload::run(tenant.as_ref(), connecting).await } else { connecting.await } };
+        let connecting = timeout_at(env::deadline(CONNECT_TIMEOUT), connecting);
         Box::pin(async move {
             let connected = connecting.await.map_err(|_elapsed| ConnectError::TimedOut)?;
             // Any error that is not the dialer's comes from the TLS handshake.

@@ -1,10 +1,18 @@
 //! TLS trust roots: the public webpki roots plus the operator's own CAs.
 
 use std::path::Path;
+use std::sync::Arc;
 
-use rustls::pki_types::CertificateDer;
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::pki_types::pem::PemObject;
-use rustls::{ClientConfig, RootCertStore};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+
+/// Number of a server's intermediate certificates that are considered, which is the longest path that webpki accepts.
+///
+/// webpki tries every order of certificates that name each other as their issuer. Ten of them take it 200,000 steps.
+const INTERMEDIATES_MAX: usize = 6;
 
 /// Builds a TLS client configuration that trusts the public roots and the PEM certificates in `ca_file`.
 ///
@@ -14,7 +22,49 @@ pub fn client_config(key: &str, ca_file: Option<&Path>) -> Result<ClientConfig, 
     if let Some(file) = ca_file {
         add_ca_file(&mut roots, file).map_err(|reason| format!("{key}: {} {reason}", file.display()))?;
     }
-    Ok(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth())
+    let verifier = WebPkiServerVerifier::builder(Arc::new(roots)).build().expect("there are public roots");
+    let verifier = Arc::new(BoundedVerifier(verifier));
+    Ok(ClientConfig::builder().dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
+}
+
+/// The standard verifier, which sees only the first [`INTERMEDIATES_MAX`] intermediates.
+#[derive(Debug)]
+struct BoundedVerifier(Arc<WebPkiServerVerifier>);
+
+impl ServerCertVerifier for BoundedVerifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let intermediates = &intermediates[..intermediates.len().min(INTERMEDIATES_MAX)];
+        self.0.verify_server_cert(end_entity, intermediates, name, ocsp_response, now)
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.0.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.0.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_verify_schemes()
+    }
 }
 
 /// Checks that `file` is a valid CA file for [`client_config`]. Errors are phrased to follow the file name.

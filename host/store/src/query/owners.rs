@@ -13,7 +13,7 @@ const MESSAGE_PACK: &str = "
     SELECT receipt.pack FROM message
     {join} event ON event.id = message.event_id
     {join} receipt ON receipt.ordinal = event.receipt
-    WHERE message.id = :id AND message.destination NOT LIKE '%.%'";
+    WHERE message.id = :id";
 
 /// Identifies a row that belongs to a tenant.
 #[derive(Debug, Clone, Copy)]
@@ -41,9 +41,8 @@ impl Store {
         handles.into_iter().map(|handle| Ok(results.read(handle)?.pop())).collect()
     }
 
-    /// Returns the pack that acting on each row would put to work: that of an Event or a WorkItem, or the one that emitted
-    /// a message. A message to the tenant's own destination, whose name has a dot, needs none.
-    pub async fn required_packs(&self, rows: &[RowId]) -> Result<Vec<Option<PackName>>, StoreError> {
+    /// Returns the pack of each row: that of an Event or a WorkItem, or the one that emitted a message, if any did.
+    pub async fn packs_of(&self, rows: &[RowId]) -> Result<Vec<Option<PackName>>, StoreError> {
         let mut pooled = self.read_connection().await?;
         let mut reads = ReadBatch::default();
         let handles = Vec::from_iter(rows.iter().map(|row| match *row {

@@ -185,7 +185,7 @@ async fn lane_write_fails_if_the_row_changed() {
     let fixture = start_host(LeaseClock::Host).await;
     fixture.deliver("d-1", Some("repo")).await;
     fixture.deliver("d-2", Some("repo")).await;
-    let departure = Departure::of_head(fixture.claim(1).await[0].backlog.unwrap().lanes);
+    let departure = Departure::of_head(fixture.claim(1).await[0].backlog.unwrap());
     let mut raw = RawConnection::open(&fixture).await;
     let mut tx = begin(&mut raw).await;
     let mut lanes = LockedLanes::lock(&mut tx, &[departure], OnBusy::Wait).await.unwrap();

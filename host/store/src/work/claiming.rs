@@ -14,7 +14,7 @@ use forebay_core::model::ids::{LeaseToken, WorkItemId};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::{Backlog, ClaimedWorkItem, WorkState};
+use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
 
 use super::candidate::{BY_ID, Candidate, Range};
 use super::claim::{CLAIM_ROWS_MAX, ClaimRequest, lease_expired, scopes};
@@ -234,7 +234,8 @@ impl Candidate {
             failures: self.failures,
             reclaimed: self.state == WorkState::Processing,
             replay: is_replay(self.ordinal),
-            backlog: starts_streak.then_some(Backlog { lanes: self.lanes, class: self.class }),
+            class: self.class,
+            backlog: starts_streak.then_some(self.lanes),
             journal_bytes: self.journal_bytes,
             cancellation: self.cancellation,
         }

@@ -69,10 +69,10 @@ impl Store {
     pub async fn followers(&self, heads: &[&ClaimedWorkItem], limit: u32) -> Result<Vec<Vec<Follower>>, StoreError> {
         let mut route = Vec::new();
         let mut source = Vec::new();
-        for backlog in heads.iter().filter_map(|head| head.backlog) {
-            match backlog.lanes.route {
+        for lanes in heads.iter().filter_map(|head| head.backlog) {
+            match lanes.route {
                 Some(lane_id) => route.push(query!(IN_ROUTE_LANE, lane_id, limit)),
-                None => source.extend(backlog.lanes.source.map(|lane_id| query!(IN_SOURCE_LANE, lane_id, limit))),
+                None => source.extend(lanes.source.map(|lane_id| query!(IN_SOURCE_LANE, lane_id, limit))),
             }
         }
         let mut queues: HashMap<i64, Vec<WaitingItem>> = HashMap::new();
@@ -85,14 +85,14 @@ impl Store {
 
 /// Takes the leading items of the head's queue that need the same executor and wait only for earlier items of the streak.
 fn select(head: &ClaimedWorkItem, queues: &mut HashMap<i64, Vec<WaitingItem>>) -> Option<Vec<Follower>> {
-    let backlog = head.backlog?;
-    let mut queue = queues.remove(&backlog.lanes.ids().next()?)?;
+    let lanes = head.backlog?;
+    let mut queue = queues.remove(&lanes.ids().next()?)?;
     queue.sort_unstable_by_key(|item| item.lane_ordinal);
-    let mut held: HashSet<i64> = backlog.lanes.ids().collect();
+    let mut held: HashSet<i64> = lanes.ids().collect();
     let follow = |row: WaitingItem| {
         let blockers_in_streak: u32 = row.lanes.ids().map(|id| u32::from(!held.insert(id))).sum();
         let needs = (row.work_type, row.generation, row.queue_class);
-        let is_next = row.blockers.0 == blockers_in_streak && needs == (head.work_type, head.generation, backlog.class);
+        let is_next = row.blockers.0 == blockers_in_streak && needs == (head.work_type, head.generation, head.class);
         let item = ClaimedWorkItem {
             id: row.id,
             event_id: row.event_id,

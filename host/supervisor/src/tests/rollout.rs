@@ -44,7 +44,7 @@ impl TestHost {
             cache_dir: forebay_wasm::testing::shared_cache(),
             instances_max: 4,
             parked_max: 0,
-            long_calls_max: 1,
+            turns_max: 2,
             memory_bytes_max: 64 * 1024 * 1024,
             compile_limits: CompileLimits::DEFAULT,
         };

@@ -79,6 +79,17 @@ impl Credentials {
         self.resources.holder(&account_key(app.as_str(), account))?.tenant
     }
 
+    /// Fails if the webhooks of `app` are verified with its client secret, which also signs tokens and proofs.
+    pub fn require_webhook_secrets(&self, app: &CredentialName) -> Result<(), TenantError> {
+        let active = self.active(&*self.app_entry(app.as_str())?)?;
+        if app_client(app.as_str(), &active.document)?.webhook_secrets.is_empty() {
+            return Err(TenantError::Conflict(format!(
+                "the handshake must not sign with the client secret of app `{app}`: set its `webhook_secrets`"
+            )));
+        }
+        Ok(())
+    }
+
     /// Returns the secrets that verify the webhooks of `app`, newest first. There is at least one.
     pub fn webhook_secrets(&self, app: &CredentialName) -> Result<Arc<[Secret]>, TenantError> {
         let active = self.active(&*self.app_entry(app.as_str())?)?;
@@ -271,7 +282,7 @@ pub(super) fn with_variables(mut client: OAuth2Spec, variables: &Variables) -> R
 /// Validates the keys that concern links and what a grant reveals. Returns the client with examples for its variables.
 pub(super) fn validate(client: &OAuth2Spec) -> Result<OAuth2Spec, TenantError> {
     let invalid = |key: &str, problem: &str| TenantError::Invalid(format!("`{key}` {problem}"));
-    let check = |key: &str, text: &str| template::check(text).map_err(|problem| invalid(key, problem));
+    let check = |key: &str, text: &str| template::check(text).map_err(|problem| invalid(key, &problem));
     let check_fixed = |key: &str, url: &str| {
         check(key, url)?;
         if template::reads_response(url) {

@@ -3,17 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_api::{AwsSpec, OAuth2Spec};
+use bytes::Bytes;
+use forebay_api::{AwsSpec, CredentialSpec, OAuth2Spec};
 use forebay_core::http::Hop;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
 use forebay_platform::outbound::Response;
-use http::{HeaderMap, Uri};
+use http::{HeaderMap, Request, Uri};
 use serde_json::Value;
 
 use super::aws::{AwsKey, AwsSigner, SignedBody};
 pub use super::links::fuzzing::{callback_code, claimed_credential, is_referred_by, link_cookies, return_location};
-use super::oauth::{self, Cause, Grant};
+use super::oauth::{self, Cause, Grant, Provider};
 use super::revealed::{Revealed, check_api_url, rebase};
 use super::template::{self, Variables};
 
@@ -49,6 +50,21 @@ pub fn read_token_response(
     let api_url = api_url.and_then(|text| check_api_url(client, &variables, &text).ok());
     let base_url = api_url.map(|api_url| rebase(destination, &api_url));
     Ok(Granted { access: tokens.access, lifetime: tokens.lifetime, base_url })
+}
+
+/// Returns `true` if a credential with this client can be set.
+pub fn is_valid_client(client: &OAuth2Spec) -> bool {
+    super::spec::validate(&CredentialSpec::Oauth2(client.clone())).is_ok()
+}
+
+/// Builds the request for a first token, or else for a refresh. The client need not be valid.
+pub fn build_token_request(
+    client: &OAuth2Spec,
+    refresh_token: Option<&str>,
+    env: &Env,
+) -> Result<Request<Bytes>, String> {
+    let grant = refresh_token.map_or(Grant::Client, Grant::RefreshToken);
+    oauth::token_request(&Provider::new(client, env)?, grant).map_err(|error| error.to_string())
 }
 
 /// Gives `value` to every variable of an endpoint's URL, if the template and the value are allowed.

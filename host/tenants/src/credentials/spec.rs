@@ -12,7 +12,13 @@ use crate::TenantError;
 /// A request header, and the strings to mask in responses.
 pub(super) type Rendered = ((HeaderName, HeaderValue), Vec<String>);
 
+/// Maximum size of a credential's keys as JSON. Patches add up, and every host keeps every credential in memory.
+const SPEC_BYTES_MAX: usize = 32 * 1_024;
+
 pub(super) fn validate(spec: &CredentialSpec) -> Result<(), TenantError> {
+    if serde_json::json!(spec).to_string().len() > SPEC_BYTES_MAX {
+        return Err(invalid(format!("the credential's keys would exceed {SPEC_BYTES_MAX} bytes: remove some")));
+    }
     match spec {
         CredentialSpec::Oauth2(client) => {
             super::oauth::validate(&super::apps::validate(client)?).map_err(invalid)?;

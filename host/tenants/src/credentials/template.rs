@@ -8,8 +8,14 @@ use std::collections::BTreeMap;
 use data_encoding::BASE64URL_NOPAD;
 use serde_json::Value;
 
+use super::oauth::TOKEN_BYTES_MAX;
+
 /// Maximum length of a DNS label (RFC 1035).
 const VALUE_BYTES_MAX: usize = 63;
+/// Maximum number of variables and pointers in a template. Each can copy or decode a large part of the response.
+const LOOKUPS_MAX: usize = 16;
+/// Maximum depth at which a pointer can enter a JWT.
+const JWT_DEPTH_MAX: usize = 8;
 
 /// The values of a link's variables, by name. Each has passed [`normalize_value`].
 pub(super) type Variables = BTreeMap<String, String>;
@@ -30,15 +36,23 @@ pub(super) fn reads_response(template: &str) -> bool {
 }
 
 /// Checks that all braces enclose a variable or pointers. The message follows the key's name.
-pub(super) fn check(template: &str) -> Result<(), &'static str> {
+pub(super) fn check(template: &str) -> Result<(), String> {
+    if has_too_many_lookups(template) {
+        return Err(format!("must not have more than {LOOKUPS_MAX} variables and pointers"));
+    }
     let is_name = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
     let is_pointers = |text: &str| text.split('|').all(|pointer| pointer.starts_with('/') && !pointer.contains('}'));
     let valid = placeholders(template).filter(|text| is_name(text) || is_pointers(text)).count();
     if template.matches('{').count() == valid && template.matches('}').count() == valid {
         Ok(())
     } else {
-        Err("may only have placeholders such as `{shop}`, a variable, or `{/team/id}`, a part of the token response")
+        Err("may only have placeholders such as `{shop}`, a variable, or `{/team/id}`, a part of the token response"
+            .into())
     }
+}
+
+fn has_too_many_lookups(template: &str) -> bool {
+    template.matches(['{', '|']).count() > LOOKUPS_MAX
 }
 
 /// Returns `true` if no value of a variable can change the scheme, the port or the domain of a URL.
@@ -66,6 +80,9 @@ pub(super) fn normalize_value(value: &str) -> Option<String> {
 
 /// Fills in all placeholders, or returns the first that has no value. Values are not expanded in turn.
 pub(super) fn expand<'a>(template: &'a str, variables: &Variables, response: &Value) -> Result<String, &'a str> {
+    if has_too_many_lookups(template) {
+        return Err(placeholders(template).last().unwrap_or_default());
+    }
     let mut expanded = String::new();
     let mut rest = template;
     while let Some((text, after)) = rest.split_once('{')
@@ -89,11 +106,13 @@ pub(super) fn expand<'a>(template: &'a str, variables: &Variables, response: &Va
 fn read(response: &Value, pointer: &str) -> Option<String> {
     let in_jwt = |(offset, _)| {
         let (outer, inner) = pointer.split_at(offset);
-        let claims = response.pointer(outer)?.as_str()?.split('.').nth(1)?;
+        let claims = response.pointer(outer)?.as_str().filter(|jwt| jwt.len() <= TOKEN_BYTES_MAX)?.split('.').nth(1)?;
         let claims = BASE64URL_NOPAD.decode(claims.trim_end_matches('=').as_bytes()).ok()?;
         scalar(serde_json::from_slice::<Value>(&claims).ok()?.pointer(inner)?)
     };
-    response.pointer(pointer).map_or_else(|| pointer.match_indices('/').find_map(in_jwt), scalar)
+    response
+        .pointer(pointer)
+        .map_or_else(|| pointer.match_indices('/').take(JWT_DEPTH_MAX + 1).find_map(in_jwt), scalar)
 }
 
 /// Returns a non-empty string, or the digits of an integer. A float may have been rounded to another account's ID.

@@ -190,7 +190,7 @@ async fn token_in_the_query_is_masked_and_stays_below_the_base_url() {
         let exchange = Exchange { method, target, headers, hosts: &hosts, redirects: Redirects::All };
         let mut reply = exchange.run(&cluster.destination, &access, send).await.ok()?;
         reply.body.fill(1_024).await.unwrap();
-        let body = reply.body.into_bytes();
+        let body = reply.body.into_bytes().await;
         assert!(!format!("{body:?} {:?} {:?}", reply.headers, reply.redirected_to).contains("secret"));
         String::from_utf8(body.into()).ok()
     };

@@ -25,6 +25,7 @@ impl RawForward {
     /// Checks the other keys of a forwarding manifest.
     pub(super) fn check_manifest(manifest: &RawManifest) -> Result<(), Invalid> {
         let code_keys = [
+            ("api", manifest.api.is_some()),
             ("build", manifest.build.is_some()),
             ("connections", !manifest.connections.is_empty()),
             ("flows", !manifest.flows.is_empty()),

@@ -25,8 +25,10 @@ use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use forebay_core::model::names::{PackName, RouteName};
-use forebay_core::model::pack::{GuestLimits, HeadPolicy, ImportName, Manifest, Ordering, Route, StatePolicy};
+use forebay_core::model::names::{PackName, RouteName, SignalName};
+use forebay_core::model::pack::{
+    ApiAccess, GuestLimits, HeadPolicy, ImportName, Manifest, Ordering, Route, StatePolicy,
+};
 use forebay_settings::units::{Kib, Mib, Millis, Seconds};
 use forebay_settings::{Report, schema, section, validate};
 use schemars::JsonSchema;
@@ -81,10 +83,12 @@ struct RawManifest {
     #[serde(default)]
     #[schemars(length(max = 16))]
     schedules: Vec<RawSchedule>,
-    /// Names of the flows that the API and other runs can start.
+    /// Names of the flows that other runs and operators can start.
     #[serde(default)]
     #[schemars(length(max = 64))]
     flows: Vec<Parsed<RouteName>>,
+    /// What applications and tenants may reach through the API. By default, nothing.
+    api: Option<RawApi>,
     /// Flows that run when a tenant connects to an app or disconnects from it.
     #[serde(default)]
     #[schemars(length(max = 16))]
@@ -103,6 +107,19 @@ struct RawManifest {
     #[serde(default)]
     #[schemars(extend("maxProperties" = 256))]
     settings: BTreeMap<String, String>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct RawApi {
+    /// Those of the pack's `flows` that they may start, with any input.
+    #[serde(default)]
+    #[schemars(length(max = 64))]
+    flows: Vec<Parsed<RouteName>>,
+    /// The signals that they may send, with any key and body.
+    #[serde(default)]
+    #[schemars(length(max = 64))]
+    signals: Vec<Parsed<SignalName>>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -152,7 +169,7 @@ section! {
         #[serde(rename = "memory_mib", with = "Mib")]
         #[schemars(range(min = 1, max = 1_024))]
         memory_bytes: usize = GuestLimits::DEFAULT.memory_bytes as usize,
-        /// Wall time between two awaits.
+        /// Time between two awaits, without waits for a core.
         #[serde(rename = "deadline_ms", with = "Millis")]
         #[schemars(range(min = 1, max = 300_000))]
         deadline: Duration = GuestLimits::DEFAULT.deadline,
@@ -315,6 +332,10 @@ pub(super) fn from_document(mut document: Value, report: &mut Report) -> Option<
         state,
         schedules: collect("schedules", raw.schedules.into_iter().map(RawSchedule::check), report),
         flows: raw.flows.into_iter().map(|name| name.0).collect(),
+        api: raw.api.map_or_else(ApiAccess::default, |RawApi { flows, signals }| ApiAccess {
+            flows: flows.into_iter().map(|name| name.0).collect(),
+            signals: signals.into_iter().map(|name| name.0).collect(),
+        }),
         connections: collect("connections", raw.connections.into_iter().map(|table| table.check(&taken)), report),
         forward: raw.forward.map(Into::into),
     };
@@ -397,6 +418,9 @@ impl RawManifest {
         }
         if let Some(name) = flows.iter().find(|name| routes.contains(name) || schedules.contains(name)) {
             return invalid("flows", format!("must not contain `{name}`, which names a route or a schedule"));
+        }
+        if let Some(Parsed(name)) = self.api.iter().flat_map(|api| &api.flows).find(|name| !flows.contains(&&name.0)) {
+            return invalid("api.flows", format!("contains `{name}`, which is not in `flows`: add it there too"));
         }
         unique("readers", self.readers.iter().map(|reader| &reader.name.0))?;
         let destinations = unique("destinations", self.destinations.iter().map(DestinationEntry::name))?;

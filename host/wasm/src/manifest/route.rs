@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use forebay_core::model::handshake::Handshake;
 use forebay_core::model::names::{CredentialName, RouteName, SecretName, SignalName};
 use forebay_core::model::pack::{
     AccountRule, AckResponse, AppRoute, Coalescing, EventList, FailedHeadPolicy, HeadPolicy, KeyRule, Ordering,
@@ -11,7 +12,7 @@ use forebay_core::model::queue::QueueClass;
 use forebay_core::model::signal::CALLBACK_SIGNAL;
 use forebay_core::model::verification::Verification;
 use forebay_settings::section;
-use http::{HeaderName, header};
+use http::HeaderName;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -19,8 +20,8 @@ use super::response::RawResponse;
 use super::values::{Invalid, NameOr, Parsed, Pointer, default, invalid, unique};
 use super::verification::{RawHandshake, RawVerify, check_handshake, check_verify, is_plain};
 
-/// Headers that carry credentials and must never be stored.
-const SECRET_HEADERS: [HeaderName; 3] = [header::AUTHORIZATION, header::COOKIE, header::PROXY_AUTHORIZATION];
+/// Headers that carry credentials, whatever a route declares. A new generation could drop the `verify` that names one.
+const SECRET_HEADERS: [&str; 5] = ["authorization", "cookie", "proxy-authorization", "x-api-key", "x-gitlab-token"];
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -171,7 +172,7 @@ impl RawRoute {
                 Some(NameOr::Table(rule)) => rule.check()?,
                 None => QueueClassRule::DEFAULT,
             },
-            keep_headers: check_keep_headers(self.keep_headers.unwrap_or_default(), &verification)?,
+            keep_headers: unique("keep_headers", self.keep_headers.into_iter().flatten().map(|name| name.0))?,
             signal: self.signal.map(|name| name.0),
             response: self.response.map_or(Ok(AckResponse::Receipt), RawResponse::check)?,
             verification,
@@ -179,6 +180,7 @@ impl RawRoute {
             coalescing,
             failed_head,
         };
+        check_secrets(&route)?;
         check_flow_response(&route)?;
         Ok(route)
     }
@@ -334,7 +336,8 @@ impl RawClassRule {
 }
 
 fn is_secret(name: &HeaderName, verification: &Verification) -> bool {
-    SECRET_HEADERS.contains(name) || matches!(verification, Verification::SharedToken { header, .. } if header == name)
+    SECRET_HEADERS.contains(&name.as_str())
+        || matches!(verification, Verification::SharedToken { header, .. } if header == name)
 }
 
 fn check_aliases(
@@ -350,10 +353,17 @@ fn check_aliases(
     aliases.into_iter().map(check).collect()
 }
 
-fn check_keep_headers(names: Vec<Parsed<HeaderName>>, verification: &Verification) -> Result<Vec<HeaderName>, Invalid> {
-    if let Some(Parsed(name)) = names.iter().find(|name| is_secret(&name.0, verification)) {
+/// Checks that nothing copies a secret from a request into its event, and that a secret has one purpose (ADM-9).
+fn check_secrets(route: &Route) -> Result<(), Invalid> {
+    let read = route.rules().flat_map(|(key, rule)| rule.headers().into_iter().map(move |name| (key, name)));
+    let mut stored = read.chain(route.keep_headers.iter().map(|name| ("keep_headers", name)));
+    if let Some((key, name)) = stored.find(|(_, name)| is_secret(name, &route.verification)) {
         let reason = format!("cannot contain `{name}`: it carries a secret that would be stored with the event");
-        return invalid("keep_headers", reason);
+        return invalid(key, reason);
     }
-    unique("keep_headers", names.into_iter().map(|name| name.0))
+    let token = route.handshake.as_ref().and_then(Handshake::secret);
+    if route.app.is_none() && token.is_some() && token == route.verification.secret() {
+        return invalid("handshake.secret", "must differ from `secret`, because the provider sends it in a URL");
+    }
+    Ok(())
 }

@@ -13,6 +13,9 @@ use serde::Deserialize;
 
 use super::values::{Invalid, Parsed, invalid};
 
+/// Maximum length of a cron expression, which is parsed again for each tick.
+const CRON_BYTES_MAX: usize = 256;
+
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct RawSchedule {
@@ -37,6 +40,9 @@ impl RawSchedule {
             (Some(seconds), None, None) => Cadence::Every(Duration::from_secs(seconds)),
             (None, Some(expression), time_zone) => {
                 let time_zone = time_zone.unwrap_or_else(|| "UTC".to_owned());
+                if expression.len() > CRON_BYTES_MAX {
+                    return invalid("cron", format!("must not exceed {CRON_BYTES_MAX} bytes: use ranges and steps"));
+                }
                 if let Err(error) = expression.parse::<Cron>() {
                     return invalid("cron", format!("is invalid: {error}"));
                 }

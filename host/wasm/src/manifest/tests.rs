@@ -191,7 +191,7 @@ fn unknown_key_suggests_closest_match() {
     assert_rejected(
         &format!("colour = 1\n{MINIMAL}"),
         expect![
-            "pack.toml line 1: `colour` is not a known key; expected one of build, connections, destinations, flows, forward, imports, limits, name, readers, routes, schedules, settings, state, version"
+            "pack.toml line 1: `colour` is not a known key; expected one of api, build, connections, destinations, flows, forward, imports, limits, name, readers, routes, schedules, settings, state, version"
         ],
     );
     assert_rejected(
@@ -647,9 +647,10 @@ fn route_answers_with_a_constant_or_the_flows_response() {
         response("verify = 'twilio'\nsecret = 's'\nresponse.flow = { deadline_ms = 9000, fallback.status = 504 }"),
         flow(9, empty(504))
     );
-    let constant = response("verify = 'plain'\nresponse = { status = 200, headers = { X-A = '1' }, body = 'ok' }");
+    let constant =
+        response("verify = 'plain'\nresponse = { status = 200, headers = { Retry-After = '1' }, body = 'ok' }");
     let AckResponse::Constant(StepResponse { headers, body, .. }) = constant else { panic!("{constant:?}") };
-    assert_eq!((headers[0].name.as_str(), &body[..]), ("x-a", &b"ok"[..]));
+    assert_eq!((headers[0].name.as_str(), &body[..]), ("retry-after", &b"ok"[..]));
 }
 
 // SIG-1, ANS-1

@@ -8,7 +8,6 @@ use forebay_core::model::reading::{Reading, RecordedReads};
 use http::StatusCode;
 use http::header::{HeaderMap, HeaderValue};
 use serde_json::json;
-use tokio::time::Instant;
 
 use super::*;
 
@@ -44,8 +43,8 @@ async fn decode(generation: &LoadedGeneration, requested: &[&str], body: &str) -
         .await
 }
 
-fn far_deadline() -> Instant {
-    deadline(LONG_TIMEOUT)
+fn far_deadline() -> Deadline {
+    Deadline::after(LONG_TIMEOUT)
 }
 
 fn assert_fails<T: std::fmt::Debug>(result: Result<T, Failure>, expected: Expect) {

@@ -228,7 +228,7 @@ async fn timers_run_under_call_limits() {
             due_at: Timestamp::from_millis(1_800_000_000_000),
         };
         let invocation = Invocation { timer: Some(&action), ..Invocation::new(&event, 3) };
-        run_without_journal(&generation, invocation, &[], deadline(LONG_TIMEOUT)).await.map(completed)
+        run_without_journal(&generation, invocation, &[], Deadline::after(LONG_TIMEOUT)).await.map(completed)
     };
     let output = apply(json!({ "do": "until", "attempt": 3 })).await.unwrap();
     assert_eq!(output.note.as_deref(), Some("attempt 3"));
@@ -249,7 +249,7 @@ async fn randomness_is_deterministic_per_event() {
     let mut random_event = hostile_event(json!({ "do": "random" }));
     let first = run_flow(&generation, &random_event).await.unwrap();
     assert_eq!(run_flow(&generation, &random_event).await.unwrap(), first);
-    let deadline = deadline(LONG_TIMEOUT);
+    let deadline = Deadline::after(LONG_TIMEOUT);
     let retried = run_without_journal(&generation, Invocation::new(&random_event, 7), &[], deadline).await.unwrap();
     assert_eq!(Some(completed(retried)), first);
     random_event.id = EventId::from_bytes([9; 16]);

@@ -54,7 +54,7 @@ async fn unhandled_event_is_ignored_with_reason() {
     let generation = engine.load("github", |_| ()).await;
     let star = event("github", &[("x-github-event", "star")], "{}");
     let outcome =
-        run_without_journal(&generation, Invocation::new(&star, 1), &[], deadline(LONG_TIMEOUT)).await.unwrap();
+        run_without_journal(&generation, Invocation::new(&star, 1), &[], Deadline::after(LONG_TIMEOUT)).await.unwrap();
     assert_eq!(outcome, RunOutcome::Ignored { reason: "`star` is not handled".to_owned() });
 }
 

@@ -21,9 +21,8 @@ use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::{EventId, ReceiptId};
 use forebay_core::model::journal::{Cursor, Origin};
 use forebay_core::model::reading::Reading;
-use forebay_platform::env::{Env, deadline};
+use forebay_platform::env::Env;
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use super::*;
 use crate::testing::{example, target_directory};
@@ -66,7 +65,7 @@ fn options(cache: PathBuf) -> GuestOptions {
         cache_dir: cache,
         instances_max: 4,
         parked_max: 4,
-        long_calls_max: 1,
+        turns_max: 2,
         memory_bytes_max: 512 * 1024 * 1024,
         compile_limits: CompileLimits::DEFAULT,
     }
@@ -107,9 +106,9 @@ async fn run_flow_with_timeout(
     event: &Event,
     timeout: Duration,
 ) -> Result<Option<FlowOutput>, Failure> {
-    let deadline = deadline(timeout);
+    let deadline = Deadline::after(timeout);
     let invocation = Invocation::new(event, 1);
-    generation.prepare(invocation, deadline).await?;
+    generation.prepare(invocation, deadline.clone()).await?;
     Ok(match run_without_journal(generation, invocation, &[], deadline).await? {
         RunOutcome::Ignored { .. } => None,
         outcome => Some(completed(outcome)),
@@ -121,7 +120,7 @@ async fn run_without_journal(
     generation: &LoadedGeneration,
     invocation: Invocation<'_>,
     readings: &[Reading],
-    deadline: Instant,
+    deadline: Deadline,
 ) -> Outcome {
     let first = generation.run(invocation, readings, deadline).await;
     let mut run = Run::new(Cursor::new(Origin::Own, Vec::new()), first, generation.manifest().limits);

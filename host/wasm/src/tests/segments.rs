@@ -38,13 +38,13 @@ async fn load(run: &'static str, change: impl FnOnce(&mut GuestLimits)) -> Arc<L
 }
 
 async fn start(generation: &LoadedGeneration) -> Segment {
-    generation.run(Invocation::new(&event("hostile", &[], ""), 1), &[], deadline(LONG_TIMEOUT)).await
+    generation.run(Invocation::new(&event("hostile", &[], ""), 1), &[], Deadline::after(LONG_TIMEOUT)).await
 }
 
 async fn resume(segment: Segment, timeout: Duration) -> Segment {
     let SegmentEnd::Awaits(instance) = segment.end else { panic!("{:?}", ended(segment)) };
     let outcome = Ok(StepResponse::new(200, Vec::new(), Bytes::new()));
-    instance.resume(Completion { number: 0, outcome, at: Timestamp::default() }, false, deadline(timeout)).await
+    instance.resume(Completion { number: 0, outcome, at: Timestamp::default() }, false, Deadline::after(timeout)).await
 }
 
 fn ended(segment: Segment) -> Outcome {
@@ -78,13 +78,13 @@ async fn each_segment_has_its_own_deadline_and_turn() {
     // A guest whose deadline has passed still reaches its first await, unless an epoch tick happens to come first.
     let event = event("hostile", &[], "");
     let late = loop {
-        let segment = generation.run(Invocation::new(&event, 1), &[], deadline(Duration::ZERO)).await;
+        let segment = generation.run(Invocation::new(&event, 1), &[], Deadline::after(Duration::ZERO)).await;
         if matches!(segment.end, SegmentEnd::Awaits(_)) {
             break segment;
         }
     };
     let waiting = resume(late, LONG_TIMEOUT).await;
-    // There is only one permit for long calls, which the waiting guest must have released.
+    // A tenant's long calls have only one core, which the waiting guest must have released.
     let other = resume(start(&generation).await, LONG_TIMEOUT).await;
     for segment in [waiting, other] {
         let failure = ended(resume(segment, Duration::ZERO).await).unwrap_err();
@@ -117,7 +117,7 @@ async fn log_lines_are_collected_by_segment_and_outlive_a_trap() {
     let generation = load("(call $log) (call $get) (call $wait) (call $log) (call $log) unreachable", |_| {}).await;
     let (event, log) = (event("hostile", &[], "{}"), crate::LogBuffer::new(generation.manifest()));
     let invocation = Invocation { log: Some(&log), ..Invocation::new(&event, 1) };
-    let first = generation.run(invocation, &[], forebay_platform::env::deadline(LONG_TIMEOUT)).await;
+    let first = generation.run(invocation, &[], Deadline::after(LONG_TIMEOUT)).await;
     assert!(matches!(resume(first, LONG_TIMEOUT).await.end, SegmentEnd::Ended(Err(_))));
     let segments = log.lines().into_segments().map(|segment| (segment.number, segment.into_lines().count()));
     assert_eq!(Vec::from_iter(segments), [(0, 1), (1, 2)]);

@@ -31,7 +31,7 @@ impl<'a> TestFlow<'a> {
     pub(super) async fn replay(&self) -> Run {
         let cursor = Cursor::new(self.origin, self.journal.page(0).await.unwrap());
         let invocation = Invocation { is_replay: cursor.replaying().is_some(), ..Invocation::new(&self.event, 1) };
-        let first = self.generation.run(invocation, &[], deadline(LONG_TIMEOUT)).await;
+        let first = self.generation.run(invocation, &[], Deadline::after(LONG_TIMEOUT)).await;
         let mut run = Run::new(cursor, first, self.generation.manifest().limits);
         run.advance(&self.journal).await;
         run

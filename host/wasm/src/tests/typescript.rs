@@ -207,19 +207,19 @@ async fn measure_steps(generation: &LoadedGeneration, name: &str) -> Vec<u64> {
 }
 
 async fn check_reads_and_effects(generation: &LoadedGeneration) {
-    let (event, deadline) = (case(generation, "effects", b"").event, deadline(LONG_TIMEOUT));
+    let (event, deadline) = (case(generation, "effects", b"").event, Deadline::after(LONG_TIMEOUT));
     let (reader, now) = (&generation.manifest().readers[0], event.received_at);
     let timer = DueAction { id: MessageId::from_bytes([5; 16]), name: "t".to_owned(), body: Bytes::new(), due_at: now };
     let invocation = Invocation { state: Some(b"1"), timer: Some(&timer), ..Invocation::new(&event, 1) };
-    let keys = generation.prepare(invocation, deadline).await.unwrap().remove(0).keys;
+    let keys = generation.prepare(invocation, deadline.clone()).await.unwrap().remove(0).keys;
     assert_eq!(
-        generation.encode_read(reader, &keys, &crate::ReadContext::at(now), deadline).await.unwrap().path,
+        generation.encode_read(reader, &keys, &crate::ReadContext::at(now), deadline.clone()).await.unwrap().path,
         "/records?id=a"
     );
     let response =
         ReadResponse { status: http::StatusCode::OK, headers: http::HeaderMap::new(), body: r#"{"a":2}"#.into() };
     let value = generation
-        .decode_read(reader, &keys, response, &crate::ReadContext::at(now), deadline)
+        .decode_read(reader, &keys, response, &crate::ReadContext::at(now), deadline.clone())
         .await
         .unwrap()
         .records

@@ -164,6 +164,8 @@ enum Op {
     RetryUntil(u32),
     /// Computes without end, and so keeps its lease, until this attempt.
     SpinUntil(u32),
+    /// Computes for this many rounds, of which a core manages about a billion per second.
+    Compute(u64),
 }
 
 #[derive(Deserialize)]
@@ -446,6 +448,7 @@ impl Scope<'_, '_> {
             Op::SpinUntil(attempt) if ctx.event().attempt < *attempt => loop {
                 std::hint::spin_loop();
             },
+            Op::Compute(rounds) => (0..*rounds).for_each(|round| _ = std::hint::black_box(round)),
             Op::RejectUnless(_) | Op::RetryUntil(_) | Op::SpinUntil(_) => {}
         }
         Ok(())

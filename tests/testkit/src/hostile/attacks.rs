@@ -2,14 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
+use std::io::Read;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
 use data_encoding::BASE64;
+use flate2::Compression;
+use flate2::read::GzEncoder;
 use forebay_platform::env::{self, Entropy, SystemEntropy};
-use http::{Request, StatusCode};
+use http::header::CONTENT_ENCODING;
+use http::{HeaderMap, Request, StatusCode};
 use http_body_util::Full;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -32,6 +36,7 @@ const SLOW_RESPONSE: Duration = Duration::from_secs(14);
 const LANE_MESSAGES: usize = 64;
 const SCHEDULED_BATCHES: usize = 17;
 const BATCH_MESSAGES_MAX: usize = 1_000;
+const LOOPING_FLOWS: usize = 800;
 const KIB: usize = 1_024;
 const MIB: usize = 1_024 * KIB;
 const DAY_MS: u64 = 86_400_000;
@@ -41,7 +46,11 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(super) fn concurrency(attack: Attack) -> usize {
     match attack {
         Attack::SlowDestinations | Attack::LargeMessages => SLOW_DESTINATIONS,
-        Attack::ScheduledKeys | Attack::DeadMessages => 1,
+        Attack::ScheduledKeys
+        | Attack::DeadMessages
+        | Attack::PaddedResponses
+        | Attack::ExpandingCredential
+        | Attack::LoopingFlows => 1,
         Attack::UnreadResponses | Attack::WithheldBodies => 48,
         Attack::UnansweredNames => UNANSWERED_DESTINATIONS,
     }
@@ -59,7 +68,9 @@ pub(super) struct Attacker {
 
 impl Attacker {
     pub(super) async fn prepare(tenant: Tenant) -> anyhow::Result<Self> {
-        let receiver = Receiver::start(|request| match request.path.as_str() {
+        let padded = padded_refusal()?;
+        let receiver = Receiver::start(move |request| match request.path.as_str() {
+            "/refusing" if request.body.len() < KIB => padded.clone(),
             "/refusing" => Reply::Status(StatusCode::BAD_REQUEST),
             _ => Reply::Delayed(SLOW_RESPONSE),
         })
@@ -103,7 +114,9 @@ impl Attacker {
             match attack {
                 Attack::SlowDestinations | Attack::LargeMessages => env::sleep(SLOW_RESPONSE).await,
                 Attack::ScheduledKeys if round < SCHEDULED_BATCHES => {}
-                Attack::ScheduledKeys => std::future::pending().await,
+                Attack::LoopingFlows if round < LOOPING_FLOWS => {}
+                Attack::ScheduledKeys | Attack::LoopingFlows => std::future::pending().await,
+                Attack::PaddedResponses | Attack::ExpandingCredential => env::sleep(Duration::from_secs(1)).await,
                 // Sockets are replaced before the host's deadlines would free what they hold.
                 Attack::UnreadResponses | Attack::WithheldBodies => env::sleep(Duration::from_secs(5)).await,
                 Attack::DeadMessages => env::sleep(Duration::from_millis(70)).await,
@@ -130,6 +143,19 @@ impl Attacker {
                 json!({"destination": slow, "body": {}, "delay_ms": DAY_MS, "ordering_key": format!("{round}-{number}")})
             })?,
             Attack::DeadMessages => self.dead_message.clone(),
+            Attack::PaddedResponses => self.batch(48, |_| json!({"destination": tenant.destination("refusing"), "body": {}}))?,
+            Attack::ExpandingCredential => {
+                let credential = json!({
+                    "type": "oauth2", "token_url": "https://api.example/", "client_id": "id", "client_secret": "secret",
+                    "scopes": vec!["s"; 1_000], "scope_separator": "x".repeat(4_000),
+                    "token_params": {"scope": "{scope}".repeat(1_000)},
+                });
+                tenant.request("PUT", "credentials/expanding", credential.to_string().into())?
+            }
+            Attack::LoopingFlows => {
+                let script = json!({"ops": [{"call": {"path": "/"}}, {"compute": u64::MAX}]});
+                Request::post(format!("/in/{}/flows", tenant.name)).body(script.to_string().into())?
+            }
             Attack::UnansweredNames => {
                 let name = format!("unanswered-{task}");
                 let url = format!("http://{round}.{task}.{}.unanswered.test/", tenant.name);
@@ -186,6 +212,19 @@ impl Attacker {
         stream.write_all(head.as_bytes()).await?;
         Ok(stream)
     }
+}
+
+/// Returns the response of [`Attack::PaddedResponses`].
+fn padded_refusal() -> anyhow::Result<Reply> {
+    let gzip = |bytes: &[u8]| {
+        let mut compressed = Vec::new();
+        GzEncoder::new(bytes, Compression::best()).read_to_end(&mut compressed).map(|_| compressed)
+    };
+    // After the header of 10 bytes, each repetition is four empty blocks with fixed Huffman codes.
+    let mut padded = gzip(b"refused")?;
+    padded.splice(10..10, [0x02, 0x08, 0x20, 0x80, 0x00].repeat(200_000));
+    let headers = HeaderMap::from_iter([(CONTENT_ENCODING, "gzip, gzip".parse()?)]);
+    Ok(Reply::Custom { status: StatusCode::BAD_REQUEST, headers, body: gzip(&padded)?.into() })
 }
 
 /// Returns text of this length that compresses badly.

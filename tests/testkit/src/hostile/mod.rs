@@ -34,11 +34,17 @@ pub enum Attack {
     WithheldBodies,
     /// Sends to names that get no DNS answer. The host must run with [`unanswered_resolver`] preloaded.
     UnansweredNames,
+    /// Sends to a destination that answers with 1 MB of empty deflate blocks, compressed to a few kilobytes.
+    PaddedResponses,
+    /// Sets a credential of 15 kB whose templates expand to gigabytes. The host refuses it.
+    ExpandingCredential,
+    /// Starts 800 flows that await a request and then loop. The route `flows` must lead to the pack `scripted`.
+    LoopingFlows,
 }
 
 impl Attack {
-    /// Every attack.
-    pub const ALL: [Self; 7] = [
+    /// The attacks that try to hold a resource, and that every host accepts at first.
+    pub const HOLDING: [Self; 7] = [
         Self::SlowDestinations,
         Self::LargeMessages,
         Self::ScheduledKeys,

@@ -16,17 +16,17 @@ async fn script(harness: &Harness, root: &Client, ops: Value) -> anyhow::Result<
 }
 
 /// Sends a message, and returns its path.
-async fn send(client: &Client, tenant: &str, destination: &str) -> String {
+pub(super) async fn send(client: &Client, tenant: &str, destination: &str) -> String {
     let message = json!({"destination": destination, "body": 1});
     let sent = client.expect(202, &format!("POST messages?tenant={tenant}"), message).await;
     format!("messages/{}", id(&sent["items"][0]["messages"][0]))
 }
 
-async fn wait_for(client: &Client, path: &str, condition: impl Fn(&Value) -> bool) -> anyhow::Result<Value> {
+pub(super) async fn wait_for(client: &Client, path: &str, condition: impl Fn(&Value) -> bool) -> anyhow::Result<Value> {
     wait::until(path, async || Ok(client.get(path).await), condition).await
 }
 
-fn id(row: &Value) -> &str {
+pub(super) fn id(row: &Value) -> &str {
     row["id"].as_str().unwrap()
 }
 
@@ -60,6 +60,49 @@ async fn runs_hide_the_responses_of_shared_destinations() -> anyhow::Result<()> 
     let plain = script(&harness, &root, json!(["increment"])).await?;
     assert_eq!(tenant.get(&format!("events/{}", id(&plain))).await, plain);
     tenant.get(&format!("events/{}/fixture", id(&plain))).await;
+    Ok(())
+}
+
+// CRD-1, CRD-9
+#[tokio::test(flavor = "multi_thread")]
+async fn cut_of_an_excerpt_neither_confirms_a_guess_nor_reveals_a_secret() -> anyhow::Result<()> {
+    const TOKEN: &str = "sk_live_prefix_0123456789";
+    let (harness, root) = start(&[], "").await?;
+    root.expect(200, "PUT credentials/api?tenant=demo", json!({"type": "bearer", "token": TOKEN})).await;
+    let url = format!("http://{}/{URL_SECRET}", harness.sink.address());
+    root.expect(200, "PUT destinations/api", json!({"url": url, "credential": "api", "permanent_statuses": ["400"]}))
+        .await;
+    let path = format!("/{URL_SECRET}");
+    let mut ends = Vec::new();
+    // What the server quotes, and how much of it comes before the cut.
+    for (quoted, visible) in
+        [("sk_live_prefix_0 is bad", 16), ("sk_live_prefix_9 is bad", 16), (TOKEN, 11), (&path, 11)]
+    {
+        let body = (" ".repeat(1_024 - visible) + quoted).into();
+        harness.sink.set_reply(Reply::Custom { status: StatusCode::BAD_REQUEST, headers: HeaderMap::new(), body });
+        let message = wait_for(&root, &send(&root, "demo", "api").await, |message| message["state"] == "dead").await?;
+        ends.push(message["attempts"][0]["response"].as_str().unwrap().trim().to_owned());
+    }
+    assert_eq!(ends, ["sk_live_prefix_0", "sk_live_prefix_9", "***********", "***********"]);
+    Ok(())
+}
+
+// OBS-12
+#[tokio::test(flavor = "multi_thread")]
+async fn untrusted_text_cannot_forge_log_lines_or_control_a_terminal() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    let text = "a\nFORGED audit\rFORGED\u{2028}FORGED\u{9b}2J\u{202e}";
+    let event = script(&harness, &root, json!([{"log": text}])).await?;
+    let run = id(&event["runs"][0]);
+    let outputs =
+        [log(&harness), root.cli(&format!("run show {run}")).1, root.cli(&format!("run show {run} --json")).1];
+    let is_safe = |output: &String| {
+        output.contains("FORGED")
+            && !output.contains("\nFORGED")
+            && !output.contains(['\r', '\u{2028}', '\u{9b}', '\u{202e}'])
+    };
+    assert_eq!(outputs.each_ref().map(is_safe), [true; 3], "{outputs:?}");
+    assert_eq!(serde_json::from_str::<Value>(&outputs[2])?["logs"]["lines"][0]["message"], text);
     Ok(())
 }
 

@@ -44,6 +44,8 @@ const POLICY: &[(&str, bool, &str)] = &[
 
 /// The operations that the role `send` may also call, but only for runs that were started through the API.
 const FOR_STARTERS: [&str; 2] = ["show_run", "cancel_run"];
+/// The operations that the role `send` may call only for messages that no run has emitted.
+const FOR_OWN_MESSAGES: [&str; 3] = ["cancel_message", "cancel_messages", "reschedule_message"];
 /// The operations that the role `connect` may also call, but only for connections.
 const FOR_CONNECTORS: [&str; 2] = ["show_credential", "remove_credential"];
 
@@ -205,6 +207,9 @@ async fn every_operation_refuses_every_wrong_scope() -> anyhow::Result<()> {
                 // Leaving the tenant out must not select all of them.
                 let (_, response) = client.call(&attack.line, attack.body.clone()).await;
                 assert!(!response.to_string().contains(VICTIM), "{context}: {response}");
+            } else if FOR_OWN_MESSAGES.contains(&attack.id.as_str()) && !meets.contains("operate") {
+                // The victim's message is part of a run.
+                assert_eq!(attack.refusal(client).await, "forbidden", "{context}");
             } else {
                 permitted.push((attack, client, context));
             }

@@ -6,9 +6,10 @@
 use anyhow::{Context, ensure};
 use forebay_platform::outbound::testing::{Sink, SinkRequest, SinkResponse};
 use forebay_testkit::github::Webhook;
-use forebay_testkit::http::Connection;
+use forebay_testkit::http::{Connection, HttpResponse, get};
+use forebay_testkit::providers::Provider;
 use forebay_tests::user_agent::{Page, UserAgent};
-use http::Method;
+use http::{Method, Request};
 use serde_json::{Value, json};
 use url::{Url, form_urlencoded};
 
@@ -17,7 +18,12 @@ use super::{ADMIN_TOKEN, Host};
 const ORIGIN: &str = "https://app.example";
 const RETURN_URL: &str = "https://app.example/done";
 const CLIENT_SECRET: &str = "the-secret-of-the-app";
-const ROUTE: &str = "[[routes]]\npath = 'all'\nverify = 'github'\napp = 'crm'\naccount = { pointer = '/account' }";
+const ROUTES: &str = "
+[[routes]]\npath = 'all'\nverify = 'github'\napp = 'crm'\naccount = { pointer = '/account' }
+[[routes]]\npath = 'shops'\nverify = 'shopify'\napp = 'crm'
+[[routes]]\npath = 'batches'\nverify = 'github'\napp = 'crm'\naccount = { pointer = '/account' }
+event_list = { pointer = '', max = 5000 }
+[[routes]]\npath = 'posts'\nverify = 'x'\napp = 'chat'";
 
 /// Issues a token for any code. The code is a JSON object, whose members are added to the response.
 fn token_response(request: &SinkRequest) -> SinkResponse {
@@ -83,7 +89,7 @@ struct Scene {
 
 impl Scene {
     async fn start() -> anyhow::Result<Self> {
-        let (host, provider) = (Host::start_with_route(ROUTE).await?, Sink::start(token_response).await);
+        let (host, provider) = (Host::start_with_route(ROUTES).await?, Sink::start(token_response).await);
         let token = host.cli("token create application --role connect", "").await?;
         let scene = Self { host, provider, token };
         for name in ["crm", "chat"] {
@@ -134,6 +140,22 @@ impl Scene {
         );
         let request = webhook.request(&intake.to_string(), path)?;
         Ok(Connection::open(intake).await?.send(request).await?.status.as_u16())
+    }
+
+    /// Sends a webhook that the app has signed as GitHub does.
+    async fn post(&self, path: &str, id: &str, body: String) -> anyhow::Result<HttpResponse> {
+        let request = Webhook::signed(CLIENT_SECRET.as_bytes(), id, "ping", body).request("localhost", path)?;
+        Connection::open(self.host.harness.deployment.host.intake).await?.send(request).await
+    }
+
+    /// Sends a webhook in the name of `shop`, with a signature that covers only the body. Returns the counts.
+    async fn post_as_shop(&self, shop: &str, id: &str, body: &'static str) -> anyhow::Result<Value> {
+        let mut request = Request::post("/in/shops").header("host", "localhost");
+        request = request.header("x-shopify-shop-domain", shop).header("x-shopify-webhook-id", id);
+        for (name, value) in Provider::Shopify.signature(CLIENT_SECRET, id, 0, body.as_bytes()) {
+            request = request.header(name, value);
+        }
+        Connection::open(self.host.harness.deployment.host.intake).await?.send(request.body(body.into())?).await?.json()
     }
 
     /// Asserts that a request to the API fails with this status, and with a message that has this text.
@@ -354,5 +376,82 @@ async fn tenant_cannot_make_the_host_redirect_or_leak_the_secret() -> anyhow::Re
         let request = json!({"variables": {"shop": shop}});
         scene.assert_refused(&admin, "POST credentials/chat/links?tenant=mallory", request, (422, "`shop`")).await?;
     }
+    Ok(())
+}
+
+// APP-3
+#[tokio::test(flavor = "multi_thread")]
+async fn planted_cookie_does_not_connect_a_victim() -> anyhow::Result<()> {
+    const PUBLIC_URL: &str = "https://hooks.example";
+    let mut scene = Scene::start().await?;
+    scene.host.harness.stop().await?;
+    scene.host.harness.deployment.host.env.push(("FOREBAY_INTAKE_PUBLIC_URL", PUBLIC_URL.to_owned()));
+    scene.host.harness.restart().await?;
+    let behind_proxy = |url: &str| url.replace(PUBLIC_URL, &scene.host.public_url);
+
+    // A sibling domain can set any cookie whose name does not begin with `__Host-`.
+    let mut outcomes = Vec::new();
+    for planted in ["{name}", "forebay-link-other", "\u{2003}__Host-{name}", "__Secure-{name}", "__Host-{name}"] {
+        let mut consent = Consent::begin(&behind_proxy(&scene.link("crm", "mallory").await?)).await?;
+        consent.redirect_uri = behind_proxy(&consent.redirect_uri);
+        for cookies in consent.user.cookies.values_mut() {
+            let (name, value) = cookies.pop_first().context("no cookie")?;
+            cookies.insert(planted.replace("{name}", name.trim_start_matches("__Host-")), value);
+        }
+        outcomes.push(outcome(&consent.finish(&code("7")).await?));
+    }
+    assert_eq!(outcomes, ["wrong_browser", "wrong_browser", "wrong_browser", "wrong_browser", "connected"]);
+    Ok(())
+}
+
+// APP-21
+#[tokio::test(flavor = "multi_thread")]
+async fn signature_counts_for_only_one_account() -> anyhow::Result<()> {
+    let scene = Scene::start().await?;
+    ensure!(outcome(&scene.consent("crm", "mallory").await?.finish(&code("7")).await?) == "connected");
+    // Mallory's webhooks: of her connected shop, of one that is not connected, and on a route that signs the account.
+    let bodies = [r#"{"id":1}"#, r#"{"id":2}"#, r#"{"account":7}"#];
+    assert_eq!(scene.post_as_shop("7", "a", bodies[0]).await?["stored"], 1);
+    assert_eq!(scene.post_as_shop("8", "b", bodies[1]).await?["parked"], 1);
+    assert_eq!(scene.post("/in/all", "c", bodies[2].to_owned()).await?.json()?["stored"], 1);
+    let mut stored = Vec::new();
+    for (id, body) in ["d", "e", "f"].into_iter().zip(bodies) {
+        stored.push(scene.post_as_shop("42", id, body).await?["stored"].take());
+    }
+    assert_eq!(stored, [0; 3]);
+    assert_eq!(scene.host.get("parked/events?app=crm").await?["items"][0]["anomalies"], json!(["signature_reused"]));
+
+    // The same shop may get the same body under another topic.
+    assert_eq!(scene.post_as_shop("7", "g", bodies[0]).await?["stored"], 1);
+    assert_eq!(scene.post_as_shop("42", "h", r#"{"id":3}"#).await?["stored"], 1);
+    Ok(())
+}
+
+// APP-18
+#[tokio::test(flavor = "multi_thread")]
+async fn full_account_does_not_fail_the_shared_url() -> anyhow::Result<()> {
+    let scene = Scene::start().await?;
+    for id in ["a", "b"] {
+        let batch = json!(vec![json!({"account": 9}); 5_000]).to_string();
+        assert_eq!(scene.post("/in/batches", id, batch).await?.json()?["parked"], 5_000);
+    }
+    let counts = scene.post("/in/batches", "c", json!([{"account": 9}, {"account": 42}]).to_string()).await?.json()?;
+    assert_eq!(counts, json!({"stored": 1, "duplicates": 0, "parked": 0, "dropped": 1}));
+    Ok(())
+}
+
+// ADM-9, ANS-3
+#[tokio::test(flavor = "multi_thread")]
+async fn handshake_signs_neither_with_the_client_secret_nor_a_jwt() -> anyhow::Result<()> {
+    const JWT: &str = "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiIxIn0";
+    let scene = Scene::start().await?;
+    let intake = scene.host.harness.deployment.host.intake;
+    let challenge = async |token: &str| get(intake, &format!("/in/posts?crc_token={token}")).await;
+    let mut statuses = vec![challenge(JWT).await?.status, challenge("an-access-token").await?.status];
+    scene.host.call("PATCH credentials/chat?shared=true", json!({"webhook_secrets": ["only-for-webhooks"]})).await?;
+    statuses.push(challenge(JWT).await?.status);
+    assert_eq!(statuses, [503, 503, 400]);
+    let signed = challenge("token").await?;
+    assert!(signed.status == 200 && signed.headers.contains_key("content-security-policy"), "{signed:?}");
     Ok(())
 }

@@ -17,14 +17,13 @@ use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_tenants::Settings;
-use forebay_wasm::ReadContext;
+use forebay_wasm::{Deadline, ReadContext};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::SelectAll;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout_at};
+use tokio::sync::{Semaphore, oneshot};
 
 use super::group::{BatchReader, KeyResults, ReadGroup};
 use super::transport::ReadTransport;
@@ -62,7 +61,7 @@ pub(in crate::execute) struct EventReads {
     pub(in crate::execute) received_at: Timestamp,
     pub(in crate::execute) settings: Option<Arc<Settings>>,
     pub(in crate::execute) reads: Vec<RequestedRead>,
-    pub(in crate::execute) deadline: Instant,
+    pub(in crate::execute) deadline: Deadline,
 }
 
 struct Waiter {
@@ -118,14 +117,14 @@ impl ReadBatcher {
 impl BatchTicket {
     /// Submits the request and waits for its results, at most until its deadline.
     pub(in crate::execute) async fn read(mut self, request: EventReads) -> EventReadResult {
-        let deadline = request.deadline;
+        let deadline = request.deadline.clone();
         let (reply, receiver) = oneshot::channel();
         self.submitted = true;
         self.batcher.submit(Some(Waiter { request, reply }));
-        match timeout_at(deadline, receiver).await {
-            Ok(Ok(reply)) => reply,
-            Ok(Err(_)) => Err(Failure::new(FailureClass::Host, "internal error while reading for this event")),
-            Err(_) => {
+        match deadline.timeout(Duration::ZERO, receiver).await {
+            Some(Ok(reply)) => reply,
+            Some(Err(_)) => Err(Failure::new(FailureClass::Host, "internal error while reading for this event")),
+            None => {
                 let message = "flow deadline exceeded before all reads completed";
                 Err(Failure::new(FailureClass::ReadFailed { delay: None }, message))
             }
@@ -149,7 +148,7 @@ pub async fn read_all(
     events: Vec<(TenantName, Timestamp, Vec<RequestedRead>)>,
     transport: Arc<dyn ReadTransport>,
     env: Env,
-    deadline: Instant,
+    deadline: Deadline,
 ) -> Vec<EventReadResult> {
     let batch_reader = BatchReader::new(&flow.manifest().name, transport, TenantDirectory::default(), env);
     let mut receivers = Vec::with_capacity(events.len());
@@ -166,7 +165,7 @@ pub async fn read_all(
                 received_at,
                 settings: settings.clone(),
                 reads: specs,
-                deadline,
+                deadline: deadline.clone(),
             },
             reply,
         });
@@ -194,7 +193,8 @@ async fn read_partition(batch_reader: &BatchReader, partition: Vec<Waiter>) {
     let tenant = first.request.tenant.clone();
     let connection_run = first.request.connection_run;
     let now = partition.iter().map(|waiter| waiter.request.received_at).max().unwrap_or_default();
-    let deadline = partition.iter().map(|waiter| waiter.request.deadline).max().unwrap_or(first.request.deadline);
+    let deadline = Deadline::last_of(partition.iter().map(|waiter| &waiter.request.deadline));
+    let slots = Semaphore::new(partition.len());
     let context = ReadContext { tenant: Some(tenant.clone()), now, settings: first.request.settings.clone() };
     let manifest = Arc::clone(flow.manifest());
     let mut pending = PendingReads::new(partition);
@@ -213,7 +213,8 @@ async fn read_partition(batch_reader: &BatchReader, partition: Vec<Waiter>) {
                 connection_run,
                 reader,
                 context: context.clone(),
-                deadline,
+                deadline: &deadline,
+                slots: &slots,
             };
             let name = name.clone();
             calls.push(batch_reader.read(group, keys.to_vec()).map(move |results| (name.clone(), results)).boxed());

@@ -91,7 +91,7 @@ impl DestinationTransport {
             return Err(ReadCallError::too_large(reader));
         }
         match timeout_at(deadline, reply.body.fill(reader.response_bytes_max)).await {
-            Ok(Ok(true)) => Ok(ReadResponse { status, headers: reply.headers, body: reply.body.into_bytes() }),
+            Ok(Ok(true)) => Ok(ReadResponse { status, headers: reply.headers, body: reply.body.into_bytes().await }),
             // The page of an error is not decoded, so it must not decide how the call has failed.
             _ if !is_decoded(reader, status) => Ok(ReadResponse { status, headers: reply.headers, body: Bytes::new() }),
             Ok(Ok(false)) => Err(ReadCallError::too_large(reader)),

@@ -12,11 +12,11 @@ use forebay_core::model::pack::Reader;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::{self, Env};
 use forebay_platform::semaphore::FairSemaphore;
-use forebay_wasm::{DecodedRecords, ReadContext};
+use forebay_wasm::{Deadline, DecodedRecords, ReadContext};
 use futures_util::stream::{Stream, unfold};
 use metrics::{counter, histogram};
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout_at};
+use tokio::sync::Semaphore;
 
 use super::bisect::{Bisection, SuspectedCause, TimeFraction};
 use super::transport::{CallOutcome, ReadCallError, ReadTransport, ReaderCall, check_status};
@@ -52,7 +52,9 @@ pub(super) struct ReadGroup<'a> {
     pub(super) connection_run: Option<WorkItemId>,
     pub(super) reader: &'a Reader,
     pub(super) context: ReadContext,
-    pub(super) deadline: Instant,
+    pub(super) deadline: &'a Deadline,
+    /// Stands for the slots of the events that wait for these reads, so that no more guests compute than they occupy.
+    pub(super) slots: &'a Semaphore,
 }
 
 impl BatchReader {
@@ -91,8 +93,7 @@ impl BatchReader {
                         results_by_key(keys, decoded, group.reader)
                     }
                     Err(mut error) => {
-                        let cause =
-                            if env::has_passed(group.deadline) { SuspectedCause::Systemic } else { error.cause };
+                        let cause = if group.deadline.has_passed() { SuspectedCause::Systemic } else { error.cause };
                         let failed_keys = bisection.record_failure(keys, cause);
                         // Which keys share a call depends on load, so each of them may yet succeed in another batch.
                         if failed_keys.len() > 1 && error.failure.class.is_violation() {
@@ -135,18 +136,24 @@ impl BatchReader {
         keys: &[String],
         bisection: &Bisection,
     ) -> Result<DecodedRecords, ReadCallError> {
-        let ReadGroup { flow, tenant, connection_run, reader, ref context, deadline } = *group;
+        let ReadGroup { flow, tenant, connection_run, reader, ref context, deadline, slots } = *group;
         let guest_error = |function| move |failure| ReadCallError::guest(reader, function, failure);
-        let request = flow.encode_read(reader, keys, context, deadline).await.map_err(guest_error("encode-read"))?;
+        let request = {
+            let _slot = slots.acquire().await;
+            flow.encode_read(reader, keys, context, deadline.clone()).await.map_err(guest_error("encode-read"))?
+        };
         let semaphore = self.semaphore(&reader.name);
         let timeout_error =
             || ReadCallError::transient(CallOutcome::TimedOut, reader, None, "timed out waiting for a call permit");
-        let _permit = timeout_at(deadline, semaphore.acquire(Some(tenant), 1)).await.map_err(|_| timeout_error())?;
+        let permit = deadline.timeout(Duration::ZERO, semaphore.acquire(Some(tenant), 1)).await;
+        let _permit = permit.ok_or_else(timeout_error)?;
         let call = ReaderCall { tenant, connection_run, reader, request };
         let TimeFraction { numerator, denominator } = bisection.time_fraction(keys.len());
-        let response = self.transport.call(call, env::partial_deadline(deadline, numerator, denominator)).await?;
+        let response =
+            self.transport.call(call, env::partial_deadline(deadline.instant(), numerator, denominator)).await?;
         check_status(reader, response.status, &response.headers, self.env.now())?;
-        flow.decode_read(reader, keys, response, context, deadline).await.map_err(guest_error("decode-read"))
+        let _slot = slots.acquire().await;
+        flow.decode_read(reader, keys, response, context, deadline.clone()).await.map_err(guest_error("decode-read"))
     }
 }
 

@@ -15,10 +15,11 @@ use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead};
 use forebay_core::model::step::StepRequest;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
-use forebay_platform::env::deadline;
+use forebay_platform::env::{deadline, sleep};
 use forebay_store::testing::pack;
 use forebay_wasm::{
-    DecodedRecords, FlowOutput, Instance, Invocation, ReadRequest, ReadResponse, RunOutcome, Segment, SegmentEnd,
+    Deadline, DecodedRecords, FlowOutput, Instance, Invocation, ReadRequest, ReadResponse, RunOutcome, Segment,
+    SegmentEnd,
 };
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -77,7 +78,7 @@ impl Flow for ReadingFlow {
     fn prepare<'a>(
         &'a self,
         invocation: Invocation<'a>,
-        _: Instant,
+        _: Deadline,
     ) -> BoxFuture<'a, Result<Vec<RequestedRead>, Failure>> {
         async move {
             match std::str::from_utf8(&invocation.event.body).unwrap() {
@@ -97,7 +98,7 @@ impl Flow for ReadingFlow {
         _: &'a Reader,
         keys: &'a [String],
         _: &'a forebay_wasm::ReadContext,
-        _: Instant,
+        _: Deadline,
     ) -> BoxFuture<'a, Result<ReadRequest, Failure>> {
         let request = ReadRequest {
             method: Method::POST,
@@ -114,7 +115,7 @@ impl Flow for ReadingFlow {
         _: &'a [String],
         response: ReadResponse,
         _: &'a forebay_wasm::ReadContext,
-        _: Instant,
+        _: Deadline,
     ) -> BoxFuture<'a, Result<DecodedRecords, Failure>> {
         let text = String::from_utf8(response.body.to_vec()).unwrap();
         async move {
@@ -128,7 +129,7 @@ impl Flow for ReadingFlow {
         .boxed()
     }
 
-    fn run<'a>(&'a self, invocation: Invocation<'a>, readings: &'a [Reading], _: Instant) -> BoxFuture<'a, Segment> {
+    fn run<'a>(&'a self, invocation: Invocation<'a>, readings: &'a [Reading], _: Deadline) -> BoxFuture<'a, Segment> {
         if invocation.event.body == "ignore" {
             return async { Ok(RunOutcome::Ignored { reason: "of no interest".to_owned() }).into() }.boxed();
         }
@@ -161,7 +162,7 @@ impl Flow for ReadingFlow {
 struct EndsWith(RunOutcome);
 
 impl Instance for EndsWith {
-    fn resume(self: Box<Self>, _: Completion, _: bool, _: Instant) -> BoxFuture<'static, Segment> {
+    fn resume(self: Box<Self>, _: Completion, _: bool, _: Deadline) -> BoxFuture<'static, Segment> {
         async move { Ok(self.0).into() }.boxed()
     }
 
@@ -284,6 +285,29 @@ async fn batch_shares_one_call_and_splits_results() {
     let mut keys = calls[0].clone();
     keys.sort();
     assert_eq!(keys, ["a", "b", "c", "missing"], "keys are deduplicated");
+}
+
+// SCH-4
+#[tokio::test]
+async fn nothing_is_read_before_the_claim_is_durable() {
+    let harness = Harness::new().await;
+    let provider = MockProvider::with_all_records();
+    harness.generations.insert(pack(), harness.generation, ReadingFlow::with_limits(100, LONG_DEADLINE));
+    harness.enqueue(["a"]).await;
+    let transport = Arc::clone(&provider) as Arc<dyn ReadTransport>;
+    let executors = Executors::new(ExecutorDeps { transport, ..harness.deps(ExecuteOptions::default()) });
+    let transactions = || harness.store.attempts_and_conflicts().0;
+    let before = transactions();
+    let hanging_sync = harness.store.pause_sync().await;
+    assert_eq!(harness.claim_into(&executors, 1).await, 1);
+    // The row gets no further than its next transaction.
+    while transactions() < before + 2 {
+        sleep(Duration::from_millis(1)).await;
+    }
+    assert_eq!(provider.calls().len(), 0);
+    drop(hanging_sync);
+    executors.idle().await;
+    assert_eq!(provider.calls().len(), 1);
 }
 
 #[tokio::test]
@@ -454,7 +478,8 @@ async fn tenants_do_not_share_calls() {
     let transport = Arc::clone(&provider) as Arc<dyn ReadTransport>;
     let env = harness.env.clone();
     let results =
-        read_all(&flow, harness.generation, None, events.to_vec(), transport, env, deadline(LONG_DEADLINE)).await;
+        read_all(&flow, harness.generation, None, events.to_vec(), transport, env, Deadline::after(LONG_DEADLINE))
+            .await;
     assert!(results.iter().all(|readings| readings.as_ref().is_ok_and(|readings| readings.len() == 1)), "{results:?}");
     let calls: BTreeMap<String, Vec<String>> = provider.calls.lock().iter().cloned().collect();
     assert_eq!(calls["acme"], ["a", "b"]);

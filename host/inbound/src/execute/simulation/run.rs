@@ -1,6 +1,7 @@
 //! Executes one simulated run, and keeps its journal.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::failure::{Failure, FailureClass};
@@ -8,6 +9,7 @@ use forebay_core::model::ids::{LeaseToken, WorkItemId};
 use forebay_core::model::journal::{JournalHead, JournalUpdate, RecordedInput, Step, StepContext, StepOutcome};
 use forebay_core::model::lineage::Lineage;
 use forebay_core::model::pack::FailedHeadPolicy;
+use forebay_core::model::queue::{QueueClass, QueueClasses};
 use forebay_core::model::reading::{Reading, RecordedReads};
 use forebay_core::model::signal::CALLBACK_SIGNAL;
 use forebay_core::model::step::Operation;
@@ -21,6 +23,7 @@ use super::effects::Ending;
 use super::{Lane, PUBLIC_URL, RunIndex, RunReport, Simulation, StepKey, Trigger};
 use crate::execute::durable::{Execution, HostContext, Start};
 use crate::execute::input::Input;
+use crate::execute::occupancy::{Occupancy, OccupiedSlot};
 use crate::execute::outcome::disposition;
 use crate::execute::{ExecuteOptions, FlowTrace, TracedStep};
 
@@ -105,7 +108,7 @@ impl SimulatedRun {
         }
         step.finished = Some((outcome.clone(), at));
         if let Some(execution) = &mut self.execution {
-            execution.run.cursor.finish(number, outcome, at);
+            execution.cursor_mut().finish(number, outcome, at);
         }
         true
     }
@@ -182,9 +185,11 @@ impl Simulation {
         if self.runs[index].has_ended() {
             return;
         }
+        let options = ExecuteOptions::default();
+        let slot = Occupancy::new(&options).occupy(&self.runs[index].item, QueueClasses::NONE).await;
         let started = match self.evict(index) {
             Some(execution) => Ok(execution),
-            None => self.start(index).await,
+            None => self.start(index, &slot).await,
         };
         let mut execution = match started {
             Ok(execution) => execution,
@@ -192,8 +197,7 @@ impl Simulation {
         };
         let SimulatedRun { item, trigger, journal, .. } = &mut self.runs[index];
         let event = trigger.event.clone();
-        let retry = ExecuteOptions::default().retry;
-        execution.run.advance(&*journal).await;
+        execution.advance(&slot, &*journal).await;
         let host = HostContext {
             now: self.now,
             public_url: Some(PUBLIC_URL),
@@ -202,7 +206,7 @@ impl Simulation {
         };
         let concluded = execution.conclude(item, &event, &*journal, host).await;
         let (outcome, ending) = match concluded
-            .map(|outcome| disposition(outcome, item, &event, FailedHeadPolicy::DEFAULT, &retry, self.now))
+            .map(|outcome| disposition(outcome, item, &event, FailedHeadPolicy::DEFAULT, &options.retry, self.now))
         {
             Ok(Some(Disposition::Wait { messages, changes, .. })) => {
                 let mut update = changes.journal;
@@ -225,7 +229,7 @@ impl Simulation {
                 let is_cancelled = changes.cancellation == Some(Cancellation::Completed);
                 let ending = if is_cancelled { Ending::Cancelled } else { Ending::Done(changes.result.take()) };
                 self.commit_output(&event, changes, &messages);
-                (execution.run.outcome().cloned().expect("a flow that is done has ended"), ending)
+                (execution.run().outcome().cloned().expect("a flow that is done has ended"), ending)
             }
             Ok(_) => unreachable!("`conclude` returns failures as errors"),
             Err(failure) => (Err(failure.clone()), Ending::Dead(failure)),
@@ -243,32 +247,32 @@ impl Simulation {
 
     fn suspend(&mut self, index: RunIndex, mut execution: Execution) {
         if execution.is_resumable() && self.parked < Self::PARKED_MAX {
-            execution.run.park();
+            execution.park();
             self.parked += 1;
             self.runs[index].execution = Some(execution);
         }
     }
 
     /// Starts a guest at the beginning of the run's journal.
-    async fn start(&mut self, index: RunIndex) -> Result<Execution, Failure> {
+    async fn start(&mut self, index: RunIndex, slot: &OccupiedSlot) -> Result<Execution, Failure> {
         let manifest = self.flow.manifest();
         let deadline = self.deadline();
         let SimulatedRun { item, trigger, input, readings, journal, .. } = &mut self.runs[index];
         let readings = readings.clone().unwrap_or(Ok(Vec::new()))?;
         input.journal.steps = journal.page(0).await?;
-        let start = Start::new(item, input, manifest, self.settings.clone(), self.now)?;
-        let first = self.flow.run(start.invocation(item, input, trigger.seed()), &readings, deadline).await;
-        Ok(start.execution(first, readings, manifest.limits))
+        let start =
+            Start::new(item, input, Arc::clone(&self.flow) as _, trigger.seed(), self.settings.clone(), self.now)?;
+        Ok(start.run(slot, item, input, readings, deadline, manifest.limits).await)
     }
 
     /// Replays a flow that has ended, as a host would that had lost it. Describes the difference, if there is one.
     async fn check_replay(&mut self, index: RunIndex, execution: Execution) -> Option<String> {
         let SimulatedRun { item, trigger, journal, readings, .. } = &mut self.runs[index];
-        let original = execution.run.outcome().filter(|_| !journal.is_empty())?.clone();
+        let original = execution.run().outcome().filter(|_| !journal.is_empty())?.clone();
         // A flow that has failed has not stored the order of its last completions.
         let manifest = self.flow.manifest();
         let context = StepContext::unstored(item.id, manifest, Some(PUBLIC_URL), self.now);
-        let JournalUpdate { positions, .. } = execution.run.cursor.abandonment(context);
+        let JournalUpdate { positions, .. } = execution.run().cursor.abandonment(context);
         let mut journal = journal.clone();
         JournalUpdate { positions, ..JournalUpdate::default() }.apply(&mut journal);
 
@@ -315,6 +319,7 @@ fn work_item(Trigger { event, timer, attempt, was_cancelled, .. }: &Trigger) -> 
         replay: timer.is_some(),
         journal_bytes: 0,
         cancellation: if *was_cancelled { Cancellation::Delivered } else { Cancellation::None },
+        class: QueueClass::Default,
         backlog: None,
     }
 }

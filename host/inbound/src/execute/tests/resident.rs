@@ -7,10 +7,9 @@ use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::reading::{Reading, RequestedRead};
 use forebay_core::model::step::{StepRequest, StepResponse};
 use forebay_store::{AdmissionRequest, HeldOutcome, OutcomeRecord, ShardLease};
-use forebay_wasm::{Command, Instance, Invocation, RunOutcome, Segment, SegmentEnd};
+use forebay_wasm::{Command, Deadline, Instance, Invocation, RunOutcome, Segment, SegmentEnd};
 use futures_util::future::{BoxFuture, ready};
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 
 use super::*;
 use crate::execute::{ExecutorDeps, Flow, ResidencyOptions, Residents};
@@ -45,11 +44,11 @@ impl Flow for Probe {
         &self.manifest
     }
 
-    fn prepare<'a>(&'a self, _: Invocation<'a>, _: Instant) -> BoxFuture<'a, Result<Vec<RequestedRead>, Failure>> {
+    fn prepare<'a>(&'a self, _: Invocation<'a>, _: Deadline) -> BoxFuture<'a, Result<Vec<RequestedRead>, Failure>> {
         ready(Ok(Vec::new())).boxed()
     }
 
-    fn run<'a>(&'a self, invocation: Invocation<'a>, _: &'a [Reading], _: Instant) -> BoxFuture<'a, Segment> {
+    fn run<'a>(&'a self, invocation: Invocation<'a>, _: &'a [Reading], _: Deadline) -> BoxFuture<'a, Segment> {
         self.starts.fetch_add(1, Ordering::Relaxed);
         let count = usize::from(invocation.event.body[0] - b'0');
         ready(segment(vec!["/first".to_owned(); count], Arc::clone(&self.latch))).boxed()
@@ -57,7 +56,7 @@ impl Flow for Probe {
 }
 
 impl Instance for ProbeInstance {
-    fn resume(self: Box<Self>, completion: Completion, _: bool, _: Instant) -> BoxFuture<'static, Segment> {
+    fn resume(self: Box<Self>, completion: Completion, _: bool, _: Deadline) -> BoxFuture<'static, Segment> {
         Box::pin(async move {
             let body = String::from_utf8(completion.outcome.unwrap().body.to_vec()).unwrap();
             match body.as_str() {

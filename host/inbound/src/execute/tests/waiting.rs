@@ -8,9 +8,8 @@ use forebay_core::model::reading::{Reading, RequestedRead};
 use forebay_core::model::signal::{CallbackToken, SignalAddress};
 use forebay_core::model::step::{ChildRun, Operation, StepRequest, StepResponse};
 use forebay_store::{AdmissionRequest, CancelMode, OutcomeRecord, Replay, ReplayOutcome};
-use forebay_wasm::{Command, Instance, Invocation, Outcome, RunOutcome, Segment, SegmentEnd};
+use forebay_wasm::{Command, Deadline, Instance, Invocation, Outcome, RunOutcome, Segment, SegmentEnd};
 use futures_util::future::{BoxFuture, ready};
-use tokio::time::Instant;
 
 use super::*;
 use crate::execute::{ExecutorDeps, Flow, ResidencyOptions, Residents};
@@ -45,11 +44,11 @@ impl Flow for Scripted {
         &self.manifest
     }
 
-    fn prepare<'a>(&'a self, _: Invocation<'a>, _: Instant) -> BoxFuture<'a, Result<Vec<RequestedRead>, Failure>> {
+    fn prepare<'a>(&'a self, _: Invocation<'a>, _: Deadline) -> BoxFuture<'a, Result<Vec<RequestedRead>, Failure>> {
         ready(Ok(Vec::new())).boxed()
     }
 
-    fn run<'a>(&'a self, invocation: Invocation<'a>, _: &'a [Reading], _: Instant) -> BoxFuture<'a, Segment> {
+    fn run<'a>(&'a self, invocation: Invocation<'a>, _: &'a [Reading], _: Deadline) -> BoxFuture<'a, Segment> {
         if self.manifest.flows.contains(&invocation.event.route) {
             return ready(output().into()).boxed();
         }
@@ -59,7 +58,7 @@ impl Flow for Scripted {
 }
 
 impl Instance for Guest {
-    fn resume(self: Box<Self>, _: Completion, _: bool, _: Instant) -> BoxFuture<'static, Segment> {
+    fn resume(self: Box<Self>, _: Completion, _: bool, _: Deadline) -> BoxFuture<'static, Segment> {
         ready(Guest { received: self.received + 1, ..*self }.segment()).boxed()
     }
 

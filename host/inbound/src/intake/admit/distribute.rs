@@ -2,14 +2,16 @@
 //!
 //! Invariants:
 //! - Accounts succeed or fail separately. If one fails, the others are still stored and the request gets a `503`.
+//! - No account can make that happen to the URL that all of them share, by filling its parking or its tenant's budget.
 //! - The owner of an account is read after the request has arrived, so a stale cache cannot misdirect events.
 //! - An event never overtakes those that its account has parked. It is parked behind them if they cannot be handed over.
-//! - An account's events count against the budget of its tenant.
+//! - An account's events count against the budget of its tenant, or else against that of unknown accounts.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_core::model::anomaly::Anomaly;
 use forebay_core::model::ids::ReceiptId;
 use forebay_core::model::names::{CredentialName, TenantName};
 use forebay_core::model::pack::AckResponse;
@@ -20,6 +22,7 @@ use http::Response;
 use http::request::Parts;
 use http_body_util::Full;
 use metrics::counter;
+use sha2::{Digest, Sha256};
 use tokio::time::{Instant, timeout_at};
 
 use super::{Intake, Outcome};
@@ -29,12 +32,14 @@ use crate::intake::budget::RequestPermit;
 use crate::intake::metrics::PARKING;
 use crate::intake::response::{self, Accepted, DedupStatus, Distribution, Rejection};
 use crate::intake::routes::RouteEntry;
+use crate::intake::verify::SignedDigest;
 
 /// Number of accounts that are stored concurrently. Each needs a permit, so a large batch takes several rounds.
 const ACCOUNTS_PER_ROUND: usize = 16;
 
-/// Maximum number of requests that park events at once. They share the queue of the store's maintenance writes.
-pub(super) const PARKING_WRITES_MAX: usize = 16;
+/// Maximum number of requests that park events at once, and of those that claim a signature. They share the queue of the
+/// store's maintenance writes.
+pub(super) const WRITES_MAX: usize = 16;
 
 /// Time that a request may spend on handing over its account's parked events, before it is parked behind them.
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(1);
@@ -83,12 +88,20 @@ impl Intake {
         &self,
         request: AppRequest<'_>,
         mut accounts: Vec<AccountEvents>,
+        signed: SignedDigest,
     ) -> Result<Outcome, Rejection> {
         let routes = self.apps.pack_routes(&request.entry).ok_or(Rejection::NoRoute)?;
         let mut progress = Progress::default();
+        let claim = self.apps.has_movable_accounts(&routes.app).then(|| accounts_digest(&accounts));
         while !accounts.is_empty() {
             let rest = accounts.split_off(accounts.len().min(ACCOUNTS_PER_ROUND));
-            let admitted = self.admit_accounts(&routes.app, std::mem::replace(&mut accounts, rest), &mut progress);
+            let mut admitted = self.admit_accounts(&routes.app, std::mem::replace(&mut accounts, rest), &mut progress);
+            // The permits account for the bodies while the claim waits for the store.
+            if let Some(claim) = claim.filter(|_| !admitted.is_empty())
+                && !self.claim_signature(signed, claim, request.deadline).await?
+            {
+                admitted = Vec::from_iter(disown(admitted));
+            }
             self.store_accounts(&request, &routes, admitted, &mut progress).await?;
         }
         match (progress, &request.entry.route.response) {
@@ -102,6 +115,21 @@ impl Intake {
         }
     }
 
+    /// Ties a signed message to the accounts that its request names. Returns `false` if others have used it (APP-21).
+    async fn claim_signature(
+        &self,
+        signed: SignedDigest,
+        accounts: [u8; 32],
+        deadline: Instant,
+    ) -> Result<bool, Rejection> {
+        let claim = async {
+            let _turn = self.claiming.acquire().await;
+            self.store.claim_signature(signed, accounts, self.env.now()).await
+        };
+        let result = timeout_at(deadline, claim).await.map_err(|_| Rejection::StoreBusy)?;
+        result.map_err(|error| self.store_rejection(&error))
+    }
+
     /// Returns the response that the route declares.
     pub(super) fn acknowledge_distribution(&self, result: Distribution, entry: &RouteEntry) -> Response<Full<Bytes>> {
         let response = match &entry.route.response {
@@ -112,7 +140,8 @@ impl Intake {
                 response::chosen(fallback)
             }
         };
-        let dedup = if result.stored + result.parked > 0 { DedupStatus::New } else { DedupStatus::Duplicate };
+        let dedup =
+            if result.stored + result.parked + result.dropped > 0 { DedupStatus::New } else { DedupStatus::Duplicate };
         self.metrics.record_accepted(dedup, response.status());
         response
     }
@@ -131,8 +160,13 @@ impl Intake {
                 unknown.push(events);
                 continue;
             };
-            let permit = progress.check(self.budget.admit(&tenant, events.body_bytes()));
-            admitted.extend(permit.map(|permit| Admitted { events, permit: Arc::new(permit) }));
+            match self.budget.admit(&tenant, events.body_bytes()) {
+                // A tenant can use up its own share through its other routes.
+                Err(Rejection::TenantFull) => unknown.push(events),
+                result => {
+                    admitted.extend(progress.check(result).map(|permit| Admitted { events, permit: Arc::new(permit) }))
+                }
+            }
         }
         let bytes = unknown.iter().map(AccountEvents::body_bytes).sum();
         if !unknown.is_empty()
@@ -187,6 +221,7 @@ impl Intake {
         {
             progress.distribution.parked += outcome.parked;
             progress.distribution.duplicates += outcome.duplicates;
+            progress.distribution.dropped += outcome.dropped;
             progress.rejection = progress.rejection.or((outcome.refused > 0).then_some(Rejection::ParkingFull));
         }
         Ok(())
@@ -247,7 +282,29 @@ impl Intake {
         let joined = timeout_at(request.deadline, task).await.map_err(|_| Rejection::CommitTimeout)?;
         let outcome = joined.map_err(|_| Rejection::StoreUnknown)?.map_err(|error| self.store_rejection(&error))?;
         counter!(PARKING, "outcome" => "parked").increment(outcome.parked as u64);
+        counter!(PARKING, "outcome" => "dropped").increment(outcome.dropped as u64);
         counter!(PARKING, "outcome" => "refused").increment(outcome.refused as u64);
         Ok(outcome)
     }
+}
+
+/// Identifies the accounts that a request names.
+fn accounts_digest(accounts: &[AccountEvents]) -> [u8; 32] {
+    let add = |hash: Sha256, events: &AccountEvents| hash.chain_update(Sha256::digest(&events.account));
+    accounts.iter().fold(Sha256::new(), add).finalize().into()
+}
+
+/// Takes the events of a reused signature from their accounts, so that they are parked and never run.
+///
+/// They are not rejected, because a provider may send the same body for two accounts, and would keep retrying.
+fn disown(admitted: Vec<Admitted>) -> Option<Admitted> {
+    let mut merged = admitted.into_iter().reduce(|mut merged, next| {
+        merged.events.events.extend(next.events.events);
+        merged
+    })?;
+    merged.events.account.clear();
+    for event in &mut merged.events.events {
+        event.anomalies = event.anomalies.iter().chain([Anomaly::SignatureReused]).collect();
+    }
+    Some(merged)
 }

@@ -141,7 +141,7 @@ fn general_advice(rejection: Rejection) -> &'static str {
              and `memory.buffers_mib`."
         }
         Rejection::ParkingFull => {
-            "An account or the app has too many parked events. The other events of the request were stored. See \
+            "The app has too many parked events. The other events of the request were stored. See \
              `forebay event parked`."
         }
         Rejection::ParkingBusy => {

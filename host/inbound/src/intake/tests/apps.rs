@@ -123,7 +123,7 @@ async fn each_tenant_gets_only_its_own_part_of_a_batch() {
     hosts.connect("beta", "9007199254740992").await;
     let body = r#"{"all":"x","events":[{"account":9007199254740992},{"account":9007199254740993},{"account":"9007199254740993"},{}]}"#;
     let reply = hosts.post("/in/hooks", "d", body).await;
-    assert_eq!((reply.status, reply.json()), (202, json!({"stored": 3, "duplicates": 0, "parked": 1})));
+    assert_eq!((reply.status, reply.json()), (202, json!({"stored": 3, "duplicates": 0, "parked": 1, "dropped": 0})));
     assert_eq!(hosts.keys("acme").await, ["d#0", "d#1"], "positions would reveal the other elements");
     let (acme, beta) = (hosts.events("acme").await, hosts.events("beta").await);
     assert_eq!((beta.len(), &beta[0].body[..]), (1, &br#"{"account":9007199254740992}"#[..]));
@@ -258,7 +258,7 @@ async fn parked_events_get_the_rules_of_the_active_generation() {
 
 // APP-18
 #[tokio::test]
-async fn full_account_asks_for_a_retry_and_fails_no_other() {
+async fn full_account_loses_its_events_and_fails_no_request() {
     let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
     hosts.connect("acme", "1").await;
     let half = vec![9; ACCOUNT_MAX.events as usize / 2];
@@ -266,12 +266,17 @@ async fn full_account_asks_for_a_retry_and_fails_no_other() {
         hosts.send(id, &half).await;
     }
     let reply = hosts.post("/in/hooks", "c", &batch(&[9, 1, 8])).await;
-    assert_eq!((reply.status, reply.code().as_str()), (503, "parking_full"));
+    assert_eq!((reply.status, reply.json()), (202, json!({"stored": 1, "duplicates": 0, "parked": 1, "dropped": 1})));
     assert_eq!(hosts.send("c", &[1, 8]).await, [0, 2, 0]);
     assert_eq!(hosts.send("a", &[9]).await, [0, 1, 0]);
     hosts.pass().await;
     let findings = hosts.harness.intake.apps.findings();
     assert_eq!(Vec::from_iter(findings.iter().map(|finding| finding.severity)), [Severity::Failure]);
+
+    // The tenant has used up its share of the budget on other routes.
+    let burst = Vec::from_iter(std::iter::from_fn(|| hosts.harness.intake.budget.admit(&name("acme"), 0).ok()));
+    assert_eq!(hosts.send("burst", &[1]).await, [1, 0, 0]);
+    drop(burst);
 
     // A flood that has used up the budget of unknown accounts.
     let _flood = Vec::from_iter(std::iter::from_fn(|| hosts.harness.intake.budget.admit_unknown(0).ok()));

@@ -89,6 +89,7 @@ pub(in crate::intake) fn manifest(pack: &str, routes: Vec<Route>) -> Manifest {
         forward: None,
         schedules: Vec::new(),
         flows: Vec::new(),
+        api: Default::default(),
         connections: Vec::new(),
     }
 }

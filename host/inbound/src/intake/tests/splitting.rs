@@ -1,11 +1,14 @@
 //! Tests of requests that contain several events.
 
 use forebay_core::model::event::Event;
-use forebay_core::model::pack::{EventList, KeyRule, Ordering, Route};
+use forebay_core::model::pack::{EventList, GenerationNumber, KeyRule, Ordering, Route};
+use forebay_core::model::time::Timestamp;
+use http::{HeaderMap, HeaderName};
 use serde_json::json;
 
 use super::client::request;
 use super::fixture::{Harness, Setup, plain_route};
+use crate::intake::Sample;
 
 fn pointer(text: &str) -> Option<KeyRule> {
     Some(KeyRule::Pointer(text.to_owned()))
@@ -35,6 +38,28 @@ async fn oldest_first(harness: &Harness) -> Vec<Event> {
     let mut events = harness.events().await;
     events.reverse();
     events
+}
+
+// SHR-8
+#[test]
+fn small_batch_is_costly_if_it_has_many_events_or_a_long_key() {
+    let name = HeaderName::from_static("x-id");
+    let route = batch_route(Some(KeyRule::Header(name.clone())));
+    let is_cheap = |events: usize, key_bytes: usize| {
+        let sample = Sample {
+            tenant: "acme".parse().unwrap(),
+            pack: "p".parse().unwrap(),
+            generation: GenerationNumber(1),
+            route: &route,
+            query: String::new(),
+            headers: HeaderMap::from_iter([(name.clone(), "k".repeat(key_bytes).parse().unwrap())]),
+            body: json!({"events": vec![0; events]}).to_string().into(),
+            received_at: Timestamp::default(),
+            entropy: [0; 10],
+        };
+        sample.submission().is_cheap()
+    };
+    assert_eq!([is_cheap(100, 36), is_cheap(5_000, 36), is_cheap(100, 30_000)], [true, false, false]);
 }
 
 // ADM-6

@@ -3,7 +3,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use data_encoding::HEXLOWER_PERMISSIVE;
-use forebay_core::model::verification::{Algorithm, KeyFormat, SignatureEncoding, SignatureHash};
+use forebay_core::model::verification::{KeyFormat, SignatureEncoding, SignatureHash, TimestampRule};
 use http::HeaderValue;
 use proptest::prelude::*;
 use ring::rand::SystemRandom;

@@ -62,6 +62,22 @@ async fn hostile_bodies_are_rejected() {
     assert_eq!(decoded("zstd", &padding, 1 << 16).await, Err(BodyError::Corrupt("zstd")));
 }
 
+// SHR-8
+#[tokio::test]
+async fn decoder_yields_although_it_produces_nothing() {
+    // Five bytes hold four empty blocks. The last block ends the stream.
+    let empty_blocks = |bytes: usize| [[0x02, 0x08, 0x20, 0x80, 0].repeat(bytes / 5), vec![0x03, 0]].concat();
+    let mut chunks = decode(stream::iter([Ok(empty_blocks(100_000).into())]).boxed(), Coding::Deflate);
+    let mut polls = 0;
+    let end = std::future::poll_fn(|context| {
+        polls += 1;
+        chunks.poll_next_unpin(context)
+    });
+    assert_eq!(end.await, None);
+    assert!(polls > 100_000 / SLICE_BYTES_MAX, "{polls} polls");
+    assert_eq!(decoded("deflate", &empty_blocks(300_000), 1 << 20).await, Err(BodyError::Corrupt("deflate")));
+}
+
 // HTP-3
 #[tokio::test]
 async fn bomb_is_decoded_only_as_far_as_it_is_read() {

@@ -20,7 +20,7 @@ use super::*;
 const HOST_TABLES: &str = "audit_entry claim_budget commit_witness component_chunk cutover deleted_journal \
     generation host mark message_counter pack resource_purge scheduler_lease schema_migration sequence shard \
     shard_checkpoint shard_layout shard_trim shard_withdrawal signal_lock store_identity traffic_history \
-    wind_down work_item_counter writer";
+    used_signature wind_down work_item_counter writer";
 
 /// Returns the row count of every table in the schema, except for the host's.
 async fn row_counts(fixture: &Fixture) -> BTreeMap<String, i64> {

@@ -2,7 +2,7 @@
 
 use forebay_core::model::names::{CredentialName, TenantName};
 use forebay_core::model::pack::ReusedKey;
-use forebay_core::model::parking::{Amount, UNKNOWN_MAX};
+use forebay_core::model::parking::{ACCOUNT_MAX, Amount, UNKNOWN_MAX};
 use forebay_core::model::retention::DAY;
 
 use super::*;
@@ -26,9 +26,9 @@ pub(super) fn parking(
 
 async fn park(fixture: &Fixture, tenant: Option<TenantName>, account: &str, keys: &[&str]) -> [usize; 3] {
     let events = keys.iter().map(|key| fixture.event(key, None, "body")).collect();
-    let ParkOutcome { parked, duplicates, refused } =
+    let ParkOutcome { parked, duplicates, dropped, .. } =
         fixture.store.park(parking(fixture, tenant, account, events)).await.unwrap();
-    [parked, duplicates, refused]
+    [parked, duplicates, dropped]
 }
 
 async fn parked(fixture: &Fixture, account: &str) -> Vec<ParkedEvent> {
@@ -82,19 +82,37 @@ async fn unknown_accounts_leave_room_for_tenants_and_only_their_events_expire() 
     raw.execute(&format!("UPDATE parked_app SET event_count = event_count + {}", UNKNOWN_MAX.events)).await;
     assert_eq!(park(&fixture, None, "new", &["a", "c"]).await, [0, 1, 1]);
     assert_eq!(park(&fixture, Some(tenant()), "known", &["a"]).await, [1, 0, 0]);
+    // A connected account that has reached its own bound loses events only while the app is short of room.
+    raw.execute(&format!("UPDATE parked_account SET event_count = event_count + {}", ACCOUNT_MAX.events)).await;
+    assert_eq!(park(&fixture, Some(tenant()), "known", &["b"]).await, [0, 0, 1]);
     raw.execute(&format!("UPDATE parked_app SET event_count = event_count - {}", UNKNOWN_MAX.events)).await;
+    assert_eq!(park(&fixture, Some(tenant()), "known", &["b"]).await, [1, 0, 0]);
+    raw.execute(&format!("UPDATE parked_account SET event_count = event_count - {}", ACCOUNT_MAX.events)).await;
 
     let listed = store.list_parked(2, PageRequest { after: None, limit: 10 }).await.unwrap().items;
     assert_eq!(
         Vec::from_iter(listed.iter().map(|parked| (parked.account.as_str(), parked.amount.events))),
-        [("new", 2)]
+        [("new", 2), ("known", 2)]
     );
     assert_eq!(store.purge_parked(DAY / 2, fixture.now()).await.unwrap(), 1);
     assert_eq!(store.discard_parked(&app(), None).await.unwrap(), 2);
     fixture.advance(DAY);
     assert_eq!(store.purge_parked(DAY / 2, fixture.now()).await.unwrap(), 0);
-    assert_eq!(store.discard_parked(&app(), Some("known")).await.unwrap(), 1);
+    assert_eq!(store.discard_parked(&app(), Some("known")).await.unwrap(), 2);
     for table in ["parked_event", "parked_body", "parked_account", "parked_app"] {
         assert_eq!(raw.count(&format!("SELECT count(*) FROM {table}")).await, 0, "{table}");
     }
+}
+
+// APP-21
+#[apply(all_engines)]
+#[tokio::test]
+async fn signature_belongs_to_its_first_account_until_it_expires() {
+    let fixture = start().await;
+    let claim = async |account| fixture.store.claim_signature([1; 32], [account; 32], fixture.now()).await.unwrap();
+    assert_eq!([claim(1).await, claim(2).await, claim(1).await], [true, false, true]);
+    assert_eq!(fixture.store.purge_signatures(fixture.now()).await.unwrap(), 0);
+    fixture.advance(DAY * 91);
+    park(&fixture, None, "a later write", &["a"]).await;
+    assert_eq!(fixture.store.purge_signatures(fixture.now()).await.unwrap(), 1);
 }

@@ -13,7 +13,7 @@ pub fn claimed_credential(page: &LinkPage<'_>) -> Option<CredentialId> {
     identify(page.segment, page.last)
 }
 
-/// Returns the values of the links' cookies.
+/// Returns the cookies of a request as `name=value`.
 pub fn link_cookies(headers: &HeaderMap) -> Vec<&str> {
     pages::cookies(headers)
 }

@@ -252,7 +252,8 @@ impl Credentials {
                 Stage::Opened { pending, cookie }
                     if link.provider.segment == segment && is_same_secret(&pending.state, state) =>
                 {
-                    Some((index, pending.clone(), cookies.iter().any(|sent| is_same_secret(cookie, sent))))
+                    let expected = pages::cookie_pair(pending, cookie);
+                    Some((index, pending.clone(), cookies.iter().any(|sent| is_same_secret(&expected, sent))))
                 }
                 Stage::Opened { .. } | Stage::Issued { .. } => None,
             });

@@ -22,9 +22,7 @@ use crate::credentials::oauth::PendingAuthorization;
 use crate::credentials::phases::Progress;
 use crate::credentials::{CredentialId, Credentials};
 
-/// Each link has its own cookie, so that two tabs do not disturb each other.
-const COOKIE_PREFIX: &str = "forebay-link-";
-/// The number of characters of `state` that tell cookies apart.
+/// The number of characters of `state` that tell cookies apart. Each link has its own, so that two tabs do not collide.
 const COOKIE_ID_LENGTH: usize = 12;
 /// Headers with which browsers mark a request that the user has not asked for.
 const PREFETCH_HEADERS: [&str; 4] = ["sec-purpose", "purpose", "x-purpose", "x-moz"];
@@ -117,19 +115,31 @@ fn is_navigation(headers: &HeaderMap) -> bool {
         && headers.get("sec-fetch-dest").is_none_or(|destination| destination == "document")
 }
 
-/// Returns the values of the links' cookies. Other cookies of the same site may hold any bytes.
+/// Returns a request's cookies as `name=value`. Other cookies of the same site may hold any bytes.
+///
+/// Only ASCII whitespace is trimmed: a browser lets any site set a cookie with other whitespace before `__Host-`.
 pub(super) fn cookies(headers: &HeaderMap) -> Vec<&str> {
     let pairs = headers.get_all(header::COOKIE).iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b';'));
-    let pairs = pairs.filter_map(|pair| str::from_utf8(pair).ok()?.trim().strip_prefix(COOKIE_PREFIX));
-    pairs.filter_map(|pair| Some(pair.split_once('=')?.1)).collect()
+    pairs.filter_map(|pair| str::from_utf8(pair.trim_ascii()).ok()).collect()
 }
 
-/// Returns a cookie that the browser sends only to the redirect URI. It is `Lax`, because the provider is another site.
+/// Returns a link's cookie as `name=value`.
+///
+/// With the prefix `__Host-`, a sibling domain or a network attacker cannot plant it in a victim's browser (APP-3).
+/// Browsers accept that prefix only over HTTPS.
+pub(super) fn cookie_pair(pending: &PendingAuthorization, value: &str) -> String {
+    let prefix = if is_https(pending) { "__Host-" } else { "" };
+    format!("{prefix}forebay-link-{}={value}", &pending.state[pending.state.len() - COOKIE_ID_LENGTH..])
+}
+
+/// Returns a `Set-Cookie` value. `__Host-` requires `Path=/`, and `Lax` admits the redirect from the provider's site.
 fn cookie(pending: &PendingAuthorization, value: &str, lifetime: Duration) -> String {
-    let id = &pending.state[pending.state.len() - COOKIE_ID_LENGTH..];
-    let (origin, path) = url::split_origin(&pending.redirect_uri);
-    let secure = if origin.starts_with("https:") { "; Secure" } else { "" };
-    format!("{COOKIE_PREFIX}{id}={value}; Path={path}; Max-Age={}; HttpOnly; SameSite=Lax{secure}", lifetime.as_secs())
+    let secure = if is_https(pending) { "; Secure" } else { "" };
+    format!("{}; Path=/; Max-Age={}; HttpOnly; SameSite=Lax{secure}", cookie_pair(pending, value), lifetime.as_secs())
+}
+
+fn is_https(pending: &PendingAuthorization) -> bool {
+    pending.redirect_uri.get(.."https:".len()).is_some_and(|scheme| scheme.eq_ignore_ascii_case("https:"))
 }
 
 fn send_to_provider(consent: &Consent) -> Response<Bytes> {

@@ -211,7 +211,7 @@ async fn link_connects_a_tenant_across_hosts() {
     let request = json!({"return_url": format!("{RETURN_URL}?next=%2Fa"), "create_tenant": true});
     let link = world.link_with("new", request).await.unwrap();
     let opened = world.send(1, Request::get(link.replace("/prefix", ""))).await;
-    let attributes = "; Path=/prefix/connect/crm/callback; Max-Age=3600; HttpOnly; SameSite=Lax; Secure";
+    let attributes = "; Path=/; Max-Age=3600; HttpOnly; SameSite=Lax; Secure";
     assert!(header(&opened, "set-cookie").ends_with(attributes));
     assert_eq!((header(&opened, "cache-control"), header(&opened, "referrer-policy")), ("no-store", "no-referrer"));
     assert!(world.hosts[1].credentials.status(&id("new")).is_err(), "a link alone is no connection");
@@ -471,8 +471,7 @@ async fn link_does_not_outlive_its_tenant() {
 
     // This link has passed its callback's first step when the tenant is replaced.
     let tab = world.open(&world.link("ada").await).await;
-    let cookie = tab.cookie.split_once('=').unwrap().1;
-    let (id, link, pending) = world.hosts[0].credentials.take_link("crm", &tab.state, &[cookie]).await.unwrap();
+    let (id, link, pending) = world.hosts[0].credentials.take_link("crm", &tab.state, &[&tab.cookie]).await.unwrap();
     resources.delete_tenant(&ada).await.unwrap();
     assert_eq!(outcome(&world.send(0, Request::get(&unopened)).await), "tenant_unavailable");
     while world.fixture.store.erase(std::slice::from_ref(&ada), &world.fixture.env).await.unwrap().is_empty() {}

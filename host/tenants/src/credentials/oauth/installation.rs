@@ -7,10 +7,13 @@ use std::collections::BTreeMap;
 
 use forebay_api::ExpiryUnit;
 use forebay_core::http::server_time;
+use forebay_core::pointer;
 use forebay_platform::outbound::Response;
 use http::header::AUTHORIZATION;
 use http::{Method, StatusCode};
-use serde_json::Value;
+use serde::Deserialize;
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
 
 use super::refusal::{self, Words};
 use super::request::{Parameters, Placeholders, Provider, new_request, set_header};
@@ -19,8 +22,25 @@ use super::{Caller, Cause, TokenError, Tokens, failed, response};
 pub(super) const PLACEHOLDER: &str = "{installation_id}";
 const PAGE_SIZE: &str = "100";
 const PAGES_MAX: usize = 30;
+/// Maximum number of installations that are taken from one page.
+const PAGE_ITEMS_MAX: usize = 1_000;
 /// Responses describe every installation of a page, or every repository of an installation.
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
+
+/// The parts of a list of installations that are needed.
+#[derive(Deserialize)]
+struct Page<'a> {
+    #[serde(borrow)]
+    installations: Vec<Installation<'a>>,
+    total_count: Option<u64>,
+}
+
+#[derive(Deserialize)]
+struct Installation<'a> {
+    /// A number or a string.
+    #[serde(borrow)]
+    id: Option<&'a RawValue>,
+}
 
 /// Returns `true` if `id` can be part of a URL's path without changing the rest of it.
 pub(super) fn is_valid_id(id: &str) -> bool {
@@ -33,7 +53,12 @@ pub(super) async fn issue(caller: Caller<'_>, provider: &Provider<'_>, id: &str)
     let url = url.ok_or_else(|| failed("the installation ID is malformed"))?.replace(PLACEHOLDER, id);
     let placeholders = provider.placeholders().map_err(failed)?;
     let response = call(caller, provider, &placeholders, Method::POST, &url, placeholders.get("jwt")).await?;
-    let body = response::decode(&response);
+    let body = match response::decode(&response) {
+        // A response that lists many repositories is too large to decode.
+        Value::Null => pointer::find(&response.body, [Some("/token"), Some("/expires_at")])
+            .map_or(Value::Null, |[token, expires_at]| json!({"token": token, "expires_at": expires_at})),
+        body => body,
+    };
     let now = caller.env.now();
     let Some(access) = response::token(&body["token"]) else {
         let is_removed = response.status == StatusCode::NOT_FOUND && body.is_object();
@@ -84,15 +109,13 @@ async fn list(
         parameters.set("page", &page.to_string());
         let response =
             call(caller, provider, &placeholders, Method::GET, &parameters.url_with_all(), user_token).await?;
-        let body = response::decode(&response);
-        let Some(items) = body["installations"].as_array().filter(|_| response.status.is_success()) else {
+        let body = serde_json::from_slice(pointer::strip_bom(&response.body)).ok();
+        let Some(Page { installations, total_count }) = body.filter(|_| response.status.is_success()) else {
             return Err(failed(format!("HTTP {}, no list of the user's installations", response.status.as_u16())));
         };
-        ids.extend(items.iter().filter_map(|item| match &item["id"] {
-            Value::Number(id) => Some(id.to_string()),
-            id => id.as_str().map(str::to_owned),
-        }));
-        let is_last = items.is_empty() || body["total_count"].as_u64().is_some_and(|total| ids.len() as u64 >= total);
+        let listed = installations.iter().take(PAGE_ITEMS_MAX).filter_map(|installation| installation.id);
+        ids.extend(listed.map(|id| id.get().trim_matches('"')).filter(|id| is_valid_id(id)).map(str::to_owned));
+        let is_last = installations.is_empty() || total_count.is_some_and(|total| ids.len() as u64 >= total);
         if is_last || wanted.is_some_and(|id| ids.contains(id)) {
             return Ok(ids);
         }

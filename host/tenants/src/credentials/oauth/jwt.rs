@@ -111,6 +111,7 @@ fn fixed_width(der: &[u8], width: usize) -> Option<Vec<u8>> {
 
 /// Returns the `exp` claim if `token` is a JWT. The signature is not checked, because the issuer has just sent it.
 pub(super) fn expiry(token: &str) -> Option<f64> {
+    let token = Some(token).filter(|token| token.len() <= super::TOKEN_BYTES_MAX)?;
     let payload = BASE64URL_NOPAD.decode(token.split('.').nth(1)?.trim_end_matches('=').as_bytes()).ok()?;
     serde_json::from_slice::<Value>(&payload).ok()?["exp"].as_f64()
 }

@@ -25,6 +25,7 @@ use data_encoding::BASE64URL_NOPAD;
 use forebay_api::{ClientAuth, OAuth2Spec};
 use forebay_core::model::names::TenantName;
 use forebay_platform::env::Env;
+use forebay_platform::offload;
 use forebay_platform::outbound::{Client, Response};
 use http::Request;
 use http_body_util::Full;
@@ -34,13 +35,16 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 pub(super) use self::refusal::Cause;
-use self::request::{Parameters, Placeholders, Provider};
+pub(super) use self::request::Provider;
+use self::request::{Parameters, Placeholders};
 pub(super) use self::response::tokens;
 pub(super) use self::validation::validate;
 use super::refresh::Session;
 use crate::TenantError;
 
 const RESPONSE_BYTES_MAX: usize = 256 * 1_024;
+/// Maximum length of a token. Every host keeps it in memory, and searches responses for it.
+pub(super) const TOKEN_BYTES_MAX: usize = 16 * 1_024;
 const JWT_BEARER_GRANT: &str = "urn:ietf:params:oauth:grant-type:jwt-bearer";
 
 /// An authorization that awaits the user's consent.
@@ -113,14 +117,14 @@ pub(super) fn authorize_url(spec: &OAuth2Spec, pending: &PendingAuthorization) -
     let url = spec.authorize_url.as_deref().ok_or_else(|| {
         TenantError::Conflict("the credential has no `authorize_url`; set it again with one".to_owned())
     })?;
-    let mut placeholders = Placeholders::public(spec);
+    let mut placeholders = Placeholders::public(spec).map_err(TenantError::Conflict)?;
     placeholders.set("redirect_uri", &pending.redirect_uri);
     let mut parameters = Parameters::new(url);
     parameters.suggest("response_type", "code");
     parameters.suggest("client_id", &spec.client_id);
     parameters.suggest("scope", placeholders.get("scope"));
     parameters.set("redirect_uri", &pending.redirect_uri);
-    parameters.apply(&spec.authorize_params, &placeholders);
+    parameters.apply(&placeholders.expand("authorize_params", &spec.authorize_params).map_err(TenantError::Conflict)?);
     parameters.set("state", &pending.state);
     if uses_pkce(spec) {
         parameters
@@ -136,12 +140,43 @@ fn uses_pkce(spec: &OAuth2Spec) -> bool {
 }
 
 /// Exchanges a grant for tokens. No request is repeated.
+///
+/// A tenant can choose the key to sign with and the server whose responses are parsed, so this runs in its turns.
 pub(super) async fn exchange(caller: Caller<'_>, spec: &OAuth2Spec, grant: Grant<'_>) -> Result<Tokens, TokenError> {
+    let tokens = Box::pin(offload::run(caller.tenant, request_tokens(caller, spec, grant))).await?;
+    if tokens.refresh.iter().chain([&tokens.access]).any(|token| token.len() > TOKEN_BYTES_MAX) {
+        return Err(failed(format!("the provider has issued a token of more than {TOKEN_BYTES_MAX} bytes")));
+    }
+    Ok(tokens)
+}
+
+async fn request_tokens(caller: Caller<'_>, spec: &OAuth2Spec, grant: Grant<'_>) -> Result<Tokens, TokenError> {
     let provider = Provider::new(spec, caller.env).map_err(failed)?;
+    if let Grant::Installation(id) = grant {
+        return installation::issue(caller, &provider, id).await;
+    }
+    let request = token_request(&provider, grant)?;
+    let response = caller.call(request, RESPONSE_BYTES_MAX).await?;
+    let mut tokens = tokens(spec, &response, grant, caller.env.now())?;
+    if spec.refresh_params.values().any(|value| value.contains("{access_token}")) {
+        // Such a provider renews an access token in exchange for itself.
+        tokens.refresh = Some(tokens.access.clone());
+    }
+    match grant {
+        Grant::Code { query, .. } if spec.installation_token_url.is_some() => {
+            installation::connect(caller, &provider, &tokens.access, query).await
+        }
+        _ => Ok(tokens),
+    }
+}
+
+/// Builds the request to the token endpoint.
+pub(super) fn token_request(provider: &Provider<'_>, grant: Grant<'_>) -> Result<Request<Bytes>, TokenError> {
+    let spec = provider.spec;
     let mut placeholders = provider.placeholders().map_err(failed)?;
     let mut parameters = Parameters::new(provider.token_url());
     match grant {
-        Grant::Installation(id) => return installation::issue(caller, &provider, id).await,
+        Grant::Installation(_) => return Err(failed("an installation has no token request")),
         Grant::Client if spec.private_key.is_some() && spec.client_auth != ClientAuth::PrivateKeyJwt => {
             parameters.suggest("grant_type", JWT_BEARER_GRANT);
             parameters.set("assertion", placeholders.get("jwt"));
@@ -174,28 +209,20 @@ pub(super) async fn exchange(caller: Caller<'_>, spec: &OAuth2Spec, grant: Grant
         }
     }
     let is_refresh = matches!(grant, Grant::RefreshToken(_));
-    let request = if is_refresh {
-        provider.request(parameters, &spec.refresh_params, &placeholders)?
+    if is_refresh {
+        provider.request(parameters, "refresh_params", &spec.refresh_params, &placeholders)
     } else {
         spec.secret_params.iter().for_each(|(name, value)| parameters.set(name, value));
-        provider.request(parameters, &spec.token_params, &placeholders)?
-    };
-    let response = caller.call(request, RESPONSE_BYTES_MAX).await?;
-    let mut tokens = tokens(spec, &response, grant, caller.env.now())?;
-    if spec.refresh_params.values().any(|value| value.contains("{access_token}")) {
-        // Such a provider renews an access token in exchange for itself.
-        tokens.refresh = Some(tokens.access.clone());
-    }
-    match grant {
-        Grant::Code { query, .. } if spec.installation_token_url.is_some() => {
-            installation::connect(caller, &provider, &tokens.access, query).await
-        }
-        _ => Ok(tokens),
+        provider.request(parameters, "token_params", &spec.token_params, &placeholders)
     }
 }
 
 /// Revokes the session's grant if the provider has an endpoint for that. A grant that has already ended is no error.
 pub(super) async fn revoke(caller: Caller<'_>, spec: &OAuth2Spec, session: &Session) -> Result<(), TokenError> {
+    Box::pin(offload::run(caller.tenant, request_revocation(caller, spec, session))).await
+}
+
+async fn request_revocation(caller: Caller<'_>, spec: &OAuth2Spec, session: &Session) -> Result<(), TokenError> {
     let access = session.access_token.as_ref().map(|token| ("access_token", token.value.as_str()));
     let refresh = session.refresh_token.as_deref().map(|token| ("refresh_token", token));
     let (Some(url), Some((kind, token))) = (&spec.revoke_url, refresh.or(access)) else { return Ok(()) };
@@ -207,7 +234,7 @@ pub(super) async fn revoke(caller: Caller<'_>, spec: &OAuth2Spec, session: &Sess
     if !spec.revoke_params.contains_key("token") {
         parameters.suggest("token_type_hint", kind);
     }
-    let request = provider.request(parameters, &spec.revoke_params, &placeholders)?;
+    let request = provider.request(parameters, "revoke_params", &spec.revoke_params, &placeholders)?;
     let response = caller.call(request, RESPONSE_BYTES_MAX).await?;
     let body = response::decode(&response);
     let error = refusal::error(&response, &body, caller.env.now());

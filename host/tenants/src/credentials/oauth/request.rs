@@ -21,15 +21,33 @@ const JWT_ASSERTION_TYPE: &str = "urn:ietf:params:oauth:client-assertion-type:jw
 const DEFAULT_JWT_LIFETIME_S: u32 = 180;
 /// A JWT is backdated by this much, because providers refuse one that was issued in their future.
 const JWT_BACKDATING_S: i64 = 60;
+/// Maximum length of the scopes with their separators.
+const SCOPE_BYTES_MAX: usize = 16 * 1_024;
+/// Maximum number of entries in a map of parameters, headers or claims. Each is compared with the others.
+const ENTRIES_MAX: usize = 64;
+/// Maximum size of the values of such a map, with their placeholders filled in.
+const EXPANDED_BYTES_MAX: usize = 64 * 1_024;
 
 /// The values of `{name}` in options.
 pub(super) struct Placeholders(BTreeMap<String, String>);
 
 impl Placeholders {
     /// Returns those that are no secret.
-    pub(super) fn public(spec: &OAuth2Spec) -> Self {
-        let scope = spec.scopes.join(spec.scope_separator.as_deref().unwrap_or(" "));
-        Self(BTreeMap::from([("client_id".to_owned(), spec.client_id.clone()), ("scope".to_owned(), scope)]))
+    pub(super) fn public(spec: &OAuth2Spec) -> Result<Self, String> {
+        let separator = spec.scope_separator.as_deref().unwrap_or(" ");
+        if spec.scopes.iter().map(|scope| scope.len() + separator.len()).sum::<usize>() > SCOPE_BYTES_MAX {
+            return Err(format!("`scopes` must not exceed {SCOPE_BYTES_MAX} bytes, each with its `scope_separator`"));
+        }
+        let scope = spec.scopes.join(separator);
+        Ok(Self(BTreeMap::from([("client_id".to_owned(), spec.client_id.clone()), ("scope".to_owned(), scope)])))
+    }
+
+    /// Adds the secrets that the credential states.
+    pub(super) fn add_secrets(&mut self, spec: &OAuth2Spec) -> Result<(), String> {
+        check_entries("secret_params", &spec.secret_params)?;
+        self.set("client_secret", spec.client_secret.as_deref().unwrap_or_default());
+        spec.secret_params.iter().for_each(|(name, value)| self.set(name, value));
+        Ok(())
     }
 
     pub(super) fn set(&mut self, name: &str, value: &str) {
@@ -41,9 +59,38 @@ impl Placeholders {
         self.0.get(name).map_or("", String::as_str)
     }
 
-    fn expand(&self, template: &str) -> String {
-        expand(template, |name| self.get(name))
+    /// Fills in the map of options that is called `key`. Fails before the result grows beyond its limit.
+    pub(super) fn expand(&self, key: &str, templates: &Options) -> Result<Options, String> {
+        check_entries(key, templates)?;
+        let mut bytes = templates.values().map(String::len).sum::<usize>();
+        let mut value = |name: &str| {
+            bytes += self.get(name).len();
+            if bytes <= EXPANDED_BYTES_MAX { self.get(name) } else { "" }
+        };
+        let expanded = templates.iter().map(|(name, template)| (name.clone(), expand(template, &mut value))).collect();
+        if bytes > EXPANDED_BYTES_MAX {
+            return Err(format!(
+                "`{key}` can exceed {EXPANDED_BYTES_MAX} bytes once filled in: use fewer placeholders"
+            ));
+        }
+        Ok(expanded)
     }
+}
+
+/// Parameters, headers or claims by name.
+pub(super) type Options = BTreeMap<String, String>;
+
+fn check_entries(key: &str, options: &Options) -> Result<(), String> {
+    if options.len() > ENTRIES_MAX {
+        Err(format!("`{key}` must not have more than {ENTRIES_MAX} entries"))
+    } else {
+        Ok(())
+    }
+}
+
+/// Returns the `jwt_claims` that are strings, and so can have placeholders.
+pub(super) fn text_claims(spec: &OAuth2Spec) -> Options {
+    spec.jwt_claims.iter().filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned()))).collect()
 }
 
 /// Replaces each `{name}` in `template`. Other braces, such as those of JSON, are kept. Values are not expanded again.
@@ -91,8 +138,8 @@ impl<'a> Parameters<'a> {
         }
     }
 
-    pub(super) fn apply(&mut self, options: &BTreeMap<String, String>, placeholders: &Placeholders) {
-        options.iter().for_each(|(name, template)| self.set(name, &placeholders.expand(template)));
+    pub(super) fn apply(&mut self, options: &Options) {
+        options.iter().for_each(|(name, value)| self.set(name, value));
     }
 
     /// Returns the URL with all parameters in its query.
@@ -116,14 +163,14 @@ fn is_named(pair: &str, name: &str) -> bool {
 }
 
 /// A credential's options, with its key parsed.
-pub(super) struct Provider<'a> {
+pub(in crate::credentials) struct Provider<'a> {
     pub(super) spec: &'a OAuth2Spec,
     key: Option<PrivateKey>,
     env: &'a Env,
 }
 
 impl<'a> Provider<'a> {
-    pub(super) fn new(spec: &'a OAuth2Spec, env: &'a Env) -> Result<Self, String> {
+    pub(in crate::credentials) fn new(spec: &'a OAuth2Spec, env: &'a Env) -> Result<Self, String> {
         Ok(Self { spec, key: PrivateKey::of(spec)?, env })
     }
 
@@ -138,15 +185,12 @@ impl<'a> Provider<'a> {
 
     /// Returns the placeholders that all token requests have. Each call signs a new JWT.
     pub(super) fn placeholders(&self) -> Result<Placeholders, String> {
-        let mut placeholders = Placeholders::public(self.spec);
+        let mut placeholders = Placeholders::public(self.spec)?;
         if let Some(key) = &self.key {
             let jwt = self.jwt(key, &placeholders)?;
             placeholders.set("jwt", &jwt);
         }
-        placeholders.set("client_secret", self.spec.client_secret.as_deref().unwrap_or_default());
-        for (name, value) in &self.spec.secret_params {
-            placeholders.set(name, value);
-        }
+        placeholders.add_secrets(self.spec)?;
         Ok(placeholders)
     }
 
@@ -168,9 +212,10 @@ impl<'a> Provider<'a> {
                 claims["scope"] = placeholders.get("scope").into();
             }
         }
+        let texts = placeholders.expand("jwt_claims", &text_claims(spec))?;
         for (name, value) in &spec.jwt_claims {
             claims[name] = match value {
-                Value::String(template) => placeholders.expand(template).into(),
+                Value::String(_) => texts[name].as_str().into(),
                 // These claims are strings, even if the provider's IDs look like numbers.
                 Value::Number(id) if matches!(name.as_str(), "iss" | "sub" | "aud") => id.to_string().into(),
                 value => value.clone(),
@@ -179,15 +224,16 @@ impl<'a> Provider<'a> {
         key.sign(&spec.jwt_header, claims)
     }
 
-    /// Authenticates the client, applies `options` to the parameters, and encodes them.
+    /// Authenticates the client, applies the `options` that are called `key` to the parameters, and encodes them.
     pub(super) fn request(
         &self,
         mut parameters: Parameters<'_>,
-        options: &BTreeMap<String, String>,
+        key: &str,
+        options: &Options,
         placeholders: &Placeholders,
     ) -> Result<Request<Bytes>, TokenError> {
         let authorization = self.authenticate(&mut parameters, placeholders);
-        parameters.apply(options, placeholders);
+        parameters.apply(&placeholders.expand(key, options).map_err(failed)?);
         let post = |content_type: &'static str, body: String| {
             let mut request = new_request(Method::POST, &parameters.url_with(""), body)?;
             request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
@@ -208,8 +254,8 @@ impl<'a> Provider<'a> {
         request: &mut Request<Bytes>,
         placeholders: &Placeholders,
     ) -> Result<(), TokenError> {
-        for (name, template) in &self.spec.token_headers {
-            set_header(request, name.parse().map_err(failed)?, &placeholders.expand(template))?;
+        for (name, value) in placeholders.expand("token_headers", &self.spec.token_headers).map_err(failed)? {
+            set_header(request, name.parse().map_err(failed)?, &value)?;
         }
         Ok(())
     }

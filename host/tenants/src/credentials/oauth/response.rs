@@ -8,7 +8,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_platform::outbound::Response;
 use serde_json::Value;
 
-use super::{Grant, TokenError, Tokens, jwt, refusal};
+use super::{Grant, RESPONSE_BYTES_MAX, TokenError, Tokens, jwt, refusal};
 
 const ACCESS_TOKEN_NAMES: [&str; 2] = ["access_token", "accessToken"];
 const REFRESH_TOKEN_NAMES: [&str; 2] = ["refresh_token", "refreshToken"];
@@ -18,9 +18,15 @@ const EXPIRY_NAMES: [&str; 6] = ["expires_in", "expiresIn", "expires_at", "expir
 const EXPIRED_AGE_MAX_S: f64 = 365.0 * 86_400.0;
 /// Longer lifetimes are shortened to a century, so that arithmetic on them cannot overflow.
 const LIFETIME_MAX_S: f64 = 100.0 * 365.0 * 86_400.0;
+/// Maximum number of values in a response that is decoded. In memory, each can take several hundred bytes.
+const VALUES_MAX: usize = 4_096;
 
-/// Parses a body as JSON or as a form, whatever its `Content-Type` says. Anything else is null.
+/// Parses a body as JSON or as a form, whatever its `Content-Type` says. Anything else, or anything too large, is null.
 pub(super) fn decode(response: &Response) -> Value {
+    let values_max = || response.body.iter().filter(|byte| b",[{&".contains(byte)).count();
+    if response.body.len() > RESPONSE_BYTES_MAX || values_max() > VALUES_MAX {
+        return Value::Null;
+    }
     let text = String::from_utf8_lossy(&response.body);
     let text = text.trim_start_matches('\u{feff}').trim();
     let is_form = text.contains('=') && text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'<');

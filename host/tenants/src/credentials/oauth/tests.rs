@@ -81,6 +81,45 @@ impl Endpoint {
     }
 }
 
+// SHR-8
+#[tokio::test]
+async fn stored_options_are_bounded_when_they_are_used() {
+    let endpoint = Endpoint::issuing_tokens().await;
+    let many = |placeholder: &str| json!({"a": placeholder.repeat(100)});
+    let scopes = ["s".repeat(1_000)];
+    let long = "t".repeat(1_000);
+    for (options, grant, key) in [
+        (json!({"scopes": vec!["s"; 100], "scope_separator": long}), Grant::Client, "`scopes`"),
+        (json!({"scopes": scopes, "token_params": many("{scope}")}), Grant::Client, "`token_params`"),
+        (json!({"scopes": scopes, "token_headers": many("{scope}")}), Grant::Client, "`token_headers`"),
+        (json!({"refresh_params": many("{refresh_token}")}), Grant::RefreshToken(&long), "`refresh_params`"),
+        (
+            json!({"scopes": scopes, "private_key": private_key(), "jwt_claims": many("{scope}")}),
+            Grant::Client,
+            "`jwt_claims`",
+        ),
+    ] {
+        let spec = spec(options);
+        assert!(validate(&spec).unwrap_err().contains(key), "{key}");
+        let error = exchange(endpoint.caller(), &spec, grant).await.err().unwrap().to_string();
+        assert!(error.contains(key), "{error}");
+    }
+    let spec =
+        spec(json!({"authorize_url": "http://a.example/", "scopes": scopes, "authorize_params": many("{scope}")}));
+    assert!(authorize_url(&spec, &pending()).is_err());
+}
+
+// SHR-8
+#[tokio::test]
+async fn response_with_many_values_is_not_decoded() {
+    let body = json!({"access_token": "a", "token": "a", "repositories": vec![json!({"id": 1}); 5_000]}).to_string();
+    let endpoint = Endpoint::start(move |_| reply(200, &body)).await;
+    assert!(endpoint.exchange(&json!({}), Grant::Client).await.is_err());
+    let url = "http://a.example/{installation_id}";
+    let app = json!({"private_key": private_key(), "installation_token_url": url, "installation_id": "7"});
+    assert_eq!(endpoint.exchange(&app, Grant::Installation("7")).await.unwrap().access, "a");
+}
+
 // CRD-10
 #[tokio::test]
 async fn options_replace_the_parameters_of_a_token_request() {

@@ -1,23 +1,22 @@
 //! Checks the options of an OAuth2 client when they are set, so that mistakes do not wait for the first request.
 
-use std::collections::BTreeMap;
-
 use forebay_api::{ClientAuth, OAuth2Spec};
 use forebay_core::model::message::is_privileged_header;
 use forebay_core::model::url;
 use http::header::USER_AGENT;
 use http::{HeaderName, HeaderValue};
-use serde_json::Value;
 
-use super::installation;
 use super::jwt::{KeyFile, PrivateKey};
-use super::request::expand;
+use super::request::{Options, Placeholders, expand, text_claims};
+use super::{TOKEN_BYTES_MAX, installation};
 
 /// The placeholders that may reach a browser or the claims of a JWT.
 const PUBLIC: [&str; 2] = ["client_id", "scope"];
 const SECRET: [&str; 2] = ["client_secret", "jwt"];
 /// Parameters that protect an authorization, and that only the host may set.
 const PROTECTED: [&str; 3] = ["state", "code_challenge", "code_challenge_method"];
+/// The length that is assumed for an authorization code, a verifier and a redirect URI.
+const CODE_BYTES: usize = 4_096;
 
 /// Returns a message that names the first invalid option. It quotes no secret.
 pub(crate) fn validate(spec: &OAuth2Spec) -> Result<(), String> {
@@ -59,7 +58,7 @@ fn validate_urls(spec: &OAuth2Spec, file: &KeyFile) -> Result<(), String> {
         ("installation_token_url", installation_url.as_ref()),
         ("installations_url", spec.installations_url.as_ref()),
     ] {
-        text.map(|text| url::parse(text)).transpose().map_err(|error| format!("`{key}` {error}"))?;
+        text.map(|text| url::parse_base(text)).transpose().map_err(|error| format!("`{key}` {error}"))?;
     }
     Ok(())
 }
@@ -105,9 +104,10 @@ fn validate_templates(spec: &OAuth2Spec) -> Result<(), String> {
             return Err("`token_headers` has a name that is invalid or reserved, or an invalid value".to_owned());
         }
     }
-    let text_claim = |(name, value): (&String, &Value)| Some((name.clone(), value.as_str()?.to_owned()));
-    check_placeholders("jwt_claims", &spec.jwt_claims.iter().filter_map(text_claim).collect(), &PUBLIC)?;
-    check_placeholders("authorize_params", &spec.authorize_params, &[&PUBLIC[..], &["redirect_uri"]].concat())?;
+    let values = longest_values(spec)?;
+    check_placeholders("jwt_claims", &text_claims(spec), &PUBLIC, &values)?;
+    let in_browser = [&PUBLIC[..], &["redirect_uri"]].concat();
+    check_placeholders("authorize_params", &spec.authorize_params, &in_browser, &values)?;
     let common = Vec::from_iter(PUBLIC.into_iter().chain(SECRET).chain(spec.secret_params.keys().map(String::as_str)));
     for (key, templates, own) in [
         ("token_params", &spec.token_params, &["code", "redirect_uri", "code_verifier"][..]),
@@ -115,12 +115,24 @@ fn validate_templates(spec: &OAuth2Spec) -> Result<(), String> {
         ("revoke_params", &spec.revoke_params, &["refresh_token", "access_token"]),
         ("token_headers", &spec.token_headers, &[]),
     ] {
-        check_placeholders(key, templates, &[&common[..], own].concat())?;
+        check_placeholders(key, templates, &[&common[..], own].concat(), &values)?;
     }
     Ok(())
 }
 
-fn check_placeholders(key: &str, templates: &BTreeMap<String, String>, known: &[&str]) -> Result<(), String> {
+/// Returns the placeholders, with a long value for each that is only known when a request is made.
+fn longest_values(spec: &OAuth2Spec) -> Result<Placeholders, String> {
+    let mut values = Placeholders::public(spec)?;
+    let claim_bytes: usize = values.expand("jwt_claims", &text_claims(spec))?.values().map(String::len).sum();
+    values.set("jwt", &"0".repeat(TOKEN_BYTES_MAX.max(2 * claim_bytes)));
+    ["refresh_token", "access_token"].iter().for_each(|name| values.set(name, &"0".repeat(TOKEN_BYTES_MAX)));
+    ["code", "code_verifier", "redirect_uri"].iter().for_each(|name| values.set(name, &"0".repeat(CODE_BYTES)));
+    values.add_secrets(spec)?;
+    Ok(values)
+}
+
+fn check_placeholders(key: &str, templates: &Options, known: &[&str], values: &Placeholders) -> Result<(), String> {
+    values.expand(key, templates)?;
     for (name, template) in templates {
         let mut is_valid = true;
         expand(template, |placeholder| {

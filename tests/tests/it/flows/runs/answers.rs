@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::{Host, ROUTES, TestEnv, call, id, wait};
 
-// ANS-1, ANS-2
+// ANS-1, ANS-2, ANS-3
 #[tokio::test(flavor = "multi_thread")]
 async fn routes_answer_or_fall_back() -> anyhow::Result<()> {
     let host = &Host::start().await?;
@@ -15,6 +15,7 @@ async fn routes_answer_or_fall_back() -> anyhow::Result<()> {
         constant_does_not_wait_for_the_flow(host),
         late_response_is_kept_for_a_duplicate(host),
         run_without_a_valid_response_causes_the_fallback(host),
+        no_response_can_act_on_the_origin(host),
     )?;
     Ok(())
 }
@@ -25,7 +26,7 @@ fn assert_fallback(response: &HttpResponse) {
 }
 
 pub(super) async fn flow_answers_and_goes_on(host: &Host) -> anyhow::Result<()> {
-    let respond = json!({"respond": {"status": 201, "headers": {"x-answer": "yes"}, "body": "hello"}});
+    let respond = json!({"respond": {"status": 201, "headers": {"x-hook-secret": "yes"}, "body": "hello"}});
     let question = json!({"ops": [call("/answer/before"), respond, wait("answered"), call("/answer/after")]});
     // Duplicates arrive before the response, while the flow goes on, and after its end.
     let mut responses = try_join_all((0..2).map(|_| host.webhook("answering", &question))).await?;
@@ -35,7 +36,7 @@ pub(super) async fn flow_answers_and_goes_on(host: &Host) -> anyhow::Result<()> 
     responses.push(host.webhook("answering", &question).await?);
     for response in responses {
         assert!(
-            response.status == 201 && response.headers["x-answer"] == "yes" && response.body == "hello",
+            response.status == 201 && response.headers["x-hook-secret"] == "yes" && response.body == "hello",
             "{response:?}"
         );
     }
@@ -48,6 +49,23 @@ async fn constant_does_not_wait_for_the_flow(host: &Host) -> anyhow::Result<()> 
     assert!(response.status == 200 && response.headers["content-type"] == "text/xml" && response.body == "<Response/>");
     host.signal("constant", 1).await?;
     host.env.await_requests("/api/constant", 1).await
+}
+
+async fn no_response_can_act_on_the_origin(host: &Host) -> anyhow::Result<()> {
+    let page = |headers| json!({"ops": [{"respond": {"headers": headers, "body": "<script>alert(1)</script>"}}]});
+    for (route, question, content_type) in [
+        ("answering", page(json!({})), "text/plain; charset=utf-8"),
+        ("answering", page(json!({"content-type": "text/html"})), "text/html"),
+        ("answering", json!({"ops": [{"log": "no response"}]}), "text/plain; charset=utf-8"),
+        ("constant", json!({"ops": [{"log": "constant"}]}), "text/xml"),
+    ] {
+        let headers = host.webhook(route, &question).await?.headers;
+        let header = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        let actual = ["content-type", "x-content-type-options", "cache-control"].map(header);
+        assert_eq!(actual, [content_type, "nosniff", "no-store"], "{question}");
+        assert!(header("content-security-policy").starts_with("sandbox;"), "{question}");
+    }
+    Ok(())
 }
 
 async fn late_response_is_kept_for_a_duplicate(host: &Host) -> anyhow::Result<()> {
@@ -64,6 +82,10 @@ async fn run_without_a_valid_response_causes_the_fallback(host: &Host) -> anyhow
         (json!({"headers": {"x-a": "1\r\nset-cookie: a=b"}}), "line break"),
         (json!({"headers": {"x a": "1"}}), "invalid header name"),
         (json!({"headers": {"content-length": "0"}}), "only the server may set"),
+        (json!({"headers": {"Set-Cookie": "a=b"}}), "only the server may set"),
+        (json!({"headers": {"x-accel-redirect": "/internal"}}), "only the server may set"),
+        (json!({"status": 302, "headers": {"location": "https://evil.example"}}), "only the server may set"),
+        (json!({"headers": {"content-type": "Multipart/x-mixed-replace; boundary=a"}}), "multipart"),
         (json!({"status": 101}), "status 101"),
     ];
     for (response, explanation) in invalid {

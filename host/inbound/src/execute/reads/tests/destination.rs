@@ -140,7 +140,7 @@ async fn provider_error_on_one_key_fails_only_its_events() {
         let flow = ReadingFlow::with_limits(100, LONG_DEADLINE);
         let generation = GenerationNumber(1);
         let results =
-            read_all(&flow, generation, None, events, transport, Env::system(), deadline(BISECT_DEADLINE)).await;
+            read_all(&flow, generation, None, events, transport, Env::system(), Deadline::after(BISECT_DEADLINE)).await;
         for (key, readings) in keys.into_iter().zip(results) {
             match readings {
                 Ok(readings) => assert_eq!(readings[0].value, Some(Bytes::from(format!("of {key}")))),

@@ -1,0 +1,73 @@
+//! The right to call a guest: a slot of the run's queue class and tenant, and a unit of the drain budget (SCH-6).
+//!
+//! A claim only *reserves* its rows' slots (`slots`). A run *occupies* one while it executes, whether it was claimed,
+//! follows in a streak or continues with a response. A resident run can thus use a slot that is reserved for a claim
+//! that has not returned, or for a row that waits for memory. Claimed and resident runs wait in the same queue, in
+//! which each tenant has its share (SHR-6).
+
+use std::num::NonZeroU32;
+use std::sync::Arc;
+
+use forebay_core::lanes::{Layout, Shape};
+use forebay_core::model::queue::{QueueClass, QueueClasses};
+use forebay_core::model::work_item::ClaimedWorkItem;
+use forebay_platform::semaphore::{FairPermit, FairSemaphore};
+use parking_lot::RwLock;
+
+use super::ExecuteOptions;
+
+/// Counts the runs of one pack that are executing.
+pub(super) struct Occupancy {
+    all: Arc<FairSemaphore>,
+    /// The slots that serve bulk work, and those that serve the other classes, if the pack has both kinds.
+    bulk: Arc<FairSemaphore>,
+    latency: Arc<FairSemaphore>,
+    budget: RwLock<Option<Arc<FairSemaphore>>>,
+}
+
+/// What a run needs in order to execute. Released on drop.
+pub(super) struct OccupiedSlot {
+    _budget: Option<FairPermit>,
+    _slot: FairPermit,
+    _class: Option<FairPermit>,
+}
+
+impl Occupancy {
+    pub(super) fn new(options: &ExecuteOptions) -> Self {
+        let slots = options.slots.max(1);
+        let layout = Layout::new(options.profile, slots, QueueClasses::ALL);
+        let semaphore = |count: u32| FairSemaphore::new(count as usize, options.tenants.clone());
+        Self {
+            all: semaphore(slots),
+            bulk: semaphore(slots - layout.count(Shape::Latency)),
+            latency: semaphore(slots - layout.count(Shape::Bulk)),
+            budget: RwLock::default(),
+        }
+    }
+
+    /// Sets the drain budget (PRS-2), which no tenant overdraws.
+    pub(super) fn set_budget(&self, rows: Option<NonZeroU32>) {
+        *self.budget.write() = rows.map(|rows| FairSemaphore::strict(rows.get() as usize));
+    }
+
+    pub(super) fn has_budget(&self) -> bool {
+        self.budget.read().is_some()
+    }
+
+    /// Waits for a slot for `item`, given the classes that its pack has `admitted`. Cancel safe.
+    pub(super) async fn occupy(&self, item: &ClaimedWorkItem, admitted: QueueClasses) -> OccupiedSlot {
+        let tenant = Some(&item.tenant);
+        let class = match item.class {
+            _ if !Layout::is_divided(admitted) => None,
+            QueueClass::Bulk => Some(self.bulk.acquire(tenant, 1).await),
+            QueueClass::Interactive | QueueClass::Default => Some(self.latency.acquire(tenant, 1).await),
+        };
+        let slot = self.all.acquire(tenant, 1).await;
+        let budget = self.budget.read().clone();
+        let budget = match budget {
+            Some(budget) => Some(budget.acquire(tenant, 1).await),
+            None => None,
+        };
+        OccupiedSlot { _budget: budget, _slot: slot, _class: class }
+    }
+}

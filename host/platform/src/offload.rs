@@ -1,0 +1,105 @@
+//! Runs the work that a tenant or its servers can make expensive, such as decompression, outside the shared runtime.
+//!
+//! Invariants (SHR-8):
+//! - At most half of the cores do such work. Tenants take turns, so more requests gain a tenant no CPU time.
+//! - A turn is one poll. It ends when the work yields or waits, so a slow server cannot hold on to it.
+//! - During a turn, the runtime's other tasks move to another thread.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Arc, LazyLock};
+use std::task::Poll;
+
+use forebay_core::model::names::TenantName;
+use tokio::runtime::{Handle, RuntimeFlavor};
+
+use crate::env;
+use crate::semaphore::FairSemaphore;
+
+/// Number of bytes that can be hashed, searched or parsed in about a millisecond, which needs no turn.
+pub const INLINE_BYTES_MAX: usize = 256 * 1024;
+
+/// Static, because the cores belong to the process.
+static TURNS: LazyLock<Arc<FairSemaphore>> = LazyLock::new(|| FairSemaphore::strict(env::cores().div_ceil(2)));
+
+tokio::task_local! {
+    /// Set during a turn. Nested work shares that turn, because waiting for a second one could deadlock.
+    static IN_TURN: ();
+}
+
+/// Polls `work` only in the turns of `tenant`. It should yield every few milliseconds. As cancel safe as `work`.
+///
+/// `work` must not wait for a lock that other tenants need, because it may get the lock long before its next turn.
+pub async fn run<T>(tenant: Option<&TenantName>, work: impl Future<Output = T>) -> T {
+    let mut work = pin!(work);
+    loop {
+        let turn = if IN_TURN.try_with(|()| ()).is_ok() { None } else { Some(TURNS.acquire(tenant, 1).await) };
+        let poll =
+            poll_fn(|context| Poll::Ready(IN_TURN.sync_scope((), || leave_runtime(|| work.as_mut().poll(context)))));
+        if let Poll::Ready(output) = poll.await {
+            return output;
+        }
+        drop(turn);
+        // Suspends once, without a waker of its own: `work` has arranged to be woken.
+        let mut is_woken = false;
+        poll_fn(|_| if std::mem::replace(&mut is_woken, true) { Poll::Ready(()) } else { Poll::Pending }).await;
+    }
+}
+
+/// Calls `work`, which is part of a job that processes `job_bytes`. Unless the job is small, this takes one turn.
+pub async fn compute<T>(tenant: Option<&TenantName>, job_bytes: usize, work: impl FnOnce() -> T) -> T {
+    if job_bytes <= INLINE_BYTES_MAX {
+        return work();
+    }
+    tokio::task::yield_now().await;
+    run(tenant, async { work() }).await
+}
+
+fn leave_runtime<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::current().runtime_flavor() {
+        RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
+        _ => work(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures_util::future::join_all;
+
+    use super::*;
+
+    // SHR-8
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn other_tasks_run_during_a_turn() {
+        let work = || {
+            let (sender, receiver) = std::sync::mpsc::channel();
+            drop(env::spawn("other", async move { sender.send(()) }));
+            receiver.recv()
+        };
+        env::spawn("work", compute(None, usize::MAX, work)).await.unwrap().unwrap();
+    }
+
+    // SHR-8
+    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+    async fn waiting_and_nested_work_hold_no_turn_of_their_own() {
+        static RUNNING: AtomicUsize = AtomicUsize::new(0);
+        let count = 4 * env::cores();
+        let barrier = Arc::new(tokio::sync::Barrier::new(count));
+        let start = |_| {
+            let barrier = Arc::clone(&barrier);
+            let work = async move {
+                barrier.wait().await;
+                let others = RUNNING.fetch_add(1, Ordering::SeqCst);
+                std::thread::yield_now();
+                RUNNING.fetch_sub(1, Ordering::SeqCst);
+                others
+            };
+            env::spawn("work", run(None, run(None, work)))
+        };
+        for others in join_all((0..count).map(start)).await {
+            assert!(others.unwrap() < env::cores().div_ceil(2));
+        }
+    }
+}

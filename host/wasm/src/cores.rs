@@ -1,0 +1,329 @@
+//! Shares the cores between the guests of all tenants and packs (SHR-6).
+//!
+//! A guest computes only during a *turn*, which ends at the next epoch tick, or earlier if the guest returns or waits.
+//! These rules decide who gets the next one:
+//!
+//! - The tenant that has computed least goes first, so a tenant gains nothing from running more or shorter calls.
+//! - A call is *long* once it has computed for a tick. One tenant's long calls leave a core free, for short calls, for
+//!   other tenants and for the rest of the host.
+//! - A tenant's turns alternate between its oldest call and the one that has computed least. Loops thus reach their
+//!   deadlines one after another and free their slots, while new calls overtake them.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
+
+use forebay_core::model::names::TenantName;
+use forebay_platform::env;
+use futures_util::FutureExt;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{Notify, oneshot};
+use tokio::task::coop::unconstrained;
+use tokio::time::Instant;
+
+use super::deadline::Deadline;
+use super::ticker::TICK;
+
+/// Time beyond the deadline in which a guest traps by itself, and so produces a backtrace.
+const GRACE: Duration = TICK.saturating_mul(2);
+
+/// Returns the default number of guests that compute at once: one per core, and at least two.
+pub fn turns_max() -> usize {
+    env::cores().max(2)
+}
+
+/// Calls that belong to no tenant count as one more.
+type Holder = Option<TenantName>;
+
+/// Grants turns on the cores.
+pub(super) struct Cores {
+    /// Number of turns that the long calls of one tenant may hold.
+    long_turns_max: usize,
+    state: Mutex<State>,
+}
+
+struct State {
+    free: usize,
+    /// The highest [`Account::used`] with which a turn was granted. A new account starts there.
+    clock: Duration,
+    /// Only the tenants that hold a turn or wait for one.
+    accounts: BTreeMap<Holder, Account>,
+}
+
+#[derive(Default)]
+struct Account {
+    used: Duration,
+    turns: usize,
+    long_turns: usize,
+    /// At most one for each instance.
+    waiting: Vec<(Progress, oneshot::Sender<Turn>)>,
+    is_oldest_next: bool,
+}
+
+/// How far a call has come.
+#[derive(Clone, Copy)]
+struct Progress {
+    started_at: Instant,
+    used: Duration,
+}
+
+/// The right to compute. Dropping it charges `length` to its tenant, and passes the core on.
+struct Turn {
+    cores: Arc<Cores>,
+    holder: Holder,
+    is_long: bool,
+    length: Duration,
+}
+
+/// The waker of a guest, which tells one that was preempted from one that waits for I/O.
+#[derive(Default)]
+struct Wakeup(Notify);
+
+impl Cores {
+    /// Creates a scheduler for `turns` concurrent turns.
+    pub(super) fn new(turns: usize) -> Arc<Self> {
+        let state = State { free: turns.max(1), clock: Duration::ZERO, accounts: BTreeMap::new() };
+        Arc::new(Self { long_turns_max: turns.saturating_sub(1).max(1), state: Mutex::new(state) })
+    }
+
+    /// Polls `guest` only during turns. Returns `None` if it outlasts `deadline`, which the waits for turns do not spend.
+    pub(super) async fn compute<T>(
+        self: &Arc<Self>,
+        tenant: Option<&TenantName>,
+        deadline: &Deadline,
+        guest: impl Future<Output = T>,
+    ) -> Option<T> {
+        let mut guest = pin!(guest);
+        let wakeup = Arc::new(Wakeup::default());
+        let waker = Waker::from(Arc::clone(&wakeup));
+        let mut progress = Progress { started_at: env::instant(), used: Duration::ZERO };
+        // Calls that share a deadline can keep its clock stopped for each other, so each also counts its own time.
+        let used_max = deadline.instant().saturating_duration_since(progress.started_at) + GRACE;
+        let mut request = self.request(tenant, progress);
+        loop {
+            // Tokio's budget could otherwise set the task aside while it holds the turn.
+            let mut turn = deadline.excluding(unconstrained(request)).await.expect("every request is granted");
+            let started_at = env::instant();
+            let poll = guest.as_mut().poll(&mut Context::from_waker(&waker));
+            turn.length = env::instant() - started_at;
+            progress.used += turn.length;
+            match poll {
+                Poll::Ready(output) => return Some(output),
+                Poll::Pending if progress.used > used_max => return None,
+                Poll::Pending => {}
+            }
+            if wakeup.0.notified().now_or_never().is_some() {
+                // The call must be in the queue when its turn is passed on, or it could never have two in a row.
+                request = self.request(tenant, progress);
+                drop(turn);
+                deadline.excluding(yield_once()).await;
+            } else {
+                drop(turn);
+                deadline.timeout(GRACE, wakeup.0.notified()).await?;
+                request = self.request(tenant, progress);
+            }
+        }
+    }
+
+    fn request(self: &Arc<Self>, tenant: Option<&TenantName>, progress: Progress) -> oneshot::Receiver<Turn> {
+        let (grant, granted) = oneshot::channel();
+        let mut state = self.state.lock();
+        let clock = state.clock;
+        let new_account = || Account { used: clock, ..Account::default() };
+        let account = state.accounts.entry(tenant.cloned()).or_insert_with(new_account);
+        // A tenant that had cores to spare must not save up time. One that competes is at most a turn behind.
+        account.used = account.used.max(clock.saturating_sub(TICK));
+        account.waiting.retain(|(_, grant)| !grant.is_closed());
+        account.waiting.push((progress, grant));
+        self.grant(state);
+        granted
+    }
+
+    /// Grants every turn that can be granted now.
+    fn grant(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
+        let granted: Vec<_> = std::iter::from_fn(|| state.take_next(self.long_turns_max)).collect();
+        drop(state);
+        for (holder, is_long, grant) in granted {
+            // If the call has been dropped, dropping the turn passes it on. The lock must not be held here.
+            drop(grant.send(Turn { cores: Arc::clone(self), holder, is_long, length: Duration::ZERO }));
+        }
+    }
+}
+
+impl State {
+    /// Dequeues the call that gets a free core. Returns its tenant, whether it is long, and where to send its turn.
+    fn take_next(&mut self, long_turns_max: usize) -> Option<(Holder, bool, oneshot::Sender<Turn>)> {
+        let free = self.free.checked_sub(1)?;
+        let candidates = self.accounts.iter_mut().filter_map(|(holder, account)| {
+            let index = account.next_call(long_turns_max)?;
+            Some((holder, account, index))
+        });
+        let (holder, account, index) = candidates.min_by_key(|(_, account, _)| (account.used, account.turns))?;
+        let (progress, grant) = account.waiting.swap_remove(index);
+        account.is_oldest_next ^= account.long_turns < long_turns_max;
+        account.turns += 1;
+        account.long_turns += usize::from(progress.is_long());
+        self.free = free;
+        self.clock = self.clock.max(account.used);
+        Some((holder.clone(), progress.is_long(), grant))
+    }
+}
+
+impl Account {
+    /// Returns the index of the waiting call that is next, unless none may have a turn.
+    fn next_call(&self, long_turns_max: usize) -> Option<usize> {
+        let calls = self.waiting.iter().map(|(progress, _)| progress).enumerate();
+        let calls = calls.filter(|(_, progress)| self.long_turns < long_turns_max || !progress.is_long());
+        let next = if self.is_oldest_next {
+            calls.min_by_key(|(_, progress)| progress.started_at)
+        } else {
+            calls.min_by_key(|(_, progress)| (progress.used, progress.started_at))
+        };
+        next.map(|(index, _)| index)
+    }
+}
+
+impl Progress {
+    fn is_long(&self) -> bool {
+        self.used >= TICK
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        let mut state = self.cores.state.lock();
+        state.free += 1;
+        let account = state.accounts.get_mut(&self.holder).expect("a tenant with a turn has an account");
+        account.used += self.length;
+        account.turns -= 1;
+        account.long_turns -= usize::from(self.is_long);
+        if account.turns == 0 && account.waiting.is_empty() {
+            state.accounts.remove(&self.holder);
+        }
+        self.cores.grant(state);
+    }
+}
+
+impl Wake for Wakeup {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
+    }
+}
+
+/// Returns `Pending` once, and is ready to be polled again at once.
+///
+/// Tokio's `yield_now` instead sets a task aside until its thread has nothing else to do, or has polled 61 other tasks.
+/// Beside guests that loop, that is 61 turns.
+pub(super) async fn yield_once() {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Calls that never end, and whose turns take no real time.
+    struct Calls {
+        cores: Arc<Cores>,
+        calls: Vec<Call>,
+    }
+
+    struct Call {
+        tenant: TenantName,
+        progress: Progress,
+        request: oneshot::Receiver<Turn>,
+        turns: u32,
+    }
+
+    impl Calls {
+        fn new(turns: usize) -> Self {
+            Self { cores: Cores::new(turns), calls: Vec::new() }
+        }
+
+        fn start(&mut self, tenant: &str, count: usize) {
+            for _ in 0..count {
+                let tenant: TenantName = tenant.parse().unwrap();
+                let started_at = env::deadline(TICK * u32::try_from(self.calls.len()).unwrap());
+                let progress = Progress { started_at, used: Duration::ZERO };
+                let request = self.cores.request(Some(&tenant), progress);
+                self.calls.push(Call { tenant, progress, request, turns: 0 });
+            }
+        }
+
+        /// Lets `count` ticks pass, and returns the number of turns that each call had in them.
+        fn run(&mut self, count: u32) -> Vec<u32> {
+            for _ in 0..count {
+                let running = self.calls.iter_mut().filter_map(|call| Some((call.request.try_recv().ok()?, call)));
+                for (mut turn, call) in running.collect::<Vec<_>>() {
+                    turn.length = TICK;
+                    call.progress.used += TICK;
+                    call.turns += 1;
+                    call.request = self.cores.request(Some(&call.tenant), call.progress);
+                    drop(turn);
+                }
+            }
+            self.calls.iter_mut().map(|call| std::mem::take(&mut call.turns)).collect()
+        }
+    }
+
+    // SHR-6
+    #[test]
+    fn tenant_gets_its_share_beside_hundreds_of_calls() {
+        for (cores, hostile_tenants, expected) in [(1, 1, 300), (2, 1, 600), (2, 3, 300), (4, 1, 600)] {
+            let mut calls = Calls::new(cores);
+            (0..hostile_tenants).for_each(|number| calls.start(&format!("hostile-{number}"), 200));
+            calls.run(1_000);
+            calls.start("quiet", 1);
+            let turns = calls.run(600).pop().unwrap();
+            assert!(turns.abs_diff(expected) <= 3, "{turns} turns on {cores} cores beside {hostile_tenants} tenants");
+        }
+    }
+
+    // SHR-6
+    #[test]
+    fn tenant_cannot_save_up_time() {
+        let mut calls = Calls::new(4);
+        calls.start("modest", 1);
+        calls.start("busy", 8);
+        calls.run(1_000);
+        calls.start("modest", 7);
+        let busy: u32 = calls.run(100)[1..9].iter().sum();
+        assert!(busy.abs_diff(200) <= 4, "{busy} turns");
+    }
+
+    // GST-2, SHR-6
+    #[test]
+    fn loops_leave_a_core_free_and_the_oldest_and_the_newest_share_the_rest() {
+        let mut calls = Calls::new(2);
+        calls.start("hostile", 10);
+        calls.run(10_000);
+        calls.start("hostile", 1);
+        calls.run(2);
+        assert_eq!(calls.run(100), [50, 0, 0, 0, 0, 0, 0, 0, 0, 0, 50]);
+    }
+
+    // GST-2
+    #[tokio::test]
+    async fn waiting_for_a_turn_spends_no_deadline_but_waiting_for_io_does() {
+        let cores = Cores::new(1);
+        let turn = cores.request(None, Progress { started_at: env::instant(), used: TICK }).await.unwrap();
+        let deadline = Deadline::after(Duration::from_secs(60));
+        let before = deadline.instant();
+        let release = env::sleep(4 * TICK).map(|()| drop(turn));
+        assert_eq!(tokio::join!(cores.compute(None, &deadline, async {}), release).0, Some(()));
+        assert!(deadline.instant() >= before + 4 * TICK);
+        assert_eq!(cores.compute(None, &Deadline::after(TICK), std::future::pending::<()>()).await, None);
+        assert!(cores.state.lock().accounts.is_empty());
+    }
+}

@@ -1,0 +1,202 @@
+//! Every segment runs in a slot and on its tenant's share of the cores, however it began.
+//!
+//! A guest logs when it begins and ends its computation, so the host's log tells how many computed at once.
+
+use std::path::PathBuf;
+
+use forebay_testkit::database::Backend;
+use forebay_testkit::deployment::TENANT;
+use forebay_testkit::receiver::{Latch, Reply};
+use forebay_testkit::residency::Residency;
+use forebay_testkit::{apply, local_servers};
+use forebay_tests::admin::count;
+use forebay_tests::harness::event_ids;
+use forebay_tests::{paths, wait};
+use forebay_wasm::{PackFile, turns_max};
+use futures_util::future::try_join_all;
+use serde_json::{Value, json};
+
+use super::{TestEnv, call};
+
+const BEGINS: &str = "computation begins";
+const ENDS: &str = "computation ends";
+/// Rounds that take several epoch ticks, but a small part of a second.
+const BRIEF: u64 = 30_000_000;
+/// Rounds that take about a millisecond.
+const PIECE: u64 = 3_000_000;
+const ENDLESS: u64 = u64::MAX;
+const BUDGET: &str = "FOREBAY_INBOUND_MAX_PROCESSING_ROWS";
+const DEADLINE: &str = "FOREBAY_FLOW_DEADLINE_MS";
+const SLOTS: &str = "FOREBAY_INBOUND_WORKERS_PER_PACK";
+
+/// How a run comes to the segment in which it computes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Entry {
+    Claim,
+    Response,
+    Replay,
+}
+
+const ENTRIES: [Entry; 3] = [Entry::Response, Entry::Replay, Entry::Claim];
+
+fn compute(rounds: u64) -> Value {
+    json!({"seq": [{"log": BEGINS}, {"compute": rounds}, {"log": ENDS}]})
+}
+
+impl TestEnv {
+    /// Starts a host whose packs have no limit on fuel. Each has the name of its route, whose events select a class.
+    async fn with_packs(names: &[&str], entry: Entry, settings: &[(&'static str, &str)]) -> anyhow::Result<Self> {
+        let mut env = Self::prepare("", "").await?;
+        env.harness.deployment.host.env.extend(settings.iter().map(|(name, value)| (*name, (*value).to_owned())));
+        let component = PackFile::parse(&std::fs::read(paths::pack("scripted"))?)?.component;
+        let write = |name: &&str| -> anyhow::Result<PathBuf> {
+            let manifest = format!(
+                "name = '{name}'\nversion = '1'\nimports = ['config', 'clock', 'random', 'log']\ndestinations = ['api']\n\
+                 limits = {{ fuel = 1_000_000_000_000, deadline_ms = 300_000 }}\n\
+                 [[routes]]\npath = '{name}'\nverify = 'plain'\n\
+                 queue_class = {{ pointer = '/class', values = {{ bulk = 'bulk' }}, otherwise = 'interactive' }}"
+            );
+            let path = env.harness.deployment.path().join(format!("{name}.fpk"));
+            std::fs::write(&path, PackFile::encode(&manifest, &component)?)?;
+            Ok(path)
+        };
+        env.harness.deployment.host.packs = names.iter().map(write).collect::<anyhow::Result<_>>()?;
+        let residency = if entry == Entry::Replay { Residency::Never } else { Residency::Always };
+        residency.apply(&mut env.harness.deployment.host);
+        env.harness.restart().await?;
+        Ok(env)
+    }
+
+    async fn post(&self, tenant: &str, pack: &str, class: &str, ops: &Value) -> anyhow::Result<String> {
+        let path = format!("/in/{tenant}/{pack}");
+        let body = json!({"class": class, "ops": ops});
+        let response = forebay_testkit::http::post(self.harness.deployment.host.intake, &path, &body).await?;
+        Ok(event_ids(&response)?.remove(0))
+    }
+
+    /// Makes `runs` runs of the pack `a` want to compute at the same moment, and returns their events.
+    async fn crowd(&self, entry: Entry, class: &str, runs: usize, op: Value) -> anyhow::Result<Vec<String>> {
+        if entry == Entry::Claim {
+            let ops = json!([op]);
+            return try_join_all((0..runs).map(|_| self.post(TENANT, "a", class, &ops))).await;
+        }
+        let latch = Latch::default();
+        self.overrides.lock().push(("/api/held".to_owned(), Reply::After(latch.clone(), Box::new(Reply::OK))));
+        let ops = json!([call("/held"), op]);
+        let sent = self.requests.lock().len() + runs;
+        let events = try_join_all((0..runs).map(|_| self.post(TENANT, "a", class, &ops))).await?;
+        wait::until("every run has sent its request", async || Ok(self.requests.lock().len()), |now| *now == sent)
+            .await?;
+        latch.open();
+        let waiting = async || Ok(count(&self.harness.admin().stats().await?, "runs", "waiting"));
+        wait::until("every response is recorded", waiting, |waiting| *waiting == 0).await?;
+        Ok(events)
+    }
+
+    /// Returns the highest number of guests that have computed at once.
+    fn peak(&self) -> anyhow::Result<i32> {
+        let log = std::fs::read_to_string(&self.harness.deployment.host.log)?;
+        let computing = log.lines().scan(0, |computing, line| {
+            *computing += i32::from(line.contains(BEGINS)) - i32::from(line.contains(ENDS));
+            Some(*computing)
+        });
+        Ok(computing.max().unwrap_or(0))
+    }
+
+    async fn assert_done_in_one_attempt(&self, events: &[String]) -> anyhow::Result<()> {
+        for event in events {
+            let run = self.item(event, 0, |run| run["finished_at"].is_string() || run["failure"].is_object()).await?;
+            assert_eq!((&run["state"], &run["attempt"]), (&json!("done"), &json!(1)), "{run}");
+        }
+        Ok(())
+    }
+}
+
+// SCH-6, QCL-6
+#[tokio::test(flavor = "multi_thread")]
+async fn class_leaves_the_reserved_slots_of_the_other() -> anyhow::Result<()> {
+    let settings = &[(SLOTS, "8"), (DEADLINE, "300000")];
+    let cases = ENTRIES.map(|entry| (entry, "bulk", "interactive"));
+    for (entry, looping, other) in cases.into_iter().chain([(Entry::Response, "interactive", "bulk")]) {
+        let env = TestEnv::with_packs(&["a"], entry, settings).await?;
+        env.crowd(entry, looping, 12, compute(ENDLESS)).await?;
+        wait::until("the loops fill their slots", async || env.peak(), |peak| *peak >= 6).await?;
+        env.assert_done_in_one_attempt(&[env.post(TENANT, "a", other, &json!([call("/a")])).await?]).await?;
+        assert_eq!(env.peak()?, 6, "{looping} after a {entry:?}");
+    }
+    Ok(())
+}
+
+// SCH-6, PRS-2
+#[tokio::test(flavor = "multi_thread")]
+async fn drain_budget_and_slots_bound_the_guests_that_compute() -> anyhow::Result<()> {
+    let cases = ENTRIES.map(|entry| (entry, BUDGET));
+    for (entry, limit) in cases.into_iter().chain([(Entry::Response, SLOTS)]) {
+        let env = TestEnv::with_packs(&["a"], entry, &[(limit, "2")]).await?;
+        env.assert_done_in_one_attempt(&env.crowd(entry, "interactive", 12, compute(BRIEF)).await?).await?;
+        assert!((1..=2).contains(&env.peak()?), "{} at once after a {entry:?}, with {limit}", env.peak()?);
+    }
+    Ok(())
+}
+
+// SCH-6, PRS-2
+#[apply(local_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn budget_that_hosts_share_counts_every_segment() -> anyhow::Result<()> {
+    let url = Backend::current().create_database();
+    let settings = [("FOREBAY_DATABASE_URL", url.as_str()), (BUDGET, "2")];
+    let env = TestEnv::with_packs(&["a"], Entry::Response, &settings).await?;
+    env.crowd(Entry::Response, "interactive", 1, compute(0)).await?;
+    env.harness.settle().await?;
+    let resumptions =
+        async |via| env.harness.admin().metric(&format!(r#"forebay_resumptions_total{{pack="a",via="{via}"}}"#)).await;
+    assert_eq!((resumptions("response").await?, resumptions("claim").await?), (Some(0.0), Some(1.0)));
+    Ok(())
+}
+
+// SHR-6
+#[tokio::test(flavor = "multi_thread")]
+async fn tenant_gets_its_share_of_the_cores_beside_many_loops() -> anyhow::Result<()> {
+    const PIECES: usize = 40;
+    let pieces = |times, name| json!({"repeat": {"times": times, "op": {"seq": [{"compute": PIECE}, {"log": name}]}}});
+    for entry in [Entry::Claim, Entry::Response] {
+        let env = TestEnv::with_packs(&["a", "b"], entry, &[(DEADLINE, "300000")]).await?;
+        env.crowd(entry, "interactive", 60, json!({"seq": [{"log": BEGINS}, pieces(4_000, "busy piece")]})).await?;
+        wait::until("the loops fill their slots", async || env.peak(), |peak| *peak >= 48).await?;
+        for pack in ["a", "b", "a", "b"] {
+            let ops = json!([call("/a"), pieces(PIECES, "quiet piece")]);
+            env.assert_done_in_one_attempt(&[env.post("other", pack, "interactive", &ops).await?]).await?;
+        }
+        // Counts what the loops have computed while a quiet flow was between its first piece and its last.
+        let log = std::fs::read_to_string(&env.harness.deployment.host.log)?;
+        let mut quiet = 0;
+        let mut busy = 0;
+        for line in log.lines() {
+            quiet += usize::from(line.contains("quiet piece"));
+            busy += usize::from(line.contains("busy piece") && quiet % PIECES != 0);
+        }
+        // The loops may have all cores but one. The operating system need not divide them evenly.
+        assert!(busy <= 2 * turns_max() * quiet, "{busy} pieces beside {quiet} after a {entry:?}");
+    }
+    Ok(())
+}
+
+// GST-2
+#[tokio::test(flavor = "multi_thread")]
+async fn loops_that_share_a_core_still_end() -> anyhow::Result<()> {
+    let env = TestEnv::with_packs(&["a"], Entry::Response, &[(DEADLINE, "50")]).await?;
+    for event in env.crowd(Entry::Response, "interactive", 8, compute(ENDLESS)).await? {
+        assert_eq!(env.item(&event, 0, |run| run["state"] == "dead").await?["failure"]["class"], "deadline");
+    }
+    Ok(())
+}
+
+// GST-2
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_for_a_core_fails_no_run() -> anyhow::Result<()> {
+    for entry in [Entry::Claim, Entry::Response] {
+        let env = TestEnv::with_packs(&["a"], entry, &[(DEADLINE, "700")]).await?;
+        env.assert_done_in_one_attempt(&env.crowd(entry, "interactive", 48, compute(BRIEF)).await?).await?;
+    }
+    Ok(())
+}
