@@ -12,7 +12,6 @@
 use std::sync::{Arc, OnceLock};
 
 use forebay_core::model::failure::{Failure, FailureClass};
-use forebay_core::model::names::TenantName;
 use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
@@ -20,7 +19,7 @@ use wasmtime::{AsContextMut, Engine, Store, StoreContextMut, Trap, UpdateDeadlin
 
 use super::blobs::BlobSource;
 use super::contract::Connector;
-use super::cores::{Cores, yield_once};
+use super::cores::{Caller, Cores, yield_once};
 use super::deadline::Deadline;
 use super::failure::{classify, classify_instantiation, deadline as deadline_failure};
 use super::imports::{CallState, LinkedComponent};
@@ -48,7 +47,7 @@ pub(super) struct PermitSource {
     pub(super) pool: Arc<InstancePool>,
     /// Enforces the pack's `limits.concurrency`.
     pub(super) pack: Arc<FairSemaphore>,
-    pub(super) tenant: Option<TenantName>,
+    pub(super) caller: Caller,
 }
 
 /// What an instance needs in order to execute.
@@ -68,12 +67,12 @@ impl PermitSource {
 
     /// Runs `guest` on the tenant's turns. Returns `None` if it outlasts `deadline`.
     pub(super) async fn compute<T>(&self, deadline: &Deadline, guest: impl Future<Output = T>) -> Option<T> {
-        self.pool.cores.compute(self.tenant.as_ref(), deadline, guest).await
+        self.pool.cores.compute(&self.caller, deadline, guest).await
     }
 
     async fn acquire_until(&self, deadline: Instant) -> Result<Permits, Failure> {
         let pool = &self.pool;
-        let tenant = self.tenant.as_ref();
+        let tenant = self.caller.tenant.as_ref();
         // Acquire the pack's permit first, so that a call waiting for it does not occupy a pool slot.
         let pack = wait_for("the pack's concurrency limit", self.pack.acquire(tenant, 1), deadline).await?;
         // This wait does not count as pressure, which would slow the claims of other tenants.

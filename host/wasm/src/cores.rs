@@ -6,7 +6,9 @@
 //! - The tenant that has computed least goes first, so a tenant gains nothing from running more or shorter calls.
 //! - A call is *long* once it has computed for a tick. One tenant's long calls leave a core free, for short calls, for
 //!   other tenants and for the rest of the host.
-//! - A tenant's turns alternate between its oldest call and the one that has computed least. Loops thus reach their
+//! - A tenant's turns rotate among its *queues*, one for each pack and queue class. Its loops in one queue therefore
+//!   neither hold up its other work, nor prolong its hold on another pack's slots.
+//! - A queue's turns alternate between its oldest call and the one that has computed least. Loops thus reach their
 //!   deadlines one after another and free their slots, while new calls overtake them.
 
 use std::collections::BTreeMap;
@@ -16,7 +18,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use forebay_core::model::names::TenantName;
+use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::queue::QueueClass;
 use forebay_platform::env;
 use futures_util::FutureExt;
 use parking_lot::{Mutex, MutexGuard};
@@ -38,6 +41,14 @@ pub fn turns_max() -> usize {
 /// Calls that belong to no tenant count as one more.
 type Holder = Option<TenantName>;
 
+/// Whose call it is.
+#[derive(Clone)]
+pub(super) struct Caller {
+    pub(super) tenant: Holder,
+    pub(super) pack: PackName,
+    pub(super) class: QueueClass,
+}
+
 /// Grants turns on the cores.
 pub(super) struct Cores {
     /// Number of turns that the long calls of one tenant may hold.
@@ -58,7 +69,14 @@ struct Account {
     used: Duration,
     turns: usize,
     long_turns: usize,
-    /// At most one for each instance.
+    /// In the order of their next turns.
+    queues: Vec<Queue>,
+}
+
+struct Queue {
+    pack: PackName,
+    class: QueueClass,
+    /// At least one, and at most one for each instance.
     waiting: Vec<(Progress, oneshot::Sender<Turn>)>,
     is_oldest_next: bool,
 }
@@ -92,7 +110,7 @@ impl Cores {
     /// Polls `guest` only during turns. Returns `None` if it outlasts `deadline`, which the waits for turns do not spend.
     pub(super) async fn compute<T>(
         self: &Arc<Self>,
-        tenant: Option<&TenantName>,
+        caller: &Caller,
         deadline: &Deadline,
         guest: impl Future<Output = T>,
     ) -> Option<T> {
@@ -102,7 +120,7 @@ impl Cores {
         let mut progress = Progress { started_at: env::instant(), used: Duration::ZERO };
         // Calls that share a deadline can keep its clock stopped for each other, so each also counts its own time.
         let used_max = deadline.instant().saturating_duration_since(progress.started_at) + GRACE;
-        let mut request = self.request(tenant, progress);
+        let mut request = self.request(caller, progress);
         loop {
             // Tokio's budget could otherwise set the task aside while it holds the turn.
             let mut turn = deadline.excluding(unconstrained(request)).await.expect("every request is granted");
@@ -117,27 +135,28 @@ impl Cores {
             }
             if wakeup.0.notified().now_or_never().is_some() {
                 // The call must be in the queue when its turn is passed on, or it could never have two in a row.
-                request = self.request(tenant, progress);
+                request = self.request(caller, progress);
                 drop(turn);
                 deadline.excluding(yield_once()).await;
             } else {
                 drop(turn);
                 deadline.timeout(GRACE, wakeup.0.notified()).await?;
-                request = self.request(tenant, progress);
+                request = self.request(caller, progress);
             }
         }
     }
 
-    fn request(self: &Arc<Self>, tenant: Option<&TenantName>, progress: Progress) -> oneshot::Receiver<Turn> {
+    fn request(self: &Arc<Self>, caller: &Caller, progress: Progress) -> oneshot::Receiver<Turn> {
         let (grant, granted) = oneshot::channel();
         let mut state = self.state.lock();
         let clock = state.clock;
         let new_account = || Account { used: clock, ..Account::default() };
-        let account = state.accounts.entry(tenant.cloned()).or_insert_with(new_account);
+        let account = state.accounts.entry(caller.tenant.clone()).or_insert_with(new_account);
         // A tenant that had cores to spare must not save up time. One that competes is at most a turn behind.
         account.used = account.used.max(clock.saturating_sub(TICK));
-        account.waiting.retain(|(_, grant)| !grant.is_closed());
-        account.waiting.push((progress, grant));
+        let waiting = &mut account.queue(caller).waiting;
+        waiting.retain(|(_, grant)| !grant.is_closed());
+        waiting.push((progress, grant));
         self.grant(state);
         granted
     }
@@ -158,12 +177,17 @@ impl State {
     fn take_next(&mut self, long_turns_max: usize) -> Option<(Holder, bool, oneshot::Sender<Turn>)> {
         let free = self.free.checked_sub(1)?;
         let candidates = self.accounts.iter_mut().filter_map(|(holder, account)| {
-            let index = account.next_call(long_turns_max)?;
-            Some((holder, account, index))
+            let admits_long = account.long_turns < long_turns_max;
+            let mut queues = account.queues.iter().enumerate();
+            let next = queues.find_map(|(index, queue)| Some((index, queue.next_call(admits_long)?)))?;
+            Some((holder, account, next))
         });
-        let (holder, account, index) = candidates.min_by_key(|(_, account, _)| (account.used, account.turns))?;
-        let (progress, grant) = account.waiting.swap_remove(index);
-        account.is_oldest_next ^= account.long_turns < long_turns_max;
+        let (holder, account, (index, call)) =
+            candidates.min_by_key(|(_, account, _)| (account.used, account.turns))?;
+        let mut queue = account.queues.remove(index);
+        let (progress, grant) = queue.waiting.swap_remove(call);
+        queue.is_oldest_next ^= account.long_turns < long_turns_max;
+        account.queues.extend((!queue.waiting.is_empty()).then_some(queue));
         account.turns += 1;
         account.long_turns += usize::from(progress.is_long());
         self.free = free;
@@ -173,10 +197,22 @@ impl State {
 }
 
 impl Account {
+    /// Returns the queue of `caller`. A new one comes last.
+    fn queue(&mut self, Caller { pack, class, .. }: &Caller) -> &mut Queue {
+        let index = self.queues.iter().position(|queue| queue.pack == *pack && queue.class == *class);
+        let index = index.unwrap_or_else(|| {
+            self.queues.push(Queue { pack: pack.clone(), class: *class, waiting: Vec::new(), is_oldest_next: false });
+            self.queues.len() - 1
+        });
+        &mut self.queues[index]
+    }
+}
+
+impl Queue {
     /// Returns the index of the waiting call that is next, unless none may have a turn.
-    fn next_call(&self, long_turns_max: usize) -> Option<usize> {
+    fn next_call(&self, admits_long: bool) -> Option<usize> {
         let calls = self.waiting.iter().map(|(progress, _)| progress).enumerate();
-        let calls = calls.filter(|(_, progress)| self.long_turns < long_turns_max || !progress.is_long());
+        let calls = calls.filter(|(_, progress)| admits_long || !progress.is_long());
         let next = if self.is_oldest_next {
             calls.min_by_key(|(_, progress)| progress.started_at)
         } else {
@@ -200,7 +236,7 @@ impl Drop for Turn {
         account.used += self.length;
         account.turns -= 1;
         account.long_turns -= usize::from(self.is_long);
-        if account.turns == 0 && account.waiting.is_empty() {
+        if account.turns == 0 && account.queues.is_empty() {
             state.accounts.remove(&self.holder);
         }
         self.cores.grant(state);
@@ -240,10 +276,14 @@ mod tests {
     }
 
     struct Call {
-        tenant: TenantName,
+        caller: Caller,
         progress: Progress,
         request: oneshot::Receiver<Turn>,
         turns: u32,
+    }
+
+    fn caller(tenant: &str, pack: &str, class: QueueClass) -> Caller {
+        Caller { tenant: tenant.parse().ok(), pack: pack.parse().unwrap(), class }
     }
 
     impl Calls {
@@ -252,12 +292,15 @@ mod tests {
         }
 
         fn start(&mut self, tenant: &str, count: usize) {
+            self.start_as(&caller(tenant, "a", QueueClass::Default), count);
+        }
+
+        fn start_as(&mut self, caller: &Caller, count: usize) {
             for _ in 0..count {
-                let tenant: TenantName = tenant.parse().unwrap();
                 let started_at = env::deadline(TICK * u32::try_from(self.calls.len()).unwrap());
                 let progress = Progress { started_at, used: Duration::ZERO };
-                let request = self.cores.request(Some(&tenant), progress);
-                self.calls.push(Call { tenant, progress, request, turns: 0 });
+                let request = self.cores.request(caller, progress);
+                self.calls.push(Call { caller: caller.clone(), progress, request, turns: 0 });
             }
         }
 
@@ -269,7 +312,7 @@ mod tests {
                     turn.length = TICK;
                     call.progress.used += TICK;
                     call.turns += 1;
-                    call.request = self.cores.request(Some(&call.tenant), call.progress);
+                    call.request = self.cores.request(&call.caller, call.progress);
                     drop(turn);
                 }
             }
@@ -313,17 +356,30 @@ mod tests {
         assert_eq!(calls.run(100), [50, 0, 0, 0, 0, 0, 0, 0, 0, 0, 50]);
     }
 
+    // QCL-6, SHR-6
+    #[test]
+    fn loops_leave_turns_to_their_tenants_other_packs_and_classes() {
+        for other in [caller("busy", "a", QueueClass::Interactive), caller("busy", "b", QueueClass::Bulk)] {
+            let mut calls = Calls::new(2);
+            calls.start_as(&caller("busy", "a", QueueClass::Bulk), 48);
+            calls.start_as(&other, 1);
+            calls.run(200);
+            assert_eq!(calls.run(100).pop(), Some(50));
+        }
+    }
+
     // GST-2
     #[tokio::test]
     async fn waiting_for_a_turn_spends_no_deadline_but_waiting_for_io_does() {
         let cores = Cores::new(1);
-        let turn = cores.request(None, Progress { started_at: env::instant(), used: TICK }).await.unwrap();
+        let caller = &caller("tenant", "a", QueueClass::Default);
+        let turn = cores.request(caller, Progress { started_at: env::instant(), used: TICK }).await.unwrap();
         let deadline = Deadline::after(Duration::from_secs(60));
         let before = deadline.instant();
         let release = env::sleep(4 * TICK).map(|()| drop(turn));
-        assert_eq!(tokio::join!(cores.compute(None, &deadline, async {}), release).0, Some(()));
+        assert_eq!(tokio::join!(cores.compute(caller, &deadline, async {}), release).0, Some(()));
         assert!(deadline.instant() >= before + 4 * TICK);
-        assert_eq!(cores.compute(None, &Deadline::after(TICK), std::future::pending::<()>()).await, None);
+        assert_eq!(cores.compute(caller, &Deadline::after(TICK), std::future::pending::<()>()).await, None);
         assert!(cores.state.lock().accounts.is_empty());
     }
 }

@@ -9,6 +9,7 @@ use forebay_core::model::failure::Failure;
 use forebay_core::model::journal::{Cursor, Origin};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::{GenerationNumber, GuestLimits, Manifest, Reader};
+use forebay_core::model::queue::QueueClass;
 use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::Env;
@@ -22,7 +23,7 @@ use wasmtime::{Engine, Store, Trap};
 use super::call::{Call, InstancePool, PermitSource};
 use super::compile::{Compiler, blocking};
 use super::contract::{Connector, PACKAGE, ReadResponse, VERSION, lower_event, lower_response};
-use super::cores::Cores;
+use super::cores::{Caller, Cores};
 use super::deadline::Deadline;
 use super::dry_run::DryRunResult;
 use super::failure::describe_denial;
@@ -253,7 +254,7 @@ impl LoadedGeneration {
             return (Ok(Vec::new()), 0);
         }
         let state = CallState::for_call(&self.manifest, invocation, EntryPoint::Prepare, logging);
-        let source = self.permit_source(Some(&invocation.event.tenant));
+        let source = self.permit_source(Some(&invocation.event.tenant), invocation.class);
         let mut call = match Call::start(&source, self.linked(), state, &deadline).await {
             Ok(call) => call,
             Err(failure) => return (Err(failure), 0),
@@ -281,7 +282,7 @@ impl LoadedGeneration {
             return forward::run(settings, &self.manifest, invocation.event).into();
         }
         let state = CallState::for_call(&self.manifest, invocation, EntryPoint::Run, logging);
-        let source = self.permit_source(Some(&invocation.event.tenant));
+        let source = self.permit_source(Some(&invocation.event.tenant), invocation.class);
         match Call::start(&source, self.linked(), state, &deadline).await {
             Ok(call) => instance::run(call, source, invocation, readings, deadline).await,
             Err(failure) => Err(failure).into(),
@@ -297,7 +298,7 @@ impl LoadedGeneration {
         deadline: Deadline,
     ) -> Result<ReadRequest, Failure> {
         let state = CallState::for_read(self.manifest(), self.number(), reader, keys, context, EntryPoint::EncodeRead);
-        let source = self.permit_source(context.tenant.as_ref());
+        let source = self.permit_source(context.tenant.as_ref(), QueueClass::Default);
         let mut call = Call::start(&source, self.linked(), state, &deadline).await?;
         let flow = call.connector.forebay_connector_flow();
         let result =
@@ -317,7 +318,7 @@ impl LoadedGeneration {
         // Cookies may contain credentials.
         response.headers.remove(header::SET_COOKIE);
         let state = CallState::for_read(self.manifest(), self.number(), reader, keys, context, EntryPoint::DecodeRead);
-        let source = self.permit_source(context.tenant.as_ref());
+        let source = self.permit_source(context.tenant.as_ref(), QueueClass::Default);
         let mut call = Call::start(&source, self.linked(), state, &deadline).await?;
         let response = lower_response(&response);
         let flow = call.connector.forebay_connector_flow();
@@ -367,9 +368,10 @@ impl LoadedGeneration {
         self.linked.as_ref().expect("a forwarding pack has no readers, and runs natively")
     }
 
-    fn permit_source(&self, tenant: Option<&TenantName>) -> PermitSource {
+    fn permit_source(&self, tenant: Option<&TenantName>, class: QueueClass) -> PermitSource {
+        let caller = Caller { tenant: tenant.cloned(), pack: self.manifest.name.clone(), class };
         let pool = Arc::clone(&self.engine.pool);
-        PermitSource { pool, pack: Arc::clone(&self.call_permits), tenant: tenant.cloned() }
+        PermitSource { pool, pack: Arc::clone(&self.call_permits), caller }
     }
 }
 

@@ -51,6 +51,7 @@ use forebay_core::model::event::{Event, Header};
 use forebay_core::model::message::DueAction;
 use forebay_core::model::names::{DestinationName, PackName};
 use forebay_core::model::pack::{GenerationNumber, Manifest};
+use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::{Due, Timestamp};
 
 pub use self::blobs::BlobSource;
@@ -117,6 +118,8 @@ pub struct Invocation<'a> {
     pub event: &'a Event,
     /// Attempt number, starting at 1.
     pub attempt: u32,
+    /// Decides with which calls of its tenant the guest shares a core.
+    pub class: QueueClass,
     /// The timer that triggered the flow, if any.
     pub timer: Option<&'a DueAction>,
     /// The secret of the event or timer.
@@ -137,6 +140,7 @@ impl<'a> Invocation<'a> {
         Self {
             event,
             attempt,
+            class: QueueClass::Default,
             timer: None,
             seed: RandomSeed(RandomSeed::TEST_KEY),
             state: None,

@@ -128,6 +128,7 @@ impl Start {
     /// Returns the arguments for the guest.
     fn invocation<'a>(&'a self, item: &ClaimedWorkItem, input: &'a Input) -> Invocation<'a> {
         Invocation {
+            class: item.class,
             seed: self.seed,
             timer: input.action.as_ref(),
             state: self.seen.state.as_deref(),
