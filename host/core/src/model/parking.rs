@@ -9,10 +9,13 @@ use macro_rules_attribute::apply;
 use super::names::TenantName;
 use crate::named_enum;
 
-/// What one account can have parked on one route. A connected one may exceed it up to [`UNKNOWN_MAX`].
+/// What one account can have parked on one route.
 pub const ACCOUNT_MAX: Amount = Amount { events: 10_000, bytes: 64 << 20 };
 
-/// What an app can have parked before events of unknown accounts are dropped.
+/// What an app can have parked before connected accounts are held to [`ACCOUNT_MAX`] too.
+const OVERDRAFT_MAX: Amount = Amount { events: 50_000, bytes: 512 << 20 };
+
+/// What an app can have parked before events of unknown accounts are refused.
 pub const UNKNOWN_MAX: Amount = Amount { events: 100_000, bytes: 1 << 30 };
 
 /// What an app can have parked in all. The difference from [`UNKNOWN_MAX`] is reserved for connected accounts.
@@ -25,17 +28,19 @@ pub enum Room {
     Available,
     /// It is acknowledged, but not stored. A provider that gets errors disables the URL that all accounts share.
     Drop,
-    /// Its request gets a `503`, although the account is connected and within its bound.
+    /// Its request gets a `503`. It takes several accounts to bring this about.
     Refuse,
 }
 
 impl Room {
     /// Decides for an account of `tenant`, given what the account and its app have parked.
     pub fn of(tenant: Option<&TenantName>, account: Amount, app: Amount) -> Self {
-        match (tenant, account.reaches(ACCOUNT_MAX), app.reaches(UNKNOWN_MAX)) {
-            (None, true, _) | (None, _, true) | (Some(_), true, true) => Self::Drop,
-            _ if app.reaches(APP_MAX) => Self::Refuse,
-            _ => Self::Available,
+        if account.reaches(ACCOUNT_MAX) && (tenant.is_none() || app.reaches(OVERDRAFT_MAX)) {
+            Self::Drop
+        } else if app.reaches(if tenant.is_some() { APP_MAX } else { UNKNOWN_MAX }) {
+            Self::Refuse
+        } else {
+            Self::Available
         }
     }
 }
@@ -84,5 +89,23 @@ impl AddAssign for Amount {
     fn add_assign(&mut self, other: Self) {
         self.events += other.events;
         self.bytes += other.bytes;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // APP-18
+    #[test]
+    fn one_account_leaves_room_for_the_others() {
+        for tenant in [None, "acme".parse().ok()] {
+            let mut amount = Amount::default();
+            while Room::of(tenant.as_ref(), amount, amount) == Room::Available {
+                amount += Amount { events: 5_000, bytes: 1 << 20 };
+            }
+            assert_eq!(Room::of(tenant.as_ref(), amount, amount), Room::Drop);
+            assert_eq!(Room::of(None, Amount::default(), amount), Room::Available);
+        }
     }
 }

@@ -163,7 +163,7 @@ rejections! {
     }
     SERVICE_UNAVAILABLE "parking_full"
     "Some events belong to no tenant that can take them, and there is no room to park them. Retry later." {
-        /// The app has reached its bound on the parked events of connected accounts.
+        /// The app has reached a bound on parked events.
         ParkingFull "parking_full"
         /// Events of unknown accounts arrive faster than they can be parked.
         ParkingBusy "parking_busy"

@@ -26,9 +26,9 @@ pub(super) fn parking(
 
 async fn park(fixture: &Fixture, tenant: Option<TenantName>, account: &str, keys: &[&str]) -> [usize; 3] {
     let events = keys.iter().map(|key| fixture.event(key, None, "body")).collect();
-    let ParkOutcome { parked, duplicates, dropped, .. } =
+    let ParkOutcome { parked, duplicates, dropped, refused } =
         fixture.store.park(parking(fixture, tenant, account, events)).await.unwrap();
-    [parked, duplicates, dropped]
+    [parked, duplicates, dropped + refused]
 }
 
 async fn parked(fixture: &Fixture, account: &str) -> Vec<ParkedEvent> {
