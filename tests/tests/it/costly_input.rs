@@ -14,6 +14,8 @@ use forebay_tests::wait;
 use http::{HeaderMap, HeaderName, StatusCode, header};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use serde_json::{Map, Value, json};
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpListener;
 
 use crate::shares::{create_tenant, prepare, send_to_each};
 
@@ -59,6 +61,7 @@ async fn settings_that_would_multiply_are_refused() -> anyhow::Result<()> {
     let long = "x".repeat(4_000);
     let url = format!("https://a.example/?{}", "a=1&".repeat(2_000));
     let entries = Map::from_iter((0..1_000).map(|number| (number.to_string(), json!("x"))));
+    let nested = (0..124).fold(json!(1), |inner, _| json!({"a": inner}));
     let credentials = [
         json!({"scopes": vec!["s"; 1_000], "scope_separator": long, "token_params": many("{scope}")}),
         json!({"scopes": [long], "token_headers": many("{scope}")}),
@@ -66,6 +69,7 @@ async fn settings_that_would_multiply_are_refused() -> anyhow::Result<()> {
         json!({"refresh_params": many("{refresh_token}")}),
         json!({"token_params": entries}),
         json!({"token_url": url}),
+        json!({"private_key": KeyPair::generate()?.serialize_pem(), "jwt_claims": nested}),
         json!({"account": "{/a}".repeat(3_000)}),
         json!({"account": format!("{{{}/a}}", "/a/b|".repeat(2_000))}),
     ];
@@ -81,7 +85,7 @@ async fn settings_that_would_multiply_are_refused() -> anyhow::Result<()> {
         let patch = json!({"secret_params": {name: long.repeat(3)}});
         patched.push(status_of(&tenant, "PATCH", "credentials/api", &patch).await?);
     }
-    assert_eq!((statuses, patched), (vec![422; 9], vec![200, 200, 422]));
+    assert_eq!((statuses, patched), (vec![422; 10], vec![200, 200, 422]));
     Ok(())
 }
 
@@ -117,6 +121,24 @@ async fn empty_blocks_are_not_decoded_to_their_end() -> anyhow::Result<()> {
     let (_harness, tenant) = start().await?;
     let message = attempt(&tenant, format!("http://{}/", server.address)).await?.to_string();
     assert!(message.contains("HTTP 502") && !message.contains("the content"), "{message}");
+    Ok(())
+}
+
+// SHR-8
+#[tokio::test(flavor = "multi_thread")]
+async fn interim_responses_are_not_skipped_without_end() -> anyhow::Result<()> {
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let (_harness, tenant) = start().await?;
+    let server = async {
+        let (mut stream, _) = listener.accept().await?;
+        stream.readable().await?;
+        let responses = "HTTP/1.1 102 Processing\r\n\r\n".repeat(20_000) + "HTTP/1.1 204 No Content\r\n\r\n";
+        // The host closes the connection early.
+        let _ = stream.write_all(responses.as_bytes()).await;
+        anyhow::Ok(stream)
+    };
+    let (message, _stream) = tokio::try_join!(attempt(&tenant, format!("http://{}/", listener.local_addr()?)), server)?;
+    assert!(message["error"].to_string().contains("too many interim responses"), "{message}");
     Ok(())
 }
 

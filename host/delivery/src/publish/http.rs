@@ -494,10 +494,8 @@ fn was_sent(connection: &CaptureConnection) -> bool {
 /// Overwrites verbatim copies of the URL's path and query, which may hold a token. Error pages often echo them.
 fn mask_url(mut response: Vec<u8>, url: &Uri) -> Bytes {
     for part in [url.query().unwrap_or_default(), url.path()].into_iter().filter(|part| part.len() > 1) {
-        for start in 0..response.len() {
-            if response[start..].starts_with(part.as_bytes()) {
-                response[start..start + part.len()].fill(b'*');
-            }
+        for start in Vec::from_iter(memchr::memmem::find_iter(&response, part)) {
+            response[start..start + part.len()].fill(b'*');
         }
     }
     response.into()

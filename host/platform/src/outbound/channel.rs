@@ -1,15 +1,48 @@
 //! Counts open outbound connections: active ones, idle ones, and those that the pool completed for a cancelled request.
+//!
+//! A connection also ends here if its server keeps sending interim responses, which hyper would skip without end.
 
+use std::cell::Cell;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
+use http::Request;
+use hyper::rt::Executor;
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+
+/// Maximum number of `1xx` responses to one request.
+const INTERIM_RESPONSES_MAX: usize = 64;
+
+tokio::task_local! {
+    /// Whether the connection that this task drives has exceeded [`INTERIM_RESPONSES_MAX`].
+    static IS_FLOODED: Cell<bool>;
+}
+
+/// Spawns the tasks of hyper's client, each of which drives one connection.
+#[derive(Clone)]
+pub(super) struct ChannelExecutor;
+
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ChannelExecutor {
+    fn execute(&self, connection: F) {
+        crate::env::spawn("outbound connection", IS_FLOODED.scope(Cell::new(false), connection));
+    }
+}
+
+/// Makes `request` fail if it gets too many interim responses. Hyper reports them in the connection's task.
+pub(super) fn limit_interim_responses<B>(request: &mut Request<B>) {
+    let count = AtomicUsize::new(0);
+    hyper::ext::on_informational(request, move |_| {
+        if count.fetch_add(1, Ordering::Relaxed) >= INTERIM_RESPONSES_MAX {
+            let _ = IS_FLOODED.try_with(|is_flooded| is_flooded.set(true));
+        }
+    });
+}
 
 /// Number of open connections of a dialer or to a host. Clones share the counter.
 #[derive(Debug, Clone, Default)]
@@ -64,6 +97,9 @@ impl AsyncRead for Channel {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if IS_FLOODED.try_with(Cell::get) == Ok(true) {
+            return Poll::Ready(Err(io::Error::other("the server has sent too many interim responses")));
+        }
         Pin::new(&mut self.stream).poll_read(context, buffer)
     }
 }

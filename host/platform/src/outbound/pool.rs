@@ -17,12 +17,12 @@ use http::uri::Authority;
 use http::{Request, Response, Uri};
 use hyper::body::{Body, Incoming};
 use hyper_util::client::legacy::{Client, Error};
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use hyper_util::rt::TokioTimer;
 use parking_lot::Mutex;
 use rustls::ClientConfig;
 use tokio::time::Instant;
 
-use super::channel::Channels;
+use super::channel::{ChannelExecutor, Channels, limit_interim_responses};
 use super::connect::{Connector, Dialer, REQUESTER};
 use crate::env;
 use crate::eviction::{EvictionQueue, Ticket};
@@ -110,8 +110,9 @@ where
     pub fn request(
         &self,
         tenant: Option<&TenantName>,
-        request: Request<B>,
+        mut request: Request<B>,
     ) -> impl Future<Output = Result<Response<Incoming>, Error>> + Send + use<B> {
+        limit_interim_responses(&mut request);
         let authority = request.uri().authority().cloned();
         let mut hosts = self.hosts.lock();
         let (client, channels, retire_at) = match hosts.remove(&authority) {
@@ -141,7 +142,7 @@ where
     }
 
     fn client(&self, channels: Channels) -> Client<Connector, B> {
-        Client::builder(TokioExecutor::new())
+        Client::builder(ChannelExecutor)
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(self.limits.connection_lifetime)
             .pool_max_idle_per_host(self.limits.idle_connections_max)

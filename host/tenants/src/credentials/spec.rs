@@ -5,6 +5,7 @@ use forebay_api::{CredentialSpec, OAuth2Spec};
 use forebay_core::model::message::is_privileged_header;
 use http::header::AUTHORIZATION;
 use http::{HeaderName, HeaderValue};
+use serde_json::{Value, json};
 
 use super::aws::AwsKey;
 use crate::TenantError;
@@ -14,9 +15,23 @@ pub(super) type Rendered = ((HeaderName, HeaderValue), Vec<String>);
 
 /// Maximum size of a credential's keys as JSON. Patches add up, and every host keeps every credential in memory.
 const SPEC_BYTES_MAX: usize = 32 * 1_024;
+/// Maximum nesting of the keys. The stored document adds levels, and could not be read back beyond 128.
+const DEPTH_MAX: usize = 16;
+
+fn depth(value: &Value) -> usize {
+    match value {
+        Value::Array(items) => 1 + items.iter().map(depth).max().unwrap_or(0),
+        Value::Object(members) => 1 + members.values().map(depth).max().unwrap_or(0),
+        _ => 0,
+    }
+}
 
 pub(super) fn validate(spec: &CredentialSpec) -> Result<(), TenantError> {
-    if serde_json::json!(spec).to_string().len() > SPEC_BYTES_MAX {
+    let keys = json!(spec);
+    if depth(&keys) > DEPTH_MAX {
+        return Err(invalid(format!("the credential's keys must not be nested more than {DEPTH_MAX} levels deep")));
+    }
+    if keys.to_string().len() > SPEC_BYTES_MAX {
         return Err(invalid(format!("the credential's keys would exceed {SPEC_BYTES_MAX} bytes: remove some")));
     }
     match spec {
