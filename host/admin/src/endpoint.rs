@@ -212,7 +212,7 @@ impl Endpoint {
         // The caller may have been admitted only for the runs that applications start.
         if operation.limited_role == Some(Role::Send)
             && let Err(error) = caller.check(operation.role, operation.scope)
-            && !deps.store.is_from_api(scope::run_in_path(deps, parts).await?).await?
+            && !scope::is_application_run(deps, parts).await?
         {
             return Err(denied(error));
         }

@@ -205,7 +205,7 @@ impl Operation {
         Self { role: Some(role), scope, ..self }
     }
 
-    /// Also allows the role `send`, if the run `{id}` was started through the API. An application can then follow and
+    /// Also allows the role `send`, if the run `{id}` is one that it could have started. An application can then follow and
     /// cancel its own work without seeing the webhooks.
     pub(crate) fn admits_starters(self) -> Self {
         Self { limited_role: Some(Role::Send), ..self }

@@ -15,6 +15,7 @@ use axum::body::{Body, to_bytes};
 use axum::response::Response;
 use forebay_api as api;
 use forebay_api::fixture::Scenario;
+use forebay_core::model::names::DestinationName;
 use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::signal::CallbackToken;
 use forebay_core::model::step::{StepError, StepErrorKind, StepKind};
@@ -37,7 +38,7 @@ pub(crate) fn message(caller: &Caller, message: MessageDetail) -> api::MessageDe
         detail.body.withhold();
     }
     let api::MessageSummary { destination, event_id, event_type, .. } = &detail.summary;
-    if caller.manages(destination) && caller.has_role(Role::Read) {
+    if sees_responses(caller, destination) {
         return detail;
     }
     if event_id.is_none() && event_type.as_ref().is_some_and(|name| name.starts_with(OPERATIONAL_TYPE_PREFIX)) {
@@ -51,18 +52,18 @@ pub(crate) fn run(deps: &AdminDeps, caller: &Caller, run: &mut api::Run) {
     if !caller.has_role(Role::Read) {
         for step in run.steps.iter_mut().filter(|step| step.kind == StepKind::Request) {
             step.path.iter_mut().chain(&mut step.redirected_to).for_each(keep_origin);
-            step.failed_attempts.iter_mut().for_each(|attempt| attempt.response.clear());
         }
-        withhold_reads(run);
-    }
-    if caller.tenant.is_none() {
+    } else if caller.tenant.is_none() {
         return;
     }
     if may_quote_shared(deps, caller, run, run.failure.is_some()) {
         let failure = run.failure.as_mut().map(|failure| &mut failure.message);
         run.note.iter_mut().chain(failure).for_each(|text| WITHHELD.clone_into(text));
     }
-    withhold_reads(run);
+    if let Some(reads) = &mut run.reads {
+        reads.recorded = false;
+        reads.records.clear();
+    }
     for step in &mut run.steps {
         let is_shared = is_shared_request(caller, step.kind, &step.target);
         if is_shared {
@@ -102,11 +103,8 @@ pub(crate) fn run_detail(deps: &AdminDeps, caller: &Caller, detail: &mut api::Ru
     }
 }
 
-fn withhold_reads(run: &mut api::Run) {
-    if let Some(reads) = &mut run.reads {
-        reads.recorded = false;
-        reads.records.clear();
-    }
+fn sees_responses(caller: &Caller, destination: &DestinationName) -> bool {
+    caller.manages(destination) && caller.has_role(Role::Read)
 }
 
 /// Removes the path and query of an absolute URL.
@@ -124,7 +122,7 @@ fn may_quote_shared(deps: &AdminDeps, caller: &Caller, run: &api::Run, lacks_rea
         let manifest = deps.services().ok().and_then(|services| services.supervisor.active_manifest(&run.pack));
         manifest.is_none_or(|manifest| !manifest.readers.is_empty())
     };
-    let has_shared_steps = run.step_destinations.iter().any(|destination| !caller.manages(destination));
+    let has_shared_steps = run.step_destinations.iter().any(|destination| !sees_responses(caller, destination));
     has_shared_steps || run.failed_child_count > 0 || run.reads.is_some() || (lacks_reads && may_have_read())
 }
 
@@ -132,7 +130,7 @@ fn is_shared_request(caller: &Caller, kind: StepKind, target: &str) -> bool {
     // A request without a destination was refused.
     kind == StepKind::Request
         && !target.is_empty()
-        && !target.parse().is_ok_and(|destination| caller.manages(&destination))
+        && !target.parse().is_ok_and(|destination| sees_responses(caller, &destination))
 }
 
 /// Such an error quotes the failure of the child, which may have seen a shared destination.

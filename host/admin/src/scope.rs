@@ -191,6 +191,15 @@ pub(crate) fn check_pack(deps: &AdminDeps, caller: &Caller, pack: &PackName) -> 
     caller.require_host(&format!("use pack `{pack}`, which the tenant does not have"))
 }
 
+/// Returns `true` if the run `{id}` of a request came from the API, for a flow that its pack offers there (ACC-15).
+pub(crate) async fn is_application_run(deps: &AdminDeps, parts: &mut Parts) -> Result<bool, ApiError> {
+    let id = run_in_path(deps, parts).await?;
+    let run = if deps.store.is_from_api(id).await? { deps.store.work_item(id).await? } else { None };
+    let Some(run) = run else { return Ok(false) };
+    let manifest = deps.services()?.supervisor.active_manifest(&run.pack);
+    Ok(manifest.is_some_and(|manifest| manifest.api.flows.contains(&run.route)))
+}
+
 /// Returns the run `{id}` of a request.
 pub(crate) async fn run_in_path(deps: &AdminDeps, parts: &mut Parts) -> Result<WorkItemId, ApiError> {
     parse_first(&RawPathParams::from_request_parts(parts, deps).await.map_err(ApiError::invalid)?)

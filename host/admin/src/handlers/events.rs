@@ -21,7 +21,7 @@ use crate::error_codes as codes;
 use crate::extract::{Deps, Page, Paged, Path, Period, Query, Reply};
 use crate::operation::{Content, Operation, get, post};
 use crate::redact;
-use crate::scope::{Caller, Role, Scope};
+use crate::scope::{Caller, Role, Scope, check_pack};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -117,6 +117,7 @@ async fn export_fixture(
 ) -> Result<Response, ApiError> {
     let services = deps.services()?;
     let detail = find(&deps, id).await?;
+    check_pack(&deps, &caller, &detail.event.pack)?;
     if detail.signal.is_some() {
         return Err(ApiError::Unprocessable(format!(
             "event {id} is a signal, which has no flow: export the event of the run that consumed it"

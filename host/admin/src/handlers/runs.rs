@@ -19,7 +19,7 @@ use crate::error_codes as codes;
 use crate::extract::{Deps, JsonBody, Path, Query, Reply, WaitTime};
 use crate::operation::{Operation, get, post};
 use crate::redact;
-use crate::scope::{Caller, Role, Scope};
+use crate::scope::{Caller, Role, Scope, check_pack};
 
 pub(super) fn operations() -> Vec<Operation> {
     vec![
@@ -119,6 +119,8 @@ async fn detail(
     }
     let mut journal = None;
     if options.journal {
+        // A journal has the settings and the state that the run saw.
+        check_pack(deps, caller, &run.pack)?;
         let steps = store.step_page(id, options.from_step.unwrap_or(0)).await?;
         journal = Some(api::Journal::new(store.journal_head(id).await?.input, steps, run.step_count));
     }

@@ -14,6 +14,17 @@ async fn waiting_run(harness: &Harness, root: &Client, ops: Value, kind: &str) -
     Ok(wait_for(root, &path, |event| event["runs"][0]["waiting_for"][0]["kind"] == kind).await?["runs"][0].take())
 }
 
+/// Activates a generation of the `scripted` pack that offers the flow `child` and the signal `go` to the API.
+fn offer(harness: &Harness, root: &Client) -> anyhow::Result<()> {
+    let pack = PackFile::parse(&std::fs::read(paths::pack("scripted"))?)?;
+    let manifest = format!("api = {{ flows = ['child'], signals = ['go'] }}\n{}", pack.manifest_text);
+    let file = harness.deployment.path().join("offering.fpk");
+    std::fs::write(&file, PackFile::encode(&manifest, &pack.component)?)?;
+    let (code, output) = root.cli(&format!("pack install {} --activate", file.display()));
+    assert_eq!(code, 0, "{output}");
+    Ok(())
+}
+
 /// Returns the requests that are not refused as `forbidden`.
 async fn admitted(client: &Client, requests: &[(String, Value)]) -> Vec<String> {
     let mut admitted = Vec::new();
@@ -46,6 +57,8 @@ async fn part_needs_the_rights_to_the_whole() -> anyhow::Result<()> {
     requests.extend([
         ("GET packs/scripted/settings/demo".to_owned(), Value::Null),
         ("PATCH packs/scripted/settings/demo".to_owned(), json!({"overrides": {"value": "a"}})),
+        (format!("GET runs/{}?journal=true", id(&run)), Value::Null),
+        (format!("GET events/{}/fixture", run["event_id"].as_str().unwrap()), Value::Null),
         ("GET states?pack=scripted".to_owned(), Value::Null),
         ("DELETE state?pack=scripted&key=k".to_owned(), Value::Null),
         ("POST lanes/gate".to_owned(), json!({"destination": "timer:scripted", "gate": "open"})),
@@ -64,6 +77,7 @@ async fn part_needs_the_rights_to_the_whole() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn responses_show_no_more_than_the_role_may_read() -> anyhow::Result<()> {
     let (harness, root) = start(&["scripted"], "[intake]\npublic_url = 'https://hooks.example.com'").await?;
+    offer(&harness, &root)?;
     let app = root.create_token("app --role send");
     let mut seen = Vec::new();
 
@@ -80,13 +94,17 @@ async fn responses_show_no_more_than_the_role_may_read() -> anyhow::Result<()> {
     let path = format!("runs/{}", id(&root.expect(202, "POST runs?tenant=demo", request).await));
     wait_for(&root, &path, |run| run["steps"][0]["failed_attempts"][0]["response"] == "private").await?;
     seen.push(app.get(&path).await);
+    // The pack quotes the response in its note.
+    harness.sink.set_reply(Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body: "private".into() });
+    wait_for(&root, &path, |run| run["note"].to_string().contains("private")).await?;
+    seen.push(app.get(&path).await);
     let mut leaks = Vec::from_iter(seen.iter().map(|response| response.to_string().contains("private")));
 
     // With a callback URL, a tenant could give the approval that its run waits for.
     let run = waiting_run(&harness, &root, json!(["callback", {"wait_callback": {}}]), "wait").await?;
     let owner = root.create_token("owner --role admin --tenant demo");
     leaks.push(!owner.get(&format!("runs/{}?journal=true", id(&run))).await.to_string().contains("/callbacks/***"));
-    assert_eq!(leaks, [false; 4]);
+    assert_eq!(leaks, [false; 5]);
 
     // A message that no run has emitted is still the application's to cancel.
     root.expect(200, "POST lanes/gate", json!({"destination": "sink", "gate": "paused"})).await;
@@ -101,21 +119,18 @@ async fn applications_reach_only_the_flows_and_signals_that_a_pack_offers() -> a
     let (harness, root) = start(&["scripted"], "").await?;
     let signal = |name: &str| ("POST signals?tenant=demo".to_owned(), json!({"pack": "scripted", "name": name}));
     let flow = json!({"pack": "scripted", "flow": "child", "input": {"ops": []}});
-    let requests = [("POST runs?tenant=demo".to_owned(), flow), signal("go"), signal("approved")];
+    let follow =
+        (format!("GET runs/{}", id(&root.expect(202, "POST runs?tenant=demo", flow.clone()).await)), Value::Null);
+    let requests = [("POST runs?tenant=demo".to_owned(), flow), signal("go"), signal("approved"), follow];
     let clients = ["a --role send --tenant demo", "b --role send", "c --role admin --tenant demo", "d --role operate"];
     let clients = clients.map(|arguments| root.create_token(arguments));
     let counts = async || {
         futures_util::future::join_all(clients.iter().map(async |client| admitted(client, &requests).await.len())).await
     };
-    assert_eq!(counts().await, [0, 0, 0, 3]);
+    assert_eq!(counts().await, [0, 0, 1, 4]);
 
-    let pack = PackFile::parse(&std::fs::read(paths::pack("scripted"))?)?;
-    let manifest = format!("api = {{ flows = ['child'], signals = ['go'] }}\n{}", pack.manifest_text);
-    let file = harness.deployment.path().join("offering.fpk");
-    std::fs::write(&file, PackFile::encode(&manifest, &pack.component)?)?;
-    let (code, output) = root.cli(&format!("pack install {} --activate", file.display()));
-    assert_eq!(code, 0, "{output}");
-    assert_eq!(counts().await, [2, 2, 2, 3]);
+    offer(&harness, &root)?;
+    assert_eq!(counts().await, [3, 3, 3, 4]);
     Ok(())
 }
 
