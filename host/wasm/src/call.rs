@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! wait for permits ──> instantiate ──> call ──> lift the result ──> drop store, instance, permits
-//!                      └──── turns, deadline, fuel, limiter ────┘
+//!                      └──────────────── turns, deadline, fuel, limiter ────────────────┘
 //! ```
 //!
 //! Fuel, the deadline and the log budget apply to a segment. Only `run` can have more than one (see `instance`).
@@ -43,6 +43,7 @@ pub(super) struct InstancePool {
 }
 
 /// Where the calls of one generation and tenant get their permits.
+#[derive(Clone)]
 pub(super) struct PermitSource {
     pub(super) pool: Arc<InstancePool>,
     /// Enforces the pack's `limits.concurrency`.
@@ -70,6 +71,24 @@ impl PermitSource {
         self.pool.cores.compute(&self.caller, deadline, guest).await
     }
 
+    /// Acquires the permits, instantiates the component, and passes the instance to `invoke`.
+    ///
+    /// The call goes on in the turn that has created the instance. Otherwise every waiting call would create its instance
+    /// first, and none would find a pool slot whose memory is still in the caches.
+    pub(super) async fn call<F: Future>(
+        &self,
+        linked: &LinkedComponent,
+        state: CallState,
+        deadline: &Deadline,
+        invoke: impl FnOnce(Call) -> F,
+    ) -> Result<F::Output, Failure> {
+        let permits = self.acquire(deadline).await?;
+        let limits = state.manifest.limits;
+        let guest =
+            async { Ok(invoke(Call::instantiate(&self.pool.engine, linked, state, deadline, permits).await?).await) };
+        self.compute(deadline, guest).await.unwrap_or_else(|| Err(deadline_failure(&limits, "")))
+    }
+
     async fn acquire_until(&self, deadline: Instant) -> Result<Permits, Failure> {
         let pool = &self.pool;
         let tenant = self.caller.tenant.as_ref();
@@ -92,16 +111,15 @@ pub(super) struct Call {
 }
 
 impl Call {
-    /// Acquires the permits, then instantiates the component.
-    pub(super) async fn start(
-        source: &PermitSource,
+    async fn instantiate(
+        engine: &Engine,
         linked: &LinkedComponent,
         state: CallState,
         deadline: &Deadline,
+        permits: Permits,
     ) -> Result<Self, Failure> {
-        let permits = source.acquire(deadline).await?;
         let limits = state.manifest.limits;
-        let mut store = Store::new(&source.pool.engine, state);
+        let mut store = Store::new(engine, state);
         store.limiter(|state| &mut state.memory);
         let lifted_bytes_max = usize::try_from(limits.output_bytes + limits.response_bytes).unwrap_or(usize::MAX);
         store.set_hostcall_fuel(lifted_bytes_max.saturating_add(LIFT_OVERHEAD_BYTES));
@@ -117,24 +135,17 @@ impl Call {
             begin_segment(store.as_context_mut(), deadline.clone())?;
             linked.instantiate_async(&mut store).await
         };
-        let result = source.compute(deadline, instantiation).await;
-        match result {
-            Some(Ok(connector)) => Ok(Self { store, connector, permits }),
-            Some(Err(error)) => Err(classify_instantiation(&error, store.data(), &limits)),
-            None => Err(deadline_failure(&limits, "")),
+        match instantiation.await {
+            Ok(connector) => Ok(Self { store, connector, permits }),
+            Err(error) => Err(classify_instantiation(&error, store.data(), &limits)),
         }
     }
 
-    /// Releases the instance, and returns the result with the fuel consumed. `result` is that of
-    /// [`PermitSource::compute`].
-    pub(super) fn finish<T>(mut self, result: Option<wasmtime::Result<T>>) -> (Result<T, Failure>, u64) {
+    /// Releases the instance, and returns the result with the fuel consumed.
+    pub(super) fn finish<T>(mut self, result: wasmtime::Result<T>) -> (Result<T, Failure>, u64) {
         let fuel = end_segment(self.store.as_context_mut());
         let state = self.store.data();
-        let result = match result {
-            Some(result) => result.map_err(|error| classify(&error, state, &state.manifest.limits)),
-            None => Err(deadline_failure(&state.manifest.limits, "")),
-        };
-        (result, fuel)
+        (result.map_err(|error| classify(&error, state, &state.manifest.limits)), fuel)
     }
 }
 

@@ -255,14 +255,14 @@ impl LoadedGeneration {
         }
         let state = CallState::for_call(&self.manifest, invocation, EntryPoint::Prepare, logging);
         let source = self.permit_source(Some(&invocation.event.tenant), invocation.class);
-        let mut call = match Call::start(&source, self.linked(), state, &deadline).await {
-            Ok(call) => call,
-            Err(failure) => return (Err(failure), 0),
+        let prepare = |mut call: Call| async move {
+            let event = lower_event(invocation, &self.manifest);
+            let flow = call.connector.forebay_connector_flow();
+            let result = flow.call_prepare(&mut call.store, &event, invocation.state).await;
+            call.finish(result)
         };
-        let event = lower_event(invocation, &self.manifest);
-        let flow = call.connector.forebay_connector_flow();
-        let result = source.compute(&deadline, flow.call_prepare(&mut call.store, &event, invocation.state)).await;
-        let (result, fuel) = call.finish(result);
+        let result = source.call(self.linked(), state, &deadline, prepare).await;
+        let (result, fuel) = result.unwrap_or_else(|failure| (Err(failure), 0));
         (result.and_then(|reads| validate_reads(reads, &self.manifest)), fuel)
     }
 
@@ -283,10 +283,8 @@ impl LoadedGeneration {
         }
         let state = CallState::for_call(&self.manifest, invocation, EntryPoint::Run, logging);
         let source = self.permit_source(Some(&invocation.event.tenant), invocation.class);
-        match Call::start(&source, self.linked(), state, &deadline).await {
-            Ok(call) => instance::run(call, source, invocation, readings, deadline).await,
-            Err(failure) => Err(failure).into(),
-        }
+        let run = |call| instance::run(call, source.clone(), invocation, readings);
+        source.call(self.linked(), state, &deadline, run).await.unwrap_or_else(|failure| Err(failure).into())
     }
 
     /// Calls `encode-read` to build the request for `keys`.
@@ -299,11 +297,12 @@ impl LoadedGeneration {
     ) -> Result<ReadRequest, Failure> {
         let state = CallState::for_read(self.manifest(), self.number(), reader, keys, context, EntryPoint::EncodeRead);
         let source = self.permit_source(context.tenant.as_ref(), QueueClass::Default);
-        let mut call = Call::start(&source, self.linked(), state, &deadline).await?;
-        let flow = call.connector.forebay_connector_flow();
-        let result =
-            source.compute(&deadline, flow.call_encode_read(&mut call.store, reader.name.as_str(), keys)).await;
-        validate_request(call.finish(result).0?, reader, self.manifest())
+        let encode = |mut call: Call| async move {
+            let flow = call.connector.forebay_connector_flow();
+            let result = flow.call_encode_read(&mut call.store, reader.name.as_str(), keys).await;
+            call.finish(result).0
+        };
+        validate_request(source.call(self.linked(), state, &deadline, encode).await??, reader, self.manifest())
     }
 
     /// Calls `decode-read` to extract the records for `keys` from `response`.
@@ -319,13 +318,13 @@ impl LoadedGeneration {
         response.headers.remove(header::SET_COOKIE);
         let state = CallState::for_read(self.manifest(), self.number(), reader, keys, context, EntryPoint::DecodeRead);
         let source = self.permit_source(context.tenant.as_ref(), QueueClass::Default);
-        let mut call = Call::start(&source, self.linked(), state, &deadline).await?;
         let response = lower_response(&response);
-        let flow = call.connector.forebay_connector_flow();
-        let result = source
-            .compute(&deadline, flow.call_decode_read(&mut call.store, reader.name.as_str(), keys, &response))
-            .await;
-        validate_records(call.finish(result).0?, keys, self.manifest())
+        let decode = |mut call: Call| async move {
+            let flow = call.connector.forebay_connector_flow();
+            let result = flow.call_decode_read(&mut call.store, reader.name.as_str(), keys, &response).await;
+            call.finish(result).0
+        };
+        validate_records(source.call(self.linked(), state, &deadline, decode).await??, keys, self.manifest())
     }
 
     /// Calls `prepare` and then `run`, with the reads recorded by the original run. The flow logs nothing, in any

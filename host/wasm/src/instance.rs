@@ -89,14 +89,8 @@ struct Guest {
     linear_memory_bytes: u64,
 }
 
-/// Calls `run` and executes its first segment.
-pub(super) async fn run(
-    call: Call,
-    source: PermitSource,
-    invocation: Invocation<'_>,
-    readings: &[Reading],
-    deadline: Deadline,
-) -> Segment {
+/// Calls `run` and executes its first segment. Must be polled only on a turn.
+pub(super) async fn run(call: Call, source: PermitSource, invocation: Invocation<'_>, readings: &[Reading]) -> Segment {
     let Call { mut store, connector, permits } = call;
     let manifest = Arc::clone(&store.data().manifest);
     let limits = manifest.limits;
@@ -137,27 +131,25 @@ pub(super) async fn run(
         argument_bytes,
         linear_memory_bytes: 0,
     };
-    Box::new(guest).execute(deadline).await
+    Box::new(guest).execute().await
 }
 
 impl Guest {
     /// Polls the call until the guest awaits a step or ends.
-    async fn execute(mut self: Box<Self>, deadline: Deadline) -> Segment {
-        self.is_paused = false;
-        let Self { call, mailbox, source, .. } = &mut *self;
+    async fn execute(mut self: Box<Self>) -> Segment {
+        let Self { call, mailbox, .. } = &mut *self;
         let stopped = poll_fn(|context| match call.poll_unpin(context) {
             Poll::Ready(last) => Poll::Ready(Err(last)),
             // Without a pause, the guest has yielded at an epoch tick or reads a blob, and will wake the task.
             Poll::Pending => mailbox.lock().pause.take().map_or(Poll::Pending, |pause| Poll::Ready(Ok(pause))),
         });
-        match source.compute(&deadline, stopped).await {
-            Some(Ok(Pause { commands, fuel, linear_memory_bytes })) => {
+        match stopped.await {
+            Ok(Pause { commands, fuel, linear_memory_bytes }) => {
                 self.is_paused = true;
                 self.linear_memory_bytes = linear_memory_bytes;
                 Segment { commands, end: SegmentEnd::Awaits(self), fuel }
             }
-            Some(Err(last)) => last,
-            None => Err(deadline_failure(&self.limits, "")).into(),
+            Err(last) => last,
         }
     }
 }
@@ -177,7 +169,12 @@ impl Instance for Guest {
                 }
             }
             self.mailbox.lock().resumption = Some(Resumption { completion, is_replay, deadline: deadline.clone() });
-            self.execute(deadline).await
+            // From here on, dropping the guest must not poll it, which would continue it outside a turn.
+            self.is_paused = false;
+            let source = self.source.clone();
+            let limits = self.limits;
+            let segment = source.compute(&deadline, self.execute()).await;
+            segment.unwrap_or_else(|| Err(deadline_failure(&limits, "")).into())
         })
     }
 
