@@ -14,7 +14,7 @@ use forebay_tests::wait;
 use http::{HeaderMap, HeaderName, StatusCode, header};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 use serde_json::{Map, Value, json};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use crate::shares::{create_tenant, prepare, send_to_each};
@@ -131,7 +131,8 @@ async fn interim_responses_are_not_skipped_without_end() -> anyhow::Result<()> {
     let (_harness, tenant) = start().await?;
     let server = async {
         let (mut stream, _) = listener.accept().await?;
-        stream.readable().await?;
+        // A response that precedes its request is another error. Readiness alone can be reported too early.
+        stream.read_u8().await?;
         let responses = "HTTP/1.1 102 Processing\r\n\r\n".repeat(20_000) + "HTTP/1.1 204 No Content\r\n\r\n";
         // The host closes the connection early.
         let _ = stream.write_all(responses.as_bytes()).await;
