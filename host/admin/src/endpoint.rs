@@ -24,7 +24,6 @@ use forebay_platform::quota::Quota;
 use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use forebay_store::RequestShares;
 use http::request::Parts;
-use tokio::runtime::Handle;
 use tokio::time::{timeout, timeout_at};
 
 use crate::AdminOptions;
@@ -117,9 +116,9 @@ async fn limit(
     let task = if is_large {
         let turn =
             timeout_at(deadline, limits.threads.acquire(Some(&tenant), 1)).await.map_err(|_| ApiError::Timeout)?;
-        tokio::task::spawn_blocking(move || {
+        env::spawn_blocking_future(async move {
             let _turn = turn;
-            Handle::current().block_on(respond)
+            respond.await
         })
     } else {
         env::spawn("tenant request", respond)

@@ -1,8 +1,9 @@
-//! Clock, randomness, tasks, secrets, spans, traffic counts, listeners, shares of resources and outbound HTTP.
+//! Clock, randomness, tasks, secrets, spans, traffic counts, sockets, listeners, shares of resources and outbound HTTP.
 
 pub mod env;
 pub mod eviction;
 pub mod listener;
+pub mod net;
 pub mod offload;
 pub mod outbound;
 pub mod quota;

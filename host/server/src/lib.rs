@@ -44,6 +44,7 @@ use forebay_inbound::execute::{self, DestinationTransport};
 use forebay_inbound::intake::{self, RouteTable};
 use forebay_platform::env::Env;
 use forebay_platform::listener::{self, Certificate, Listener};
+use forebay_platform::net::Acceptor;
 use forebay_platform::outbound::{Client, ClientError};
 use forebay_platform::secrets::{Secret, SecretError, Secrets};
 use forebay_store::{self as store, Store, StoreError, Witness};
@@ -52,7 +53,6 @@ use forebay_wasm::{GuestHost, LoadError};
 use metrics_exporter_prometheus::PrometheusHandle;
 pub use options::shared_database;
 pub use running::{RunningApp, ShutdownError};
-use tokio::net::{TcpListener, TcpSocket};
 
 use self::telemetry::TelemetryError;
 use forebay_admin::{self as admin, AdminOptions};
@@ -61,8 +61,6 @@ use forebay_delivery::blobs::Blobs;
 use forebay_delivery::destinations::DestinationRegistry;
 use forebay_supervisor::{self as supervise, RetentionTask, SuperviseError};
 
-/// Length of the accept queue, which the kernel caps at `somaxconn`. Overflow delays a client by a second or more.
-const LISTEN_BACKLOG: u32 = 16_384;
 /// Size of the send buffer of each connection. The kernel would otherwise keep megabytes for a client that never reads.
 const SEND_BUFFER_BYTES: u32 = 128 * 1_024;
 
@@ -282,15 +280,7 @@ fn listen(
     certificate: Option<Certificate>,
 ) -> Result<BoundListener, StartError> {
     let listen_error = |error| StartError::Listen { listener: name, address, error };
-    let listener = bind(address).map_err(listen_error)?;
+    let listener = Acceptor::bind(address, Some(SEND_BUFFER_BYTES)).map_err(listen_error)?;
     let addr = listener.local_addr().map_err(listen_error)?;
     Ok(BoundListener { listener: Listener::new(listener, certificate), addr })
-}
-
-fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    socket.set_reuseaddr(true)?;
-    socket.set_send_buffer_size(SEND_BUFFER_BYTES)?;
-    socket.bind(address)?;
-    socket.listen(LISTEN_BACKLOG)
 }

@@ -172,7 +172,8 @@ impl RunningApp {
         Arc::clone(registry.tenants().credentials())
     }
 
-    pub(super) fn store(&self) -> &Store {
+    /// Returns the store, into which a simulation injects faults.
+    pub fn store(&self) -> &Store {
         &self.store
     }
 

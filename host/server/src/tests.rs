@@ -6,6 +6,7 @@ use forebay_testkit::http;
 
 use super::*;
 use forebay_config::InboundConfig;
+use tokio::net::TcpListener;
 
 /// The default shutdown timeout.
 const TIMEOUT: Duration = Duration::from_secs(25);

@@ -4,6 +4,7 @@
 //! compressed separately. The owner's row stores the body's length, from which the number of parts follows.
 
 use bytes::Bytes;
+use forebay_platform::env;
 
 use crate::engine::compression::{compress, decompress};
 use crate::engine::{Connection, Query, columns, corrupt, from_row, query};
@@ -127,7 +128,7 @@ impl BodyTable {
             }
             Ok::<_, sqlx::Error>(body)
         };
-        let body = tokio::task::spawn_blocking(join).await.map_err(|_| sqlx::Error::WorkerCrashed)??;
+        let body = env::spawn_blocking(join).await.map_err(|_| sqlx::Error::WorkerCrashed)??;
         if body.len() as u64 != length {
             return Err(corrupt("body", format_args!("{} bytes instead of {length}", body.len())));
         }

@@ -221,7 +221,7 @@ impl Store {
         let dir = DataDir::lock(&options.data)?;
         let store = match &options.database_url {
             Some(url) => Self::open_server(dir, url, &options, env).await?,
-            None => Self::open_file(dir, &options, env).await?,
+            None => env::threaded(Box::pin(Self::open_file(dir, &options, env))).await?,
         };
         store.check_saved_witness().await?;
         Ok(store)

@@ -17,6 +17,7 @@ use forebay_core::model::names::{CredentialName, RouteName, TenantName};
 use forebay_core::model::pack::ReusedKey;
 use forebay_core::model::parking::{Amount, Room};
 use forebay_core::model::time::Timestamp;
+use forebay_platform::env;
 use sha2::{Digest, Sha256};
 
 use crate::body::{BodyTable, EncodedBody, Part};
@@ -248,7 +249,7 @@ impl Store {
         let encoded = if bytes <= INLINE_ENCODING_BYTES_MAX {
             encode()
         } else {
-            let result = tokio::task::spawn_blocking(encode).await;
+            let result = env::spawn_blocking(encode).await;
             result.map_err(|error| StoreError::Unavailable(format!("failed to compress a webhook: {error}")))?
         };
         self.write_rows("park", rows, move |tx| Box::pin(async move { park(tx, &encoded.1, &encoded.0).await })).await

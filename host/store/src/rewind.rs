@@ -229,7 +229,7 @@ impl Store {
     async fn save_witness(&self) {
         let guard = Arc::clone(&self.guard);
         // This fails only while the runtime shuts down.
-        let _ = tokio::task::spawn_blocking(move || guard.save()).await;
+        let _ = env::spawn_blocking(move || guard.save()).await;
     }
 
     /// Runs a read whose result the caller keeps, so that the witness must cover it.

@@ -296,7 +296,7 @@ fn to_active_generation(generation: &Generation) -> Result<ActiveGeneration, Loa
 
 /// Parses a pack file on the blocking thread pool.
 pub(super) async fn parse_pack_file(bytes: Bytes) -> Result<PackFile, LoadError> {
-    let task = tokio::task::spawn_blocking(move || PackFile::parse(&bytes));
+    let task = env::spawn_blocking(move || PackFile::parse(&bytes));
     task.await.unwrap_or_else(|error| Err(LoadError(format!("failed to read the pack file: {error}"))))
 }
 

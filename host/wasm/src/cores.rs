@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::queue::QueueClass;
-use forebay_platform::env;
+use forebay_platform::env::{self, Work};
 use futures_util::FutureExt;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
@@ -114,6 +114,8 @@ impl Cores {
         deadline: &Deadline,
         guest: impl Future<Output = T>,
     ) -> Option<T> {
+        let tenant = caller.tenant.as_ref().map(TenantName::as_str);
+        let _span = tracing::trace_span!("guest", tenant, pack = %caller.pack, class = ?caller.class);
         let mut guest = pin!(guest);
         let wakeup = Arc::new(Wakeup::default());
         let waker = Waker::from(Arc::clone(&wakeup));
@@ -125,6 +127,7 @@ impl Cores {
             // Tokio's budget could otherwise set the task aside while it holds the turn.
             let mut turn = deadline.excluding(unconstrained(request)).await.expect("every request is granted");
             let started_at = env::instant();
+            env::spend(Work::Guest).await;
             let poll = guest.as_mut().poll(&mut Context::from_waker(&waker));
             turn.length = env::instant() - started_at;
             progress.used += turn.length;

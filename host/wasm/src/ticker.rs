@@ -1,12 +1,14 @@
 //! Background thread that advances the engine's epoch to interrupt running wasm.
 //!
-//! The thread is parked while no call is running, so an idle host uses no CPU.
+//! The thread sleeps while no call is running, so an idle host uses no CPU.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::thread::Thread;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use forebay_platform::env;
+use tokio::sync::Notify;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use wasmtime::Engine;
 
 use super::LoadError;
@@ -17,13 +19,13 @@ pub(super) const TICK: Duration = Duration::from_millis(5);
 /// Handle to the ticker thread, which stops on drop.
 pub(super) struct Ticker {
     shared: Arc<Shared>,
-    thread: Thread,
+    _stop: DropGuard,
 }
 
 #[derive(Default)]
 struct Shared {
     running: AtomicUsize,
-    stopped: AtomicBool,
+    started: Notify,
 }
 
 /// Keeps the epoch advancing until dropped.
@@ -33,28 +35,19 @@ impl Ticker {
     /// Starts the thread.
     pub(super) fn start(engine: &Engine) -> Result<Self, LoadError> {
         let shared = Arc::new(Shared::default());
-        let engine = engine.clone();
-        let thread_shared = Arc::clone(&shared);
-        let handle = std::thread::Builder::new()
-            .name("guest-epochs".to_owned())
-            .spawn(move || tick(&engine, &thread_shared))
+        let stop = CancellationToken::new();
+        let ticks = stop.clone().run_until_cancelled_owned(tick(engine.clone(), Arc::clone(&shared)));
+        env::spawn_thread("guest-epochs", env::Driver::OwnTimers, async { _ = ticks.await })
             .map_err(|error| LoadError(format!("failed to spawn the epoch ticker thread: {error}")))?;
-        Ok(Self { shared, thread: handle.thread().clone() })
+        Ok(Self { shared, _stop: stop.drop_guard() })
     }
 
     /// Registers a running call and wakes the thread if it was idle.
     pub(super) fn enter(&self) -> TickerGuard {
         if self.shared.running.fetch_add(1, Ordering::SeqCst) == 0 {
-            self.thread.unpark();
+            self.shared.started.notify_one();
         }
         TickerGuard(Arc::clone(&self.shared))
-    }
-}
-
-impl Drop for Ticker {
-    fn drop(&mut self) {
-        self.shared.stopped.store(true, Ordering::SeqCst);
-        self.thread.unpark();
     }
 }
 
@@ -64,13 +57,15 @@ impl Drop for TickerGuard {
     }
 }
 
-fn tick(engine: &Engine, shared: &Shared) {
-    while !shared.stopped.load(Ordering::SeqCst) {
-        if shared.running.load(Ordering::SeqCst) == 0 {
-            // No lost wakeup: `park` returns immediately if `unpark` was called after the load above.
-            std::thread::park();
-        } else {
-            std::thread::sleep(TICK);
+async fn tick(engine: Engine, shared: Arc<Shared>) {
+    loop {
+        // No lost wakeup: a notification that finds no waiter is kept for the next one.
+        shared.started.notified().await;
+        // Unlike repeated sleeps, an interval does not accumulate the rounding of tokio's timer.
+        let mut ticks = tokio::time::interval_at(env::deadline(TICK), TICK);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        while shared.running.load(Ordering::SeqCst) > 0 {
+            ticks.tick().await;
             engine.increment_epoch();
         }
     }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use forebay_platform::env::Env;
+use forebay_platform::env::{self, Env};
 use tokio::task::JoinHandle;
 
 const INTERVAL: Duration = Duration::from_millis(20);
@@ -23,7 +23,7 @@ impl DiskProbe {
         let file = File::create(directory.join("disk-probe"))?;
         let clock = env.clock.clone();
         let (stop, stopped) = mpsc::channel();
-        let task = tokio::task::spawn_blocking(move || {
+        let task = env::spawn_blocking(move || {
             let mut slowest = Duration::ZERO;
             while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 let start = clock.monotonic();

@@ -4,12 +4,11 @@ use std::net::SocketAddr;
 
 use anyhow::Context;
 use bytes::Bytes;
-use forebay_platform::env;
+use forebay_platform::{env, net};
 use http::{HeaderMap, Request, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1::SendRequest;
 use hyper_util::rt::TokioIo;
-use tokio::net::TcpStream;
 
 /// A keep-alive connection that sends one request at a time.
 pub struct Connection {
@@ -30,8 +29,7 @@ pub struct HttpResponse {
 impl Connection {
     /// Connects to `address`.
     pub async fn open(address: SocketAddr) -> anyhow::Result<Self> {
-        let stream = TcpStream::connect(address).await.with_context(|| format!("connecting to {address}"))?;
-        stream.set_nodelay(true)?;
+        let stream = net::connect(address).await.with_context(|| format!("connecting to {address}"))?;
         let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         // The task exits when the connection closes. Errors surface through `sender`.
         drop(env::spawn("testkit connection", connection));

@@ -11,13 +11,13 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
+use forebay_platform::net::{Acceptor, Socket};
 use hmac::{Hmac, KeyInit, Mac};
 use http::{HeaderMap, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use sha2::Sha256;
-use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 const BODY_BYTES_MAX: usize = 32 * 1024 * 1024;
@@ -99,7 +99,7 @@ type Handler = Arc<dyn Fn(ReceivedRequest) -> Reply + Send + Sync>;
 impl Receiver {
     /// Listens on an ephemeral loopback port and passes every request to `handler`.
     pub async fn start(handler: impl Fn(ReceivedRequest) -> Reply + Send + Sync + 'static) -> anyhow::Result<Self> {
-        let listener = TcpListener::bind((std::net::Ipv4Addr::LOCALHOST, 0)).await.context("binding a receiver")?;
+        let listener = Acceptor::bind((std::net::Ipv4Addr::LOCALHOST, 0).into(), None).context("binding a receiver")?;
         let address = listener.local_addr()?;
         let stop = CancellationToken::new();
         let handler: Handler = Arc::new(handler);
@@ -108,7 +108,7 @@ impl Receiver {
     }
 }
 
-async fn accept(listener: TcpListener, handler: Handler, stop: CancellationToken) {
+async fn accept(listener: Acceptor, handler: Handler, stop: CancellationToken) {
     while let Some(accepted) = stop.run_until_cancelled(listener.accept()).await {
         let Ok((stream, _)) = accepted else { continue };
         let (handler, stop) = (handler.clone(), stop.clone());
@@ -118,9 +118,8 @@ async fn accept(listener: TcpListener, handler: Handler, stop: CancellationToken
     }
 }
 
-async fn serve(stream: TcpStream, handler: Handler) {
+async fn serve(stream: Socket, handler: Handler) {
     // Connection errors are ignored, because the sender may disconnect at any time.
-    let _ = stream.set_nodelay(true);
     let hangup = CancellationToken::new();
     let service = service_fn(|request| handle_request(request, handler.clone(), hangup.clone()));
     let connection = hyper::server::conn::http1::Builder::new().serve_connection(TokioIo::new(stream), service);

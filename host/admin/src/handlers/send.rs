@@ -21,7 +21,7 @@ use forebay_core::model::message::{NewMessage, TYPE_HEADER, is_privileged_header
 use forebay_core::model::names::{DestinationName, MessageType, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_inbound::intake::{SendPermit, retry_after};
-use forebay_platform::env::Env;
+use forebay_platform::env::{self, Env};
 use forebay_platform::offload::INLINE_BYTES_MAX;
 use forebay_platform::trace::{self, Span, SpanKind};
 use forebay_store::{SendItem, SendKey, SendOutcome, SendRequest};
@@ -160,7 +160,7 @@ pub(super) async fn receive<T: Send + 'static>(
     let parse = move || parse(json).map(|request| (request, permit));
     match turn {
         None => parse(),
-        Some(turn) => tokio::task::spawn_blocking(move || (parse(), turn).0).await.map_err(|_| ApiError::NotServing)?,
+        Some(turn) => env::spawn_blocking(move || (parse(), turn).0).await.map_err(|_| ApiError::NotServing)?,
     }
 }
 

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use forebay_api as api;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{GenerationNumber, Manifest};
-use forebay_platform::env::Env;
+use forebay_platform::env::{self, Env};
 use forebay_wasm::{BuiltPack, InstantiationCheck, PackBuildOptions, Rebuilder, check_types};
 use tokio::sync::Mutex;
 
@@ -108,7 +108,7 @@ impl Builder {
         let builder = Arc::clone(self);
         let start = installer.env.clock.monotonic();
         self.builds.fetch_add(1, Ordering::Relaxed);
-        let task = tokio::task::spawn_blocking(move || builder.write_file());
+        let task = env::spawn_blocking(move || builder.write_file());
         let manifest = task.await.map_err(|error| format!("build task failed: {error}"))??.report.manifest;
         let file = std::fs::read(&self.output).map_err(|error| format!("{}: {error}", self.output.display()))?;
         let api_error = |error: CliError| error.message().to_owned();
@@ -138,7 +138,7 @@ impl Builder {
             return;
         }
         let builder = Arc::clone(&self);
-        let task = tokio::task::spawn_blocking(move || {
+        let task = env::spawn_blocking(move || {
             let mut lines = Vec::new();
             match check_types(builder.options(), &mut |line| collect(&mut lines, line)) {
                 Ok(true) => Ok(()),

@@ -70,7 +70,7 @@ impl Blobs {
     pub(super) async fn delete_orphans(&self) -> Result<(), Unavailable> {
         let mut pages = self.objects.list(Some(&self.prefix)).chunks(PAGE_OBJECTS);
         loop {
-            let page = timeout_at(env::deadline(OPERATION_TIMEOUT), pages.next()).await;
+            let page = timeout_at(env::deadline(OPERATION_TIMEOUT), env::threaded(pages.next())).await;
             let Some(page) = page.map_err(|_| self.fail(Unavailable::Objects, "a listing timed out"))? else {
                 return Ok(());
             };

@@ -245,6 +245,7 @@ impl Engine {
                 && entry.state == MessageState::Publishing
                 && entry.generation == request.generation
             {
+                tracing::trace!("an unconfirmed commit had admitted the message");
                 *admission = Admission::Admitted { attempt: entry.attempt };
             }
         }
@@ -291,13 +292,15 @@ impl Engine {
         if payload.as_ref().is_some_and(Payload::reports_uncertain) {
             policy.uncertain = UncertainPolicy::End;
         }
+        let ClaimedMessage { id, tenant, destination, .. } = &claim.message;
+        let sending = tracing::trace_span!("attempt", message_id = %id, attempt, %tenant, %destination);
         let mut report = match send_deadline.remaining() {
             Ok(_) => claim.route.adapter.attempt(&claim.message, &claim.access, payload, &send_deadline).await,
             // The lease or the message expired during admission or payload loading. In the latter case a retry would be
             // too late as well, so `after_attempt` expires the message.
             Err(reason) => AttemptResult::deadline_exceeded(reason).into(),
         };
-        drop(send_deadline);
+        drop((sending, send_deadline));
         let elapsed = self.env.clock.monotonic().saturating_sub(started_at);
         claim.route.metrics.record_attempt(&report.result, elapsed);
         let finished_at = latest.now(&*self.env.clock);
@@ -327,7 +330,6 @@ impl Engine {
         if let Some(error) = &record.error
             && self.failure_log.should_log(started_at + elapsed)
         {
-            let ClaimedMessage { id, tenant, destination, .. } = message;
             tracing::warn!(%tenant, %destination, message_id = %id, attempt, %error, "delivery attempt failed");
         }
         span.conclude(&outcome, &record);

@@ -14,7 +14,7 @@
 //! old epoch.
 
 use std::any::Any;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use forebay_api::{FaultRecovery, ShardFault};
 use forebay_core::model::failure;
 use forebay_core::model::retry::RetryPolicy;
 use forebay_platform::env;
-use tokio::runtime::Handle;
+use futures_util::FutureExt;
 use tokio::sync::watch;
 
 use super::context::ShardContext;
@@ -39,27 +39,25 @@ const PANIC_RESET_AFTER: Duration = Duration::from_secs(600);
 /// Spawns the shard's thread. The returned channel closes when the thread exits for any reason.
 pub(super) fn spawn(shard: Shard) -> std::io::Result<watch::Receiver<()>> {
     let (done_tx, done_rx) = watch::channel(());
-    let runtime = Handle::current();
-    std::thread::Builder::new().name(format!("shard-{}", shard.id.0)).spawn(move || {
+    env::spawn_thread(&format!("shard-{}", shard.id.0), env::Driver::Shared, async move {
         let _done_tx = done_tx;
-        Actor { shard, runtime, panics: 0 }.run();
+        Actor { shard, panics: 0 }.run().await;
     })?;
     Ok(done_rx)
 }
 
 struct Actor {
     shard: Shard,
-    runtime: Handle,
     /// Number of consecutive panics.
     panics: u32,
 }
 
 impl Actor {
-    fn run(mut self) {
+    async fn run(mut self) {
         let clock = Arc::clone(&self.shard.ctx.env.clock);
         loop {
             let started_at = clock.monotonic();
-            let result = catch_unwind(AssertUnwindSafe(|| self.runtime.block_on(self.shard.run())));
+            let result = AssertUnwindSafe(self.shard.run()).catch_unwind().await;
             self.shard.status.set_active(false);
             let Err(panic) = result else { return };
             #[cfg(test)]
@@ -72,7 +70,7 @@ impl Actor {
             self.panics += 1;
             self.shard.metrics.record_exit("panic");
             self.shard.metrics.reset();
-            let should_restart = self.runtime.clone().block_on(self.handle_panic(panic_message(&*panic)));
+            let should_restart = self.handle_panic(panic_message(&*panic)).await;
             if !should_restart {
                 return;
             }

@@ -122,7 +122,10 @@ impl LocalLanes for HostLanes {
             for (session, response) in asked {
                 match timeout_at(deadline, response).await {
                     Ok(response) => claimed.extend(response),
-                    Err(_elapsed) => session.is_stalled.store(true, Ordering::Relaxed),
+                    Err(_elapsed) => {
+                        tracing::trace!("a shard is too slow to claim a new step");
+                        session.is_stalled.store(true, Ordering::Relaxed);
+                    }
                 }
             }
             let payload_of = |id| {

@@ -59,6 +59,7 @@ pub(super) async fn recover_attempts(
 
 /// Returns the outcome that makes a step that was admitted but never sent due at once.
 fn refund(row: &MessageEntry, now: Timestamp) -> OutcomeRecord {
+    tracing::trace!("a step was admitted but not sent");
     OutcomeRecord {
         id: row.id,
         generation: row.generation,
@@ -74,6 +75,7 @@ fn refund(row: &MessageEntry, now: Timestamp) -> OutcomeRecord {
 }
 
 fn outcome(row: &MessageEntry, destinations: &Destinations, now: Timestamp) -> OutcomeRecord {
+    tracing::trace!("an attempt has no recorded outcome");
     let (retry, policy) = match delivery_policy(destinations, &row.destination) {
         Some(destination) => (destination.retry, destination.uncertain),
         None => (NO_RETRY, UncertainPolicy::Hold),

@@ -123,7 +123,7 @@ impl Continuer<'_> {
         let give_up_at = env::deadline(HOLD_MAX);
         let entered = timeout_at(give_up_at, self.enter(&resident)).await;
         let mut outcomes = resident.take_outcomes();
-        let Ok(Some((mut guard, slot))) = entered else { return };
+        let Ok(Some((mut guard, slot))) = entered else { return tracing::trace!("the run cannot continue at once") };
         let Some(run) = guard.run.as_ref() else { return };
         outcomes.retain(|outcome| run.execution.run().cursor.awaits(outcome.number, outcome.record.id));
         let Some(mut run) = guard.run.take_if(|_| !outcomes.is_empty()) else { return };
@@ -198,6 +198,7 @@ impl Continuer<'_> {
         let claims = self.recorder.claim_steps(item, &mut finish, &answered).await;
         let result = self.recorder.store.finish(finish).await;
         if matches!(result, Err(StoreError::Unknown(_))) {
+            tracing::trace!("the commit of a continuation is unconfirmed");
             return Commit::Unknown;
         }
         send_steps(claims, result.as_ref().ok());
@@ -207,6 +208,7 @@ impl Continuer<'_> {
         // The publisher has stopped if nobody receives this.
         senders.into_iter().for_each(|recorded| _ = recorded.send(()));
         if matches!(result, Ok(FinishOutcome::Overtaken)) {
+            tracing::trace!("a continuation was overtaken");
             return Commit::NotApplied;
         }
         metrics.record_outcome(tally);
@@ -248,6 +250,7 @@ async fn advance(
     if timeout_at(give_up_at, &mut guest).await.is_ok() {
         return outcomes;
     }
+    tracing::trace!("a slow guest has returned its outcomes");
     drop(outcomes);
     guest.await;
     Vec::new()

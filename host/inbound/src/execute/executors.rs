@@ -376,6 +376,7 @@ impl Shared {
             self.metrics.resumed_by_claim.increment(1);
             return self.execute(row, run.input, Entry::Resident(Box::new(run.execution)), Some(guard)).await;
         }
+        tracing::trace!("a resident run is out of date, and is replayed");
         drop(guard);
         self.start_one(row).await;
     }
@@ -610,6 +611,7 @@ impl Shared {
             let entry = Entry::Start(ReadBatcher::tickets(&self.batch_reader, &self.deps.runtime, 1).remove(0));
             let execution = timeout(FOLLOWER_TIME_MAX, self.runner.execute(&row, &item, &mut input, entry)).await;
             let Ok(Some(Executed { disposition: result, times, span, .. })) = execution else { break };
+            tracing::trace!("a streak has executed a follower");
             row.streak.results.push((item.id, result));
             stages.push((item.event_id, times, span));
         }
@@ -687,6 +689,7 @@ impl Shared {
         let result = self.recorder.record(&row, disposition, successor, failed_head).await;
         let recorded = self.recorder.count(&row, &result);
         if let RecordResult::Continued(item) = result {
+            tracing::trace!("the slot is handed to the latest run of its source");
             let claim = ClaimTimes { sent, sent_at, completed: self.monotonic() };
             let lease_guard = self.leases.register(&item, sent + lease_duration);
             let next =

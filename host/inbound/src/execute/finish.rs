@@ -115,6 +115,7 @@ impl Recorder {
                 }
                 Ok(FinishOutcome::Truncated(followers)) => return RecordResult::Applied { followers },
                 Ok(FinishOutcome::LeaseLost) if maybe_committed && already_applied(item, store).await => {
+                    tracing::trace!("an unconfirmed commit had recorded the outcome");
                     return RecordResult::Applied { followers: finish.followers.len() };
                 }
                 Ok(FinishOutcome::LeaseLost | FinishOutcome::Overtaken) => return RecordResult::LeaseLost,
@@ -171,6 +172,7 @@ impl Recorder {
             RecordResult::Applied { followers } => *followers,
             RecordResult::Continued(_) | RecordResult::Replaced => 0,
             RecordResult::LeaseLost => {
+                tracing::trace!("the lease was lost before the outcome was recorded");
                 self.metrics.leases_lost_at_finish.increment(1);
                 return 0;
             }

@@ -195,6 +195,7 @@ impl<R: Send + 'static> Cache<R> {
     /// Accounts for a run that is suspending. Returns `false` if it must be evicted instead.
     pub(super) fn keep(self: &Arc<Self>, guard: &ResidentGuard<R>, size: RunSize, mut place: Option<Place<R>>) -> bool {
         if self.checks_replay(size.steps) {
+            tracing::trace!("a run is evicted to check its replay");
             return false;
         }
         let size = RunSize { bytes: size.bytes.max(self.options.run_bytes_min()), ..size };

@@ -368,7 +368,7 @@ impl Intake {
             () = upload.evicted() => return Err(Rejection::UploadsFull),
         };
         upload.complete()?;
-        let task = tokio::task::spawn_blocking(move || {
+        let task = env::spawn_blocking(move || {
             let _held = (upload, turn);
             submission.validate()
         });
@@ -390,6 +390,7 @@ impl Intake {
         let unfinished = self.unfinished.token();
         let task = env::spawn("intake enqueue", async move {
             let queued = RequestPermit::wait_for_writer(permit.borrow(), webhook.events.len()).await;
+            let _span = tracing::trace_span!("webhook", tenant = %webhook.tenant);
             let result = store.enqueue(webhook).await;
             drop((queued, permit, unfinished));
             result

@@ -1,12 +1,13 @@
 //! The single access point for time, randomness, task spawning and OS resource usage.
 //!
 //! Decision logic takes `now` as a parameter, and the surrounding loops read it from a [`Clock`]. Tests use
-//! `ManualClock` and `SeededEntropy` to drive services deterministically.
+//! `ManualClock` and `SeededEntropy` to drive services deterministically, and a [`Simulator`] does so for a whole host.
 
 #![allow(clippy::disallowed_methods, reason = "this module wraps the disallowed methods")]
 
 mod resources;
 mod restart;
+pub(crate) mod simulator;
 #[cfg(any(test, feature = "test-util"))]
 mod testing;
 
@@ -20,9 +21,14 @@ use rand::rngs::SysRng;
 pub use resources::{descriptors, disk, memory};
 pub use restart::PANICS_MAX;
 pub use restart::{RESTART_DELAY, TaskDisabled, restart_on_panic};
+#[cfg(feature = "test-util")]
+pub use simulator::simulate;
+pub use simulator::{Simulator, Work, spend, threaded};
 #[cfg(any(test, feature = "test-util"))]
 pub use testing::{ManualClock, SeededEntropy};
+use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
+use tokio_util::either::Either;
 
 /// An injectable clock and source of randomness.
 #[derive(Clone)]
@@ -36,7 +42,8 @@ pub struct Env {
 impl Env {
     /// Returns an environment backed by the system clock and RNG.
     pub fn system() -> Self {
-        Self { clock: Arc::new(SystemClock::new()), entropy: Arc::new(SystemEntropy) }
+        let real = || Self { clock: Arc::new(SystemClock::new()), entropy: Arc::new(SystemEntropy) };
+        simulator::installed().map_or_else(real, Simulator::env)
     }
 
     /// Returns the current wall-clock time.
@@ -124,38 +131,84 @@ where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
-    spawn_on(&tokio::runtime::Handle::current(), name, future)
+    spawn_on(&Handle::current(), name, future)
 }
 
 /// Like [`spawn`], but on the given runtime.
-pub fn spawn_on<F>(runtime: &tokio::runtime::Handle, name: &'static str, future: F) -> JoinHandle<F::Output>
+pub fn spawn_on<F>(runtime: &Handle, name: &'static str, future: F) -> JoinHandle<F::Output>
 where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
     // Unboxed, a future of many kilobytes would be stored twice in its wrapper, and copied at each layer of the spawn.
-    runtime.spawn(log_panics(name, Box::pin(future)))
+    let future = Box::pin(future);
+    match simulator::installed() {
+        None => runtime.spawn(log_panics(name, future)),
+        Some(simulator) => simulator::spawn(simulator, name, future),
+    }
 }
 
-/// Runs `future` on a dedicated thread and runtime, so that latency-sensitive work does not queue behind other tasks.
+/// Runs `work` on the blocking thread pool. A panic is returned through the handle.
+pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    match simulator::installed() {
+        None => tokio::task::spawn_blocking(work),
+        Some(simulator) => simulator::spawn(simulator, "blocking", Box::pin(async { work() })),
+    }
+}
+
+/// Like [`spawn_blocking`], for a future that computes for long between its waits.
+pub fn spawn_blocking_future<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    match simulator::installed() {
+        None => tokio::task::spawn_blocking(|| Handle::current().block_on(future)),
+        Some(simulator) => simulator::spawn(simulator, "blocking", Box::pin(future)),
+    }
+}
+
+/// What wakes the future of a [dedicated thread](spawn_thread).
+pub enum Driver {
+    /// A runtime of its own, so that latency-sensitive work does not queue behind other tasks.
+    Own,
+    /// The same without sockets, which takes no file descriptors.
+    OwnTimers,
+    /// The current runtime, which also runs the tasks that the future spawns.
+    Shared,
+}
+
+/// Polls `future` on a dedicated thread, which it may block, and which exits when it completes.
 ///
-/// The thread exits when the future completes. A panic is logged with `name`.
-pub fn spawn_thread<F>(name: &'static str, future: F) -> std::io::Result<()>
+/// A panic is logged with `name`.
+pub fn spawn_thread<F>(name: &str, driver: Driver, future: F) -> std::io::Result<()>
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let thread = std::thread::Builder::new().name(name.to_owned());
-    thread.spawn(move || runtime.block_on(log_panics(name, future)))?;
+    if let Some(simulator) = simulator::installed() {
+        simulator::spawn(simulator, name, Box::pin(future));
+        return Ok(());
+    }
+    // The thread starts first, because async code must not drop a runtime, as it would if that failed.
+    let (sender, receiver) = std::sync::mpsc::channel::<Box<dyn FnOnce() + Send>>();
+    std::thread::Builder::new().name(name.to_owned()).spawn(move || receiver.into_iter().for_each(|main| main()))?;
+    let future = log_panics(name.to_owned(), future);
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = match driver {
+        Driver::Own => Either::Left(builder.enable_all().build()?),
+        Driver::OwnTimers => Either::Left(builder.enable_time().build()?),
+        Driver::Shared => Either::Right(Handle::current()),
+    };
+    let main = move || match runtime {
+        Either::Left(own) => own.block_on(future),
+        Either::Right(shared) => shared.block_on(future),
+    };
+    sender.send(Box::new(main)).expect("the thread waits for this");
     Ok(())
 }
 
-async fn log_panics<F: Future>(name: &'static str, future: F) -> F::Output {
-    struct PanicGuard(&'static str);
-    impl Drop for PanicGuard {
+async fn log_panics<F: Future>(name: impl AsRef<str>, future: F) -> F::Output {
+    struct PanicGuard<N: AsRef<str>>(N);
+    impl<N: AsRef<str>> Drop for PanicGuard<N> {
         fn drop(&mut self) {
             if std::thread::panicking() {
-                tracing::error!(task = self.0, "task panicked");
+                tracing::error!(task = self.0.as_ref(), "task panicked");
             }
         }
     }
@@ -165,7 +218,8 @@ async fn log_panics<F: Future>(name: &'static str, future: F) -> F::Output {
 
 /// Returns the number of cores that the process may use.
 pub fn cores() -> usize {
-    std::thread::available_parallelism().map_or(1, usize::from)
+    let real = || std::thread::available_parallelism().map_or(1, usize::from);
+    simulator::installed().map_or_else(real, Simulator::cores)
 }
 
 /// Sleeps for `duration` in real time, regardless of any [`Clock`].

@@ -6,6 +6,8 @@ use std::path::Path;
 use forebay_core::model::headroom::Headroom;
 use rustix::process::{Resource, getrlimit};
 
+use super::simulator;
+
 /// Mount point of the cgroup v2 hierarchy.
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 /// Directory that lists this process's open descriptors.
@@ -13,6 +15,9 @@ const OPEN_DESCRIPTORS: &str = if cfg!(target_os = "linux") { "/proc/self/fd" } 
 
 /// Returns the available and total bytes of the filesystem that contains `directory`, or `None` if unknown.
 pub fn disk(directory: &Path) -> Option<Headroom> {
+    if let Some(simulator) = simulator::installed() {
+        return Some(simulator.headroom());
+    }
     let stats = rustix::fs::statvfs(directory).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
     Some(Headroom { free: bytes(stats.f_bavail), total: bytes(stats.f_blocks) })
@@ -20,13 +25,16 @@ pub fn disk(directory: &Path) -> Option<Headroom> {
 
 /// Returns the free and maximum number of file descriptors, or `None` if unknown or unlimited.
 pub fn descriptors() -> Option<Headroom> {
-    let total = getrlimit(Resource::Nofile).current?;
+    let total = getrlimit(Resource::Nofile).current.filter(|_| simulator::installed().is_none())?;
     let open = fs::read_dir(OPEN_DESCRIPTORS).ok()?.count() as u64;
     Some(Headroom { free: total.saturating_sub(open), total })
 }
 
 /// Returns the memory of the machine or of the cgroup, whichever has less free, or `None` if unknown.
 pub fn memory() -> Option<Headroom> {
+    if let Some(simulator) = simulator::installed() {
+        return Some(simulator.headroom());
+    }
     let machine = fs::read_to_string("/proc/meminfo").ok().and_then(|text| parse_meminfo(&text));
     [machine, cgroup_memory()].into_iter().flatten().min_by_key(|capacity| capacity.free)
 }

@@ -63,7 +63,7 @@ impl Certificate {
             while !sender.is_closed() {
                 env::sleep(POLL_INTERVAL).await;
                 let files = files.clone();
-                let Ok(current) = tokio::task::spawn_blocking(move || files.read()).await else { return };
+                let Ok(current) = env::spawn_blocking(move || files.read()).await else { return };
                 if current == last {
                     continue;
                 }

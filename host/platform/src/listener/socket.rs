@@ -24,6 +24,7 @@ use tokio_rustls::{Accept, TlsAcceptor};
 use super::HANDSHAKE_FAILURES;
 use super::certificate::Certificate;
 use crate::env;
+use crate::net::{self, Acceptor, Socket};
 
 /// The slowest rate at which a client may read a response, in bytes per second.
 const READ_RATE_MIN: f64 = 256.0 * 1024.0;
@@ -31,13 +32,13 @@ const READ_RATE_MIN: f64 = 256.0 * 1024.0;
 /// Accepts plain or TLS connections. Clones share the socket, which stays open until the last one is dropped.
 #[derive(Clone)]
 pub struct Listener {
-    socket: Arc<TcpListener>,
+    socket: Arc<Acceptor>,
     tls: Option<watch::Receiver<TlsAcceptor>>,
 }
 
 impl Listener {
     /// Wraps a socket. A certificate enables TLS, and is reloaded whenever its files change.
-    pub fn new(socket: TcpListener, certificate: Option<Certificate>) -> Self {
+    pub fn new(socket: Acceptor, certificate: Option<Certificate>) -> Self {
         Self { socket: Arc::new(socket), tls: certificate.map(Certificate::watch) }
     }
 
@@ -49,8 +50,6 @@ impl Listener {
     /// Accepts a connection without waiting for its handshake. Cancel safe.
     pub(super) async fn accept(&self, write_timeout: Duration) -> io::Result<(Stream, SocketAddr)> {
         let (socket, peer) = self.socket.accept().await?;
-        // Nagle's algorithm would delay small responses. Failure here only costs latency.
-        let _ = socket.set_nodelay(true);
         let state = match &self.tls {
             Some(acceptor) => State::Handshaking(Box::new(acceptor.borrow().accept(socket))),
             None => State::Plain(socket),
@@ -61,7 +60,7 @@ impl Listener {
 
 impl From<TcpListener> for Listener {
     fn from(socket: TcpListener) -> Self {
-        Self::new(socket, None)
+        Self::new(Acceptor::Tcp(socket), None)
     }
 }
 
@@ -74,9 +73,9 @@ pub(super) struct Stream {
 }
 
 enum State {
-    Plain(TcpStream),
-    Handshaking(Box<Accept<TcpStream>>),
-    Tls(Box<TlsStream<TcpStream>>),
+    Plain(Socket),
+    Handshaking(Box<Accept<Socket>>),
+    Tls(Box<TlsStream<Socket>>),
     Failed,
 }
 
@@ -105,7 +104,7 @@ impl Stream {
             State::Handshaking(_) | State::Failed => None,
         };
         // After an orderly close, the kernel would keep the unsent bytes for minutes.
-        let _ = socket.map(TcpStream::set_zero_linger);
+        let _ = socket.and_then(net::tcp).map(TcpStream::set_zero_linger);
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 

@@ -14,7 +14,8 @@ use hyper::rt::Executor;
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
+
+use crate::net::Socket;
 
 /// Maximum number of `1xx` responses to one request.
 const INTERIM_RESPONSES_MAX: usize = 64;
@@ -71,23 +72,23 @@ impl Drop for Counted {
     }
 }
 
-/// A TCP stream that is counted until dropped.
+/// A socket that is counted until dropped.
 #[derive(Debug)]
 pub struct Channel {
-    stream: TcpStream,
+    stream: Socket,
     _counts: [Counted; 2],
 }
 
 impl Channel {
     /// Wraps a stream that is counted for its dialer and for its host.
-    pub(super) fn new(stream: TcpStream, counts: [Counted; 2]) -> Self {
+    pub(super) fn new(stream: Socket, counts: [Counted; 2]) -> Self {
         Self { stream, _counts: counts }
     }
 }
 
 impl Connection for Channel {
     fn connected(&self) -> Connected {
-        self.stream.connected()
+        Connected::new()
     }
 }
 

@@ -26,7 +26,6 @@ use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder, MaybeHttpsStream};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 use tower::Service;
 
@@ -35,6 +34,7 @@ use super::guard::{AddressDenied, Guard, canonical};
 use super::proxy::Proxy;
 use super::resolver::Resolver;
 use super::{find_cause, root_cause};
+use crate::net::{self, Socket};
 use crate::rate_limited_log::RateLimitedLog;
 use crate::{env, offload};
 
@@ -179,7 +179,7 @@ impl Dialer {
         self.channels.clone()
     }
 
-    async fn connect(self, url: Uri) -> Result<TcpStream, ConnectError> {
+    async fn connect(self, url: Uri) -> Result<Socket, ConnectError> {
         let connected = async { self.dial(self.resolve(&url).await?).await }.await;
         connected.inspect_err(|error| self.log_detail(&url, error))
     }
@@ -193,7 +193,7 @@ impl Dialer {
     }
 
     /// Checks all `addresses`, then connects to one of them.
-    async fn dial(&self, addresses: Vec<SocketAddr>) -> Result<TcpStream, ConnectError> {
+    async fn dial(&self, addresses: Vec<SocketAddr>) -> Result<Socket, ConnectError> {
         let addresses: Vec<SocketAddr> = addresses.into_iter().map(canonical).collect();
         for address in &addresses {
             self.guard.check(*address)?;
@@ -201,7 +201,7 @@ impl Dialer {
         race(addresses, |address| self.dial_checked(address)).await
     }
 
-    async fn dial_checked(&self, address: SocketAddr) -> Result<TcpStream, ConnectError> {
+    async fn dial_checked(&self, address: SocketAddr) -> Result<Socket, ConnectError> {
         let Some(proxy) = self.proxy.as_ref().filter(|proxy| proxy.applies_to(address.ip())) else {
             return connect_tcp(address).await;
         };
@@ -253,15 +253,14 @@ fn interleave_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     pairs.flatten().copied().collect()
 }
 
-async fn connect_tcp(address: SocketAddr) -> Result<TcpStream, ConnectError> {
-    let connected = timeout_at(env::deadline(DIAL_TIMEOUT), TcpStream::connect(address)).await;
-    let stream = connected.map_err(io::Error::from).flatten().map_err(ConnectError::Dial)?;
-    // Requests are written in one go, so Nagle's algorithm would only add latency.
-    stream.set_nodelay(true).map_err(ConnectError::Dial)?;
-    SockRef::from(&stream)
-        .set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_AFTER))
-        .map_err(ConnectError::Dial)?;
-    Ok(stream)
+async fn connect_tcp(address: SocketAddr) -> Result<Socket, ConnectError> {
+    let connected = timeout_at(env::deadline(DIAL_TIMEOUT), net::connect(address)).await;
+    let socket = connected.map_err(io::Error::from).flatten().map_err(ConnectError::Dial)?;
+    if let Some(stream) = net::tcp(&socket) {
+        let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_AFTER);
+        SockRef::from(stream).set_tcp_keepalive(&keepalive).map_err(ConnectError::Dial)?;
+    }
+    Ok(socket)
 }
 
 impl Service<Uri> for Dialer {

@@ -13,8 +13,8 @@ use http::Uri;
 use ipnet::IpNet;
 use percent_encoding::percent_decode_str;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
+use crate::net::Socket;
 use crate::secrets::Secret;
 
 /// Maximum size of the proxy's response head, in bytes.
@@ -52,7 +52,7 @@ impl Proxy {
     }
 
     /// Turns a connection to the proxy into a tunnel to `target`.
-    pub(super) async fn tunnel(&self, stream: &mut TcpStream, target: SocketAddr) -> io::Result<()> {
+    pub(super) async fn tunnel(&self, stream: &mut Socket, target: SocketAddr) -> io::Result<()> {
         let request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n");
         let authorization = self.authorization.as_ref().map_or(&[][..], Secret::expose);
         stream.write_all(&[request.as_bytes(), authorization, b"\r\n"].concat()).await?;

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use forebay_platform::env;
 use forebay_platform::{outbound, trace};
 use http::Uri;
 use metrics::{counter, describe_counter};
@@ -57,7 +58,7 @@ impl TraceExport {
 
     /// Exports the queued spans and stops. Gives up after two seconds, or after `timeout` if that is shorter.
     pub async fn shutdown(self, timeout: Duration) {
-        let flush = tokio::task::spawn_blocking(move || self.0.shutdown_with_timeout(timeout.min(FLUSH_TIMEOUT)));
+        let flush = env::spawn_blocking(move || self.0.shutdown_with_timeout(timeout.min(FLUSH_TIMEOUT)));
         if !matches!(flush.await, Ok(Ok(()))) {
             tracing::warn!("failed to export the last spans");
         }

@@ -4,6 +4,7 @@
 //! writes therefore takes two round trips.
 
 use forebay_core::model::time::Timestamp;
+use forebay_platform::env;
 use futures_util::future::BoxFuture;
 use sqlx::sqlite::{SqliteArguments, SqliteConnection, SqliteQueryResult};
 use sqlx::{AssertSqlSafe, Executor as _};
@@ -41,7 +42,8 @@ pub(crate) struct Connection<'c> {
 }
 
 enum Target<'c> {
-    Sqlite(&'c mut SqliteConnection),
+    /// The flag of a pooled connection stays set if a request is cancelled, which its thread goes on with.
+    Sqlite(&'c mut SqliteConnection, Option<&'c mut bool>),
     Inline(&'c mut InlineConnection),
     Server(&'c mut Session),
 }
@@ -49,7 +51,12 @@ enum Target<'c> {
 impl<'c> Connection<'c> {
     /// Wraps an SQLite connection.
     pub(crate) fn sqlite(connection: &'c mut SqliteConnection) -> Self {
-        Self::new(Target::Sqlite(connection))
+        Self::new(Target::Sqlite(connection, None))
+    }
+
+    /// Wraps an SQLite connection of the read pool.
+    pub(super) fn pooled(connection: &'c mut SqliteConnection, is_busy: &'c mut bool) -> Self {
+        Self::new(Target::Sqlite(connection, Some(is_busy)))
     }
 
     /// Wraps the connection of SQLite's writer.
@@ -79,7 +86,7 @@ impl Connection<'_> {
     /// Returns the engine behind this connection.
     pub(crate) fn engine(&self) -> Engine {
         match &self.target {
-            Target::Sqlite(_) | Target::Inline(_) => Engine::Sqlite,
+            Target::Sqlite(..) | Target::Inline(_) => Engine::Sqlite,
             Target::Server(session) => session.engine(),
         }
     }
@@ -92,7 +99,7 @@ impl Connection<'_> {
     pub(crate) fn reborrow(&mut self) -> Connection<'_> {
         assert!(self.buffered.is_empty(), "cannot reborrow a connection with buffered writes");
         match &mut self.target {
-            Target::Sqlite(connection) => Connection::sqlite(connection),
+            Target::Sqlite(connection, is_busy) => Connection::new(Target::Sqlite(connection, is_busy.as_deref_mut())),
             Target::Inline(connection) => Connection::inline(connection),
             Target::Server(session) => Connection::server(session),
         }
@@ -101,7 +108,7 @@ impl Connection<'_> {
     /// Begins a transaction with the next request.
     pub(crate) fn begin(&mut self) {
         match &mut self.target {
-            Target::Sqlite(_) | Target::Inline(_) => {
+            Target::Sqlite(..) | Target::Inline(_) => {
                 self.buffered.insert(0, Command::Begin);
                 self.time_query = self.time_query.map(|position| position + 1);
             }
@@ -120,8 +127,8 @@ impl Connection<'_> {
         self.time_query = None;
         self.appended = None;
         match &mut self.target {
-            Target::Sqlite(_) | Target::Inline(_) if matches!(unsent.first(), Some(Command::Begin)) => Ok(()),
-            Target::Sqlite(_) | Target::Inline(_) => self.execute_raw("ROLLBACK").await,
+            Target::Sqlite(..) | Target::Inline(_) if matches!(unsent.first(), Some(Command::Begin)) => Ok(()),
+            Target::Sqlite(..) | Target::Inline(_) => self.execute_raw("ROLLBACK").await,
             Target::Server(session) => session.rollback().await,
         }
     }
@@ -217,7 +224,9 @@ impl Connection<'_> {
     pub(crate) async fn execute_raw(&mut self, sql: &'static str) -> Result<(), sqlx::Error> {
         self.flush().await?;
         match &mut self.target {
-            Target::Sqlite(connection) => connection.execute(sqlx::raw_sql(sql)).await.map(drop),
+            Target::Sqlite(connection, is_busy) => {
+                request(is_busy, connection.execute(sqlx::raw_sql(sql))).await.map(drop)
+            }
             Target::Inline(connection) => connection.execute_raw(sql),
             Target::Server(session) => session.execute_raw(sql.to_owned()).await,
         }
@@ -226,7 +235,7 @@ impl Connection<'_> {
     /// On a cluster, renews the lease of the writer node, for callers that manage transactions by themselves.
     pub(super) async fn claim_writer_node(&mut self) -> Result<(), sqlx::Error> {
         match &mut self.target {
-            Target::Sqlite(_) | Target::Inline(_) => Ok(()),
+            Target::Sqlite(..) | Target::Inline(_) => Ok(()),
             Target::Server(session) => session.claim_writer_node().await,
         }
     }
@@ -245,7 +254,7 @@ impl Connection<'_> {
             #[cfg(test)]
             self.sent.extend(all.iter().map(|command| command.text().to_owned()));
             let mut outputs = match &mut self.target {
-                Target::Sqlite(connection) => run_sqlite(connection, all).await?,
+                Target::Sqlite(connection, is_busy) => request(is_busy, Box::pin(run_sqlite(connection, all))).await?,
                 Target::Inline(connection) => connection.run(&all)?,
                 Target::Server(session) => session.run(all).await?,
             };
@@ -259,6 +268,14 @@ impl Connection<'_> {
             Ok(outputs)
         })
     }
+}
+
+/// Awaits the `response` of an SQLite connection's thread, and sets `is_busy` meanwhile.
+async fn request<T>(is_busy: &mut Option<&mut bool>, response: BoxFuture<'_, T>) -> T {
+    is_busy.iter_mut().for_each(|is_busy| **is_busy = true);
+    let response = env::threaded(response).await;
+    is_busy.iter_mut().for_each(|is_busy| **is_busy = false);
+    response
 }
 
 /// Executes `commands` as a few scripts.

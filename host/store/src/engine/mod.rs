@@ -75,6 +75,7 @@ mod translate;
 mod cluster;
 mod driver;
 pub(super) mod file_identity;
+mod file_pool;
 pub(super) mod inline;
 pub(super) mod migrations;
 mod node;

@@ -4,13 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_platform::env;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::timeout_at;
 
 use crate::gauges::{Level, LevelGuard};
 
 /// Limits the connections that one kind of read can hold, and reports their use.
 pub(super) struct Quota {
+    connections: u32,
     permits: Arc<Semaphore>,
     in_use: Level,
     waiting: Level,
@@ -21,8 +22,9 @@ pub(super) type QuotaPermit = (OwnedSemaphorePermit, LevelGuard);
 
 impl Quota {
     pub(super) fn new(pool: &'static str, connections: u32) -> Self {
-        let permits = Arc::new(Semaphore::new(connections.max(1) as usize));
-        Self { permits, in_use: Level::in_use(pool, connections), waiting: Level::waiting(pool) }
+        let connections = connections.max(1);
+        let permits = Arc::new(Semaphore::new(connections as usize));
+        Self { connections, permits, in_use: Level::in_use(pool, connections), waiting: Level::waiting(pool) }
     }
 
     pub(super) async fn acquire(&self, timeout: Duration) -> Result<QuotaPermit, sqlx::Error> {
@@ -30,5 +32,10 @@ impl Quota {
         let permit = timeout_at(env::deadline(timeout), Arc::clone(&self.permits).acquire_owned()).await;
         let permit = permit.map_err(|_| sqlx::Error::PoolTimedOut)?.expect("the semaphore is never closed");
         Ok((permit, self.in_use.raise(1)))
+    }
+
+    /// Waits until no connection is in use, and keeps it so until the result is dropped.
+    pub(super) async fn acquire_all(&self) -> SemaphorePermit<'_> {
+        self.permits.acquire_many(self.connections).await.expect("the semaphore is never closed")
     }
 }

@@ -1,6 +1,6 @@
 //! Connection pool for reads outside write transactions.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -8,20 +8,19 @@ use std::time::Duration;
 use forebay_platform::env::{self, Env};
 use forebay_platform::semaphore::FairPermit;
 use parking_lot::{Mutex, RwLock};
-use sqlx::pool::PoolConnection;
-use sqlx::sqlite::SqlitePoolOptions;
-use sqlx::{Sqlite, SqlitePool};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout};
 
 use super::connection::Connection;
 use super::dialect::Engine;
 use super::errors::{self, Class};
 use super::file_identity::FileIdentity;
+use super::file_pool::{FilePool, PooledFile};
 use super::primary::Primary;
-use super::quota::{Quota, QuotaPermit};
-use super::schema;
+use super::quota::Quota;
 use super::server::Server;
 use super::session::{Session, SessionOptions};
+use crate::gauges::LevelGuard;
 
 /// Age at which a server connection is replaced, so that the pool spreads over the servers of a TiDB cluster.
 const SESSION_LIFETIME: Duration = Duration::from_secs(30 * 60);
@@ -57,10 +56,7 @@ struct WaitCounters {
 
 enum Pool {
     /// SQLite pool, replaced whenever the writer reconnects to a different file.
-    File {
-        path: PathBuf,
-        current: RwLock<(FileIdentity, SqlitePool)>,
-    },
+    File(RwLock<Arc<FilePool>>),
     Server(Arc<SessionPool>),
 }
 
@@ -73,7 +69,7 @@ struct SessionPool {
 }
 
 impl SessionPool {
-    async fn acquire(self: &Arc<Self>) -> Result<PooledSession, sqlx::Error> {
+    async fn acquire(self: &Arc<Self>, permit: OwnedSemaphorePermit) -> Result<PooledSession, sqlx::Error> {
         if self.closed.load(Ordering::Relaxed) {
             return Err(sqlx::Error::PoolClosed);
         }
@@ -83,7 +79,7 @@ impl SessionPool {
             Some(idle) => idle,
             None => (Session::connect(Arc::clone(&self.options)).await?, env::deadline(SESSION_LIFETIME)),
         };
-        Ok(PooledSession { session: Some(session), expires_at, pool: Arc::clone(self) })
+        Ok(PooledSession { session: Some(session), expires_at, pool: Arc::clone(self), _permit: permit })
     }
 
     async fn close(&self) {
@@ -99,6 +95,7 @@ struct PooledSession {
     session: Option<Session>,
     expires_at: Instant,
     pool: Arc<SessionPool>,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Drop for PooledSession {
@@ -117,12 +114,12 @@ impl Drop for PooledSession {
 /// A pooled connection. Returns to the pool on drop, unless a request to a server was cancelled.
 pub(crate) struct ReadConnection {
     connection: PooledConnection,
-    _permit: QuotaPermit,
+    _in_use: LevelGuard,
     _turn: Option<FairPermit>,
 }
 
 enum PooledConnection {
-    File(PoolConnection<Sqlite>),
+    File(PooledFile),
     Server(PooledSession),
 }
 
@@ -134,7 +131,7 @@ impl ReadConnection {
 
     pub(crate) fn connection(&mut self) -> Connection<'_> {
         match &mut self.connection {
-            PooledConnection::File(connection) => Connection::sqlite(connection),
+            PooledConnection::File(pooled) => pooled.connection(),
             PooledConnection::Server(pooled) => pooled.session.as_mut().expect("only taken on drop").connection(),
         }
     }
@@ -143,8 +140,7 @@ impl ReadConnection {
 impl ReadPool {
     pub(crate) fn for_file(path: PathBuf, connections: u32, timeout: Duration, env: Env) -> std::io::Result<Self> {
         let file = FileIdentity::from_path(&path)?;
-        let current = RwLock::new((file, file_pool(&path, connections, timeout)));
-        Ok(Self::new(Pool::File { path, current }, connections, timeout, env))
+        Ok(Self::new(Pool::File(RwLock::new(FilePool::new(path, file))), connections, timeout, env))
     }
 
     pub(crate) fn for_server(server: &Arc<Server>, connections: u32, timeout: Duration, env: Env) -> Self {
@@ -175,7 +171,7 @@ impl ReadPool {
     /// Returns the pool's engine.
     pub(crate) fn engine(&self) -> Engine {
         match &self.pool {
-            Pool::File { .. } => Engine::Sqlite,
+            Pool::File(_) => Engine::Sqlite,
             Pool::Server(pool) => pool.options.engine,
         }
     }
@@ -201,8 +197,8 @@ impl ReadPool {
     async fn acquire_within(&self, quota: &Quota) -> Result<ReadConnection, sqlx::Error> {
         // If no server answers, the queue is full of reads that are trying to connect.
         let cause = |full| self.connection_problem().unwrap_or(full);
-        let permit = quota.acquire(self.timeout).await.map_err(cause)?;
-        Ok(ReadConnection { connection: self.acquire_inner().await?, _permit: permit, _turn: None })
+        let (permit, in_use) = quota.acquire(self.timeout).await.map_err(cause)?;
+        Ok(ReadConnection { connection: self.acquire_inner(permit).await?, _in_use: in_use, _turn: None })
     }
 
     fn connection_problem(&self) -> Option<sqlx::Error> {
@@ -217,15 +213,16 @@ impl ReadPool {
         }
     }
 
-    async fn acquire_inner(&self) -> Result<PooledConnection, sqlx::Error> {
+    async fn acquire_inner(&self, permit: OwnedSemaphorePermit) -> Result<PooledConnection, sqlx::Error> {
         match &self.pool {
-            Pool::File { current, .. } => {
-                let pool = current.read().1.clone();
-                Ok(PooledConnection::File(pool.acquire().await?))
+            Pool::File(current) => {
+                let pool = Arc::clone(&current.read());
+                let pooled = timeout(self.timeout, pool.acquire(permit)).await;
+                Ok(PooledConnection::File(pooled.map_err(|_| sqlx::Error::PoolTimedOut)??))
             }
             Pool::Server(pool) => {
                 let timed_out = || errors::detected(Class::Unavailable, "connecting to the database timed out".into());
-                let session = timeout(self.timeout, pool.acquire()).await;
+                let session = timeout(self.timeout, pool.acquire(permit)).await;
                 let session = session.map_err(|_| self.connection_problem().unwrap_or_else(timed_out))??;
                 Ok(PooledConnection::Server(session))
             }
@@ -247,31 +244,22 @@ impl ReadPool {
 
     /// Replaces the pool if the writer has reconnected to a different file.
     pub(crate) fn reopen_if_changed(&self, file: &FileIdentity) {
-        let Pool::File { path, current } = &self.pool else { return };
+        let Pool::File(current) = &self.pool else { return };
         let mut current = current.write();
-        if current.0 != *file {
-            *current = (*file, file_pool(path, self.connections, self.timeout));
+        if current.identity != *file {
+            *current = FilePool::new(current.path.clone(), *file);
         }
     }
 
     pub(crate) async fn close(&self) {
         match &self.pool {
-            Pool::File { current, .. } => {
-                let pool = current.read().1.clone();
+            Pool::File(current) => {
+                // The writer's last checkpoint needs the file to itself.
+                let _permits = (self.queries.acquire_all().await, self.reserved.acquire_all().await);
+                let pool = Arc::clone(&current.read());
                 pool.close().await;
             }
             Pool::Server(pool) => pool.close().await,
         }
     }
-}
-
-fn file_pool(path: &Path, connections: u32, timeout: Duration) -> SqlitePool {
-    SqlitePoolOptions::new()
-        .max_connections(connections + RESERVED_CONNECTIONS)
-        .acquire_timeout(timeout)
-        // Connections to a local file do not go stale.
-        .test_before_acquire(false)
-        .idle_timeout(None)
-        .max_lifetime(None)
-        .connect_lazy_with(schema::read_options(path))
 }

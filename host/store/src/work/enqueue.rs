@@ -11,6 +11,7 @@ use forebay_core::model::signal::SignalAddress;
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
+use forebay_platform::env;
 
 use crate::StoreError;
 use crate::body::EncodedBody;
@@ -180,7 +181,7 @@ impl EncodedWebhook {
         if webhook.bytes() <= INLINE_ENCODING_BYTES_MAX {
             return Ok(Self::new(webhook));
         }
-        let encoded = tokio::task::spawn_blocking(|| Self::new(webhook)).await;
+        let encoded = env::spawn_blocking(|| Self::new(webhook)).await;
         encoded.map_err(|error| StoreError::Unavailable(format!("failed to compress a webhook: {error}")))
     }
 }

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use forebay_platform::env;
 use sqlx::sqlite::SqliteConnection;
 
 use super::class::WriteClass;
@@ -32,7 +33,8 @@ impl Connector {
     pub(crate) async fn connect(&self, shards: u16, read_pool: &ReadPool) -> Result<WriterConnection, sqlx::Error> {
         match self {
             Connector::File(path) => {
-                let conn = WriterConnection::for_file(schema::reconnect(path, shards).await?, path).await?;
+                let open = async { WriterConnection::for_file(schema::reconnect(path, shards).await?, path).await };
+                let conn = env::threaded(Box::pin(open)).await?;
                 if let Database::File { file, .. } = &conn.database {
                     read_pool.reopen_if_changed(file);
                 }

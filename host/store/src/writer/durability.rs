@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use forebay_core::model::ids::WorkItemId;
-use forebay_platform::env::{Clock, spawn_thread};
+use forebay_platform::env::{Clock, Driver, spawn_thread};
 use metrics::{Histogram, Unit, describe_histogram, histogram};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
@@ -241,7 +241,7 @@ impl Durability {
             #[cfg(any(test, feature = "test-util"))]
             faults,
         };
-        spawn_thread("store-sync", async move {
+        spawn_thread("store-sync", Driver::OwnTimers, async move {
             thread.run(receiver).await;
             // The receiver may have been dropped.
             let _ = stopped_tx.send(());

@@ -228,7 +228,7 @@ impl Task {
 /// Starts the writer thread. It holds `closing` until every task has exited and released the data directory.
 pub(super) fn start(tasks: Vec<(Task, Arc<Mutex<Inbox>>)>, closing: watch::Receiver<bool>) -> std::io::Result<()> {
     let tasks: FuturesUnordered<_> = tasks.into_iter().map(|(task, inbox)| task.run(inbox, closing.clone())).collect();
-    spawn_thread("store-writer", tasks.collect())
+    spawn_thread("store-writer", env::Driver::Own, tasks.collect())
 }
 
 /// Waits for the next group. Returns `None` once the writer is closing and the inbox is empty.

@@ -116,7 +116,7 @@ async fn run(path: PathBuf, trigger: Arc<Notify>, restart: Arc<AtomicBool>, alar
         if !is_triggered && alarm_at.is_none() {
             continue;
         }
-        match run_passive(&path).await {
+        match env::threaded(run_passive(&path)).await {
             Ok(status) => restart.store(status.should_restart(), Ordering::Relaxed),
             Err(error) => tracing::warn!(%error, "WAL checkpoint failed"),
         }

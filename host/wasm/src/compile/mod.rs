@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_platform::env::Env;
+use forebay_platform::env::{self, Env};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
@@ -161,6 +161,6 @@ fn compile_error(error: wasmtime::Error) -> LoadError {
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, LoadError> + Send + 'static,
 ) -> Result<T, GenerationError> {
-    let result = tokio::task::spawn_blocking(work).await;
+    let result = env::spawn_blocking(work).await;
     Ok(result.map_err(|error| LoadError(format!("failed to load the component: {error}")))??)
 }

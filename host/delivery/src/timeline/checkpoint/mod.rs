@@ -36,7 +36,7 @@ use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 pub(super) use error::{CheckpointError, CheckpointRejection};
-use forebay_platform::env::Env;
+use forebay_platform::env::{self, Env};
 use forebay_store::{CheckpointRow, ShardId, ShardLease, Store, StoreError};
 use futures_util::TryStreamExt as _;
 pub(super) use limiter::describe;
@@ -216,17 +216,9 @@ impl Checkpoints {
         snapshot: IndexSnapshot,
     ) -> Result<CreatedCheckpoint, CheckpointError> {
         let IndexSnapshot { dir, state, mut files } = snapshot;
-        let existing = self.list(lease.shard).await?;
+        let existing = env::threaded(self.list(lease.shard)).await?;
         let reusable = self.reusable_files(&lease, &existing).await?;
-        let mut uploaded_bytes = 0;
-        for file in &mut files {
-            if let Some(epoch) = reusable.get(&file.sha256) {
-                file.epoch = *epoch;
-            } else {
-                self.upload(&self.file_path(lease.shard, file.epoch, &file.sha256), &dir.join(&file.name)).await?;
-                uploaded_bytes += file.bytes;
-            }
-        }
+        let uploaded_bytes = env::threaded(self.upload_files(lease.shard, &dir, &mut files, &reusable)).await?;
         let manifest = Manifest {
             format: manifest::FORMAT,
             store: self.root.clone(),
@@ -240,7 +232,7 @@ impl Checkpoints {
         let document = manifest.encode();
         let digest = manifest::digest(&document);
         let path = self.manifest_path(lease.shard, lease.epoch, number);
-        self.limiter.run(Purpose::Backup, self.objects.put(&path, PutPayload::from(document))).await?;
+        env::threaded(self.limiter.run(Purpose::Backup, self.objects.put(&path, PutPayload::from(document)))).await?;
         let row = CheckpointRow {
             shard: lease.shard,
             epoch: lease.epoch,
@@ -252,7 +244,7 @@ impl Checkpoints {
         };
         let retained =
             self.store.record_checkpoint(lease, row.clone(), self.retained).await?.ok_or(CheckpointError::Fenced)?;
-        self.clean_up(&lease, &retained, &existing).await;
+        env::threaded(self.clean_up(&lease, &retained, &existing)).await;
         Ok(CreatedCheckpoint { row, uploaded_bytes })
     }
 
@@ -266,12 +258,34 @@ impl Checkpoints {
             return Ok(HashMap::new());
         };
         // Nothing can be reused if the manifest is unreadable or in another host's directory.
-        let Ok(manifest) = self.fetch_manifest(&newest, Purpose::Backup).await else { return Ok(HashMap::new()) };
+        let Ok(manifest) = env::threaded(self.fetch_manifest(&newest, Purpose::Backup)).await else {
+            return Ok(HashMap::new());
+        };
         let exists = |file: &ManifestFile| {
             let path = self.file_path(lease.shard, file.epoch, &file.sha256);
             existing.get(&path) == Some(&file.bytes)
         };
         Ok(manifest.files.iter().filter(|file| exists(file)).map(|file| (file.sha256.clone(), file.epoch)).collect())
+    }
+
+    /// Uploads those `files` in `dir` that are not `reusable`, and returns their total size.
+    async fn upload_files(
+        &self,
+        shard: ShardId,
+        dir: &Path,
+        files: &mut [ManifestFile],
+        reusable: &HashMap<String, u64>,
+    ) -> Result<u64, CheckpointError> {
+        let mut uploaded_bytes = 0;
+        for file in files {
+            if let Some(epoch) = reusable.get(&file.sha256) {
+                file.epoch = *epoch;
+            } else {
+                self.upload(&self.file_path(shard, file.epoch, &file.sha256), &dir.join(&file.name)).await?;
+                uploaded_bytes += file.bytes;
+            }
+        }
+        Ok(uploaded_bytes)
     }
 
     async fn upload(&self, object: &ObjectPath, path: &Path) -> Result<(), CheckpointError> {
@@ -337,7 +351,7 @@ impl Checkpoints {
     /// Downloads and verifies a checkpoint, then moves it to `path`. Never leaves a partial download there.
     pub(super) async fn fetch(&self, row: &CheckpointRow, path: &Path) -> Result<(), CheckpointRejection> {
         let download_dir = path.with_extension("download");
-        let download = self.fetch_into(row, &download_dir).await;
+        let download = env::threaded(self.fetch_into(row, &download_dir)).await;
         let result = match download {
             Ok(()) => install(&download_dir, path).map_err(CheckpointRejection::from),
             Err(rejection) => Err(rejection),
@@ -415,7 +429,7 @@ async fn take_snapshot(
     epoch: u64,
     stop: CancellationToken,
 ) -> Result<IndexSnapshot, CheckpointError> {
-    let task = tokio::task::spawn_blocking(move || {
+    let task = env::spawn_blocking(move || {
         Database::destroy(&dir)?;
         let state = database.get(ColumnFamily::Meta, &keys::state(), ShardState::decode)?;
         let state = state.ok_or(IndexError::Corrupt { family: ColumnFamily::Meta })?;

@@ -12,6 +12,7 @@ async fn any_denied_address_rejects_the_connection() {
 
     // Simulate DNS rebinding between two attempts.
     let first = dialer.dial(vec![allowed]).await.unwrap();
+    let first = net::tcp(&first).unwrap();
     assert_eq!(first.peer_addr().unwrap(), allowed);
     assert!(matches!(dialer.dial(vec![denied]).await, Err(ConnectError::Denied(_))));
     for mixed in [vec![allowed, denied], vec![denied, allowed]] {
@@ -28,7 +29,7 @@ async fn addresses_are_tried_in_order() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let open = listener.local_addr().unwrap();
     let dialer = Dialer::new(Guard::new(&["127.0.0.0/8".to_owned()], &[]).unwrap(), None);
-    assert_eq!(dialer.dial(vec![closed, open]).await.unwrap().peer_addr().unwrap(), open);
+    assert_eq!(net::tcp(&dialer.dial(vec![closed, open]).await.unwrap()).unwrap().peer_addr().unwrap(), open);
     assert!(matches!(dialer.dial(vec![closed]).await, Err(ConnectError::Dial(_))));
     assert!(matches!(dialer.dial(vec![]).await, Err(ConnectError::NoAddress)));
 }

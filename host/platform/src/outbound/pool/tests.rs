@@ -52,7 +52,7 @@ fn abandoned_lookups_hold_only_their_tenants_share_of_threads() {
             }
         }
         get(&pool, &sink, "quiet", "quiet.example").await;
-        tokio::task::spawn_blocking(|| {}).await.unwrap();
+        crate::env::spawn_blocking(|| {}).await.unwrap();
     });
     drop((outage, pool, runtime));
     assert_eq!(lookups.iter().count(), 64 + 16 + 10 + 8 + 6);
