@@ -118,6 +118,11 @@ install: release ## Install a release binary into PREFIX/bin (PREFIX=~/.local)
 
 ### Long runs
 
+.PHONY: simulate
+simulate: NAMES := ledger lookup
+simulate: packs ## Run a host in a deterministic simulation: one seed (SEED=..), or many on all cores (MINUTES=10)
+	@tests/chaos/run simulate
+
 campaign: ## Search for rare faults for a given time (NAME=chaos MINUTES=10; without NAME, list the campaigns)
 
 .PHONY: bench

@@ -13,16 +13,17 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use serde_json::Value;
 
-use crate::cluster::{ADMIN_TOKEN, Cluster};
+use crate::driver::Driver;
 use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, within};
 
+pub(crate) const ADMIN_TOKEN: &str = "admin-token-of-the-chaos-driver";
 /// Shorter than many faults, so that an abandoned request can take effect after its retry.
 pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Each attempt that times out lengthens the next, up to this, so that requests also succeed on a slow machine.
 const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(20);
 
 pub(crate) struct Client<'a> {
-    pub(crate) cluster: &'a Cluster,
+    pub(crate) driver: &'a Driver,
     pub(crate) rng: StdRng,
 }
 
@@ -67,20 +68,20 @@ impl Client<'_> {
             authorize(&mut request)?;
         }
         let mut last = None;
-        let mut timeout = if self.cluster.campaign.has_faults() { ATTEMPT_TIMEOUT } else { ATTEMPT_TIMEOUT_MAX };
+        let mut timeout = if self.driver.campaign.has_faults() { ATTEMPT_TIMEOUT } else { ATTEMPT_TIMEOUT_MAX };
         let attempts = within(RECOVERY_TIMEOUT, async {
             loop {
-                let host = self.cluster.hosts.choose(&mut self.rng).context("no hosts")?.command();
+                let host = self.driver.hosts.choose(&mut self.rng).context("no hosts")?;
                 let address = if is_for_api { host.admin } else { host.intake };
                 let attempt = async { Connection::open(address).await?.send(request.clone()).await };
-                let rollbacks = self.cluster.rollbacks();
+                let rollbacks = self.driver.rollbacks();
                 let result = within(timeout, attempt).await;
                 if result.is_err() {
                     timeout = ATTEMPT_TIMEOUT_MAX.min(timeout * 3 / 2);
                 }
                 match result.flatten() {
                     // Nobody can tell which primary this response is about.
-                    result if self.cluster.rollbacks() != rollbacks => last = Some(result),
+                    result if self.driver.rollbacks() != rollbacks => last = Some(result),
                     Ok(response) if expected.contains(&response.status.as_u16()) => {
                         return Ok(Outcome { response, was_retried: last.is_some() });
                     }

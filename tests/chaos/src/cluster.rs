@@ -10,30 +10,31 @@ use anyhow::{Context, bail, ensure};
 use forebay_platform::env;
 use forebay_testkit::database::{self, DatabaseServer, Product, cluster as replicated};
 use forebay_testkit::deployment::{Deployment, TENANT, destination};
-use forebay_testkit::http::{self, Connection, HttpResponse};
+use forebay_testkit::http;
 use forebay_testkit::process::{HostCommand, HostProcess};
 use forebay_testkit::proxy::Proxy;
-use futures_util::future::join_all;
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::sync::Mutex;
 
-use crate::client::{ATTEMPT_TIMEOUT, authorize};
+use crate::client::ADMIN_TOKEN;
+use crate::driver::Listeners;
 use crate::failover::Replicas;
 use crate::history::{Campaign, Engine};
 use crate::machine::Machine;
 use crate::receiver::OPERATIONS;
 use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, Script, Setup, within};
 
-pub(crate) const ADMIN_TOKEN: &str = "admin-token-of-the-chaos-driver";
 /// Part of the line that a host logs when the database has lost commits.
 const REWIND_LOG: &str = "back in time";
 
 /// The key with which hosts that share a database encrypt credentials.
 const CREDENTIALS_KEY: &str = "the-credentials-key-of-the-chaos-driver";
 
-const SETTINGS: &str = r#"
-publish = { allow_networks = ["127.0.0.0/8"], tenant_networks = ["127.0.0.0/8"] }
+/// What the workload needs, besides its destinations.
+pub(crate) const SETTINGS: &str = r#"
+publish.allow_networks = ["127.0.0.0/8"]
+publish.tenant_networks = ["127.0.0.0/8"]
 forward.forwarded = { verify = "github", secret = "github", to = ["ordered"], order_by = "/stream" }
 "#;
 
@@ -58,7 +59,6 @@ pub(crate) const RETRIES: &str = "retry_initial_ms = 300\nretry_max_ms = 600";
 const RESIDENCY: [&str; 5] = ["", "memory.resident_mib = 0", "", "inbound.replay_percent = 50", ""];
 
 pub(crate) struct Cluster {
-    pub(crate) campaign: Campaign,
     pub(crate) hosts: Vec<Host>,
     /// A single server.
     pub(crate) database: Option<Database>,
@@ -145,7 +145,7 @@ impl Cluster {
         let count = if engine == Engine::Sqlite { 1 } else { setup.options.hosts.get() };
         let template = Template { campaign, binary: &setup.options.binary, packs, settings, dir };
         let hosts = (0..count).map(|index| Host::start(&template, index, &urls(index))).collect::<Result<_, _>>()?;
-        Ok(Self { campaign, hosts, database, replicas: nodes.map(Replicas::new) })
+        Ok(Self { hosts, database, replicas: nodes.map(Replicas::new) })
     }
 
     /// Executes `sql` on a single server or on SQLite. Returns the first column of the result.
@@ -154,7 +154,7 @@ impl Cluster {
             Some(database) => database.url.clone(),
             None => format!("sqlite://{}/forebay.sqlite", self.hosts[0].command().data.display()),
         };
-        tokio::task::spawn_blocking(move || database::query(&url, &sql).context(sql)).await?
+        env::spawn_blocking(move || database::query(&url, &sql).context(sql)).await?
     }
 
     /// Executes a query whose result is one number.
@@ -163,41 +163,11 @@ impl Cluster {
         rows.first().and_then(|row| row.parse().ok()).with_context(|| format!("{sql} returned {rows:?}"))
     }
 
-    /// Returns the number of failovers that have lost commits.
-    pub(crate) fn rollbacks(&self) -> usize {
-        self.replicas.as_ref().map_or(0, |replicas| replicas.rollbacks.load(Ordering::Relaxed))
-    }
-
-    /// Returns whether `/readyz` succeeds on every host.
-    pub(crate) async fn is_ready(&self) -> bool {
-        let probes = self.hosts.iter().map(|host| within(ATTEMPT_TIMEOUT, http::get(host.command().admin, "/readyz")));
-        join_all(probes).await.into_iter().all(|probe| probe.flatten().is_ok_and(|response| response.status == 200))
-    }
-
     /// Waits until every host serves webhooks. Its shards and leases may still be recovering.
     pub(crate) async fn wait_until_serving(&self) -> anyhow::Result<()> {
         for (index, host) in self.hosts.iter().enumerate() {
             let serving = within(RECOVERY_TIMEOUT, host.wait_until_serving()).await.flatten();
             serving.with_context(|| format!("host {index} does not serve webhooks"))?;
-        }
-        Ok(())
-    }
-
-    /// Waits until `/readyz` succeeds on every host.
-    pub(crate) async fn wait_until_ready(&self) -> anyhow::Result<()> {
-        for (index, host) in self.hosts.iter().enumerate() {
-            let mut reasons = None;
-            let ready = within(RECOVERY_TIMEOUT, async {
-                loop {
-                    let response = host.get("/readyz").await?;
-                    if response.status.is_success() {
-                        return Ok(());
-                    }
-                    reasons = Some(response.body);
-                    env::sleep(POLL_INTERVAL).await;
-                }
-            });
-            ready.await.flatten().with_context(|| format!("host {index} is not ready: {reasons:?}"))?;
         }
         Ok(())
     }
@@ -272,16 +242,15 @@ impl Host {
         self.launcher.spawn(&HostCommand { binary: binary.to_owned(), ..self.command().clone() })
     }
 
-    /// Sends a request with the admin token to the admin listener.
-    async fn get(&self, path: &str) -> anyhow::Result<HttpResponse> {
-        let mut request = ::http::Request::get(path).header("host", "localhost").body(Default::default())?;
-        authorize(&mut request)?;
-        Connection::open(self.command().admin).await?.send(request).await
+    pub(crate) fn listeners(&self) -> Listeners {
+        Listeners { intake: self.command().intake, admin: self.command().admin }
     }
 
     pub(crate) async fn metrics(&self) -> anyhow::Result<Metrics> {
-        let response =
-            within(RECOVERY_TIMEOUT, self.get("/metrics")).await.flatten().context("scraping the metrics")?;
+        let response = within(RECOVERY_TIMEOUT, self.listeners().get("/metrics"))
+            .await
+            .flatten()
+            .context("scraping the metrics")?;
         ensure!(response.status == 200, "scraping the metrics: {response:?}");
         Ok(Metrics(String::from_utf8(response.body.into())?))
     }

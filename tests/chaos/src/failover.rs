@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -11,8 +10,9 @@ use forebay_testkit::database::Product;
 use forebay_testkit::database::cluster::{Cluster, Replication, Topology};
 use parking_lot::Mutex;
 
+use crate::driver::Row;
 use crate::faults::{Evidence, counted};
-use crate::history::{Entry, FaultKind, Loss, OperationId, Receipt, Record};
+use crate::history::{Entry, FaultKind};
 use crate::run::Run;
 use crate::within;
 
@@ -28,26 +28,11 @@ pub(crate) struct Replicas {
     cluster: Arc<Mutex<Cluster>>,
     /// The node that the latest fault has left dead or stale.
     detached: Mutex<Option<usize>>,
-    /// The ID of the event or message of each acknowledged operation.
-    pub(crate) rows: Mutex<HashMap<OperationId, String>>,
-    pub(crate) rollbacks: AtomicUsize,
-}
-
-/// An event or message on the standby. An event counts as cancelled if its run is, and has no due time.
-#[derive(Default)]
-struct Row {
-    is_cancelled: bool,
-    due: i64,
 }
 
 impl Replicas {
     pub(crate) fn new(cluster: Cluster) -> Self {
-        Self {
-            cluster: Arc::new(Mutex::new(cluster)),
-            detached: Mutex::default(),
-            rows: Mutex::default(),
-            rollbacks: 0.into(),
-        }
+        Self { cluster: Arc::new(Mutex::new(cluster)), detached: Mutex::default() }
     }
 
     /// Makes the cluster whole for the next fault.
@@ -100,7 +85,7 @@ impl Replicas {
 
     /// Fails over to a standby that lacks acknowledged commits, and records what it lacks.
     pub(crate) async fn fail_over_asynchronously(&self, run: &Run, duration: Duration) -> anyhow::Result<Evidence> {
-        let history = &run.history;
+        let history = &run.driver.history;
         let start = history.position();
         history.record(Entry::CuttingReplication {});
         self.with(|cluster| cluster.cut_replication()).await?;
@@ -116,13 +101,10 @@ impl Replicas {
         self.kill(Cluster::primary).await?;
         while within(SILENCE, history.wait_for(history.position(), Entry::is_traffic)).await.is_ok() {}
         let standby = self.with(read_standby).await?;
-        let loss = self.compare(&history.since(start), &standby);
-        let evidence = counted(loss.operations.len() as u64, "acknowledged operations are not on the new primary");
-        history.record(Entry::RolledBack(loss));
-        self.rollbacks.fetch_add(1, Ordering::Relaxed);
+        let lost = run.driver.roll_back(start, &standby);
         drop(undisturbed);
         self.promote().await?;
-        Ok(evidence)
+        Ok(counted(lost as u64, "acknowledged operations are not on the new primary"))
     }
 
     /// Kills the node that hosts write to, or another one.
@@ -142,36 +124,6 @@ impl Replicas {
             env::sleep(5 * crate::POLL_INTERVAL).await;
         }
         Ok(Some(format!("the cluster has expelled node {node}")))
-    }
-
-    /// Returns what `records` report as committed, and `standby` does not have.
-    fn compare(&self, records: &[Record], standby: &HashMap<String, Row>) -> Loss {
-        let rows = self.rows.lock();
-        let row = |id| rows.get(id).and_then(|row| standby.get(row));
-        let has_message = |receipt: &Receipt| match receipt.key.find("msg_") {
-            Some(start) => standby.contains_key(&receipt.key[start..]),
-            // The key is the one that the client chose.
-            None => rows.get(&receipt.effect.id).is_some_and(|row| standby.contains_key(row)),
-        };
-        let mut loss = Loss::default();
-        for record in records {
-            match &record.entry {
-                Entry::Acknowledged(id) if row(id).is_none() => _ = loss.operations.insert(id.clone()),
-                Entry::Cancelled { id, .. } | Entry::RunCancelled(id)
-                    if row(id).is_none_or(|row| !row.is_cancelled) =>
-                {
-                    loss.changes.insert(id.clone());
-                }
-                Entry::Postponed { id, due } if row(id).is_none_or(|row| row.due < *due) => {
-                    loss.changes.insert(id.clone());
-                }
-                Entry::Received(receipt) if !has_message(receipt) => {
-                    loss.keys.insert(receipt.key.clone());
-                }
-                _ => {}
-            }
-        }
-        loss
     }
 
     async fn kill(&self, select: fn(&Cluster) -> usize) -> anyhow::Result<usize> {
@@ -194,7 +146,7 @@ impl Replicas {
         action: impl FnOnce(&mut Cluster) -> anyhow::Result<T> + Send + 'static,
     ) -> anyhow::Result<T> {
         let cluster = Arc::clone(&self.cluster);
-        tokio::task::spawn_blocking(move || action(&mut cluster.lock())).await?
+        env::spawn_blocking(move || action(&mut cluster.lock())).await?
     }
 }
 

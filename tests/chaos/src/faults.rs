@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use forebay_platform::env;
 use forebay_testkit::database::DatabaseServer;
 use forebay_testkit::hostile::{Attack, HostileTenant};
@@ -20,10 +20,12 @@ use rustix::process::Signal;
 use serde_json::json;
 use tokio::sync::OwnedMutexGuard;
 
-use crate::client::{Client, api};
-use crate::cluster::{ADMIN_TOKEN, Database, Host, Process};
+use crate::client::{ADMIN_TOKEN, Client, api};
+use crate::cluster::{Database, Host, Process};
+use crate::driver::Driver;
 use crate::history::{Engine, Entry, Fault, FaultKind};
 use crate::machine::Machine;
+use crate::receiver::Behaviour;
 use crate::run::Run;
 use crate::{POLL_INTERVAL, within};
 
@@ -138,10 +140,10 @@ pub(crate) async fn inject(run: &Run, fault: Fault) -> anyhow::Result<()> {
     // The load is light, so wait for a moment at which something is in flight. A run goes through its steps within
     // milliseconds, so half of the faults aim at that.
     let moment = if fault.delay_ms.is_multiple_of(2) { Entry::is_step } else { Entry::is_traffic };
-    let _ = within(3 * POLL_INTERVAL, run.history.wait_for(run.history.position(), moment)).await;
-    run.history.record(Entry::FaultStarted(fault));
+    let _ = within(3 * POLL_INTERVAL, run.driver.history.wait_for(run.driver.history.position(), moment)).await;
+    run.driver.history.record(Entry::FaultStarted(fault));
     let evidence = within(FAULT_TIMEOUT, apply(run, fault)).await.flatten().with_context(|| format!("{fault:?}"))?;
-    run.history.record(Entry::FaultEnded { fault, evidence });
+    run.driver.history.record(Entry::FaultEnded { fault, evidence });
     Ok(())
 }
 
@@ -154,8 +156,8 @@ async fn apply(run: &Run, fault: Fault) -> anyhow::Result<Evidence> {
         FaultKind::Pause => pause(host, duration).await,
         FaultKind::FullDisk => fill_disk(&host.machine, duration).await,
         FaultKind::ClockStep => step_clock(&host.machine, fault.step_ms, duration).await,
-        FaultKind::Rollout => roll_out(run).await,
-        FaultKind::ReceiverOutage => Ok(fail_receiver(run, duration).await),
+        FaultKind::Rollout => roll_out(&run.driver).await,
+        FaultKind::ReceiverOutage => Ok(disturb_receiver(&run.driver, Behaviour::FAILING, duration).await),
         FaultKind::Partition => Ok(partition(&host.proxies.lock().await, duration).await),
         FaultKind::UnconfirmedCommit => Ok(drop_commit_response(&host.proxies.lock().await).await),
         FaultKind::DatabaseCrash => crash_database(Arc::clone(&database()?.server).lock_owned().await).await,
@@ -170,6 +172,7 @@ async fn apply(run: &Run, fault: Fault) -> anyhow::Result<Evidence> {
         FaultKind::SynchronousFailover => replicas()?.fail_over_synchronously(duration).await,
         FaultKind::AsynchronousFailover => replicas()?.fail_over_asynchronously(run, duration).await,
         FaultKind::WriterLoss | FaultKind::NodeLoss => replicas()?.lose_node(fault.kind).await,
+        kind => bail!("only the simulation injects {kind:?}"),
     }
 }
 
@@ -219,19 +222,20 @@ async fn step_clock(machine: &Machine, step_ms: i64, duration: Duration) -> anyh
 }
 
 /// Installs and activates a new generation. Other faults may interrupt that.
-async fn roll_out(run: &Run) -> anyhow::Result<Evidence> {
-    let Ok(active) = within(TRAFFIC_TIMEOUT, install_again(run, &run.pack)).await else { return Ok(None) };
+pub(crate) async fn roll_out(driver: &Driver) -> anyhow::Result<Evidence> {
+    let Ok(active) = within(TRAFFIC_TIMEOUT, install_again(driver, &driver.pack)).await else { return Ok(None) };
     let active = active?;
-    Ok((run.generation.fetch_max(active, Ordering::Relaxed) < active).then(|| format!("generation {active} is active")))
+    Ok((driver.generation.fetch_max(active, Ordering::Relaxed) < active)
+        .then(|| format!("generation {active} is active")))
 }
 
 /// Installs and activates a pack file as a new generation. Returns the number of the active one.
-pub(crate) async fn install_again(run: &Run, pack: &[u8]) -> anyhow::Result<u64> {
-    let nonce = run.history.position() as u64;
+pub(crate) async fn install_again(driver: &Driver, pack: &[u8]) -> anyhow::Result<u64> {
+    let nonce = driver.history.position() as u64;
     let file = with_new_digest(pack, nonce)?;
     let request = Request::post("/api/v1/packs?activate=true").header("host", "localhost");
     let request = request.header("content-type", "application/octet-stream").body(file.into())?;
-    let mut client = Client { cluster: &run.cluster, rng: StdRng::seed_from_u64(nonce) };
+    let mut client = Client { driver, rng: StdRng::seed_from_u64(nonce) };
     let installed = client.call(request, &[200, 201]).await?.response.json()?;
     installed["activation"]["active"].as_u64().context("no active generation")
 }
@@ -246,13 +250,15 @@ fn with_new_digest(pack: &[u8], nonce: u64) -> anyhow::Result<Vec<u8>> {
     Ok(zstd::bulk::compress(&[header.as_bytes(), rest].concat(), 1)?)
 }
 
-async fn fail_receiver(run: &Run, duration: Duration) -> Evidence {
-    run.receiver.is_down.store(true, Ordering::Relaxed);
-    let start = run.history.position();
+/// Makes the receiver treat every request as `behaviour` says.
+pub(crate) async fn disturb_receiver(driver: &Driver, behaviour: Behaviour, duration: Duration) -> Evidence {
+    *driver.receiver.behaviour.lock() = behaviour;
+    let start = driver.history.position();
     env::sleep(duration).await;
-    let failed = run.history.since(start).iter().filter(|record| matches!(record.entry, Entry::Received(_))).count();
-    run.receiver.is_down.store(false, Ordering::Relaxed);
-    counted(failed as u64, "requests failed")
+    *driver.receiver.behaviour.lock() = Behaviour::NORMAL;
+    let received =
+        driver.history.since(start).iter().filter(|record| matches!(record.entry, Entry::Received(_))).count();
+    counted(received as u64, "requests arrived")
 }
 
 /// Waits until another fault has kept the host from starting.
@@ -267,8 +273,8 @@ async fn failed_start(host: &Host) -> anyhow::Result<()> {
 async fn attack(run: &Run, host: &Host, duration: Duration) -> anyhow::Result<Evidence> {
     let (intake, admin) = (host.command().intake, host.command().admin);
     let target = Target { intake, admin, admin_token: Some(ADMIN_TOKEN.to_owned()), route: "ledger".to_owned() };
-    let nonce = run.history.position() as u64;
-    let mut client = Client { cluster: &run.cluster, rng: StdRng::seed_from_u64(nonce) };
+    let nonce = run.driver.history.position() as u64;
+    let mut client = Client { driver: &run.driver, rng: StdRng::seed_from_u64(nonce) };
     for attempt in 0..ATTACK_ATTEMPTS {
         let name = format!("{HOSTILE_PREFIX}{nonce}-{attempt}");
         let start = within(ATTACK_TIMEOUT, async {
@@ -314,7 +320,7 @@ async fn crash_database(mut server: OwnedMutexGuard<DatabaseServer>) -> anyhow::
         server.kill_and_restart()?;
         Ok(server.log()?[start..].lines().find(|line| line.contains("recovery")).map(str::to_owned))
     };
-    tokio::task::spawn_blocking(crash).await?
+    env::spawn_blocking(crash).await?
 }
 
 async fn fill_database_disk(database: &Database, duration: Duration) -> anyhow::Result<Evidence> {

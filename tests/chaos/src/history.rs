@@ -42,11 +42,13 @@ pub(crate) enum Campaign {
     Soak,
     /// They are replaced by another binary, and back.
     Upgrade,
+    /// One host suffers the faults that a seed has chosen, on a simulated machine.
+    Simulation,
 }
 
 impl Campaign {
     pub(crate) fn has_faults(self) -> bool {
-        self == Self::Chaos
+        matches!(self, Self::Chaos | Self::Simulation)
     }
 }
 
@@ -84,6 +86,10 @@ pub(crate) enum Entry {
     CancellingRun(OperationId),
     /// A host acknowledged the cancellation of a run.
     RunCancelled(OperationId),
+    /// The replay of a finished run is about to be requested.
+    Replaying(OperationId),
+    /// A host acknowledged a replay.
+    Replayed(OperationId),
     /// A host acknowledged a later due time.
     Postponed {
         id: OperationId,
@@ -93,6 +99,10 @@ pub(crate) enum Entry {
     NotFound(OperationId),
     /// A request reached the receiver.
     Received(Receipt),
+    /// The receiver got a batch read for the events with these IDs.
+    Read {
+        events: Vec<String>,
+    },
     /// The receiver got the operational event that the database went back in time.
     RewindReported {
         key: String,
@@ -113,6 +123,10 @@ pub(crate) enum Entry {
     },
     /// A host exited, panicked, failed to recover or responded in a way that no fault excuses.
     Malfunction(String),
+    /// A simulated host used more of a resource than its limit allows.
+    OverLimit(String),
+    /// Something left a simulated host while its cause was not yet on the disk.
+    NotDurable(String),
     /// All faults were healed, and the driver waited for everything that was acknowledged before `since`.
     Settled {
         since: i64,
@@ -174,6 +188,14 @@ impl fmt::Display for OperationId {
 pub(crate) enum Feature {
     /// A webhook for the `ledger` pack.
     Flow,
+    /// Like `Flow`, in the queue class `bulk`.
+    Bulk,
+    /// One of a burst of webhooks, whose flow makes no steps.
+    Plain,
+    /// Like `Plain`, on a route that runs only the latest of the webhooks that wait.
+    Coalesced,
+    /// A webhook whose run is replayed once it has finished.
+    Replayed,
     /// A webhook that is forwarded.
     Forward,
     /// A message of the send API.
@@ -227,7 +249,7 @@ impl Language {
 impl Feature {
     /// Returns whether the operations of a stream must arrive in order.
     pub(crate) fn is_ordered(self) -> bool {
-        matches!(self, Self::Flow | Self::Forward | Self::Send | Self::Tenant | Self::App)
+        matches!(self, Self::Flow | Self::Bulk | Self::Plain | Self::Forward | Self::Send | Self::Tenant | Self::App)
     }
 }
 
@@ -314,7 +336,7 @@ pub(crate) struct Receipt {
 }
 
 /// The body of a request from a host.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Effect {
     /// For a timer, the operation that set it. For a tick, the schedule and the tick's time.
     #[serde(flatten)]
@@ -342,6 +364,8 @@ pub(crate) enum Cause {
     Undo(usize),
     Timer,
     Tick,
+    /// The report of a replay. A run cannot tell that it is one, so only the checker assigns this.
+    Replay,
 }
 
 impl Cause {
@@ -404,6 +428,17 @@ pub(crate) enum FaultKind {
     AsynchronousFailover,
     WriterLoss,
     NodeLoss,
+    PowerLoss,
+    Stall,
+    FailedSync,
+    FailedCommit,
+    Rewind,
+    Pressure,
+    Drain,
+    PausedLanes,
+    SlowReceiver,
+    SilentReceiver,
+    BrokenConnections,
 }
 
 impl Engine {

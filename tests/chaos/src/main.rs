@@ -2,17 +2,20 @@
 //! what their clients observed.
 //!
 //! The [`workload`], the [`receiver`] and the [`faults`] write a [`history`]. The verdict comes from [`check`], which
-//! reads only that file. See `docs/reference/reliability.md`.
+//! reads only that file. The test binary runs the same parts against a simulated host: see `simulation`, and `docs/reference/reliability.md`.
 
 mod check;
 mod client;
 mod cluster;
+mod driver;
 mod failover;
 mod faults;
 mod history;
 mod machine;
 mod receiver;
 mod run;
+#[cfg(all(test, target_os = "linux"))]
+mod simulation;
 mod soak;
 mod upgrade;
 mod workload;

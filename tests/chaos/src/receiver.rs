@@ -2,11 +2,12 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
-use forebay_testkit::receiver::{ReceivedRequest, Receiver, Reply};
+use forebay_platform::env;
+use forebay_testkit::deployment::TENANT;
+use forebay_testkit::receiver::{Latch, ReceivedRequest, Receiver, Reply};
 use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
 use rand::RngExt;
@@ -14,11 +15,9 @@ use rand::rngs::StdRng;
 use serde_json::Value;
 
 use crate::faults::HOSTILE_PREFIX;
-use crate::history::{Effect, Entry, History, Receipt, Response, now};
+use crate::history::{Cause, Effect, Entry, History, Receipt, Response, now};
 use crate::soak::{PROBE_PREFIX, provider};
 
-/// Share of requests that fail outside an outage.
-const FAILURE_RATE: f64 = 0.04;
 /// Keeps attempts in flight long enough for faults to hit them.
 const RESPONSE_DELAY_MS_MAX: u64 = 60;
 /// Response time of the destination `slow`.
@@ -32,41 +31,39 @@ pub(crate) const OPERATIONS: &str = "operations";
 
 pub(crate) struct RecordingReceiver {
     server: Receiver,
-    /// While set, every request fails.
-    pub(crate) is_down: Arc<AtomicBool>,
+    pub(crate) behaviour: Arc<Mutex<Behaviour>>,
+}
+
+/// How the receiver treats messages, steps and the reads of `lookup`.
+#[derive(Clone, Copy)]
+pub(crate) struct Behaviour {
+    pub(crate) failure_rate: f64,
+    /// Time for which each response is held back.
+    pub(crate) delay: Duration,
+}
+
+impl Behaviour {
+    pub(crate) const NORMAL: Self = Self { failure_rate: 0.04, delay: Duration::ZERO };
+    pub(crate) const FAILING: Self = Self { failure_rate: 1.0, ..Self::NORMAL };
 }
 
 impl RecordingReceiver {
     pub(crate) async fn start(history: Arc<History>, rng: StdRng) -> anyhow::Result<Self> {
-        let is_down = Arc::<AtomicBool>::default();
-        let (outage, rng) = (Arc::clone(&is_down), Mutex::new(rng));
+        let behaviour = Arc::new(Mutex::new(Behaviour::NORMAL));
+        let current = Arc::clone(&behaviour);
+        let rng = Mutex::new(rng);
         let server = Receiver::start(move |request| {
-            if request.path.ends_with(OPERATIONS) {
-                let event: Value = serde_json::from_slice(&request.body).unwrap_or_default();
-                if event["type"] == "forebay.database.rewound" {
-                    history.record(Entry::RewindReported { key: request.id });
-                }
-                return Reply::OK;
-            }
-            if let Some(reply) = provider::respond(&request) {
+            if let Some(reply) = respond_to_other(&request, &history) {
                 return reply;
             }
-            // The pack's schedule runs for hostile tenants too.
-            if request
-                .headers
-                .get("forebay-tenant")
-                .is_some_and(|name| name.as_bytes().starts_with(HOSTILE_PREFIX.as_bytes()))
-            {
-                return Reply::OK;
-            }
             let is_flaking = request.path == "/flaky" && now() % FLAKY_PERIOD_MS < FLAKY_OUTAGE_MS;
-            let failure_rate = if is_flaking || outage.load(Ordering::Relaxed) { 1.0 } else { FAILURE_RATE };
+            let Behaviour { failure_rate, delay } = if is_flaking { Behaviour::FAILING } else { *current.lock() };
             let (entry, reply) = respond(&request, failure_rate, &mut rng.lock())
                 .unwrap_or_else(|error| (Entry::Malfunction(format!("{error:#}: {request:?}")), Reply::OK));
             history.record(entry);
-            reply
+            if delay.is_zero() { reply } else { hold_back(reply, delay) }
         });
-        Ok(Self { server: server.await?, is_down })
+        Ok(Self { server: server.await?, behaviour })
     }
 
     pub(crate) fn address(&self) -> SocketAddr {
@@ -74,7 +71,38 @@ impl RecordingReceiver {
     }
 }
 
+/// Answers a request that is not an effect of the workload.
+fn respond_to_other(request: &ReceivedRequest, history: &History) -> Option<Reply> {
+    if request.path.ends_with(OPERATIONS) {
+        let event: Value = serde_json::from_slice(&request.body).unwrap_or_default();
+        if event["type"] == "forebay.database.rewound" {
+            history.record(Entry::RewindReported { key: request.id.clone() });
+        }
+        return Some(Reply::OK);
+    }
+    let tenant = request.headers.get("forebay-tenant").and_then(|name| name.to_str().ok()).unwrap_or(TENANT);
+    // The pack's schedule runs for every tenant, and the checker follows that of one.
+    let is_tick = || serde_json::from_slice(&request.body).is_ok_and(|effect: Effect| effect.cause == Cause::Tick);
+    let is_ignored = tenant.starts_with(HOSTILE_PREFIX) || (tenant != TENANT && is_tick());
+    provider::respond(request).or(is_ignored.then_some(Reply::OK))
+}
+
+fn hold_back(reply: Reply, delay: Duration) -> Reply {
+    let latch = Latch::default();
+    let held = Reply::After(latch.clone(), Box::new(reply));
+    env::spawn("held response", async move {
+        env::sleep(delay).await;
+        latch.open();
+    });
+    held
+}
+
 fn respond(request: &ReceivedRequest, failure_rate: f64, rng: &mut StdRng) -> anyhow::Result<(Entry, Reply)> {
+    if request.path.ends_with("/lookup") {
+        let status = if rng.random_bool(failure_rate) { StatusCode::INTERNAL_SERVER_ERROR } else { StatusCode::OK };
+        let reply = Reply::Custom { status, headers: HeaderMap::new(), body: request.body.clone() };
+        return Ok((Entry::Read { events: serde_json::from_slice(&request.body)? }, reply));
+    }
     let effect: Effect = serde_json::from_slice(&request.body)?;
     let answer = u64::from(rng.random::<u32>());
     let (key_header, success) = if effect.cause.is_step() {

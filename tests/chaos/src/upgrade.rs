@@ -61,15 +61,15 @@ impl Upgrade {
         let (previous, next) = (Binary { name: "previous", path: previous }, Binary { name: "next", path: &self.next });
         let read = |binary: Binary| std::fs::read(binary.path).with_context(|| binary.path.display().to_string());
         ensure!(read(previous)? != read(next)?, "the two binaries are the same");
-        let mut stream = Stream::new(run, Language::Rust, &mut rng);
+        let mut stream = Stream::new(&run.driver, Language::Rust, &mut rng);
         let script = async {
             self.await_work(run, "start", &vec![previous; run.cluster.hosts.len()]).await?;
-            self.roll(&mut stream, "upgrade", previous, next).await?;
-            self.roll(&mut stream, "rollback", next, previous).await
+            self.roll(run, &mut stream, "upgrade", previous, next).await?;
+            self.roll(run, &mut stream, "rollback", next, previous).await
         };
-        run.under_load(&Workload::default(), StdRng::from_rng(&mut rng), script).await?;
+        run.driver.under_load(&Workload::default(), StdRng::from_rng(&mut rng), script).await?;
         for sql in &self.expect {
-            run.count(format!("from {sql}"), run.cluster.query_number(sql).await?);
+            run.driver.count(format!("from {sql}"), run.cluster.query_number(sql).await?);
         }
         Ok(())
     }
@@ -77,12 +77,12 @@ impl Upgrade {
     /// Replaces all hosts.
     async fn roll(
         &self,
+        run: &Run,
         stream: &mut Stream<'_>,
         direction: &str,
         from: Binary<'_>,
         to: Binary<'_>,
     ) -> anyhow::Result<()> {
-        let run = stream.run;
         let mut binaries = vec![from; run.cluster.hosts.len()];
         // Only one binary starts these runs, and only the other can finish them.
         let held_throughout = hold_runs(stream, direction).await?;
@@ -118,7 +118,7 @@ impl Upgrade {
         working.await.flatten().with_context(|| format!("{period}: not every host does all work: {done:?}"))?;
         for (name, counts) in names.iter().zip(done.chunks(WORK.len())) {
             for ((work, ..), count) in WORK.iter().zip(counts) {
-                run.count(format!("{work} by the {name} binary ({period})"), *count);
+                run.driver.count(format!("{work} by the {name} binary ({period})"), *count);
             }
         }
         Ok(())
@@ -144,7 +144,7 @@ async fn replace(run: &Run, host: &Host, binary: &Path) -> anyhow::Result<()> {
         *process = Process { child: host.spawn_binary(binary)?, may_fail_to_start: false };
     }
     run.cluster.wait_until_serving().await?;
-    run.cluster.wait_until_ready().await
+    run.driver.wait_until_ready().await
 }
 
 /// Starts runs that make a step and then wait for a signal. Returns their streams once all of them wait.
@@ -175,12 +175,12 @@ async fn hold_runs(stream: &mut Stream<'_>, label: &str) -> anyhow::Result<Vec<S
 /// Signals the runs of these streams, and waits until they have finished.
 async fn release_runs(stream: &mut Stream<'_>, names: Vec<String>) -> anyhow::Result<()> {
     for name in &names {
-        ensure!(stream.run.check(|checker| checker.backlog(name)) > 0, "{name} did not wait for its signal");
+        ensure!(stream.driver.check(|checker| checker.backlog(name)) > 0, "{name} did not wait for its signal");
         let signal = json!({"pack": "ledger", "name": "release", "key": name, "idempotency_key": name});
         stream.client.call(api(Method::POST, &format!("signals?tenant={TENANT}"), &signal)?, &[202]).await?;
     }
     for name in &names {
-        stream.run.wait_for_stream(name).await?;
+        stream.driver.wait_for_stream(name).await?;
     }
     Ok(())
 }

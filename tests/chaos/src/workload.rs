@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use crate::client::{Client, Outcome, api};
+use crate::driver::Driver;
 use crate::history::{Entry, Feature, Language, Operation, OperationId, Stage, Timer, now};
-use crate::run::Run;
 use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, within};
 
 /// One client each. They need only the pack `ledger`.
@@ -24,8 +24,10 @@ pub(crate) const FEATURES: [Feature; 10] = {
     use Feature::*;
     [Flow, Flow, Flow, Forward, Send, Delayed, Delayed, Tenant, Signal, Cancellable]
 };
-/// Time between a client's operations.
-const PAUSE_MS: Range<u64> = 0..1_500;
+/// Default of the longest time between a client's operations.
+const PAUSE_MS_MAX: u64 = 1_500;
+/// Number of operations that some clients submit without a pause, so that they queue in their lane.
+const BURST: u64 = 6;
 /// Delay of messages and timers. Similar to the pause, so that cancellations race with deliveries.
 const DELAY_MS: Range<i64> = 0..3_000;
 /// Duration of sleeps and of waits for signals.
@@ -41,19 +43,26 @@ pub(crate) struct Workload {
     pub(crate) clients: Vec<(Feature, Language)>,
     /// Number of operations after which a client begins a new stream, and so uses new keys.
     pub(crate) stream_length: u64,
+    /// The configured tenants, which the clients take in turn.
+    pub(crate) tenants: &'static [&'static str],
+    /// Longest time between a client's operations.
+    pub(crate) pause_ms_max: u64,
 }
 
 impl Default for Workload {
     fn default() -> Self {
-        Self { clients: FEATURES.map(|feature| (feature, Language::Rust)).into(), stream_length: u64::MAX }
+        let clients = FEATURES.map(|feature| (feature, Language::Rust)).into();
+        Self { clients, stream_length: u64::MAX, tenants: &[TENANT], pause_ms_max: PAUSE_MS_MAX }
     }
 }
 
 impl Workload {
     /// Runs the clients. After `stop`, each completes its current operation.
-    pub(crate) async fn run(&self, run: &Run, mut rng: StdRng, stop: &CancellationToken) -> anyhow::Result<()> {
+    pub(crate) async fn run(&self, driver: &Driver, mut rng: StdRng, stop: &CancellationToken) -> anyhow::Result<()> {
         let clients = self.clients.iter().enumerate().map(|(index, &(feature, language))| {
-            let mut stream = Stream::new(run, language, &mut rng);
+            let tenant = self.tenants[index % self.tenants.len()];
+            let mut stream =
+                Stream { tenant, pause_ms_max: self.pause_ms_max, ..Stream::new(driver, language, &mut rng) };
             async move {
                 for round in (0_u64..).take_while(|_| !stop.is_cancelled()) {
                     let name = format!("{feature:?}-{index}-{round}").to_lowercase();
@@ -68,16 +77,18 @@ impl Workload {
 
 /// A client that submits one operation at a time.
 pub(crate) struct Stream<'a> {
-    pub(crate) run: &'a Run,
+    pub(crate) driver: &'a Driver,
     pub(crate) client: Client<'a>,
     language: Language,
+    tenant: &'static str,
+    pause_ms_max: u64,
     rng: StdRng,
 }
 
 impl<'a> Stream<'a> {
-    pub(crate) fn new(run: &'a Run, language: Language, rng: &mut StdRng) -> Self {
-        let client = Client { cluster: &run.cluster, rng: StdRng::from_rng(rng) };
-        Self { run, client, language, rng: StdRng::from_rng(rng) }
+    pub(crate) fn new(driver: &'a Driver, language: Language, rng: &mut StdRng) -> Self {
+        let client = Client { driver, rng: StdRng::from_rng(rng) };
+        Self { driver, client, language, tenant: TENANT, pause_ms_max: PAUSE_MS_MAX, rng: StdRng::from_rng(rng) }
     }
 
     async fn submit(
@@ -91,24 +102,31 @@ impl<'a> Stream<'a> {
         while seq < length && !stop.is_cancelled() {
             let operation = Operation::new(feature, &name, seq);
             match feature {
-                Feature::Flow => self.start_flow(operation).await?,
+                Feature::Flow => self.start_flow("ledger", operation).await?,
+                Feature::Bulk => self.start_flow("bulk", operation).await?,
+                Feature::Plain => self.post_to_pack("ledger", operation).await?,
+                Feature::Coalesced => self.post_to_pack("latest", operation).await?,
+                Feature::Replayed => self.start_and_replay(&format!("{name}-{seq}")).await?,
+                Feature::Read if self.language == Language::Rust => self.post_to_pack("lookup", operation).await?,
                 Feature::Forward => self.post_webhook("forwarded", operation).await?,
                 Feature::Send => {
-                    self.send(TENANT, operation, json!({"destination": "ordered", "ordering_key": name})).await?;
+                    self.send(self.tenant, operation, json!({"destination": "ordered", "ordering_key": name})).await?;
                 }
                 Feature::Delayed => self.send_delayed(operation).await?,
                 Feature::Tenant => self.cycle_tenant(&format!("{name}-{seq}")).await?,
                 Feature::Signal => self.race_signal(operation).await?,
                 Feature::Cancellable => self.start_and_cancel(operation).await?,
-                Feature::Limited => _ = self.send(TENANT, operation, json!({"destination": "limited"})).await?,
-                Feature::Slow => _ = self.send(TENANT, operation, json!({"destination": "slow"})).await?,
-                Feature::Flaky => _ = self.send(TENANT, operation, json!({"destination": "flaky"})).await?,
+                Feature::Limited => _ = self.send(self.tenant, operation, json!({"destination": "limited"})).await?,
+                Feature::Slow => _ = self.send(self.tenant, operation, json!({"destination": "slow"})).await?,
+                Feature::Flaky => _ = self.send(self.tenant, operation, json!({"destination": "flaky"})).await?,
                 Feature::Answer => self.await_answer(operation).await?,
                 Feature::Blob | Feature::Read | Feature::Authorized => self.post_to_pack("ledger", operation).await?,
                 Feature::App => self.cycle_account(&format!("{name}-{seq}")).await?,
             }
             seq += 1;
-            self.pause().await;
+            if !matches!(feature, Feature::Plain | Feature::Coalesced) || seq.is_multiple_of(BURST) {
+                self.pause().await;
+            }
             while !stop.is_cancelled() && self.backlog(&name) >= BACKLOG_MAX {
                 self.pause().await;
             }
@@ -122,10 +140,10 @@ impl<'a> Stream<'a> {
 
     /// Returns the number of outstanding effects of a stream, including those of the flows that wait for its signals.
     fn backlog(&self, stream: &str) -> usize {
-        self.run.check(|checker| checker.backlog(stream) + checker.backlog(&waiters(stream)))
+        self.driver.check(|checker| checker.backlog(stream) + checker.backlog(&waiters(stream)))
     }
 
-    async fn start_flow(&mut self, mut operation: Operation) -> anyhow::Result<()> {
+    async fn start_flow(&mut self, route: &str, mut operation: Operation) -> anyhow::Result<()> {
         let seq = operation.id.seq;
         operation.stages = match seq % 5 {
             0 => vec![Stage::Single; 3],
@@ -145,7 +163,35 @@ impl<'a> Stream<'a> {
             1 => Some(Timer { name, due: None }),
             _ => None,
         };
-        self.post_to_pack("ledger", operation).await
+        self.post_to_pack(route, operation).await
+    }
+
+    /// Starts a flow, and replays it once it has reported. It has no steps, because the replay would repeat them.
+    async fn start_and_replay(&mut self, stream: &str) -> anyhow::Result<()> {
+        let operation = Operation::new(Feature::Replayed, stream, 0);
+        let id = operation.id.clone();
+        let driver = self.driver;
+        self.post_to_pack("ledger", operation).await?;
+        let event = driver.rows.lock()[&id].clone();
+        let rolled_back = driver.rolled_back();
+        let replay = async {
+            driver.wait_for_stream(stream).await?;
+            let request = api(Method::GET, &format!("events/{event}"), &json!({}))?;
+            let shown = self.client.call(request, &[200]).await?.response.json()?;
+            let run = shown["runs"][0]["id"].as_str().with_context(|| format!("no run in {shown}"))?;
+            driver.history.record(Entry::Replaying(id.clone()));
+            let request = api(Method::POST, "runs/replay", &json!({"ids": [run]}))?;
+            let result = self.client.call(request, &[200]).await?.response.json()?;
+            ensure!(result["replays"][0].is_object(), "{id} was not replayed: {result}");
+            driver.history.record(Entry::Replayed(id));
+            Ok(())
+        };
+        // A rollback can undo the run.
+        tokio::select! {
+            biased;
+            () = rolled_back => Ok(()),
+            result = replay => result,
+        }
     }
 
     /// Starts a flow that consumes signals, among them any that lost an earlier race. Returns the time of its timeout.
@@ -168,17 +214,18 @@ impl<'a> Stream<'a> {
 
     /// Starts a run, cancels it at a random point, and waits until it has ended.
     async fn start_and_cancel(&mut self, operation: Operation) -> anyhow::Result<()> {
-        let (id, history) = (operation.id.clone(), &self.run.history);
+        let id = operation.id.clone();
+        let driver = self.driver;
         let pack = self.language.name("ledger");
         let start = json!({"flow": "cancellable", "input": operation, "idempotency_key": id.to_string(), "pack": pack});
-        history.record(Entry::Submitted(operation));
-        let request = api(Method::POST, &format!("runs?tenant={TENANT}"), &start)?;
+        driver.history.record(Entry::Submitted(operation));
+        let request = api(Method::POST, &format!("runs?tenant={}", self.tenant), &start)?;
         let started = self.client.call(request, &[202]).await?.response.json()?;
         let field = |name: &str| started[name].as_str().with_context(|| format!("no {name} in {started}"));
         let run = field("id")?;
         // A rollback can undo the start or the cancellation.
-        let rolled_back = history.wait_for(history.position(), |entry| matches!(entry, Entry::RolledBack(_)));
-        self.acknowledge(id.clone(), field("event_id")?);
+        let rolled_back = driver.rolled_back();
+        self.driver.acknowledge(id.clone(), field("event_id")?);
         if id.seq % 4 != 1 {
             self.pause().await;
         }
@@ -192,9 +239,9 @@ impl<'a> Stream<'a> {
     }
 
     async fn cancel_run(&mut self, id: OperationId, run: &str) -> anyhow::Result<()> {
-        self.run.history.record(Entry::CancellingRun(id.clone()));
+        self.driver.history.record(Entry::CancellingRun(id.clone()));
         self.client.call(api(Method::POST, &format!("runs/{run}/cancel"), &json!({}))?, &[200]).await?;
-        self.run.history.record(Entry::RunCancelled(id));
+        self.driver.history.record(Entry::RunCancelled(id));
         loop {
             let request = api(Method::GET, &format!("runs/{run}?wait_ms=1000"), &json!({}))?;
             let shown = self.client.call(request, &[200]).await?.response.json()?;
@@ -202,6 +249,8 @@ impl<'a> Stream<'a> {
                 ensure!(shown["status"] == "cancelled", "it did not end as cancelled: {shown}");
                 return Ok(());
             }
+            // A host that is stopping does not wait.
+            env::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -219,43 +268,40 @@ impl<'a> Stream<'a> {
     ) -> anyhow::Result<Value> {
         let (id, body) = (operation.id.to_string(), serde_json::to_vec(&operation)?);
         let request = Webhook::signed(GITHUB_SECRET.as_bytes(), id, "push", body).request("localhost", path)?;
-        self.run.history.record(Entry::Submitted(operation));
+        self.driver.history.record(Entry::Submitted(operation));
         self.client.call(request, &[status]).await?.response.json()
     }
 
     async fn post_webhook(&mut self, route: &str, operation: Operation) -> anyhow::Result<()> {
         let id = operation.id.clone();
-        let receipt = self.submit_webhook(&format!("/in/{TENANT}/{route}"), operation, 202).await?;
-        self.acknowledge(id, receipt["events"][0].as_str().with_context(|| format!("no event in {receipt}"))?);
+        let receipt = self.submit_webhook(&format!("/in/{}/{route}", self.tenant), operation, 202).await?;
+        self.driver.acknowledge(id, receipt["events"][0].as_str().with_context(|| format!("no event in {receipt}"))?);
         Ok(())
     }
 
     /// Sends `message` with the operation as its body. Returns the message's ID.
-    async fn send(&mut self, tenant: &str, operation: Operation, mut message: Value) -> anyhow::Result<String> {
+    pub(crate) async fn send(
+        &mut self,
+        tenant: &str,
+        operation: Operation,
+        mut message: Value,
+    ) -> anyhow::Result<String> {
         let id = operation.id.clone();
         message["idempotency_key"] = json!(format!("{}-{}", id.stream, id.seq));
         message["body"] = json!(operation);
-        self.run.history.record(Entry::Submitted(operation));
+        self.driver.history.record(Entry::Submitted(operation));
         let request = api(Method::POST, &format!("messages?tenant={tenant}"), &message)?;
         let receipt = self.client.call(request, &[202]).await?.response.json()?;
         let message = receipt["items"][0]["messages"][0]["id"].as_str();
         let message = message.with_context(|| format!("no message in {receipt}"))?;
-        self.acknowledge(id, message);
+        self.driver.acknowledge(id, message);
         Ok(message.to_owned())
-    }
-
-    /// Records that an operation was stored as the event or message `row`.
-    fn acknowledge(&self, id: OperationId, row: &str) {
-        if let Some(replicas) = &self.run.cluster.replicas {
-            replicas.rows.lock().insert(id.clone(), row.to_owned());
-        }
-        self.run.history.record(Entry::Acknowledged(id));
     }
 
     async fn send_delayed(&mut self, operation: Operation) -> anyhow::Result<()> {
         let (id, due) = (operation.id.clone(), self.due());
         let message = json!({"destination": "delayed", "due_at": rfc3339(due)?});
-        let message = self.send(TENANT, Operation { due: Some(due), ..operation }, message).await?;
+        let message = self.send(self.tenant, Operation { due: Some(due), ..operation }, message).await?;
         match id.seq % 4 {
             0 => self.postpone(id, &message, due).await,
             1 => self.cancel(id, &message).await,
@@ -271,31 +317,31 @@ impl<'a> Stream<'a> {
         let due = due + self.rng.random_range(DELAY_MS);
         let request = api(Method::POST, &format!("messages/{message}/reschedule"), &json!({"due_at": rfc3339(due)?}))?;
         match self.client.call(request, &[200, 404, 409]).await?.response.status.as_u16() {
-            200 => self.run.history.record(Entry::Postponed { id, due }),
-            404 => self.run.history.record(Entry::NotFound(id)),
+            200 => self.driver.history.record(Entry::Postponed { id, due }),
+            404 => self.driver.history.record(Entry::NotFound(id)),
             _ => {}
         }
         Ok(())
     }
 
     async fn cancel(&mut self, id: OperationId, message: &str) -> anyhow::Result<()> {
-        self.run.history.record(Entry::Cancelling(id.clone()));
+        self.driver.history.record(Entry::Cancelling(id.clone()));
         let request = api(Method::POST, &format!("messages/{message}/cancel"), &json!({}))?;
         let Outcome { response, was_retried } = self.client.call(request, &[200, 404, 409]).await?;
         match response.status.as_u16() {
-            200 => self.run.history.record(Entry::Cancelled { id, was_retried }),
-            404 => self.run.history.record(Entry::NotFound(id)),
+            200 => self.driver.history.record(Entry::Cancelled { id, was_retried }),
+            404 => self.driver.history.record(Entry::NotFound(id)),
             _ if was_retried => {}
-            _ => self.run.history.record(Entry::NotCancelled(id)),
+            _ => self.driver.history.record(Entry::NotCancelled(id)),
         }
         Ok(())
     }
 
     /// Creates and uses a tenant, and deletes it once its messages have arrived.
     async fn cycle_tenant(&mut self, name: &str) -> anyhow::Result<()> {
-        let run = self.run;
+        let driver = self.driver;
         // After a rollback, the tenant or its destination may not exist.
-        let rolled_back = run.history.wait_for(run.history.position(), |entry| matches!(entry, Entry::RolledBack(_)));
+        let rolled_back = driver.rolled_back();
         tokio::select! {
             biased;
             () = rolled_back => {}
@@ -307,7 +353,7 @@ impl<'a> Stream<'a> {
             loop {
                 self.client.call(api(Method::PATCH, &format!("tenants/{name}"), &resume)?, &[200, 404]).await?;
                 for _ in 0..30 {
-                    if run.check(|checker| checker.backlog(name)) == 0 {
+                    if driver.check(|checker| checker.backlog(name)) == 0 {
                         return Ok(());
                     }
                     env::sleep(POLL_INTERVAL).await;
@@ -339,7 +385,7 @@ impl<'a> Stream<'a> {
     /// Creates a tenant with a destination, and sends messages before and during a suspension.
     async fn use_tenant(&mut self, name: &str) -> anyhow::Result<()> {
         let tenant = |settings| api(Method::PATCH, &format!("tenants/{name}"), &settings);
-        let url = format!("http://{}/", self.run.receiver.address());
+        let url = format!("http://{}/", self.driver.receiver.address());
         let destination = json!({"url": url, "subscribe": ["chaos.*"]});
         self.client.call(tenant(json!({"packs": []}))?, &[200]).await?;
         self.client.call(api(Method::PUT, &format!("destinations/{name}.hooks"), &destination)?, &[200, 201]).await?;
@@ -365,7 +411,7 @@ impl<'a> Stream<'a> {
     }
 
     pub(crate) async fn pause(&mut self) {
-        env::sleep(Duration::from_millis(self.rng.random_range(PAUSE_MS))).await;
+        env::sleep(Duration::from_millis(self.rng.random_range(0..self.pause_ms_max))).await;
     }
 }
 
@@ -374,6 +420,6 @@ fn waiters(stream: &str) -> String {
     format!("{stream}-waiters")
 }
 
-fn rfc3339(millis: i64) -> anyhow::Result<String> {
+pub(crate) fn rfc3339(millis: i64) -> anyhow::Result<String> {
     Ok(jiff::Timestamp::from_millisecond(millis)?.to_string())
 }

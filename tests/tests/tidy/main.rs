@@ -9,6 +9,7 @@ mod documents;
 mod imports;
 mod metrics;
 mod patches;
+mod probes;
 mod providers;
 mod releases;
 mod source;

@@ -1,4 +1,4 @@
-//! Checks that the patches of `make campaign NAME=chaos-bugs` and `make campaign NAME=upgrade` still match the source.
+//! Checks that the patches of the campaigns `chaos-bugs`, `simulated-bugs` and `upgrade` still match the source.
 
 use super::source::{Source, assert_no_findings, files, root};
 
@@ -28,6 +28,6 @@ fn patches_still_apply() {
     let outdated = patches.into_iter().filter(|patch| !applies(patch)).map(|patch| patch.path);
     assert_no_findings(
         outdated.collect(),
-        "update these patches, and run `make campaign NAME=chaos-bugs` or `make campaign NAME=upgrade`:",
+        "update these patches, and run their campaigns (`chaos-bugs`, `simulated-bugs` or `upgrade`):",
     );
 }

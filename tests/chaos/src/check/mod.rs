@@ -11,6 +11,8 @@ mod steps;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 
+use serde::{Deserialize, Serialize};
+
 use self::rollback::Window;
 use self::steps::LeaseFaults;
 use crate::history::{
@@ -63,38 +65,84 @@ const SOAK_COUNTS: [&str; 9] = [
 /// The further counts of an upgrade.
 const UPGRADE_COUNTS: [&str; 1] = ["runs that waited across a replacement"];
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// The further counts of a simulation, over all of its seeds.
+const SIMULATION_COUNTS: [&str; 7] = [
+    "bulk flows",
+    "flows without steps",
+    "coalesced flows",
+    "superseded webhooks",
+    "replays",
+    "flows with batch reads",
+    "acknowledged operations that a failover lost",
+];
+
+/// Faults of the host that are known. They are reported, but do not fail a run.
+const EXPECTED: [Violation; 1] = [Violation::KeyChanged];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Violation {
-    /// An acknowledged operation or signal, a step, a compensation, a timer or the next tick never took effect (ADM-3,
-    /// TL-2, TL-6, SIG-3, CAN-1).
+    /// An acknowledged operation or signal, a step, a compensation, a timer or the next tick never took effect.
     Lost,
-    /// A message, timer or tick arrived before it was due, or a sleep or timeout ended early (TL-3, SLP-1).
+    /// A message, timer or tick arrived before it was due, or a sleep or timeout ended early.
     Early,
-    /// An effect overtook an earlier one of its stream (CLM-3, LAN-4).
+    /// An effect overtook an earlier one of its stream.
     OutOfOrder,
-    /// A cancelled message or timer was sent (TL-5, TMR-2).
+    /// A cancelled message or timer was sent.
     SentAfterCancel,
-    /// An effect was repeated with another key or body, or two effects shared a key (ADM-5, STP-4, TMR-3). That
-    /// includes a signal that was consumed twice, and a child that ran twice (SIG-1, CHD-1).
+    /// An effect was repeated with another key or body, or two effects shared a key. That includes a signal that was
+    /// consumed twice, and a child or a replay that ran twice.
     Duplicated,
-    /// A source's state skipped or repeated a flow (STT-1).
+    /// After a rewind, a run made the same request with another key.
+    KeyChanged,
+    /// A source's state skipped or repeated a flow.
     WrongState,
-    /// A flow did not see the responses to its own steps (STP-3).
+    /// A flow did not see the responses to its own steps.
     WrongAnswer,
-    /// Two requests of a run derive from different responses, or from different orders of them (STP-10, STP-12).
+    /// Two requests of a run derive from different responses, or from different orders of them.
     Diverged,
-    /// A step was sent again after the run had acted on its response (STP-4).
+    /// A step was sent again after the run had acted on its response.
     Resent,
     /// An effect that no client asked for.
     Phantom,
-    /// Work stalled while all hosts were ready (RDY-7).
+    /// Work stalled while all hosts were ready.
     SilentStall,
     /// No operational event reported a failover that lost commits, or one reported a loss that did not happen.
     WrongReport,
-    /// A host crashed, panicked, responded wrongly or did not recover (RDY-5).
+    /// A host crashed, panicked, responded wrongly or did not recover.
     Malfunction,
     /// In a soak, memory, descriptors or latency grew, or throughput fell.
     Degraded,
+    /// A simulated host exceeded a limit.
+    OverLimit,
+    /// An acknowledgement or a request left a simulated host before its cause was durable.
+    NotDurable,
+}
+
+impl Violation {
+    /// Returns the clauses of the contract of which at least one is broken.
+    fn clauses(self) -> &'static str {
+        match self {
+            Self::Lost => "ADM-3, TL-2, TL-6, SIG-3, CAN-1",
+            Self::Early => "TL-3, SLP-1",
+            Self::OutOfOrder => "CLM-3, COA-1, LAN-4",
+            Self::SentAfterCancel => "TL-5, TMR-2",
+            Self::Duplicated => "ADM-5, STP-4, TMR-3, SIG-1, CHD-1, RPL-1",
+            Self::KeyChanged | Self::Resent => "STP-4",
+            Self::WrongState => "STT-1",
+            Self::WrongAnswer => "STP-3",
+            Self::Diverged => "STP-10, STP-12",
+            Self::Phantom => "ADM-5, CAN-1",
+            Self::SilentStall => "RDY-7",
+            Self::WrongReport => "REW-4",
+            Self::Malfunction | Self::Degraded => "RDY-5",
+            Self::OverLimit => "ADM-1, SCH-6, QCL-6, PRS-2, LAN-1, SHR-2",
+            Self::NotDurable => "ADM-3, SCH-4, TL-6, STP-10",
+        }
+    }
+
+    pub(crate) fn is_expected(self) -> bool {
+        EXPECTED.contains(&self)
+    }
 }
 
 /// An effect's identity.
@@ -117,6 +165,8 @@ pub(crate) struct Checker {
     ready_since: Option<i64>,
     /// The body that was sent with each key. A receiver remembers a key even if the database has lost it.
     keys: HashMap<String, Effect>,
+    /// The key with which each step was first sent, even if the database has lost it.
+    step_keys: HashMap<Effect, String>,
     /// When each operation or tick first appeared.
     first_seen: HashMap<OperationId, i64>,
     counts: BTreeMap<String, usize>,
@@ -135,6 +185,8 @@ struct Progress {
     cancelling_runs: BTreeSet<OperationId>,
     /// Runs whose cancellation a host has acknowledged.
     cancelled_runs: BTreeSet<OperationId>,
+    /// Runs that a client has tried to replay.
+    replaying: BTreeSet<OperationId>,
     /// Operations that the database knows to have possibly been processed, so that it must refuse to cancel them.
     attempted: BTreeSet<OperationId>,
     effects: HashMap<EffectId, Attempts>,
@@ -170,6 +222,8 @@ struct Attempts {
 #[derive(Default, Clone)]
 struct Stream {
     count: u64,
+    /// The operation that ran last, if the stream is coalesced.
+    latest: Option<u64>,
     /// The operation that set each pending timer.
     timers: HashMap<String, OperationId>,
 }
@@ -193,9 +247,9 @@ impl Checker {
         self
     }
 
-    /// Returns the kinds of violations so far.
+    /// Returns the kinds of violations so far, except the expected ones.
     pub(crate) fn violations(&self) -> Vec<Violation> {
-        self.violations.keys().copied().collect()
+        self.violations.keys().copied().filter(|violation| !violation.is_expected()).collect()
     }
 
     /// Returns whether nothing that happened before `since` is still waiting for its effect or its report.
@@ -222,19 +276,36 @@ impl Checker {
         kinds.copied().filter(|kind| !self.faults.contains_key(kind)).collect()
     }
 
+    /// Returns how often each thing that the run must exercise has happened, and what else was counted.
+    pub(crate) fn counts(&self) -> BTreeMap<String, usize> {
+        let required = REQUIRED_COUNTS.iter().chain(self.requirements.iter().flat_map(|required| required.counts));
+        required.map(|name| ((*name).to_owned(), 0)).chain(self.counts.clone()).collect()
+    }
+
     /// Returns the reasons why the run has not exercised enough to prove anything.
     pub(crate) fn gaps(&self) -> Vec<String> {
-        let Some(required) = &self.requirements else { return vec!["the run did not start".to_owned()] };
-        let names = REQUIRED_COUNTS.iter().chain(required.counts).copied();
-        let names = names.chain(self.counts.keys().map(String::as_str));
-        let missing = names.filter(|name| self.counts.get(*name).is_none_or(|count| *count == 0));
-        let mut gaps: Vec<_> = missing.map(|name| format!("no {name}")).collect();
+        if self.requirements.is_none() {
+            return vec!["the run did not start".to_owned()];
+        }
+        let missing = self.counts().into_iter().filter(|(_, count)| *count == 0);
+        let mut gaps: Vec<_> = missing.map(|(name, _)| format!("no {name}")).collect();
         gaps.extend(self.missing_faults().iter().map(|kind| format!("no confirmed {kind:?}")));
         gaps
     }
 
+    /// Describes each kind of violation, with the clauses that it breaks and its first examples.
+    pub(crate) fn findings(&self) -> BTreeMap<Violation, String> {
+        let describe = |(violation, examples): (&Violation, &Vec<String>)| {
+            let label = if violation.is_expected() { "expected" } else { "violation" };
+            let heading = format!("{label}: {violation:?} ({}), against {}", examples.len(), violation.clauses());
+            let examples = examples.iter().take(EXAMPLES_MAX);
+            (*violation, examples.fold(heading, |text, example| format!("{text}\n  {example}")))
+        };
+        self.violations.iter().map(describe).collect()
+    }
+
     pub(crate) fn has_passed(&self) -> bool {
-        self.is_finished && self.violations.is_empty() && self.gaps().is_empty()
+        self.is_finished && self.violations().is_empty() && self.gaps().is_empty()
     }
 
     fn apply(&mut self, Record { at, entry }: &Record) {
@@ -245,6 +316,7 @@ impl Checker {
                     Campaign::Chaos => Requirements { kinds: engine.required_faults(), counts: &[] },
                     Campaign::Soak => Requirements { kinds: Vec::new(), counts: &SOAK_COUNTS },
                     Campaign::Upgrade => Requirements { kinds: Vec::new(), counts: &UPGRADE_COUNTS },
+                    Campaign::Simulation => Requirements { kinds: Vec::new(), counts: &SIMULATION_COUNTS },
                 });
                 self.clock.stepped_by = Some(engine.trusted_clock_step());
             }
@@ -255,6 +327,8 @@ impl Checker {
             | Entry::Cancelled { .. }
             | Entry::CancellingRun(_)
             | Entry::RunCancelled(_)
+            | Entry::Replaying(_)
+            | Entry::Replayed(_)
             | Entry::Postponed { .. }
             | Entry::NotFound(_) => self.apply_request(entry, *at),
             Entry::Received(receipt) => {
@@ -282,7 +356,7 @@ impl Checker {
             Entry::FaultStarted(fault) if Some(fault.kind) == self.clock.stepped_by => {
                 self.clock.lead_ms = fault.step_ms.max(0);
             }
-            Entry::FaultStarted(_) => {}
+            Entry::FaultStarted(_) | Entry::Read { .. } => {}
             Entry::FaultEnded { fault, evidence } => {
                 self.ready_since = None;
                 if Some(fault.kind) == self.clock.stepped_by {
@@ -294,6 +368,8 @@ impl Checker {
                 }
             }
             Entry::Malfunction(description) => self.report(Violation::Malfunction, description.clone()),
+            Entry::OverLimit(description) => self.report(Violation::OverLimit, description.clone()),
+            Entry::NotDurable(description) => self.report(Violation::NotDurable, description.clone()),
             Entry::Counted { name, count } => *self.counts.entry(name.clone()).or_default() += count,
             Entry::Degraded(description) => self.report(Violation::Degraded, description.clone()),
             Entry::Expired { before } => self.expire(*before),
@@ -338,6 +414,8 @@ impl Checker {
                 self.progress.cancelled_runs.insert(id.clone());
                 self.require_compensation(id, at);
             }
+            Entry::Replaying(id) => _ = self.progress.replaying.insert(id.clone()),
+            Entry::Replayed(id) => self.require(id, Cause::Replay, at),
             Entry::Postponed { id, due } => {
                 self.count("postponements");
                 self.progress.operations.entry(id.clone()).and_modify(|operation| operation.due = Some(*due));
@@ -350,6 +428,7 @@ impl Checker {
     }
 
     fn receive(&mut self, receipt: &Receipt, at: i64) {
+        let receipt = &self.recognize_replay(receipt);
         let Effect { id, cause, .. } = &receipt.effect;
         self.first_seen.entry(id.clone()).or_insert(at);
         let is_first = !self.is_accepted(id, *cause);
@@ -378,10 +457,27 @@ impl Checker {
         }
     }
 
+    /// Gives the report of a replay its own cause. It has another key than that of the original run.
+    fn recognize_replay(&self, receipt: &Receipt) -> Receipt {
+        let mut receipt = receipt.clone();
+        let Effect { id, cause, count, .. } = &mut receipt.effect;
+        let original = self.progress.effects.get(&(id.clone(), Cause::Request));
+        if *cause == Cause::Request
+            && self.progress.replaying.contains(id)
+            && original.is_some_and(|original| original.first.key != receipt.key)
+        {
+            *cause = Cause::Replay;
+            *count = None;
+        }
+        receipt
+    }
+
     fn record_attempt(&mut self, receipt: &Receipt, at: i64) {
         let Effect { id, cause, .. } = &receipt.effect;
         let is_reused =
             *self.keys.entry(receipt.key.clone()).or_insert_with(|| receipt.effect.clone()) != receipt.effect;
+        let has_new_key = cause.is_step()
+            && *self.step_keys.entry(receipt.effect.clone()).or_insert_with(|| receipt.key.clone()) != receipt.key;
         let attempts = self.progress.effects.entry((id.clone(), *cause));
         let attempts =
             attempts.or_insert_with(|| Attempts { first: receipt.clone(), since: at, responses: Vec::new() });
@@ -393,6 +489,8 @@ impl Checker {
             self.count("retries");
         } else if is_reused {
             self.report(Violation::Duplicated, format!("{id} ({cause:?}) has the key of another effect"));
+        } else if has_new_key {
+            self.report(Violation::KeyChanged, format!("{id} ({cause:?}) had another key before the rewind"));
         }
     }
 
@@ -448,6 +546,9 @@ impl Checker {
                     Stage::Hold => self.count("runs that waited across a replacement"),
                 }
             }
+            if feature == Feature::Coalesced {
+                self.supersede(&id);
+            }
             if language == Some(Language::TypeScript) {
                 self.count("TypeScript operations");
             }
@@ -458,7 +559,11 @@ impl Checker {
         self.count(match (cause, feature) {
             (Cause::Step(_), _) => "steps",
             (Cause::Timer, _) => "timers fired",
-            (_, Feature::Flow | Feature::Cancellable) => "flows",
+            (Cause::Replay, _) => "replays",
+            (_, Feature::Flow | Feature::Cancellable | Feature::Replayed) => "flows",
+            (_, Feature::Bulk) => "bulk flows",
+            (_, Feature::Plain) => "flows without steps",
+            (_, Feature::Coalesced) => "coalesced flows",
             (_, Feature::Signal) => "signals",
             (_, Feature::Forward) => "forwarded webhooks",
             (_, Feature::Send) => "ordered messages",
@@ -488,6 +593,18 @@ impl Checker {
                 self.count("timers cancelled or replaced");
                 self.progress.outstanding.remove(&(replaced, Cause::Timer));
             }
+        }
+    }
+
+    /// Lets the run of a coalesced operation stand for the earlier operations of its stream.
+    fn supersede(&mut self, id: &OperationId) {
+        let previous = self.progress.streams.entry(id.stream.clone()).or_default().latest.replace(id.seq);
+        if previous > Some(id.seq) {
+            self.report(Violation::OutOfOrder, format!("{id} ran after a later operation"));
+        }
+        let is_earlier = |(other, _): &EffectId, _: &mut i64| other.stream == id.stream && other.seq < id.seq;
+        for _ in 0..self.progress.outstanding.extract_if(.., is_earlier).count() {
+            self.count("superseded webhooks");
         }
     }
 
@@ -537,10 +654,7 @@ impl fmt::Display for Checker {
         for (name, count) in &self.counts {
             writeln!(f, "{count:8} {name}")?;
         }
-        for (violation, examples) in &self.violations {
-            writeln!(f, "violation: {violation:?} ({})", examples.len())?;
-            examples.iter().take(EXAMPLES_MAX).try_for_each(|example| writeln!(f, "  {example}"))?;
-        }
+        self.findings().values().try_for_each(|finding| writeln!(f, "{finding}"))?;
         self.gaps().iter().try_for_each(|gap| writeln!(f, "inconclusive: {gap}"))?;
         if !self.is_finished {
             writeln!(f, "inconclusive: the run did not finish")?;

@@ -10,6 +10,7 @@
 //! - A message that the new primary lacks was never sent. Its flow must run again, from the state that survived, so its
 //!   count, steps and timers can repeat or differ. Its key can never stand for another body.
 //! - The new primary may not know of an attempt, and can then still cancel the message.
+//! - A replay need not run.
 
 use super::{Checker, Progress, Violation};
 use crate::history::{Entry, Loss, Record};
@@ -38,6 +39,8 @@ impl Checker {
                     self.progress.lost.insert(id);
                     continue;
                 }
+                // The replay may be lost, and the client does not ask again.
+                Entry::Replayed(_) => continue,
                 // An abandoned attempt may still reach the new primary.
                 Entry::Cancelled { id, was_retried: true } if loss.changes.contains(&id) => continue,
                 Entry::Cancelled { id, .. } if loss.changes.contains(&id) => Entry::NotCancelled(id),

@@ -17,7 +17,7 @@ pub(super) struct LeaseFaults {
 
 impl LeaseFaults {
     pub(super) fn observe(&mut self, entry: &Entry, at: i64) {
-        let counts = |kind| matches!(kind, FaultKind::Pause | FaultKind::DatabaseClockStep);
+        let counts = |kind| matches!(kind, FaultKind::Pause | FaultKind::Stall | FaultKind::DatabaseClockStep);
         match entry {
             Entry::FaultStarted(fault) if counts(fault.kind) => self.active += 1,
             Entry::FaultEnded { fault, .. } if counts(fault.kind) => {

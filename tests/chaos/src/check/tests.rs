@@ -319,6 +319,34 @@ fn requests_derive_from_one_journal_unless_a_failover_lost_them() {
 }
 
 #[test]
+fn new_key_for_the_same_step_after_a_failover_is_expected() {
+    let lost = || start().stages(&[Single]).cut().step(0, &[], 1).lose(&[], &[], &["a/0 Step(0)"]);
+    let findings = |script: Script| Vec::from_iter(Checker::default().update(&script.records).findings().into_keys());
+    assert_eq!(findings(lost().step(0, &[], 2)), []);
+    let changed = lost().receive_with(0, Cause::Step(0), |receipt| receipt.key = "new".to_owned());
+    assert_eq!(findings(changed.clone()), [KeyChanged]);
+    changed.end(&[(0, 7)]).assert(&[]);
+}
+
+#[test]
+fn latest_coalesced_operation_must_run_last() {
+    let burst = || (0..3).fold(start(), |script, seq| script.submit(Feature::Coalesced, seq, |_| ()));
+    burst().receive(0, OK).receive(2, OK).assert(&[]);
+    burst().receive(0, OK).receive(1, OK).assert(&[Lost]);
+    burst().receive(2, OK).receive(1, OK).assert(&[OutOfOrder]);
+}
+
+#[test]
+fn acknowledged_replay_runs_exactly_once() {
+    let finished = || start().submit(Feature::Replayed, 0, |_| ()).counted(0, 1, "original");
+    let replayed = || finished().about(0, Entry::Replaying).about(0, Entry::Replayed);
+    replayed().counted(0, 2, "replay").assert(&[]);
+    replayed().counted(0, 1, "original").assert(&[Lost]);
+    replayed().counted(0, 2, "replay").counted(0, 3, "another").assert(&[Duplicated]);
+    finished().counted(0, 2, "replay").assert(&[Duplicated]);
+}
+
+#[test]
 fn recorded_step_arrives_again_only_from_a_host_that_lost_its_lease() {
     let check = |kind, first_attempt, expected: &[Violation]| {
         let ended = Entry::FaultEnded { fault: fault(kind), evidence: None };

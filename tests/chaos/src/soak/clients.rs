@@ -22,13 +22,13 @@ impl Stream<'_> {
         let id = operation.id.clone();
         let answer = self.submit_webhook(&format!("/in/{TENANT}/ts-answers"), operation, 200).await?;
         ensure!(answer == json!(id), "{id} was answered with {answer}");
-        self.run.history.record(Entry::Acknowledged(id));
+        self.driver.history.record(Entry::Acknowledged(id));
         Ok(())
     }
 
     /// Defines the app `crm`, and connects the main tenant to it.
     pub(super) async fn create_app(&mut self) -> anyhow::Result<()> {
-        let provider = self.run.receiver.address();
+        let provider = self.driver.receiver.address();
         let app = json!({
             "type": "oauth2", "client_id": "soak", "client_secret": GITHUB_SECRET, "return_urls": [RETURN_URL],
             "authorize_url": "https://crm.example/authorize",
@@ -49,10 +49,10 @@ impl Stream<'_> {
             let operation = Operation::new(Feature::App, name, seq);
             let id = operation.id.clone();
             self.submit_webhook("/in/ts-accounts", operation, 202).await?;
-            self.run.history.record(Entry::Acknowledged(id));
+            self.driver.history.record(Entry::Acknowledged(id));
             self.pause().await;
         }
-        self.run.wait_for_stream(name).await?;
+        self.driver.wait_for_stream(name).await?;
         self.client.call(api(Method::DELETE, &format!("credentials/crm?tenant={name}"), &json!({}))?, &[200]).await?;
         self.wait_for_connection(name, Value::Null).await?;
         self.erase_tenant(name).await

@@ -8,7 +8,6 @@ use std::time::Duration;
 use anyhow::Context;
 use forebay_platform::env::{self, Env};
 use parking_lot::Mutex;
-use tokio::task::spawn_blocking;
 
 use super::PROBE_PREFIX;
 use super::samples::{Measure, Samples, WINDOWS};
@@ -67,7 +66,7 @@ impl<'a> Recorder<'a> {
         subject: &str,
         stop: &impl Fn() -> bool,
     ) -> anyhow::Result<()> {
-        let history = &self.run.history;
+        let history = &self.run.driver.history;
         for number in (0_u64..).take_while(|_| !stop()) {
             let operation = Operation::new(Feature::Flow, &format!("{PROBE_PREFIX}{subject}-{number}"), 0);
             let (id, position, start) = (operation.id.clone(), history.position(), self.elapsed());
@@ -114,7 +113,7 @@ impl<'a> Recorder<'a> {
             let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
             ticks.push(fields.skip(11).take(2).map(str::parse::<f64>).sum::<Result<_, _>>()?);
         }
-        Ok(Totals { at: self.elapsed(), operations: self.run.check(Checker::acknowledged_operations), ticks })
+        Ok(Totals { at: self.elapsed(), operations: self.run.driver.check(Checker::acknowledged_operations), ticks })
     }
 
     /// Fails if the host has exited.
@@ -128,7 +127,7 @@ impl<'a> Recorder<'a> {
     async fn sample_host(&self, index: usize, cpu_percent: f64) -> anyhow::Result<String> {
         let (host, pid) = (&self.run.cluster.hosts[index], self.pid(index).await?);
         let data = host.command().data.clone();
-        let mut values = spawn_blocking(move || inspect(pid, &data)).await??;
+        let mut values = env::spawn_blocking(move || inspect(pid, &data)).await??;
         values.push((Measure::MetricSeries, host.metrics().await?.series().count() as f64));
         values.push((Measure::CpuPercent, cpu_percent));
         let mut summary = format!("; host {index}: {cpu_percent:.0}% CPU");
@@ -158,7 +157,7 @@ impl<'a> Recorder<'a> {
         let runs = cluster.query_number("SELECT coalesce(sum(count), 0) FROM work_item_counter").await?;
         self.add(Measure::StoredRuns, "database", runs as f64)?;
         let objects = ["blobs", "checkpoints"].map(|name| dir.join(name));
-        let objects = spawn_blocking(move || objects.iter().map(|path| size_of_tree(path)).sum::<u64>()).await?;
+        let objects = env::spawn_blocking(move || objects.iter().map(|path| size_of_tree(path)).sum::<u64>()).await?;
         self.add(Measure::DirectoryMib, "object store", objects as f64 / MIB)?;
         Ok(size)
     }

@@ -134,13 +134,14 @@ impl Soak {
     }
 
     pub(crate) async fn run(&self, run: &Run, mut rng: StdRng) -> anyhow::Result<()> {
-        Stream::new(run, Language::TypeScript, &mut rng).create_app().await.context("creating the app")?;
+        Stream::new(&run.driver, Language::TypeScript, &mut rng).create_app().await.context("creating the app")?;
         let clients = FEATURES.map(|feature| (feature, Language::Rust)).into_iter();
         let clients: Vec<_> = clients.chain(FURTHER_FEATURES.map(|feature| (feature, Language::TypeScript))).collect();
-        let workload = Workload { clients: clients.repeat(self.load.get()), stream_length: STREAM_LENGTH };
+        let workload =
+            Workload { clients: clients.repeat(self.load.get()), stream_length: STREAM_LENGTH, ..Workload::default() };
         let recorder = Recorder::start(run, self.duration())?;
         let script = self.observe(run, &recorder, StdRng::from_rng(&mut rng));
-        let result = run.under_load(&workload, rng, script).await;
+        let result = run.driver.under_load(&workload, rng, script).await;
 
         let table = recorder.samples.lock().to_string();
         println!("{:?}\n{table}", run.engine);
@@ -148,23 +149,23 @@ impl Soak {
         result?;
         if recorder.elapsed() >= self.duration() {
             let degradations = recorder.samples.lock().degradations();
-            degradations.into_iter().for_each(|description| run.history.record(Entry::Degraded(description)));
+            degradations.into_iter().for_each(|description| run.driver.history.record(Entry::Degraded(description)));
         }
         for host in &run.cluster.hosts {
             let metrics = host.metrics().await?;
-            COUNTERS.iter().for_each(|(name, counter, label)| run.count(*name, metrics.count(counter, label)));
+            COUNTERS.iter().for_each(|(name, counter, label)| run.driver.count(*name, metrics.count(counter, label)));
         }
         Ok(())
     }
 
     /// Does everything besides the workload, until the time is up or the checker has found a violation.
     async fn observe(&self, run: &Run, recorder: &Recorder<'_>, mut rng: StdRng) -> anyhow::Result<()> {
-        let stop = &|| recorder.elapsed() >= self.duration() || run.has_failed();
+        let stop = &|| recorder.elapsed() >= self.duration() || run.driver.has_failed();
         let (hosts, period) = (&run.cluster.hosts, self.period());
-        let packs = [run.pack.clone(), std::fs::read(&self.typescript_pack)?];
-        let mut client = Client { cluster: &run.cluster, rng: StdRng::from_rng(&mut rng) };
-        let mut prober = |language| Stream::new(run, language, &mut rng);
-        let roll_out = async |round: usize| faults::install_again(run, &packs[round % 2]).await.map(drop);
+        let packs = [run.driver.pack.clone(), std::fs::read(&self.typescript_pack)?];
+        let mut client = Client { driver: &run.driver, rng: StdRng::from_rng(&mut rng) };
+        let mut prober = |language| Stream::new(&run.driver, language, &mut rng);
+        let roll_out = async |round: usize| faults::install_again(&run.driver, &packs[round % 2]).await.map(drop);
         let send_refused = async |_| {
             let message = json!({"destination": "refusing", "body": {}});
             client.call(api(Method::POST, &format!("messages?tenant={TENANT}"), &message)?, &[202]).await.map(drop)
@@ -196,7 +197,7 @@ async fn repeat(
     loop {
         env::sleep(pause).await;
         if stop() {
-            run.count(name, rounds);
+            run.driver.count(name, rounds);
             return Ok(());
         }
         within(RECOVERY_TIMEOUT, action(rounds)).await.flatten().with_context(|| name.to_owned())?;
@@ -240,11 +241,11 @@ async fn break_off_requests(host: &Host) -> anyhow::Result<()> {
 
 /// Looks for overdue operations, frees the driver's memory and ages the finished rows.
 async fn tidy_up(run: &Run, period: Duration) -> anyhow::Result<()> {
-    let (now, history) = (now(), &run.history);
+    let (now, history) = (now(), &run.driver.history);
     history.record(Entry::Settled { since: now - i64::try_from(RECOVERY_TIMEOUT.as_millis())? });
     history.record(Entry::Expired { before: now - MEMORY_MS });
     // The checker must have consumed what the history discards.
-    run.check(|_| ());
+    run.driver.check(|_| ());
     history.discard_before(now - MEMORY_MS);
 
     // Retention cannot be set to less than days. Rows that finished two periods ago are therefore moved a year back.

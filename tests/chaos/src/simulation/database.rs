@@ -1,0 +1,94 @@
+//! Reads the host's database. This is the only part of the simulation that knows the schema.
+
+use std::collections::{HashMap, HashSet};
+use std::path::{Path, PathBuf};
+
+use rusqlite::{Connection, OpenFlags, OptionalExtension, Params, Result};
+
+use super::disk::DATABASE;
+use crate::driver::Row;
+
+const NEW_EVENTS: &str = "SELECT 'evt_' || lower(hex(id)), ordinal FROM event WHERE ordinal > ?";
+const NEW_MESSAGES: &str = "SELECT 'msg_' || lower(hex(id)), ordinal FROM message WHERE ordinal > ?";
+/// The state 3 of a work item is `processing`. The other condition selects an index.
+const CLAIMS: &str =
+    "SELECT 'evt_' || lower(hex(event_id)), epoch FROM work_item WHERE state IN (1, 2, 3) AND state = 3";
+const MOST_PROCESSING: &str =
+    "SELECT pack, count(*) FROM work_item WHERE state IN (1, 2, 3) AND state = 3 GROUP BY pack ORDER BY 2 DESC";
+/// The states 1, 4 and 5 of a message are `publishing`, `published` and `cancelled`.
+const ATTEMPTS: &str = "SELECT 'msg_' || lower(hex(id)), attempt FROM message WHERE state = 1";
+const PUBLISHED_BEFORE: &str = "SELECT count(*) FROM message WHERE state = 4 AND finished_at < ?";
+const ROWS: &str = "
+    SELECT 'msg_' || lower(hex(id)), state = 5, due_at FROM message
+    UNION ALL
+    SELECT 'evt_' || lower(hex(id)), id IN (SELECT event_id FROM work_item WHERE cancellation <> 0), 0 FROM event";
+
+/// A database, which is opened on its first use.
+#[derive(Default)]
+pub(super) struct Database {
+    path: PathBuf,
+    connection: Option<Connection>,
+}
+
+/// What has been in the database at some sync.
+#[derive(Default)]
+pub(super) struct Durable {
+    /// The IDs of events and messages.
+    pub(super) rows: HashSet<String>,
+    /// The IDs of the events whose runs were claimed.
+    pub(super) claimed_events: HashSet<String>,
+    /// The ID of the message and the number of each admitted attempt.
+    pub(super) attempts: HashSet<(String, i64)>,
+    /// The highest ordinal of an event, and of a message, in `rows`.
+    ordinals: [i64; 2],
+}
+
+impl Database {
+    pub(super) fn at(directory: &Path) -> Self {
+        Self { path: directory.join(DATABASE), connection: None }
+    }
+
+    /// Adds what the database contains now, which must all be synced.
+    pub(super) fn add_to(&mut self, durable: &mut Durable) -> Result<()> {
+        for (sql, highest) in [NEW_EVENTS, NEW_MESSAGES].into_iter().zip(&mut durable.ordinals) {
+            for (id, ordinal) in self.pairs(sql, [*highest])? {
+                durable.rows.insert(id);
+                *highest = ordinal.max(*highest);
+            }
+        }
+        durable.claimed_events.extend(self.pairs(CLAIMS, [])?.into_iter().map(|(event, _)| event));
+        durable.attempts.extend(self.pairs(ATTEMPTS, [])?);
+        Ok(())
+    }
+
+    /// Returns the pack that has the most rows in `processing`, and their number.
+    pub(super) fn most_processing_rows(&mut self) -> Result<Option<(String, usize)>> {
+        let mut statement = self.connection()?.prepare_cached(MOST_PROCESSING)?;
+        statement.query_row([], |row| Ok((row.get(0)?, row.get::<_, u32>(1)? as usize))).optional()
+    }
+
+    /// Returns the number of messages that were published before `time`.
+    pub(super) fn published_before(&mut self, time: i64) -> Result<u32> {
+        self.connection()?.query_row(PUBLISHED_BEFORE, [time], |row| row.get(0))
+    }
+
+    /// Returns all events and messages, by the IDs that clients and receivers know.
+    pub(super) fn rows(&mut self) -> Result<HashMap<String, Row>> {
+        let mut statement = self.connection()?.prepare(ROWS)?;
+        let rows =
+            statement.query_map([], |row| Ok((row.get(0)?, Row { is_cancelled: row.get(1)?, due: row.get(2)? })));
+        rows?.collect()
+    }
+
+    fn pairs(&mut self, sql: &str, parameters: impl Params) -> Result<Vec<(String, i64)>> {
+        self.connection()?.prepare_cached(sql)?.query_map(parameters, |row| Ok((row.get(0)?, row.get(1)?)))?.collect()
+    }
+
+    fn connection(&mut self) -> Result<&Connection> {
+        let connection = match self.connection.take() {
+            Some(connection) => connection,
+            None => Connection::open_with_flags(&self.path, OpenFlags::SQLITE_OPEN_READ_ONLY)?,
+        };
+        Ok(self.connection.insert(connection))
+    }
+}

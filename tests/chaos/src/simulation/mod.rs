@@ -1,0 +1,107 @@
+//! Runs a whole host on one thread and in simulated time, so that one seed decides everything.
+//!
+//! ```text
+//!  search ──seed──> script ──> scenario: settings, speeds, clients, kinds of faults
+//!                     │
+//!      workload ──> network ──> the real host on a machine, with a disk ──> network ──> receiver
+//!                                 ^ faults              v monitor: limits, durability, probes
+//! ```
+//!
+//! The workload, the receiver and the checker of the history are those of the campaigns with real processes. This is
+//! part of a test binary because it needs tokio's paused clock, which must stay out of the release binary. See
+//! `docs/reference/reliability.md`.
+
+mod database;
+mod disk;
+mod faults;
+mod host;
+mod libc;
+mod limits;
+mod machine;
+mod monitor;
+mod network;
+mod paths;
+mod probes;
+mod report;
+mod scenario;
+mod script;
+mod search;
+mod trace;
+
+use std::time::Duration;
+
+use anyhow::{bail, ensure};
+use forebay_platform::env;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+
+use self::scenario::Scenario;
+use crate::check::Violation;
+use crate::history::{FaultKind, now};
+
+/// Number of ordinary seeds in `make test`.
+const SEEDS: usize = 6;
+/// Seeds that have found a fault. Any change to the host shifts what a seed does, so each fault needs its own test too.
+const FAILED_SEEDS: [u64; 0] = [];
+/// Number of seeds with a rewind that may be needed until one loses a step whose request is then made again.
+const REWINDS_MAX: usize = 12;
+
+fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(future)
+}
+
+/// Returns the seeds whose scenarios satisfy `condition`, in order.
+fn seeds(condition: impl Fn(&Scenario) -> bool) -> impl Iterator<Item = u64> {
+    (1..).filter(move |seed| condition(&Scenario::choose(&mut StdRng::seed_from_u64(*seed))))
+}
+
+/// This is also the entry point of `make simulate`, and of the process of each seed.
+// ADM-1, ADM-3, ADM-5, CLM-3, LAN-1, LAN-4, LAN-5, PRS-2, RET-1, SCH-6, SLP-1, STP-10, TL-6
+#[test]
+fn seeds_break_no_rule() -> anyhow::Result<()> {
+    search::serve_job();
+    if std::env::var_os("SIMULATE").is_some() {
+        return block_on(command());
+    }
+    let long = seeds(|scenario| scenario.lasts_days && scenario.rounds.len() == 1).take(1);
+    let ordinary = seeds(|scenario| !scenario.lasts_days).take(SEEDS);
+    let summary = block_on(search::search(long.chain(ordinary).chain(FAILED_SEEDS), 1))?;
+    println!("{summary}");
+    ensure!(summary.unseen().is_empty(), "the host no longer has the spans or tasks {:?}", summary.unseen());
+    Ok(())
+}
+
+#[test]
+fn seed_repeats_its_trace() -> anyhow::Result<()> {
+    let is_suitable = |scenario: &Scenario| scenario.has(FaultKind::PowerLoss) && scenario.is_short();
+    block_on(search::search(seeds(is_suitable).take(1), 2)).map(drop)
+}
+
+/// When the host is fixed, remove this test and the violation from `check::EXPECTED`.
+#[test]
+fn rewind_changes_the_key_of_a_step() -> anyhow::Result<()> {
+    for seed in seeds(|scenario| scenario.has(FaultKind::Rewind) && scenario.is_short()).take(REWINDS_MAX) {
+        if block_on(search::search([seed].into_iter(), 1))?.expected.contains_key(&Violation::KeyChanged) {
+            return Ok(());
+        }
+    }
+    bail!("no seed has found the expected violation")
+}
+
+/// `make simulate`, which passes its variables in the environment.
+async fn command() -> anyhow::Result<()> {
+    let number = |name| std::env::var(name).ok().filter(|text| !text.is_empty()).map(|text| text.parse()).transpose();
+    if let Some(seed) = number("SEED")? {
+        println!("{}", search::inspect(seed).await?);
+        return Ok(());
+    }
+    let minutes: u64 = number("MINUTES")?.unwrap_or(1);
+    let runs = number("RUNS")?.unwrap_or(1).try_into()?;
+    let first = number("FIRST_SEED")?.unwrap_or_else(|| now().cast_unsigned());
+    println!("Simulating the seeds from {first} on, for {minutes} min");
+    let end = env::deadline(Duration::from_secs(60 * minutes));
+    let summary = search::search((first..).take_while(|_| !env::has_passed(end)), runs).await?;
+    println!("{summary}");
+    ensure!(summary.gaps().is_empty(), "inconclusive, because no seed has reached {:?}", summary.gaps());
+    Ok(())
+}

@@ -1,0 +1,43 @@
+//! The lines of the host's log that a simulation looks for. A probe is an ordinary `tracing` event, of any level.
+
+/// The rare branches that a search must reach, by the start of their messages.
+pub(super) const RARE: [&str; 25] = [
+    "a continuation was overtaken",
+    "a resident run is out of date",
+    "a run is evicted to check its replay",
+    "a shard is too slow to claim a new step",
+    "a slow guest has returned its outcomes",
+    "a step was admitted but not sent",
+    "a streak has executed a follower",
+    "an attempt has no recorded outcome",
+    "an unconfirmed commit had admitted the message",
+    "an unconfirmed commit had recorded the outcome",
+    "clock jump detected",
+    "failed to renew leases",
+    "gave up recording outcome",
+    "generation drained",
+    "generation unloaded",
+    "local shard index is missing or unusable",
+    "resource exhausted",
+    "retention pass completed",
+    "shard restored from checkpoint",
+    "the commit of a continuation is unconfirmed",
+    "the database has gone back in time",
+    "the lease was lost before the outcome was recorded",
+    "the run cannot continue at once",
+    "the slot is handed to the latest run of its source",
+    "WAL sync failed",
+];
+
+/// What the host logs when it repairs damage that none of the faults can do. Its clients would notice nothing.
+pub(super) const FORBIDDEN: [&str; 9] = [
+    "background task exited unexpectedly",
+    "claim scheduler exited unexpectedly",
+    "claim settled twice",
+    "corrupt shard index quarantined",
+    "repaired stuck lanes",
+    "resumed a run that was waiting for steps that had finished",
+    "settlement channel is full",
+    "shard disagrees with the database",
+    "shard index failed",
+];

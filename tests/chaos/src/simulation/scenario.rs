@@ -1,0 +1,186 @@
+//! What a seed chooses before the simulation begins: the host's settings, the machine's speed, the clients and the faults.
+
+use std::net::SocketAddr;
+use std::path::Path;
+
+use forebay_testkit::deployment::{TENANT, destination};
+use rand::RngExt;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+
+use super::faults::KINDS;
+use crate::client::ADMIN_TOKEN;
+use crate::cluster::{RETRIES, SETTINGS};
+use crate::history::{FaultKind, Feature, Language};
+use crate::receiver::OPERATIONS;
+use crate::workload::{FEATURES, Workload};
+
+/// The destinations of the workload, with their ordering.
+pub(super) const DESTINATIONS: [(&str, &str); 3] = [("api", "none"), ("delayed", "none"), ("ordered", "exact")];
+/// A destination with the default retries.
+pub(super) const PATIENT: &str = "patient";
+
+const ROUNDS_MAX: usize = 6;
+/// Maximum number of faults that overlap.
+const ROUND_SIZE_MAX: usize = 5;
+
+/// The clients that only a simulation has.
+const FURTHER_FEATURES: [Feature; 7] = {
+    use Feature::*;
+    [Bulk, Bulk, Bulk, Plain, Coalesced, Replayed, Read]
+};
+
+#[derive(Debug)]
+pub(super) struct Scenario {
+    pub(super) limits: Limits,
+    pub(super) timing: Timing,
+    pub(super) cores: usize,
+    /// The chance that the network loses a write.
+    pub(super) network_loss: f64,
+    /// The kinds of the faults that overlap in each round.
+    pub(super) rounds: Vec<Vec<FaultKind>>,
+    /// Whether the rounds of faults are followed by days of simulated time.
+    pub(super) lasts_days: bool,
+    pub(super) tenants: &'static [&'static str],
+    clients: Vec<Feature>,
+    pause_ms_max: u64,
+    /// Keys of the configuration that no check depends on.
+    settings: Vec<String>,
+}
+
+/// The limits in the host's configuration.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Limits {
+    pub(super) requests: usize,
+    pub(super) slots: usize,
+    /// Whether bulk work has slots of its own, as in the profile `reserved`.
+    pub(super) reserves_bulk: bool,
+    pub(super) drain_budget: Option<usize>,
+    pub(super) in_flight: usize,
+    pub(super) in_flight_per_lane: usize,
+}
+
+/// The longest time that each kind of work takes. Each duration is drawn anew.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Timing {
+    pub(super) commit_ms_max: u64,
+    pub(super) sync_ms_max: u64,
+    pub(super) guest_ms_max: u64,
+    pub(super) handoff_ms_max: u64,
+    pub(super) network_ms_max: u64,
+    /// The chance that a task which is ready lets the others go first.
+    pub(super) reordering: f64,
+    /// The chance that it loses its core for some milliseconds.
+    pub(super) preemption: f64,
+}
+
+fn one_of<T: Copy>(rng: &mut StdRng, values: &[T]) -> T {
+    *values.choose(rng).expect("there are values")
+}
+
+/// Returns the default of a limit, or just as often one of its `tiny` values.
+fn limit<T: Copy>(rng: &mut StdRng, default: T, tiny: &[T]) -> T {
+    if rng.random() { default } else { one_of(rng, tiny) }
+}
+
+/// A seed leaves half of the kinds out, because one can keep the host from the state that another needs.
+fn choose_rounds(rng: &mut StdRng) -> Vec<Vec<FaultKind>> {
+    let kinds: Vec<_> = KINDS.into_iter().filter(|_| rng.random()).collect();
+    let rounds = 0..rng.random_range(1..=ROUNDS_MAX);
+    let round = |_| {
+        let size = rng.random_range(1..=ROUND_SIZE_MAX);
+        kinds.sample(rng, size).copied().collect()
+    };
+    rounds.map(round).collect()
+}
+
+impl Scenario {
+    pub(super) fn choose(rng: &mut StdRng) -> Self {
+        let in_flight = limit(rng, 512, &[2, 4, 8]);
+        let limits = Limits {
+            requests: limit(rng, 256, &[1, 2, 4]),
+            slots: limit(rng, 64, &[1, 2, 4]),
+            reserves_bulk: rng.random(),
+            drain_budget: limit(rng, None, &[Some(1), Some(2), Some(4)]),
+            in_flight,
+            in_flight_per_lane: limit(rng, 64, &[1, 2]).min(in_flight / 2),
+        };
+        let timing = Timing {
+            commit_ms_max: one_of(rng, &[0, 1, 3]),
+            sync_ms_max: one_of(rng, &[1, 4, 20]),
+            guest_ms_max: one_of(rng, &[0, 2, 20]),
+            handoff_ms_max: one_of(rng, &[0, 0, 2]),
+            network_ms_max: one_of(rng, &[0, 1, 10]),
+            reordering: one_of(rng, &[0.0, 0.1, 0.5]),
+            preemption: one_of(rng, &[0.0, 0.002, 0.02]),
+        };
+        let settings = vec![
+            format!("memory.resident_mib = {}", limit(rng, 160, &[0, 4, 8])),
+            format!("inbound.replay_percent = {}", one_of(rng, &[0, 0, 30])),
+            format!("store.shards = {}", one_of(rng, &[1, 1, 2])),
+            format!("timeline.lease_seconds = {}", limit(rng, 6, &[2])),
+            format!("flow.deadline_ms = {}", limit(rng, 10_000, &[1_000])),
+            format!("checkpoints.interval_seconds = {}", limit(rng, 600, &[5])),
+            format!("shutdown.timeout_seconds = {}", limit(rng, 25, &[1])),
+        ];
+        let clients = FEATURES.into_iter().chain(FURTHER_FEATURES);
+        Self {
+            limits,
+            timing,
+            cores: one_of(rng, &[2, 8]),
+            network_loss: one_of(rng, &[0.0, 0.01, 0.05]),
+            rounds: choose_rounds(rng),
+            lasts_days: rng.random_ratio(1, 20),
+            tenants: limit(rng, &[TENANT][..], &[&[TENANT, "second"], &[TENANT, "second", "third"]]),
+            clients: clients.filter(|_| rng.random()).chain([Feature::Flow]).collect(),
+            pause_ms_max: one_of(rng, &[400, 1_500, 1_500, 3_000]),
+            settings,
+        }
+    }
+
+    pub(super) fn has(&self, kind: FaultKind) -> bool {
+        self.rounds.iter().any(|round| round.contains(&kind))
+    }
+
+    pub(super) fn is_short(&self) -> bool {
+        self.rounds.len() <= 2 && !self.lasts_days
+    }
+
+    pub(super) fn workload(&self) -> Workload {
+        let clients = self.clients.iter().map(|feature| (*feature, Language::Rust)).collect();
+        Workload { clients, tenants: self.tenants, pause_ms_max: self.pause_ms_max, ..Workload::default() }
+    }
+
+    /// Returns the host's configuration file.
+    pub(super) fn configuration(&self, receiver: SocketAddr, objects: &Path) -> String {
+        let Limits { requests, slots, reserves_bulk, drain_budget, in_flight, in_flight_per_lane } = self.limits;
+        let profile = if reserves_bulk { "reserved" } else { "default-heavy" };
+        let mut lines = vec![
+            SETTINGS.to_owned(),
+            format!("tenants = {:?}", self.tenants),
+            format!("admin.token = '{ADMIN_TOKEN}'"),
+            format!("objects.location = {objects:?}"),
+            format!(
+                "operational_events = {{ destination = '{OPERATIONS}', tenant = '{TENANT}', interval_seconds = 1 }}"
+            ),
+            format!("intake.requests_max = {requests}"),
+            format!("inbound.workers_per_pack = {slots}"),
+            format!("inbound.queue_profile = '{profile}'"),
+            format!("publish.in_flight_max = {in_flight}"),
+            // A flow that has outlasted its deadline because of a fault must not die of it.
+            "inbound.failures_max = 1000\ninbound.retry_initial_ms = 50\ninbound.retry_max_ms = 200".to_owned(),
+            "retention = { events_days = 7, messages_days = 1 }".to_owned(),
+        ];
+        lines.extend(drain_budget.map(|rows| format!("inbound.max_processing_rows = {rows}")));
+        lines.extend(self.settings.iter().cloned());
+        let lane = format!("in_flight_messages = {in_flight_per_lane}");
+        for (name, ordering) in DESTINATIONS.into_iter().chain([(OPERATIONS, "none")]) {
+            // Steps never time out, because the flow would then get an error (HTP-5) that `ledger` does not handle.
+            let deadline_ms = if name == "api" { 300_000 } else { 2_000 };
+            let extra = format!("ordering = '{ordering}'\ndeadline_ms = {deadline_ms}\n{lane}\n{RETRIES}");
+            lines.push(destination(name, receiver, &extra));
+        }
+        lines.push(destination(PATIENT, receiver, &lane));
+        lines.join("\n")
+    }
+}
