@@ -2,7 +2,8 @@
 //! what their clients observed.
 //!
 //! The [`workload`], the [`receiver`] and the [`faults`] write a [`history`]. The verdict comes from [`check`], which
-//! reads only that file. The test binary runs the same parts against a simulated host: see `simulation`, and `docs/reference/reliability.md`.
+//! reads only that file. The test binary runs the same parts against a simulated host: see `simulation`, and
+//! `docs/reference/reliability.md`.
 
 mod check;
 mod client;

@@ -67,7 +67,7 @@ const TARGET_TIMEOUT: Duration = Duration::from_secs(1);
 /// Duration of some pauses. It exceeds every lease.
 const LONG_PAUSE_MS: u64 = 25_000;
 /// The host sits a small step of its clock out. It must correct the waits that it computed during a large one (TL-12).
-const SMALL_STEP_MS_MAX: i64 = 8_000;
+pub(super) const SMALL_STEP_MS_MAX: i64 = 8_000;
 const LARGE_STEP_MS_MAX: i64 = 6 * 3_600_000;
 /// Time for which a silent receiver holds its responses back. It exceeds the deadline of messages.
 const SILENT_FOR: Duration = Duration::from_secs(8);
@@ -218,7 +218,10 @@ impl Simulation {
         // The host can report the rewind only if it has lost a commit that its witness covers.
         env::sleep(SILENCE).await;
         let survived = Database::at(&copy).rows()?;
-        let is_lost = |entry: &Entry| matches!(entry, Entry::Acknowledged(id) if !survived.contains_key(&self.driver.rows.lock()[id]));
+        let is_lost = |entry: &Entry| match entry {
+            Entry::Acknowledged(id) => !survived.contains_key(&self.driver.rows.lock()[id]),
+            _ => false,
+        };
         if within(10 * TARGET_TIMEOUT, history.wait_for(history.position(), is_lost)).await.is_err() {
             return Ok(None);
         }

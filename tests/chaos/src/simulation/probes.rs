@@ -30,7 +30,7 @@ pub(super) const RARE: [&str; 25] = [
 ];
 
 /// What the host logs when it repairs damage that none of the faults can do. Its clients would notice nothing.
-pub(super) const FORBIDDEN: [&str; 9] = [
+pub(super) const FORBIDDEN: [&str; 8] = [
     "background task exited unexpectedly",
     "claim scheduler exited unexpectedly",
     "claim settled twice",
@@ -38,6 +38,9 @@ pub(super) const FORBIDDEN: [&str; 9] = [
     "repaired stuck lanes",
     "resumed a run that was waiting for steps that had finished",
     "settlement channel is full",
-    "shard disagrees with the database",
     "shard index failed",
 ];
+
+/// This is forbidden too, unless the clock has been far ahead. An index that then loses the outcomes of that time still
+/// waits for it, which only the watchdog can notice (TL-12).
+pub(super) const INDEX_REPAIR: &str = "shard disagrees with the database";
