@@ -173,7 +173,8 @@ impl Driver {
 
     /// Waits until everything acknowledged so far has arrived, the schedule runs and all hosts are ready.
     pub(crate) async fn recover(&self) -> anyhow::Result<()> {
-        let since = now();
+        // This millisecond counts too.
+        let since = now() + 1;
         // The checker reports what is missing after a timeout.
         let settled = within(RECOVERY_TIMEOUT, async {
             while !self.check(|checker| checker.is_settled(since)) {

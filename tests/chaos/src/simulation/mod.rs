@@ -40,9 +40,9 @@ use crate::check::Violation;
 use crate::history::{FaultKind, now};
 
 /// Number of ordinary seeds in `make test`.
-const SEEDS: usize = 5;
+const SEEDS: usize = 4;
 /// Seeds that have failed. Any change to the host shifts what a seed does, so each fault needs its own test too.
-const FAILED_SEEDS: [u64; 1] = [1_798_515_284_301];
+const FAILED_SEEDS: [u64; 2] = [1_798_515_284_301, 1_798_515_520_190];
 /// Number of seeds with a rewind that may be needed until one loses a step whose request is then made again.
 const REWINDS_MAX: usize = 12;
 
