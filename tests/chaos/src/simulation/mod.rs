@@ -56,19 +56,30 @@ fn seeds(condition: impl Fn(&Scenario) -> bool) -> impl Iterator<Item = u64> {
 }
 
 /// This is also the entry point of `make simulate`, and of the process of each seed.
-// ADM-1, ADM-3, ADM-5, CLM-3, LAN-1, LAN-4, LAN-5, PRS-2, RET-1, SCH-6, SLP-1, STP-10, TL-6
+// ADM-1, ADM-3, ADM-5, CLM-3, LAN-1, LAN-4, PRS-2, SCH-6, STP-10, TL-6
 #[test]
 fn seeds_break_no_rule() -> anyhow::Result<()> {
     search::serve_job();
     if std::env::var_os("SIMULATE").is_some() {
         return block_on(command());
     }
-    let long = seeds(|scenario| scenario.lasts_days && scenario.rounds.len() == 1).take(1);
     let ordinary = seeds(|scenario| !scenario.lasts_days).take(SEEDS);
-    let summary = block_on(search::search(long.chain(ordinary).chain(FAILED_SEEDS), 1))?;
+    let summary = block_on(search::search(ordinary, 1))?;
     println!("{summary}");
     ensure!(summary.unseen().is_empty(), "the host no longer has the spans or tasks {:?}", summary.unseen());
     Ok(())
+}
+
+// LAN-5, RET-1, SLP-1
+#[test]
+fn days_pass_without_loss() -> anyhow::Result<()> {
+    let long = seeds(|scenario| scenario.lasts_days && scenario.rounds.len() == 1);
+    block_on(search::search(long.take(1), 1)).map(drop)
+}
+
+#[test]
+fn failed_seeds_pass() -> anyhow::Result<()> {
+    block_on(search::search(FAILED_SEEDS.into_iter(), 1)).map(drop)
 }
 
 #[test]
