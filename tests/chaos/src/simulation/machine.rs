@@ -28,6 +28,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::coop::unconstrained;
 use tokio::time::Instant;
 
+use super::hash_keys;
 use super::network::Network;
 use super::scenario::{Scenario, Timing};
 use super::trace::Trace;
@@ -210,10 +211,17 @@ impl Simulator for Machine {
         let signal = Arc::new(Signal { is_set: AtomicBool::new(false), thread: std::thread::current() });
         let waker = Waker::from(Arc::clone(&signal));
         let mut future = pin!(unconstrained(future));
-        while future.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
-            while !signal.is_set.swap(false, Ordering::Acquire) {
-                std::thread::park();
+        let mut complete = || {
+            while future.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
+                while !signal.is_set.swap(false, Ordering::Acquire) {
+                    std::thread::park();
+                }
             }
+        };
+        if was_blocked {
+            complete()
+        } else {
+            hash_keys::in_fixed_range(complete)
         }
         IS_BLOCKED.set(was_blocked);
     }

@@ -14,6 +14,7 @@
 mod database;
 mod disk;
 mod faults;
+mod hash_keys;
 mod host;
 mod libc;
 mod limits;
@@ -43,6 +44,8 @@ use crate::history::{FaultKind, now};
 const SEEDS: usize = 4;
 /// Seeds that have failed. Any change to the host shifts what a seed does, so each fault needs its own test too.
 const FAILED_SEEDS: [u64; 2] = [1_798_515_284_301, 1_798_515_520_190];
+/// This seed has had several traces. Its checkpoints vary in their number of files.
+const UNSTEADY_SEED: u64 = 1_798_515_520_229;
 /// Number of seeds with a rewind that may be needed until one loses a step whose request is then made again.
 const REWINDS_MAX: usize = 12;
 
@@ -86,6 +89,11 @@ fn failed_seeds_pass() -> anyhow::Result<()> {
 fn seed_repeats_its_trace() -> anyhow::Result<()> {
     let is_suitable = |scenario: &Scenario| scenario.has(FaultKind::PowerLoss) && scenario.is_short();
     block_on(search::search(seeds(is_suitable).take(1), 2)).map(drop)
+}
+
+#[test]
+fn seed_with_checkpoints_repeats_its_trace() -> anyhow::Result<()> {
+    block_on(search::search([UNSTEADY_SEED].into_iter(), 2)).map(drop)
 }
 
 /// When the host is fixed, remove this test and the violation from `check::EXPECTED`.

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::hash_keys;
+
 /// Number of events that the report of a failure shows.
 const RECENT_MAX: usize = 30;
 
@@ -31,9 +33,11 @@ impl Trace {
 
     pub(super) fn record_poll(&self, at: Duration, task: &str) {
         let mut state = self.0.lock();
-        (at, task).hash(&mut state.digest);
+        // A shift of the keys rarely changes what the host does, so it would otherwise go unnoticed for long.
+        let keys = hash_keys::position();
+        (at, task, keys).hash(&mut state.digest);
         if let Some(file) = &mut state.file {
-            writeln!(file, "{:10.3} poll {task}", at.as_secs_f64()).expect("failed to write the trace");
+            writeln!(file, "{:10.3} poll {task} {keys:x}", at.as_secs_f64()).expect("failed to write the trace");
         }
     }
 
