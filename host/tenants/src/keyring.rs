@@ -17,13 +17,8 @@ use ring::hmac;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::resources::{Entry, ResourceCache};
+use crate::resources::{CREDENTIAL_KIND, Entry, LINK_KIND, ResourceCache, SECRET_KIND};
 use crate::{TenantError, random_token};
-
-/// The kinds of resources that are encrypted.
-pub(crate) const CREDENTIAL_KIND: &str = "credential";
-pub(crate) const LINK_KIND: &str = "link";
-pub(crate) const SECRET_KIND: &str = "secret";
 
 const KEY_BYTES_MIN: usize = 32;
 

@@ -22,10 +22,16 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, Notify};
 
 use crate::TenantError;
-use crate::keyring::CREDENTIAL_KIND;
+
+/// The kinds of resources that are encrypted.
+pub(crate) const CREDENTIAL_KIND: &str = "credential";
+pub(crate) const LINK_KIND: &str = "link";
+pub(crate) const SECRET_KIND: &str = "secret";
 
 /// Number of times that an update is tried while other writers keep winning.
 const UPDATE_ATTEMPTS_MAX: usize = 16;
+/// Time after which a background task repeats an update that the store has failed.
+pub(crate) const STORE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum resources of one kind in a tenant. Every host keeps them in memory.
 const RESOURCES_PER_KIND_MAX: usize = 1_024;
 

@@ -8,8 +8,8 @@ use forebay_platform::secrets::{SECRETS_PER_FILE_MAX, Secret, SecretError, Secre
 use forebay_store::ResourceKey;
 use serde_json::Value;
 
-use crate::keyring::{SECRET_KIND, encrypted, key_id};
-use crate::resources::{Entry, not_found};
+use crate::keyring::{encrypted, key_id};
+use crate::resources::{Entry, SECRET_KIND, not_found};
 use crate::{TenantError, Tenants};
 
 /// Maximum resources re-encrypted per call.

@@ -23,8 +23,7 @@ use serde_json::Value;
 use super::template::{self, Variables};
 use super::{CredentialId, Credentials, Document};
 use crate::TenantError;
-use crate::keyring::CREDENTIAL_KIND;
-use crate::resources::{Entry, Listing};
+use crate::resources::{CREDENTIAL_KIND, Entry, Listing};
 
 /// Time for which a replaced client secret still verifies webhooks. Providers sign with it for a while, and retry.
 const ROTATION_OVERLAP: Duration = Duration::from_secs(3_600);

@@ -31,8 +31,7 @@ use super::refresh::{self, Session};
 use super::revealed::{Refusal, Revealed};
 use super::template::Variables;
 use super::{CredentialId, Credentials, Document, oauth};
-use crate::keyring::CREDENTIAL_KIND;
-use crate::resources::Entry;
+use crate::resources::{CREDENTIAL_KIND, Entry};
 use crate::{Hold, HoldReason, TenantError, random_token};
 
 /// Time for which the provider's redirect waits for the flows, and the interval at which it looks at the cache.
@@ -471,7 +470,9 @@ impl Credentials {
         if self.is_revocable(key, &mut document)
             && let Some(client) = document.oauth2()
         {
-            let revocation = oauth::revoke(self.caller(key, &document), client, &document.session);
+            let access = document.session.access_token.as_ref().map(|token| token.value.as_str());
+            let refresh = document.session.refresh_token.as_deref();
+            let revocation = oauth::revoke(self.caller(key, &document), client, access, refresh);
             let error = match timeout(REVOKE_TIMEOUT, revocation).await {
                 Ok(result) => result.err().map(|error| error.to_string()),
                 Err(_) => Some("the provider did not respond in time".to_owned()),

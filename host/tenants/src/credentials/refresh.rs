@@ -29,8 +29,7 @@ use super::aws::AwsKey;
 use super::oauth::{self, Cause, Grant, TokenError, Tokens};
 use super::rejections::Rejections;
 use super::{CredentialId, Credentials, Document};
-use crate::keyring::CREDENTIAL_KIND;
-use crate::resources::Entry;
+use crate::resources::{CREDENTIAL_KIND, Entry, STORE_RETRY_INTERVAL};
 use crate::{Access, Hold, HoldReason, TenantError, random_token};
 
 /// Time allowed for a token request, counted from before the credential is marked.
@@ -61,7 +60,6 @@ const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(8 * 3_600);
 const REFUSALS_MAX: u32 = 8;
 /// Number of expired tokens in a row after which the provider counts as failing.
 const EXPIRED_TOKENS_MAX: u32 = 3;
-pub(super) const STORE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// New tokens exist only in memory until they are saved, so saving is retried for a day.
 const SAVE_ATTEMPTS_MAX: u32 = 86_400;
 
@@ -232,7 +230,7 @@ impl ActiveCredential {
         };
         let api_url = document.revealed.api_url.as_ref().and_then(|url| url.parse().ok());
         Ok(Self {
-            rejections: Rejections::new(entry.resource.key.clone(), &document.session),
+            rejections: Rejections::new(entry.resource.key.clone(), document.session.is_rejected),
             document,
             api_url,
             header,

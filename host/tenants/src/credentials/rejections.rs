@@ -11,9 +11,8 @@ use forebay_core::http::Verdict;
 use forebay_platform::env;
 use forebay_store::ResourceKey;
 
-use super::refresh::{STORE_RETRY_INTERVAL, Session};
 use super::{ActiveCredential, Credentials, Document};
-use crate::resources::Entry;
+use crate::resources::{Entry, STORE_RETRY_INTERVAL};
 
 /// Number of rejections without a success between them, after which a token is marked.
 const REJECTIONS_MAX: u32 = 3;
@@ -29,8 +28,8 @@ pub(super) struct Rejections {
 }
 
 impl Rejections {
-    pub(super) fn new(key: ResourceKey, session: &Session) -> Self {
-        let count = if session.is_rejected { REJECTIONS_MAX } else { 0 };
+    pub(super) fn new(key: ResourceKey, is_rejected: bool) -> Self {
+        let count = if is_rejected { REJECTIONS_MAX } else { 0 };
         Self { key, count: count.into(), is_saving: false.into() }
     }
 

@@ -35,8 +35,7 @@ use super::refresh::Session;
 use super::revealed::{Refusal, Revealed};
 use super::template::Variables;
 use super::{CredentialId, Credentials, Document, apps};
-use crate::keyring::LINK_KIND;
-use crate::resources::Entry;
+use crate::resources::{Entry, LINK_KIND};
 use crate::{TenantError, TenantUpdate, random_token};
 
 /// Time for which a link can be opened.

@@ -39,7 +39,6 @@ pub(super) use self::request::Provider;
 use self::request::{Parameters, Placeholders};
 pub(super) use self::response::tokens;
 pub(super) use self::validation::validate;
-use super::refresh::Session;
 use crate::TenantError;
 
 const RESPONSE_BYTES_MAX: usize = 256 * 1_024;
@@ -217,14 +216,24 @@ pub(super) fn token_request(provider: &Provider<'_>, grant: Grant<'_>) -> Result
     }
 }
 
-/// Revokes the session's grant if the provider has an endpoint for that. A grant that has already ended is no error.
-pub(super) async fn revoke(caller: Caller<'_>, spec: &OAuth2Spec, session: &Session) -> Result<(), TokenError> {
-    Box::pin(offload::run(caller.tenant, request_revocation(caller, spec, session))).await
+/// Revokes the grant behind these tokens if the provider has an endpoint for that. A grant that has already ended is no error.
+pub(super) async fn revoke(
+    caller: Caller<'_>,
+    spec: &OAuth2Spec,
+    access_token: Option<&str>,
+    refresh_token: Option<&str>,
+) -> Result<(), TokenError> {
+    Box::pin(offload::run(caller.tenant, request_revocation(caller, spec, access_token, refresh_token))).await
 }
 
-async fn request_revocation(caller: Caller<'_>, spec: &OAuth2Spec, session: &Session) -> Result<(), TokenError> {
-    let access = session.access_token.as_ref().map(|token| ("access_token", token.value.as_str()));
-    let refresh = session.refresh_token.as_deref().map(|token| ("refresh_token", token));
+async fn request_revocation(
+    caller: Caller<'_>,
+    spec: &OAuth2Spec,
+    access_token: Option<&str>,
+    refresh_token: Option<&str>,
+) -> Result<(), TokenError> {
+    let access = access_token.map(|token| ("access_token", token));
+    let refresh = refresh_token.map(|token| ("refresh_token", token));
     let (Some(url), Some((kind, token))) = (&spec.revoke_url, refresh.or(access)) else { return Ok(()) };
     let provider = Provider::new(spec, caller.env).map_err(failed)?;
     let mut placeholders = provider.placeholders().map_err(failed)?;

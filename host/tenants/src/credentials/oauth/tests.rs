@@ -350,11 +350,10 @@ async fn revocation_sends_the_grant_and_accepts_one_that_has_ended() {
         _ => reply(200, ""),
     })
     .await;
-    let session = Session { refresh_token: Some("r".to_owned()), ..Session::default() };
-    assert!(revoke(endpoint.caller(), &endpoint.spec(&json!({})), &session).await.is_ok());
+    assert!(revoke(endpoint.caller(), &endpoint.spec(&json!({})), None, Some("r")).await.is_ok());
     for (path, is_ok) in [("/revoke", true), ("/gone", true), ("/down", false)] {
         let spec = endpoint.spec(&json!({"revoke_url": format!("http://a.example{path}")}));
-        assert_eq!(revoke(endpoint.caller(), &spec, &session).await.is_ok(), is_ok);
+        assert_eq!(revoke(endpoint.caller(), &spec, None, Some("r")).await.is_ok(), is_ok);
         assert_eq!(endpoint.next().await, format!("POST {path} BASIC token=r&token_type_hint=refresh_token"));
     }
 }
