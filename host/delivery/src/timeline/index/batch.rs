@@ -1,6 +1,6 @@
 //! Atomic index updates.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use forebay_core::model::destination_lane::{LaneName, Ordering, OrderingDomain};
 use forebay_core::model::ids::MessageId;
@@ -11,7 +11,6 @@ use rocksdb::WriteBatch;
 use tokio::sync::watch;
 
 use super::lanes::{Lane, Lanes, RELEASED};
-use super::overflow::KeyChanges;
 use super::queue::CACHED_MAX;
 use crate::timeline::database::{Database, IndexError, Scan};
 use crate::timeline::keys::{self, ClaimKey, ColumnFamily, LaneNumber, OverflowKey, Position};
@@ -34,6 +33,14 @@ pub(in crate::timeline) struct IndexBatch<'a> {
     pub(super) dequeued_early: HashSet<MessageId>,
     pub(super) changed_keys: HashMap<OverflowKey, KeyChanges>,
     pub(super) writes: WriteBatch,
+}
+
+/// What a batch has changed in the members of one key of an overflow lane.
+#[derive(Debug, Default)]
+pub(super) struct KeyChanges {
+    pub(super) added: BTreeMap<Position, Entry>,
+    /// Members that were committed before the batch.
+    pub(super) removed: HashSet<MessageId>,
 }
 
 impl<'a> IndexBatch<'a> {

@@ -9,10 +9,9 @@ use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_core::share::Ledger;
 
-use super::overflow::KeyClaims;
 use super::queue::LaneQueue;
 use crate::timeline::index_vec::IndexVec;
-use crate::timeline::keys::LaneNumber;
+use crate::timeline::keys::{ClaimKey, LaneNumber, OverflowKey};
 use crate::timeline::values::{Backlog, Entry};
 
 /// Number of per-key lanes that the tenants of a shard share. Further keys go to their endpoint's overflow lane.
@@ -132,5 +131,34 @@ impl Lanes {
 
     pub(super) fn get_mut(&mut self, number: LaneNumber) -> &mut Lane {
         &mut self.lanes[number]
+    }
+}
+
+/// The claims on members of overflow lanes, including superseded ones.
+#[derive(Debug, Default)]
+pub(super) struct KeyClaims {
+    keys: HashMap<ClaimKey, OverflowKey>,
+    counts: HashMap<OverflowKey, usize>,
+}
+
+impl KeyClaims {
+    pub(super) fn insert(&mut self, claim: ClaimKey, key: OverflowKey) {
+        if self.keys.insert(claim, key).is_none() {
+            *self.counts.entry(key).or_default() += 1;
+        }
+    }
+
+    /// Forgets a claim, and returns its key if it had one.
+    pub(super) fn remove(&mut self, claim: ClaimKey) -> Option<OverflowKey> {
+        let key = self.keys.remove(&claim)?;
+        match self.counts.get_mut(&key) {
+            Some(count @ 2..) => *count -= 1,
+            Some(_) | None => _ = self.counts.remove(&key),
+        }
+        Some(key)
+    }
+
+    pub(super) fn contains(&self, key: OverflowKey) -> bool {
+        self.counts.contains_key(&key)
     }
 }

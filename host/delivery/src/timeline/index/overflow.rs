@@ -9,51 +9,10 @@
 //!
 //! Reads do not see a batch's writes, so a batch notes what it changes and updates the offers once, at its end.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
-
-use forebay_core::model::ids::MessageId;
-
-use super::batch::IndexBatch;
+use super::batch::{IndexBatch, KeyChanges};
 use crate::timeline::database::{Database, IndexError};
-use crate::timeline::keys::{self, ClaimKey, ColumnFamily, OverflowKey, Position};
+use crate::timeline::keys::{self, ColumnFamily, OverflowKey};
 use crate::timeline::values::{Entry, KeyRecord};
-
-/// The claims on members of overflow lanes, including superseded ones.
-#[derive(Debug, Default)]
-pub(super) struct KeyClaims {
-    keys: HashMap<ClaimKey, OverflowKey>,
-    counts: HashMap<OverflowKey, usize>,
-}
-
-impl KeyClaims {
-    pub(super) fn insert(&mut self, claim: ClaimKey, key: OverflowKey) {
-        if self.keys.insert(claim, key).is_none() {
-            *self.counts.entry(key).or_default() += 1;
-        }
-    }
-
-    /// Forgets a claim, and returns its key if it had one.
-    pub(super) fn remove(&mut self, claim: ClaimKey) -> Option<OverflowKey> {
-        let key = self.keys.remove(&claim)?;
-        match self.counts.get_mut(&key) {
-            Some(count @ 2..) => *count -= 1,
-            Some(_) | None => _ = self.counts.remove(&key),
-        }
-        Some(key)
-    }
-
-    fn contains(&self, key: OverflowKey) -> bool {
-        self.counts.contains_key(&key)
-    }
-}
-
-/// What a batch has changed in the members of one key.
-#[derive(Debug, Default)]
-pub(super) struct KeyChanges {
-    added: BTreeMap<Position, Entry>,
-    /// Members that were committed before the batch.
-    removed: HashSet<MessageId>,
-}
 
 /// Reads the committed record of a key.
 pub(super) fn read_record(database: &Database, key: OverflowKey) -> Result<Option<KeyRecord>, IndexError> {

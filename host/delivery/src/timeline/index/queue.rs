@@ -9,7 +9,6 @@ use std::collections::VecDeque;
 
 use forebay_core::model::time::Timestamp;
 
-use super::untried::Cursors;
 use crate::timeline::keys::{self, LaneNumber, Position};
 use crate::timeline::values::{Backlog, Entry};
 
@@ -154,5 +153,31 @@ impl LaneQueue {
     #[cfg(test)]
     pub(super) fn clear_cache(&mut self) {
         self.cache.clear();
+    }
+}
+
+/// The positions from which searches for untried messages continue, both inclusive.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Cursors {
+    pub(super) since: Timestamp,
+    /// Moves forwards through what has become due since. `None` at the end of the queue.
+    pub(super) arrivals: Option<Position>,
+    /// Moves backwards through what was due before. `None` at the start of the queue.
+    pub(super) backlog: Option<Position>,
+}
+
+impl Cursors {
+    pub(super) fn new(since: Timestamp) -> Self {
+        let pivot = Some(Position { at: since, ..Position::FIRST });
+        Self { since, arrivals: pivot, backlog: pivot }
+    }
+
+    /// Moves a cursor back if it has passed the position of a new untried entry.
+    fn include(&mut self, position: Position) {
+        if position.at < self.since {
+            self.backlog = self.backlog.max(Some(position));
+        } else {
+            self.arrivals = Some(self.arrivals.map_or(position, |arrivals| arrivals.min(position)));
+        }
     }
 }

@@ -6,6 +6,7 @@
 use forebay_core::model::time::Timestamp;
 
 use super::batch::IndexBatch;
+use super::queue::Cursors;
 use crate::timeline::database::{IndexError, Scan};
 use crate::timeline::keys::{self, ColumnFamily, LaneNumber, Position};
 use crate::timeline::values::Entry;
@@ -21,32 +22,6 @@ pub(in crate::timeline) enum Search {
     Exhausted,
     /// The search hit its limit. The next one continues where it stopped.
     Unfinished,
-}
-
-/// The positions from which searches of a queue continue, both inclusive.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Cursors {
-    since: Timestamp,
-    /// Moves forwards through what has become due since. `None` at the end of the queue.
-    arrivals: Option<Position>,
-    /// Moves backwards through what was due before. `None` at the start of the queue.
-    backlog: Option<Position>,
-}
-
-impl Cursors {
-    fn new(since: Timestamp) -> Self {
-        let pivot = Some(Position { at: since, ..Position::FIRST });
-        Self { since, arrivals: pivot, backlog: pivot }
-    }
-
-    /// Moves a cursor back if it has passed the position of a new untried entry.
-    pub(super) fn include(&mut self, position: Position) {
-        if position.at < self.since {
-            self.backlog = self.backlog.max(Some(position));
-        } else {
-            self.arrivals = Some(self.arrivals.map_or(position, |arrivals| arrivals.min(position)));
-        }
-    }
 }
 
 impl IndexBatch<'_> {
