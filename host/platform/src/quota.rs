@@ -40,7 +40,7 @@ impl Quota {
         Self::weighted(capacity, TenantDirectory::default(), gauge)
     }
 
-    /// Creates a quota that `tenants` share by their weights.
+    /// Creates a quota that `tenants` share by their weights. A sole tenant has nobody to leave room for.
     pub fn weighted(capacity: usize, tenants: TenantDirectory, gauge: Gauge) -> Arc<Self> {
         Self::build(capacity as u64, 0, tenants, gauge)
     }
@@ -96,10 +96,12 @@ impl Permit {
         let before = self.amount as u64;
         let after = amount as u64;
         let weight = self.weight();
+        let is_alone = quota.tenants.count() == 1;
         let mut ledger = quota.ledger.lock();
         ledger.release(&self.tenant, before);
         let fits = ledger.total().saturating_add(after) <= quota.capacity;
         let is_admitted = match self.tenant {
+            Some(_) if is_alone => fits,
             Some(_) => ledger.admits(&self.tenant, weight, after),
             None => fits || ledger.held(&None).saturating_add(after) <= quota.reserved,
         };

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::step::{Operation, StepResponse};
-use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::quota::{Permit, Quota};
 use forebay_store::{RunResponse, Store, StoreError};
 use metrics::Gauge;
@@ -45,7 +44,6 @@ pub(super) struct Answers {
     callers: Arc<Quota>,
     /// Large responses that have not been written yet.
     bytes: Arc<Quota>,
-    tenants: TenantDirectory,
 }
 
 /// A body that releases its permit when the connection drops it.
@@ -60,8 +58,7 @@ impl Answers {
         Self {
             store,
             callers: Quota::weighted(options.connections_max / 2, tenants.clone(), waiting),
-            bytes: Quota::weighted(options.bytes_max, tenants.clone(), Gauge::noop()),
-            tenants,
+            bytes: Quota::weighted(options.bytes_max, tenants, Gauge::noop()),
         }
     }
 
@@ -71,8 +68,6 @@ impl Answers {
         tenant: Option<&TenantName>,
         accepted: &Accepted,
     ) -> Result<StepResponse, Fallback> {
-        // A sole tenant has nobody to leave room for.
-        let tenant = tenant.filter(|_| self.tenants.count() > 1);
         let _caller = self.callers.acquire(tenant, 1).map_err(|_| Fallback::Full)?;
         let run = match accepted.new_run {
             Some(run) => run,

@@ -70,12 +70,10 @@ impl Budget {
 
     /// Returns a permit that holds nothing yet, for a request whose body is still arriving.
     pub(super) fn begin(&self, tenant: &TenantName) -> RequestPermit {
-        // A sole tenant has nobody to leave room for.
-        let tenant = (self.tenants.count() > 1).then_some(tenant);
         RequestPermit {
-            request: self.requests.empty_permit(tenant),
-            bytes: self.bytes.empty_permit(tenant),
-            queue: tenant.map(|tenant| (tenant.clone(), Arc::clone(&self.queued_bytes))),
+            request: self.requests.empty_permit(Some(tenant)),
+            bytes: self.bytes.empty_permit(Some(tenant)),
+            queue: (self.tenants.count() > 1).then(|| (tenant.clone(), Arc::clone(&self.queued_bytes))),
         }
     }
 
@@ -119,6 +117,7 @@ fn rejection(error: QuotaError, if_full: Rejection) -> Rejection {
 
 #[cfg(test)]
 mod tests {
+    use forebay_core::model::tenant::{Tenant, TenantState};
     use futures_util::FutureExt;
 
     use super::*;
@@ -133,6 +132,18 @@ mod tests {
             let fill = |bytes| Vec::from_iter(std::iter::from_fn(|| budget.admit(&"a".parse().unwrap(), bytes).ok()));
             assert_eq!([1, 400, 25_600, 25_601].map(|bytes| fill(bytes).len()), expected);
         }
+    }
+
+    // ADM-1
+    #[test]
+    fn second_tenant_does_not_enlarge_the_share_of_the_first() {
+        let options = IntakeOptions { requests_max: 8, tenants: tenants(&["a"]), ..options() };
+        let budget = Budget::new(&options, Gauge::noop(), Gauge::noop());
+        let [a, b] = ["a", "b"].map(|name| name.parse().unwrap());
+        let held = Vec::from_iter(std::iter::from_fn(|| budget.admit(&a, 1).ok()));
+        let tenant = Tenant { id: 1, state: TenantState::Active, weight: 1, packs: None, quota: Default::default() };
+        options.tenants.set(&b, Some(tenant));
+        assert_eq!((held.len(), budget.admit(&a, 1).is_ok(), budget.admit(&b, 1).is_ok()), (8, false, true));
     }
 
     // SHR-4
