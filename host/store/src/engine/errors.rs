@@ -150,7 +150,7 @@ pub(super) fn from_postgres(state: String, message: String, ends_connection: boo
 }
 
 /// Creates an error from SQLite's extended result code and message, worded as sqlx words it.
-pub(super) fn from_sqlite(code: i32, message: &str) -> sqlx::Error {
+pub(crate) fn from_sqlite(code: i32, message: &str) -> sqlx::Error {
     let class = sqlite_class(Some(code), message);
     let message = format!("(code: {code}) {message}");
     Classified { class, code: Some(code.to_string()), message, replacement: "" }.into()

@@ -206,6 +206,7 @@ impl Task {
         }
         let witness = self.deps.witness.clone();
         witness.witness.check()?;
+        let sync_failure = self.deps.sync_failure.clone();
         let conn = self.connect().await?;
         let _ordinals = conn.reserve_ordinals(pending.group.rows(), &witness).await?;
         let sequences = conn.sequences.clone();
@@ -222,7 +223,7 @@ impl Task {
         tx.authority = authority;
         tx.partitions = partitions;
         tx.tenants = tenants;
-        let result = pending.group.apply(&mut tx, retry).await;
+        let result = pending.group.apply(&mut tx, retry).await.inspect_err(|error| sync_failure.observe(error));
         let needs_witness = tx.needs_witness();
         let mut changes = Changes {
             commit: None,
@@ -245,7 +246,11 @@ impl Task {
         #[cfg(any(test, feature = "test-util"))]
         CommitFault::trigger(fault, CommitFault::BeforeCommit)?;
         committing.store(true, Ordering::Relaxed);
-        match connection.commit().await {
+        let committed = connection.commit().await;
+        if let Err(CommitError::BeforeCommit(error) | CommitError::DuringCommit(error)) = &committed {
+            sync_failure.observe(error);
+        }
+        match committed {
             Ok(()) => {}
             Err(CommitError::BeforeCommit(error)) => return Err(rollback(connection, error).await),
             Err(CommitError::DuringCommit(error)) => return Err(AttemptError::from_commit(error)),

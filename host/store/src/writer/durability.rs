@@ -28,6 +28,7 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 #[cfg(any(test, feature = "test-util"))]
 use super::faults::FaultInjector;
 use super::group::Group;
+use super::sync_failure::SyncFailure;
 use crate::engine::file_identity::FileIdentity;
 use crate::engine::schema;
 use crate::engine::witness::PendingCommit;
@@ -225,6 +226,7 @@ impl Durability {
     /// Spawns the sync thread.
     pub(crate) fn start(
         notifiers: Notifiers,
+        sync_failure: SyncFailure,
         clock: Arc<dyn Clock>,
         #[cfg(any(test, feature = "test-util"))] faults: FaultInjector,
     ) -> io::Result<Self> {
@@ -234,6 +236,7 @@ impl Durability {
         describe_histogram!(SYNC_SECONDS, Unit::Seconds, "Duration of syncs of the SQLite WAL");
         let thread = SyncThread {
             notifiers,
+            sync_failure,
             clock,
             sync_seconds: histogram!(SYNC_SECONDS),
             progress,
@@ -280,6 +283,7 @@ impl Durability {
 /// State of the sync thread.
 struct SyncThread {
     notifiers: Notifiers,
+    sync_failure: SyncFailure,
     clock: Arc<dyn Clock>,
     sync_seconds: Histogram,
     progress: watch::Sender<Progress>,
@@ -331,7 +335,7 @@ impl SyncThread {
         let result = self.faults.take_sync_error().map_or_else(|| wal.sync(), |error| Err(SyncError::Failed(error)));
         #[cfg(not(any(test, feature = "test-util")))]
         let result = wal.sync();
-        match result {
+        match result.and_then(|()| self.sync_failure.check().map_err(SyncError::Failed)) {
             Ok(()) => Ok(()),
             Err(SyncError::Moved) => Err(StoreError::Unknown("the WAL file was moved or replaced".to_owned())),
             Err(SyncError::Failed(error)) => {

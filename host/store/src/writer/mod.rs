@@ -16,6 +16,7 @@ pub(super) mod group;
 pub(super) mod operation;
 mod queue;
 pub(super) mod requests;
+mod sync_failure;
 mod task;
 pub(super) mod wal_checkpoint;
 
@@ -34,6 +35,7 @@ use self::durability::{Durability, Notifiers, SyncBarrier};
 use self::faults::FaultInjector;
 use self::queue::{Inbox, Queue};
 use self::requests::{Reply, Request};
+use self::sync_failure::SyncFailure;
 use self::task::{Task, TaskDeps};
 use crate::StoreOptions;
 use crate::engine::read_pool::ReadPool;
@@ -68,6 +70,7 @@ pub(super) struct Writer {
     pub(super) tenants: watch::Sender<TenantDirectory>,
     pub(super) health: Health,
     pub(super) wal_alarm: wal_checkpoint::Alarm,
+    pub(super) sync_failure: SyncFailure,
     pub(super) horizon: Arc<Horizon>,
     /// SQLite only.
     barrier: Option<SyncBarrier>,
@@ -96,6 +99,7 @@ impl Writer {
         let inbox = writer.add_queues(WriteClass::VARIANTS, options);
         let durability = Durability::start(
             writer.notifiers.clone(),
+            writer.sync_failure.clone(),
             deps.env.clock.clone(),
             #[cfg(any(test, feature = "test-util"))]
             writer.faults.clone(),
@@ -160,6 +164,7 @@ impl Writer {
             partitions: watch::Sender::default(),
             tenants: watch::Sender::default(),
             wal_alarm: wal_checkpoint::Alarm::default(),
+            sync_failure: SyncFailure::default(),
             horizon: Arc::new(Horizon::new(deps.env.clone())),
             barrier: None,
             #[cfg(any(test, feature = "test-util"))]
@@ -180,6 +185,7 @@ impl Writer {
             read_pool: deps.read_pool,
             notifiers: self.notifiers.clone(),
             wal_alarm: self.wal_alarm.clone(),
+            sync_failure: self.sync_failure.clone(),
             env: deps.env,
             #[cfg(any(test, feature = "test-util"))]
             faults: self.faults.clone(),

@@ -26,6 +26,7 @@ use super::durability::{Changes, Completion, Durability, Notifiers};
 use super::faults::FaultInjector;
 use super::group::Group;
 use super::queue::Inbox;
+use super::sync_failure::SyncFailure;
 use super::wal_checkpoint::{self, Checkpointer};
 use crate::LeaseClock;
 use crate::engine::read_pool::ReadPool;
@@ -59,6 +60,7 @@ pub(crate) struct TaskDeps {
     pub(crate) read_pool: Arc<ReadPool>,
     pub(crate) notifiers: Notifiers,
     pub(crate) wal_alarm: wal_checkpoint::Alarm,
+    pub(crate) sync_failure: SyncFailure,
     pub(crate) env: Env,
     #[cfg(any(test, feature = "test-util"))]
     pub(crate) faults: FaultInjector,
@@ -102,7 +104,9 @@ impl Task {
     /// Serves `inbox` until `closing` is set and the inbox is empty.
     async fn run(mut self, inbox: Arc<Mutex<Inbox>>, mut closing: watch::Receiver<bool>) {
         let mut checkpointer = match &self.deps.connector {
-            Connector::File(path) => Some(wal_checkpoint::start(path.clone(), self.deps.wal_alarm.clone())),
+            Connector::File(path) => {
+                Some(wal_checkpoint::start(path.clone(), self.deps.wal_alarm.clone(), self.deps.sync_failure.clone()))
+            }
             Connector::Server(..) => None,
         };
         loop {
@@ -212,6 +216,7 @@ impl Task {
         if let Some(conn) = &mut self.conn
             && let Err(error) = conn.restart_wal()
         {
+            self.deps.sync_failure.observe(&error);
             tracing::warn!(%error, "failed to restart the WAL");
         }
     }

@@ -20,6 +20,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
+use super::sync_failure::SyncFailure;
 use crate::engine::schema;
 
 /// Estimated bytes written between checkpoints.
@@ -98,14 +99,14 @@ impl Checkpointer {
 }
 
 /// Spawns the checkpoint task.
-pub(crate) fn start(path: PathBuf, alarm: Alarm) -> Checkpointer {
+pub(crate) fn start(path: PathBuf, alarm: Alarm, sync_failure: SyncFailure) -> Checkpointer {
     let trigger = Arc::new(Notify::new());
     let restart = Arc::new(AtomicBool::new(false));
-    let task = spawn("store-checkpoint", run(path, Arc::clone(&trigger), Arc::clone(&restart), alarm));
+    let task = spawn("store-checkpoint", run(path, Arc::clone(&trigger), Arc::clone(&restart), alarm, sync_failure));
     Checkpointer { trigger, restart, bytes_written: 0, task }
 }
 
-async fn run(path: PathBuf, trigger: Arc<Notify>, restart: Arc<AtomicBool>, alarm: Alarm) {
+async fn run(path: PathBuf, trigger: Arc<Notify>, restart: Arc<AtomicBool>, alarm: Alarm, sync_failure: SyncFailure) {
     let wal = schema::wal_path(&path);
     let mut alarm_at = None::<Instant>;
     loop {
@@ -116,7 +117,7 @@ async fn run(path: PathBuf, trigger: Arc<Notify>, restart: Arc<AtomicBool>, alar
         if !is_triggered && alarm_at.is_none() {
             continue;
         }
-        match env::threaded(run_passive(&path)).await {
+        match env::threaded(async { run_passive(&path).await.inspect_err(|error| sync_failure.observe(error)) }).await {
             Ok(status) => restart.store(status.should_restart(), Ordering::Relaxed),
             Err(error) => tracing::warn!(%error, "WAL checkpoint failed"),
         }
