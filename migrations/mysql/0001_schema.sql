@@ -213,6 +213,7 @@ CREATE TABLE work_item (
     cancellation          BIGINT NOT NULL DEFAULT 0,
     has_timers            BIGINT NOT NULL DEFAULT 0,
     allows_repeats        BIGINT NOT NULL DEFAULT 0,
+    has_inherited         BIGINT NOT NULL DEFAULT 0,
     response_step         BIGINT,
     parent_id             BINARY(16),
     parent_step           BIGINT,
@@ -274,6 +275,13 @@ CREATE TABLE step (
     signal_id        BINARY(16),
     report_uncertain BIGINT NOT NULL,
     request_options  MEDIUMTEXT,
+    is_direct        BIGINT NOT NULL,
+    shard            BIGINT,
+    expire_at        BIGINT,
+    response_max     BIGINT,
+    blob_max         BIGINT,
+    call_options     MEDIUMTEXT,
+    traceparent      TEXT,
     finished_at      BIGINT,
     outcome_bytes    BIGINT NOT NULL,
     error_kind       VARCHAR(63),
@@ -287,7 +295,8 @@ CREATE TABLE step (
     request_body     LONGBLOB NOT NULL,
     response_headers LONGBLOB,
     response_body    LONGBLOB,
-    PRIMARY KEY (work_item_id, number) /*T![clustered_index] NONCLUSTERED */
+    PRIMARY KEY (work_item_id, number) /*T![clustered_index] NONCLUSTERED */,
+    KEY step_attempt (shard, message_id)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
 
 CREATE TABLE stored_blob (

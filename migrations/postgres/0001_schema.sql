@@ -213,6 +213,7 @@ CREATE TABLE work_item (
     cancellation          BIGINT NOT NULL DEFAULT 0,
     has_timers            BIGINT NOT NULL DEFAULT 0,
     allows_repeats        BIGINT NOT NULL DEFAULT 0,
+    has_inherited         BIGINT NOT NULL DEFAULT 0,
     response_step         BIGINT,
     parent_id             BYTEA,
     parent_step           BIGINT,
@@ -282,6 +283,13 @@ CREATE TABLE step (
     signal_id        BYTEA,
     report_uncertain BIGINT NOT NULL,
     request_options  TEXT,
+    is_direct        BIGINT NOT NULL,
+    shard            BIGINT,
+    expire_at        BIGINT,
+    response_max     BIGINT,
+    blob_max         BIGINT,
+    call_options     TEXT,
+    traceparent      TEXT,
     finished_at      BIGINT,
     outcome_bytes    BIGINT NOT NULL,
     error_kind       TEXT COLLATE "C",
@@ -297,6 +305,8 @@ CREATE TABLE step (
     response_body    BYTEA,
     PRIMARY KEY (work_item_id, number)
 );
+
+CREATE INDEX step_attempt ON step (shard, message_id) WHERE shard IS NOT NULL;
 
 CREATE TABLE stored_blob (
     id              BYTEA NOT NULL PRIMARY KEY,

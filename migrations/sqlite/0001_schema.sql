@@ -274,6 +274,8 @@ CREATE TABLE work_item (
     has_timers            INTEGER NOT NULL DEFAULT 0,
     -- 1 if the item is a replay that may repeat successful writes.
     allows_repeats        INTEGER NOT NULL DEFAULT 0,
+    -- 1 if the item is a replay that began with the steps of its parent.
+    has_inherited         INTEGER NOT NULL DEFAULT 0,
     -- The step that answers the Event's request.
     response_step         INTEGER,
     -- For a child: the run that started it, the step that awaits it, if any, and its encoded `Lineage`.
@@ -372,6 +374,15 @@ CREATE TABLE step (
     report_uncertain INTEGER NOT NULL,
     -- The other options of a request as JSON, unless they are the default.
     request_options  TEXT,
+    -- 1 if the step has no message, because this row is the record of its only attempt.
+    is_direct        INTEGER NOT NULL,
+    -- Only set while that attempt has no outcome: the shard that has admitted it, and what its message would need.
+    shard            INTEGER,
+    expire_at        INTEGER,
+    response_max     INTEGER,
+    blob_max         INTEGER,
+    call_options     TEXT,
+    traceparent      TEXT,
     -- NULL while the step is outstanding. Afterwards it has either an error or a response.
     finished_at      INTEGER,
     outcome_bytes    INTEGER NOT NULL,
@@ -389,6 +400,9 @@ CREATE TABLE step (
     response_body    BLOB,
     PRIMARY KEY (work_item_id, number)
 ) STRICT;
+
+-- Finds the direct attempts that a crashed owner has left without an outcome.
+CREATE INDEX step_attempt ON step (shard, message_id) WHERE shard IS NOT NULL;
 
 -- Response bodies in the object store.
 CREATE TABLE stored_blob (

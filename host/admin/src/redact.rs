@@ -52,6 +52,7 @@ pub(crate) fn run(deps: &AdminDeps, caller: &Caller, run: &mut api::Run) {
     if !caller.has_role(Role::Read) {
         for step in run.steps.iter_mut().filter(|step| step.kind == StepKind::Request) {
             step.path.iter_mut().chain(&mut step.redirected_to).for_each(keep_origin);
+            step.excerpt = None;
         }
     } else if caller.tenant.is_none() {
         return;
@@ -68,6 +69,7 @@ pub(crate) fn run(deps: &AdminDeps, caller: &Caller, run: &mut api::Run) {
         let is_shared = is_shared_request(caller, step.kind, &step.target);
         if is_shared {
             step.failed_attempts.iter_mut().for_each(|attempt| attempt.response.clear());
+            step.excerpt = None;
             step.redirected_to = None;
         }
         // If the flow has asked for retries, the error ends with its reason.
@@ -185,7 +187,7 @@ pub(crate) fn check_fixture(caller: &Caller, recording: &Recording, fixture: &Sc
     // The failure of a child may quote a shared destination too.
     let is_own = |name: &str| name.starts_with("step:") || name.parse().is_ok_and(|name| caller.manages(&name));
     let has_shared_steps = responses.any(|(name, _)| !is_own(name));
-    if has_shared_steps || recording.reads != RecordedReads::NONE {
+    if has_shared_steps || recording.input.reads != RecordedReads::NONE {
         caller.require_host("export a run that contains responses of a shared destination")?;
     }
     Ok(())

@@ -1,7 +1,7 @@
 //! JSON representation of bodies and headers, with credentials redacted.
 
 use data_encoding::{BASE64, HEXLOWER};
-use forebay_core::model::event::Header;
+use forebay_core::model::header::Header;
 use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use data_encoding::BASE64;
 use forebay_core::model::blob::Blob;
-use forebay_core::model::event::Header;
+use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, MessageId};
 use forebay_core::model::journal::Step;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::redraw::Redraw;
 use forebay_core::model::step::{Operation, StepErrorKind, StepRequest};
 use forebay_core::model::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -146,7 +147,7 @@ with_body! {
     }
 }
 
-/// Values that the host assigned to an event. The IDs and the generation seed the guest's predictable random numbers.
+/// Values that the host assigned to an event.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StoredEvent {
@@ -165,9 +166,12 @@ pub struct StoredEvent {
     /// Message ID of the timer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timer_id: Option<MessageId>,
-    /// Seed of the run's secure random bytes, in hexadecimal. It reveals nothing about those of other events.
+    /// Seed of the run's random values, in hexadecimal. It reveals nothing about those of other events.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub random_seed: Option<String>,
+    /// For a replay, the random values that it and its predecessors have drawn anew.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub redraws: Vec<Redraw>,
     /// Whether the run ended because it was cancelled.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cancelled: bool,

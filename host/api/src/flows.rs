@@ -31,7 +31,7 @@ pub struct Step {
     /// Path and query of a request, key of a signal or source key of a child. The query of an absolute URL is often a
     /// signature, so it is shortened to `?…`. A token that may not read gets only the origin of such a URL.
     pub path: Option<String>,
-    /// ID of the latest message that carried the request. Cancelling it resumes the flow with an error.
+    /// ID of the request's latest message, if it had to wait or was retried. Cancelling that resumes the flow with an error.
     pub message_id: Option<MessageId>,
     /// Whether the step was taken over from the run that this one replays.
     pub reused: bool,
@@ -45,6 +45,8 @@ pub struct Step {
     pub status: Option<u16>,
     /// Size of the response, signal or result that ended the step.
     pub response_bytes: u64,
+    /// The first 512 bytes of the response body if its status is 400 or more, and the token may see it.
+    pub excerpt: Option<String>,
     /// The response body, if it is in the object store.
     pub blob: Option<Blob>,
     /// Target of the last redirect that the host followed, shortened like `path`.

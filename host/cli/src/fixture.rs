@@ -13,7 +13,7 @@ use std::path::Path;
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use forebay_api::fixture::{Entry, Response, Scenario};
-use forebay_core::model::event::Header;
+use forebay_core::model::header::Header;
 use forebay_core::model::pack::{Manifest, Route};
 use forebay_core::model::query::QUERY_HEADER;
 use forebay_wasm::ReadResponse;

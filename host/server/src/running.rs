@@ -244,10 +244,11 @@ impl RunningApp {
         let env = self.env.clone();
         let residents = Residents::new(residency, env.clone());
         let publisher = self.publisher.as_ref().expect("the publisher must start before the supervisor");
-        publisher.set_resident_runs(residents.for_publisher());
+        let runs = residents.clone();
+        publisher.offer_answers_to(move |answer| runs.offer(answer));
         let deps = SupervisorDeps {
             residents,
-            lanes: self.timeline.as_ref().map(|(timeline, _)| timeline.local_lanes()),
+            lanes: self.timeline.as_ref().map(|(timeline, _)| timeline.step_lanes()),
             resources: self.destinations.as_ref().map(|(registry, _)| Arc::clone(registry.tenants().resources())),
             credentials: self.destinations.as_ref().map(|(registry, _)| Arc::clone(registry.tenants().credentials())),
             service: WorkItemService::new(store.clone()),

@@ -65,7 +65,10 @@ const SCAN: &str = "
             AND NOT EXISTS (SELECT 1 FROM work_item WHERE work_item.family_id = candidate.family_id) THEN 1
         WHEN candidate.state = {blob_writing} AND NOT EXISTS (
             SELECT 1 FROM message WHERE message.id = candidate.message_id AND message.state = {message_publishing}
-                AND message.failed_attempts = candidate.failed_attempts) THEN 1
+                AND message.failed_attempts = candidate.failed_attempts)
+            AND NOT EXISTS (
+            SELECT 1 FROM step WHERE step.work_item_id = candidate.work_item_id AND step.number = candidate.step
+                AND step.message_id = candidate.message_id AND step.shard IS NOT NULL) THEN 1
         WHEN EXISTS (
             SELECT 1 FROM step WHERE step.work_item_id = candidate.work_item_id AND step.number = candidate.step
                 AND step.message_id = candidate.message_id AND step.finished_at IS NOT NULL

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::model::anomaly::Anomalies;
-use forebay_core::model::event::Header;
+use forebay_core::model::header::Header;
 use forebay_core::model::names::{CredentialName, RouteName, TenantName};
 use forebay_core::model::pack::ReusedKey;
 use forebay_core::model::parking::{Amount, Room};

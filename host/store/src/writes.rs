@@ -12,6 +12,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
 
 use crate::engine::Query;
+use crate::flows::direct::DirectOutcome;
 use crate::messages::sequencer::Sequence;
 use crate::messages::transitions::{MessageSet, OwnerRequest};
 use crate::shards::ShardRequest;
@@ -174,6 +175,18 @@ impl Store {
         now: Timestamp,
     ) -> Result<Vec<bool>, StoreError> {
         self.writer.submit(Request::Record, OwnerRequest { lease, items: outcomes, now }).await
+    }
+
+    /// Records the outcomes of direct attempts, fenced by the shard's epoch. Idempotent.
+    ///
+    /// A step that has no response becomes a message. If its outcome is lost, that message is left `publishing`.
+    pub async fn record_direct_outcomes(
+        &self,
+        lease: ShardLease,
+        outcomes: Vec<DirectOutcome>,
+        now: Timestamp,
+    ) -> Result<(), StoreError> {
+        self.writer.submit(Request::RecordDirect, OwnerRequest { lease, items: outcomes, now }).await
     }
 
     /// Marks messages as expired unless they are being published. Returns whether each one was expired, in order.

@@ -19,8 +19,8 @@ use forebay_core::model::pack::GenerationNumber;
 use forebay_store::{DrainTarget, Replay, RunVersion};
 
 use super::dry_run::{DryRunner, GenerationCache};
+use super::error::RolloutError;
 use super::rehearsal::DrainForecast;
-use super::rollout::RolloutError;
 
 /// Number of runs that one request checks.
 const CHECKED_RUNS_MAX: u32 = 1_024;

@@ -11,9 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_api::PREVIEW_EVENTS_MAX;
+use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
-use forebay_inbound::execute::ReadTransport;
+use forebay_inbound::execute::{ReadTransport, Rerun, RunInput};
 use forebay_platform::env::Env;
 use forebay_platform::semaphore::FairSemaphore;
 use forebay_store::{EventDetail, EventFilter, PageRequest, Store, StoreError};
@@ -21,8 +22,8 @@ use forebay_tenants::ResourceCache;
 use forebay_wasm::LoadedGeneration;
 use tokio::runtime::Handle;
 
+use super::error::RolloutError;
 use super::loader::{GenerationKey, GenerationLoadError, Loader};
-use super::rollout::RolloutError;
 use super::{SuperviseOptions, SupervisorDeps};
 
 /// Time after which a partial result is returned.
@@ -43,7 +44,7 @@ pub struct DryRunner {
     pub(super) env: Env,
     pub(super) guest_runtime: Handle,
     pub(super) loader: Loader,
-    pub(super) deadline_max: Duration,
+    deadline_max: Duration,
     /// Bounds the flows that are rehearsed for replays and drains, which tenants can request.
     pub(super) rehearsals: Arc<FairSemaphore>,
 }
@@ -60,6 +61,11 @@ impl DryRunner {
             deadline_max: options.execute.deadline_max,
             rehearsals: FairSemaphore::new(REHEARSALS_MAX, options.tenants.clone()),
         }
+    }
+
+    /// Prepares to run `flow` on the input of a past run, under this host's limits.
+    pub(super) fn rerun(&self, flow: &Arc<LoadedGeneration>, input: RunInput) -> Rerun {
+        Rerun::new(Arc::clone(flow), input, Arc::clone(&self.transport), self.deadline_max)
     }
 }
 
@@ -132,4 +138,12 @@ impl<'a> GenerationCache<'a> {
         }
         self.entries[&key].clone().map_err(RolloutError::Rejected)
     }
+}
+
+/// Returns `true` for a failure that says nothing about the flow, because it depends on the host or its load.
+pub(super) fn is_inconclusive(class: FailureClass) -> bool {
+    matches!(
+        class,
+        FailureClass::NotRun | FailureClass::Deadline | FailureClass::Host | FailureClass::ReadFailed { .. }
+    )
 }

@@ -24,6 +24,7 @@
 mod connections;
 mod drain;
 mod dry_run;
+mod error;
 pub mod history;
 mod loader;
 pub mod operational_events;
@@ -55,18 +56,20 @@ use std::time::Duration;
 
 pub use self::start::CONFIGURED_VERSION;
 pub use dry_run::DryRunner;
+pub use error::RolloutError;
 use forebay_core::health::{Finding, Severity};
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::{DeclaredDestination, GenerationNumber, Manifest};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::tenant::TenantDirectory;
+use forebay_delivery::timeline::StepLanes;
 use forebay_inbound::claim::{ClaimOptions, ManualClaimResult, PressureProbes, ProbeStatus};
 use forebay_inbound::execute::{ExecuteOptions, Generations, ReadTransport, Residents};
 use forebay_inbound::intake::{RouteConflict, RouteTable};
 use forebay_inbound::service::WorkItemService;
 use forebay_platform::env::{self, Env};
-use forebay_store::{LocalLanes, Store, StoreError};
+use forebay_store::{Store, StoreError};
 use forebay_tenants::{Credentials, ResourceCache};
 use forebay_wasm::{GuestHost, LoadError, PackFile, generation_label};
 use metrics::{describe_counter, describe_gauge, gauge};
@@ -75,7 +78,7 @@ pub use preview::{PreviewBaseline, REPORTED_DIFFERENCES_MAX};
 pub use recording::Recording;
 pub use rehearsal::{ReplayForecast, repeated_from_start};
 pub use retention::{CompletedPass, RetentionOptions, RetentionProgress, RetentionTask};
-pub use rollout::{InstalledPack, RolloutError, Rollouts, UploadPermit};
+pub use rollout::{InstalledPack, Rollouts, UploadPermit};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -175,7 +178,7 @@ pub struct SupervisorDeps {
     /// Where runs stay while they wait for steps.
     pub residents: Residents,
     /// The lanes that may admit steps at once.
-    pub lanes: Option<Arc<dyn LocalLanes>>,
+    pub lanes: Option<StepLanes>,
     /// Dedicated Tokio runtime for guests, so that CPU-bound guests cannot starve other tasks.
     pub guest_runtime: Handle,
 }

@@ -13,14 +13,12 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use forebay_api as api;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::journal::{Step, StepContext, StepOutcome, operation_bytes, outcome_bytes, timer_outcome};
-use forebay_core::model::pack::Manifest;
+use forebay_core::model::journal::{Effect, Step, StepOutcome, operation_bytes, outcome_bytes, timer_outcome};
 use forebay_core::model::step::{Operation, StepErrorKind, StepKind, StepResponse};
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::url_mapping::BaseUrls;
-use forebay_inbound::execute::{FlowTrace, StepResult, TracedStep};
+use forebay_inbound::execute::{Commit, FlowTrace, Rerun, RunInput, StepResult, TracedStep, step_result};
 use forebay_store::{Store, StoreError};
-use forebay_wasm::{Outcome, Run, RunOutcome};
+use forebay_wasm::{Outcome, RunOutcome};
 
 use super::Recording;
 
@@ -30,9 +28,6 @@ const HELD_BYTES_MAX: u64 = 8 << 20;
 const REPORTED_STEPS_MAX: usize = 32;
 /// A report ends with the step that makes its requests reach this size.
 const REPORTED_BYTES_MAX: u64 = 256 << 10;
-
-/// The beginning of the callback URLs that the past run did not have.
-const PUBLIC_URL: &str = "https://forebay.test";
 
 /// An index of the steps of a past run.
 pub(super) struct Playback<'a> {
@@ -50,6 +45,9 @@ struct RecordedStep {
     finished: Option<(StepResult, Timestamp)>,
     outcome: Option<Box<StepOutcome>>,
 }
+
+/// Orders the outstanding steps: by recorded position, time and number.
+type Arrival = (u32, Timestamp, u32);
 
 /// Where the outcome of an outstanding step comes from.
 enum Source {
@@ -74,7 +72,7 @@ pub(super) struct Played {
 impl<'a> Playback<'a> {
     /// Reads the journal of `recording` in pages.
     pub(super) async fn load(store: &'a Store, recording: &Recording) -> Result<Self, StoreError> {
-        let run = recording.run;
+        let RunInput { id: run, was_cancelled: is_cancelled, .. } = recording.input;
         let count = recording.step_count as usize;
         let mut endpoints = Vec::with_capacity(count);
         while endpoints.len() < count {
@@ -100,7 +98,7 @@ impl<'a> Playback<'a> {
                     Some(Ok(_)) | None => Some((Ok(finished.status?), finished.at)),
                 });
                 // A run that was cancelled by force must stop where it did.
-                let finished = finished.filter(|_| entry.position.is_some() || !recording.is_cancelled);
+                let finished = finished.filter(|_| entry.position.is_some() || !is_cancelled);
                 let outcome = entry.finished.and_then(|finished| finished.outcome);
                 held_bytes += outcome.as_ref().map_or(0, memory_bytes);
                 let outcome = outcome.filter(|_| held_bytes <= HELD_BYTES_MAX).map(Box::new);
@@ -113,57 +111,47 @@ impl<'a> Playback<'a> {
                 });
             }
         }
-        let started_at = recording.timer.as_ref().map_or(recording.event.received_at, |timer| timer.due_at);
-        Ok(Self { store, run, started_at, is_cancelled: recording.is_cancelled, steps })
+        Ok(Self { store, run, started_at: recording.started_at, is_cancelled, steps })
     }
 
     /// Drives a run with an empty journal for as long as there are outcomes. Reports its steps from number `start` on.
-    pub(super) async fn play(
-        &self,
-        run: &mut Run,
-        manifest: &Manifest,
-        base_urls: &BaseUrls,
-        start: usize,
-    ) -> Result<Played, StoreError> {
+    pub(super) async fn play(&self, run: &mut Rerun, start: usize) -> Result<Played, StoreError> {
         let mut played = Played { start, ..Played::from(Ok(RunOutcome::Unanswered)) };
         let mut unused = Unused::new(&self.steps);
         let mut outstanding = BTreeMap::new();
-        let mut context =
-            StepContext { base_urls, ..StepContext::unstored(self.run, manifest, Some(PUBLIC_URL), self.started_at) };
+        let mut withdrawn = BTreeSet::new();
+        let mut now = self.started_at;
+        // The guest stays in memory, so nothing needs its steps again.
+        let journal = Vec::<Step>::new();
         played.outcome = loop {
-            run.advance(&Vec::<Step>::new()).await;
-            while run.cursor.unsent().next().is_some() && !matches!(run.outcome(), Some(Err(_))) {
-                let (mut update, _) = run.cursor.suspension(context);
-                let immediate = Vec::from_iter(update.steps.iter_mut().map(|step| step.finished.take()));
-                run.cursor.confirm(&update);
-                for (step, immediate) in update.steps.into_iter().zip(immediate) {
-                    let digest = step.operation.digest();
-                    // A URL that this manifest does not cover is refused, even if the past run got a response.
-                    let is_refused = step.operation.request().is_some() && immediate.is_some();
-                    let is_comparable = |index: &usize| {
-                        !is_refused || matches!(self.steps[*index].finished, Some((Err(StepErrorKind::Refused), _)))
-                    };
-                    let result = match unused.take(&step.operation, digest).filter(is_comparable) {
-                        Some(index) => {
-                            let RecordedStep { position, finished, .. } = self.steps[index];
-                            let arrival = finished.filter(|(result, _)| *result != Err(StepErrorKind::Withdrawn));
-                            let key = arrival.map(|(_, at)| (position.unwrap_or(u32::MAX), at, step.number));
-                            outstanding.extend(key.map(|key| (key, Source::Recorded(index))));
-                            finished.map(|(result, _)| result)
-                        }
-                        None => immediate.or_else(|| unrecorded_outcome(&step)).map(|(outcome, at)| {
-                            let result = outcome.as_ref().map(|response| response.status).map_err(|error| error.kind);
-                            outstanding.insert((u32::MAX, at, step.number), Source::New(outcome));
-                            result
-                        }),
-                    };
-                    played.push(step.operation, digest, result);
+            run.advance(&journal, now).await;
+            // Only the last response to a request is recorded, so a retry would have no answer.
+            if let retry @ Ok(RunOutcome::RetryStep { .. }) = run.outcome() {
+                break retry;
+            }
+            let commit = run.commit(&journal, now, |step, _| {
+                let digest = step.operation.digest();
+                let (result, answer) = self.answer(step, unused.take(&step.operation, digest));
+                played.push(step.operation.clone(), digest, result);
+                outstanding.extend(answer);
+                true
+            });
+            let Commit { update, ending, .. } = commit.await;
+            if ending.is_some() || matches!(run.outcome(), Err(_) | Ok(RunOutcome::Cancelled { .. })) {
+                break run.outcome();
+            }
+            for effect in update.effects {
+                if let Effect::Withdraw(number) = effect {
+                    withdrawn.insert(number);
                 }
             }
-            if let Some(outcome) = run.outcome() {
-                break outcome.clone();
+            if update.can_continue {
+                continue;
             }
             let Some(((_, at, number), source)) = outstanding.pop_first() else { break Ok(RunOutcome::Unanswered) };
+            if withdrawn.remove(&number) {
+                continue;
+            }
             let outcome = match source {
                 Source::Recorded(index) => self.outcome(index).await?,
                 Source::New(outcome) => Some(outcome),
@@ -171,11 +159,34 @@ impl<'a> Playback<'a> {
             let Some(outcome) = outcome else {
                 break Err(Failure::new(FailureClass::Host, "the journal changed during the preview"));
             };
-            context.now = context.now.max(at);
-            run.cursor.finish(number, outcome, at);
+            played.set_result(number, step_result(&outcome));
+            now = now.max(at);
+            run.finish(number, outcome, at);
         };
         let has_stopped = matches!(played.outcome, Ok(RunOutcome::Unanswered | RunOutcome::Cancelled { .. }));
         Ok(Played { is_cancelled: self.is_cancelled && has_stopped, ..played })
+    }
+
+    /// Returns the result to report for a step until the flow receives it, and the outcome that lies ahead, if any.
+    /// `recorded` is the index of the step that matches it.
+    fn answer(&self, step: &Step, recorded: Option<usize>) -> (Option<StepResult>, Option<(Arrival, Source)>) {
+        // A URL that this manifest does not cover is refused, even if the past run got a response.
+        let is_refused = step.operation.request().is_some() && step.finished.is_some();
+        let is_comparable = |index: &usize| {
+            !is_refused || matches!(self.steps[*index].finished, Some((Err(StepErrorKind::Refused), _)))
+        };
+        let withdrawn = Err(StepErrorKind::Withdrawn);
+        if let Some(index) = recorded.filter(is_comparable) {
+            let RecordedStep { position, finished, .. } = self.steps[index];
+            let arrival = finished.filter(|(result, _)| *result != withdrawn);
+            let arrival = arrival.map(|(_, at)| (position.unwrap_or(u32::MAX), at, step.number));
+            return (finished.map(|(result, _)| result), arrival.map(|arrival| (arrival, Source::Recorded(index))));
+        }
+        let Some((outcome, at)) = step.finished.clone().or_else(|| unrecorded_outcome(step)) else {
+            return (None, None);
+        };
+        let result = if step.operation.kind() == StepKind::Sleep { withdrawn } else { step_result(&outcome) };
+        (Some(result), Some(((u32::MAX, at, step.number), Source::New(outcome))))
     }
 
     async fn outcome(&self, index: usize) -> Result<Option<StepOutcome>, StoreError> {
@@ -222,6 +233,12 @@ impl Played {
             self.reported.push(TracedStep::new(operation, result));
         }
         self.digests.push(digest);
+    }
+
+    fn set_result(&mut self, number: u32, result: StepResult) {
+        if let Some(step) = (number as usize).checked_sub(self.start).and_then(|index| self.reported.get_mut(index)) {
+            step.result = Some(result);
+        }
     }
 
     /// Returns the number of the first step that differs from that of `other`, or that only one of them has.

@@ -7,18 +7,19 @@ use std::time::Duration;
 
 use forebay_api::{Cost, Difference, Preview};
 use forebay_core::model::failure::{Failure, FailureClass};
-use forebay_core::model::journal::{Cursor, Origin};
 use forebay_core::model::names::PackName;
-use forebay_core::model::pack::{GenerationNumber, GuestLimits};
+use forebay_core::model::pack::{GenerationNumber, Route};
+use forebay_inbound::execute::RunInput;
 use forebay_platform::env;
 use forebay_store::{EventDetail, StoreError};
-use forebay_wasm::{Deadline, Invocation, LoadedGeneration, Run};
+use forebay_wasm::LoadedGeneration;
 use futures_util::{StreamExt, stream};
 
 use super::Recording;
 use super::dry_run::{DryRunner, GenerationCache, RecentEvents};
+use super::error::RolloutError;
 use super::playback::{Playback, Played};
-use super::rollout::{RolloutError, UploadPermit, parse_pack_file, require_generation};
+use super::rollout::{UploadPermit, parse_pack_file, require_generation};
 
 /// Maximum number of differences reported in detail. The rest are only counted.
 pub const REPORTED_DIFFERENCES_MAX: usize = 100;
@@ -146,8 +147,8 @@ impl DryRunner {
     /// Runs an event, and then the timers that it has fired, up to the first difference.
     async fn compare(
         &self,
-        baseline: &LoadedGeneration,
-        candidate: &LoadedGeneration,
+        baseline: &Arc<LoadedGeneration>,
+        candidate: &Arc<LoadedGeneration>,
         detail: &EventDetail,
     ) -> Result<Comparison, StoreError> {
         let mut comparison = Comparison::default();
@@ -175,7 +176,7 @@ impl DryRunner {
             comparison.difference = Some(Difference {
                 event_id: event.id,
                 route: event.route.clone(),
-                timer: recording.timer.map(|timer| timer.name),
+                timer: recording.input.timer.map(|timer| timer.name),
                 before: before.into(),
                 after: after.into(),
             });
@@ -187,30 +188,25 @@ impl DryRunner {
     /// Runs a flow for as long as `playback` has responses to its steps, and reports those from number `start` on.
     async fn play(
         &self,
-        generation: &LoadedGeneration,
+        generation: &Arc<LoadedGeneration>,
         recording: &Recording,
         playback: &Playback<'_>,
         start: usize,
         cost: &mut Cost,
     ) -> Result<Played, StoreError> {
-        let manifest = generation.manifest();
-        let route = &recording.event.route;
-        let is_route = manifest.routes.iter().any(|declared| declared.path == *route && declared.signal.is_none());
-        if !is_route && manifest.schedule(route).is_none() && !manifest.has_flow(route) {
+        let RunInput { event, timer, .. } = &recording.input;
+        // The events of a route that now sends signals would no longer start a flow.
+        let is_signal = |route: &Route| route.path == event.route && route.signal.is_some();
+        if timer.is_none() && generation.manifest().routes.iter().any(is_signal) {
             cost.failures += 1;
-            let reason = format!("the pack does not declare the route `{route}`");
+            let reason = format!("the route `{}` sends signals, and starts no flow", event.route);
             return Ok(Played::from(Err(Failure::new(FailureClass::Host, reason))));
         }
-        let state = recording.state.as_deref().filter(|_| manifest.state.is_some());
-        let invocation = Invocation { state, ..recording.invocation() };
-        let limits = GuestLimits { deadline: manifest.limits.deadline.min(self.deadline_max), ..manifest.limits };
         let started_at = self.env.clock.monotonic();
-        let first = generation.start_dry_run(invocation, &recording.reads, Deadline::after(limits.deadline)).await;
-        let mut run = Run::new(Cursor::new(Origin::Own, Vec::new()), first, limits);
-        let base_urls = self.transport.base_urls(&recording.event.tenant, manifest);
-        let played = playback.play(&mut run, manifest, &base_urls, start).await?;
+        let mut run = self.rerun(generation, recording.input.clone());
+        let played = playback.play(&mut run, start).await?;
         let time_us = self.env.clock.monotonic().saturating_sub(started_at).as_micros().try_into().unwrap_or(u64::MAX);
-        *cost += Cost { fuel: run.fuel, time_us, failures: played.outcome.is_err().into() };
+        *cost += Cost { fuel: run.fuel(), time_us, failures: played.outcome.is_err().into() };
         Ok(played)
     }
 }

@@ -8,9 +8,7 @@ use forebay_api::fixture::{Content, Entry, Response, Scenario, StoredEvent, head
 use forebay_api::{Run, RunStatus, hex};
 use forebay_core::model::event::Event;
 use forebay_core::model::flow::SourceId;
-use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::journal::{Step, outcome_bytes};
-use forebay_core::model::message::DueAction;
+use forebay_core::model::journal::{JournalHead, RecordedInput, Step, outcome_bytes};
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::query::QUERY_HEADER;
 use forebay_core::model::reading::{RecordedReads, RunRecord};
@@ -18,38 +16,27 @@ use forebay_core::model::step::StepErrorKind;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::url;
 use forebay_core::model::work_item::{WorkState, WorkType};
+use forebay_inbound::execute::RunInput;
 use forebay_store::{Store, StoreError};
 use forebay_tenants::{ResourceCache, Settings};
-use forebay_wasm::{Invocation, RandomSeed};
+use forebay_wasm::RandomSeed;
 
 use super::DryRunner;
 
 /// Allowance for the fields of a fixture's response, besides its headers and body.
 const RESPONSE_OVERHEAD_BYTES: u64 = 256;
 
-/// Everything that the guest of one WorkItem saw, except for its steps, which are read in pages.
+/// What a run has stored, except for its steps, which are read in pages.
 #[derive(Clone)]
 pub struct Recording {
-    /// The WorkItem.
-    pub run: WorkItemId,
-    /// The Event that the flow ran for.
-    pub event: Event,
-    /// The number of the attempt.
-    pub attempt: u32,
-    /// The timer that fired, if one started the run.
-    pub timer: Option<DueAction>,
-    /// The secret of the Event or timer.
-    pub seed: RandomSeed,
-    /// The source's state when the run started.
-    pub state: Option<Bytes>,
-    /// The tenant's settings when the run started.
-    pub settings: Option<Arc<Settings>>,
-    /// The results of its batch reads.
-    pub reads: RecordedReads,
+    /// What its guest saw.
+    pub input: RunInput,
+    /// The head of its journal.
+    pub(super) head: JournalHead,
+    /// The time of its first execution, from which its age is measured. Without steps, the time at which it was due.
+    pub(super) started_at: Timestamp,
     /// The number of its steps.
-    pub step_count: u32,
-    /// Whether it ended because it was cancelled.
-    pub is_cancelled: bool,
+    pub(super) step_count: u32,
 }
 
 impl Recording {
@@ -68,63 +55,57 @@ impl Recording {
         now: Timestamp,
     ) -> Result<Option<Self>, StoreError> {
         let mut timer = None;
-        let is_cancelled = item.status == RunStatus::Cancelled;
+        let was_cancelled = item.status == RunStatus::Cancelled;
         if item.work_type == WorkType::WorkflowActionApply {
             timer = store.load_actions(&[item.id]).await?.remove(&item.id);
-            let is_obsolete = !is_cancelled && item.output_sha256 == Some(hex(RunRecord::empty().output_digest));
+            let is_obsolete = !was_cancelled && item.output_sha256 == Some(hex(RunRecord::empty().output_digest));
             if timer.is_none() || is_obsolete {
                 return Ok(None);
             }
         }
-        let stored = store.journal_head(item.id).await?;
-        let (state, settings) = match stored.input {
+        let head = store.journal_head(item.id).await?;
+        let (state, settings) = match head.input.clone() {
             Some(input) => (input.state, input.settings),
             None if matches!(item.state, WorkState::Done | WorkState::Dead) => (None, None),
             None => current_input(store, resources, event, now).await?,
         };
-        let reads = if stored.readings.is_empty() {
+        let reads = if head.readings.is_empty() {
             store.recorded_reads(item.id).await?
         } else {
-            RecordedReads::Retained(stored.readings)
+            RecordedReads::Retained(head.readings.clone())
         };
-        let run = item.id;
-        let attempt = item.attempt.max(1);
-        let step_count = item.step_count;
-        let seed = RandomSeed::derive(store.random_key(), event, timer.as_ref());
-        Ok(Some(Self {
-            run,
+        let due_at = timer.as_ref().map_or(event.received_at, |timer| timer.due_at);
+        let started_at = head.input.as_ref().filter(|_| item.step_count > 0).map_or(due_at, |input| input.started_at);
+        let redraws = if item.replay_of.is_some() { store.redraws(item.id).await? } else { Vec::new() };
+        let input = RunInput {
+            id: item.id,
+            seed: RandomSeed { redraws, ..RandomSeed::derive(store.random_key(), event, timer.as_ref()) },
             event: event.clone(),
-            attempt,
             timer,
-            seed,
+            attempt: item.attempt.max(1),
             state,
             settings,
             reads,
-            step_count,
-            is_cancelled,
-        }))
+            was_cancelled,
+        };
+        Ok(Some(Self { input, head, started_at, step_count: item.step_count }))
     }
 
-    /// Returns what a replay of the run would see if it began now.
-    pub(super) async fn for_replay(
-        self,
-        store: &Store,
-        resources: Option<&ResourceCache>,
-        now: Timestamp,
-    ) -> Result<Self, StoreError> {
-        let (state, settings) = current_input(store, resources, &self.event, now).await?;
-        Ok(Self { state, settings, attempt: 1, ..self })
+    /// Returns the recording of a replay that began now, or `None` if the run no longer exists.
+    pub(super) async fn for_replay(self, runner: &DryRunner) -> Result<Option<Self>, StoreError> {
+        let DryRunner { store, resources, env, .. } = runner;
+        let Some(basis) = store.replay_basis(self.input.id).await? else { return Ok(None) };
+        let (state, settings) = current_input(store, resources.as_deref(), &self.input.event, env.now()).await?;
+        let input = RunInput { state, settings, attempt: 1, was_cancelled: false, ..self.input };
+        let head = JournalHead { handled: basis.handled, last_write: basis.last_write, ..JournalHead::default() };
+        Ok(Some(Self { input, head, ..self }))
     }
 
-    /// Returns the arguments for the guest.
-    pub(super) fn invocation(&self) -> Invocation<'_> {
-        Invocation {
-            timer: self.timer.as_ref(),
-            seed: self.seed,
-            state: self.state.as_deref(),
-            settings: self.settings.as_ref(),
-            ..Invocation::new(&self.event, self.attempt)
-        }
+    /// Returns a head with which the run must start exactly its stored steps, even if it has never suspended.
+    pub(super) fn own_head(&self) -> JournalHead {
+        let RunInput { state, settings, .. } = self.input.clone();
+        let seen = RecordedInput { started_at: self.started_at, state, settings };
+        JournalHead { input: (self.step_count > 0).then_some(seen), ..self.head.clone() }
     }
 
     /// Returns a fixture that repeats the run, or `None` if its responses exceed [`Self::FIXTURE_BYTES_MAX`].
@@ -135,14 +116,14 @@ impl Recording {
         let mut start = 0;
         let mut bytes = 0;
         while start < self.step_count {
-            let page = store.step_page(self.run, start).await?;
+            let page = store.step_page(self.input.id, start).await?;
             start = page.last().ok_or_else(journal_changed)?.number + 1;
             for step in page.into_iter().filter(|step| !is_unresolved(step)) {
                 base_urls.extend(self.base_url(&step, runner));
                 bytes +=
                     RESPONSE_OVERHEAD_BYTES + step.finished.as_ref().map_or(0, |(outcome, _)| outcome_bytes(outcome));
                 // A run that was cancelled by force must stop where it did.
-                let is_unreceived = self.is_cancelled && step.position.is_none();
+                let is_unreceived = self.input.was_cancelled && step.position.is_none();
                 let stubs = responses.entry(stub_name(&step.operation)).or_default();
                 stubs.push(if is_unreceived { Response::pending() } else { step.into() });
             }
@@ -157,12 +138,12 @@ impl Recording {
     fn base_url(&self, step: &Step, runner: &DryRunner) -> Option<(DestinationName, String)> {
         let requested = url::parse(step.operation.absolute_url()?).ok()?;
         let destination = step.operation.request()?.destination.clone()?;
-        let base = runner.transport.base_url(&self.event.tenant, &destination)?;
+        let base = runner.transport.base_url(&self.input.event.tenant, &destination)?;
         url::relative_to(&base, &requested).map(|_| (destination, url::origin(&base) + base.path()))
     }
 
     fn into_scenario(self, responses: BTreeMap<String, Vec<Response>>) -> Scenario {
-        let Self { event, attempt, timer, seed, state, settings, reads, is_cancelled, .. } = self;
+        let RunInput { event, attempt, timer, seed, state, settings, reads, was_cancelled, .. } = self.input;
         let stored = StoredEvent {
             id: event.id,
             generation: event.generation,
@@ -171,8 +152,9 @@ impl Recording {
             content_type: event.content_type,
             received_at: event.received_at,
             timer_id: timer.as_ref().map(|timer| timer.id),
-            random_seed: Some(hex(seed.0)),
-            cancelled: is_cancelled,
+            random_seed: Some(hex(seed.secret)),
+            redraws: seed.redraws,
+            cancelled: was_cancelled,
         };
         let mut headers = header_map(event.headers);
         let mut entry = Entry {
@@ -192,7 +174,8 @@ impl Recording {
             }
         }
         Scenario {
-            start: Some(timer.map_or(event.received_at, |timer| timer.due_at)),
+            // The clock of a timer's flow begins at the start of its fixture.
+            start: Some(timer.map_or(self.started_at, |timer| timer.due_at)),
             tenant: Some(event.tenant),
             settings: settings.as_deref().cloned().unwrap_or_default(),
             state: event.source_key.zip(state.as_deref().map(Content::with_bytes)).into_iter().collect(),
@@ -202,7 +185,7 @@ impl Recording {
     }
 }
 
-/// Returns `true` for a request that was refused as it was stored. A simulation refuses it too, so it needs no stub.
+/// Returns `true` for a request that was refused as it was stored. A fixture refuses it too, so it needs no stub.
 fn is_unresolved(step: &Step) -> bool {
     let is_refused = matches!(&step.finished, Some((Err(error), at)) if error.kind == StepErrorKind::Refused && *at == step.started_at);
     is_refused && step.operation.absolute_url().is_some()

@@ -1,25 +1,24 @@
 //! Predicts what a generation would do with the journal of a run, before a replay or a drain (RPL-6).
 //!
-//! The flow runs on the stored steps, with the executor's own cursor, until it would first have to store something. That is
-//! the point at which the executor decides, so the two agree as long as the state and the settings stay the same.
+//! The flow runs on the stored steps, up to its first commit. That is the point at which the executor decides, so the
+//! two agree as long as the state and the settings stay the same.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_api::{RequestedStep, StepConflict};
-use forebay_core::model::failure::FailureClass;
+use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::journal::{Cursor, Origin};
-use forebay_core::model::pack::{GenerationNumber, GuestLimits};
+use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::step::Operation;
-use forebay_inbound::execute::{StoredJournal, TracedStep};
+use forebay_inbound::execute::{Rerun, StoredJournal, TracedStep};
 use forebay_platform::env;
 use forebay_store::{Replay, ReplayCheck, ReplayOutcome, Store, StoreError};
-use forebay_wasm::{Deadline, Invocation, JournalSource, LoadedGeneration, Run};
+use forebay_wasm::LoadedGeneration;
 
 use super::Recording;
-use super::dry_run::{DryRunner, GenerationCache, TIMEOUT};
-use super::rollout::RolloutError;
+use super::dry_run::{DryRunner, GenerationCache, TIMEOUT, is_inconclusive};
+use super::error::RolloutError;
 
 /// Time after which the rehearsal of one run is given up.
 const RUN_TIME_MAX: Duration = Duration::from_secs(45);
@@ -86,7 +85,7 @@ impl DryRunner {
         cache: &mut GenerationCache<'_>,
     ) -> Result<ReplayForecast, RolloutError> {
         let Some(recording) = self.recording(id).await? else { return Ok(ReplayForecast::Unknown) };
-        let flow = match cache.get((recording.event.pack.clone(), generation)).await {
+        let flow = match cache.get((recording.input.event.pack.clone(), generation)).await {
             Ok(flow) => flow,
             Err(RolloutError::Rejected(_)) => return Ok(ReplayForecast::Unknown),
             Err(error) => return Err(error),
@@ -102,15 +101,7 @@ impl DryRunner {
     ) -> Result<DrainForecast, StoreError> {
         let Some(recording) = self.recording(id).await? else { return Ok(DrainForecast::Unknown) };
         let Some(basis) = self.store.replay_basis(id).await? else { return Ok(DrainForecast::Unknown) };
-        let head = self.store.journal_head(id).await?;
-        // A replay that has not suspended yet is still checked by its executor.
-        let origin = match (head.input, basis.origin) {
-            (None, Origin::Inherited { handled, bytes, .. }) => {
-                Origin::Inherited { handled, last_write: head.last_write, bytes }
-            }
-            _ => Origin::Own,
-        };
-        Ok(match self.rehearse(flow, recording.clone(), origin).await {
+        Ok(match self.rehearse(flow, recording.clone()).await {
             Rehearsal::Proceeds => DrainForecast::Continues,
             Rehearsal::Unknown => DrainForecast::Unknown,
             // A request in flight may turn out to be a write, and a replay would forget a cancellation.
@@ -134,10 +125,9 @@ impl DryRunner {
         flow: &Arc<LoadedGeneration>,
         recording: Recording,
     ) -> Result<ReplayForecast, StoreError> {
-        let id = recording.run;
-        let recording = recording.for_replay(&self.store, self.resources.as_deref(), self.env.now()).await?;
-        let Some(basis) = self.store.replay_basis(id).await? else { return Ok(ReplayForecast::Unknown) };
-        Ok(match self.rehearse(flow, recording, basis.origin).await {
+        let id = recording.input.id;
+        let Some(replay) = recording.for_replay(self).await? else { return Ok(ReplayForecast::Unknown) };
+        Ok(match self.rehearse(flow, replay).await {
             Rehearsal::Proceeds | Rehearsal::FallsShort(..) => ReplayForecast::Clear,
             Rehearsal::Unknown => ReplayForecast::Unknown,
             Rehearsal::Repeats(step, instead) => {
@@ -154,51 +144,41 @@ impl DryRunner {
     }
 
     /// Runs a flow on the journal of `recording`. Guests may be CPU-bound, so this happens on their runtime.
-    async fn rehearse(&self, flow: &Arc<LoadedGeneration>, recording: Recording, origin: Origin) -> Rehearsal {
-        let permit = self.rehearsals.acquire(Some(&recording.event.tenant), 1).await;
-        let flow = Arc::clone(flow);
-        let journal = StoredJournal::new(self.store.clone(), recording.run);
-        let limits = flow.manifest().limits;
-        let limits = GuestLimits { deadline: limits.deadline.min(self.deadline_max), ..limits };
+    async fn rehearse(&self, flow: &Arc<LoadedGeneration>, Recording { input, head, .. }: Recording) -> Rehearsal {
+        let permit = self.rehearsals.acquire(Some(&input.event.tenant), 1).await;
+        let journal = StoredJournal::new(self.store.clone(), input.id);
+        let mut run = self.rerun(flow, input).with_journal(head);
+        let now = self.env.now();
         let rehearsal = async move {
             let _permit = permit;
-            let cursor = Cursor::new(origin, journal.page(0).await.ok()?);
-            let state = recording.state.as_deref().filter(|_| flow.manifest().state.is_some());
-            let invocation = Invocation { state, ..recording.invocation() };
-            let first = flow.start_dry_run(invocation, &recording.reads, Deadline::after(limits.deadline)).await;
-            let mut run = Run::new(cursor, first, limits);
-            run.advance(&journal).await;
-            Some(Rehearsal::of(&run))
+            run.advance(&journal, now).await;
+            run.commit(&journal, now, |_, _| false).await;
+            Rehearsal::of(&run)
         };
         let task = env::spawn_on(&self.guest_runtime, "rehearsal", async move {
-            tokio::time::timeout(RUN_TIME_MAX, rehearsal).await.ok().flatten()
+            tokio::time::timeout(RUN_TIME_MAX, rehearsal).await.ok()
         });
         task.await.ok().flatten().unwrap_or(Rehearsal::Unknown)
     }
 }
 
 impl Rehearsal {
-    fn of(run: &Run) -> Self {
-        if let Some(Err(failure)) = run.outcome() {
-            return match (failure.class, run.cursor.replaying()) {
-                (
-                    FailureClass::NotRun
-                    | FailureClass::Deadline
-                    | FailureClass::Host
-                    | FailureClass::ReadFailed { .. },
-                    _,
-                ) => Self::Unknown,
-                (class @ FailureClass::NonDeterministic, _) => Self::FallsShort(run.cursor.started(), class),
-                (class, Some(step)) => Self::FallsShort(step, class),
-                // A replay makes its own batch reads, which a rehearsal cannot.
-                (FailureClass::ReadRejected, None) => Self::Unknown,
-                (_, None) => Self::Proceeds,
-            };
+    fn of(run: &Rerun) -> Self {
+        let Err(Failure { class, .. }) = run.outcome() else { return Self::Proceeds };
+        // A replay makes its own batch reads, which a rehearsal cannot.
+        if is_inconclusive(class) || class == FailureClass::ReadRejected {
+            return Self::Unknown;
         }
-        let Some(step) = run.endangered_write() else { return Self::Proceeds };
-        let new_steps = || run.cursor.unsent();
-        let instead = new_steps().find(|(number, _)| *number == step).or_else(|| new_steps().next());
-        Self::Repeats(step, instead.map(|(_, operation)| operation.clone()))
+        let Some(cursor) = run.cursor() else { return Self::Proceeds };
+        match (class, cursor.forgotten_write(), cursor.replaying()) {
+            (FailureClass::RepeatedWrite, Some(step), _) => {
+                let instead = cursor.unsent().find(|(number, _)| *number == step).or_else(|| cursor.unsent().next());
+                Self::Repeats(step, instead.map(|(_, operation)| operation.clone()))
+            }
+            (FailureClass::NonDeterministic, ..) => Self::FallsShort(cursor.started(), class),
+            (_, _, Some(step)) => Self::FallsShort(step, class),
+            (_, _, None) => Self::Proceeds,
+        }
     }
 }
 

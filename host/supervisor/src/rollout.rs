@@ -14,13 +14,14 @@ use bytes::Bytes;
 use forebay_api::{Activation, Drain, DrainReport};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{GenerationNumber, Manifest};
-use forebay_inbound::intake::{ActiveGeneration, RouteConflict};
+use forebay_inbound::intake::ActiveGeneration;
 use forebay_platform::env::{self, Env};
 use forebay_store::{ActivateOutcome, Generation, InstallMode, InstallOutcome, Store, StoreError};
-use forebay_wasm::{GenerationError, LoadError, PackFile, generation_label, parse_manifest};
+use forebay_wasm::{LoadError, PackFile, generation_label, parse_manifest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::dry_run::DryRunner;
+use super::error::RolloutError;
 use super::loader::{GenerationLoadError, Loader};
 use super::reconciler::Reconciler;
 use super::routes::Routes;
@@ -40,50 +41,6 @@ pub struct InstalledPack {
     pub installed: InstallOutcome,
     /// Its manifest.
     pub manifest: Manifest,
-}
-
-/// Error returned by rollout, preview and verification operations.
-#[derive(Debug, thiserror::Error)]
-pub enum RolloutError {
-    /// The pack is invalid or cannot be served.
-    #[error("{0}")]
-    Rejected(String),
-    /// The pack or generation does not exist.
-    #[error("{0} not found: run `forebay pack show` to see the installed packs")]
-    NotFound(String),
-    /// The operation conflicts with the pack's current state.
-    #[error("{0}")]
-    Conflict(String),
-    /// No [`UploadPermit`] is available.
-    #[error("another install, preview or verification is in progress: retry when it has finished")]
-    Busy,
-    /// A compilation was interrupted, through no fault of the pack.
-    #[error("{0}. Try again")]
-    Interrupted(String),
-    /// A store operation failed.
-    #[error(transparent)]
-    Store(#[from] StoreError),
-}
-
-impl From<LoadError> for RolloutError {
-    fn from(error: LoadError) -> Self {
-        RolloutError::Rejected(error.to_string())
-    }
-}
-
-impl From<GenerationError> for RolloutError {
-    fn from(error: GenerationError) -> Self {
-        match error {
-            GenerationError::Rejected(error) => error.into(),
-            GenerationError::Interrupted(_) => RolloutError::Interrupted(error.to_string()),
-        }
-    }
-}
-
-impl From<RouteConflict> for RolloutError {
-    fn from(conflict: RouteConflict) -> Self {
-        RolloutError::Rejected(conflict.to_string())
-    }
 }
 
 /// Installs packs and changes their active generations. Clones share the upload limit.

@@ -20,7 +20,8 @@ use forebay_store::{InstallMode, ServingGeneration, Store};
 use forebay_wasm::{PackFile, generation_label, parse_manifest};
 
 use super::SuperviseError;
-use super::rollout::{RolloutError, Rollouts};
+use super::error::RolloutError;
+use super::rollout::Rollouts;
 use super::routes::Routes;
 
 /// The version that marks a forwarding pack as defined by the configuration.

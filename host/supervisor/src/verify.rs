@@ -3,8 +3,9 @@
 //!
 //! A run that cannot be compared is reported as unknown, with the reason. It never counts as a match.
 
+use std::sync::Arc;
+
 use forebay_api::{Run, RunComparison, RunStatus, Verification, VerifiedRun, hex};
-use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
 use forebay_core::model::reading::{RecordedReads, RunRecord};
@@ -12,11 +13,12 @@ use forebay_core::model::work_item::WorkState;
 use forebay_inbound::execute::{FlowTrace, StoredJournal};
 use forebay_platform::env;
 use forebay_store::{EventDetail, StoreError};
-use forebay_wasm::{DryRunResult, LoadedGeneration, RunOutcome};
+use forebay_wasm::{LoadedGeneration, RunOutcome};
 
 use super::Recording;
-use super::dry_run::{DryRunner, GenerationCache, RecentEvents, TIMEOUT};
-use super::rollout::{RolloutError, UploadPermit};
+use super::dry_run::{DryRunner, GenerationCache, RecentEvents, TIMEOUT, is_inconclusive};
+use super::error::RolloutError;
+use super::rollout::UploadPermit;
 
 /// Maximum number of runs reported in detail. The rest are only counted.
 const REPORTED_RUNS_MAX: usize = 100;
@@ -72,7 +74,7 @@ impl DryRunner {
                 let runner = self.clone();
                 // Guests may be CPU-bound, so each run is spawned on their dedicated runtime.
                 let task = env::spawn_on(&self.guest_runtime, "verify", async move {
-                    runner.rerun(&flow, &recording, recorded).await
+                    runner.verify(&flow, recording, recorded).await
                 });
                 task.await.map_err(|_| "the host panicked during the re-run".to_owned())
             };
@@ -82,19 +84,15 @@ impl DryRunner {
         Ok(runs)
     }
 
-    async fn rerun(&self, flow: &LoadedGeneration, recording: &Recording, recorded: String) -> RunComparison {
-        let limit = flow.manifest().limits.deadline.min(self.deadline_max);
-        let journal = StoredJournal::new(self.store.clone(), recording.run);
-        let dry_run = flow.dry_run(recording.invocation(), &recording.reads, &journal, limit);
-        let Ok(DryRunResult { outcome, .. }) = tokio::time::timeout(TIMEOUT, dry_run).await else {
+    async fn verify(&self, flow: &Arc<LoadedGeneration>, recording: Recording, recorded: String) -> RunComparison {
+        let journal = StoredJournal::new(self.store.clone(), recording.input.id);
+        let head = recording.own_head();
+        let mut run = self.rerun(flow, recording.input).with_journal(head);
+        if tokio::time::timeout(TIMEOUT, run.advance(&journal, recording.started_at)).await.is_err() {
             return RunComparison::Unknown { reason: format!("the re-run took more than {} s", TIMEOUT.as_secs()) };
-        };
-        if let Err(failure) = &outcome
-            && matches!(
-                failure.class,
-                FailureClass::NotRun | FailureClass::Deadline | FailureClass::Host | FailureClass::ReadFailed { .. }
-            )
-        {
+        }
+        let outcome = run.outcome();
+        if let Some(failure) = outcome.as_ref().err().filter(|failure| is_inconclusive(failure.class)) {
             return RunComparison::Unknown { reason: format!("the re-run did not complete: {failure}") };
         }
         let actual = outcome.as_ref().ok().and_then(RunOutcome::digest).map(hex);
@@ -122,7 +120,7 @@ fn recorded_digest(item: &Run, recording: &Recording) -> Result<String, String> 
     let recorded = recorded.ok_or_else(|| {
         "no output digest was recorded: the event was superseded, or a legacy worker ran it".to_owned()
     })?;
-    match recording.reads {
+    match recording.input.reads {
         RecordedReads::Retained(_) => Ok(recorded),
         RecordedReads::TooLarge { count, bytes } => {
             Err(format!("the run's {count} reads were too large to record ({bytes} bytes)"))

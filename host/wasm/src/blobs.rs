@@ -1,11 +1,10 @@
-//! `steps.read-blob`, the only import that waits for I/O.
+//! The reads behind `steps.read-blob`, the only import that waits for I/O.
 //!
 //! A blob never changes, so a guest that reads one is still deterministic (GST-5). The wait counts against the segment's
 //! deadline, which bounds how long the guest holds its instance. It holds neither a thread nor a turn on a core meanwhile.
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::model::blob::{Blob, unknown_blob};
@@ -13,17 +12,9 @@ use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::BlobId;
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::Manifest;
-use forebay_platform::env;
 use futures_util::future::BoxFuture;
-use wasmtime::{StoreContextMut, Trap};
 
-use crate::failure::Stop;
-use crate::imports::CallState;
 use crate::output::bad_output;
-
-/// Fuel for one call, which bounds the requests that a segment can make to the object store.
-const FUEL_PER_READ: u64 = 50_000;
-const FUEL_PER_BYTE: u64 = 1;
 
 /// Where guests read blobs from. An error is a problem of the host, and says nothing about the blob's contents.
 pub trait BlobSource: Send + Sync {
@@ -53,11 +44,17 @@ impl BlobAccess {
         Self { source, tenant, latest: None }
     }
 
-    async fn read(&mut self, id: &str, offset: u64, length: u32, manifest: &Manifest) -> Result<Bytes, Failure> {
+    pub(super) async fn read(
+        &mut self,
+        id: &str,
+        offset: u64,
+        length: u32,
+        manifest: &Manifest,
+    ) -> Result<Bytes, Failure> {
         let id: BlobId = id.parse().map_err(|error| bad_output(format!("cannot read a blob: {error}")))?;
         let blob = match self.latest.filter(|blob| blob.id == id) {
             Some(blob) => Some(blob),
-            None => self.source.find(&self.tenant, &manifest.name, id).await.map_err(host_failure)?,
+            None => self.source.find(&self.tenant, &manifest.name, id).await.map_err(blob_failure)?,
         };
         let blob = *self.latest.insert(blob.ok_or_else(|| bad_output(unknown_blob(id)))?);
         let length = blob.size.saturating_sub(offset).min(length.into());
@@ -69,43 +66,11 @@ impl BlobAccess {
         if length == 0 {
             return Ok(Bytes::new());
         }
-        self.source.read(blob, offset..offset + length).await.map_err(host_failure)
+        self.source.read(blob, offset..offset + length).await.map_err(blob_failure)
     }
 }
 
-/// Implements `steps.read-blob`.
-pub(super) async fn read_blob(
-    mut store: StoreContextMut<'_, CallState>,
-    (id, offset, length): (String, u64, u32),
-) -> wasmtime::Result<(Vec<u8>,)> {
-    let CallState { blobs, deadline, manifest, .. } = store.data_mut();
-    let (Some(blobs), Some(deadline)) = (blobs, deadline.clone()) else {
-        return Err(Stop(bad_output("blobs are available only in `run`")).into());
-    };
-    let timed_out = || {
-        let advice = "if the flow reads much between two awaits, raise `limits.deadline_ms`";
-        Err(host_failure(format!("the object store did not answer before the flow's deadline; {advice}")))
-    };
-    // The guest is polled only on its turns. A read that waited for those could hold a database connection meanwhile.
-    let mut access = blobs.clone();
-    let manifest = Arc::clone(manifest);
-    let read = env::spawn("blob read", async move {
-        let bytes = deadline.timeout(Duration::ZERO, access.read(&id, offset, length, &manifest)).await;
-        (access, bytes)
-    });
-    let (access, bytes) = read.await.map_err(|error| Stop(host_failure(error.to_string())))?;
-    *blobs = access;
-    let bytes = bytes.unwrap_or_else(timed_out).map_err(Stop)?;
-    let fuel = store.get_fuel()?.checked_sub(FUEL_PER_READ + bytes.len() as u64 * FUEL_PER_BYTE);
-    store.set_fuel(fuel.ok_or(Trap::OutOfFuel)?)?;
-    // The guest may pass what it has read to `codecs`, although that is more than any output.
-    let memory_bytes = usize::try_from(store.data().manifest.limits.memory_bytes).unwrap_or(usize::MAX);
-    let lifted_bytes_max = store.hostcall_fuel();
-    store.set_hostcall_fuel((lifted_bytes_max + bytes.len()).min(memory_bytes).max(lifted_bytes_max));
-    Ok((bytes.into(),))
-}
-
 /// Like the outage of a provider, this is retried for days and spends nothing of the run's failure budget.
-fn host_failure(reason: String) -> Failure {
+pub(super) fn blob_failure(reason: String) -> Failure {
     Failure::new(FailureClass::ReadFailed { delay: None }, format!("failed to read a blob: {reason}"))
 }

@@ -15,7 +15,7 @@ use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
-use wasmtime::{AsContextMut, Engine, Store, StoreContextMut, Trap, UpdateDeadline};
+use wasmtime::{AsContextMut, Engine, Store, StoreContextMut, UpdateDeadline};
 
 use super::blobs::BlobSource;
 use super::contract::Connector;
@@ -154,13 +154,6 @@ pub(super) fn begin_segment(mut store: StoreContextMut<'_, CallState>, deadline:
     store.data_mut().deadline = Some(deadline);
     store.set_epoch_deadline(1);
     store.set_fuel(store.data().manifest.limits.fuel)
-}
-
-/// Takes fuel for the work that a host function is about to do. Traps like the guest if not enough is left.
-pub(super) fn charge_fuel(store: &mut StoreContextMut<'_, CallState>, fuel: u64) -> wasmtime::Result<()> {
-    let left = store.get_fuel()?.checked_sub(fuel);
-    store.set_fuel(left.unwrap_or(0))?;
-    left.map(drop).ok_or_else(|| Trap::OutOfFuel.into())
 }
 
 /// Renews the guest's log budget. Returns the fuel consumed since [`begin_segment`].

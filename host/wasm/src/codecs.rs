@@ -7,11 +7,9 @@ use hmac::digest::{Digest, FixedOutput, Update, block_api::BlockSizeUser};
 use hmac::{KeyInit, SimpleHmac};
 use wasmtime::component::Linker;
 
-use super::call::charge_fuel;
 use super::contract::codecs::{Algorithm, DecodedText};
-use super::contract::{PACKAGE, VERSION};
-use super::failure::Stop;
-use super::imports::CallState;
+use super::contract::{PACKAGE, Stop, VERSION};
+use super::limits::charge_fuel;
 use super::output::bad_output;
 
 /// Fuel for a byte of UTF-8, which takes about as long to validate as to copy.
@@ -23,7 +21,11 @@ const DIGEST_OVERHEAD_BYTES: usize = 512;
 /// The unfinished digests of one call. Each takes a few hundred bytes of the host's memory.
 const OPEN_DIGESTS_MAX: usize = 256;
 
-pub(super) fn add_codecs_to_linker(linker: &mut Linker<CallState>) -> wasmtime::Result<()> {
+/// Defines the `codecs` interface.
+pub(super) fn add_codecs_to_linker<State: 'static>(
+    linker: &mut Linker<State>,
+    digests: fn(&mut State) -> &mut OpenDigests,
+) -> wasmtime::Result<()> {
     let mut interface = linker.instance(&format!("{PACKAGE}/codecs@{VERSION}"))?;
     interface.func_wrap("decode-utf8", |mut store, (bytes,): (Vec<u8>,)| {
         charge_fuel(&mut store, bytes.len() as u64 * UTF8_FUEL)?;
@@ -47,25 +49,25 @@ pub(super) fn add_codecs_to_linker(linker: &mut Linker<CallState>) -> wasmtime::
         charge_fuel(&mut store, hashed as u64 * TRANSFORM_FUEL)?;
         Ok((digest(algorithm, key.as_deref(), &bytes),))
     })?;
-    interface.func_wrap("start-digest", |mut store, (algorithm, key): (Algorithm, Option<Vec<u8>>)| {
+    interface.func_wrap("start-digest", move |mut store, (algorithm, key): (Algorithm, Option<Vec<u8>>)| {
         let hashed = DIGEST_OVERHEAD_BYTES + key.as_ref().map_or(0, Vec::len);
         charge_fuel(&mut store, hashed as u64 * TRANSFORM_FUEL)?;
-        Ok((store.data_mut().digests.insert(start_digest(algorithm, key.as_deref()))?,))
+        Ok((digests(store.data_mut()).insert(start_digest(algorithm, key.as_deref()))?,))
     })?;
-    interface.func_wrap("update-digest", |mut store, (handle, bytes): (u32, Vec<u8>)| {
+    interface.func_wrap("update-digest", move |mut store, (handle, bytes): (u32, Vec<u8>)| {
         charge_fuel(&mut store, bytes.len() as u64 * TRANSFORM_FUEL)?;
-        store.data_mut().digests.get(handle)?.add(&bytes);
+        digests(store.data_mut()).get(handle)?.add(&bytes);
         Ok(())
     })?;
-    interface.func_wrap("copy-digest", |mut store, (handle,): (u32,)| {
+    interface.func_wrap("copy-digest", move |mut store, (handle,): (u32,)| {
         charge_fuel(&mut store, DIGEST_OVERHEAD_BYTES as u64 * TRANSFORM_FUEL)?;
-        let digests = &mut store.data_mut().digests;
+        let digests = digests(store.data_mut());
         let copy = digests.get(handle)?.copy();
         Ok((digests.insert(copy)?,))
     })?;
-    interface.func_wrap("finish-digest", |mut store, (handle,): (u32,)| {
+    interface.func_wrap("finish-digest", move |mut store, (handle,): (u32,)| {
         charge_fuel(&mut store, DIGEST_OVERHEAD_BYTES as u64 * TRANSFORM_FUEL)?;
-        Ok((store.data_mut().digests.remove(handle)?.finish(),))
+        Ok((digests(store.data_mut()).remove(handle)?.finish(),))
     })
 }
 

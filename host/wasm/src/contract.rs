@@ -4,7 +4,8 @@
 //! `operation` and `reads` validate it and convert it to the host's types.
 
 use bytes::Bytes;
-use forebay_core::model::event::Header;
+use forebay_core::model::failure::Failure;
+use forebay_core::model::header::Header;
 use forebay_core::model::journal::Completion;
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::reading::Reading;
@@ -61,7 +62,7 @@ pub(super) fn lower_event(invocation: Invocation<'_>, manifest: &Manifest) -> ty
         route: event.route.as_str().to_owned(),
         route_version: event.generation.0,
         source_key: event.source_key.clone(),
-        dedup_key: event.dedup_key.clone(),
+        dedup_key: event.lasting_key().to_owned(),
         received_at: event.received_at.as_millis(),
         content_type: event.content_type.clone(),
         headers: lower_headers(&event.headers),
@@ -120,3 +121,8 @@ pub(super) fn lower_completion(completion: Completion) -> steps::Completion {
     };
     steps::Completion { handle: completion.number, outcome }
 }
+
+/// The error with which a host function ends a call.
+#[derive(Debug, thiserror::Error)]
+#[error("the host stopped the guest")]
+pub(super) struct Stop(pub(super) Failure);

@@ -6,6 +6,7 @@ use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::pack::GuestLimits;
 use wasmtime::{PoolConcurrencyLimitError, Trap, WasmBacktrace};
 
+use super::contract::Stop;
 use super::imports::CallState;
 use super::limits::GrowthDenial;
 
@@ -13,11 +14,6 @@ use super::limits::GrowthDenial;
 const FRAMES_SHOWN_MAX: usize = 6;
 /// Longer function names are truncated.
 const FRAME_BYTES_MAX: usize = 120;
-
-/// The error with which a host function ends a call.
-#[derive(Debug, thiserror::Error)]
-#[error("the host stopped the guest")]
-pub(super) struct Stop(pub(super) Failure);
 
 /// Classifies the error that ended a call.
 pub(super) fn classify(error: &wasmtime::Error, state: &CallState, limits: &GuestLimits) -> Failure {

@@ -3,8 +3,9 @@
 //! It is native, so it needs no toolchain or instance and never copies a body. Like a guest, it depends only on the
 //! event and the manifest, which replays, previews and verification rely on.
 
-use forebay_core::model::event::{Event, Header};
+use forebay_core::model::event::Event;
 use forebay_core::model::failure::Failure;
+use forebay_core::model::header::Header;
 use forebay_core::model::message::limits::{HEADERS_MAX, check_header};
 use forebay_core::model::message::{MESSAGE_BYTES_MAX, TYPE_HEADER, type_header};
 use forebay_core::model::pack::{Forward, Manifest, Ordering};

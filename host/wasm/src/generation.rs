@@ -2,40 +2,41 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::model::failure::Failure;
-use forebay_core::model::journal::{Cursor, Origin};
 use forebay_core::model::names::TenantName;
-use forebay_core::model::pack::{GenerationNumber, GuestLimits, Manifest, Reader};
+use forebay_core::model::pack::{GenerationNumber, GuestLimits, ImportName, Manifest, Reader};
 use forebay_core::model::queue::QueueClass;
-use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead};
+use forebay_core::model::reading::{Reading, RequestedRead};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::Env;
 use forebay_platform::semaphore::FairSemaphore;
 use futures_util::FutureExt;
 use http::header;
 use tokio::sync::Semaphore;
-use wasmtime::component::Component;
+use wasmtime::component::{Component, HasSelf, Linker};
 use wasmtime::{Engine, Store, Trap};
 
 use super::call::{Call, InstancePool, PermitSource};
+use super::codecs::add_codecs_to_linker;
 use super::compile::{Compiler, blocking};
-use super::contract::{Connector, PACKAGE, ReadResponse, VERSION, lower_event, lower_response};
+use super::contract::{
+    Connector, ConnectorPre, PACKAGE, ReadResponse, VERSION, clock, config, diagnostics, log, lower_event,
+    lower_response, types,
+};
 use super::cores::{Caller, Cores};
 use super::deadline::Deadline;
-use super::dry_run::DryRunResult;
 use super::failure::describe_denial;
-use super::imports::{CallState, EntryPoint, LinkedComponent, Logging, link};
+use super::imports::{CallState, EntryPoint, LinkedComponent};
+use super::instance::add_steps_to_linker;
 use super::output::validate_reads;
-use super::reads::{DecodedRecords, ReadContext, ReadRequest, replay_reads, validate_records, validate_request};
-use super::run::{JournalSource, Run, Segment};
+use super::random::add_random_to_linker;
+use super::reads::{DecodedRecords, ReadContext, ReadRequest, validate_records, validate_request};
+use super::run::Segment;
 use super::ticker::Ticker;
 use super::waiting::WaitingCalls;
-use super::{
-    BlobSource, GenerationError, GuestOptions, Invocation, LoadError, RunOutcome, check, engine, forward, instance,
-};
+use super::{BlobSource, GenerationError, GuestOptions, Invocation, LoadError, check, engine, forward, instance};
 
 /// Fuel limit for a trial instantiation, roughly one second of CPU time.
 const TRIAL_FUEL_MAX: u64 = 1_000_000_000;
@@ -187,6 +188,24 @@ pub(super) fn link_and_validate(
     Ok(linked)
 }
 
+/// Links a component, providing only the implicit imports and those that its manifest declares.
+fn link(engine: &Engine, declared: &[ImportName], component: &Component) -> wasmtime::Result<LinkedComponent> {
+    let linker = &mut Linker::new(engine);
+    types::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
+    add_steps_to_linker(linker)?;
+    add_codecs_to_linker(linker, |state| &mut state.digests)?;
+    diagnostics::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
+    for import in declared {
+        match import {
+            ImportName::Log => log::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?,
+            ImportName::Config => config::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?,
+            ImportName::Clock => clock::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?,
+            ImportName::Random => add_random_to_linker(linker, |state| &mut state.random)?,
+        }
+    }
+    ConnectorPre::new(linker.instantiate_pre(component)?)
+}
+
 fn mismatch_error(error: wasmtime::Error) -> LoadError {
     LoadError(format!(
         "the component is incompatible with {PACKAGE}@{VERSION}: {error:#}. Rebuild it against that version"
@@ -240,20 +259,19 @@ impl LoadedGeneration {
 
     /// Calls `prepare` if the pack has readers. The first segment of `run` shares `deadline` with this call.
     pub async fn prepare(&self, invocation: Invocation<'_>, deadline: Deadline) -> Result<Vec<RequestedRead>, Failure> {
-        self.call_prepare(invocation, Logging::Enabled, deadline).await.0
+        self.metered_prepare(invocation, deadline).await.0
     }
 
-    /// Returns the reads and the fuel consumed.
-    async fn call_prepare(
+    /// Like [`Self::prepare`], but also returns the fuel consumed.
+    pub async fn metered_prepare(
         &self,
         invocation: Invocation<'_>,
-        logging: Logging,
         deadline: Deadline,
     ) -> (Result<Vec<RequestedRead>, Failure>, u64) {
         if self.manifest.readers.is_empty() {
             return (Ok(Vec::new()), 0);
         }
-        let state = CallState::for_call(&self.manifest, invocation, EntryPoint::Prepare, logging);
+        let state = CallState::for_call(&self.manifest, invocation, EntryPoint::Prepare);
         let source = self.permit_source(Some(&invocation.event.tenant), invocation.class);
         let prepare = |mut call: Call| async move {
             let event = lower_event(invocation, &self.manifest);
@@ -268,20 +286,10 @@ impl LoadedGeneration {
 
     /// Calls `run` until the flow ends or first awaits a step. A [`Run`] continues from there.
     pub async fn run(&self, invocation: Invocation<'_>, readings: &[Reading], deadline: Deadline) -> Segment {
-        self.call_run(invocation, readings, Logging::Enabled, deadline).await
-    }
-
-    async fn call_run(
-        &self,
-        invocation: Invocation<'_>,
-        readings: &[Reading],
-        logging: Logging,
-        deadline: Deadline,
-    ) -> Segment {
         if let Some(settings) = &self.manifest.forward {
             return forward::run(settings, &self.manifest, invocation.event).into();
         }
-        let state = CallState::for_call(&self.manifest, invocation, EntryPoint::Run, logging);
+        let state = CallState::for_call(&self.manifest, invocation, EntryPoint::Run);
         let source = self.permit_source(Some(&invocation.event.tenant), invocation.class);
         let run = |call| instance::run(call, source.clone(), invocation, readings);
         source.call(self.linked(), state, &deadline, run).await.unwrap_or_else(|failure| Err(failure).into())
@@ -325,42 +333,6 @@ impl LoadedGeneration {
             call.finish(result).0
         };
         validate_records(source.call(self.linked(), state, &deadline, decode).await??, keys, self.manifest())
-    }
-
-    /// Calls `prepare` and then `run`, with the reads recorded by the original run. The flow logs nothing, in any
-    /// segment. The fuel of the result includes that of `prepare`.
-    pub async fn start_dry_run(
-        &self,
-        invocation: Invocation<'_>,
-        reads: &RecordedReads,
-        deadline: Deadline,
-    ) -> Segment {
-        let (requested, fuel) = self.call_prepare(invocation, Logging::Muted, deadline.clone()).await;
-        let segment = match requested.and_then(|requested| replay_reads(&requested, reads)) {
-            Ok(readings) => self.call_run(invocation, &readings, Logging::Muted, deadline).await,
-            Err(failure) => Err(failure).into(),
-        };
-        Segment { fuel: fuel + segment.fuel, ..segment }
-    }
-
-    /// Dry-runs a flow against the reads and the journal of the original run. `deadline` applies to each segment.
-    ///
-    /// The outcome is [`RunOutcome::Unanswered`] if the flow would have to suspend.
-    pub async fn dry_run(
-        &self,
-        invocation: Invocation<'_>,
-        reads: &RecordedReads,
-        journal: &dyn JournalSource,
-        deadline: Duration,
-    ) -> DryRunResult {
-        let cursor = match journal.page(0).await {
-            Ok(page) => Cursor::new(Origin::Own, page),
-            Err(failure) => return DryRunResult { outcome: Err(failure), fuel: 0 },
-        };
-        let first = self.start_dry_run(invocation, reads, Deadline::after(deadline)).await;
-        let mut run = Run::new(cursor, first, GuestLimits { deadline, ..self.manifest.limits });
-        run.advance(journal).await;
-        DryRunResult { outcome: run.outcome().cloned().unwrap_or(Ok(RunOutcome::Unanswered)), fuel: run.fuel }
     }
 
     fn linked(&self) -> &LinkedComponent {

@@ -1,4 +1,4 @@
-//! The host functions that guests import.
+//! The state of a call, and the imports that need nothing else.
 //!
 //! Invariants:
 //! - Imports return the same values on every attempt of an event (GST-5). Only `steps.read-blob` performs I/O.
@@ -8,21 +8,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use forebay_core::model::failure::FAILURE_MESSAGE_BYTES_MAX;
-use forebay_core::model::pack::{GenerationNumber, ImportName, Manifest, Reader};
+use forebay_core::model::pack::{GenerationNumber, Manifest, Reader};
 use forebay_core::model::run_log::LogLevel;
 use forebay_core::model::time::Timestamp;
 use sha2::{Digest, Sha256};
 use strum::IntoStaticStr;
-use wasmtime::Engine;
-use wasmtime::component::{Component, HasSelf, Linker};
 
 use super::blobs::BlobAccess;
-use super::codecs::{OpenDigests, add_codecs_to_linker};
+use super::codecs::OpenDigests;
 use super::contract::{ConnectorPre, clock, config, diagnostics, log, types};
 use super::deadline::Deadline;
-use super::instance::{StepState, add_steps_to_linker};
 use super::limits::MemoryLimiter;
-use super::random::{RandomSeed, Sequences, add_random_to_linker};
+use super::random::{RandomSeed, Sequences};
+use super::step_state::StepState;
 use super::{Invocation, LogBuffer};
 
 /// The export being called. Each export has its own random sequence.
@@ -37,14 +35,6 @@ pub(super) enum EntryPoint {
     DecodeRead,
     /// `flow.run`.
     Run,
-}
-
-/// Whether a call's log lines are written.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Logging {
-    Enabled,
-    /// As in a dry run.
-    Muted,
 }
 
 /// Per-call state, owned by the call's store.
@@ -63,7 +53,6 @@ pub(super) struct CallState {
     is_replay: bool,
     /// Number of completions that the guest has received.
     segment: u32,
-    logging: Logging,
     log_buffer: LogBuffer,
     setting_overrides: Option<Arc<BTreeMap<String, String>>>,
     origin: LogOrigin,
@@ -81,23 +70,19 @@ struct LogOrigin {
 
 impl CallState {
     /// Creates the state for a call that handles one event.
-    pub(super) fn for_call(
-        manifest: &Arc<Manifest>,
-        invocation: Invocation<'_>,
-        entry: EntryPoint,
-        logging: Logging,
-    ) -> Self {
+    pub(super) fn for_call(manifest: &Arc<Manifest>, invocation: Invocation<'_>, entry: EntryPoint) -> Self {
         let event = invocation.event;
         let origin = LogOrigin {
             generation: super::generation_label(&event.pack, event.generation),
             event: event.id.to_string(),
             call: entry.into(),
         };
-        let id = *invocation.timer.map_or(event.id.as_bytes(), |timer| timer.id.as_bytes());
-        let random = Sequences::new(entry.into(), id, event.generation.0, Some(invocation.seed));
+        let mut seed = invocation.seed.cloned().unwrap_or_else(|| RandomSeed::public(event, invocation.timer));
+        // Only `run` makes the requests that can be rejected.
+        seed.redraws.retain(|_| entry == EntryPoint::Run);
+        let random = Sequences::new(entry.into(), seed);
         Self {
             is_replay: entry == EntryPoint::Run && invocation.is_replay,
-            logging,
             log_buffer: invocation.log.cloned().unwrap_or_default(),
             setting_overrides: invocation.settings.cloned(),
             ..Self::new(manifest, origin, invocation.started_at(), random)
@@ -125,16 +110,14 @@ impl CallState {
             digest.update([0]);
             digest.update(key);
         }
-        let mut seed = [0; 16];
-        seed.copy_from_slice(&digest.finalize()[..16]);
-        let random = Sequences::new(entry.into(), seed, number.0, None);
+        let random = Sequences::without_secret(entry.into(), digest.finalize().into());
         Self { setting_overrides: context.settings.clone(), ..Self::new(manifest, origin, context.now, random) }
     }
 
     /// Creates the state for a trial instantiation, in which no export is called.
     pub(super) fn for_trial(manifest: &Arc<Manifest>) -> Self {
         let origin = LogOrigin { generation: manifest.name.to_string(), event: String::new(), call: "load" };
-        let random = Sequences::new(origin.call, [0; 16], 0, Some(RandomSeed(RandomSeed::TEST_KEY)));
+        let random = Sequences::new(origin.call, RandomSeed::new([0; 32]));
         Self::new(manifest, origin, Timestamp::default(), random)
     }
 
@@ -143,7 +126,6 @@ impl CallState {
             memory: MemoryLimiter::new(manifest.limits.memory_bytes),
             panic: None,
             digests: OpenDigests::default(),
-            logging: Logging::Enabled,
             steps: None,
             blobs: None,
             deadline: None,
@@ -164,6 +146,7 @@ impl CallState {
         self.now = self.now.max(at);
         self.is_replay = is_replay;
         self.segment += 1;
+        self.random.segment = self.segment;
     }
 
     /// Renews the log budget, with a single warning if the guest exceeded it.
@@ -181,34 +164,12 @@ impl CallState {
 /// A component with resolved imports, ready to be instantiated.
 pub(super) type LinkedComponent = ConnectorPre<CallState>;
 
-/// Links a component, providing only the implicit imports and those that its manifest declares.
-pub(super) fn link(
-    engine: &Engine,
-    declared: &[ImportName],
-    component: &Component,
-) -> wasmtime::Result<LinkedComponent> {
-    let linker = &mut Linker::new(engine);
-    types::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
-    add_steps_to_linker(linker)?;
-    add_codecs_to_linker(linker)?;
-    diagnostics::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?;
-    for import in declared {
-        match import {
-            ImportName::Log => log::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?,
-            ImportName::Config => config::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?,
-            ImportName::Clock => clock::add_to_linker::<CallState, HasSelf<CallState>>(linker, |state| state)?,
-            ImportName::Random => add_random_to_linker(linker)?,
-        }
-    }
-    ConnectorPre::new(linker.instantiate_pre(component)?)
-}
-
 impl types::Host for CallState {}
 
 impl log::Host for CallState {
     /// Writes a line to the host's log and to that of the run, truncated to the remaining budget.
     fn write(&mut self, level: log::Level, message: String) {
-        if self.logging == Logging::Muted || self.is_replay {
+        if self.log_buffer.is_muted || self.is_replay {
             return;
         }
         let Some(line) = self.log.admit(&message) else { return };

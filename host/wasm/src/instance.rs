@@ -7,71 +7,36 @@
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use forebay_core::model::failure::{Failure, FailureClass};
-use forebay_core::model::journal::{Completion, operation_bytes};
-use forebay_core::model::pack::{GuestLimits, Manifest};
+use forebay_core::model::journal::Completion;
+use forebay_core::model::pack::GuestLimits;
 use forebay_core::model::reading::Reading;
-use forebay_core::model::time::Timestamp;
+use forebay_platform::env;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use wasmtime::component::Linker;
-use wasmtime::{AsContextMut, StoreContextMut, WasmBacktrace};
+use wasmtime::{AsContextMut, StoreContextMut, Trap, WasmBacktrace};
 
 use crate::Invocation;
-use crate::blobs::{BlobAccess, read_blob};
+use crate::blobs::{BlobAccess, blob_failure};
 use crate::call::{Call, PermitSource, Permits, begin_segment, end_segment};
-use crate::contract::{PACKAGE, VERSION, lower_completion, lower_event, lower_readings, steps};
+use crate::contract::{PACKAGE, Stop, VERSION, lower_completion, lower_event, lower_readings, steps};
 use crate::deadline::Deadline;
-use crate::failure::{Stop, classify, deadline as deadline_failure};
+use crate::failure::{classify, deadline as deadline_failure};
 use crate::imports::CallState;
-use crate::operation::validate_step;
 use crate::output::{bad_output, validate_result};
-use crate::run::{Command, Instance, Segment, SegmentEnd};
+use crate::run::{Instance, Segment, SegmentEnd};
+use crate::step_state::{Mailbox, Pause, Resumption, StepState};
 
-/// What a command and each header of a step count against `limits.output_kib` besides their contents, so that the limit
-/// also bounds the host's memory for many empty ones.
-const COMMAND_OVERHEAD_BYTES: u64 = 64;
-const HEADER_OVERHEAD_BYTES: u64 = 32;
+/// Fuel for one read of a blob, which bounds the requests that a segment can make to the object store.
+const BLOB_FUEL_PER_READ: u64 = 50_000;
+const BLOB_FUEL_PER_BYTE: u64 = 1;
 /// Resident memory of an instance besides its linear memory: the used part of its stack, its tables, wasmtime's
 /// metadata and the kernel's page tables.
 const INSTANCE_OVERHEAD_BYTES: u64 = 80 * 1024;
-
-/// The steps of a call of `run`, as the store knows them.
-pub(super) struct StepState {
-    mailbox: Arc<Mutex<Mailbox>>,
-    /// Number of steps that the guest has started.
-    count: u32,
-    /// The commands of the current segment.
-    commands: Vec<Command>,
-    command_bytes: u64,
-    /// The time on the guest's clock when the flow began.
-    started_at: Timestamp,
-    /// Attached to the error that unwinds a dropped instance. Wasmtime walks and symbolicates the stack for any error
-    /// that has no backtrace.
-    empty_backtrace: Option<WasmBacktrace>,
-}
-
-#[derive(Default)]
-struct Mailbox {
-    pause: Option<Pause>,
-    resumption: Option<Resumption>,
-}
-
-/// The end of a segment in `steps.next`.
-struct Pause {
-    commands: Vec<Command>,
-    fuel: u64,
-    linear_memory_bytes: u64,
-}
-
-/// The arguments of [`Instance::resume`].
-struct Resumption {
-    completion: Completion,
-    is_replay: bool,
-    deadline: Deadline,
-}
 
 /// The holder's side of a call of `run`.
 struct Guest {
@@ -212,40 +177,6 @@ pub(super) fn add_steps_to_linker(linker: &mut Linker<CallState>) -> wasmtime::R
     interface.func_wrap_async("next", |store, (): ()| Box::new(next(store)))
 }
 
-impl StepState {
-    fn start(&mut self, step: steps::Step, manifest: &Manifest) -> Result<steps::Handle, Failure> {
-        let operation = validate_step(step, manifest, self.started_at)?;
-        let content_type = operation.request().map_or(0, |request| request.content_type.len() as u64);
-        let overhead = HEADER_OVERHEAD_BYTES * operation.headers().len() as u64;
-        let bytes = operation_bytes(&operation) + content_type + overhead;
-        self.push(Command::Start(operation), bytes, manifest)?;
-        self.count += 1;
-        Ok(self.count - 1)
-    }
-
-    fn withdraw(&mut self, handle: steps::Handle, manifest: &Manifest) -> Result<(), Failure> {
-        if handle >= self.count {
-            return Err(bad_output(format!("cannot withdraw step {handle}: pass a handle that `start` has returned")));
-        }
-        self.push(Command::Withdraw(handle), 0, manifest)
-    }
-
-    fn push(&mut self, command: Command, content_bytes: u64, manifest: &Manifest) -> Result<(), Failure> {
-        self.command_bytes += content_bytes + COMMAND_OVERHEAD_BYTES;
-        let bytes = self.command_bytes;
-        let bytes_max = manifest.limits.output_bytes;
-        if bytes > bytes_max {
-            return Err(bad_output(format!(
-                "the {} steps started or withdrawn since the last await total {bytes} bytes, which exceeds {bytes_max}: \
-                 start fewer at once, or raise `limits.output_kib`",
-                self.commands.len() + 1
-            )));
-        }
-        self.commands.push(command);
-        Ok(())
-    }
-}
-
 /// Ends the segment, and begins the next one when the holder polls again.
 async fn next(mut store: StoreContextMut<'_, CallState>) -> wasmtime::Result<(steps::Completion,)> {
     let mut steps = store.data_mut().steps.take().ok_or_else(outside_run)?;
@@ -267,6 +198,38 @@ async fn next(mut store: StoreContextMut<'_, CallState>) -> wasmtime::Result<(st
     store.data_mut().resume(completion.at, is_replay);
     begin_segment(store, deadline)?;
     Ok((lower_completion(completion),))
+}
+
+/// Implements `steps.read-blob`.
+async fn read_blob(
+    mut store: StoreContextMut<'_, CallState>,
+    (id, offset, length): (String, u64, u32),
+) -> wasmtime::Result<(Vec<u8>,)> {
+    let CallState { blobs, deadline, manifest, .. } = store.data_mut();
+    let (Some(blobs), Some(deadline)) = (blobs, deadline.clone()) else {
+        return Err(Stop(bad_output("blobs are available only in `run`")).into());
+    };
+    let timed_out = || {
+        let advice = "if the flow reads much between two awaits, raise `limits.deadline_ms`";
+        Err(blob_failure(format!("the object store did not answer before the flow's deadline; {advice}")))
+    };
+    // The guest is polled only on its turns. A read that waited for those could hold a database connection meanwhile.
+    let mut access = blobs.clone();
+    let manifest = Arc::clone(manifest);
+    let read = env::spawn("blob read", async move {
+        let bytes = deadline.timeout(Duration::ZERO, access.read(&id, offset, length, &manifest)).await;
+        (access, bytes)
+    });
+    let (access, bytes) = read.await.map_err(|error| Stop(blob_failure(error.to_string())))?;
+    *blobs = access;
+    let bytes = bytes.unwrap_or_else(timed_out).map_err(Stop)?;
+    let fuel = store.get_fuel()?.checked_sub(BLOB_FUEL_PER_READ + bytes.len() as u64 * BLOB_FUEL_PER_BYTE);
+    store.set_fuel(fuel.ok_or(Trap::OutOfFuel)?)?;
+    // The guest may pass what it has read to `codecs`, although that is more than any output.
+    let memory_bytes = usize::try_from(store.data().manifest.limits.memory_bytes).unwrap_or(usize::MAX);
+    let lifted_bytes_max = store.hostcall_fuel();
+    store.set_hostcall_fuel((lifted_bytes_max + bytes.len()).min(memory_bytes).max(lifted_bytes_max));
+    Ok((bytes.into(),))
 }
 
 fn outside_run() -> Stop {

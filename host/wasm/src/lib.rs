@@ -15,7 +15,7 @@ mod compile;
 mod contract;
 mod cores;
 mod deadline;
-mod dry_run;
+mod digest;
 mod engine;
 mod failure;
 mod forward;
@@ -34,6 +34,7 @@ mod random;
 mod reads;
 mod response;
 mod run;
+mod step_state;
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;
 #[cfg(test)]
@@ -47,7 +48,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_core::model::event::{Event, Header};
+use forebay_core::model::event::Event;
+use forebay_core::model::header::Header;
 use forebay_core::model::message::DueAction;
 use forebay_core::model::names::{DestinationName, PackName};
 use forebay_core::model::pack::{GenerationNumber, Manifest};
@@ -66,7 +68,7 @@ pub use self::compile::{CompileLimits, compiler_entry_point};
 pub use self::contract::ReadResponse;
 pub use self::cores::turns_max;
 pub use self::deadline::Deadline;
-pub use self::dry_run::{DryRunResult, Outcome, ignored_digest};
+pub use self::digest::ignored_digest;
 pub use self::forward::FORWARD_BYTES_MAX;
 pub use self::generation::{GuestHost, GuestUsage, LoadedGeneration};
 pub use self::log_buffer::LogBuffer;
@@ -75,7 +77,7 @@ pub use self::operation::describe_operation;
 pub use self::package::PACK_BYTES_MAX;
 pub use self::random::RandomSeed;
 pub use self::reads::{DecodedRecords, ReadContext, ReadRequest, replay_reads};
-pub use self::run::{Command, Instance, JournalSource, Run, Segment, SegmentEnd};
+pub use self::run::{Command, Instance, JournalSource, Outcome, Run, Segment, SegmentEnd};
 pub use self::waiting::{WaitingCalls, WaitingGuard};
 
 /// Configuration of a [`GuestHost`].
@@ -122,8 +124,8 @@ pub struct Invocation<'a> {
     pub class: QueueClass,
     /// The timer that triggered the flow, if any.
     pub timer: Option<&'a DueAction>,
-    /// The secret of the event or timer.
-    pub seed: RandomSeed,
+    /// The source of the guest's random values. The default is [`RandomSeed::public`].
+    pub seed: Option<&'a RandomSeed>,
     /// State of the event's source.
     pub state: Option<&'a [u8]>,
     /// The tenant's overrides of the manifest's settings.
@@ -142,7 +144,7 @@ impl<'a> Invocation<'a> {
             attempt,
             class: QueueClass::Default,
             timer: None,
-            seed: RandomSeed(RandomSeed::TEST_KEY),
+            seed: None,
             state: None,
             settings: None,
             is_replay: false,
@@ -171,7 +173,7 @@ pub enum RunOutcome {
         /// Human-readable reason.
         reason: String,
     },
-    /// A dry run or a simulation has no response for the steps that the flow awaits. A guest never returns this.
+    /// A dry run or a fixture has no response for the steps that the flow awaits. A guest never returns this.
     Unanswered,
     /// The flow declared one of the responses that it received last to be retryable.
     RetryStep {

@@ -1,12 +1,12 @@
-//! Per-call memory limit, summed over all memories in the store.
+//! The memory limit of a call, summed over all memories in the store, and the fuel that its imports cost.
 //!
 //! Denied growth does not trap, so the guest may recover. If it traps later, the denial is reported as the cause.
 
 use forebay_core::model::failure::{Failure, FailureClass};
-use wasmtime::ResourceLimiter;
+use wasmtime::{ResourceLimiter, StoreContextMut, Trap};
 
+use super::contract::Stop;
 use super::engine::{CORE_INSTANCES_PER_CALL, MEMORIES_PER_CALL, TABLE_ELEMENTS_MAX, TABLES_PER_CALL};
-use super::failure::Stop;
 
 /// A [`ResourceLimiter`] that remembers the last denied request.
 pub(super) struct MemoryLimiter {
@@ -97,6 +97,13 @@ impl ResourceLimiter for MemoryLimiter {
     fn tables(&self) -> usize {
         TABLES_PER_CALL as usize
     }
+}
+
+/// Takes fuel for the work that a host function is about to do. Traps like the guest if not enough is left.
+pub(super) fn charge_fuel<State>(store: &mut StoreContextMut<'_, State>, fuel: u64) -> wasmtime::Result<()> {
+    let left = store.get_fuel()?.checked_sub(fuel);
+    store.set_fuel(left.unwrap_or(0))?;
+    left.map(drop).ok_or_else(|| Trap::OutOfFuel.into())
 }
 
 #[cfg(test)]

@@ -7,8 +7,8 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_core::model::event::Header;
 use forebay_core::model::failure::{Failure, FailureClass, truncate_message};
+use forebay_core::model::header::Header;
 use forebay_core::model::message::limits::{
     HEADERS_MAX, check_content_type, check_header, check_idempotency_key, check_ordering_key,
 };

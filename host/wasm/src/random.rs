@@ -1,20 +1,20 @@
 //! The `random` import: two sequences that are the same on every attempt and replay (GST-5).
 //!
-//! `next` is predictable. `secure-bytes` is HMAC-SHA256 in counter mode, keyed by a [`RandomSeed`] (RND-1). Journals hold
-//! the requests that guests have built from both, so neither sequence may ever change.
+//! Both derive from the run's [`RandomSeed`], in counter mode (RND-1). Journals hold the requests that guests have built
+//! from them, so neither sequence may ever change.
 
 use std::fmt;
 
 use forebay_core::model::event::Event;
+use forebay_core::model::keys::{RunKeys, digest_parts};
 use forebay_core::model::message::DueAction;
+use forebay_core::model::redraw::Redraw;
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::{Digest, Sha256};
 use wasmtime::component::Linker;
 
-use super::call::charge_fuel;
-use super::contract::{PACKAGE, VERSION};
-use super::failure::Stop;
-use super::imports::CallState;
+use super::contract::{PACKAGE, Stop, VERSION};
+use super::limits::charge_fuel;
 use super::output::bad_output;
 
 /// Maximum length of one result of `secure-bytes`, which is also that of `crypto.getRandomValues`.
@@ -24,18 +24,50 @@ const BLOCK_BYTES: u32 = 32;
 /// Roughly the number of instructions that one block takes.
 const BLOCK_FUEL: u64 = 2_000;
 
-/// The secret behind the secure random bytes of an Event or a timer.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub struct RandomSeed(pub [u8; 32]);
+/// The identity of a run, from which its random values and its idempotency keys derive.
+#[derive(Clone, PartialEq, Eq)]
+pub struct RandomSeed {
+    /// The secret of the Event or timer.
+    pub secret: [u8; 32],
+    /// One entry for each replay that has led to the run.
+    pub redraws: Vec<Redraw>,
+}
 
 impl RandomSeed {
-    /// The key of tests and simulations, which have no database.
-    pub const TEST_KEY: [u8; 32] = [0; 32];
-
-    /// Derives a seed from the database's key. It reveals nothing about the key or other seeds.
+    /// Derives the seed of an original run from the database's key. It reveals nothing about the key or other seeds.
+    ///
+    /// It depends on what makes a webhook a duplicate, so one that a rewind has lost gets the same seed again (STP-14).
     pub fn derive(key: &[u8; 32], event: &Event, timer: Option<&DueAction>) -> Self {
+        let source = event.source_key.as_deref().unwrap_or_default();
+        let names = [event.tenant.as_str(), event.pack.as_str(), event.route.as_str(), source, event.lasting_key()];
+        let timer = timer.map_or(&[][..], |timer| timer.id.untimed());
+        Self::new(hmac(key, [&digest_parts(names.map(str::as_bytes)), timer]))
+    }
+
+    /// Returns a seed that is no secret, for tests and simulations, which have no database.
+    pub fn public(event: &Event, timer: Option<&DueAction>) -> Self {
         let timer = timer.map_or(&[][..], |timer| timer.id.as_bytes());
-        Self(hmac(key, [event.id.as_bytes(), timer]))
+        Self::new(digest_parts([event.id.as_bytes(), timer]))
+    }
+
+    pub(super) fn new(secret: [u8; 32]) -> Self {
+        Self { secret, redraws: Vec::new() }
+    }
+
+    /// Returns the source of the run's idempotency keys.
+    pub fn keys(&self) -> RunKeys {
+        RunKeys(hmac(&self.secret, [&(self.redraws.len() as u64).to_be_bytes(), b"keys"]))
+    }
+
+    /// Returns the value that `generate` makes from the secret, or from that of the last replay that draws it anew.
+    fn draw<T: AsRef<[u8]>>(&self, segment: u32, generate: impl Fn(&[u8; 32]) -> T) -> T {
+        let mut value = generate(&self.secret);
+        for (replay, redraw) in (1_u64..).zip(&self.redraws) {
+            if redraw.covers(segment, value.as_ref()) {
+                value = generate(&hmac(&self.secret, [&replay.to_be_bytes(), b"redraw"]));
+            }
+        }
+        value
     }
 }
 
@@ -48,39 +80,44 @@ impl fmt::Debug for RandomSeed {
 /// The random sequences of one call. Each export has its own.
 pub(super) struct Sequences {
     call: &'static str,
-    /// Seeds `next`, together with the generation.
-    id: [u8; 16],
-    generation: u32,
+    seed: RandomSeed,
+    /// Number of completions that the guest has received.
+    pub(super) segment: u32,
     numbers: u64,
-    /// Only a call for a single event has one.
-    secret: Option<RandomSeed>,
-    blocks: u64,
+    /// `None` if the seed is no secret, so that there are no secure bytes.
+    blocks: Option<u64>,
 }
 
 impl Sequences {
-    pub(super) fn new(call: &'static str, id: [u8; 16], generation: u32, secret: Option<RandomSeed>) -> Self {
-        Self { call, id, generation, numbers: 0, secret, blocks: 0 }
+    /// Creates the sequences of a call for a single event.
+    pub(super) fn new(call: &'static str, seed: RandomSeed) -> Self {
+        Self { call, seed, segment: 0, numbers: 0, blocks: Some(0) }
+    }
+
+    /// Creates the sequence of a batch read.
+    pub(super) fn without_secret(call: &'static str, seed: [u8; 32]) -> Self {
+        Self { blocks: None, ..Self::new(call, RandomSeed::new(seed)) }
     }
 
     /// Uses SHA-256 in counter mode, so that a dependency upgrade cannot change the sequence.
     fn next(&mut self) -> u64 {
-        let block = Sha256::new()
-            .chain_update(self.id)
-            .chain_update(self.generation.to_be_bytes())
-            .chain_update(self.numbers.to_be_bytes())
-            .chain_update(self.call)
-            .finalize();
+        let number = self.numbers.to_be_bytes();
         self.numbers += 1;
-        u64::from_be_bytes(std::array::from_fn(|index| block[index]))
+        u64::from_be_bytes(self.seed.draw(self.segment, |secret| {
+            let block = Sha256::new().chain_update(secret).chain_update(number).chain_update(self.call).finalize();
+            std::array::from_fn(|index| block[index])
+        }))
     }
 
-    /// Discards the rest of the last block.
+    /// Uses HMAC-SHA256, and discards the rest of the last block.
     fn secure_bytes(&mut self, length: u32) -> Option<Vec<u8>> {
-        let RandomSeed(secret) = self.secret?;
-        let first = self.blocks;
-        self.blocks += u64::from(length.div_ceil(BLOCK_BYTES));
-        let blocks = (first..self.blocks).flat_map(|block| hmac(&secret, [&block.to_be_bytes(), self.call.as_bytes()]));
-        Some(blocks.take(length as usize).collect())
+        let first = self.blocks?;
+        let end = first + u64::from(length.div_ceil(BLOCK_BYTES));
+        self.blocks = Some(end);
+        Some(self.seed.draw(self.segment, |secret| {
+            let blocks = (first..end).flat_map(|block| hmac(secret, [&block.to_be_bytes(), self.call.as_bytes()]));
+            Vec::from_iter(blocks.take(length as usize))
+        }))
     }
 }
 
@@ -90,16 +127,19 @@ fn hmac(key: &[u8; 32], parts: [&[u8]; 2]) -> [u8; 32] {
 }
 
 /// Defines the `random` interface. The generated bindings would not give it the store, whose fuel it takes.
-pub(super) fn add_random_to_linker(linker: &mut Linker<CallState>) -> wasmtime::Result<()> {
+pub(super) fn add_random_to_linker<State: 'static>(
+    linker: &mut Linker<State>,
+    sequences: fn(&mut State) -> &mut Sequences,
+) -> wasmtime::Result<()> {
     let mut interface = linker.instance(&format!("{PACKAGE}/random@{VERSION}"))?;
-    interface.func_wrap("next", |mut store, (): ()| Ok((store.data_mut().random.next(),)))?;
-    interface.func_wrap("secure-bytes", |mut store, (length,): (u32,)| {
+    interface.func_wrap("next", move |mut store, (): ()| Ok((sequences(store.data_mut()).next(),)))?;
+    interface.func_wrap("secure-bytes", move |mut store, (length,): (u32,)| {
         if length > SECURE_BYTES_MAX {
             let message = format!("requested {length} random bytes at once (maximum {SECURE_BYTES_MAX})");
             return Err(Stop(bad_output(message)).into());
         }
         charge_fuel(&mut store, u64::from(length.div_ceil(BLOCK_BYTES)) * BLOCK_FUEL)?;
-        let bytes = store.data_mut().random.secure_bytes(length).ok_or_else(|| {
+        let bytes = sequences(store.data_mut()).secure_bytes(length).ok_or_else(|| {
             Stop(bad_output("secure random bytes are not available in a batch read, which serves many events"))
         })?;
         Ok((bytes,))
@@ -112,27 +152,27 @@ mod tests {
 
     use super::*;
 
-    fn sequences(call: &'static str, generation: u32) -> Sequences {
-        Sequences::new(call, [1; 16], generation, Some(RandomSeed([7; 32])))
+    fn sequences(call: &'static str) -> Sequences {
+        Sequences::new(call, RandomSeed::new([7; 32]))
     }
 
     // RND-1: the expected bytes are from Python's `hmac` module.
     #[test]
     fn secure_bytes_never_change() {
-        let mut run = sequences("run", 1);
+        let mut run = sequences("run");
         let drawn = [4, 0, 36].map(|length| HEXLOWER.encode(&run.secure_bytes(length).unwrap()));
         assert_eq!(drawn, ["9036079c", "", "8d5d0bfb6eb19e391bdf7f8f5ad71b0a8aa65d6ae5fd40d83b0343f6d18eac5c8a508959"]);
     }
 
     // RND-1
     #[test]
-    fn secure_bytes_depend_on_the_export_but_not_on_the_generation() {
-        let first = sequences("run", 1).secure_bytes(16);
-        let mut later = sequences("run", 2);
+    fn secure_bytes_depend_on_the_export_but_not_on_the_other_sequence() {
+        let first = sequences("run").secure_bytes(16);
+        let mut later = sequences("run");
         later.next();
         assert_eq!(later.secure_bytes(16), first);
         assert_ne!(later.secure_bytes(16), first);
-        assert_ne!(sequences("prepare", 1).secure_bytes(16), first);
-        assert_eq!(Sequences::new("encode-read", [1; 16], 1, None).secure_bytes(16), None);
+        assert_ne!(sequences("prepare").secure_bytes(16), first);
+        assert_eq!(Sequences::without_secret("encode-read", [1; 32]).secure_bytes(16), None);
     }
 }

@@ -1,6 +1,6 @@
 //! The rules for a response to a webhook, whether a flow gives it or the manifest declares it.
 
-use forebay_core::model::event::Header;
+use forebay_core::model::header::Header;
 use forebay_core::model::message::limits::HEADERS_MAX;
 use forebay_core::model::step::StepResponse;
 use http::header::CONTENT_TYPE;

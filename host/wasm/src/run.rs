@@ -15,7 +15,10 @@ use futures_util::future::{BoxFuture, ready};
 
 use crate::operation::describe_operation;
 use crate::output::bad_output;
-use crate::{Deadline, Outcome, RunOutcome};
+use crate::{Deadline, RunOutcome};
+
+/// Outcome of one execution of a flow.
+pub type Outcome = Result<RunOutcome, Failure>;
 
 /// What a guest did between two awaits.
 pub struct Segment {

@@ -110,9 +110,9 @@ pub mod random {
     /// The most that the host returns at a time.
     const SECURE_BYTES_MAX: usize = 65_536;
 
-    /// Returns the next 64 bits of a sequence that is seeded by the event and the pack generation.
+    /// Returns the next 64 bits of a sequence that is seeded by the event.
     ///
-    /// It is predictable, so do not use it for secrets.
+    /// Use [`secure_bytes`] for secrets.
     pub fn next() -> u64 {
         #[cfg(target_arch = "wasm32")]
         return super::wire::random::next();

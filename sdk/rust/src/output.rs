@@ -92,7 +92,7 @@ pub struct Message {
     /// Messages to one destination with the same ordering key are sent in order, if the destination is ordered.
     pub ordering_key: Option<String>,
     /// Key that the *receiver* uses to detect duplicates, sent as `webhook-id: TENANT:KEY`. Without a key, the
-    /// message ID is sent.
+    /// host derives one.
     pub idempotency_key: Option<String>,
     /// Due time.
     pub due: Due,

@@ -67,7 +67,7 @@ export interface RespondOptions extends Content {
 export interface MessageOptions extends Content {
   /** Messages with the same key are sent in order, if the destination is ordered. */
   orderingKey?: Key;
-  /** Key that the receiver uses to detect duplicates. Defaults to the message ID. */
+  /** Key that the receiver uses to detect duplicates. By default, the host derives one. */
   idempotencyKey?: Key;
   /** Defaults to immediately. A delay counts from the end of the flow. */
   due?: Due;

@@ -11,10 +11,10 @@ use std::time::Duration;
 use anyhow::Context;
 use bytes::Bytes;
 use clap::Args;
-use forebay_core::model::event::{Event, Header};
+use forebay_core::model::event::Event;
+use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, ReceiptId};
 use forebay_core::model::pack::GenerationNumber;
-use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_testkit::github::push_body;
@@ -202,13 +202,14 @@ async fn measure_flow(
         calls += 1;
     }
     let host_us = (env.clock.monotonic() - start).as_secs_f64() * 1e6 / f64::from(calls);
-    let dry_run = generation.dry_run(Invocation::new(event, 1), &RecordedReads::NONE, &Vec::new(), DEADLINE).await;
+    let (_, prepare_fuel) = generation.metered_prepare(Invocation::new(event, 1), Deadline::after(DEADLINE)).await;
+    let run_fuel = generation.run(Invocation::new(event, 1), &[], Deadline::after(DEADLINE)).await.fuel;
     Ok(FlowReport {
         pack: pack.manifest.name.to_string(),
         body_bytes: event.body.len(),
         component_bytes: pack.component.len(),
         compile_ms,
-        fuel: dry_run.fuel,
+        fuel: prepare_fuel + run_fuel,
         host_us,
     })
 }

@@ -200,7 +200,8 @@ impl TimelineHarness {
                             changes: None,
                         },
                         followers: Vec::new(),
-                        shortcut: Default::default(),
+                        continuation: None,
+                        admissions: Vec::new(),
                         successor: None,
                         now: env.now(),
                     }

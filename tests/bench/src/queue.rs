@@ -207,7 +207,8 @@ impl Queue {
                 epoch: item.epoch,
                 disposition: disposition.clone(),
                 followers: Vec::new(),
-                shortcut: Default::default(),
+                continuation: None,
+                admissions: Vec::new(),
                 successor: None,
                 now: self.env.now(),
             })

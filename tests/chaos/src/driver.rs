@@ -128,7 +128,7 @@ impl Driver {
         let rows = self.rows.lock();
         let row = |id: &OperationId| rows.get(id).and_then(|row| survived.get(row));
         let has_message = |receipt: &Receipt| match receipt.key.find("msg_") {
-            Some(start) => survived.contains_key(&receipt.key[start..]),
+            Some(start) => survived.contains_key(&receipt.key) || survived.contains_key(&receipt.key[start..]),
             // The key is the one that the client chose.
             None => row(&receipt.effect.id).is_some(),
         };

@@ -150,13 +150,18 @@ impl Replicas {
     }
 }
 
-/// Returns the standby's events and messages, by the IDs that clients and receivers know.
+/// Returns the standby's events, messages and requests, by the IDs and keys that clients and receivers know.
 fn read_standby(cluster: &mut Cluster) -> anyhow::Result<HashMap<String, Row>> {
     let (standby, id) = (cluster.standby(), choose(cluster, "encode(id, 'hex')", "lower(hex(id))"));
     let events = cluster.query(standby, &format!("SELECT concat('evt_', {id}) FROM event"))?;
     let mut rows: HashMap<_, _> = events.into_iter().map(|id| (id, Row::default())).collect();
     let cancelled = format!("SELECT concat('evt_', {id}) FROM event WHERE id IN ({CANCELLED_EVENTS})");
     rows.extend(cluster.query(standby, &cancelled)?.into_iter().map(|id| (id, Row { is_cancelled: true, due: 0 })));
+    let step_key = choose(cluster, "encode(idempotency_key, 'hex')", "lower(hex(idempotency_key))");
+    let steps = format!("SELECT concat('msg_', {step_key}) FROM step");
+    for keys in ["SELECT idempotency_key FROM message_payload", &steps] {
+        rows.extend(cluster.query(standby, keys)?.into_iter().map(|key| (key, Row::default())));
+    }
     for line in cluster.query(standby, &format!("SELECT concat('msg_', {id}, ' ', state, ' ', due_at) FROM message"))? {
         let [id, state, due] = line.split(' ').collect::<Vec<_>>().try_into().ok().context("malformed row")?;
         rows.insert(id.to_owned(), Row { is_cancelled: state == CANCELLED, due: due.parse()? });

@@ -5,6 +5,7 @@
 mod blobs;
 mod connections;
 mod http_rules;
+mod keys;
 mod presets;
 mod resident;
 mod runs;

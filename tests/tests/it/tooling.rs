@@ -166,18 +166,21 @@ async fn tools_reproduce_a_race_whose_loser_never_finished() -> anyhow::Result<(
 async fn views_of_a_long_run_are_bounded() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::current(), "").await?;
     let race = json!({"race": [{"path": "/hang"}, {"path": "/"}]});
-    let join = json!({"join": vec![json!({"to": "sink"}); 1_000]});
+    let join = json!({"join": vec![json!({"to": "sink"}); 1_200]});
     let event = run(&host, json!([race, join, call("/last?v={setting}"), {"emit": "sink"}]), 1).await?;
     let (id, real) = (event["id"].as_str().context("no ID")?, &event["runs"][0]);
     let run_id = real["id"].as_str().context("no ID")?;
-    assert_eq!(numbers(&real["steps"]), Vec::from_iter([0].into_iter().chain(903..1_003)));
-    assert_eq!((&real["step_count"], &real["step_destinations"]), (&json!(1_003), &json!(["api", "sink"])));
-    assert!(event["message_count"] == 1_004 && event["messages"].as_array().is_some_and(|all| all.len() == 1));
+    assert_eq!(numbers(&real["steps"]), Vec::from_iter([0].into_iter().chain(1_103..1_203)));
+    assert_eq!((&real["step_count"], &real["step_destinations"]), (&json!(1_203), &json!(["api", "sink"])));
+    // Only the steps that had to wait for the lane have messages.
+    let messages = event["message_count"].as_u64().context("no count")?;
+    assert!(messages > 1_000 && event["messages"].as_array().is_some_and(|all| all.len() == 1), "{messages}");
     let text = cli(&host, &format!("event show {id}")).await?;
-    assert!(text.contains("902 of 1003 steps are not") && text.contains("1003 of 1004 messages are not"), "{text}");
+    let omitted = format!("{} of {messages} messages are not", messages - 1);
+    assert!(text.contains("1102 of 1203 steps are not") && text.contains(&omitted), "{text}");
     let page = cli_json(&host, &format!("run show {run_id} --from-step 250")).await?;
     assert_eq!(numbers(&page["steps"]), Vec::from_iter(250..350));
-    for (start, end, next) in [(0, 100, Some(100)), (1_000, 1_003, None), (u32::MAX.into(), 0, None)] {
+    for (start, end, next) in [(0, 100, Some(100)), (1_200, 1_203, None), (u32::MAX.into(), 0, None)] {
         let page = host.admin().get(&format!("/api/v1/runs/{run_id}?journal=true&from_step={start}")).await?;
         assert_eq!(numbers(&page["journal"]["steps"]), Vec::from_iter(start..end));
         assert_eq!(page["journal"]["next_step"].as_u64(), next);
@@ -185,7 +188,7 @@ async fn views_of_a_long_run_are_bounded() -> anyhow::Result<()> {
 
     assert_eq!(cli_json(&host, &format!("event verify {id}")).await?["same"], 1);
     let after = cli_json(&host, "pack preview new.fpk").await?["differences"][0]["after"].take();
-    assert!(after["earlier_steps"] == 1_002 && after["steps"][0]["request"] == "GET /last?v=2", "{after}");
+    assert!(after["earlier_steps"] == 1_202 && after["steps"][0]["request"] == "GET /last?v=2", "{after}");
     Ok(())
 }
 
@@ -279,6 +282,99 @@ async fn tools_reproduce_waits_children_and_cancellation() -> anyhow::Result<()>
         assert_eq!(simulated["cancelled"] == true, real["status"] == "cancelled");
         assert_eq!(simulated["steps"].as_array().map(|steps| steps.len() as u64), real["step_count"].as_u64());
     }
+    Ok(())
+}
+
+/// Writes `old.fpk` with a changed manifest to `new.fpk`.
+fn change_manifest(host: &Harness, change: impl FnOnce(&str) -> String) -> anyhow::Result<()> {
+    let dir = host.deployment.path();
+    let pack = PackFile::parse(&fs::read(dir.join("old.fpk"))?)?;
+    let manifest = change(&pack.manifest_text);
+    ensure!(manifest != pack.manifest_text, "the manifest has not changed");
+    Ok(fs::write(dir.join("new.fpk"), PackFile::encode(&manifest, &pack.component)?)?)
+}
+
+// STP-6, STP-7
+#[tokio::test]
+async fn preview_applies_the_maximum_age() -> anyhow::Result<()> {
+    let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
+    start_waiting(&host, "k", json!([{"sleep": 600_000}]), 1).await?;
+    change_manifest(&host, |text| text.replace("[limits]", "[limits]\nflow_age_seconds = 60"))?;
+    let preview = cli_json(&host, "pack preview new.fpk").await?;
+    assert!(text(&preview["differences"][0]["after"]["failure"]).contains("flow_age_seconds"), "{preview}");
+    Ok(())
+}
+
+// STP-7
+#[tokio::test]
+async fn preview_counts_the_failures_that_the_executor_finds() -> anyhow::Result<()> {
+    let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
+    // This child has no source key, and so cannot have state.
+    let stateless = run(&host, json!([{"child": {"ops": [{"set_state": "1"}]}}]), 1).await?;
+    assert_eq!(stateless["runs"][0]["note"], r#"["error failed"]"#);
+    // This parent gives up because its child is cancelled, but is not cancelled itself.
+    let parent = start_waiting(&host, "k", json!([{"try": {"ops": [{"child": {"ops": [wait_for("a")]}}]}}]), 1).await?;
+    let waiting = async || host.admin().get("/api/v1/events?status=waiting&route=child").await;
+    let children = wait::until("the child waits", waiting, |list| list["items"][0].is_object()).await?;
+    let child = host.admin().event(text(&children["items"][0]["id"])).await?;
+    cli(&host, &format!("run cancel {} --force", text(&child["runs"][0]["id"]))).await?;
+    assert_eq!(ended(&host, &parent).await?["runs"][0]["failure"]["class"], "rejected");
+
+    let preview = cli_json(&host, "pack preview new.fpk").await?;
+    assert_eq!([&preview["changed"], &preview["after"]["failures"]], [0, 2], "{preview}");
+    Ok(())
+}
+
+// GST-6, STP-7
+#[tokio::test]
+async fn preview_runs_a_timer_whose_route_is_gone() -> anyhow::Result<()> {
+    let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
+    let timer = json!({"set_timer": {"name": "t", "ms": 0, "ops": []}});
+    run(&host, json!([timer]), 2).await?;
+    change_manifest(&host, |text| text.replace(r#"path = "ordered""#, r#"path = "renamed""#))?;
+    cli(&host, "pack install new.fpk").await?;
+    // The event's own run fails in both, so the comparison comes to its timer.
+    let preview = cli_json(&host, "pack preview scripted@2 --against 2").await?;
+    assert_eq!([&preview["changed"], &preview["after"]["failures"]], [0, 1], "{preview}");
+    Ok(())
+}
+
+// STP-7, STP-12
+#[tokio::test]
+async fn preview_shows_a_new_sleep_that_loses_its_race_as_withdrawn() -> anyhow::Result<()> {
+    let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
+    run(&host, json!([{"reject_unless": "2"}, {"race": [{"sleep": 9_000}, {"sleep": 5}]}, {"sleep": 20_000}]), 1)
+        .await?;
+    let after = cli_json(&host, "pack preview new.fpk").await?["differences"][0]["after"].take();
+    assert_eq!([0, 1, 2].map(|step| text(&after["steps"][step]["result"])), ["withdrawn", "ok", "ok"], "{after}");
+    Ok(())
+}
+
+// STP-7
+#[tokio::test]
+async fn fixture_of_a_replay_measures_its_age_from_the_replay() -> anyhow::Result<()> {
+    let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
+    let dead = run(&host, json!([{"reject_unless": "2"}, call("/a")]), 1).await?;
+    cli(&host, "pack install new.fpk --activate").await?;
+    cli(&host, &format!("event replay {}", text(&dead["id"]))).await?;
+    let replay = ended(&host, &dead["runs"][0]).await?["runs"][1].take();
+    let fixture: Value = serde_json::from_str(&cli(&host, &format!("event fixture {}", text(&dead["id"]))).await?)?;
+    assert!(replay["step_count"] == 1 && text(&fixture["start"]) >= text(&replay["created_at"]), "{fixture}");
+    Ok(())
+}
+
+// RPL-6
+#[tokio::test]
+async fn drain_checks_a_run_with_the_state_that_it_has_recorded() -> anyhow::Result<()> {
+    let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
+    run(&host, json!(["increment"]), 1).await?;
+    let waiting = start_waiting(&host, "k", json!([write("/pay{state}"), wait_for("a")]), 2).await?;
+    change_manifest(&host, |text| text.replace("[state]\nmax_kib = 1", ""))?;
+    cli(&host, "pack install new.fpk --activate").await?;
+    assert_eq!(cli_json(&host, "pack drain scripted@1 --to 2").await?["rows"], 1);
+    cli(&host, "run signal scripted go a --tenant demo").await?;
+    let run = ended(&host, &waiting).await?["runs"][0].take();
+    assert!(run["status"] == "succeeded" && run["generation"] == 2, "{run}");
     Ok(())
 }
 

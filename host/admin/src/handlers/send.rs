@@ -12,7 +12,7 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use forebay_api as api;
-use forebay_core::model::event::Header;
+use forebay_core::model::header::Header;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::limits::{
     check_content_type, check_header, check_idempotency_key, check_ordering_key,

@@ -123,6 +123,9 @@ fn format_step(step: &api::Step) -> String {
     let reused = if step.reused { " (from the previous run)" } else { "" };
     let mut text = format!("step {:<3} {}{reused}\n", step.number, sanitize(title.trim_end()));
     let _ = writeln!(text, "         {}", sanitize(&format_outcome(step)));
+    if let Some(excerpt) = step.excerpt.as_deref().filter(|excerpt| !excerpt.is_empty()) {
+        let _ = writeln!(text, "         {}", sanitize(excerpt));
+    }
     for api::Attempt { number, started_at, error, .. } in &step.failed_attempts {
         let _ = writeln!(text, "         attempt {number} at {started_at}: {}", sanitize(&display_or(error, NONE)));
     }
@@ -146,8 +149,6 @@ fn format_outcome(step: &api::Step) -> String {
         ));
     }
     parts.extend(step.attempts.filter(|attempts| *attempts > 1).map(|attempts| plural(attempts, "attempt")));
-    let message = step.message_id.filter(|_| step.status >= Some(400));
-    parts.extend(message.map(|message| format!("for the body, see `forebay message show {message}`")));
     parts.extend(step.child.as_ref().map(|child| format!("child {} ({})", child.id, child.status)));
     parts.extend(step.signal_id.map(|event| format!("signal {event}")));
     parts.join("; ")
@@ -157,8 +158,10 @@ fn format_pending(
     step: &api::Step,
     api::StepProgress { state, eligible_at, last_error }: &api::StepProgress,
 ) -> String {
-    let Some(message) = step.message_id else {
-        return format!("waiting since {} until {eligible_at}", step.started_at);
+    let message = match step.message_id {
+        Some(message) => message,
+        None if step.kind == StepKind::Request => return format!("in flight since {}", step.started_at),
+        None => return format!("waiting since {} until {eligible_at}", step.started_at),
     };
     let due = if *state == MessageState::Publishing { String::new() } else { format!(", due {eligible_at}") };
     let error = last_error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default();

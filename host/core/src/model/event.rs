@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 
-use super::ids::{EventId, ReceiptId};
+use super::header::Header;
+use super::ids::{EventId, ReceiptId, WorkItemId};
 use super::names::{PackName, RouteName, TenantName};
 use super::pack::GenerationNumber;
 use super::time::Timestamp;
@@ -59,11 +60,13 @@ pub struct Event {
     pub trace: Option<TraceContext>,
 }
 
-/// An HTTP header.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Header {
-    /// Lowercase name.
-    pub name: String,
-    /// Raw value; not necessarily UTF-8.
-    pub value: Bytes,
+impl Event {
+    /// Returns the dedup key as the flow sees it, which is the same if the Event is created again after a rewind.
+    ///
+    /// The stored key of a child is its ID, which begins with a time.
+    pub fn lasting_key(&self) -> &str {
+        let key = &self.dedup_key;
+        let is_child = key.starts_with("run_") && *key == WorkItemId::from_bytes(*self.id.as_bytes()).to_string();
+        if is_child { &key[key.len() - 2 * self.id.untimed().len()..] } else { key }
+    }
 }

@@ -11,6 +11,9 @@ use uuid::Uuid;
 use super::time::Timestamp;
 use crate::text::{string_schema, text_form};
 
+/// Length of the timestamp with which an ID begins.
+const TIMESTAMP_BYTES: usize = 6;
+
 /// Error returned when parsing a malformed identifier.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{text}` is not {kind} id: expected `{prefix}_` and 32 hex digits")]
@@ -35,6 +38,11 @@ macro_rules! identifier {
             /// Returns the 16-byte storage form.
             pub fn as_bytes(&self) -> &[u8; 16] {
                 self.0.as_bytes()
+            }
+
+            /// Returns the bytes that follow the timestamp.
+            pub fn untimed(&self) -> &[u8] {
+                &self.as_bytes()[TIMESTAMP_BYTES..]
             }
 
             /// Creates an ID from its storage form.
@@ -84,7 +92,7 @@ identifier!(
     WorkItemId as RunId, "run", "a run"
 );
 identifier!(
-    /// Identifies an outbound message. Sent as the `webhook-id` header on every attempt.
+    /// Identifies an outbound message. The host's [idempotency keys](super::keys) have the same form.
     MessageId, "msg", "a message"
 );
 identifier!(

@@ -16,12 +16,13 @@ use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
 pub use self::cursor::{Cursor, Next, Origin, StartError};
-use super::event::Header;
+use super::header::Header;
 use super::ids::{MessageId, WorkItemId};
+use super::keys::RunKeys;
 use super::lineage::FamilyLimits;
 use super::message::{Lifecycle, MessageState, NewMessage};
 use super::names::{DestinationName, PackName};
-use super::pack::{DeclaredDestination, GuestLimits, Manifest};
+use super::pack::{DeclaredDestination, GuestLimits};
 use super::reading::Reading;
 use super::signal::{CallbackToken, SignalAddress};
 use super::step::{
@@ -82,7 +83,8 @@ pub struct Step {
     /// The message that carries the request or is the timer, if the step has one. A retry that the flow requests is a new
     /// message.
     pub message: MessageId,
-    /// ID of the first message for this operation. A child run has the same bytes in its ID.
+    /// The [key](super::keys) of a request. For any other step, the ID of its first message, whose bytes are also in the
+    /// ID of its child or signal.
     pub idempotency_key: MessageId,
     /// Number of retries that the flow has requested.
     pub retries: u32,
@@ -210,6 +212,8 @@ pub enum Effect {
 pub struct StepContext<'a> {
     /// The suspending WorkItem.
     pub work_item: WorkItemId,
+    /// The source of its idempotency keys.
+    pub keys: RunKeys,
     /// Its pack.
     pub pack: &'a PackName,
     /// The pack's limits.
@@ -311,28 +315,7 @@ impl Finished {
     }
 }
 
-impl<'a> StepContext<'a> {
-    /// Returns a context for a dry run, which stores and sends nothing.
-    pub fn unstored(
-        work_item: WorkItemId,
-        manifest: &'a Manifest,
-        public_url: Option<&'a str>,
-        now: Timestamp,
-    ) -> Self {
-        let Manifest { name: pack, limits, destinations, .. } = manifest;
-        Self {
-            work_item,
-            pack,
-            limits,
-            destinations,
-            base_urls: &[],
-            expire_at: now + limits.flow_age,
-            public_url,
-            entropy: [0; 32],
-            now,
-        }
-    }
-
+impl StepContext<'_> {
     fn message_id(self, number: u32, retries: u32) -> MessageId {
         let digest = Sha256::new()
             .chain_update(self.work_item.as_bytes())

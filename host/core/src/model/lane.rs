@@ -23,8 +23,6 @@
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
 
-use super::work_item::WorkState;
-
 /// Kind of a lane. Transactions lock lanes in this order to avoid deadlocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LaneKind {
@@ -105,14 +103,6 @@ impl Blockers {
     /// The item heads all of its lanes.
     pub const NONE: Blockers = Blockers(0);
 
-    /// Returns the state of an otherwise runnable item with this blocker count.
-    pub const fn state(self) -> WorkState {
-        match self.0 {
-            0 => WorkState::Ready,
-            _ => WorkState::Blocked,
-        }
-    }
-
     fn decrement(self) -> Option<Self> {
         self.0.checked_sub(1).map(Blockers)
     }
@@ -169,17 +159,6 @@ impl LaneSnapshot {
 /// Returns how many items are superseded: all but the last of the leading `coalescible` items.
 pub fn count_superseded(coalescible: impl Iterator<Item = bool>) -> usize {
     coalescible.take_while(|coalescible| *coalescible).count().saturating_sub(1)
-}
-
-/// Returns `true` if a head that moves to `state` unblocks its successors.
-///
-/// `leaves_lanes` decides for a head that failed.
-pub const fn releases_lanes(state: WorkState, leaves_lanes: bool) -> bool {
-    match state {
-        WorkState::Done => true,
-        WorkState::Delayed | WorkState::Dead => leaves_lanes,
-        WorkState::Blocked | WorkState::Ready | WorkState::Processing | WorkState::Waiting => false,
-    }
 }
 
 #[cfg(test)]

@@ -241,7 +241,7 @@ pub enum ImportName {
     Config,
     /// The time of the event, or of the flow's latest step.
     Clock,
-    /// Random bytes seeded from event and generation.
+    /// Random bytes seeded from the event.
     Random,
 }
 

@@ -9,7 +9,7 @@ use std::fmt::Write;
 
 use http::Uri;
 
-use super::event::Header;
+use super::header::Header;
 use super::url::{ReservedNames, parameter_names};
 
 /// Header that carries a query, without its `?`. A message's is appended to its destination's URL, and is not sent.

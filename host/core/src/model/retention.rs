@@ -15,6 +15,9 @@ pub const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Minimum Event retention in days. Stored Events are needed to detect duplicates.
 pub const EVENTS_DAYS_MIN: u32 = 7;
 
+/// How long a signal remains available. Its Event is retained at least as long.
+pub const SIGNAL_LIFETIME: Duration = DAY.saturating_mul(EVENTS_DAYS_MIN);
+
 /// Retention periods for terminal rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetentionPeriods {

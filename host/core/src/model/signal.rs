@@ -2,16 +2,11 @@
 
 use std::fmt;
 use std::str::FromStr;
-use std::time::Duration;
 
 use sha2::{Digest, Sha256};
 
 use super::ids::WorkItemId;
 use super::names::{PackName, SignalName, TenantName};
-use super::retention::{DAY, EVENTS_DAYS_MIN};
-
-/// How long a signal remains available. Its Event is retained at least as long.
-pub const SIGNAL_LIFETIME: Duration = DAY.saturating_mul(EVENTS_DAYS_MIN);
 
 /// The name of the signals that callback URLs send. Nothing else may use it.
 pub const CALLBACK_SIGNAL: &str = "callback";

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::blob::{Attachment, Blob};
-use super::event::Header;
+use super::header::Header;
 use super::names::{DestinationName, RouteName};
 use super::signal::SignalAddress;
 use super::time::Due;

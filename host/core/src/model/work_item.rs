@@ -22,7 +22,7 @@ use macro_rules_attribute::apply;
 use super::cancellation::Cancellation;
 use super::failure::{Failure, FailureClass};
 use super::ids::{EventId, LeaseToken, WorkItemId};
-use super::lane::LaneIds;
+use super::lane::{Blockers, LaneIds};
 use super::names::TenantName;
 use super::pack::{FailedHeadPolicy, GenerationNumber, HeadPolicy};
 use super::queue::QueueClass;
@@ -60,6 +60,25 @@ pub enum WorkState {
 }
 
 impl WorkState {
+    /// Returns the state of an otherwise runnable item with this blocker count.
+    pub const fn with_blockers(blockers: Blockers) -> Self {
+        match blockers {
+            Blockers::NONE => Self::Ready,
+            _ => Self::Blocked,
+        }
+    }
+
+    /// Returns `true` if a lane's head that moves to this state unblocks its successors.
+    ///
+    /// `leaves_lanes` decides for a head that failed.
+    pub const fn releases_lanes(self, leaves_lanes: bool) -> bool {
+        match self {
+            Self::Done => true,
+            Self::Delayed | Self::Dead => leaves_lanes,
+            Self::Blocked | Self::Ready | Self::Processing | Self::Waiting => false,
+        }
+    }
+
     /// Returns `true` for terminal states.
     pub const fn is_terminal(self) -> bool {
         match self {

@@ -19,7 +19,7 @@
 //! recorded if this host still owns the shard; otherwise the next owner recovers the message.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::ids::{MessageId, WorkItemId};
@@ -33,14 +33,15 @@ use forebay_store::{
 use forebay_tenants::{Hold, HoldReason};
 use futures_util::future::{join, join_all};
 use metrics::{Counter, Histogram};
+use tokio::runtime::Handle;
 
 use super::admission::{AdmissionBatch, AdmissionQueue, SizeClass};
+use super::answer::{self, Recipient};
 use super::attempt_result::{AttemptReport, AttemptResult};
 use super::claim::{Claim, TimeUpperBound};
 use super::message::{ClaimResult, ClaimedMessage};
 use super::outcomes::{FinishedAttempt, OutcomeRecorder};
 use super::routes::Routes;
-use super::shortcut::Offers;
 use super::span::AttemptSpan;
 use super::store_retry::StoreRetry;
 
@@ -53,7 +54,8 @@ pub(super) struct Engine {
     pub(super) admission_queues: [AdmissionQueue; 2],
     pub(super) admission_wait: Histogram,
     pub(super) routes: Routes,
-    pub(super) offers: Offers,
+    pub(super) runs: OnceLock<Recipient>,
+    pub(super) runtime: Handle,
     pub(super) direct_steps: Counter,
     pub(super) failure_log: RateLimitedLog,
 }
@@ -159,7 +161,7 @@ impl Engine {
         if claims.is_empty() {
             return Vec::new();
         }
-        let request = |claim: &Claim| AdmissionRequest { id: claim.message.id, generation: claim.message.generation };
+        let request = |claim: &Claim| AdmissionRequest { id: claim.message.id, generation: claim.message.generation() };
         let requests: Vec<AdmissionRequest> = claims.iter().map(request).collect();
         for claim in &mut claims {
             claim.settle_on_drop(ClaimResult::Unrecorded);
@@ -317,7 +319,7 @@ impl Engine {
         let outcome = result.outcome();
         let record = OutcomeRecord {
             id: message.id,
-            generation: message.generation,
+            generation: message.generation(),
             attempt,
             after,
             uncertain: matches!(outcome, Outcome::Unknown),
@@ -335,10 +337,10 @@ impl Engine {
         span.conclude(&outcome, &record);
         let mut finished =
             FinishedAttempt { claim, lease, record, may_be_recorded: false, claim_result, finished_at, span };
-        // The short cut takes the attempt to be healthy, which the last of a series of failures is not.
-        if let Some((work_item, number)) =
-            step.filter(|_| outcome == Outcome::Published && finished.record.step_outcome.is_some())
-            && self.offers.offer(work_item, number, &mut finished).await
+        // A step that takes over the permits reports this attempt as healthy, which the last of its failures is not.
+        if let Some(((run, number), runs)) = step.zip(self.runs.get())
+            && finished.record.response().is_some()
+            && answer::offer(runs, run, number, &mut finished).await
         {
             return finished.settle();
         }

@@ -11,13 +11,12 @@ use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Clock;
-use forebay_store::UNSEQUENCED;
 use forebay_tenants::Access;
 use tokio::sync::mpsc;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::adapter::Adapter;
-use super::message::{ClaimResult, ClaimedMessage};
+use super::message::{ClaimKind, ClaimResult, ClaimedMessage};
 use super::metrics::DestinationMetrics;
 use super::permits::InFlightPermit;
 use super::send_deadline::SendDeadline;
@@ -37,10 +36,8 @@ pub(super) struct Route {
 pub struct Settlement {
     /// Message ID.
     pub id: MessageId,
-    /// The generation that was claimed.
-    pub generation: u32,
-    /// The claim's [`ClaimedMessage::seq`].
-    pub seq: u64,
+    /// The claim's [`ClaimedMessage::kind`].
+    pub kind: ClaimKind,
     /// Result of the claim.
     pub result: ClaimResult,
     /// The claim's in-flight permit, released on drop.
@@ -48,9 +45,10 @@ pub struct Settlement {
 }
 
 impl Settlement {
-    /// Returns `true` if a step that took the short cut was published.
+    /// Returns `true` if a direct attempt has completed its step, which leaves the queues as they were.
     pub(crate) fn is_direct_success(&self) -> bool {
-        self.seq == UNSEQUENCED && matches!(self.result, ClaimResult::Outcome { after: AfterAttempt::Published, .. })
+        matches!(self.kind, ClaimKind::Direct { .. })
+            && matches!(self.result, ClaimResult::Outcome { after: AfterAttempt::Published, .. })
     }
 }
 
@@ -123,8 +121,7 @@ pub(super) fn send_settlement(
     result: ClaimResult,
     permit: Option<InFlightPermit>,
 ) {
-    let ClaimedMessage { id, generation, seq, .. } = *message;
-    let settlement = Settlement { id, generation, seq, result, permit };
+    let settlement = Settlement { id: message.id, kind: message.kind, result, permit };
     match settlements.try_send(settlement) {
         // A closed channel means that the shard has stopped. Its next owner recovers the message from SQL.
         Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => {}

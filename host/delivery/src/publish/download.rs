@@ -8,7 +8,7 @@ use forebay_store::BlobOrigin;
 use forebay_tenants::{Reply, ReplyBody};
 use futures_util::stream;
 
-use super::http::Attempt;
+use super::attempt::Attempt;
 use super::timer::Timer;
 use crate::blobs::{NewBlob, Unavailable, WriteError};
 

@@ -3,20 +3,19 @@
 use std::time::Duration;
 
 use forebay_core::lanes::AttemptHealth;
-use forebay_core::model::ids::MessageId;
+use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
+use forebay_store::DirectAttempt;
 
 /// A message claimed by a shard. The claim holds permits but is not durable.
 #[derive(Debug, Clone)]
 pub struct ClaimedMessage {
     /// Message ID.
     pub id: MessageId,
-    /// The generation that was claimed.
-    pub generation: u32,
-    /// Distinguishes claims of the same generation. Echoed in the settlement.
-    pub seq: u64,
+    /// Where it comes from. Echoed in the settlement.
+    pub kind: ClaimKind,
     /// Owning tenant.
     pub tenant: TenantName,
     /// Target destination.
@@ -25,6 +24,43 @@ pub struct ClaimedMessage {
     pub bytes: u32,
     /// Expiry time, if any.
     pub expire_at: Option<Timestamp>,
+}
+
+/// The row that records the attempt of a claim.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum ClaimKind {
+    /// That of a message from the lane's queue.
+    Queued {
+        /// The generation that was claimed.
+        generation: u32,
+        /// Distinguishes claims of the same generation.
+        seq: u64,
+    },
+    /// That of a step, which its run is about to store (STP-10).
+    Direct {
+        /// The run.
+        run: WorkItemId,
+        /// Number of the step.
+        number: u32,
+    },
+}
+
+impl ClaimedMessage {
+    /// Returns the generation that was claimed. A step that becomes a message has the first.
+    pub(super) fn generation(&self) -> u32 {
+        match self.kind {
+            ClaimKind::Queued { generation, .. } => generation,
+            ClaimKind::Direct { .. } => 1,
+        }
+    }
+
+    /// Returns the attempt's place in its journal, unless it belongs to a message.
+    pub(super) fn direct(&self) -> Option<DirectAttempt> {
+        match self.kind {
+            ClaimKind::Queued { .. } => None,
+            ClaimKind::Direct { run, number } => Some(DirectAttempt { run, number, id: self.id }),
+        }
+    }
 }
 
 /// Result of handing a claim to the publisher.
@@ -59,6 +95,4 @@ pub enum ClaimResult {
     },
     /// Possibly admitted, but no outcome was recorded. The message may still be `publishing`.
     Unrecorded,
-    /// A step that was not sent, because it is unknown whether its run's commit stored and admitted it.
-    Unsent,
 }

@@ -29,7 +29,7 @@ pub fn describe() {
     describe_counter!(DIRECT_STEPS, "Steps that were admitted as they were stored, and sent without queueing");
 }
 
-/// Returns the counter of steps that took the short cut.
+/// Returns the counter of steps that were attempted directly.
 pub(super) fn direct_steps() -> Counter {
     counter!(DIRECT_STEPS)
 }

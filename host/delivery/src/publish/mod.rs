@@ -11,15 +11,17 @@
 
 mod adapter;
 mod admission;
+mod answer;
 mod batch;
 mod claim;
+mod direct;
 mod message;
 mod outcomes;
 mod permits;
 mod routes;
-mod shortcut;
 mod store_retry;
 
+mod attempt;
 mod attempt_result;
 mod download;
 mod http;
@@ -38,14 +40,18 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 pub use adapter::check_secret;
 use adapter::{Adapter, HttpDestination};
 use admission::{AdmissionQueue, CLAIM_WAIT_MAX, SizeClass};
+pub use answer::Answer;
+pub(crate) use answer::Place;
 use batch::Engine;
 use claim::Claim;
 pub use claim::{Settlement, TimeUpperBound};
+pub(crate) use direct::ClaimedSteps;
+pub use direct::StepPermit;
 use forebay_core::lanes::InFlightLimits;
 use forebay_core::model::destination::{Destination, Destinations};
 use forebay_core::model::names::{DestinationName, TenantName};
@@ -56,14 +62,12 @@ use forebay_platform::secrets::Secrets;
 use forebay_store::{ShardId, ShardLease, Store};
 use forebay_tenants::Tenants;
 use http::HttpAdapter;
-pub use message::{ClaimResult, ClaimedMessage};
+pub use message::{ClaimKind, ClaimResult, ClaimedMessage};
 pub use metrics::describe;
 use outcomes::OutcomeRecorder;
 pub use permits::{InFlightPermit, PermitPool, ShardPermits};
 use routes::Routes;
 pub use send_deadline::SendDeadline;
-use shortcut::Offers;
-pub(crate) use shortcut::{ClaimedSteps, DirectSteps};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_util::task::TaskTracker;
@@ -108,7 +112,6 @@ pub struct Publisher {
     tenant_http: Arc<HttpAdapter>,
     in_flight_max: usize,
     tenant_connections_max: usize,
-    runtime: Handle,
     unsettled: TaskTracker,
 }
 
@@ -169,7 +172,8 @@ impl Publisher {
                 admission_queues,
                 admission_wait,
                 routes,
-                offers: Offers::default(),
+                runs: OnceLock::new(),
+                runtime: Handle::current(),
                 direct_steps: metrics::direct_steps(),
                 failure_log: RateLimitedLog::default(),
             }),
@@ -178,7 +182,6 @@ impl Publisher {
             tenant_http,
             in_flight_max: in_flight_limits.messages,
             tenant_connections_max: options.tenant_connections_max,
-            runtime: Handle::current(),
             unsettled: TaskTracker::new(),
         })
     }
@@ -218,24 +221,58 @@ impl Publisher {
         latest: TimeUpperBound,
         settlements: mpsc::Sender<Settlement>,
     ) {
-        let now = self.engine.env.clock.monotonic();
         let mut claims = SizeClass::ALL.map(|_| Vec::new());
-        for (message, permit) in batch {
-            match self.engine.routes.get(&message.destination) {
-                Some(route) => {
-                    let send_deadline = send_deadline.clone();
-                    let settlements = settlements.clone();
-                    let drain_token = self.unsettled.token();
-                    let claims = &mut claims[SizeClass::of(message.bytes as usize) as usize];
-                    claims.push(Claim::new((message, permit), route, send_deadline, now, settlements, drain_token));
-                }
-                None => claim::send_settlement(&settlements, &message, ClaimResult::Recalled, Some(permit)),
-            }
+        for claim in self.open_claims(batch, &send_deadline, &settlements) {
+            claims[SizeClass::of(claim.message.bytes as usize) as usize].push(claim);
         }
         for (class, claims) in SizeClass::ALL.into_iter().zip(claims).filter(|(_, claims)| !claims.is_empty()) {
             self.engine.admission_queues[class as usize].push(lease, latest, claims);
-            env::spawn_on(&self.runtime, "publish batch", Arc::clone(&self.engine).publish(class));
+            env::spawn_on(&self.engine.runtime, "publish batch", Arc::clone(&self.engine).publish(class));
         }
+    }
+
+    /// Like [`Publisher::publish`], for steps that are not stored yet, and whose run records their admission.
+    pub(crate) fn hold_steps(
+        &self,
+        lease: ShardLease,
+        send_deadline: &SendDeadline,
+        steps: Vec<(ClaimedMessage, InFlightPermit)>,
+        latest: TimeUpperBound,
+        settlements: &mpsc::Sender<Settlement>,
+    ) -> ClaimedSteps {
+        let mut claims = self.open_claims(steps, send_deadline, settlements);
+        claims.iter_mut().for_each(|claim| claim.settle_on_drop(ClaimResult::Recalled));
+        ClaimedSteps { engine: Arc::clone(&self.engine), lease, latest, claims }
+    }
+
+    /// Takes over the messages whose destinations are known, and recalls the others.
+    fn open_claims(
+        &self,
+        batch: Vec<(ClaimedMessage, InFlightPermit)>,
+        send_deadline: &SendDeadline,
+        settlements: &mpsc::Sender<Settlement>,
+    ) -> Vec<Claim> {
+        let now = self.engine.env.clock.monotonic();
+        let open = |(message, permit): (ClaimedMessage, InFlightPermit)| {
+            let Some(route) = self.engine.routes.get(&message.destination) else {
+                claim::send_settlement(settlements, &message, ClaimResult::Recalled, Some(permit));
+                return None;
+            };
+            Some(Claim::new(
+                (message, permit),
+                route,
+                send_deadline.clone(),
+                now,
+                settlements.clone(),
+                self.unsettled.token(),
+            ))
+        };
+        batch.into_iter().filter_map(open).collect()
+    }
+
+    /// Offers each response to a step to `runs` before recording it. That must not block. Only the first call counts.
+    pub fn offer_answers_to(&self, runs: impl Fn(Answer) + Send + Sync + 'static) {
+        _ = self.engine.runs.set(Box::new(runs));
     }
 
     /// Recalls the queued claims of `lease` that match `predicate`. Their messages are unchanged and lose no attempt.

@@ -11,6 +11,7 @@ use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageEntry;
 use forebay_core::model::time::Timestamp;
 use forebay_store::{OutcomeRecord, ShardId, ShardLease, Store, StoreError};
+use futures_util::future::join;
 use parking_lot::Mutex;
 
 use super::admission::SizeClass;
@@ -83,6 +84,11 @@ fn pop_batch(pending: &mut VecDeque<FinishedAttempt>) -> Option<Vec<FinishedAtte
     Some(pending.drain(..count).collect())
 }
 
+/// Returns the lease and the time with which to write a batch, unless it is empty.
+fn fence(batch: &[FinishedAttempt]) -> Option<(ShardLease, Timestamp)> {
+    Some((batch.last()?.lease, batch.iter().map(|finished| finished.finished_at).max()?))
+}
+
 impl OutcomeRecorder {
     /// Creates a recorder that writes to `store`.
     pub(super) fn new(store: Store) -> Self {
@@ -105,13 +111,30 @@ impl OutcomeRecorder {
         let _guard = queue.flush_lock.lock().await;
         let mut pending = std::mem::take(&mut *queue.pending.lock());
         while let Some(batch) = pop_batch(&mut pending) {
-            self.record_batch(batch).await;
+            let (direct, queued) = batch.into_iter().partition(|finished| finished.claim.message.direct().is_some());
+            join(self.record_direct(direct), self.record_batch(queued)).await;
         }
     }
 
     fn queue(&self, shard: ShardId, class: SizeClass) -> Arc<Queue> {
         let mut queues = self.queues.lock();
         Arc::clone(queues.entry((shard, class)).or_default())
+    }
+
+    /// The write is idempotent, so it needs no reconciliation after an unconfirmed commit.
+    async fn record_direct(&self, batch: Vec<FinishedAttempt>) {
+        let Some((lease, now)) = fence(&batch) else { return };
+        let outcome =
+            |finished: &FinishedAttempt| Some((finished.claim.message.direct()?, Some(finished.record.clone())));
+        let mut retry = StoreRetry::new(lease.shard);
+        while let Err(error) =
+            self.store.record_direct_outcomes(lease, batch.iter().filter_map(outcome).collect(), now).await
+        {
+            if !retry.wait(&error).await {
+                return tracing::warn!(outcomes = batch.len(), %error, "failed to record publish outcomes");
+            }
+        }
+        batch.into_iter().for_each(FinishedAttempt::settle);
     }
 
     async fn record_batch(&self, batch: Vec<FinishedAttempt>) {
@@ -133,13 +156,11 @@ impl OutcomeRecorder {
     /// Writes a batch with bounded retries. Returns whether each outcome was applied, in order.
     async fn write(&self, batch: &[FinishedAttempt]) -> Result<Vec<bool>, StoreError> {
         let records: Vec<OutcomeRecord> = batch.iter().map(|finished| finished.record.clone()).collect();
-        let (Some(last), Some(now)) = (batch.last(), batch.iter().map(|finished| finished.finished_at).max()) else {
-            return Ok(Vec::new());
-        };
-        let mut retry = StoreRetry::new(last.lease.shard);
+        let Some((lease, now)) = fence(batch) else { return Ok(Vec::new()) };
+        let mut retry = StoreRetry::new(lease.shard);
         let mut unconfirmed = batch.iter().any(|finished| finished.may_be_recorded);
         loop {
-            let result = self.store.record_outcomes(last.lease, records.clone(), now).await;
+            let result = self.store.record_outcomes(lease, records.clone(), now).await;
             let error = match result {
                 Ok(applied) if !unconfirmed => return Ok(applied),
                 Ok(applied) => match self.reconcile(&records, applied).await {

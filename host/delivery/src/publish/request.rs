@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use forebay_core::http::Hop;
-use forebay_core::model::event::Header;
+use forebay_core::model::header::Header;
 use forebay_core::model::message::is_reserved_header;
 use forebay_core::model::message::limits::HEADERS_MAX;
 use forebay_core::model::names::TenantName;

@@ -3,27 +3,19 @@
 //! Unlike an ordinary message, a step needs the whole response. Any response that the host does not retry completes it,
 //! and a broken body leaves its outcome unknown.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use forebay_core::http::Verdict;
 use forebay_core::model::blob::Blob;
-use forebay_core::model::event::Header;
+use forebay_core::model::header::Header;
 use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::step::{StepCall, StepError, StepErrorKind, StepResponse};
-use forebay_platform::env;
 use forebay_platform::outbound::BodyError;
 use forebay_tenants::Reply;
 use http::header::SET_COOKIE;
-use tokio::time::timeout_at;
 
+use super::attempt::Attempt;
 use super::attempt_result::{AttemptReport, AttemptResult};
 use super::download::{ReadError, read_body};
-use super::http::Attempt;
-use crate::blobs::Unavailable;
-
-/// Longest wait for the memory to decode a response.
-const WINDOW_WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// Returns the report for the final response of an attempt.
 pub(super) async fn conclude(
@@ -58,7 +50,7 @@ pub(super) async fn conclude(
 /// Reads a response that goes to the flow.
 async fn read(attempt: &Attempt<'_>, call: &StepCall, mut reply: Reply<'_>) -> AttemptReport {
     let status = reply.status.as_u16();
-    let body = match reserve_window(attempt, &mut reply).await {
+    let body = match attempt.reserve_window(&mut reply).await {
         Ok(()) => read_body(attempt, call, &mut reply).await,
         Err(cause) => Err(ReadError::Unavailable(cause)),
     };
@@ -87,17 +79,6 @@ async fn read(attempt: &Attempt<'_>, call: &StepCall, mut reply: Reply<'_>) -> A
         Err(ReadError::TimedOut) => return attempt.timed_out(Some(status)).at(&reply.hop),
     };
     AttemptReport { response, step_outcome: Some(outcome), ..AttemptResult::Accepted(Some(status)).into() }
-}
-
-/// Waits for the memory to decode a body, which is not the destination's time.
-///
-/// This precedes the wait for a transfer's buffer. In the opposite order, two steps could wait for each other.
-pub(super) async fn reserve_window(attempt: &Attempt<'_>, reply: &mut Reply<'_>) -> Result<(), Unavailable> {
-    if reply.body.try_reserve() {
-        return Ok(());
-    }
-    let _pause = attempt.timer.pause();
-    timeout_at(env::deadline(WINDOW_WAIT_MAX), reply.body.reserve()).await.map_err(|_| Unavailable::Busy)
 }
 
 /// Converts a reply whose whole body has been buffered, or is in `blob`.

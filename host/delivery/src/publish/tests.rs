@@ -149,8 +149,7 @@ impl Fixture {
 fn to_claim(message: &NewMessage) -> ClaimedMessage {
     ClaimedMessage {
         id: message.id,
-        generation: 1,
-        seq: 1,
+        kind: ClaimKind::Queued { generation: 1, seq: 1 },
         tenant: tenant(),
         destination: message.destination.clone(),
         bytes: 2,
@@ -258,7 +257,7 @@ async fn nothing_is_sent_without_store() {
 }
 
 #[tokio::test]
-async fn failed_outcome_write_settles_as_unrecorded() {
+async fn failed_outcome_write_settles_as_unresolved() {
     let (mut sink, permits) = held_sink("200 OK").await;
     let fixture = Fixture::new(&sink).await;
     let mut settlements = fixture.start_publish(fixture.emit(1).await);
@@ -389,7 +388,7 @@ async fn run_with_faults(seed: u64) {
         let is_consistent = match settlements[&message.id] {
             ClaimResult::Outcome { after, .. } => state == after.state(),
             ClaimResult::Stale => state == MessageState::Cancelled,
-            ClaimResult::Unrecorded | ClaimResult::Unsent => state == MessageState::Publishing,
+            ClaimResult::Unrecorded => state == MessageState::Publishing,
             ClaimResult::Fenced
             | ClaimResult::MaybeExpired
             | ClaimResult::NotAdmitted

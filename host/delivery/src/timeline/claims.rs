@@ -10,16 +10,13 @@
 
 mod direct;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-pub(super) use direct::NewStep;
-#[cfg(test)]
-pub(super) use direct::OVERTAKES_MAX;
 use forebay_core::lanes::{AttemptHealth, Offer, Permit, Turn, message_cost};
+use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{AfterAttempt, MessageEntry, MessageState};
 use forebay_core::model::time::Timestamp;
-use forebay_store::UNSEQUENCED;
 use forebay_tenants::Hold;
 
 use super::clock::Interval;
@@ -28,7 +25,7 @@ use super::index::{Index, IndexBatch};
 use super::keys::{ClaimKey, LaneNumber};
 use super::schedule::{self, Choice, Schedule};
 use super::values::{self, Entry};
-use crate::publish::{ClaimResult, ClaimedMessage, InFlightPermit, Settlement, ShardPermits};
+use crate::publish::{ClaimKind, ClaimResult, ClaimedMessage, InFlightPermit, Settlement, ShardPermits};
 
 /// Tenants' guarantees can overdraw a shard's claim limit. Its claims never exceed this multiple of the limit.
 pub(super) const OVERDRAFT_MAX: usize = 4;
@@ -45,8 +42,6 @@ struct Claim {
     superseded: bool,
     /// Claim time. Inherited claims use the message's eligibility time instead.
     claimed_at: Timestamp,
-    /// Number of consecutive steps of the run, up to this one, that were claimed ahead of due messages.
-    overtakes: u8,
     state: ClaimState,
 }
 
@@ -56,13 +51,25 @@ enum ClaimState {
     Active(Option<Permit>),
     /// The claim settled without a known outcome.
     Unresolved,
-    /// Unresolved as well, because the step may have been admitted. But it was not sent.
-    Unsent { since: Timestamp },
+}
+
+/// The claim of a step that has no message. It is active for as long as it exists.
+#[derive(Debug)]
+struct DirectClaim {
+    lane: LaneNumber,
+    /// `None` once the run's next step has taken its place.
+    permit: Option<Permit>,
+}
+
+#[derive(Debug)]
+enum NewClaim {
+    Queued(Claim),
+    Direct(DirectClaim),
 }
 
 impl Claim {
     fn new(entry: Entry, epoch: u64, claimed_at: Timestamp, state: ClaimState) -> Self {
-        Self { entry, epoch, superseded: false, claimed_at, overtakes: 0, state }
+        Self { entry, epoch, superseded: false, claimed_at, state }
     }
 
     fn is_active(&self) -> bool {
@@ -73,10 +80,9 @@ impl Claim {
 /// The bounded set of a shard's outstanding claims.
 pub(super) struct Claims {
     claims: HashMap<ClaimKey, Claim>,
+    direct: HashMap<MessageId, DirectClaim>,
     /// Number of unresolved claims.
     unresolved: usize,
-    /// Number of those that are known not to have been sent.
-    unsent: usize,
     /// Last key returned by `next_unresolved`.
     resolve_cursor: Option<ClaimKey>,
     /// Bound on all claims, including the overdraft.
@@ -92,7 +98,8 @@ pub(super) struct Claims {
 pub(super) struct PendingClaim {
     pub message: ClaimedMessage,
     in_flight_permit: InFlightPermit,
-    claim: Claim,
+    claim: NewClaim,
+    eligible_at: Timestamp,
     service_gap: Duration,
 }
 
@@ -104,7 +111,7 @@ impl PendingClaim {
 
     /// Returns the time at which the message became eligible.
     pub(super) fn eligible_at(&self) -> Timestamp {
-        self.claim.entry.eligible_at
+        self.eligible_at
     }
 }
 
@@ -142,16 +149,18 @@ pub(super) struct SettlementSummary {
     pub fenced: bool,
     /// The store failed to admit a message.
     pub admission_failed: bool,
-    /// A message changed after it was claimed, or was not sent, so its row must be reread.
+    /// A message changed after it was claimed, so its row must be reread.
     pub has_stale: bool,
+    /// A direct attempt may have been left without an outcome.
+    pub has_orphan: bool,
 }
 
 impl Claims {
     pub(super) fn new(max: usize) -> Self {
         Self {
             claims: HashMap::new(),
+            direct: HashMap::new(),
             unresolved: 0,
-            unsent: 0,
             resolve_cursor: None,
             max: max * OVERDRAFT_MAX,
             limit: max,
@@ -160,7 +169,7 @@ impl Claims {
 
     /// Returns the number of claims that the publisher has not settled yet.
     pub(super) fn active_count(&self) -> usize {
-        self.claims.len() - self.unresolved
+        self.len() - self.unresolved
     }
 
     /// Returns the number of claims that settled without a known outcome.
@@ -168,32 +177,24 @@ impl Claims {
         self.unresolved
     }
 
-    /// Returns the number of unresolved claims that may have been sent. Only these cause backpressure.
-    pub(super) fn unrecorded(&self) -> usize {
-        self.unresolved - self.unsent
-    }
-
-    /// Returns the claim time of the oldest unresolved claim that may have been sent.
+    /// Returns the claim time of the oldest unresolved claim.
     pub(super) fn oldest_unresolved(&self) -> Option<Timestamp> {
-        if self.unrecorded() == 0 {
+        if self.unresolved == 0 {
             return None;
         }
-        self.claims
-            .values()
-            .filter(|claim| matches!(claim.state, ClaimState::Unresolved))
-            .map(|claim| claim.claimed_at)
-            .min()
+        self.claims.values().filter(|claim| !claim.is_active()).map(|claim| claim.claimed_at).min()
     }
 
-    /// Returns the lane of each active claim.
-    pub(super) fn active_lanes(&self) -> HashMap<ClaimKey, LaneNumber> {
-        let active = self.claims.iter().filter(|(_, claim)| claim.is_active());
-        active.map(|(key, claim)| (*key, claim.entry.lane)).collect()
+    /// Returns the message and the lane of each active claim.
+    pub(super) fn active(&self) -> HashSet<(MessageId, LaneNumber)> {
+        let queued = self.claims.values().filter(|claim| claim.is_active());
+        let direct = self.direct.iter().map(|(id, claim)| (*id, claim.lane));
+        queued.map(|claim| (claim.entry.id, claim.entry.lane)).chain(direct).collect()
     }
 
-    /// Returns `true` if the claim exists and has not settled.
-    pub(super) fn is_active(&self, key: &ClaimKey) -> bool {
-        self.claims.get(key).is_some_and(Claim::is_active)
+    /// Returns `true` if the step with this ID has a direct claim.
+    pub(super) fn has_direct(&self, id: MessageId) -> bool {
+        self.direct.contains_key(&id)
     }
 
     /// Returns `true` if the claim is active or unresolved.
@@ -203,7 +204,7 @@ impl Claims {
 
     /// Returns the number of active and unresolved claims.
     pub(super) fn len(&self) -> usize {
-        self.claims.len()
+        self.claims.len() + self.direct.len()
     }
 
     /// Sets the number of active claims that the tenants share. The permit allocator enforces it.
@@ -307,8 +308,11 @@ impl Claims {
     pub(super) fn activate(&mut self, pending: Vec<PendingClaim>) -> Vec<(ClaimedMessage, InFlightPermit)> {
         let mut messages = Vec::with_capacity(pending.len());
         for PendingClaim { message, in_flight_permit, claim, .. } in pending {
-            let previous = self.claims.insert(claim.entry.claim_key(), claim);
-            assert!(previous.is_none(), "duplicate claim for the same message version");
+            let is_new = match claim {
+                NewClaim::Queued(claim) => self.claims.insert(claim.entry.claim_key(), claim).is_none(),
+                NewClaim::Direct(claim) => self.direct.insert(message.id, claim).is_none(),
+            };
+            assert!(is_new, "duplicate claim for the same message version");
             messages.push((message, in_flight_permit));
         }
         messages
@@ -323,63 +327,70 @@ impl Claims {
         now: Timestamp,
     ) -> SettlementSummary {
         let mut summary = SettlementSummary::default();
-        for Settlement { id, generation, seq, result, .. } in settlements {
-            let key = ClaimKey { id: *id, generation: *generation, seq: *seq };
-            let Some(claim) = self.claims.get_mut(&key) else {
+        for &Settlement { id, kind, result, .. } in settlements {
+            let settled = match kind {
+                ClaimKind::Queued { generation, seq } => {
+                    self.settle_queued(batch, schedule, ClaimKey { id, generation, seq }, (result, now), &mut summary)
+                }
+                ClaimKind::Direct { .. } => self
+                    .direct
+                    .remove(&id)
+                    .inspect(|claim| {
+                        summary.has_orphan |= result == ClaimResult::Unrecorded;
+                        schedule.finish_claim(claim.lane);
+                    })
+                    .map(|claim| (claim.lane, claim.permit)),
+            };
+            let Some((lane, permit)) = settled else {
                 tracing::error!(message_id = %id, "claim settled twice");
                 continue;
             };
-            let Claim { entry, epoch, superseded, .. } = *claim;
-            let unresolved =
-                if *result == ClaimResult::Unsent { ClaimState::Unsent { since: now } } else { ClaimState::Unresolved };
-            if let ClaimState::Active(Some(permit)) = std::mem::replace(&mut claim.state, unresolved) {
-                schedule.settle(entry.lane, permit, attempt_health(result), now);
+            if let Some(permit) = permit {
+                schedule.settle(lane, permit, attempt_health(&result), now);
             }
-            batch.mark_dirty(entry.lane);
-            let disposition = match result {
-                // A newer row has been applied, so there is nothing to resolve.
-                ClaimResult::Unrecorded | ClaimResult::Stale if superseded => Disposition::Remove,
-                // Usually the feed will deliver the new state. But the row may also be `publishing`, if an admission
-                // committed and its response was lost, so the claim has to be resolved against the store.
-                ClaimResult::Unrecorded | ClaimResult::Stale | ClaimResult::Unsent => {
-                    summary.has_stale |= *result != ClaimResult::Unrecorded;
-                    self.unresolved += 1;
-                    self.unsent += usize::from(*result == ClaimResult::Unsent);
-                    continue;
-                }
-                ClaimResult::Outcome { after, backoff_until, gone, .. } => {
-                    if *gone {
-                        // Gates change only through the store. If pausing the gate failed, the next attempt triggers it
-                        // again.
-                        schedule.back_off(entry.lane, now + GONE_BACKOFF, now);
-                    }
-                    if let Some(until) = backoff_until {
-                        schedule.back_off(entry.lane, (*until).min(now + LANE_BACKOFF_MAX), now);
-                    }
-                    schedule.record_attempt(
-                        entry.lane,
-                        matches!(after, AfterAttempt::RetryAt(_) | AfterAttempt::Dead),
-                        now,
-                    );
-                    Disposition::from(*after)
-                }
-                ClaimResult::NotAdmitted | ClaimResult::Recalled | ClaimResult::Fenced => {
-                    summary.admission_failed |= *result == ClaimResult::NotAdmitted;
-                    summary.fenced |= *result == ClaimResult::Fenced;
-                    Disposition::RequeueAt(entry.eligible_at)
-                }
-                ClaimResult::Held(delay) => {
-                    schedule.back_off(entry.lane, now + *delay, now);
-                    Disposition::RequeueAt(entry.eligible_at)
-                }
-                ClaimResult::Postponed => Disposition::RequeueAt(now + Hold::CONNECTING_WAIT),
-                ClaimResult::MaybeExpired => Disposition::AwaitExpiry,
-            };
-            self.claims.remove(&key);
-            schedule.finish_claim(entry.lane);
-            finish_claim(batch, &entry, epoch, superseded, disposition);
+            pace_lane(schedule, lane, result, now);
+            batch.mark_dirty(lane);
         }
         summary
+    }
+
+    /// Ends the claim of a message, or leaves it unresolved. Returns its lane and its permit, unless it does not exist.
+    fn settle_queued(
+        &mut self,
+        batch: &mut IndexBatch<'_>,
+        schedule: &mut Schedule,
+        key: ClaimKey,
+        (result, now): (ClaimResult, Timestamp),
+        summary: &mut SettlementSummary,
+    ) -> Option<(LaneNumber, Option<Permit>)> {
+        let claim = self.claims.get_mut(&key)?;
+        let Claim { entry, epoch, superseded, .. } = *claim;
+        let ClaimState::Active(permit) = std::mem::replace(&mut claim.state, ClaimState::Unresolved) else {
+            return None;
+        };
+        let disposition = match result {
+            // A newer row has been applied, so there is nothing to resolve.
+            ClaimResult::Unrecorded | ClaimResult::Stale if superseded => Disposition::Remove,
+            // Usually the feed will deliver the new state. But the row may also be `publishing`, if an admission
+            // committed and its response was lost, so the claim has to be resolved against the store.
+            ClaimResult::Unrecorded | ClaimResult::Stale => {
+                summary.has_stale |= result == ClaimResult::Stale;
+                self.unresolved += 1;
+                return Some((entry.lane, permit));
+            }
+            ClaimResult::Outcome { after, .. } => Disposition::from(after),
+            ClaimResult::NotAdmitted | ClaimResult::Recalled | ClaimResult::Fenced | ClaimResult::Held(_) => {
+                summary.admission_failed |= result == ClaimResult::NotAdmitted;
+                summary.fenced |= result == ClaimResult::Fenced;
+                Disposition::RequeueAt(entry.eligible_at)
+            }
+            ClaimResult::Postponed => Disposition::RequeueAt(now + Hold::CONNECTING_WAIT),
+            ClaimResult::MaybeExpired => Disposition::AwaitExpiry,
+        };
+        self.claims.remove(&key);
+        schedule.finish_claim(entry.lane);
+        finish_claim(batch, &entry, epoch, superseded, disposition);
+        Some((entry.lane, permit))
     }
 
     /// Returns up to `rows_max` unresolved claims, round-robin so that stuck claims cannot starve the others.
@@ -407,8 +418,6 @@ impl Claims {
             let Some(claim) = self.claims.get(key) else { continue };
             let Claim { entry, epoch, superseded, .. } = *claim;
             let disposition = match rows.get(&key.id) {
-                // The step has joined the feed.
-                Some(row) if key.is_direct() && row.seq != UNSEQUENCED => Disposition::Remove,
                 Some(row) if row.generation == key.generation => match row.state {
                     // The outcome is still unrecorded. Try again later.
                     MessageState::Publishing => continue,
@@ -426,7 +435,6 @@ impl Claims {
                 // Rescheduled or deleted. The feed delivers any new generation.
                 Some(_) | None => Disposition::Remove,
             };
-            self.unsent -= usize::from(matches!(claim.state, ClaimState::Unsent { .. }));
             self.claims.remove(key);
             self.unresolved -= 1;
             schedule.finish_claim(entry.lane);
@@ -438,9 +446,6 @@ impl Claims {
 
 /// Removes a claim from the index and, unless it is superseded, applies `disposition` to its message.
 fn finish_claim(batch: &mut IndexBatch<'_>, entry: &Entry, epoch: u64, superseded: bool, disposition: Disposition) {
-    if entry.claim_key().is_direct() {
-        return;
-    }
     if superseded {
         return batch.delete_claim(epoch, entry.claim_key());
     }
@@ -454,6 +459,23 @@ fn finish_claim(batch: &mut IndexBatch<'_>, entry: &Entry, epoch: u64, supersede
     }
 }
 
+/// Applies what the result of a claim says about its lane.
+fn pace_lane(schedule: &mut Schedule, lane: LaneNumber, result: ClaimResult, now: Timestamp) {
+    if let ClaimResult::Held(delay) = result {
+        schedule.back_off(lane, now + delay, now);
+    }
+    if let ClaimResult::Outcome { after, backoff_until, gone, .. } = result {
+        if gone {
+            // Gates change only through the store. If pausing the gate failed, the next attempt triggers it again.
+            schedule.back_off(lane, now + GONE_BACKOFF, now);
+        }
+        if let Some(until) = backoff_until {
+            schedule.back_off(lane, until.min(now + LANE_BACKOFF_MAX), now);
+        }
+        schedule.record_attempt(lane, matches!(after, AfterAttempt::RetryAt(_) | AfterAttempt::Dead), now);
+    }
+}
+
 fn attempt_health(result: &ClaimResult) -> AttemptHealth {
     match result {
         ClaimResult::Outcome { health, .. } => *health,
@@ -464,7 +486,6 @@ fn attempt_health(result: &ClaimResult) -> AttemptHealth {
         | ClaimResult::Recalled
         | ClaimResult::Held(_)
         | ClaimResult::Postponed
-        | ClaimResult::Unsent
         | ClaimResult::Unrecorded => AttemptHealth::NotCalled,
     }
 }
@@ -481,9 +502,9 @@ pub(super) enum TurnEnd {
 /// State of one claim turn.
 pub(super) struct ClaimTurn<'a, 'b> {
     batch: &'a mut IndexBatch<'b>,
-    schedule: &'a mut Schedule,
+    pub schedule: &'a mut Schedule,
     permits: &'a ShardPermits,
-    now: Interval,
+    pub now: Interval,
     turn: Turn,
     /// Claims to activate once the batch commits.
     pub pending: Vec<PendingClaim>,
@@ -553,11 +574,6 @@ impl Claims {
             if !schedule.check_reconciled(number, head.position()) {
                 break;
             }
-            // The feed was faster than the settlement of the step's first attempt, which will wake the lane.
-            if self.is_active(&ClaimKey::direct(head.id)) {
-                schedule.deactivate(current);
-                break;
-            }
             let may_have_expired = head.expire_at.is_some_and(|expire_at| expire_at <= now.latest);
             if !may_have_expired && schedule.park_if_blocked(number, now.earliest) {
                 break;
@@ -578,9 +594,11 @@ impl Claims {
                 break;
             };
             batch.claim(&head)?;
-            let claim = Claim::new(head, batch.epoch(), now.earliest, ClaimState::Active(Some(permit)));
+            let claim =
+                NewClaim::Queued(Claim::new(head, batch.epoch(), now.earliest, ClaimState::Active(Some(permit))));
             let service_gap = schedule.record_service(number, now.earliest);
-            pending.push(PendingClaim { message: claimed_message(batch, &head), in_flight_permit, claim, service_gap });
+            let message = claimed_message(batch, &head);
+            pending.push(PendingClaim { message, in_flight_permit, claim, eligible_at: head.eligible_at, service_gap });
             if schedule.is_parked(number) {
                 break;
             }
@@ -593,8 +611,7 @@ fn claimed_message(batch: &IndexBatch<'_>, entry: &Entry) -> ClaimedMessage {
     let name = &batch.lane(entry.lane).name;
     ClaimedMessage {
         id: entry.id,
-        generation: entry.generation,
-        seq: entry.seq,
+        kind: ClaimKind::Queued { generation: entry.generation, seq: entry.seq },
         tenant: name.tenant.clone(),
         destination: name.destination.clone(),
         bytes: entry.bytes,

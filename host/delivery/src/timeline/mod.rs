@@ -37,7 +37,6 @@ mod index_stats;
 mod index_vec;
 mod keys;
 mod lease;
-mod local_lanes;
 mod metrics;
 mod placement;
 mod quarantine;
@@ -48,6 +47,8 @@ mod schedule;
 mod session;
 mod shard;
 mod status;
+mod step_lanes;
+mod step_request;
 mod values;
 mod watchdog;
 mod watchers;
@@ -68,7 +69,7 @@ use forebay_core::model::message::MessageEntry;
 use forebay_core::model::names::DestinationName;
 use forebay_core::watchdog::Overdue;
 use forebay_platform::env::{self, Env};
-use forebay_store::{CheckpointRow, LocalLanes, ShardId, Store};
+use forebay_store::{CheckpointRow, ShardId, Store};
 pub use metrics::describe;
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -79,11 +80,11 @@ use self::checkpoint::Checkpoints;
 use self::context::{ShardContext, Subscriptions};
 use self::database::{MemoryBudget, OPEN_FILES_MAX, OPEN_FILES_MIN};
 use self::evidence::ServiceEvidence;
-use self::local_lanes::{HostLanes, REPLY_WAIT_MAX};
 use self::placement::{HostHeartbeat, Placement};
 use self::request::ShardRequest;
 use self::shard::Shard;
 use self::status::ShardStatus;
+pub use self::step_lanes::StepLanes;
 use crate::publish::Publisher;
 
 /// Timeout for a request to a session, which may first have to finish an index batch.
@@ -202,9 +203,9 @@ impl Timeline {
         Ok(Self { shards: shards.into(), destinations, wake, evidence, pressure, lease: options.lease, store })
     }
 
-    /// Returns the lanes in which runs can claim their new steps.
-    pub fn local_lanes(&self) -> Arc<dyn LocalLanes> {
-        Arc::new(HostLanes { shards: Arc::clone(&self.shards), store: self.store.clone(), reply_wait: REPLY_WAIT_MAX })
+    /// Returns the lanes from which runs get permits for their new steps.
+    pub fn step_lanes(&self) -> StepLanes {
+        StepLanes::new(self.shards.iter().map(|shard| Arc::clone(&shard.status)).collect(), self.store.clone())
     }
 
     /// Wakes all shards to recheck the feed and the clock.

@@ -4,7 +4,7 @@
 //! result is recorded in SQL before the index is updated.
 //!
 //! Actions are never uncertain. The handoff and the outcome commit in one transaction, so an action without an outcome
-//! was not handed off. Nor is a step that this session is known not to have sent: its attempt is refunded.
+//! was not handed off.
 
 use std::time::Duration;
 
@@ -35,15 +35,13 @@ pub(super) async fn recover_attempts(
     destinations: &Destinations,
     mut rows: Vec<MessageEntry>,
     now: Interval,
-    is_unsent: impl Fn(&MessageEntry) -> bool,
 ) -> Result<Vec<MessageEntry>, StoreError> {
     let uncertain: Vec<usize> =
         (0..rows.len()).filter(|index| rows[*index].state == MessageState::Publishing).collect();
     if uncertain.is_empty() {
         return Ok(rows);
     }
-    let recover = |row| if is_unsent(row) { refund(row, now.earliest) } else { outcome(row, destinations, now.latest) };
-    let outcomes: Vec<_> = uncertain.iter().map(|index| recover(&rows[*index])).collect();
+    let outcomes: Vec<_> = uncertain.iter().map(|index| outcome(&rows[*index], destinations, now.latest)).collect();
     let transitions: Vec<_> = outcomes.iter().map(|outcome| outcome.after).collect();
     let recorded = store.record_outcomes(lease, outcomes, now.latest).await?;
     for ((index, transition), recorded) in uncertain.into_iter().zip(transitions).zip(recorded) {
@@ -55,23 +53,6 @@ pub(super) async fn recover_attempts(
         }
     }
     Ok(rows)
-}
-
-/// Returns the outcome that makes a step that was admitted but never sent due at once.
-fn refund(row: &MessageEntry, now: Timestamp) -> OutcomeRecord {
-    tracing::trace!("a step was admitted but not sent");
-    OutcomeRecord {
-        id: row.id,
-        generation: row.generation,
-        attempt: row.attempt,
-        after: AfterAttempt::RetryAt(now),
-        uncertain: false,
-        refunded: true,
-        status: None,
-        error: Some("not sent, because the database did not confirm the admission".to_owned()),
-        trace: None,
-        step_outcome: None,
-    }
 }
 
 fn outcome(row: &MessageEntry, destinations: &Destinations, now: Timestamp) -> OutcomeRecord {

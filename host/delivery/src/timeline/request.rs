@@ -5,11 +5,10 @@
 
 use forebay_api::{LaneView, ShardView};
 use forebay_core::lanes::BlockReason;
+use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageEntry;
 use forebay_store::CheckpointRow;
 use tokio::sync::{mpsc, oneshot};
-
-use super::session::Audit;
 
 /// Capacity of a session's request channel.
 pub(super) const REQUESTS_MAX: usize = 16;
@@ -25,6 +24,8 @@ pub(super) enum ShardRequest {
     BlockReason(Box<MessageEntry>, oneshot::Sender<BlockReason>),
     /// Judges messages that are due in SQL, for the watchdog.
     Audit(Vec<MessageEntry>, oneshot::Sender<Audit>),
+    /// Looks for direct attempts that have lost their claims, for the watchdog.
+    FindOrphans,
 }
 
 /// Reply channel of a checkpoint request.
@@ -32,3 +33,33 @@ pub(super) type CheckpointReply = oneshot::Sender<Result<CheckpointRow, String>>
 
 /// Request channel of a shard, or `None` if the shard has no session on this host.
 pub(super) type RequestSender = Option<mpsc::Sender<ShardRequest>>;
+
+/// A session's reply to the watchdog.
+#[derive(Debug)]
+pub(super) struct Audit {
+    /// Epoch of the session's lease.
+    pub epoch: u64,
+    /// Sequence number up to which the feed has been applied.
+    pub applied: u64,
+    /// Whether backpressure from the index holds back the feed.
+    pub is_feed_paused: bool,
+    /// The number of claims that the session has made, or `None` while one is outstanding.
+    pub idle_after: Option<u64>,
+    /// One verdict per message, or `None` while the session is catching up or the clock is untrusted.
+    pub verdicts: Option<Vec<Verdict>>,
+}
+
+/// What a session makes of a message that is due or `publishing` in SQL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// The index lacks the message, or contradicts its row.
+    Unknown,
+    /// The message is claimed.
+    Claimed,
+    /// The message has a [`BlockReason`], is postponed, or is about to expire.
+    Blocked,
+    /// The message is in an ordered lane whose head is not due.
+    Behind(MessageId),
+    /// Nothing keeps the message from being claimed.
+    Ready,
+}

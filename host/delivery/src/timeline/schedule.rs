@@ -50,6 +50,9 @@ pub(super) const TURN_TIME_MAX: Duration = Duration::from_millis(10);
 /// Maximum lanes returned by one scan of the ready set.
 const DISCOVERY_BATCH_MAX: usize = 256;
 
+/// Runs wait for a lane only if one of its attempts has succeeded within this time.
+const PROGRESS_GAP_MAX: Duration = Duration::from_millis(250);
+
 /// Base circuit breaker policy for all endpoints.
 const CIRCUIT_POLICY: CircuitPolicy = CircuitPolicy {
     failures_to_open: 10,
@@ -87,6 +90,10 @@ struct ScheduledLane {
     unserved_since: Option<Timestamp>,
     /// Start of the current run of failures within this session.
     failing_since: Option<Timestamp>,
+    /// End of the latest healthy attempt.
+    progressed_at: Option<Timestamp>,
+    /// Whether a run has waited for the lane in vain since it last had room for a step.
+    has_backlog: bool,
     /// The head that had to wait, while the lane is deferred.
     deferred_head: Option<MessageId>,
     /// The tenant whose attempts shaped the circuit and backoff. A new one of the same name starts afresh (TEN-6).
@@ -237,26 +244,38 @@ impl Schedule {
         turn: &mut Turn,
         now: Timestamp,
     ) -> Option<(Permit, InFlightPermit)> {
-        let acquired = self.acquire(head, pick, queued, permits, now)?;
+        let acquired = self.acquire(head.lane, head.bytes, pick, queued, permits, now)?;
         self.charge(turn, message_cost(head.bytes));
         self.endpoints.update_suspension(self.lane_endpoint(head.lane), now);
         Some(acquired)
     }
 
-    /// Acquires both permits for a message that has just become due and is in no queue, unless its lane is blocked.
+    /// Acquires both permits for a step of `bytes` that is in no queue, unless its lane is blocked.
     pub(super) fn claim_arrival(
         &mut self,
-        entry: &Entry,
+        number: LaneNumber,
+        bytes: u32,
         permits: &ShardPermits,
         now: Timestamp,
     ) -> Option<(Permit, InFlightPermit)> {
-        if self.block_reason(entry.lane, now).is_some() {
+        if self.block_reason(number, now).is_some() {
             return None;
         }
-        let pick = if self.is_in_doubt(entry.lane) { Pick::Arrival } else { Pick::Oldest };
-        let acquired = self.acquire(entry, pick, 1, permits, now)?;
-        self.endpoints.update_suspension(self.lane_endpoint(entry.lane), now);
+        let pick = if self.is_in_doubt(number) { Pick::Arrival } else { Pick::Oldest };
+        let acquired = self.acquire(number, bytes, pick, 1, permits, now)?;
+        self.endpoints.update_suspension(self.lane_endpoint(number), now);
         Some(acquired)
+    }
+
+    /// Returns `true` if a busy lane is likely to have room soon.
+    pub(super) fn is_worth_waiting_for(&self, number: LaneNumber, now: Timestamp) -> bool {
+        let ScheduledLane { progressed_at, has_backlog, .. } = self.lanes[number];
+        !has_backlog && progressed_at.is_some_and(|at| now < at + PROGRESS_GAP_MAX)
+    }
+
+    /// Records that a run has waited for the lane in vain, or that the lane has had room again.
+    pub(super) fn set_backlog(&mut self, number: LaneNumber, has_backlog: bool) {
+        self.lanes[number].has_backlog = has_backlog;
     }
 
     /// Returns `true` if the lane's endpoint doubts its backlog.
@@ -277,21 +296,22 @@ impl Schedule {
 
     fn acquire(
         &mut self,
-        head: &Entry,
+        number: LaneNumber,
+        bytes: u32,
         pick: Pick,
         queued: u64,
         permits: &ShardPermits,
         now: Timestamp,
     ) -> Option<(Permit, InFlightPermit)> {
-        let ScheduledLane { ref mut lane, endpoint, .. } = self.lanes[head.lane];
+        let ScheduledLane { ref mut lane, endpoint, .. } = self.lanes[number];
         let backlog = lane.available().min(u32::try_from(queued).unwrap_or(u32::MAX)) as usize;
-        let Ok(permit) = lane.claim(self.endpoints.endpoint_mut(endpoint), pick, head.bytes, now) else {
-            self.deactivate(head.lane);
+        let Ok(permit) = lane.claim(self.endpoints.endpoint_mut(endpoint), pick, bytes, now) else {
+            self.deactivate(number);
             return None;
         };
-        let Some(in_flight_permit) = self.endpoints.acquire_permit(endpoint, permits, head.bytes, backlog) else {
-            self.settle(head.lane, permit, AttemptHealth::NotCalled, now);
-            self.finish_claim(head.lane);
+        let Some(in_flight_permit) = self.endpoints.acquire_permit(endpoint, permits, bytes, backlog) else {
+            self.settle(number, permit, AttemptHealth::NotCalled, now);
+            self.finish_claim(number);
             return None;
         };
         Some((permit, in_flight_permit))
@@ -304,7 +324,10 @@ impl Schedule {
 
     /// Releases a lane permit and reports the attempt result to the circuit. The message remains claimed.
     pub(super) fn settle(&mut self, number: LaneNumber, permit: Permit, health: AttemptHealth, now: Timestamp) {
-        let ScheduledLane { lane, endpoint, .. } = &mut self.lanes[number];
+        let ScheduledLane { lane, endpoint, progressed_at, .. } = &mut self.lanes[number];
+        if health == AttemptHealth::Healthy {
+            *progressed_at = Some(now);
+        }
         self.endpoints.update(*endpoint, now, |endpoint| lane.release(endpoint, permit, health, now));
     }
 
@@ -518,6 +541,8 @@ impl Schedule {
             has_messages: false,
             unserved_since: None,
             failing_since: None,
+            progressed_at: None,
+            has_backlog: false,
             deferred_head: None,
             tenant_id: self.tenants.id(&name.tenant),
         };

@@ -26,6 +26,7 @@ mod queues;
 mod reconcile;
 mod resolve;
 mod session_lease;
+mod steps;
 mod sweep;
 mod time;
 mod view;
@@ -34,7 +35,6 @@ mod work;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(super) use audit::{Audit, Verdict};
 pub(super) use checkpointer::Checkpointer;
 pub(super) use config::LiveConfig;
 pub(super) use end::SessionEnd;
@@ -47,6 +47,8 @@ use forebay_platform::env;
 use forebay_store::ShardLease;
 pub(super) use inbox::Inbox;
 pub(super) use session_lease::SessionLease;
+#[cfg(test)]
+pub(super) use steps::HANDOVERS_MAX;
 use tokio_util::sync::CancellationToken;
 pub(super) use work::plan;
 
@@ -65,11 +67,11 @@ use super::clock::{ClockUntrusted, Interval, TrustedClock};
 use super::context::ShardContext;
 use super::database::IndexError;
 use super::index::Index;
-use super::local_lanes::STEPS_MAX;
 use super::metrics::ShardMetrics;
 use super::recovery;
-use super::request::{REQUESTS_MAX, ShardRequest};
+use super::request::{Audit, REQUESTS_MAX, ShardRequest};
 use super::status::ShardStatus;
+use super::step_request::STEPS_MAX;
 use crate::publish::{ClaimedMessage, Settlement};
 
 /// Attempt duration after which a destination counts as slow.
@@ -195,7 +197,7 @@ impl<'s> Session<'s> {
             let now = self.trusted_time().await?;
             let store = &self.ctx.store;
             let destinations = self.config.destinations();
-            let rows = recovery::recover_attempts(store, lease, destinations, rows, now, |_| false).await;
+            let rows = recovery::recover_attempts(store, lease, destinations, rows, now).await;
             self.queues.apply(&rows.map_err(SessionEnd::Store)?, None, destinations, self.clock.now())?;
         }
         while self.queues.claims().unresolved() > 0 {
@@ -408,28 +410,22 @@ impl<'s> Session<'s> {
     ///
     /// All are refused unless `now` is set.
     fn claim_steps(&mut self, runs: usize, lease: ShardLease, now: Option<Interval>) -> Result<usize, IndexError> {
-        if runs == 0 {
-            return Ok(0);
+        let mut arrived = Vec::new();
+        let mut records = 0;
+        while arrived.len() < runs
+            && records < STEPS_MAX
+            && let Some(request) = self.inbox.take_steps()
+        {
+            records += request.steps.len();
+            arrived.push(request);
         }
         let now = now.filter(|_| !self.config.has_changes() && !self.claimer.timer.is_deferred(self.clock.monotonic()));
-        let deadline = self.lease.deadline(lease, &self.ctx.env.clock);
-        let destinations = self.config.destinations();
-        let pressure = &self.backpressure.pressure;
-        let mut records = 0;
-        for _ in 0..runs {
-            let Some(request) = (records < STEPS_MAX).then(|| self.inbox.take_steps()).flatten() else { break };
-            records += request.steps.len();
-            if let Some(now) = now.filter(|_| !request.reply.is_closed()) {
-                let claimed = self.claimer.claim_steps(
-                    &mut self.queues,
-                    request,
-                    destinations,
-                    pressure,
-                    (lease, &deadline),
-                    now,
-                )?;
-                self.claimed += claimed as u64;
-            }
+        if let Some(now) = now.filter(|_| !arrived.is_empty() || !self.claimer.held_runs.is_empty()) {
+            let lease = (lease, &self.lease.deadline(lease, &self.ctx.env.clock));
+            let destinations = self.config.destinations();
+            let pressure = &self.backpressure.pressure;
+            self.claimed +=
+                self.claimer.claim_steps(&mut self.queues, arrived, destinations, pressure, lease, now)? as u64;
         }
         Ok(records)
     }
@@ -449,6 +445,9 @@ impl<'s> Session<'s> {
         if summary.has_stale {
             // Resolve immediately. The message was probably cancelled and should not delay its successors.
             self.resolver.wake();
+        }
+        if summary.has_orphan {
+            self.resolver.find_orphans();
         }
         self.claimer.record_settlements(&summary, self.clock.monotonic());
         if summary.fenced { Err(SessionEnd::Fenced) } else { Ok(settlements.len()) }
@@ -519,6 +518,7 @@ impl<'s> Session<'s> {
                     let _ = reply.send(view::block_reason(&mut self.queues, &message, self.blocked, now)?);
                 }
                 ShardRequest::Audit(rows, reply) => _ = reply.send(self.audit(&rows, now)?),
+                ShardRequest::FindOrphans => self.resolver.find_orphans(),
             }
         }
         Ok(handled)
@@ -542,7 +542,7 @@ impl<'s> Session<'s> {
         let oldest = self.queues.claims().oldest_unresolved().map_or(Duration::ZERO, |since| now.since(since));
         let metrics = self.metrics;
         metrics.set_clock_untrusted(self.blocked == Some(BlockReason::ClockUntrusted));
-        metrics.set_capacity(self.blocked == Some(BlockReason::Capacity), self.queues.claims().unrecorded(), oldest);
+        metrics.set_capacity(self.blocked == Some(BlockReason::Capacity), self.queues.claims().unresolved(), oldest);
         self.status.set_backpressure(self.backpressure.pressure, self.blocked);
         metrics.set_pressure(&self.backpressure.pressure, &self.backpressure.stats);
         let newest = self.checkpointer.newest();
@@ -621,18 +621,18 @@ impl<'s> Session<'s> {
         let stop = &self.ctx.stop;
         let deadline = env::deadline(DRAIN_TIMEOUT);
         let mut slow_deadline = env::deadline(SLOW_AFTER);
-        let mut active = self.queues.claims().active_lanes();
+        let mut active = self.queues.claims().active();
         loop {
-            active.retain(|key, _| self.queues.claims().is_active(key));
+            active = &active & &self.queues.claims().active();
             if active.is_empty() || env::has_passed(deadline) || stop.is_cancelled() {
                 return end;
             }
             if env::has_passed(slow_deadline) {
-                for lane in active.values() {
+                for (_, lane) in &active {
                     let destination = self.queues.schedule().lane_destination(*lane).clone();
                     self.queues.schedule_mut().close(&destination);
                 }
-                (active, slow_deadline) = (self.queues.claims().active_lanes(), env::deadline(SLOW_AFTER));
+                (active, slow_deadline) = (self.queues.claims().active(), env::deadline(SLOW_AFTER));
             }
             match self.tick().await {
                 Ok(next) => self.wait(next, stop).await,
@@ -671,16 +671,6 @@ impl<'s> Session<'s> {
         }
         if remaining > 0 {
             tracing::warn!(messages = remaining, "shard drain timed out with messages in flight");
-        }
-        // The next owner would have to assume that these steps were sent.
-        if self.queues.claims().has_unsent()
-            && !matches!(end, SessionEnd::Fenced | SessionEnd::Index(_))
-            && let Err(error) = self
-                .resolver
-                .turn(&mut self.queues, self.config.destinations(), &mut self.clock, self.lease.lease())
-                .await
-        {
-            end = SessionEnd::Index(error);
         }
         self.checkpointer.shutdown().await;
         if matches!(end, SessionEnd::Stopped)

@@ -1,6 +1,5 @@
 //! Shard status, written by the actor and read through the timeline handle.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -9,13 +8,13 @@ use forebay_core::lanes::{BlockReason, ResourcePressure};
 use forebay_core::watchdog::Overdue;
 use parking_lot::Mutex;
 use strum::IntoStaticStr;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use forebay_platform::env;
 
-use super::local_lanes::StepSender;
 use super::request::RequestSender;
+use super::step_request::StepRequest;
 
 /// Time that a shard may take to move between hosts or to recover before it counts as stalled.
 const TRANSITION_TIME_MAX: Duration = Duration::from_secs(30);
@@ -45,7 +44,7 @@ pub(super) struct ShardStatus {
     transition_deadline: Mutex<Option<Instant>>,
     request_sender: Mutex<RequestSender>,
     /// The channel of the latest session, which closes it when it stops claiming.
-    step_sender: Mutex<Option<Arc<StepSender>>>,
+    step_sender: Mutex<Option<mpsc::Sender<StepRequest>>>,
     fault: Mutex<Option<ShardFault>>,
     /// The session's pressure levels, and the reason why it claims nothing.
     backpressure: Mutex<(ResourcePressure, Option<BlockReason>)>,
@@ -100,12 +99,12 @@ impl ShardStatus {
     }
 
     /// Returns the channel for claiming new steps, if the shard is active.
-    pub(super) fn step_sender(&self) -> Option<Arc<StepSender>> {
+    pub(super) fn step_sender(&self) -> Option<mpsc::Sender<StepRequest>> {
         self.is_active().then(|| self.step_sender.lock().clone())?
     }
 
-    pub(super) fn set_step_sender(&self, step_sender: StepSender) {
-        *self.step_sender.lock() = Some(Arc::new(step_sender));
+    pub(super) fn set_step_sender(&self, step_sender: mpsc::Sender<StepRequest>) {
+        *self.step_sender.lock() = Some(step_sender);
     }
 
     /// Returns the actor's latest panic since startup, if any.

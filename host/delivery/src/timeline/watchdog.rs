@@ -21,8 +21,7 @@ use forebay_store::{MessageScan, Overview, ShardId, ShardProgress, Store, StoreE
 use futures_util::future::join_all;
 use tokio::sync::oneshot;
 
-use super::request::ShardRequest;
-use super::session::{Audit, Verdict};
+use super::request::{Audit, ShardRequest, Verdict};
 use super::shard::WITHDRAWAL_TTL;
 use super::status::{Repair, ShardStatus};
 use super::{REQUEST_TIMEOUT, Timeline};
@@ -58,6 +57,8 @@ struct Watch {
     unowned: Stopwatch<u64>,
     /// The applied position, which is `None` if the session does not reply.
     feed: Stopwatch<Option<u64>>,
+    /// The oldest direct attempt.
+    attempt: Stopwatch<MessageId>,
     previous: Option<Audit>,
     /// The end of the feed in the previous round.
     last_seq: u64,
@@ -195,6 +196,7 @@ impl Check<'_> {
         let is_unowned = row.owner.is_none() || row.lease_until <= self.now;
         self.report(Stage::Shards, watch.unowned.observe(is_unowned.then_some(row.epoch)));
         watch.last_seq = row.last_seq;
+        self.check_direct_attempts(watch);
         if self.status.is_remote() {
             (watch.suspects, watch.cursor) = (None, None);
         }
@@ -240,6 +242,16 @@ impl Check<'_> {
     fn report(&mut self, stage: Stage, age: Duration) {
         if !age.is_zero() {
             self.round.overdue.push(Overdue { stage, subject: format!("shard {}", self.progress.row.shard.0), age });
+        }
+    }
+
+    /// An attempt that lasts is usually a slow call. But its admission may have committed after its run had given up.
+    fn check_direct_attempts(&mut self, watch: &mut Watch) {
+        let age = watch.attempt.observe(self.progress.oldest_attempt);
+        self.report(Stage::Attempts, age.saturating_sub(ATTEMPT_TIME_MAX));
+        if let Some(session) = self.status.request_sender().filter(|_| !age.is_zero()) {
+            // If the session is busy, the next round asks again.
+            _ = session.try_send(ShardRequest::FindOrphans);
         }
     }
 

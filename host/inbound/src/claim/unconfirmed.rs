@@ -54,7 +54,8 @@ impl UnconfirmedClaims {
                             epoch,
                             disposition,
                             followers: Vec::new(),
-                            shortcut: Default::default(),
+                            continuation: None,
+                            admissions: Vec::new(),
                             successor: None,
                             now,
                         };

@@ -1,38 +1,37 @@
-//! Continues a resident run with the responses to its steps, without a claim (STP-10).
+//! Lets a resident run go on with the responses to its steps, without a claim (STP-10).
 //!
-//! The publisher holds the outcomes back while the guest runs. One transaction then records them together with the next
-//! steps, or with the run's result. Guests have no side effects, so it does no harm if that transaction does not apply.
+//! It executes like a claimed run, in a slot. One transaction then records the responses together with its next steps,
+//! or with its result. Guests have no side effects, so it does no harm if that transaction does not apply.
 //!
-//! Anything unusual is left to the ordinary way, on which the publisher records the outcomes and the run is claimed: a
-//! failure, a slow guest, no free slot, a host under pressure. The guest keeps the progress that it has made.
+//! If the run cannot go on at once, or ends in anything but a suspension or a success, it drops its answers. The
+//! publisher then records them, and the run waits for a claim. Its guest keeps the progress that it has made.
 
+use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::journal::JournalUpdate;
 use forebay_core::model::pack::Coalescing;
+use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
-use forebay_platform::env::{self, Env};
-use forebay_store::{Continuation, Disposition, FinishOutcome, HeldOutcome, ResidentRuns, StoreError};
-use forebay_wasm::RunOutcome;
-use tokio::time::{Instant, timeout_at};
+use forebay_delivery::publish::Answer;
+use forebay_platform::env::Env;
+use forebay_store::Disposition;
+use futures_util::FutureExt;
 
 use super::durable::Execution;
-use super::finish::{Recorder, send_steps};
+use super::finish::{RecordResult, Recorder};
 use super::input::Input;
 use super::journal::StoredJournal;
 use super::metrics::{StageTimes, Tally};
-use super::occupancy::OccupiedSlot;
-use super::outcome::RouteLanePolicy;
-use super::residents::{Cache, Place, ResidencyOptions, Resident, ResidentGuard, RunSize};
-use super::runner::FlowRunner;
+use super::residents::{Cache, ResidencyOptions, Resident, ResidentGuard, RunSize};
+use super::runner::{Entry, Executed, FlowRunner, Warrant};
 use super::span;
 
-/// How long outcomes are held back while their run commits something else, waits for a slot and computes. A slower
-/// guest goes on in its slot, and its run is claimed meanwhile.
-const HOLD_MAX: Duration = Duration::from_millis(500);
+/// Number of times that a guest may be preempted or have to wait before its answers are recorded without it. A long
+/// computation must not keep them from the disk, nor their permits from the lane.
+const INTERRUPTIONS_MAX: usize = 64;
 
 /// The runs that a host keeps in memory while they wait for steps. Clones share state.
 #[derive(Clone)]
@@ -44,19 +43,25 @@ impl Residents {
         Self(Cache::new(options, env))
     }
 
-    /// Returns the handle through which the publisher offers outcomes.
-    pub fn for_publisher(&self) -> Arc<dyn ResidentRuns> {
-        Arc::clone(&self.0) as _
+    /// Lets a run go on with `answer` in the background, or drops it. Does not block.
+    pub fn offer(&self, answer: Answer) {
+        self.0.offer(answer);
     }
 
-    /// Parks a suspending run. Returns `false` if there is no room for it.
-    pub(super) fn keep(
+    /// Parks a suspending run in the entry that `guard` returns. Returns `false` if it is to be evicted instead.
+    pub(super) fn keep<'g>(
         &self,
-        guard: &ResidentGuard<LiveRun>,
         run: &mut LiveRun,
-        place: Option<Place<LiveRun>>,
+        now: Timestamp,
+        guard: impl FnOnce() -> &'g ResidentGuard<LiveRun>,
     ) -> bool {
-        let is_kept = run.execution.is_resumable() && self.0.keep(guard, run.size(), place);
+        let Some(cost) = run.execution.replay_cost(now) else { return false };
+        if self.0.checks_replay(run.execution.run().cursor.started()) {
+            tracing::trace!("a run is evicted to check its replay");
+            return false;
+        }
+        let state_bytes = run.execution.seen().state.as_ref().map_or(0, |state| state.len() as u64);
+        let is_kept = self.0.keep(guard(), RunSize { bytes: run.execution.run().memory_bytes() + state_bytes, cost });
         if is_kept {
             run.execution.park();
         }
@@ -67,18 +72,17 @@ impl Residents {
 /// A run between two segments.
 pub(super) struct LiveRun {
     /// The latest claim.
-    pub(super) item: ClaimedWorkItem,
+    item: ClaimedWorkItem,
     /// Without its bodies, which only the first segment needs.
     pub(super) input: Input,
-    pub(super) policy: RouteLanePolicy,
     pub(super) execution: Execution,
     /// Whether the guest has seen outcomes that may not be stored. Only a claim can find out.
     is_ahead: bool,
 }
 
 impl LiveRun {
-    pub(super) fn new(item: ClaimedWorkItem, input: Input, policy: RouteLanePolicy, execution: Execution) -> Self {
-        Self { item, input: input.into_resumed(execution.seen().clone()), policy, execution, is_ahead: false }
+    pub(super) fn new(item: ClaimedWorkItem, input: Input, execution: Execution) -> Self {
+        Self { item, input: input.into_resumed(execution.seen().clone()), execution, is_ahead: false }
     }
 
     /// Catches up with the journal after `claim`. Returns `false` if the run must be replayed instead.
@@ -96,14 +100,6 @@ impl LiveRun {
             journal.refresh(cursor).await
         }
     }
-
-    pub(super) fn size(&self) -> RunSize {
-        let state_bytes = self.execution.seen().state.as_ref().map_or(0, |state| state.len() as u64);
-        RunSize {
-            bytes: self.execution.run().memory_bytes() + state_bytes,
-            steps: self.execution.run().cursor.started(),
-        }
-    }
 }
 
 /// Returns the journal update of a suspension.
@@ -111,147 +107,89 @@ pub(super) fn journal_update(disposition: &Disposition) -> Option<JournalUpdate>
     disposition.changes()?.journal.clone()
 }
 
-/// The parts of a pack's executors that a continuation uses.
-pub(super) struct Continuer<'a> {
-    pub(super) runner: &'a FlowRunner,
-    pub(super) recorder: &'a Recorder,
-}
-
-impl Continuer<'_> {
-    /// Continues `resident` with the outcomes that have been offered to it.
-    pub(super) async fn run(&self, resident: Arc<Resident<LiveRun>>) {
-        let give_up_at = env::deadline(HOLD_MAX);
-        let entered = timeout_at(give_up_at, self.enter(&resident)).await;
-        let mut outcomes = resident.take_outcomes();
-        let Ok(Some((mut guard, slot))) = entered else { return tracing::trace!("the run cannot continue at once") };
-        let Some(run) = guard.run.as_ref() else { return };
-        outcomes.retain(|outcome| run.execution.run().cursor.awaits(outcome.number, outcome.record.id));
-        let Some(mut run) = guard.run.take_if(|_| !outcomes.is_empty()) else { return };
-
-        let started = self.monotonic();
-        let journal = StoredJournal::new(self.recorder.store.clone(), run.item.id);
-        let outcomes = advance(&mut run, slot, outcomes, &journal, give_up_at).await;
-        let times = StageTimes { run: self.monotonic().saturating_sub(started), ..StageTimes::default() };
-        let disposition = if outcomes.is_empty() { None } else { self.conclude(&mut run, &journal).await };
-        let is_done = matches!(disposition, Some(Disposition::Done { .. }));
-        let item = run.item.clone();
-        let concluded = disposition.map(|disposition| (disposition, span::start(&item, &run.input.event, &times)));
-        let stays = !is_done && run.execution.is_worth_keeping(self.runner.deps.env.now());
-        let mut run = (stays && self.runner.deps.residents.keep(&guard, &mut run, None)).then_some(run);
-        if let Some((mut disposition, mut span)) = concluded {
-            span::conclude(&mut span, &mut disposition);
-            let update = run.as_ref().and_then(|_| journal_update(&disposition));
-            let finish_start = self.monotonic();
-            match self.commit(&item, disposition, outcomes).await {
-                Commit::Applied => {
-                    if let Some(run) = &mut run {
-                        run.execution.confirm(update.as_ref());
-                        run.is_ahead = false;
-                    }
-                }
-                Commit::NotApplied => span.set("forebay.discarded", true),
-                Commit::Unknown => run = None,
-            }
-            span::end(span, &StageTimes { finish: self.monotonic().saturating_sub(finish_start), ..times });
-        }
-        *guard.run = run;
+/// Executes `resident` with the answers that have been offered to it, and commits what follows from them.
+pub(super) async fn run(runner: &FlowRunner, recorder: &Recorder, resident: Arc<Resident<LiveRun>>) {
+    let mut guard = resident.lock().await;
+    let mut answers = resident.take_answers();
+    // The store decides what a cancelled run receives.
+    let can_go_on = |run: &&mut LiveRun| {
+        !run.is_ahead && run.execution.run().cursor.stored_cancellation() != Cancellation::Requested
+    };
+    let Some(run) = guard.run.as_mut().filter(can_go_on) else { return };
+    let cursor = run.execution.cursor_mut();
+    answers.retain(|answer| cursor.awaits(answer.number, answer.outcome.record.id));
+    let journal = StoredJournal::new(recorder.store.clone(), run.item.id);
+    if answers.is_empty() || !journal.read_earlier_outcomes(cursor, answers.len()).await {
+        return;
     }
+    let Some(slot) = runner.occupy(&run.item).now_or_never() else {
+        return tracing::trace!("an answered run has no free slot");
+    };
+    for Answer { number, outcome, .. } in &answers {
+        if let Some((outcome, at)) = outcome.record.response().cloned() {
+            cursor.finish(*number, outcome, at);
+        }
+    }
+    let Some(LiveRun { item, mut input, execution, .. }) = guard.run.take() else { return };
+    let execution = runner.execute(Warrant::Answers(slot), &item, &mut input, Entry::Resident(Box::new(execution)));
+    let executed = hold_while_brief(execution, &mut answers, &resident).await;
+    let Some(Executed { disposition, policy, times, mut span, execution }) = executed else { return };
 
-    /// Waits for exclusive access to the run, and for a slot. Returns `None` if the run cannot continue without a claim.
-    async fn enter(&self, resident: &Arc<Resident<LiveRun>>) -> Option<(ResidentGuard<LiveRun>, OccupiedSlot)> {
-        let guard = resident.lock().await;
-        // The store decides what a cancelled run receives.
-        let can_continue = |run: &&LiveRun| {
-            !run.is_ahead && run.execution.run().cursor.stored_cancellation() != Cancellation::Requested
+    let can_commit = !answers.is_empty()
+        && match disposition {
+            Disposition::Wait { .. } => true,
+            // A successor is coalesced by a handoff, which needs a lease.
+            Disposition::Done { .. } => policy.coalescing != Coalescing::LatestBySource,
+            Disposition::Retry { .. } | Disposition::Dead { .. } | Disposition::Release => false,
         };
-        let item = &guard.run.as_ref().filter(can_continue)?.item;
-        let slot = self.runner.occupy(item).await;
-        Some((guard, slot))
+    let ends = can_commit && matches!(disposition, Disposition::Done { .. });
+    let env = &runner.deps.env;
+    let mut run =
+        execution.filter(|_| !ends).map(|execution| LiveRun { item: item.clone(), input, execution, is_ahead: true });
+    run.take_if(|run| !runner.deps.residents.keep(run, env.now(), || &guard));
+    let update = run.as_ref().and_then(|_| journal_update(&disposition));
+    let tally = Tally::from(&disposition);
+    let finish_start = env.clock.monotonic();
+    let result =
+        if can_commit { recorder.record_answered(&item, disposition, answers).await } else { RecordResult::LeaseLost };
+    match result {
+        RecordResult::Applied { .. } => {
+            recorder.metrics.record_outcome(tally);
+            recorder.metrics.resumed_by_response.increment(1);
+            recorder.metrics.progress.record_finish(env.clock.monotonic());
+            if let Some(run) = &mut run {
+                run.execution.confirm(update.as_ref());
+                run.is_ahead = false;
+            }
+        }
+        // The commit may have been applied.
+        RecordResult::Abandoned => run = None,
+        _ => {
+            tracing::trace!("a run is ahead of its journal");
+            span.set("forebay.discarded", true);
+        }
     }
-
-    /// Returns what to commit, or `None` if the run needs a claim for that.
-    async fn conclude(&self, run: &mut LiveRun, journal: &StoredJournal) -> Option<Disposition> {
-        let LiveRun { item, input, policy, execution, .. } = run;
-        // A retry reads the stored outcome.
-        if matches!(execution.run().outcome(), Some(Ok(RunOutcome::RetryStep { .. }))) {
-            return None;
-        }
-        let outcome = execution.conclude(item, &input.event, journal, self.runner.host()).await.ok()?;
-        let mut disposition = self.runner.disposition(outcome, item, &input.event, *policy).await?;
-        disposition.set_log(execution.log.lines());
-        match disposition {
-            // A successor is coalesced by a handoff, which needs a slot.
-            Disposition::Done { .. } if policy.coalescing == Coalescing::LatestBySource => None,
-            disposition @ (Disposition::Done { .. } | Disposition::Wait { .. }) => Some(disposition),
-            Disposition::Retry { .. } | Disposition::Dead { .. } | Disposition::Release => None,
-        }
-    }
-
-    async fn commit(&self, item: &ClaimedWorkItem, disposition: Disposition, outcomes: Vec<HeldOutcome>) -> Commit {
-        let answered: Vec<_> = outcomes.iter().map(|outcome| outcome.record.id).collect();
-        let (outcomes, senders): (Vec<_>, Vec<_>) =
-            outcomes.into_iter().map(|outcome| ((outcome.lease, outcome.record), outcome.recorded)).unzip();
-        let metrics = &self.recorder.metrics;
-        let tally = Tally::from(&disposition);
-        let mut finish = self.recorder.finish(item, disposition);
-        finish.shortcut.continuation = Some(Continuation { generation: item.generation, outcomes });
-        let claims = self.recorder.claim_steps(item, &mut finish, &answered).await;
-        let result = self.recorder.store.finish(finish).await;
-        if matches!(result, Err(StoreError::Unknown(_))) {
-            tracing::trace!("the commit of a continuation is unconfirmed");
-            return Commit::Unknown;
-        }
-        send_steps(claims, result.as_ref().ok());
-        if matches!(result, Err(_) | Ok(FinishOutcome::LeaseLost)) {
-            return Commit::NotApplied;
-        }
-        // The publisher has stopped if nobody receives this.
-        senders.into_iter().for_each(|recorded| _ = recorded.send(()));
-        if matches!(result, Ok(FinishOutcome::Overtaken)) {
-            tracing::trace!("a continuation was overtaken");
-            return Commit::NotApplied;
-        }
-        metrics.record_outcome(tally);
-        metrics.resumed_by_response.increment(1);
-        metrics.progress.record_finish(self.monotonic());
-        Commit::Applied
-    }
-
-    fn monotonic(&self) -> Duration {
-        self.runner.deps.env.clock.monotonic()
-    }
+    span::end(span, &StageTimes { finish: env.clock.monotonic().saturating_sub(finish_start), ..times });
+    *guard.run = run;
 }
 
-/// Whether the run's part of a transaction took effect.
-enum Commit {
-    Applied,
-    NotApplied,
-    Unknown,
-}
-
-/// Runs the guest with `outcomes`, and returns them unless they had to go back to the publisher in the meantime.
-async fn advance(
-    run: &mut LiveRun,
-    slot: OccupiedSlot,
-    outcomes: Vec<HeldOutcome>,
-    journal: &StoredJournal,
-    give_up_at: Instant,
-) -> Vec<HeldOutcome> {
-    run.is_ahead = true;
-    if !journal.read_earlier_outcomes(run.execution.cursor_mut(), outcomes.len()).await {
-        return Vec::new();
-    }
-    for HeldOutcome { number, record, .. } in &outcomes {
-        if let Some((outcome, at)) = record.step_outcome.clone() {
-            run.execution.cursor_mut().finish(*number, outcome, at);
+/// Awaits `execution`. If it turns out to be long, this drops `answers` and those that follow.
+async fn hold_while_brief<T>(
+    execution: impl Future<Output = T>,
+    answers: &mut Vec<Answer>,
+    resident: &Resident<LiveRun>,
+) -> T {
+    let mut execution = pin!(execution);
+    // The segment for each answer may have to wait for a core.
+    let mut polls_left = INTERRUPTIONS_MAX + answers.len();
+    poll_fn(|context| {
+        if polls_left == 1 {
+            tracing::trace!("a slow guest has returned its answers");
+            answers.clear();
+            resident.refuse_answers();
         }
-    }
-    let mut guest = pin!(run.execution.advance(&slot, journal));
-    if timeout_at(give_up_at, &mut guest).await.is_ok() {
-        return outcomes;
-    }
-    tracing::trace!("a slow guest has returned its outcomes");
-    drop(outcomes);
-    guest.await;
-    Vec::new()
+        polls_left = polls_left.saturating_sub(1);
+        execution.as_mut().poll(context)
+    })
+    .await
 }

@@ -13,6 +13,7 @@ use forebay_core::model::flow::{FlowChanges, SourceId, SourceState};
 use forebay_core::model::journal::{
     Cursor, JournalHead, JournalUpdate, Origin, PAGE_STEPS, RecordedInput, StepContext,
 };
+use forebay_core::model::keys::RunKeys;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::pack::{GuestLimits, Manifest};
 use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead, RunRecord};
@@ -29,15 +30,15 @@ use forebay_wasm::{
 use super::flow::Flow;
 use super::input::Input;
 use super::occupancy::OccupiedSlot;
-use super::outcome::ExecutionOutcome;
+use super::outcome::{ExecutionOutcome, OutputKeys};
 use super::reads::ReadTransport;
 
 /// A run stays in memory for a sleep or timeout of at most this length.
 const BRIEF_WAIT_MAX: Duration = Duration::from_secs(2);
-/// From this many steps on, replaying a run at each wake-up costs more than keeping it.
-const COSTLY_REPLAY_STEPS: u32 = 32;
-/// The same for the fuel that it has consumed, which is about a tenth of a second.
-const COSTLY_REPLAY_FUEL: u64 = 400_000_000;
+/// From this cost on, replaying a run at each wake-up is worse than keeping it.
+const COSTLY_REPLAY: u32 = 32;
+/// The fuel that costs as much to replay as one step, which is about three milliseconds.
+const FUEL_PER_STEP: u64 = 12_500_000;
 
 /// What an execution starts from, before its guest has run.
 pub(super) struct Start {
@@ -55,11 +56,14 @@ pub(super) struct Execution {
     run: Run,
     pub(super) log: LogBuffer,
     manifest: Arc<Manifest>,
+    keys: RunKeys,
     seen: RecordedInput,
     /// The results of the batch reads, until a suspension has recorded them along with `seen`.
     unrecorded: Option<Vec<Reading>>,
     /// Set once the flow has asked for a step to be sent again. Only a replay can give it the new response.
     needs_replay: bool,
+    /// The failure that it has concluded with, even if that still waits for outstanding requests.
+    pub(super) failure: Option<Failure>,
 }
 
 /// What the host contributes to the steps that an execution stores.
@@ -126,10 +130,10 @@ impl Start {
     }
 
     /// Returns the arguments for the guest.
-    fn invocation<'a>(&'a self, item: &ClaimedWorkItem, input: &'a Input) -> Invocation<'a> {
+    pub(super) fn invocation<'a>(&'a self, item: &ClaimedWorkItem, input: &'a Input) -> Invocation<'a> {
         Invocation {
             class: item.class,
-            seed: self.seed,
+            seed: Some(&self.seed),
             timer: input.action.as_ref(),
             state: self.seen.state.as_deref(),
             settings: self.seen.settings.as_ref(),
@@ -170,9 +174,11 @@ impl Start {
             run: Run::new(self.cursor, first, limits),
             log: self.log,
             manifest: Arc::clone(self.flow.manifest()),
+            keys: self.seed.keys(),
             seen: self.seen,
             unrecorded: (!self.is_resumed).then_some(readings),
             needs_replay: false,
+            failure: None,
         }
     }
 }
@@ -215,6 +221,7 @@ impl Execution {
         };
         let mut context = StepContext {
             work_item: item.id,
+            keys: self.keys,
             pack: &event.pack,
             limits: &limits,
             destinations: &manifest.destinations,
@@ -231,6 +238,7 @@ impl Execution {
             Err(failure) if failure.class != FailureClass::NotRun => failure,
             result => return result,
         };
+        self.failure = Some(failure.clone());
         // A failure waits for the outstanding requests. Otherwise the next event of its source could overtake them, and
         // a replay would repeat them. One that ends a replay early has not come across all of them.
         let cursor = &self.run.cursor;
@@ -251,7 +259,7 @@ impl Execution {
         if !is_cancelled {
             return Err(failure);
         }
-        Ok(ExecutionOutcome::Cancelled { reason: failure.message, journal: self.run.cursor.abandonment(context) })
+        Ok(ExecutionOutcome::Cancelled { reason: failure.message, journal: self.run.cursor.abandonment() })
     }
 
     /// Returns `true` if a new step has an absolute URL that the tenant's current base URLs leave without a destination.
@@ -274,19 +282,20 @@ impl Execution {
         !self.needs_replay
     }
 
-    /// Returns `true` if a suspending run is likely to go on soon, or is costly to replay (SLP-1).
+    /// Returns what a replay would cost, in steps, or `None` if the run is not worth its memory (SLP-1).
     ///
-    /// Any other run may wait for days, and would only take the place of one that awaits a request.
-    pub(super) fn is_worth_keeping(&self, now: Timestamp) -> bool {
+    /// That is a cheap run that may wait for days, and would only take the place of one that awaits a request.
+    pub(super) fn replay_cost(&self, now: Timestamp) -> Option<u32> {
         let cursor = &self.run.cursor;
         let is_brief = |operation: &Operation| {
             !operation.kind().has_timer() || operation.due().is_some_and(|due| due.at(now) <= now + BRIEF_WAIT_MAX)
         };
-        cursor.started() >= COSTLY_REPLAY_STEPS
-            || self.run.fuel >= COSTLY_REPLAY_FUEL
+        let cost = u32::try_from(u64::from(cursor.started()) + self.run.fuel / FUEL_PER_STEP).unwrap_or(u32::MAX);
+        let is_worth_keeping = cost >= COSTLY_REPLAY
             || self.run.outcome().is_some()
             || cursor.unsent().any(|(_, operation)| is_brief(operation))
-            || cursor.outstanding().any(|kind| !kind.has_timer())
+            || cursor.outstanding().any(|kind| !kind.has_timer());
+        (is_worth_keeping && self.is_resumable()).then_some(cost)
     }
 
     /// Records that a suspension has been committed with `update`.
@@ -358,7 +367,8 @@ impl Execution {
                 let note = output.note;
                 let messages = output.messages;
                 let timers = output.timers;
-                Ok(ExecutionOutcome::Completed { note, messages, timers, steps, record, changes })
+                let keys = OutputKeys { run: self.keys, is_forward: self.manifest.forward.is_some() };
+                Ok(ExecutionOutcome::Completed { note, messages, timers, keys, steps, record, changes })
             }
             RunOutcome::Cancelled { .. } | RunOutcome::Unanswered | RunOutcome::RetryStep { .. } => {
                 unreachable!("the flow has an output")

@@ -9,7 +9,7 @@
 //! released on shutdown.
 
 use std::num::NonZeroU32;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -19,9 +19,10 @@ use forebay_core::model::ids::LeaseToken;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{Coalescing, FailedHeadPolicy, GenerationNumber};
 use forebay_core::model::work_item::ClaimedWorkItem;
+use forebay_delivery::timeline::StepLanes;
 use forebay_platform::env::{self, Env};
 use forebay_platform::semaphore::FairSemaphore;
-use forebay_store::{Disposition, LocalLanes, SuccessorLease, TenantShares};
+use forebay_store::{Disposition, SuccessorLease, TenantShares};
 use forebay_tenants::ResourceCache;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
@@ -32,7 +33,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::catalog::Generations;
-use super::continuation::{Continuer, LiveRun, Residents, journal_update};
+use super::continuation::{self, LiveRun, Residents, journal_update};
 use super::finish::{RecordResult, Recorder};
 use super::heartbeat::WorkLeaseRenewer;
 use super::input::Input;
@@ -44,7 +45,7 @@ use super::occupancy::Occupancy;
 use super::reads::{BatchReader, ReadBatcher, ReadTransport};
 use super::residents::{Continue, Resident, ResidentGuard};
 use super::row::{ClaimTimes, ClaimedRow};
-use super::runner::{Entry, Executed, FlowRunner};
+use super::runner::{Entry, Executed, FlowRunner, Warrant};
 use super::slots::{Reservation, Slots};
 use super::streak::{FOLLOWER_TIME_MAX, StreakLoader};
 use super::{ExecuteOptions, SLOTS_SAFE_MAX, outcome, span};
@@ -74,7 +75,7 @@ pub struct ExecutorDeps {
     /// Where runs stay while they wait for steps.
     pub residents: Residents,
     /// The lanes that may admit steps at once. Without them, every step queues on the timeline.
-    pub lanes: Option<Arc<dyn LocalLanes>>,
+    pub lanes: Option<StepLanes>,
     /// Tokio runtime for executions, separate from the one that runs intake and the timeline.
     pub runtime: Handle,
 }
@@ -100,8 +101,6 @@ struct Shared {
     recorder: Recorder,
     /// Whether the latest new run suspended. The next one is expected to do the same.
     expects_suspension: AtomicBool,
-    /// The size of that run if it was worth keeping in memory, and otherwise 0.
-    expected_run_bytes: AtomicU64,
     continue_run: Continue<LiveRun>,
     /// See [`Executors::set_limiter`].
     limiter: RwLock<Box<dyn Fn() -> u32 + Send + Sync>>,
@@ -174,7 +173,6 @@ impl Executors {
                 runner,
                 recorder,
                 expects_suspension: AtomicBool::new(false),
-                expected_run_bytes: AtomicU64::new(0),
                 continue_run: continue_run(Weak::clone(shared)),
                 limiter: RwLock::new(Box::new(|| 1)),
                 metrics,
@@ -352,10 +350,10 @@ impl Executors {
 fn continue_run(shared: Weak<Shared>) -> Continue<LiveRun> {
     Arc::new(move |resident| {
         let Some(shared) = shared.upgrade().filter(|shared| shared.may_continue()) else {
-            return drop(resident.take_outcomes());
+            return drop(resident.take_answers());
         };
         env::spawn_on(&shared.deps.runtime.clone(), "continuation", async move {
-            Continuer { runner: &shared.runner, recorder: &shared.recorder }.run(resident).await;
+            continuation::run(&shared.runner, &shared.recorder, resident).await;
         });
     })
 }
@@ -369,6 +367,8 @@ impl Shared {
             () = self.release.cancelled() => return self.release_rows(vec![row]).await,
             guard = resident.lock() => guard,
         };
+        // This execution may have to wait for a slot.
+        resident.refuse_answers();
         let journal = StoredJournal::new(self.deps.service.repository.clone(), row.item.id);
         if let Some(mut run) = guard.run.take()
             && run.catch_up(&row.item, &journal).await
@@ -577,30 +577,22 @@ impl Shared {
         mut guard: Option<ResidentGuard<LiveRun>>,
     ) {
         let residents = &self.deps.residents;
-        let is_new = row.item.journal_bytes == 0;
-        let place = match self.expected_run_bytes.load(Ordering::Relaxed) {
-            bytes @ 1.. if guard.is_none() => residents.0.reserve(&row.item.tenant, bytes).await,
-            _ => None,
-        };
         let started = self.monotonic();
         let Some(Executed { disposition, policy, times, span, execution }) =
-            self.runner.execute(&row, &row.item, &mut input, entry).await
+            self.runner.execute(Warrant::Claim(&row), &row.item, &mut input, entry).await
         else {
             return;
         };
-        let has_suspended = execution.is_some();
-        let execution = execution.filter(|execution| execution.is_worth_keeping(self.deps.env.now()));
-        let mut run = execution.map(|execution| LiveRun::new(row.item.clone(), input, policy, execution));
-        if is_new {
+        let has_suspended = matches!(disposition, Disposition::Wait { .. });
+        if row.item.journal_bytes == 0 {
             self.expects_suspension.store(has_suspended, Ordering::Relaxed);
-            self.expected_run_bytes.store(run.as_ref().map_or(0, |run| run.size().bytes.max(1)), Ordering::Relaxed);
         }
+        let execution = execution.filter(|_| has_suspended);
+        let mut run = execution.map(|execution| LiveRun::new(row.item.clone(), input, execution));
         // The entry exists before the commit, and stays locked until after it. No response or claim can then miss it.
-        run.take_if(|run| {
-            let new_entry =
-                || residents.0.new_entry(row.item.id, row.item.tenant.clone(), Arc::clone(&self.continue_run));
-            !residents.keep(guard.get_or_insert_with(new_entry), run, place)
-        });
+        let new_entry = || residents.0.new_entry(row.item.id, row.item.tenant.clone(), Arc::clone(&self.continue_run));
+        let entry = &mut guard;
+        run.take_if(|run| !residents.keep(run, self.deps.env.now(), || entry.get_or_insert_with(new_entry)));
         let update = run.as_ref().and_then(|_| journal_update(&disposition));
         let kept = run.zip(guard);
         self.metrics.record_outcome(&disposition);
@@ -609,7 +601,8 @@ impl Shared {
             && self.fresh_rows_max() > 0
         {
             let entry = Entry::Start(ReadBatcher::tickets(&self.batch_reader, &self.deps.runtime, 1).remove(0));
-            let execution = timeout(FOLLOWER_TIME_MAX, self.runner.execute(&row, &item, &mut input, entry)).await;
+            let execution =
+                timeout(FOLLOWER_TIME_MAX, self.runner.execute(Warrant::Claim(&row), &item, &mut input, entry)).await;
             let Ok(Some(Executed { disposition: result, times, span, .. })) = execution else { break };
             tracing::trace!("a streak has executed a follower");
             row.streak.results.push((item.id, result));
@@ -645,7 +638,7 @@ impl Shared {
         }
     }
 
-    /// Frees the row's execution slot, then records its outcome while the lease is still being renewed.
+    /// Gets permits for the row's steps and frees its slot, then records its outcome while the lease is being renewed.
     ///
     /// Returns the result, and the number of items of its streak that were recorded.
     async fn record(
@@ -654,9 +647,10 @@ impl Shared {
         disposition: Disposition,
         failed_head: FailedHeadPolicy,
     ) -> (RecordResult, usize) {
+        let permits = self.recorder.permits(&row.item, &disposition, &[]).await;
         let row = ClaimedRow { slot: self.slots.begin_finish(row.slot).await, ..row };
         let released = matches!(disposition, Disposition::Release);
-        let result = self.recorder.record(&row, disposition, None, failed_head).await;
+        let result = self.recorder.record(&row, disposition, permits, None, failed_head).await;
         let recorded = match result {
             // A release returns the row to the queue and does not count as progress.
             RecordResult::Applied { .. } if released => 1,
@@ -686,7 +680,7 @@ impl Shared {
         let lease_duration = self.deps.options.lease;
         let lease = LeaseToken::new(sent_at, self.deps.env.id_entropy());
         let successor = Some(SuccessorLease { lease, lease_duration });
-        let result = self.recorder.record(&row, disposition, successor, failed_head).await;
+        let result = self.recorder.record(&row, disposition, Vec::new(), successor, failed_head).await;
         let recorded = self.recorder.count(&row, &result);
         if let RecordResult::Continued(item) = result {
             tracing::trace!("the slot is handed to the latest run of its source");

@@ -1,22 +1,21 @@
-//! Records an outcome, retrying for as long as the lease is valid.
+//! Records an outcome, and sends the steps that it has admitted.
 //!
 //! Retries resend the same finish, so it applies at most once. After an unconfirmed commit, `LeaseLost` is ambiguous:
-//! either the earlier attempt committed or the row was reclaimed. The row is then read to tell which. This only affects
-//! the counters, as neither case needs further action.
+//! either the earlier attempt committed or the row was reclaimed. The rows are then read to tell which.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::model::failure::{Failure, FailureClass};
-use forebay_core::model::ids::{MessageId, WorkItemId};
+use forebay_core::model::ids::MessageId;
 use forebay_core::model::pack::FailedHeadPolicy;
 use forebay_core::model::retry::{Backoff, RetryPolicy};
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
+use forebay_delivery::publish::{Answer, StepPermit};
+use forebay_delivery::timeline::StepLanes;
 use forebay_platform::env::{self, Env};
-use forebay_store::{
-    Disposition, Finish, FinishOutcome, LocalLanes, Shortcut, StepClaims, Store, StoreError, SuccessorLease,
-};
+use forebay_store::{Continuation, Disposition, Finish, FinishOutcome, Store, StoreError, SuccessorLease};
 
+use super::leases::LeaseGuard;
 use super::metrics::ExecutorMetrics;
 use super::outcome;
 use super::row::ClaimedRow;
@@ -48,65 +47,95 @@ pub(super) enum RecordResult {
 /// Records the outcomes of one pack's rows.
 pub(super) struct Recorder {
     pub(super) store: Store,
-    pub(super) lanes: Option<Arc<dyn LocalLanes>>,
+    pub(super) lanes: Option<StepLanes>,
     pub(super) env: Env,
     pub(super) retry: RetryPolicy,
     pub(super) metrics: ExecutorMetrics,
 }
 
 impl Recorder {
-    /// Records an outcome, or a failure if the outcome cannot be stored.
+    /// Asks the lanes for permits for the new steps of a suspension.
+    pub(super) async fn permits(
+        &self,
+        item: &ClaimedWorkItem,
+        disposition: &Disposition,
+        answers: &[Answer],
+    ) -> Vec<StepPermit> {
+        match (&self.lanes, disposition) {
+            (Some(lanes), Disposition::Wait { messages, .. }) => {
+                lanes.acquire(&item.tenant, item.id, messages, answers).await
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Records the outcome of a claimed row, or a failure if the outcome cannot be stored.
     ///
     /// The failure counts against the retry budget, since a rerun would produce the same output.
     pub(super) async fn record(
         &self,
         row: &ClaimedRow,
         disposition: Disposition,
+        permits: Vec<StepPermit>,
         successor: Option<SuccessorLease>,
         failed_head: FailedHeadPolicy,
     ) -> RecordResult {
-        if !row.streak.results.is_empty() {
-            match self.send(row, disposition.clone(), row.streak.results.clone(), None).await {
+        let ClaimedRow { item, lease, streak, .. } = row;
+        if !streak.results.is_empty() {
+            let finish = Finish { followers: streak.results.clone(), ..self.finish(item, disposition.clone()) };
+            match self.send(item, Some(lease), finish, Vec::new()).await {
                 // Any item of the streak may be the cause, so record the head alone.
                 RecordResult::Unstorable(_) => {}
                 result => return result,
             }
         }
-        let result = self.send(row, disposition, Vec::new(), successor).await;
+        let result =
+            self.send(item, Some(lease), Finish { successor, ..self.finish(item, disposition) }, permits).await;
         let RecordResult::Unstorable(reason) = &result else { return result };
         let failure = Failure::new(FailureClass::Host, format!("flow output cannot be stored: {reason}"));
         self.metrics.record_failure(failure.class);
-        let retry = &self.retry;
-        let now = self.env.now();
-        let fallback = outcome::failure_disposition(failure, &row.item, failed_head, retry, now);
-        match self.send(row, fallback, Vec::new(), None).await {
+        let fallback = outcome::failure_disposition(failure, item, failed_head, &self.retry, self.env.now());
+        match self.send(item, Some(lease), self.finish(item, fallback), Vec::new()).await {
             RecordResult::Applied { .. } => RecordResult::Replaced,
             result => result,
         }
     }
 
-    /// Sends a finish until the result is definite, the lease expires or [`ATTEMPTS_MAX`] is reached.
+    /// Records the outcome of a run that went on without a claim, together with its `answers`.
+    pub(super) async fn record_answered(
+        &self,
+        item: &ClaimedWorkItem,
+        disposition: Disposition,
+        answers: Vec<Answer>,
+    ) -> RecordResult {
+        let permits = self.permits(item, &disposition, &answers).await;
+        let outcomes = answers.iter().map(|answer| answer.outcome.clone()).collect();
+        let continuation = Some(Continuation { generation: item.generation, outcomes });
+        let result = self.send(item, None, Finish { continuation, ..self.finish(item, disposition) }, permits).await;
+        if matches!(result, RecordResult::Applied { .. }) {
+            answers.into_iter().for_each(Answer::confirm);
+        }
+        result
+    }
+
+    /// Sends a finish until it is applied or refused, the lease expires or [`ATTEMPTS_MAX`] is reached. Without a lease,
+    /// it is repeated only after an unconfirmed commit.
     async fn send(
         &self,
-        row: &ClaimedRow,
-        disposition: Disposition,
-        followers: Vec<(WorkItemId, Disposition)>,
-        successor: Option<SuccessorLease>,
+        item: &ClaimedWorkItem,
+        lease: Option<&LeaseGuard>,
+        mut finish: Finish,
+        mut permits: Vec<StepPermit>,
     ) -> RecordResult {
         let Self { store, env, metrics, .. } = self;
-        let ClaimedRow { item, lease, .. } = row;
-        let mut finish = Finish { followers, successor, ..self.finish(item, disposition) };
-        let mut claims = self.claim_steps(item, &mut finish, &[]).await;
         let mut backoff = Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX);
         let mut maybe_committed = false;
         for _ in 0..ATTEMPTS_MAX {
+            finish.admissions = permits.iter().map(StepPermit::admission).collect();
             let result = store.finish(finish.clone()).await;
-            // The claims are for one attempt. A lane may be paused by the time of the next.
-            finish.shortcut = Shortcut::default();
-            match &result {
-                Err(StoreError::Unknown(_)) => maybe_committed = true,
-                Err(_) | Ok(FinishOutcome::LeaseLost) if maybe_committed => {}
-                result => send_steps(claims.take(), result.as_ref().ok()),
+            maybe_committed |= matches!(result, Err(StoreError::Unknown(_)));
+            if let Some(admitted) = self.admitted(&result, maybe_committed, &permits).await {
+                permits.drain(..).for_each(|permit| permit.send_if_in(&admitted));
             }
             match result {
                 Ok(FinishOutcome::Continued(successor)) => return RecordResult::Continued(successor),
@@ -114,11 +143,13 @@ impl Recorder {
                     return RecordResult::Applied { followers: finish.followers.len() };
                 }
                 Ok(FinishOutcome::Truncated(followers)) => return RecordResult::Applied { followers },
+                Ok(FinishOutcome::LeaseLost) if maybe_committed && lease.is_none() => return RecordResult::Abandoned,
                 Ok(FinishOutcome::LeaseLost) if maybe_committed && already_applied(item, store).await => {
                     tracing::trace!("an unconfirmed commit had recorded the outcome");
                     return RecordResult::Applied { followers: finish.followers.len() };
                 }
-                Ok(FinishOutcome::LeaseLost | FinishOutcome::Overtaken) => return RecordResult::LeaseLost,
+                Ok(FinishOutcome::LeaseLost) => return RecordResult::LeaseLost,
+                Err(_) if !maybe_committed && lease.is_none() => return RecordResult::LeaseLost,
                 Err(StoreError::Unstorable(reason)) => return RecordResult::Unstorable(reason),
                 Err(StoreError::Rejected(reason) | StoreError::InvalidState(reason)) => {
                     tracing::error!(run = %item.id, %reason, "failed to record outcome");
@@ -128,7 +159,7 @@ impl Recorder {
             }
             metrics.finish_retries.increment(1);
             env::sleep(backoff.next_delay()).await;
-            if !lease.is_valid(env.clock.monotonic()) {
+            if lease.is_some_and(|lease| !lease.is_valid(env.clock.monotonic())) {
                 break;
             }
         }
@@ -136,8 +167,28 @@ impl Recorder {
         RecordResult::Abandoned
     }
 
+    /// Returns the steps that are durably admitted after a finish, or `None` if that is not known yet.
+    ///
+    /// After a definite failure there are none. The permits are then given back, because the next attempt may be late.
+    async fn admitted(
+        &self,
+        result: &Result<FinishOutcome, StoreError>,
+        maybe_committed: bool,
+        permits: &[StepPermit],
+    ) -> Option<Vec<MessageId>> {
+        match result {
+            Ok(FinishOutcome::Admitted(admitted)) => Some(admitted.clone()),
+            Ok(FinishOutcome::LeaseLost) if maybe_committed && !permits.is_empty() => {
+                tracing::trace!("an unconfirmed commit may have admitted steps");
+                self.store.admitted_attempts(permits.iter().map(StepPermit::attempt).collect()).await.ok()
+            }
+            Err(_) if maybe_committed => None,
+            Ok(_) | Err(_) => Some(Vec::new()),
+        }
+    }
+
     /// Builds the request that records `disposition` for `item` alone.
-    pub(super) fn finish(&self, item: &ClaimedWorkItem, disposition: Disposition) -> Finish {
+    fn finish(&self, item: &ClaimedWorkItem, disposition: Disposition) -> Finish {
         Finish {
             work_item_id: item.id,
             lease: item.lease,
@@ -145,23 +196,10 @@ impl Recorder {
             disposition,
             followers: Vec::new(),
             successor: None,
-            shortcut: Shortcut::default(),
+            continuation: None,
+            admissions: Vec::new(),
             now: self.env.now(),
         }
-    }
-
-    /// Asks the local lanes to claim the new steps of a suspension, and adds their Publish Admission to `finish`.
-    pub(super) async fn claim_steps(
-        &self,
-        item: &ClaimedWorkItem,
-        finish: &mut Finish,
-        answered: &[MessageId],
-    ) -> Option<Box<dyn StepClaims>> {
-        let Disposition::Wait { messages, .. } = &finish.disposition else { return None };
-        let lanes = self.lanes.as_ref().filter(|_| !messages.is_empty())?;
-        let claims = lanes.claim(&item.tenant, item.id, messages, answered).await?;
-        finish.shortcut.admissions = claims.admissions();
-        Some(claims)
     }
 
     /// Counts the result of a finish, and returns the number of items that it recorded.
@@ -184,15 +222,6 @@ impl Recorder {
         row.streak.results[..followers].iter().for_each(|(_, disposition)| self.metrics.record_outcome(disposition));
         (0..=followers).for_each(|_| self.metrics.progress.record_finish(self.env.clock.monotonic()));
         1 + followers
-    }
-}
-
-/// Sends the steps that a finish has durably admitted, given its definite outcome, and releases the other claims.
-pub(super) fn send_steps(claims: Option<Box<dyn StepClaims>>, outcome: Option<&FinishOutcome>) {
-    match (claims, outcome) {
-        (Some(claims), Some(FinishOutcome::Admitted(admitted))) => claims.send(admitted),
-        (Some(claims), _) => claims.send(&[]),
-        (None, _) => {}
     }
 }
 

@@ -34,15 +34,16 @@ mod input;
 mod journal;
 mod leases;
 mod loader;
+pub mod memory_host;
 mod metrics;
 mod occupancy;
 mod outcome;
 mod reads;
 mod report;
+mod rerun;
 mod residents;
 mod row;
 mod runner;
-pub mod simulation;
 mod slots;
 mod span;
 mod streak;
@@ -70,7 +71,8 @@ pub use metrics::DrainProgress;
 pub use reads::{
     CallOutcome, DestinationTransport, ReadCallError, ReadTransport, ReaderCall, SuspectedCause, read_all,
 };
-pub use report::{FlowTrace, StepResult, TracedStep};
+pub use report::{FlowTrace, StepResult, TracedStep, step_result};
+pub use rerun::{Commit, Ending, PUBLIC_URL, Rerun, RunInput};
 pub use residents::ResidencyOptions;
 pub use row::ClaimTimes;
 pub use slots::{Reservation, rows_in_flight_max};

@@ -8,6 +8,7 @@ use forebay_core::model::failure::{Failure, truncate_message};
 use forebay_core::model::flow::{FlowChanges, TimerKey};
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::JournalUpdate;
+use forebay_core::model::keys::{Occurrences, RunKeys};
 use forebay_core::model::message::{NewAction, NewMessage, TYPE_HEADER, type_header};
 use forebay_core::model::names::{DestinationName, MessageType};
 use forebay_core::model::pack::{Coalescing, FailedHeadPolicy, GenerationNumber, Manifest};
@@ -29,6 +30,7 @@ pub(super) enum ExecutionOutcome {
         note: Option<String>,
         messages: Vec<EmittedMessage>,
         timers: Vec<TimerChange>,
+        keys: OutputKeys,
         /// Steps that it started and did not wait for.
         steps: Vec<NewMessage>,
         record: Box<RunRecord>,
@@ -78,12 +80,15 @@ pub(super) fn disposition(
             let note = Some("the timer was cancelled or replaced".to_owned());
             Disposition::Done { note, ignored: true, messages: Vec::new(), record: RunRecord::empty(), changes: None }
         }
-        ExecutionOutcome::Completed { note, messages, timers, steps, record, mut changes } => {
+        ExecutionOutcome::Completed { note, messages, timers, keys, steps, record, mut changes } => {
             let emitter =
                 Emitter { event, generation: item.generation, id_salt: id_salt(item), output: record.output_digest };
             let mut messages = emitter.messages(messages, now);
+            let mut names = Occurrences::default();
             for timer in timers {
-                let (key, action) = emitter.timer(timer, messages.len(), now);
+                let (TimerChange::Set { name, .. } | TimerChange::Cancel { name }) = &timer;
+                let id = keys.run.id(names.add_parts([name.as_bytes()]), event.received_at);
+                let (key, action) = emitter.timer(timer, id, now);
                 changes.timers.push((key, action.as_ref().map(|action| action.id)));
                 messages.extend(action);
             }
@@ -99,6 +104,31 @@ pub(super) fn disposition(
         ExecutionOutcome::Released => Disposition::Release,
         ExecutionOutcome::LeaseLost => return None,
     })
+}
+
+/// Gives the messages of a run's output their idempotency keys (STP-14).
+#[derive(Debug, Clone, Copy)]
+pub(super) struct OutputKeys {
+    pub(super) run: RunKeys,
+    /// A forward passes on the provider's headers, which can differ when it sends the same webhook again.
+    pub(super) is_forward: bool,
+}
+
+impl OutputKeys {
+    /// Sets the keys that the flow has not set. This must follow [`fan_out`], so that each copy has its own.
+    pub(super) fn assign(self, messages: &mut [NewMessage]) {
+        let mut occurrences = Occurrences::default();
+        let needs_key = |message: &&mut NewMessage| {
+            message.idempotency_key.is_none() && message.action.is_none() && message.step.is_none()
+        };
+        for message in messages.iter_mut().filter(needs_key) {
+            let headers = if self.is_forward { &[][..] } else { &message.headers[..] };
+            let headers = headers.iter().flat_map(|header| [header.name.as_bytes(), &header.value[..]]);
+            let content = [message.destination.as_str().as_bytes(), message.content_type.as_bytes(), &message.body[..]];
+            let key = self.run.key(occurrences.add_parts(content.into_iter().chain(headers)));
+            message.idempotency_key = Some(key.to_string());
+        }
+    }
 }
 
 /// Replaces each message that is addressed to a type with a copy for each of its `subscribers`.
@@ -200,13 +230,13 @@ impl Emitter<'_> {
     }
 
     /// Returns a timer's key and, unless it is cancelled, the message to the pack's own flow that will fire it.
-    fn timer(&self, timer: TimerChange, position: usize, now: Timestamp) -> (TimerKey, Option<NewMessage>) {
+    fn timer(&self, timer: TimerChange, id: MessageId, now: Timestamp) -> (TimerKey, Option<NewMessage>) {
         let (TimerChange::Set { name, .. } | TimerChange::Cancel { name }) = &timer;
         let key = TimerKey::new(self.event, name);
         let pack = &self.event.pack;
         let TimerChange::Set { name, body, due } = timer else { return (key, None) };
         let action = NewMessage {
-            id: self.id(u32::try_from(position).expect("a flow emits a bounded number of messages")),
+            id,
             destination: DestinationName::for_timers(pack),
             body,
             content_type: String::new(),
@@ -225,11 +255,8 @@ impl Emitter<'_> {
 
     /// Returns the id of the message at `position`.
     ///
-    /// Ids are stable across retries, so receivers can deduplicate. A replay is meant to emit again: its ids differ
-    /// from its parent's, but are stable across its own retries.
-    ///
-    /// If the database loses a finish, the flow runs again, perhaps with other state or reads. A different output must
-    /// get other ids, or receivers would drop it as a duplicate (REW-5).
+    /// Ids are stable across retries. Those of a replay differ from its parent's. If the database loses a finish, the
+    /// flow runs again, perhaps with other state or reads, and a different output gets other ids (REW-5).
     fn id(&self, position: u32) -> MessageId {
         let mut digest = Sha256::new()
             .chain_update(self.event.id.as_bytes())
@@ -248,7 +275,7 @@ impl Emitter<'_> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use forebay_core::model::event::Header;
+    use forebay_core::model::header::Header;
     use forebay_core::model::ids::EventId;
     use forebay_core::model::pack::GenerationNumber;
     use forebay_core::model::time::Due;
@@ -302,7 +329,7 @@ mod tests {
     #[test]
     fn action_targets_emitting_pack_and_generation() {
         let event = event(1);
-        let action = emitter(&event, None).timer(timer(), 0, RECEIVED).1.unwrap();
+        let action = emitter(&event, None).timer(timer(), MessageId::from_bytes([0; 16]), RECEIVED).1.unwrap();
         assert_eq!(action.destination.as_str(), "timer:github");
         let NewAction { name, pack, generation } = action.action.clone().unwrap();
         assert_eq!((name.as_str(), pack.as_str(), generation), ("remind", "github", GenerationNumber(5)));

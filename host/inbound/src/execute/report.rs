@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use forebay_api::{self as api, BODY_DISPLAY_BYTES_MAX, Body, Encoding, HeaderValue};
-use forebay_core::model::event::Header;
 use forebay_core::model::failure::{Failure, FailureClass};
-use forebay_core::model::journal::Step;
+use forebay_core::model::header::Header;
+use forebay_core::model::journal::{Step, StepOutcome};
 use forebay_core::model::signal::CALLBACK_SIGNAL;
 use forebay_core::model::step::{Operation, StepErrorKind};
 use forebay_core::model::time::{Due, Timestamp};
@@ -12,6 +12,11 @@ use forebay_wasm::{EmittedMessage, Outcome, RunOutcome, StateChange, TimerChange
 
 /// The status of a step's response, or the kind of its error.
 pub type StepResult = Result<u16, StepErrorKind>;
+
+/// Summarizes the outcome of a step.
+pub fn step_result(outcome: &StepOutcome) -> StepResult {
+    outcome.as_ref().map(|response| response.status).map_err(|error| error.kind)
+}
 
 /// The steps that a flow started, and how it ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,7 +35,8 @@ pub struct FlowTrace {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TracedStep {
     operation: Operation,
-    result: Option<StepResult>,
+    /// `None` if it never finishes.
+    pub result: Option<StepResult>,
     received: Option<Bytes>,
     started_at: Option<Timestamp>,
     finished_at: Option<Timestamp>,
@@ -56,7 +62,7 @@ impl TracedStep {
 
 impl From<Step> for TracedStep {
     fn from(Step { operation, finished, .. }: Step) -> Self {
-        let result = finished.map(|(outcome, _)| outcome.map(|response| response.status).map_err(|error| error.kind));
+        let result = finished.map(|(outcome, _)| step_result(&outcome));
         Self::new(operation, result)
     }
 }

@@ -1,14 +1,11 @@
 //! The runs that stay in memory while they wait for steps (STP-11).
 //!
 //! This is a cache. In the store such a run is `waiting` like any other, so it can be evicted at any time, and is then
-//! replayed. The policy aims at as little replay as possible:
+//! replayed. One rule decides what stays within the budget: the run that is cheapest to replay gives way, if its tenant
+//! holds more than the newcomer's would, or if it is of the same tenant and costs less than half as much.
 //!
-//! - A short run that may wait for long is never offered to it. See `Execution::is_worth_keeping`.
-//! - When more runs take turns than fit, evicting the least recently used would replay all of them at every step. Those
-//!   that are resident therefore stay.
-//! - A run displaces one that has less than half as many steps. Replays thus get rarer as they get longer.
-//! - The tenant that holds the most gives way to those that hold less.
-//! - While a tenant's resident runs make quick progress, its other runs wait for their places instead of starting without.
+//! The factor keeps runs of a similar cost from evicting each other at every step, as they would in an LRU cache, and
+//! makes replays rarer as they get longer. `Execution::replay_cost` is the cost.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
@@ -16,12 +13,11 @@ use std::time::Duration;
 
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::TenantName;
+use forebay_delivery::publish::Answer;
 use forebay_platform::env::{self, Env};
-use forebay_store::{HeldOutcome, ResidentRuns};
 use metrics::{Gauge, Unit, describe_gauge, gauge};
 use parking_lot::Mutex;
-use tokio::sync::{Notify, OwnedMutexGuard};
-use tokio::time::timeout;
+use tokio::sync::OwnedMutexGuard;
 
 /// A run counts as at least this large, which bounds the number of instances.
 const RUN_BYTES_MIN: u64 = 256 * 1_024;
@@ -30,12 +26,6 @@ const RUNS_MAX: u64 = 4_096;
 /// A run that has waited this long is evicted.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
-/// Runs wait for a place only if a resident run of their tenant has advanced within this time.
-const PROGRESS_GAP_MAX: Duration = Duration::from_millis(250);
-/// A run waits for a place for at most this long.
-const PLACE_WAIT_MAX: Duration = Duration::from_secs(1);
-/// After such a wait was in vain, the tenant's runs do not wait for this long.
-const PLACE_WAIT_PAUSE: Duration = Duration::from_secs(10);
 /// [`ResidencyOptions::replay_percent`] applies in full up to this many steps.
 const CHECKED_STEPS: u32 = 32;
 
@@ -69,7 +59,7 @@ impl ResidencyOptions {
     }
 }
 
-/// Starts a task that takes a resident run's [outcomes](Resident::take_outcomes).
+/// Starts a task that takes a resident run's [answers](Resident::take_answers).
 pub(super) type Continue<R> = Arc<dyn Fn(Arc<Resident<R>>) + Send + Sync>;
 
 /// The resident runs of a host, each of which is an `R`.
@@ -77,7 +67,6 @@ pub(super) struct Cache<R> {
     options: ResidencyOptions,
     env: Env,
     state: Mutex<State<R>>,
-    place_freed: Notify,
     runs: Gauge,
     bytes: Gauge,
 }
@@ -101,19 +90,13 @@ struct Entry<R> {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RunSize {
     pub(super) bytes: u64,
-    pub(super) steps: u32,
+    pub(super) cost: u32,
 }
 
 #[derive(Default)]
 struct Holding {
-    /// Includes reserved places.
     bytes: u64,
-    by_steps: BTreeSet<(u32, WorkItemId)>,
-    /// Makes the tenant's runs take their places in the order in which they asked.
-    turn: Arc<tokio::sync::Mutex<()>>,
-    /// Runs may wait for a place during this range of monotonic time.
-    waits_from: Duration,
-    waits_until: Duration,
+    by_cost: BTreeSet<(u32, WorkItemId)>,
 }
 
 /// The entry of one run.
@@ -122,7 +105,8 @@ pub(super) struct Resident<R> {
     tenant: TenantName,
     cache: Weak<Cache<R>>,
     run: Arc<tokio::sync::Mutex<Option<R>>>,
-    outcomes: Mutex<Vec<HeldOutcome>>,
+    /// `None` while the run accepts no answers.
+    answers: Mutex<Option<Vec<Answer>>>,
     continue_run: Continue<R>,
 }
 
@@ -132,49 +116,27 @@ pub(super) struct ResidentGuard<R> {
     pub(super) run: OwnedMutexGuard<Option<R>>,
 }
 
-/// Memory that is reserved for a run in case it suspends. Released on drop.
-pub(super) struct Place<R> {
-    cache: Arc<Cache<R>>,
-    tenant: TenantName,
-    bytes: u64,
-}
-
 impl<R: Send + 'static> Cache<R> {
     pub(super) fn new(options: ResidencyOptions, env: Env) -> Arc<Self> {
         let state = State { entries: HashMap::new(), holdings: HashMap::new(), bytes: 0, is_sweeping: false };
         let runs = gauge!("forebay_resident_runs");
         let bytes = gauge!("forebay_resident_bytes");
-        Arc::new(Self { options, env, state: Mutex::new(state), place_freed: Notify::new(), runs, bytes })
+        Arc::new(Self { options, env, state: Mutex::new(state), runs, bytes })
     }
 
     pub(super) fn get(&self, id: WorkItemId) -> Option<Arc<Resident<R>>> {
         self.state.lock().entries.get(&id).map(|entry| Arc::clone(&entry.resident))
     }
 
-    /// Reserves a place for a guest that is about to start, and waits for one if that is likely to be brief.
-    pub(super) async fn reserve(self: &Arc<Self>, tenant: &TenantName, bytes: u64) -> Option<Place<R>> {
-        let bytes = bytes.max(self.options.run_bytes_min());
-        let give_up_at = self.env.clock.monotonic() + PLACE_WAIT_MAX;
-        let turn = self.state.lock().holdings.get(tenant).map(|holding| Arc::clone(&holding.turn)).unwrap_or_default();
-        let _turn = turn.lock().await;
-        loop {
-            let freed = self.place_freed.notified();
-            let now = self.env.clock.monotonic();
-            let mut evicted = Vec::new();
-            let until = {
-                let mut state = self.state.lock();
-                if state.try_take(tenant, RunSize { bytes, steps: 0 }, self.options.entry_bytes_max(), &mut evicted) {
-                    return Some(Place { cache: Arc::clone(self), tenant: tenant.clone(), bytes });
-                }
-                let holding = state.holdings.get_mut(tenant)?;
-                if now >= give_up_at {
-                    holding.waits_from = now + PLACE_WAIT_PAUSE;
-                }
-                (holding.waits_from..holding.waits_until).contains(&now).then_some(holding.waits_until)?
-            };
-            drop(evicted);
-            // Either way, the state decides what happens next.
-            let _ = timeout(until.min(give_up_at) - now, freed).await;
+    /// Lets a run go on with `answer` in the background, or drops it.
+    pub(super) fn offer(&self, answer: Answer) {
+        let Some(resident) = self.get(answer.run) else { return };
+        let is_first = resident.answers.lock().as_mut().is_some_and(|answers| {
+            answers.push(answer);
+            answers.len() == 1
+        });
+        if is_first {
+            (resident.continue_run)(Arc::clone(&resident));
         }
     }
 
@@ -188,16 +150,12 @@ impl<R: Send + 'static> Cache<R> {
         let run = Arc::new(tokio::sync::Mutex::new(None));
         let guard = Arc::clone(&run).try_lock_owned().expect("the lock is new");
         let resident =
-            Resident { id, tenant, cache: Arc::downgrade(self), run, outcomes: Mutex::default(), continue_run };
+            Resident { id, tenant, cache: Arc::downgrade(self), run, answers: Mutex::default(), continue_run };
         ResidentGuard { resident: Arc::new(resident), run: guard }
     }
 
     /// Accounts for a run that is suspending. Returns `false` if it must be evicted instead.
-    pub(super) fn keep(self: &Arc<Self>, guard: &ResidentGuard<R>, size: RunSize, mut place: Option<Place<R>>) -> bool {
-        if self.checks_replay(size.steps) {
-            tracing::trace!("a run is evicted to check its replay");
-            return false;
-        }
+    pub(super) fn keep(self: &Arc<Self>, guard: &ResidentGuard<R>, size: RunSize) -> bool {
         let size = RunSize { bytes: size.bytes.max(self.options.run_bytes_min()), ..size };
         let resident = &guard.resident;
         let mut evicted = Vec::new();
@@ -206,30 +164,21 @@ impl<R: Send + 'static> Cache<R> {
         if state.entries.get(&resident.id).is_some_and(|entry| !Arc::ptr_eq(&entry.resident, resident)) {
             return false;
         }
-        state.release(&resident.tenant, place.as_mut().map_or(0, |place| std::mem::take(&mut place.bytes)));
-        let has_advanced = state.remove(resident);
-        let bytes_max =
-            if has_advanced || place.is_some() { self.options.bytes_max } else { self.options.entry_bytes_max() };
-        let is_kept = state.try_take(&resident.tenant, size, bytes_max, &mut evicted);
+        let bytes_max = if state.remove(resident) { self.options.bytes_max } else { self.options.entry_bytes_max() };
+        let is_kept = state.make_room(&resident.tenant, size, bytes_max, &mut evicted);
         if is_kept {
-            let holding = state.holdings.entry(resident.tenant.clone()).or_default();
-            let now = self.env.clock.monotonic();
-            holding.by_steps.insert((size.steps, resident.id));
-            if has_advanced {
-                holding.waits_until = now + PROGRESS_GAP_MAX;
-            }
-            let entry = Entry { resident: Arc::clone(resident), size, since: now };
-            state.entries.insert(resident.id, entry);
+            state.insert(Entry { resident: Arc::clone(resident), size, since: self.env.clock.monotonic() });
+            resident.answers.lock().get_or_insert_default();
             if !std::mem::replace(&mut state.is_sweeping, true) {
                 env::spawn("resident sweep", Self::sweep(Arc::downgrade(self)));
             }
         }
-        self.conclude_change(&mut state, &resident.tenant);
+        self.report(&state);
         is_kept
     }
 
     /// Decides at random whether to evict a run. The chance falls with its length, so that the cost stays linear.
-    fn checks_replay(&self, steps: u32) -> bool {
+    pub(super) fn checks_replay(&self, steps: u32) -> bool {
         let percent = u64::from(self.options.replay_percent);
         percent > 0 && {
             let [a, b, c, d, ..] = self.env.id_entropy();
@@ -268,57 +217,46 @@ impl<R: Send + 'static> Cache<R> {
 }
 
 impl<R> Cache<R> {
-    fn conclude_change(&self, state: &mut State<R>, tenant: &TenantName) {
-        state.forget_if_empty(tenant);
+    fn report(&self, state: &State<R>) {
         self.runs.set(state.entries.len() as f64);
         self.bytes.set(state.bytes as f64);
     }
 }
 
-impl<R: Send + 'static> ResidentRuns for Cache<R> {
-    fn offer(&self, outcome: HeldOutcome) {
-        let Some(resident) = self.get(outcome.work_item) else { return };
-        let is_first = {
-            let mut outcomes = resident.outcomes.lock();
-            outcomes.push(outcome);
-            outcomes.len() == 1
-        };
-        if is_first {
-            (resident.continue_run)(Arc::clone(&resident));
-        }
-    }
-}
-
 impl<R> State<R> {
-    /// Adds to a tenant's holding, after evicting the runs that must give way. The caller drops those outside the lock.
-    fn try_take(&mut self, tenant: &TenantName, size: RunSize, bytes_max: u64, evicted: &mut Vec<R>) -> bool {
+    /// Evicts the runs that must give way to a run of `tenant`, which the caller drops outside the lock. Returns `false`
+    /// if it still does not fit.
+    fn make_room(&mut self, tenant: &TenantName, size: RunSize, bytes_max: u64, evicted: &mut Vec<R>) -> bool {
         while self.bytes + size.bytes > bytes_max {
             let victim = (size.bytes <= bytes_max).then(|| self.take_victim(tenant, size)).flatten();
             let Some((resident, run)) = victim else { return false };
             self.remove(&resident);
-            if resident.tenant != *tenant {
-                self.forget_if_empty(&resident.tenant);
-            }
             evicted.push(run);
         }
-        self.bytes += size.bytes;
-        self.holdings.entry(tenant.clone()).or_default().bytes += size.bytes;
         true
     }
 
-    /// Takes the shortest run that is not executing, and that must give way to a run of `tenant`.
+    /// Takes the cheapest run that is not executing, and that must give way to a run of `tenant`.
     fn take_victim(&self, tenant: &TenantName, size: RunSize) -> Option<(Arc<Resident<R>>, R)> {
         let own = self.holdings.get(tenant);
         let wanted = own.map_or(0, |holding| holding.bytes) + size.bytes;
         let largest = self.holdings.values().max_by_key(|holding| holding.bytes);
-        // A long run does not take from a tenant that would be entitled to take the memory back.
+        // A costly run does not take from a tenant that would be entitled to take the memory back.
         [largest.filter(|holding| holding.bytes >= wanted), own].into_iter().flatten().find_map(|holding| {
-            let gives_way = |(steps, _): &&(u32, WorkItemId)| holding.bytes > wanted || *steps < size.steps / 2;
-            holding.by_steps.iter().take_while(gives_way).find_map(|(_, id)| {
+            let gives_way = |(cost, _): &&(u32, WorkItemId)| holding.bytes > wanted || *cost < size.cost / 2;
+            holding.by_cost.iter().take_while(gives_way).find_map(|(_, id)| {
                 let resident = &self.entries[id].resident;
                 Some((Arc::clone(resident), resident.run.try_lock().ok()?.take()?))
             })
         })
+    }
+
+    fn insert(&mut self, entry: Entry<R>) {
+        let holding = self.holdings.entry(entry.resident.tenant.clone()).or_default();
+        holding.bytes += entry.size.bytes;
+        holding.by_cost.insert((entry.size.cost, entry.resident.id));
+        self.bytes += entry.size.bytes;
+        self.entries.insert(entry.resident.id, entry);
     }
 
     /// Removes the entry of `resident`, and returns whether it had one.
@@ -326,24 +264,14 @@ impl<R> State<R> {
         let entry = self.entries.get(&resident.id).filter(|entry| Arc::ptr_eq(&entry.resident, resident));
         let Some(size) = entry.map(|entry| entry.size) else { return false };
         self.entries.remove(&resident.id);
-        self.release(&resident.tenant, size.bytes);
-        if let Some(holding) = self.holdings.get_mut(&resident.tenant) {
-            holding.by_steps.remove(&(size.steps, resident.id));
+        self.bytes -= size.bytes;
+        let holding = self.holdings.get_mut(&resident.tenant).expect("a tenant with an entry has a holding");
+        holding.bytes -= size.bytes;
+        holding.by_cost.remove(&(size.cost, resident.id));
+        if holding.by_cost.is_empty() {
+            self.holdings.remove(&resident.tenant);
         }
         true
-    }
-
-    fn release(&mut self, tenant: &TenantName, bytes: u64) {
-        self.bytes -= bytes;
-        if let Some(holding) = self.holdings.get_mut(tenant) {
-            holding.bytes -= bytes;
-        }
-    }
-
-    fn forget_if_empty(&mut self, tenant: &TenantName) {
-        if self.holdings.get(tenant).is_some_and(|holding| holding.bytes == 0) {
-            self.holdings.remove(tenant);
-        }
     }
 }
 
@@ -354,9 +282,14 @@ impl<R> Resident<R> {
         ResidentGuard { resident: Arc::clone(self), run }
     }
 
-    /// Takes the outcomes that have been offered.
-    pub(super) fn take_outcomes(&self) -> Vec<HeldOutcome> {
-        std::mem::take(&mut self.outcomes.lock())
+    /// Takes the answers that have been offered.
+    pub(super) fn take_answers(&self) -> Vec<Answer> {
+        self.answers.lock().as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
+    /// Leaves all answers to the publisher until the run is [kept](Cache::keep) again.
+    pub(super) fn refuse_answers(&self) {
+        *self.answers.lock() = None;
     }
 }
 
@@ -364,24 +297,8 @@ impl<R> Drop for ResidentGuard<R> {
     fn drop(&mut self) {
         let Some(cache) = self.run.is_none().then(|| self.resident.cache.upgrade()).flatten() else { return };
         let mut state = cache.state.lock();
-        let tenant = &self.resident.tenant;
         if state.remove(&self.resident) {
-            if let Some(holding) = state.holdings.get_mut(tenant) {
-                holding.waits_until = cache.env.clock.monotonic() + PROGRESS_GAP_MAX;
-            }
-            cache.conclude_change(&mut state, tenant);
-            cache.place_freed.notify_one();
-        }
-    }
-}
-
-impl<R> Drop for Place<R> {
-    fn drop(&mut self) {
-        if self.bytes > 0 {
-            let mut state = self.cache.state.lock();
-            state.release(&self.tenant, self.bytes);
-            self.cache.conclude_change(&mut state, &self.tenant);
-            self.cache.place_freed.notify_one();
+            cache.report(&state);
         }
     }
 }

@@ -13,8 +13,9 @@ use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_platform::trace::Span;
 use forebay_store::Disposition;
 use forebay_tenants::Settings;
-use forebay_wasm::{Deadline, LogBuffer, RandomSeed};
+use forebay_wasm::{Deadline, LogBuffer, RandomSeed, RunOutcome};
 use futures_util::FutureExt;
+use futures_util::future::OptionFuture;
 use tokio_util::sync::CancellationToken;
 
 use super::durable::{Execution, HostContext, Start, final_input, seen_input};
@@ -22,6 +23,7 @@ use super::flow::Flow;
 use super::input::Input;
 use super::journal::StoredJournal;
 use super::leases::LeaseGuard;
+use super::loader::query_with_retry;
 use super::metrics::{ExecutorMetrics, StageTimes};
 use super::occupancy::{Occupancy, OccupiedSlot};
 use super::outcome::{self, ExecutionOutcome, RouteLanePolicy};
@@ -30,7 +32,7 @@ use super::row::ClaimedRow;
 use super::{ExecutorDeps, span};
 
 type LoadedFlow = (Arc<dyn Flow>, RouteLanePolicy);
-/// An outcome, and the execution if it suspends.
+/// An outcome, and the execution unless it was interrupted.
 type Concluded = (ExecutionOutcome, Option<Execution>);
 
 /// Extra time for a flow to report its own timeout, which is more informative than the executor's.
@@ -43,6 +45,14 @@ pub(super) struct FlowRunner {
     pub(super) metrics: ExecutorMetrics,
     /// Aborts all executions, which then release their rows.
     pub(super) release: CancellationToken,
+}
+
+/// What allows this host to execute a run, and to commit the result.
+pub(super) enum Warrant<'a> {
+    /// A lease on the run or on the head of its streak. The run waits for a slot.
+    Claim(&'a ClaimedRow),
+    /// The responses to its steps, which only this host can record, and a slot that was free.
+    Answers(OccupiedSlot),
 }
 
 /// Where an execution begins.
@@ -59,26 +69,27 @@ pub(super) struct Executed {
     pub(super) policy: RouteLanePolicy,
     pub(super) times: StageTimes,
     pub(super) span: Span,
-    /// Set if the run suspends.
+    /// The guest, unless it was interrupted or did not start.
     pub(super) execution: Option<Execution>,
 }
 
 impl FlowRunner {
-    /// Executes `item`, which is the claimed row or one of its followers. Returns `None` if the row's lease was lost.
+    /// Executes `item`. This is the only way to start or resume a run. Returns `None` if the warrant's lease was lost.
     pub(super) async fn execute(
         &self,
-        row: &ClaimedRow,
+        warrant: Warrant<'_>,
         item: &ClaimedWorkItem,
         input: &mut Input,
         entry: Entry,
     ) -> Option<Executed> {
+        let row = if let Warrant::Claim(row) = warrant { Some(row) } else { None };
         let queued_at = input.action.as_ref().map_or(input.event.received_at, |action| action.due_at);
-        let mut times = StageTimes {
-            queued: row.claim.sent_at.since(queued_at),
-            claim: row.claim.completed.saturating_sub(row.claim.sent),
-            load: self.monotonic().saturating_sub(row.claim.completed),
+        let mut times = row.map_or_else(StageTimes::default, |ClaimedRow { claim, .. }| StageTimes {
+            queued: claim.sent_at.since(queued_at),
+            claim: claim.completed.saturating_sub(claim.sent),
+            load: self.monotonic().saturating_sub(claim.completed),
             ..StageTimes::default()
-        };
+        });
         let mut span = span::start(item, &input.event, &times);
         let mut log = LogBuffer::default();
         let ((outcome, execution), policy) = match self.flow_for(item, &input.event) {
@@ -90,8 +101,8 @@ impl FlowRunner {
                     Entry::Start(_) => LogBuffer::new(flow.manifest()),
                     Entry::Resident(execution) => execution.log.clone(),
                 };
-                let flow_run = self.run_flow(&flow, item, input, entry, &log, &mut times);
-                (self.isolate(item, &row.lease, flow_run).await, policy)
+                let flow_run = self.run_flow(&flow, item, input, (warrant, entry), &log, &mut times);
+                (self.isolate(item, row.map(|row| &row.lease), flow_run).await, policy)
             }
         };
         let mut disposition = self.disposition(outcome, item, &input.event, policy).await?;
@@ -109,7 +120,7 @@ impl FlowRunner {
     }
 
     /// Turns an outcome into what the store records. Returns `None` if the lease was lost.
-    pub(super) async fn disposition(
+    async fn disposition(
         &self,
         outcome: ExecutionOutcome,
         item: &ClaimedWorkItem,
@@ -118,6 +129,7 @@ impl FlowRunner {
     ) -> Option<Disposition> {
         let retry = &self.deps.options.retry;
         let now = self.deps.env.now();
+        let keys = if let ExecutionOutcome::Completed { keys, .. } = &outcome { Some(*keys) } else { None };
         let mut disposition = outcome::disposition(outcome, item, event, policy.failed_head, retry, now)?;
         if let (Disposition::Done { messages, .. }, Some(resources)) = (&mut disposition, &self.deps.resources)
             && messages.iter().any(|message| message.destination.message_type().is_some())
@@ -128,11 +140,14 @@ impl FlowRunner {
                 Err(_) => disposition = Disposition::Release,
             }
         }
+        if let (Disposition::Done { messages, .. }, Some(keys)) = (&mut disposition, keys) {
+            keys.assign(messages);
+        }
         Some(disposition)
     }
 
     /// Returns what this host contributes to new steps at this moment.
-    pub(super) fn host(&self) -> HostContext<'_> {
+    fn host(&self) -> HostContext<'_> {
         let ExecutorDeps { env, options, transport, .. } = &*self.deps;
         let public_url = options.public_url.as_deref();
         HostContext { now: env.now(), public_url, entropy: &*env.entropy, transport: &**transport }
@@ -173,12 +188,12 @@ impl FlowRunner {
     async fn isolate(
         &self,
         item: &ClaimedWorkItem,
-        lease: &LeaseGuard,
+        lease: Option<&LeaseGuard>,
         flow_run: impl Future<Output = Result<Concluded, Failure>>,
     ) -> Concluded {
         let result = tokio::select! {
             biased;
-            () = lease.lost() => return (ExecutionOutcome::LeaseLost, None),
+            Some(()) = OptionFuture::from(lease.map(LeaseGuard::lost)) => return (ExecutionOutcome::LeaseLost, None),
             () = self.release.cancelled() => return (ExecutionOutcome::Released, None),
             result = AssertUnwindSafe(flow_run).catch_unwind() => result,
         };
@@ -203,17 +218,19 @@ impl FlowRunner {
         flow: &Arc<dyn Flow>,
         item: &ClaimedWorkItem,
         input: &mut Input,
-        entry: Entry,
+        (warrant, entry): (Warrant<'_>, Entry),
         log: &LogBuffer,
         times: &mut StageTimes,
     ) -> Result<Concluded, Failure> {
         let wait_start = self.monotonic();
-        let slot = self.occupy(item).await;
+        let (slot, has_claim) = match warrant {
+            Warrant::Claim(_) => (self.occupy(item).await, true),
+            Warrant::Answers(slot) => (slot, false),
+        };
         times.load += self.monotonic().saturating_sub(wait_start);
         let mut execution = match entry {
             Entry::Start(ticket) => {
-                let seed =
-                    RandomSeed::derive(self.deps.service.repository.random_key(), &input.event, input.action.as_ref());
+                let seed = self.seed(item, input).await?;
                 let settings = self.settings(&input.event)?;
                 let start = Start::new(item, input, Arc::clone(flow), seed, settings, self.deps.env.now())?;
                 self.start(&slot, start.with_log(log.clone()), item, input, ticket, times).await?
@@ -224,6 +241,10 @@ impl FlowRunner {
         let journal = StoredJournal::new(self.deps.service.repository.clone(), item.id);
         execution.advance(&slot, &journal).await;
         times.run += self.monotonic().saturating_sub(run_start);
+        // A retry reads the stored outcome.
+        if !has_claim && matches!(execution.run().outcome(), Some(Ok(RunOutcome::RetryStep { .. }))) {
+            return Ok((ExecutionOutcome::Released, Some(execution)));
+        }
         // A refusal is final, and this host may not have seen a new binding yet.
         if let Some(resources) = &self.deps.resources
             && execution.has_unresolved_url(&input.event, self.host())
@@ -231,9 +252,10 @@ impl FlowRunner {
         {
             return Ok((ExecutionOutcome::Released, None));
         }
-        let outcome = execution.conclude(item, &input.event, &journal, self.host()).await?;
-        let is_suspended = matches!(outcome, ExecutionOutcome::Suspended { .. });
-        Ok((outcome, is_suspended.then_some(execution)))
+        match execution.conclude(item, &input.event, &journal, self.host()).await {
+            Err(failure) if failure.class == FailureClass::NotRun => Err(failure),
+            outcome => Ok((outcome.unwrap_or_else(ExecutionOutcome::Failed), Some(execution))),
+        }
     }
 
     /// Runs `prepare`, its reads and the first segment of `run` under a single deadline.
@@ -273,6 +295,15 @@ impl FlowRunner {
         deadline.timeout(DEADLINE_GRACE, execution).await.unwrap_or_else(|| {
             Err(Failure::new(FailureClass::Deadline, format!("flow exceeded its deadline of {} ms", limit.as_millis())))
         })
+    }
+
+    async fn seed(&self, item: &ClaimedWorkItem, input: &Input) -> Result<RandomSeed, Failure> {
+        let store = &self.deps.service.repository;
+        let mut seed = RandomSeed::derive(store.random_key(), &input.event, input.action.as_ref());
+        if item.replay {
+            seed.redraws = Box::pin(query_with_retry(|| store.redraws(item.id))).await?;
+        }
+        Ok(seed)
     }
 
     fn settings(&self, event: &Event) -> Result<Option<Arc<Settings>>, Failure> {

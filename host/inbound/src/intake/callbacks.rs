@@ -5,16 +5,11 @@
 //!   take turns at a few read connections, and a flood of them delays only other callbacks.
 //! - The token is a credential. It is in no Event, log, span or metric.
 
-use forebay_core::model::event::Header;
-use forebay_core::model::message::fold_header;
-use forebay_core::model::message::limits::HEADERS_MAX;
-use forebay_core::model::query::is_credential_name;
 use forebay_core::model::signal::CallbackToken;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::work_item::WorkState;
 use forebay_platform::listener::Connection;
 use forebay_store::{Callback, Store};
-use http::HeaderMap;
 use tokio::sync::Semaphore;
 
 use super::recipient::Recipient;
@@ -24,19 +19,6 @@ use super::routes::RouteTable;
 /// Maximum number of tokens that are being looked up.
 const LOOKUPS_MAX: usize = 2;
 
-/// Headers that describe the connection or are stored separately.
-const TRANSPORT_HEADERS: [&str; 10] = [
-    "connection",
-    "content-length",
-    "content-type",
-    "expect",
-    "host",
-    "keep-alive",
-    "te",
-    "trailer",
-    "transfer-encoding",
-    "upgrade",
-];
 /// Looks up the tokens of callback URLs.
 pub(super) struct Callbacks {
     store: Store,
@@ -97,18 +79,4 @@ impl Callbacks {
         let stored = self.store.generation(pack, *generation).await.ok()??;
         Some(forebay_wasm::parse_manifest(&stored.manifest).ok()?.limits.response_bytes)
     }
-}
-
-/// Returns the headers that the flow receives. A proxy may have copied the URL into one of them.
-pub(super) fn retained_headers(headers: &HeaderMap, token: &CallbackToken) -> Vec<Header> {
-    let token = token.to_string();
-    let retained = headers.iter().filter(|(name, value)| {
-        let name = fold_header(name.as_str());
-        !TRANSPORT_HEADERS.contains(&&*name)
-            && !is_credential_name(&name)
-            && !name.contains("forebay-")
-            && !String::from_utf8_lossy(value.as_bytes()).contains(&token)
-    });
-    let retained = retained.take(HEADERS_MAX);
-    retained.map(|(name, value)| Header { name: name.to_string(), value: value.as_bytes().to_vec().into() }).collect()
 }

@@ -6,17 +6,36 @@
 use bytes::Bytes;
 use forebay_core::model::anomaly::{Anomalies, Anomaly};
 use forebay_core::model::event::{API_KEY_PREFIX, CONNECTION_KEY_PREFIX, CONTENT_TYPE_BYTES_MAX};
+use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
+use forebay_core::model::message::fold_header;
+use forebay_core::model::message::limits::HEADERS_MAX;
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::{Coalescing, GenerationNumber, Ordering, ReusedKey};
+use forebay_core::model::query::is_credential_name;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::signal::{CallbackToken, SignalAddress};
 use forebay_platform::env::Env;
 use forebay_store::{NewEvent, Webhook, WebhookKind};
+use http::HeaderMap;
 use http::request::Parts;
 use sha2::{Digest, Sha256};
 
-use super::{callbacks, query, validate};
+use super::{query, validate};
+
+/// Headers that describe the connection or are stored separately.
+const TRANSPORT_HEADERS: [&str; 10] = [
+    "connection",
+    "content-length",
+    "content-type",
+    "expect",
+    "host",
+    "keep-alive",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+];
 
 /// The pack that receives an Event, in one tenant.
 #[derive(Debug, Clone)]
@@ -65,7 +84,7 @@ impl Recipient {
         let mut content_type = validate::content_type(&request.headers);
         content_type.truncate(content_type.floor_char_boundary(CONTENT_TYPE_BYTES_MAX));
         let query = query::of_callback(request.uri.query().unwrap_or_default(), token);
-        let mut headers = callbacks::retained_headers(&request.headers, token);
+        let mut headers = callback_headers(&request.headers, token);
         headers.extend(query.header);
         let dedup_key = address.key.clone();
         let mut webhook = Webhook { content_type, headers, ..self.signal_with_key(address, dedup_key, body, env) };
@@ -130,4 +149,20 @@ impl Recipient {
             events: vec![event],
         }
     }
+}
+
+/// Returns the headers that a flow receives of a request to its callback URL.
+///
+/// A proxy may have copied the URL into one of them.
+fn callback_headers(headers: &HeaderMap, token: &CallbackToken) -> Vec<Header> {
+    let token = token.to_string();
+    let retained = headers.iter().filter(|(name, value)| {
+        let name = fold_header(name.as_str());
+        !TRANSPORT_HEADERS.contains(&&*name)
+            && !is_credential_name(&name)
+            && !name.contains("forebay-")
+            && !String::from_utf8_lossy(value.as_bytes()).contains(&token)
+    });
+    let retained = retained.take(HEADERS_MAX);
+    retained.map(|(name, value)| Header { name: name.to_string(), value: value.as_bytes().to_vec().into() }).collect()
 }

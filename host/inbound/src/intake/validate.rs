@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use forebay_core::model::anomaly::{Anomalies, Anomaly};
-use forebay_core::model::event::{CONTENT_TYPE_BYTES_MAX, Header};
+use forebay_core::model::event::CONTENT_TYPE_BYTES_MAX;
+use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::{AccountRule, AppRoute, KeyRule, Route};
@@ -22,15 +23,13 @@ use http::{HeaderMap, HeaderName, Method};
 use serde::de::IgnoredAny;
 use sha2::{Digest, Sha256};
 
-use super::handshake;
 use super::keys::Extent;
 use super::pointer::strip_bom;
-use super::response::HandshakeReply;
-use super::response::Rejection;
+use super::response::{HandshakeReply, Rejection};
 use super::routes::RouteEntry;
 use super::split::{COMPANION_BYTES_MAX, COMPANION_HEADER, Part, Split, split};
 use super::verify::{SignedDigest, SignedRequest, passes_max, signed_digest, verify};
-use super::{form, keys, query};
+use super::{form, handshake, keys, query};
 
 /// What the IDs and digests of one event of a batch count as, in bytes to hash.
 const EVENT_WORK_BYTES: usize = 64;

@@ -4,13 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use forebay_core::compat::ExecutionMode;
-use forebay_core::model::event::Header;
+use forebay_core::model::header::Header;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::Ordering;
 
 use crate::engine::{Connection, Query, ReadBatch, ReadHandle, ReadResults, columns, query};
-use crate::work::projection::lane_key;
-use crate::work::projection::projection;
+use crate::work::projection::{lane_key, projection};
 use crate::work::supersede::coalesces;
 use crate::{NewEvent, Webhook, WebhookKind};
 

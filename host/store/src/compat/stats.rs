@@ -9,10 +9,9 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 
 use super::guard::{self, SchemaStage};
-use crate::ExactStats;
 use crate::engine::errors::is_missing_object;
 use crate::engine::{Connection, Query, Row, columns, query};
-use crate::query::live::Precision;
+use crate::query::stats::{ExactStats, Precision};
 
 /// Runs the WorkItem statistics query `counts`, and corrects its result in the same snapshot.
 pub(crate) async fn read(

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use data_encoding::BASE64;
 use forebay_api::{ClaimedEvent, LegacyContent, LegacyEvent};
 use forebay_core::compat::LegacyStatus;
-use forebay_core::model::event::Header;
+use forebay_core::model::header::Header;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;

@@ -10,7 +10,8 @@ use forebay_core::model::queue::QueueClass;
 use forebay_core::model::step::StepKind;
 use forebay_core::model::work_item::{WorkState, WorkType};
 
-use super::row::{Column, corrupt};
+use super::errors::corrupt;
+use super::row::Column;
 use super::values::{Kind, Nullable, Value};
 
 /// An enum that is stored as an integer.

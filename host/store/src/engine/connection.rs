@@ -64,10 +64,6 @@ impl<'c> Connection<'c> {
         Self::new(Target::Inline(connection))
     }
 
-    pub(super) fn server(session: &'c mut Session) -> Self {
-        Self::new(Target::Server(session))
-    }
-
     fn new(target: Target<'c>) -> Self {
         Self {
             target,
@@ -79,6 +75,13 @@ impl<'c> Connection<'c> {
             #[cfg(test)]
             sent: Vec::new(),
         }
+    }
+}
+
+impl Session {
+    /// Returns a connection that sends its statements through this session.
+    pub(crate) fn connection(&mut self) -> Connection<'_> {
+        Connection::new(Target::Server(self))
     }
 }
 
@@ -101,7 +104,7 @@ impl Connection<'_> {
         match &mut self.target {
             Target::Sqlite(connection, is_busy) => Connection::new(Target::Sqlite(connection, is_busy.as_deref_mut())),
             Target::Inline(connection) => Connection::inline(connection),
-            Target::Server(session) => Connection::server(session),
+            Target::Server(session) => session.connection(),
         }
     }
 

@@ -206,6 +206,18 @@ impl DatabaseError for Classified {
     }
 }
 
+/// A stored value that Forebay never writes, which indicates corruption or a manual edit.
+#[derive(Debug, thiserror::Error)]
+#[error("stored {kind} is malformed: {found}")]
+struct CorruptValue {
+    kind: &'static str,
+    found: String,
+}
+
+pub(crate) fn corrupt(kind: &'static str, found: impl ToString) -> sqlx::Error {
+    sqlx::Error::Decode(Box::new(CorruptValue { kind, found: found.to_string() }))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

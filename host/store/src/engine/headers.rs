@@ -1,7 +1,7 @@
 //! Binary encoding of a header list.
 
 use bytes::Bytes;
-use forebay_core::model::event::Header;
+use forebay_core::model::header::Header;
 
 use super::compression::{compress, decompress};
 

@@ -13,9 +13,9 @@ use rusqlite::config::DbConfig;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{OpenFlags, Statement};
 
-use super::errors;
+use super::errors::{self, corrupt};
 use super::request::{Command, CommitError, Output};
-use super::row::{Row, corrupt};
+use super::row::{InlineRow, Row};
 use super::values::Value;
 
 /// A connection that blocks its caller.
@@ -23,19 +23,6 @@ pub(crate) struct InlineConnection(
     // Never locked. It only makes the type `Sync`, like the other connections.
     Mutex<rusqlite::Connection>,
 );
-
-/// A result row of an [`InlineConnection`].
-pub(crate) struct InlineRow {
-    names: Arc<[String]>,
-    pub(super) values: Vec<Value>,
-}
-
-impl InlineRow {
-    pub(super) fn column_index(&self, name: &str) -> Result<usize, sqlx::Error> {
-        let index = self.names.iter().position(|column| column == name);
-        index.ok_or_else(|| sqlx::Error::ColumnNotFound(name.to_owned()))
-    }
-}
 
 impl InlineConnection {
     /// Opens an existing database, and keeps up to `statements_max` prepared statements.

@@ -94,8 +94,9 @@ pub(super) mod witness;
 
 pub(crate) use self::connection::{Connection, database_now};
 pub(crate) use self::dialect::{Engine, Lock};
+pub(crate) use self::errors::corrupt;
 pub(crate) use self::read_batch::{ReadBatch, ReadHandle, ReadResults, sorted};
-pub(crate) use self::row::{FromRow, Row, Sum, columns, corrupt, from_row, row_struct};
+pub(crate) use self::row::{FromRow, Row, Sum, columns, from_row, row_struct};
 pub(crate) use self::sql::{Query, Sql, query};
 #[cfg(test)]
 pub(crate) use self::translate::explainable;

@@ -9,7 +9,7 @@ use sqlx::sqlite::SqliteArguments;
 
 use super::dialect::Engine;
 use super::errors::{self, Class};
-use super::postgres::Parameters;
+use super::postgres::types::Parameters;
 use super::row::{Row, Rows};
 use super::sql::Query;
 use super::values::Value;

@@ -3,11 +3,12 @@
 //! A malformed value produces an error, never a panic or a default.
 
 use std::str::FromStr;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use forebay_api::RunStatus;
-use forebay_core::model::event::Header;
 use forebay_core::model::failure::FailureClass;
+use forebay_core::model::header::Header;
 use forebay_core::model::ids::{
     AuditId, BlobId, EventId, HostId, LeaseToken, MessageId, ReceiptId, ShardId, WorkItemId,
 };
@@ -22,22 +23,10 @@ use sqlx::mysql::MySqlRow;
 use sqlx::sqlite::SqliteRow;
 use sqlx::{Column as _, ColumnIndex, Decode, Row as _, Sqlite, Type};
 
+use super::errors::corrupt;
 use super::headers;
-use super::inline::InlineRow;
-use super::postgres::{self, Datum, PostgresRow};
+use super::postgres::types::{Datum, PostgresRow, unescape};
 use super::values::Value;
-
-/// A stored value that Forebay never writes, which indicates corruption or a manual edit.
-#[derive(Debug, thiserror::Error)]
-#[error("stored {kind} is malformed: {found}")]
-struct CorruptValue {
-    kind: &'static str,
-    found: String,
-}
-
-pub(crate) fn corrupt(kind: &'static str, found: impl ToString) -> sqlx::Error {
-    sqlx::Error::Decode(Box::new(CorruptValue { kind, found: found.to_string() }))
-}
 
 /// A result row from any engine.
 pub(crate) enum Row {
@@ -92,6 +81,19 @@ impl Row {
             Row::MySql(row) => row.try_get_unchecked::<Option<&[u8]>, _>(index)?.map(T::from_text).transpose(),
             Row::Postgres(row) => row.get(index)?.map(|datum| T::from_postgres(datum, buffer)).transpose(),
         }
+    }
+}
+
+/// A result row of SQLite's writer (see `inline`).
+pub(crate) struct InlineRow {
+    pub(super) names: Arc<[String]>,
+    pub(super) values: Vec<Value>,
+}
+
+impl InlineRow {
+    fn column_index(&self, name: &str) -> Result<usize, sqlx::Error> {
+        let index = self.names.iter().position(|column| column == name);
+        index.ok_or_else(|| sqlx::Error::ColumnNotFound(name.to_owned()))
     }
 }
 
@@ -237,7 +239,7 @@ pub(crate) trait Stored<'r>: Decode<'r, Sqlite> + Type<Sqlite> {
     fn from_postgres(datum: Datum<'r>, buffer: &'r mut Vec<u8>) -> Result<Self, sqlx::Error> {
         match datum {
             Datum::Integer(number) => Self::from_integer(number, buffer),
-            Datum::Text(stored) if postgres::unescape(stored, buffer) => Self::from_text(buffer),
+            Datum::Text(stored) if unescape(stored, buffer) => Self::from_text(buffer),
             Datum::Text(bytes) | Datum::Blob(bytes) => Self::from_text(bytes),
         }
     }

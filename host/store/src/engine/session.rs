@@ -14,7 +14,6 @@ use forebay_platform::env;
 use tokio::time::timeout;
 
 use super::cluster::{ClusterKind, FENCE_GUARD};
-use super::connection::Connection;
 use super::dialect::Engine;
 use super::driver::Request;
 use super::errors::{self, Class};
@@ -97,10 +96,6 @@ impl Session {
     pub(super) async fn connect(options: Arc<SessionOptions>) -> Result<Self, sqlx::Error> {
         let link = options.primary.connect(&options.on_connect).await?;
         Ok(Self { link, options, state: State::Idle, begins: false, refused: false, busy: Duration::ZERO })
-    }
-
-    pub(crate) fn connection(&mut self) -> Connection<'_> {
-        Connection::server(self)
     }
 
     pub(crate) fn engine(&self) -> Engine {

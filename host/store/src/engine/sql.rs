@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use sqlx::sqlite::SqliteArguments;
 
 use super::dialect::{Engine, Lock};
-use super::postgres::Parameters;
+use super::postgres::types::Parameters;
 use super::translate::{Execution, Gap, Template, translate, translate_single_row};
 use super::values::Value;
 use super::{literal, syntax};

@@ -1,8 +1,8 @@
 //! Bind parameters. The encodings here mirror the decoders in `row`.
 
 use bytes::Bytes;
-use forebay_core::model::event::Header;
 use forebay_core::model::failure::FailureClass;
+use forebay_core::model::header::Header;
 use forebay_core::model::ids::{
     AuditId, BlobId, EventId, HostId, LeaseToken, MessageId, ReceiptId, ShardId, WorkItemId,
 };

@@ -1,6 +1,6 @@
 //! Reads and writes journals: the tables `step` and `flow_input`.
 //!
-//! A step has its own copy of its request, because its message may be deleted before its WorkItem.
+//! A step that has a message keeps its own copy of the request, because the message may be deleted before the WorkItem.
 //! `work_item.journal_bytes` is nonzero exactly if the item has steps, so a claim reveals whether to load them.
 
 use std::collections::{BTreeMap, HashMap};
@@ -11,12 +11,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use forebay_core::model::blob::Blob;
 use forebay_core::model::cancellation::Cancellation;
-use forebay_core::model::event::Header;
-use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::header::Header;
+use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::{
-    Finished, JournalHead, JournalUpdate, Origin, PAGE_OUTCOME_BYTES_MAX, PAGE_STEPS, RecordedInput, Step, StepEntry,
+    Finished, JournalHead, JournalUpdate, PAGE_OUTCOME_BYTES_MAX, PAGE_STEPS, RecordedInput, Step, StepEntry,
     StepOutcome, outcome_bytes,
 };
+use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::signal::SignalAddress;
@@ -24,8 +25,8 @@ use forebay_core::model::step::{ChildRun, Operation, StepError, StepKind, StepRe
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::{Due, Timestamp};
 
-use super::resume::FinishedStep;
 use crate::engine::{Query, ReadBatch, ReadHandle, ReadResults, Row, columns, corrupt, from_row, query};
+use crate::sharding::ShardId;
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
@@ -64,7 +65,7 @@ pub(crate) const HEADS: &str = "
 
 /// The subqueries for `handled` and `last_write` are those of [`HEADS`].
 const REPLAY_BASIS: &str = "
-    SELECT journal_bytes, cancellation,
+    SELECT cancellation,
         (SELECT max(started_after) FROM step WHERE step.work_item_id = work_item.id AND step.status < 400) AS handled,
         (SELECT max(number) FROM step WHERE step.work_item_id = work_item.id AND {has_written}) AS last_write,
         EXISTS (
@@ -77,8 +78,17 @@ const INSERT_STEP: &str = "
     INSERT INTO step (work_item_id, number, retries, inherited, started_after, completion, digest, message_id,
         idempotency_key, kind, is_write, started_at, target, method, path, delay_ms, due_at, answer_status, content_type,
         request_headers, request_body, report_uncertain, request_options, finished_at, outcome_bytes, error_kind, error,
-        status, blob_id, blob_bytes, redirected_to, response_headers, response_body)
+        status, blob_id, blob_bytes, redirected_to, response_headers, response_body, is_direct, shard, expire_at,
+        response_max, blob_max, call_options, traceparent)
     VALUES {batch}";
+
+pub(crate) const RECORD: &str = "
+    UPDATE step {index:PRIMARY}
+    SET finished_at = :finished_at, completion = :completion, outcome_bytes = :outcome_bytes, error_kind = :error_kind,
+        error = :error, status = :status, blob_id = :blob_id, blob_bytes = :blob_bytes, redirected_to = :redirected_to,
+        response_headers = :response_headers, response_body = :response_body, shard = NULL, expire_at = NULL,
+        response_max = NULL, blob_max = NULL, call_options = NULL, traceparent = NULL
+    FROM {batch} WHERE (work_item_id = :work_item AND number = :number) AND message_id = :message";
 
 const DELETE_STEP: &str = "DELETE FROM step WHERE work_item_id = :id AND number = :number";
 
@@ -90,7 +100,8 @@ pub(crate) const SET_POSITION: &str = "
 const INSERT_INPUT: &str = "INSERT INTO flow_input (work_item_id, started_at, document, settings) VALUES {batch}";
 
 const SET_INHERITED: &str = "
-    UPDATE work_item {index:work_item_id} SET journal_bytes = :bytes, has_timers = :has_timers FROM {batch} WHERE id = :id";
+    UPDATE work_item {index:work_item_id} SET journal_bytes = :bytes, has_timers = :has_timers, has_inherited = 1
+    FROM {batch} WHERE id = :id";
 
 const TRUNCATE: &str = "DELETE FROM step WHERE work_item_id = :id AND number >= :length";
 
@@ -98,28 +109,30 @@ const INHERIT: &str = "
     INSERT INTO step (work_item_id, number, retries, inherited, started_after, completion, digest, message_id,
         idempotency_key, kind, is_write, started_at, target, method, path, delay_ms, due_at, answer_status, content_type,
         request_headers, request_body, report_uncertain, request_options, finished_at, outcome_bytes, error_kind, error,
-        status, blob_id, blob_bytes, redirected_to, response_headers, response_body, signal_id)
+        status, blob_id, blob_bytes, redirected_to, response_headers, response_body, signal_id, is_direct)
     SELECT :child, number, 0, 1, started_after, completion, digest, message_id,
         idempotency_key, kind, is_write, started_at, target, method, path, delay_ms, due_at, answer_status, content_type,
         request_headers, request_body, report_uncertain, request_options, finished_at, outcome_bytes, error_kind, error,
-        status, blob_id, blob_bytes, redirected_to, response_headers, response_body, signal_id
+        status, blob_id, blob_bytes, redirected_to, response_headers, response_body, signal_id, is_direct
     FROM step AS parent WHERE parent.work_item_id = :parent";
+
+/// The new steps that are attempted directly, each with its shard and the message that it does not need.
+pub(crate) type Admissions = HashMap<MessageId, (ShardId, NewMessage)>;
 
 /// What a run would pass on to a replay that takes over its steps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplayBasis {
-    /// The origin of the replay's cursor, unless it may repeat writes.
-    pub origin: Origin,
+    /// See [`JournalHead::handled`].
+    pub handled: u32,
+    /// See [`JournalHead::last_write`].
+    pub last_write: Option<u32>,
     /// Whether the run has no request outstanding, and is not being cancelled.
     pub is_settled: bool,
 }
 
 from_row!(|row| ReplayBasis {
-    origin: Origin::Inherited {
-        handled: row.get::<Option<u32>>("handled")?.unwrap_or(0),
-        last_write: row.get("last_write")?,
-        bytes: row.get("journal_bytes")?,
-    },
+    handled: row.get::<Option<u32>>("handled")?.unwrap_or(0),
+    last_write: row.get("last_write")?,
     is_settled: !row.get::<bool>("has_open_request")? && row.get::<Cancellation>("cancellation")? == Cancellation::None,
 });
 
@@ -210,6 +223,7 @@ pub(super) fn write(
     inputs: Vec<(WorkItemId, RecordedInput)>,
     finished: Vec<FinishedStep>,
     updates: Vec<(WorkItemId, JournalUpdate)>,
+    mut admissions: Admissions,
 ) {
     let mut steps = Vec::new();
     let mut positions = BTreeMap::new();
@@ -218,9 +232,10 @@ pub(super) fn write(
         // Only a retry, or a step that takes the place of an inherited one, can have a row already.
         let replacing = update.steps.iter().filter(|step| step.retries > 0 || update.truncate.is_some());
         tx.connection.buffer(replacing.map(|step| query!(DELETE_STEP, id, number = step.number)));
-        steps.extend(update.steps.into_iter().map(|step| insert_step(id, step)));
+        steps.extend(update.steps.into_iter().map(|step| insert_step(id, admissions.remove(&step.message), step)));
         positions.extend(update.positions.into_iter().map(|(number, position)| ((id, number), position)));
     }
+    assert!(admissions.is_empty(), "every admitted step is part of its journal's update");
     tx.connection.buffer(inputs.into_iter().map(|(id, input)| insert_input(id, input)));
     tx.connection.buffer(finished.into_iter().map(|step| {
         let position = positions.remove(&(step.work_item, step.number)).flatten();
@@ -289,7 +304,9 @@ fn decode_head(row: &Row) -> Result<(WorkItemId, JournalHead), sqlx::Error> {
     ))
 }
 
-fn insert_step(work_item_id: WorkItemId, step: Step) -> Query {
+fn insert_step(work_item_id: WorkItemId, admission: Option<(ShardId, NewMessage)>, step: Step) -> Query {
+    let (shard, message) = admission.unzip();
+    let call = message.as_ref().and_then(|message| message.step.as_ref());
     let operation = &step.operation;
     let request = step.operation.request();
     let due_at = if let Some(Due::At(at)) = operation.due() { Some(at) } else { None };
@@ -332,20 +349,62 @@ fn insert_step(work_item_id: WorkItemId, step: Step) -> Query {
         redirected_to = outcome.redirected_to,
         response_headers = outcome.response_headers.as_deref(),
         response_body = outcome.response_body,
+        is_direct = shard.is_some(),
+        shard,
+        expire_at = message.as_ref().and_then(|message| message.expire_at),
+        response_max = call.map(|call| call.response_bytes_max),
+        blob_max = call.map(|call| call.blob_bytes_max),
+        call_options = call.and_then(|call| call.options.unless_default()),
+        traceparent = message.as_ref().and_then(|message| message.trace),
     )
+}
+
+/// A step that has just ended.
+pub(crate) struct FinishedStep {
+    pub(crate) work_item: WorkItemId,
+    pub(crate) number: u32,
+    pub(crate) message: MessageId,
+    pub(crate) outcome: StepOutcome,
+    pub(crate) at: Timestamp,
+}
+
+impl FinishedStep {
+    /// Returns the write of the outcome, and of its position if the flow has received it.
+    pub(crate) fn record(self, completion: Option<u32>) -> Query {
+        let Self { work_item, number, message, outcome, at } = self;
+        let OutcomeColumns { bytes, error_kind, error, status, blob, redirected_to, response_headers, response_body } =
+            outcome.into();
+        query!(
+            RECORD,
+            work_item,
+            number,
+            message,
+            finished_at = at,
+            completion,
+            outcome_bytes = bytes,
+            error_kind,
+            error,
+            status,
+            blob_id = blob.map(|blob| blob.id),
+            blob_bytes = blob.map(|blob| blob.size),
+            redirected_to,
+            response_headers = response_headers.as_deref(),
+            response_body,
+        )
+    }
 }
 
 /// The stored form of a [`StepOutcome`]. The default is that of an outstanding step.
 #[derive(Default)]
-pub(super) struct OutcomeColumns {
-    pub(super) bytes: u64,
-    pub(super) error_kind: Option<&'static str>,
-    pub(super) error: Option<String>,
-    pub(super) status: Option<u16>,
-    pub(super) blob: Option<Blob>,
-    pub(super) redirected_to: Option<String>,
-    pub(super) response_headers: Option<Vec<Header>>,
-    pub(super) response_body: Option<Bytes>,
+struct OutcomeColumns {
+    bytes: u64,
+    error_kind: Option<&'static str>,
+    error: Option<String>,
+    status: Option<u16>,
+    blob: Option<Blob>,
+    redirected_to: Option<String>,
+    response_headers: Option<Vec<Header>>,
+    response_body: Option<Bytes>,
 }
 
 impl From<StepOutcome> for OutcomeColumns {

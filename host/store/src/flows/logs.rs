@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use forebay_api::{LogLine, Logs};
-use forebay_core::model::event::Header;
+use forebay_core::model::header::Header;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::run_log::{RunLog, SEGMENTS_MAX};
 use forebay_core::model::time::Timestamp;

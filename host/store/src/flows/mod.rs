@@ -4,12 +4,13 @@
 //! them too. A run without changes causes no statement here.
 
 pub(crate) mod columns;
+pub(crate) mod direct;
 pub(crate) mod disposal;
 pub(crate) mod journal;
 pub(crate) mod logs;
+mod redraws;
 pub(crate) mod resume;
 mod schedules;
-pub(crate) mod shortcut;
 pub(crate) mod state;
 pub(crate) mod summary;
 pub(crate) mod timers;
@@ -21,8 +22,7 @@ use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::JournalHead;
 use forebay_core::model::time::Timestamp;
 
-use self::journal::HeadReads;
-use self::resume::FinishedStep;
+use self::journal::{Admissions, FinishedStep, HeadReads};
 pub use self::schedules::{RecordedTick, ScheduleId, ScheduleStatus};
 use self::state::LockedStates;
 use crate::engine::{ReadBatch, columns, query};
@@ -92,6 +92,7 @@ pub(crate) async fn write(
     tx: &mut Transaction<'_>,
     runs: Vec<RunChanges>,
     finished: Vec<FinishedStep>,
+    admissions: Admissions,
     locked: &LockedStates,
 ) -> Result<(), sqlx::Error> {
     let Some(now) = runs.last().map(|run| run.now).or(finished.last().map(|step| step.at)) else { return Ok(()) };
@@ -112,7 +113,7 @@ pub(crate) async fn write(
         timers.extend(changes.timers);
     }
     timers::write(tx, timers, now).await?;
-    journal::write(tx, inputs, finished, journals);
+    journal::write(tx, inputs, finished, journals, admissions);
     locked.write(tx, states);
     Ok(())
 }

@@ -3,7 +3,7 @@
 //! No outcome may go unnoticed. A waiting run becomes ready. A run that is executing may have read its journal already,
 //! so it is marked as `woken`, which makes it ready again if it suspends. In any other state it has yet to read it.
 //!
-//! Only its message can end a request. Several things can end any other step, and the first to lock its WorkItem wins.
+//! Only its attempt or its message can end a request. Several things can end any other step, and the first to lock its WorkItem wins.
 //!
 //! The WorkItem is locked after the message, against the usual order. This cannot deadlock, because a transaction that
 //! holds a WorkItem skips locked messages.
@@ -19,21 +19,12 @@ use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 
-use super::journal::OutcomeColumns;
-use crate::engine::{Query, ReadBatch, columns, query, row_struct};
+use super::journal::FinishedStep;
+use crate::engine::{ReadBatch, columns, query, row_struct};
 use crate::transaction::{Scope, Transaction};
 
 /// A run and the number of one of its steps.
 pub(crate) type StepKey = (WorkItemId, u32);
-
-/// A step that has just ended.
-pub(crate) struct FinishedStep {
-    pub(crate) work_item: WorkItemId,
-    pub(crate) number: u32,
-    pub(crate) message: MessageId,
-    pub(crate) outcome: StepOutcome,
-    pub(crate) at: Timestamp,
-}
 
 /// The timer of a step, which has just become terminal.
 pub(crate) struct EndedTimer {
@@ -49,13 +40,6 @@ const LOCK_ITEM: &str = "
 pub(crate) const OUTSTANDING: &str = "
     SELECT work_item_id, number, kind, message_id
     FROM {batch} {join} step {index:PRIMARY} ON work_item_id = :run AND number = :number AND finished_at IS NULL";
-
-pub(crate) const RECORD: &str = "
-    UPDATE step {index:PRIMARY}
-    SET finished_at = :finished_at, completion = :completion, outcome_bytes = :outcome_bytes, error_kind = :error_kind,
-        error = :error, status = :status, blob_id = :blob_id, blob_bytes = :blob_bytes, redirected_to = :redirected_to,
-        response_headers = :response_headers, response_body = :response_body
-    FROM {batch} WHERE (work_item_id = :work_item AND number = :number) AND message_id = :message";
 
 /// A resumed flow continues the same attempt, so this takes back the increment that the next claim will make.
 pub(crate) const WAKE: &str = "
@@ -117,7 +101,8 @@ impl OpenSteps {
         Self::lock_with(tx, BTreeSet::new(), steps).await
     }
 
-    async fn lock_with(
+    /// Also locks `runs`.
+    pub(super) async fn lock_with(
         tx: &mut Transaction<'_>,
         mut runs: BTreeSet<WorkItemId>,
         steps: Vec<StepKey>,
@@ -161,7 +146,7 @@ impl OpenSteps {
     }
 
     /// Adds the outcomes to their journals, and wakes their runs.
-    fn record(mut self, tx: &mut Transaction<'_>, mut steps: Vec<FinishedStep>) {
+    pub(super) fn record(mut self, tx: &mut Transaction<'_>, mut steps: Vec<FinishedStep>) {
         for step in &mut steps {
             if self.runs.get(&step.work_item).is_some_and(|run| run.cancellation == Cancellation::Requested) {
                 step.outcome = outcome_while_cancelling(step.outcome.clone());
@@ -203,30 +188,4 @@ pub(crate) async fn stop_waiting(
 /// Removes steps of locked runs from the queues for signals.
 pub(crate) fn delete_waits(tx: &mut Transaction<'_>, steps: Vec<StepKey>) {
     tx.connection.buffer(steps.into_iter().map(|(run, number)| query!(DELETE_WAIT, run, number)));
-}
-
-impl FinishedStep {
-    /// Returns the write of the outcome, and of its position if the flow has received it.
-    pub(crate) fn record(self, completion: Option<u32>) -> Query {
-        let Self { work_item, number, message, outcome, at } = self;
-        let OutcomeColumns { bytes, error_kind, error, status, blob, redirected_to, response_headers, response_body } =
-            outcome.into();
-        query!(
-            RECORD,
-            work_item,
-            number,
-            message,
-            finished_at = at,
-            completion,
-            outcome_bytes = bytes,
-            error_kind,
-            error,
-            status,
-            blob_id = blob.map(|blob| blob.id),
-            blob_bytes = blob.map(|blob| blob.size),
-            redirected_to,
-            response_headers = response_headers.as_deref(),
-            response_body,
-        )
-    }
 }

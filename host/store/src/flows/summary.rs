@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use bytes::Bytes;
 use forebay_api::{self as api, Child, Progress, Run, RunStatus, Step, StepProgress, StepState, Wait};
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::journal;
@@ -29,7 +30,10 @@ const SELECT: &str = "
     SELECT step.work_item_id, step.number, step.kind, step.message_id, step.idempotency_key, step.target, step.method,
         step.path, step.inherited, step.retries, step.started_at, step.finished_at, step.status, step.answer_status,
         step.outcome_bytes, step.error_kind, step.error, step.signal_id, step.blob_id, step.blob_bytes,
-        step.redirected_to, message.state AS message_state, message.eligible_at, message.error AS attempt_error,
+        step.redirected_to, step.is_direct,
+        CASE WHEN step.status >= 400 THEN substr(step.response_body, 1, 512) END AS excerpt,
+        CASE WHEN step.shard IS NULL THEN message.state ELSE {message_publishing} END AS message_state,
+        coalesce(message.eligible_at, step.started_at) AS eligible_at, message.error AS attempt_error,
         message.failed_attempts, message.success_duration_ms
     FROM step LEFT JOIN message ON message.id = step.message_id
     WHERE step.work_item_id = :id AND step.number >= :start AND step.number < :end
@@ -264,13 +268,14 @@ from_row!(|row| Step {
     target,
     method,
     path: if is_request(row)? { Some(elide_query(row.get("path")?)) } else { row.get("path")? },
-    message_id: if is_request(row)? { row.get("message_id")? } else { None },
+    message_id: if is_request(row)? && !row.get::<bool>("is_direct")? { row.get("message_id")? } else { None },
     reused: row.get("inherited")?,
     attempts: attempts(row)?,
     failed_attempts: Vec::new(),
     retries,
     status: if is_request(row)? { row.get("status")? } else { row.get("answer_status")? },
     response_bytes: row.get("outcome_bytes")?,
+    excerpt: row.get::<Option<Bytes>>("excerpt")?.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()),
     blob: decode_blob(row)?,
     redirected_to: row.get::<Option<String>>("redirected_to")?.map(elide_query),
     error: if matches!(state(row)?, StepState::Failed | StepState::Cancelled) { decode_error(row)? } else { None },
@@ -298,6 +303,9 @@ fn state(row: &Row) -> Result<StepState, sqlx::Error> {
 
 /// Each retry that the flow has requested is a message of its own, which counts as one attempt.
 fn attempts(row: &Row) -> Result<Option<u32>, sqlx::Error> {
+    if row.get("is_direct")? {
+        return Ok(Some(row.get::<u32>("retries")? + 1));
+    }
     let (true, Some(failed)) = (is_request(row)?, row.get::<Option<u32>>("failed_attempts")?) else { return Ok(None) };
     let is_in_flight = row.get::<MessageState>("message_state")? == MessageState::Publishing;
     let has_succeeded = row.get::<Option<u64>>("success_duration_ms")?.is_some();

@@ -187,6 +187,8 @@ fn finish(tx: &mut Transaction<'_>, shards: u16) {
     tx.connection.buffer([
         query!("DELETE FROM shard WHERE id >= :shards", shards),
         query!("UPDATE shard SET last_seq = last_seq + 1"),
+        // Its owner turns them into messages, each of which goes to its own shard.
+        query!("UPDATE step SET shard = 0 WHERE shard > 0"),
         query!("DELETE FROM shard_trim"),
         query!("INSERT INTO shard_trim (shard, seq) SELECT id, last_seq FROM shard"),
         query!("DELETE FROM shard_checkpoint"),

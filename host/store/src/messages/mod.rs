@@ -12,7 +12,7 @@ pub(super) mod transitions;
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_core::model::event::Header;
+use forebay_core::model::header::Header;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::StepOutcome;
 pub use forebay_core::model::message::Resolution;
@@ -129,6 +129,11 @@ impl Payload {
 }
 
 impl OutcomeRecord {
+    /// Returns the outcome for the flow and the time of its arrival, if the attempt has completed a step.
+    pub fn response(&self) -> Option<&(StepOutcome, Timestamp)> {
+        self.step_outcome.as_ref().filter(|_| self.after == AfterAttempt::Published)
+    }
+
     /// Returns the size of the response to record in a journal.
     pub fn journal_bytes(&self) -> usize {
         self.step_outcome.iter().flat_map(|(outcome, _)| outcome).map(|response| response.body.len()).sum()

@@ -74,14 +74,17 @@ pub(crate) async fn emit(
         let shard = tx.partitions.shard_of(&emitted.tenant, &emitted.message, tx.context.shard_count);
         let ordinal = tx.sequences.message();
         let bytes = u32::try_from(emitted.message.bytes()).unwrap_or(u32::MAX);
-        let seq = if emitted.is_admitted {
-            sequencer::placeholder(ordinal)
-        } else if is_deferred {
+        let seq = if is_deferred {
             pending.push(Pending { shard, ordinal, generation: 1 });
             sequencer::placeholder(ordinal)
         } else {
             let seq = shards.next_seq(shard);
-            tx.feeds.append(shard, feed_entry(&emitted, seq, bytes));
+            if emitted.is_admitted {
+                // The transaction may go on to record the outcome.
+                tx.feeds.mark_changed(shard);
+            } else {
+                tx.feeds.append(shard, feed_entry(&emitted, seq, bytes));
+            }
             seq.cast_signed()
         };
         keys.extend(emitted.key.map(|key| (key, ordinal)));

@@ -21,8 +21,7 @@ use crate::shards::{ShardSet, layout};
 use crate::transaction::feeds::FeedSegment;
 use crate::transaction::{Results, Transaction};
 
-/// The `seq` and `position` of a message that is not in the feed yet. It will follow all that are,
-/// unless it is a step that takes the [short cut](crate::Shortcut) and finishes with its first attempt.
+/// The `seq` and `position` of a message that is not in the feed yet. It will follow all that are.
 pub const UNSEQUENCED: u64 = u64::MAX;
 
 /// A request to sequence the oldest outbox rows of a shard.

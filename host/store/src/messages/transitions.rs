@@ -6,7 +6,7 @@
 //! | from | to | trigger |
 //! |---|---|---|
 //! | `scheduled`, `retry_wait` | `publishing` | admission, under an unexpired lease |
-//! | none | `publishing` | a step that takes the [short cut](crate::Shortcut), under an unexpired lease |
+//! | none | `publishing` | a [direct attempt](crate::DirectAttempt) that has not completed its step |
 //! | `publishing` | depends on the attempt | outcome, from the current owner |
 //! | `publishing` | `handed_off`, plus a new WorkItem | outcome of an action |
 //! | `scheduled`, `retry_wait` | `expired` | expiry, from the current owner |
@@ -32,19 +32,19 @@ use forebay_core::model::storage::{QuotaLevel, Usage};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 
-use super::actions;
 use super::attempts::{self, AttemptTrace, LoggedAttempt};
 use super::sequencer::{self, Pending};
 use super::{
     Admission, AdmissionRequest, CancelOutcome, OutcomeRecord, RedriveOutcome, RescheduleOutcome, ResolveOutcome,
+    actions,
 };
 use crate::engine::{FromRow, ReadBatch, ReadHandle, ReadResults, Row, columns, from_row, query};
-use crate::flows::resume::{self, EndedTimer, FinishedStep};
+use crate::flows::journal::FinishedStep;
+use crate::flows::resume::{self, EndedTimer};
 use crate::sharding::ShardId;
 use crate::shards::{ShardLease, ShardSet};
 use crate::transaction::Transaction;
 use crate::transaction::incidents::IncidentKind;
-use crate::work::drain::DrainTarget;
 
 /// A batch of message operations, fenced by a shard lease.
 #[derive(Debug, Clone)]
@@ -125,8 +125,6 @@ enum Change {
     Unchanged,
     /// An attempt progressed. The feed position is unchanged.
     Updated,
-    /// An attempt did not finish a step that was admitted as it was stored. The step now appears in the feed.
-    Queued,
     /// A command was applied. The message reappears in the feed and keeps its lane position.
     Resequenced,
     /// A command started a new generation. The message reappears in the feed and moves to the end of its lane.
@@ -157,7 +155,7 @@ impl Entry {
     fn incident(&self) -> Option<(IncidentKind, Timestamp)> {
         match (self.change, self.lifecycle.state) {
             (Change::Updated, MessageState::Dead) => Some((IncidentKind::DeadMessage, self.lifecycle.finished_at?)),
-            (Change::Updated | Change::Queued, MessageState::Uncertain) => {
+            (Change::Updated, MessageState::Uncertain) => {
                 Some((IncidentKind::UncertainMessage, self.lifecycle.admitted_at?))
             }
             _ => None,
@@ -316,11 +314,14 @@ impl<'s> MessageSet<'s> {
         self.shards.fence(lease).is_some_and(|ownership| ownership.can_admit(lease, shared_now))
     }
 
-    /// Returns `true` if [`Self::record`] would apply `outcome`, and finish a step of `work_item` with its response.
+    /// Returns `true` if `lease` has not been lost. The transaction then commits only if that still holds.
+    pub(crate) fn is_owner(&mut self, lease: &ShardLease) -> bool {
+        self.shards.fence(lease).is_some()
+    }
+
+    /// Returns `true` if [`Self::record`] would apply `outcome` to a step of `work_item`.
     pub(crate) fn awaits(&mut self, work_item: WorkItemId, lease: &ShardLease, outcome: &OutcomeRecord) -> bool {
-        let has_response = outcome.step_outcome.is_some()
-            && matches!(outcome.after.state(), MessageState::Published | MessageState::HandedOff);
-        self.get_owned(outcome.id, lease).filter(|_| has_response).is_some_and(|entry| {
+        self.get_owned(outcome.id, lease).is_some_and(|entry| {
             let Lifecycle { state, generation, attempt, .. } = entry.lifecycle;
             (state, generation, attempt) == (MessageState::Publishing, outcome.generation, outcome.attempt)
                 && entry.step.is_some_and(|(_, owner)| owner == work_item)
@@ -368,9 +369,6 @@ impl<'s> MessageSet<'s> {
                 return false;
             }
             entry.mark_updated();
-            if entry.step.is_some() && entry.lane_seq < 0 && !entry.lifecycle.state.is_terminal() {
-                entry.change = Change::Queued;
-            }
             entry.status = status;
             entry.error = error.clone();
             if matches!(entry.lifecycle.state, MessageState::Published | MessageState::HandedOff) {
@@ -494,12 +492,12 @@ impl<'s> MessageSet<'s> {
         }
     }
 
-    /// Moves pending actions to another generation, or marks them dead. Returns their number.
+    /// Moves pending actions to the generation `to`, or without one marks them dead. Returns their number.
     pub(crate) fn drain(
         &mut self,
         ids: &[MessageId],
         from: GenerationNumber,
-        target: DrainTarget,
+        to: Option<GenerationNumber>,
         now: Timestamp,
     ) -> u64 {
         let mut rows = 0;
@@ -508,9 +506,9 @@ impl<'s> MessageSet<'s> {
                 |entry: &&mut Entry| entry.lifecycle.state.is_pending() && entry.effective_generation() == Some(from);
             let Some(entry) = self.entries.get_mut(id).filter(is_pending) else { continue };
             rows += 1;
-            match target {
-                DrainTarget::Generation(to) | DrainTarget::WithoutSteps(to) => entry.drained_to = Some(to),
-                DrainTarget::DeadLetter => {
+            match to {
+                Some(to) => entry.drained_to = Some(to),
+                None => {
                     entry.lifecycle.finish(MessageState::Dead, now);
                     entry.error = Some(format!("dead-lettered when an operator drained generation {from}"));
                     entry.change = Change::Resequenced;
@@ -544,7 +542,7 @@ impl<'s> MessageSet<'s> {
             let batch = match entry.change {
                 Change::Unchanged => continue,
                 Change::Updated => &mut updated,
-                Change::Queued | Change::Resequenced | Change::NewGeneration => &mut resequenced,
+                Change::Resequenced | Change::NewGeneration => &mut resequenced,
             };
             tx.count_message(Some(entry.original.state), entry.lifecycle.state);
             tx.usage.add(&entry.tenant, entry.usage_change());
@@ -576,7 +574,7 @@ async fn write_resequenced(
     let mut pending = Vec::new();
     for entry in entries {
         let Entry { shard, ordinal, lifecycle: Lifecycle { generation, due_at, .. }, .. } = entry;
-        let moves_to_end = matches!(entry.change, Change::Queued | Change::NewGeneration);
+        let moves_to_end = entry.change == Change::NewGeneration;
         tx.feeds.mark_changed(shard);
         let seq = if tx.connection.engine().is_server() {
             pending.push(Pending { shard, ordinal, generation });

@@ -4,35 +4,13 @@
 //! An Event is covered only by its original WorkItem, and uncovered Events are counted separately. Each replay counts
 //! as a separate WorkItem.
 
-use forebay_api::{self as api, ClaimableCounts};
+use forebay_api::{self as api};
 use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::WorkState;
 
-use super::stats::Stats;
-use crate::engine::{Connection, Row, Sum, corrupt, database_now, query};
+use super::stats::{ExactStats, Precision};
+use crate::engine::{Connection, database_now, query};
 use crate::{Store, StoreError, compat};
-
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Precision {
-    Cheap,
-    Exact,
-}
-
-/// Row counts and counter values from a single snapshot.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ExactStats {
-    /// Actual row counts by state.
-    pub rows: Stats,
-    /// Counter values. Any difference from `rows` indicates a bug or a manual edit.
-    pub counters: Stats,
-    /// WorkItems that are claimable now.
-    pub claimable: ClaimableCounts,
-    /// Number of blocked WorkItems queued behind the active item of their projection.
-    pub queued: u64,
-    /// Number of Events without a WorkItem, except those that are counted by their legacy status.
-    pub uncovered: u64,
-}
 
 /// A single statement, so that all counts come from one snapshot. A lease is valid through its last millisecond.
 ///
@@ -145,46 +123,6 @@ pub(crate) async fn read(
         Precision::Cheap => query!(CHEAP, pack, now),
     };
     compat::stats::read(connection, query, pack, precision, now).await
-}
-
-impl ExactStats {
-    pub(crate) fn zero() -> Self {
-        Self {
-            rows: Stats::zero(),
-            counters: Stats::zero(),
-            claimable: ClaimableCounts::default(),
-            queued: 0,
-            uncovered: 0,
-        }
-    }
-
-    fn add_claimable(&mut self, state: WorkState, count: u64) {
-        if let Some(total) = self.claimable.get_mut(state) {
-            *total += count;
-        }
-    }
-
-    /// Accumulates a row of [`EXACT`] or [`CHEAP`].
-    pub(crate) fn add(&mut self, row: &Row) -> Result<(), sqlx::Error> {
-        let Sum(count) = row.get("total")?;
-        match row.get::<String>("kind")?.as_str() {
-            "work_items" => {
-                let state = row.get("state")?;
-                *self.rows.work_items.entry(state).or_default() += count;
-                if row.get("claimable")? {
-                    self.add_claimable(state, count);
-                }
-            }
-            "messages" => _ = self.rows.messages.insert(row.get("state")?, count),
-            "work_item_counters" => _ = self.counters.work_items.insert(row.get("state")?, count),
-            "message_counters" => _ = self.counters.messages.insert(row.get("state")?, count),
-            "claimable" => self.add_claimable(row.get("state")?, count),
-            "queued" => self.queued = count,
-            "uncovered" => self.uncovered = count,
-            kind => return Err(corrupt("kind of count", kind)),
-        }
-        Ok(())
-    }
 }
 
 impl From<ExactStats> for api::Stats {

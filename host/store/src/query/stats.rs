@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 
+use forebay_api::ClaimableCounts;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 
-use crate::engine::{Query, Row, Sum, query};
+use crate::engine::{Query, Row, Sum, corrupt, query};
 use crate::{Store, StoreError};
 
 /// Row counts by state.
@@ -19,6 +20,28 @@ pub struct Stats {
     pub work_items: BTreeMap<WorkState, u64>,
     /// Number of messages in each state, including zero counts.
     pub messages: BTreeMap<MessageState, u64>,
+}
+
+/// Whether statistics come from the counters or from the rows.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Precision {
+    Cheap,
+    Exact,
+}
+
+/// Row counts and counter values from a single snapshot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExactStats {
+    /// Actual row counts by state.
+    pub rows: Stats,
+    /// Counter values. Any difference from `rows` indicates a bug or a manual edit.
+    pub counters: Stats,
+    /// WorkItems that are claimable now.
+    pub claimable: ClaimableCounts,
+    /// Number of blocked WorkItems queued behind the active item of their projection.
+    pub queued: u64,
+    /// Number of Events without a WorkItem, except those that are counted by their legacy status.
+    pub uncovered: u64,
 }
 
 const COUNTERS: &str = "
@@ -83,5 +106,45 @@ impl Store {
         let mut stats = Stats::zero();
         self.query(query).await?.all(|row| stats.add(row))?;
         Ok(stats)
+    }
+}
+
+impl ExactStats {
+    pub(crate) fn zero() -> Self {
+        Self {
+            rows: Stats::zero(),
+            counters: Stats::zero(),
+            claimable: ClaimableCounts::default(),
+            queued: 0,
+            uncovered: 0,
+        }
+    }
+
+    fn add_claimable(&mut self, state: WorkState, count: u64) {
+        if let Some(total) = self.claimable.get_mut(state) {
+            *total += count;
+        }
+    }
+
+    /// Accumulates a row of a statement of `live`.
+    pub(crate) fn add(&mut self, row: &Row) -> Result<(), sqlx::Error> {
+        let Sum(count) = row.get("total")?;
+        match row.get::<String>("kind")?.as_str() {
+            "work_items" => {
+                let state = row.get("state")?;
+                *self.rows.work_items.entry(state).or_default() += count;
+                if row.get("claimable")? {
+                    self.add_claimable(state, count);
+                }
+            }
+            "messages" => _ = self.rows.messages.insert(row.get("state")?, count),
+            "work_item_counters" => _ = self.counters.work_items.insert(row.get("state")?, count),
+            "message_counters" => _ = self.counters.messages.insert(row.get("state")?, count),
+            "claimable" => self.add_claimable(row.get("state")?, count),
+            "queued" => self.queued = count,
+            "uncovered" => self.uncovered = count,
+            kind => return Err(corrupt("kind of count", kind)),
+        }
+        Ok(())
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 use forebay_api::DeletedRows;
-use forebay_core::model::ids::EventId;
+use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::retention::RetentionCutoffs;
 use forebay_core::model::storage::Usage;
@@ -33,6 +33,9 @@ const HAVE_MESSAGES: &str = "SELECT :id AS id FROM {batch} WHERE EXISTS (SELECT 
 
 /// Locking variant of [`HAVE_MESSAGES`]. Rarely returns rows, because the candidates were just checked.
 const LOCK_MESSAGES: &str = "SELECT event_id FROM {batch} {join} message ON event_id = :id FOR SHARE OF message";
+
+/// The loser of a race can still be in flight when its run has ended. The index has only the attempts in flight.
+const WITH_DIRECT_ATTEMPTS: &str = "SELECT work_item_id FROM step {index:step_attempt} WHERE shard >= 0";
 
 /// Selects the receipts that still have an Event.
 const RECEIPTS_IN_USE: &str = "SELECT receipt FROM {batch} {join} event ON receipt = :receipt FOR SHARE OF event";
@@ -148,9 +151,10 @@ async fn load_eligible(
         retain_without_messages(connection, &mut candidates, lock).await?;
     }
     attach_items(connection, &mut candidates, lock).await?;
+    let busy: HashSet<WorkItemId> = HashSet::from_iter(connection.query_all(query!(WITH_DIRECT_ATTEMPTS)).await?);
     candidates.retain(|candidate| {
         candidate.items.iter().any(|item| item.ordinal == original_item(candidate.ordinal))
-            && candidate.items.iter().all(|item| item.is_deletable(cutoffs, min_ordinal))
+            && candidate.items.iter().all(|item| item.is_deletable(cutoffs, min_ordinal) && !busy.contains(&item.id))
     });
     if lock != Lock::None {
         retain_without_messages(connection, &mut candidates, lock).await?;

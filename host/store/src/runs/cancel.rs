@@ -10,10 +10,9 @@ use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 
-use super::wind_down;
 use crate::compat::ownership;
 use crate::engine::{ReadBatch, query, row_struct};
-use crate::transaction::effects::Ending;
+use crate::transaction::effects::{Ending, WindDown};
 use crate::transaction::milestone::Milestone;
 use crate::transaction::{Scope, Transaction};
 use crate::work::lane::LaneIds;
@@ -97,7 +96,7 @@ impl Store {
         mode: CancelMode,
         now: Timestamp,
     ) -> Result<Vec<CancelRunOutcome>, StoreError> {
-        self.write_rows("cancel_runs", wind_down::PAGE_STEPS, move |tx| Box::pin(apply(tx, ids, mode, now))).await
+        self.write_rows("cancel_runs", WindDown::PAGE_STEPS, move |tx| Box::pin(apply(tx, ids, mode, now))).await
     }
 }
 
@@ -151,7 +150,7 @@ async fn request(tx: &mut Transaction<'_>, runs: Vec<LockedRun>, now: Timestamp)
     tx.connection.buffer_exact(runs.iter().map(|&LockedRun { ordinal, state, .. }| {
         query!(REQUEST, ordinal, state, refund = matches!(state, WorkState::Waiting | WorkState::Processing))
     }));
-    wind_down::begin(tx, runs.iter().map(|run| (run.id, Ending::Cancelled)).collect()).await
+    WindDown::begin(tx, runs.iter().map(|run| (run.id, Ending::Cancelled)).collect()).await
 }
 
 async fn end(

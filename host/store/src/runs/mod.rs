@@ -31,6 +31,7 @@ use sha2::{Digest, Sha256};
 use self::children::NewChild;
 use self::signals::{NewWait, Rendezvous};
 use crate::engine::{columns, query, row_struct};
+use crate::transaction::effects::WindDown;
 use crate::transaction::milestone::Milestone;
 use crate::transaction::{Scope, Transaction};
 use crate::work::contention::OnBusy;
@@ -145,7 +146,7 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
 async fn end_runs(tx: &mut Transaction<'_>, now: Timestamp) -> Result<(), sqlx::Error> {
     let ended = take(&mut tx.effects.ended);
     children::report(tx, ended.iter().map(|(run, _)| *run).collect(), now).await?;
-    wind_down::begin(tx, ended).await
+    WindDown::begin(tx, ended).await
 }
 
 /// Stores Events with their WorkItems. Those of a tenant that is being erased are dropped.

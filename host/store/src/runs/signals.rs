@@ -10,10 +10,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use forebay_core::model::event::{Event, Header};
+use forebay_core::model::event::Event;
+use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::journal::StepOutcome;
-use forebay_core::model::signal::SIGNAL_LIFETIME;
+use forebay_core::model::retention::SIGNAL_LIFETIME;
 use forebay_core::model::step::{StepError, StepErrorKind, StepResponse};
 use forebay_core::model::time::Timestamp;
 

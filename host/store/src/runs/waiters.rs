@@ -12,7 +12,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_core::model::event::Header;
+use forebay_core::model::header::Header;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::step::StepResponse;
 use forebay_core::model::work_item::WorkState;

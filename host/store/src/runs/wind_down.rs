@@ -34,15 +34,10 @@ use crate::transaction::Transaction;
 use crate::transaction::effects::{Ending, WindDown};
 use crate::{Store, StoreError};
 
-/// Number of steps that one transaction visits.
-pub(super) const PAGE_STEPS: usize = 1_024;
 /// Number of runs that one transaction takes from the table.
 const PAGE_RUNS: usize = 256;
 /// Time after which steps that could not be ended are visited again.
 const REVISIT_AFTER: Duration = Duration::from_millis(250);
-
-const LAST_STEPS: &str = "
-    SELECT :id AS id, (SELECT {max}(number) FROM step WHERE work_item_id = :id) AS last_step FROM {batch}";
 
 const LOCK_RUN: &str = "
     SELECT id, state FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
@@ -51,7 +46,8 @@ const LOCK_RUN: &str = "
 pub(crate) const STEPS: &str = "
     SELECT work_item_id, number, kind, message_id, idempotency_key, finished_at IS NULL AS is_outstanding,
         signal_id IS NOT NULL AND completion IS NULL AS holds_signal,
-        (SELECT message.state FROM message WHERE message.id = step.message_id) AS message_state
+        CASE WHEN step.shard IS NULL THEN (SELECT message.state FROM message WHERE message.id = step.message_id)
+        ELSE {message_publishing} END AS message_state
     FROM step WHERE work_item_id = :id AND number >= :start AND number < :end
         AND (kind IN ({step_sleep}, {step_wait}, {step_start}, {step_call}) OR finished_at IS NULL AND inherited = 0)
     {union_all}";
@@ -83,7 +79,7 @@ row_struct! {
         is_outstanding: bool,
         /// Whether it has consumed a signal that the flow is not known to have received.
         holds_signal: bool,
-        /// `None` if it has no message, or retention has deleted it.
+        /// `None` if it has no message, or retention has deleted it. A direct attempt counts as `publishing`.
         message_state: Option<MessageState>,
     }
 }
@@ -106,7 +102,7 @@ impl Store {
         if self.query_optional::<WorkItemId>(query!(ANY)).await?.is_none() {
             return Ok(false);
         }
-        self.write_rows("wind_down", PAGE_STEPS, move |tx| Box::pin(take_due(tx, now))).await
+        self.write_rows("wind_down", WindDown::PAGE_STEPS, move |tx| Box::pin(take_due(tx, now))).await
     }
 }
 
@@ -117,17 +113,6 @@ async fn take_due(tx: &mut Transaction<'_>, now: Timestamp) -> Result<bool, sqlx
     tx.effects.wind_downs.extend(&due);
     tx.effects.touch(now);
     Ok(!due.is_empty())
-}
-
-/// Makes the transaction end the steps that these locked runs have started so far.
-pub(super) async fn begin(tx: &mut Transaction<'_>, runs: Vec<(WorkItemId, Ending)>) -> Result<(), sqlx::Error> {
-    let rows = tx.connection.query(runs.iter().map(|&(id, _)| query!(LAST_STEPS, id))).await?;
-    let last_steps = HashMap::<Option<WorkItemId>, Option<u32>>::from_iter(rows.all(columns!(id, last_step))?);
-    tx.effects.wind_downs.extend(runs.into_iter().filter_map(|(run, cause)| {
-        let end_step = last_steps.get(&Some(run)).copied()?? + 1;
-        Some(WindDown { run, cause, next_step: 0, end_step, has_skipped: false })
-    }));
-    Ok(())
 }
 
 /// Visits a page of steps. Unfinished wind-downs, and those of the children that it cancels, remain in the transaction.
@@ -141,8 +126,8 @@ pub(super) async fn advance(
     let mut reads = ReadBatch::default();
     let runs = reads.add(wind_downs.iter().map(|wind_down| query!(LOCK_RUN, id = wind_down.run)));
     // Each run gets a few steps even if others have used up the page, so short journals never reach the table.
-    let mut budget = PAGE_STEPS as u32;
-    let share = PAGE_STEPS.div_ceil(wind_downs.len().max(1)) as u32;
+    let mut budget = WindDown::PAGE_STEPS as u32;
+    let share = WindDown::PAGE_STEPS.div_ceil(wind_downs.len().max(1)) as u32;
     let mut ranges = Vec::new();
     for wind_down in &mut wind_downs {
         let start = wind_down.next_step;
@@ -224,7 +209,7 @@ impl Plan {
             skipped.extend(busy_parents);
             cancel::apply(tx, unfinished, mode, now).await?;
             // They may have started children of their own.
-            begin(tx, finished.into_iter().map(|child| (child, mode.ending())).collect()).await?;
+            WindDown::begin(tx, finished.into_iter().map(|child| (child, mode.ending())).collect()).await?;
         }
         let locked = tx.connection.query(self.messages.iter().map(|&(_, id)| query!(TRY_LOCK_MESSAGE, id))).await?;
         let states = HashMap::<MessageId, MessageState>::from_iter(locked.all(columns!(id, state))?);

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::model::anomaly::Anomalies;
-use forebay_core::model::event::Header;
+use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, HostId, LeaseToken, MessageId, ReceiptId, WorkItemId};
 use forebay_core::model::message::{NewAction, NewMessage};
 use forebay_core::model::names::{DestinationName, PackName, TenantName};
@@ -321,7 +321,8 @@ impl Fixture {
             epoch: item.epoch,
             disposition,
             followers: Vec::new(),
-            shortcut: Default::default(),
+            continuation: None,
+            admissions: Vec::new(),
             successor: None,
             now: self.now(),
         }

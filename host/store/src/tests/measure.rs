@@ -215,7 +215,7 @@ impl Fixture {
 
     pub(super) async fn cheap_stats_cost(&self) -> u64 {
         self.measure(async |tx, meter| {
-            live::read(&mut tx.connection, None, live::Precision::Cheap, self.now()).await.unwrap();
+            live::read(&mut tx.connection, None, crate::query::stats::Precision::Cheap, self.now()).await.unwrap();
             meter.lap(tx).await
         })
         .await

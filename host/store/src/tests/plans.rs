@@ -172,7 +172,7 @@ async fn journal_statements_use_keys() {
         ),
         (
             "outcome",
-            resume::RECORD,
+            journal::RECORD,
             expect!["SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=? AND number=?)"],
         ),
         ("wake", resume::WAKE, expect!["SEARCH work_item USING INDEX sqlite_autoindex_work_item_1 (id=?)"]),

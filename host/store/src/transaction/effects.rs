@@ -1,13 +1,19 @@
 //! What a transaction has yet to do for runs that affect each other. `runs` does it, after the transaction's own requests.
 
+use std::collections::HashMap;
+
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::journal::Effect;
 use forebay_core::model::names::SignalName;
 use forebay_core::model::time::Timestamp;
 use strum::FromRepr;
 
+use super::Transaction;
 use crate::engine::row::Column;
-use crate::engine::{Value, corrupt};
+use crate::engine::{Value, columns, corrupt, query};
+
+const LAST_STEPS: &str = "
+    SELECT :id AS id, (SELECT {max}(number) FROM step WHERE work_item_id = :id) AS last_step FROM {batch}";
 
 /// The work that a transaction's requests leave to `runs`.
 #[derive(Default)]
@@ -56,6 +62,22 @@ pub(crate) struct WindDown {
     pub(crate) end_step: u32,
     /// Whether a visited step could not be ended yet.
     pub(crate) has_skipped: bool,
+}
+
+impl WindDown {
+    /// Number of steps that one transaction visits.
+    pub(crate) const PAGE_STEPS: usize = 1_024;
+
+    /// Makes the transaction end the steps that these locked runs have started so far.
+    pub(crate) async fn begin(tx: &mut Transaction<'_>, runs: Vec<(WorkItemId, Ending)>) -> Result<(), sqlx::Error> {
+        let rows = tx.connection.query(runs.iter().map(|&(id, _)| query!(LAST_STEPS, id))).await?;
+        let last_steps = HashMap::<Option<WorkItemId>, Option<u32>>::from_iter(rows.all(columns!(id, last_step))?);
+        tx.effects.wind_downs.extend(runs.into_iter().filter_map(|(run, cause)| {
+            let end_step = last_steps.get(&Some(run)).copied()?? + 1;
+            Some(WindDown { run, cause, next_step: 0, end_step, has_skipped: false })
+        }));
+        Ok(())
+    }
 }
 
 impl Effects {

@@ -18,7 +18,7 @@ pub(crate) struct EmittedMessage {
     /// Queue class of the emitting WorkItem, which actions inherit.
     pub(crate) queue_class: QueueClass,
     pub(crate) message: NewMessage,
-    /// Whether Publish Admission is recorded along with the message, which then bypasses the feed.
+    /// Whether the message takes over the direct attempt of a step.
     pub(crate) is_admitted: bool,
     pub(crate) now: Timestamp,
 }

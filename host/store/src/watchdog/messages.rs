@@ -10,7 +10,9 @@ use crate::{ShardId, ShardRow, Store, StoreError};
 const SHARD: &str = "
     SELECT id AS shard, owner, epoch, lease_until, last_seq,
         (SELECT {min}(id) FROM message_outbox {index:message_outbox_shard} WHERE shard = :shard) AS outbox_first,
-        (SELECT {max}(id) FROM message_outbox {index:message_outbox_shard} WHERE shard = :shard) AS outbox_last
+        (SELECT {max}(id) FROM message_outbox {index:message_outbox_shard} WHERE shard = :shard) AS outbox_last,
+        (SELECT message_id FROM step {index:step_attempt} WHERE step.shard = :shard ORDER BY message_id LIMIT 1)
+            AS oldest_attempt
     FROM shard WHERE id = :shard";
 
 /// `state < {message_published}` is the predicate of the index `message_open`.
@@ -32,7 +34,7 @@ const BY_ID: &str = "
     FROM {batch} {join} message ON id = :id";
 
 row_struct! {
-    /// A shard, and the extent of its outbox.
+    /// A shard, and its work that is not in the feed.
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub struct ShardProgress {
         /// The shard's row.
@@ -41,6 +43,8 @@ row_struct! {
         pub outbox_first: Option<i64>,
         /// The id of the newest outbox row.
         pub outbox_last: Option<i64>,
+        /// The oldest direct attempt that has no outcome.
+        pub oldest_attempt: Option<MessageId>,
     }
 }
 

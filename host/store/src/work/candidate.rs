@@ -14,6 +14,11 @@ use forebay_core::model::work_item::WorkState;
 use crate::engine::{Query, query, row_struct};
 use crate::transaction::Scope;
 
+/// Makes a delayed item a candidate among the ready ones.
+pub(super) const MAKE_READY: &str = "
+    UPDATE work_item {index:PRIMARY} SET state = {ready}, sort_key = lane_ordinal
+    FROM {batch} WHERE ordinal = :ordinal AND state = {delayed} AND generation = :generation AND epoch = :epoch";
+
 /// Selects a range's earliest lease expiry, its earliest due time, and its last tenant with ready rows.
 pub(crate) const BOUNDS: &str = "
     SELECT

@@ -16,7 +16,7 @@ use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
 
-use super::candidate::{BY_ID, Candidate, Range};
+use super::candidate::{BY_ID, Candidate, MAKE_READY, Range};
 use super::claim::{CLAIM_ROWS_MAX, ClaimRequest, lease_expired, scopes};
 use super::fairness::ReadyPages;
 use super::holds;
@@ -36,10 +36,6 @@ const LOCK_BUDGET: &str = "
 
 const PROCESSING_ROWS: &str =
     "SELECT coalesce(sum(count), 0) FROM work_item_counter WHERE pack = :pack AND state = {processing}";
-
-pub(super) const MAKE_READY: &str = "
-    UPDATE work_item {index:PRIMARY} SET state = {ready}, sort_key = lane_ordinal
-    FROM {batch} WHERE ordinal = :ordinal AND state = {delayed} AND generation = :generation AND epoch = :epoch";
 
 pub(crate) const ACQUIRE: &str = "
     UPDATE work_item {index:PRIMARY}

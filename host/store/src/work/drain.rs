@@ -48,6 +48,15 @@ pub enum DrainTarget {
     DeadLetter,
 }
 
+impl DrainTarget {
+    fn generation(self) -> Option<GenerationNumber> {
+        match self {
+            Self::Generation(to) | Self::WithoutSteps(to) => Some(to),
+            Self::DeadLetter => None,
+        }
+    }
+}
+
 /// An unfinished run, as it was at one time. It changes whenever the run is claimed, starts a step or gets a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RunVersion {
@@ -190,7 +199,9 @@ impl Store {
             after = *last;
             let ids: Vec<_> = actions.into_iter().map(|(_, id)| id).collect();
             progress.rows += self
-                .command("drain_actions", ids.clone(), move |messages| messages.drain(&ids, from, target, now))
+                .command("drain_actions", ids.clone(), move |messages| {
+                    messages.drain(&ids, from, target.generation(), now)
+                })
                 .await?;
         }
         Ok(())

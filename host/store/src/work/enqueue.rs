@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use forebay_core::model::anomaly::{Anomalies, Anomaly};
-use forebay_core::model::event::Header;
+use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::names::{PackName, RouteName, SignalName, TenantName};
 use forebay_core::model::pack::{Coalescing, GenerationNumber, Ordering, ReusedKey};

@@ -17,7 +17,6 @@ use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::failure::Failure;
 use forebay_core::model::ids::{EventId, LeaseToken, MessageId, WorkItemId};
 use forebay_core::model::journal::{JournalUpdate, outcome_bytes};
-use forebay_core::model::lane::releases_lanes;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::queue::QueueClass;
@@ -28,19 +27,19 @@ use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
 
 use super::claim::Renewal;
 use super::contention::{Attempt, Attempted, OnBusy};
-use super::finish::{Disposition, Finish, FinishOutcome};
+use super::finish::{AttemptOutcome, Continuation, Disposition, Finish, FinishOutcome};
 use super::handoff::{self, Handoff};
 use super::lane::LaneIds;
-use super::promotion::{self, Departure, LockedLanes};
+use super::promotion::{Departure, LockedLanes};
 use super::records;
 use crate::engine::{Lock, Query, ReadBatch, ReadHandle, columns, query, row_struct};
+use crate::flows::direct::InFlight;
+use crate::flows::journal::{Admissions, FinishedStep};
 use crate::flows::logs::StoredLogs;
-use crate::flows::resume::FinishedStep;
-use crate::flows::shortcut::Continuation;
 use crate::flows::state::LockedStates;
 use crate::flows::{self, RunChanges, journal};
 use crate::messages::transitions::{MessageSet, OwnerRequest};
-use crate::shards::{ShardLease, ShardSet};
+use crate::shards::ShardSet;
 use crate::transaction::effects::Ending;
 use crate::transaction::emitted::EmittedMessage;
 use crate::transaction::incidents::{IncidentKey, IncidentKind};
@@ -90,10 +89,6 @@ pub(crate) const RENEW: &str = "
 pub(crate) const SELECT_OWNED: &str = "
     SELECT id, lease_token, epoch
     FROM {batch} {join} work_item ON id = :id AND state = {processing} AND lease_token = :lease AND epoch = :epoch";
-
-const LEAVE_LANES: &str = "
-    UPDATE work_item {index:PRIMARY} SET source_lane_id = NULL, route_lane_id = NULL, projection_active_key = NULL
-    FROM {batch} WHERE ordinal = :ordinal AND state = {dead}";
 
 row_struct! {
     /// The WorkItem columns needed for finalization.
@@ -156,10 +151,12 @@ struct Plan<'s> {
     updates: Vec<ItemUpdate>,
     emitted: Vec<EmittedMessage>,
     handoffs: Vec<Handoff>,
-    /// The steps that runs continued with.
+    /// The steps that runs continued with, by whether they have messages.
     messages: MessageSet<'s>,
+    direct: InFlight,
     /// The outcomes of those steps, if the continuation applies.
     finished: Vec<FinishedStep>,
+    admissions: Admissions,
     /// The database's time, if claims use its clock.
     database_now: Option<Timestamp>,
 }
@@ -176,15 +173,17 @@ pub(crate) async fn finish(
     let finishes = || attempts.iter().map(|attempt| &attempt.request);
     let lock_all = |reads: &mut ReadBatch| {
         // Messages are locked before WorkItems, as when outcomes are recorded on their own.
-        let messages = MessageSet::lock(reads, finishes().flat_map(Finish::outcomes).map(|record| record.id).collect());
+        let outcomes = || finishes().flat_map(Finish::outcomes);
+        let queued = outcomes().filter(|outcome| outcome.direct.is_none());
+        let messages = MessageSet::lock(reads, queued.map(|outcome| outcome.record.id).collect());
         let rows = lock(reads, finishes().flat_map(item_ids).collect());
+        let direct = InFlight::read(reads, outcomes().filter_map(|outcome| outcome.direct));
         let states = finishes().flat_map(Finish::changes).filter_map(|changes| Some(&changes.state.as_ref()?.0));
         let logs = StoredLogs::read(reads, finishes().flat_map(Finish::logging_items).collect());
-        (messages, rows, LockedStates::lock(reads, states), logs)
+        (messages, rows, direct, LockedStates::lock(reads, states), logs)
     };
-    let needs_shards =
-        |finish: &Finish| finish.shortcut.continuation.is_some() || !finish.shortcut.admissions.is_empty();
-    let (locked, (messages, rows, states, logs)) = if finishes().any(needs_shards) {
+    let needs_shards = |finish: &Finish| finish.continuation.is_some() || !finish.admissions.is_empty();
+    let (locked, (messages, rows, direct, states, logs)) = if finishes().any(needs_shards) {
         shards.load_with(tx, lock_all).await?
     } else {
         let mut reads = ReadBatch::default();
@@ -212,7 +211,9 @@ pub(crate) async fn finish(
         emitted: Vec::new(),
         handoffs: Vec::new(),
         messages,
+        direct: InFlight::receive(&locked, direct)?,
         finished: Vec::new(),
+        admissions: Admissions::new(),
         database_now,
     };
     let mut results = Vec::with_capacity(attempts.len());
@@ -224,7 +225,8 @@ pub(crate) async fn finish(
         results.push(Ok(result));
     }
     write_logs(tx, logs, &mut plan.updates);
-    for (finish, item) in write(tx, plan.updates, plan.finished, plan.lanes, states, plan.handoffs).await? {
+    let Plan { updates, finished, admissions, lanes, handoffs, .. } = plan;
+    for (finish, item) in write(tx, updates, finished, admissions, lanes, states, handoffs).await? {
         results[finish] = Ok(Attempted::Done(FinishOutcome::Continued(Box::new(item))));
     }
     plan.messages.save(tx).await?;
@@ -281,18 +283,15 @@ impl Plan<'_> {
         index: usize,
         mut finish: Finish,
     ) -> Result<FinishOutcome, sqlx::Error> {
-        let head = match finish.shortcut.continuation.take() {
+        let head = match finish.continuation.take() {
             Some(continuation) => self.take_resident(tx, &finish, continuation),
             None => self.take_leased(&finish),
         };
-        let head = match head {
-            Ok(head) => head,
-            Err(refusal) => return Ok(refusal),
-        };
-        if matches!(finish.disposition, Disposition::Wait { .. }) && !finish.shortcut.admissions.is_empty() {
-            let first = self.emitted.len();
+        let Some(head) = head else { return Ok(FinishOutcome::LeaseLost) };
+        if !finish.admissions.is_empty() {
+            let admitted = self.admit(tx, &head.tenant, &mut finish);
             self.update(head, finish.disposition, finish.now);
-            return Ok(FinishOutcome::Admitted(self.admit(tx, first, finish.shortcut.admissions)));
+            return Ok(FinishOutcome::Admitted(admitted));
         }
         if let Some(handoff) = head.handoff(index, &finish) {
             // The handoff advances the lanes, once it knows which item is next.
@@ -320,9 +319,9 @@ impl Plan<'_> {
     }
 
     /// Only the owner's finish takes the row, so that a repeat of it in this group sees a lost lease.
-    fn take_leased(&mut self, finish: &Finish) -> Result<LockedItem, FinishOutcome> {
-        let is_owner = self.rows.get(&finish.work_item_id).is_some_and(|row| row.is_held_by(finish));
-        is_owner.then(|| self.rows.remove(&finish.work_item_id)).flatten().ok_or(FinishOutcome::LeaseLost)
+    fn take_leased(&mut self, finish: &Finish) -> Option<LockedItem> {
+        self.rows.get(&finish.work_item_id).filter(|row| row.is_held_by(finish))?;
+        self.rows.remove(&finish.work_item_id)
     }
 
     /// Records the outcomes of a continuation, and takes its row as if they had made it ready and it had been claimed.
@@ -331,22 +330,26 @@ impl Plan<'_> {
         tx: &mut Transaction<'_>,
         finish: &Finish,
         Continuation { generation, outcomes }: Continuation,
-    ) -> Result<LockedItem, FinishOutcome> {
+    ) -> Option<LockedItem> {
         let id = finish.work_item_id;
-        if outcomes.is_empty() || !outcomes.iter().all(|(lease, record)| self.messages.awaits(id, lease, record)) {
-            return Err(FinishOutcome::LeaseLost);
+        let row = self.rows.get(&id)?;
+        let is_current = matches!(row.state, WorkState::Waiting | WorkState::Ready)
+            && (row.epoch, row.scope.generation) == (finish.epoch, generation)
+            && !tx.tenants.holds_runs(&row.tenant, row.scope.work_type);
+        if !is_current || outcomes.is_empty() || !outcomes.iter().all(|outcome| self.awaits(id, outcome)) {
+            return None;
         }
-        let messages: Vec<MessageId> = outcomes.iter().map(|(_, record)| record.id).collect();
-        for (lease, record) in outcomes {
-            self.messages.record(OwnerRequest { lease, items: vec![record], now: finish.now });
-        }
-        let is_current = self.rows.get(&id).is_some_and(|row| {
-            matches!(row.state, WorkState::Waiting | WorkState::Ready)
-                && (row.epoch, row.scope.generation) == (finish.epoch, generation)
-                && !tx.tenants.holds_runs(&row.tenant, row.scope.work_type)
-        });
-        let mut row = is_current.then(|| self.rows.remove(&id)).flatten().ok_or(FinishOutcome::Overtaken)?;
-        for step in messages.into_iter().filter_map(|message| self.messages.take_finished_step(message)) {
+        let mut row = self.rows.remove(&id)?;
+        for AttemptOutcome { lease, direct, record } in outcomes {
+            let step = match direct {
+                Some(attempt) => attempt.finished_by(&record),
+                None => {
+                    let message = record.id;
+                    self.messages.record(OwnerRequest { lease, items: vec![record], now: finish.now });
+                    self.messages.take_finished_step(message)
+                }
+            };
+            let step = step.expect("an awaited response ends its step");
             let bytes = outcome_bytes(&step.outcome);
             tx.usage.add(&row.tenant, Usage::bytes(bytes));
             row.journal_bytes += bytes;
@@ -354,20 +357,39 @@ impl Plan<'_> {
         }
         row.is_woken = row.state == WorkState::Ready;
         row.attempt += u32::from(row.is_woken);
-        Ok(row)
+        Some(row)
     }
 
-    /// Records Publish Admission for those of the messages from index `first` on that have a claim, and returns them.
-    fn admit(&mut self, tx: &Transaction<'_>, first: usize, claims: Vec<(MessageId, ShardLease)>) -> Vec<MessageId> {
-        let claims: HashMap<MessageId, ShardLease> = claims.into_iter().collect();
+    /// Returns `true` if `outcome` is a response that ends an outstanding step of the run.
+    fn awaits(&mut self, run: WorkItemId, AttemptOutcome { lease, direct, record }: &AttemptOutcome) -> bool {
+        record.response().is_some()
+            && match direct {
+                Some(attempt) => {
+                    attempt.run == run && self.messages.is_owner(lease) && self.direct.take(attempt, lease)
+                }
+                None => self.messages.awaits(run, lease, record),
+            }
+    }
+
+    /// Takes the steps that can be attempted directly out of the messages of a suspension, and returns their IDs.
+    fn admit(&mut self, tx: &Transaction<'_>, tenant: &TenantName, finish: &mut Finish) -> Vec<MessageId> {
+        let Disposition::Wait { messages, .. } = &mut finish.disposition else { return Vec::new() };
+        let leases: HashMap<_, _> = finish.admissions.iter().copied().collect();
         let mut admitted = Vec::new();
-        for emitted in &mut self.emitted[first..] {
-            let Some(lease) = claims.get(&emitted.message.id) else { continue };
-            emitted.is_admitted = emitted.message.due_after == Some(Duration::ZERO)
-                && emitted.message.expire_at.is_none_or(|expire_at| tx.time(emitted.now) < expire_at)
-                && lease.shard == tx.partitions.shard_of(&emitted.tenant, &emitted.message, tx.context.shard_count)
-                && self.messages.can_admit(lease, emitted.now);
-            admitted.extend(emitted.is_admitted.then_some(emitted.message.id));
+        for message in std::mem::take(messages) {
+            let lease = leases.get(&message.id).filter(|lease| {
+                message.due_after == Some(Duration::ZERO)
+                    && message.expire_at.is_none_or(|expire_at| tx.time(finish.now) < expire_at)
+                    && lease.shard == tx.partitions.shard_of(tenant, &message, tx.context.shard_count)
+                    && self.messages.can_admit(lease, finish.now)
+            });
+            match lease {
+                Some(lease) => {
+                    admitted.push(message.id);
+                    self.admissions.insert(message.id, (lease.shard, message));
+                }
+                None => messages.push(message),
+            }
         }
         admitted
     }
@@ -417,6 +439,7 @@ async fn write(
     tx: &mut Transaction<'_>,
     mut updates: Vec<ItemUpdate>,
     finished: Vec<FinishedStep>,
+    admissions: Admissions,
     mut lanes: LockedLanes,
     states: LockedStates,
     handoffs: Vec<Handoff>,
@@ -435,8 +458,8 @@ async fn write(
         }
     }
     tx.connection.buffer(updates.iter().filter_map(ItemUpdate::set_rare_columns));
-    flows::write(tx, updates.iter_mut().filter_map(|update| update.changes.take()).collect(), finished, &states)
-        .await?;
+    let changes = updates.iter_mut().filter_map(|update| update.changes.take()).collect();
+    flows::write(tx, changes, finished, admissions, &states).await?;
     let records: Vec<_> = updates.iter_mut().filter_map(ItemUpdate::take_reads).collect();
     let (waiting, updates): (Vec<_>, Vec<_>) =
         updates.into_iter().partition(|update| [update.row.state, update.state] == [WorkState::Waiting; 2]);
@@ -594,7 +617,7 @@ impl ItemUpdate {
 
     /// Returns `true` if the item's successors become the heads of its lanes.
     fn advances_lanes(&self) -> bool {
-        releases_lanes(self.state, self.leaves_lanes)
+        self.state.releases_lanes(self.leaves_lanes)
     }
 
     fn into_query(self) -> Query {
@@ -660,20 +683,6 @@ async fn filter_owned(
         Ok(renewal.rows.into_iter().filter(|row| renewed.contains(row)).map(|(id, _, _)| id).collect())
     };
     Ok(renewals.into_iter().map(owned_ids).collect())
-}
-
-/// Removes dead heads from the lanes that they block. Returns whether each item was such a head.
-pub(super) async fn skip_dead(tx: &mut Transaction<'_>, id: WorkItemId) -> Result<bool, sqlx::Error> {
-    let row: Option<LockedItem> = tx.connection.query_optional(query!(LOAD, id)).await?;
-    let Some(head) = row.filter(|row| row.state == WorkState::Dead && !row.lanes.is_empty()) else { return Ok(false) };
-    leave_lanes(tx, vec![(head.ordinal, head.lanes)]).await?;
-    Ok(true)
-}
-
-/// Removes dead WorkItems, given by ordinal, from their lanes and advances those lanes.
-pub(crate) async fn leave_lanes(tx: &mut Transaction<'_>, dead_heads: Vec<(i64, LaneIds)>) -> Result<(), sqlx::Error> {
-    tx.connection.buffer_exact(dead_heads.iter().map(|&(ordinal, _)| query!(LEAVE_LANES, ordinal)));
-    promotion::leave(tx, dead_heads).await
 }
 
 fn lock(reads: &mut ReadBatch, mut ids: Vec<WorkItemId>) -> ReadHandle {

@@ -6,13 +6,15 @@ use forebay_core::model::failure::Failure;
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::{LeaseToken, MessageId, WorkItemId};
 use forebay_core::model::message::NewMessage;
+use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::reading::{RecordedReads, RunRecord};
 use forebay_core::model::run_log::RunLog;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
 
-use crate::flows::shortcut::Shortcut;
+use crate::flows::direct::DirectAttempt;
 use crate::messages::OutcomeRecord;
+use crate::shards::ShardLease;
 
 /// A request to finalize one execution.
 #[derive(Debug, Clone)]
@@ -32,10 +34,36 @@ pub struct Finish {
     pub followers: Vec<(WorkItemId, Disposition)>,
     /// Lease for claiming a coalescing item's successor in the same transaction.
     pub successor: Option<SuccessorLease>,
-    /// Outcomes and admissions of steps to commit along with the result.
-    pub shortcut: Shortcut,
+    /// Set if the run was not claimed, but went on from memory.
+    pub continuation: Option<Continuation>,
+    /// The new steps of a suspension that have permits. Each is attempted directly if its shard's lease still allows
+    /// Publish Admission, and otherwise becomes a message.
+    pub admissions: Vec<(MessageId, ShardLease)>,
     /// Current time.
     pub now: Timestamp,
+}
+
+/// The responses with which a resident run went on, and which its [`Finish`] records (STP-10).
+///
+/// Such a run has no lease. The finish applies only if the WorkItem is waiting or ready, has not been claimed or drained
+/// since it suspended, and all of the outcomes apply.
+#[derive(Debug, Clone)]
+pub struct Continuation {
+    /// The generation of the run's instance.
+    pub generation: GenerationNumber,
+    /// At least one, and each has a [response](OutcomeRecord::response).
+    pub outcomes: Vec<AttemptOutcome>,
+}
+
+/// The outcome of a step's attempt.
+#[derive(Debug, Clone)]
+pub struct AttemptOutcome {
+    /// The lease under which the attempt was admitted.
+    pub lease: ShardLease,
+    /// Set unless the step has a message.
+    pub direct: Option<DirectAttempt>,
+    /// What to record.
+    pub record: OutcomeRecord,
 }
 
 /// Lease parameters for claiming the next WorkItem as part of a [`Finish`].
@@ -105,12 +133,9 @@ pub enum FinishOutcome {
     Truncated(usize),
     /// The result was committed, and the source's latest waiting item was claimed for the caller.
     Continued(Box<ClaimedWorkItem>),
-    /// The result was committed, and these steps of [`Shortcut::admissions`] are `publishing`. The others are queued.
+    /// The result was committed, and these of [`Finish::admissions`] are admitted. The other steps are messages.
     Admitted(Vec<MessageId>),
-    /// Only the outcomes of a [`Continuation`](crate::Continuation) were committed. The run has been claimed, drained or
-    /// held in the meantime.
-    Overtaken,
-    /// The caller no longer owns the item. Nothing changed.
+    /// The caller no longer owns the item, or its [`Continuation`] does not apply. Nothing changed.
     LeaseLost,
 }
 
@@ -171,8 +196,8 @@ impl Finish {
     }
 
     /// Returns the outcomes with which the run continued.
-    pub(crate) fn outcomes(&self) -> impl Iterator<Item = &OutcomeRecord> {
-        self.shortcut.continuation.iter().flat_map(|continuation| &continuation.outcomes).map(|(_, record)| record)
+    pub(crate) fn outcomes(&self) -> impl Iterator<Item = &AttemptOutcome> {
+        self.continuation.iter().flat_map(|continuation| &continuation.outcomes)
     }
 
     /// Returns the number of items, messages and effects.
@@ -186,7 +211,7 @@ impl Finish {
         let messages = self.messages().map(|message| message.body.len());
         messages
             .chain(self.changes().map(FlowChanges::bytes))
-            .chain(self.outcomes().map(OutcomeRecord::journal_bytes))
+            .chain(self.outcomes().map(|outcome| outcome.record.journal_bytes()))
             .sum()
     }
 }

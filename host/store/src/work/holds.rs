@@ -13,8 +13,7 @@ use forebay_core::model::hash::fnv1a;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::work_item::{WorkState, WorkType};
 
-use super::candidate::{Candidate, Range};
-use super::claiming::MAKE_READY;
+use super::candidate::{Candidate, MAKE_READY, Range};
 use crate::engine::{columns, query};
 use crate::transaction::{Scope, Transaction};
 use crate::{Store, StoreError};

@@ -296,7 +296,7 @@ pub(crate) async fn store_work_items(
     let mut queued = BTreeMap::new();
     for item in items {
         let position = lanes.append(tx, item.lanes(), item.ordinal, item.created_at)?;
-        let state = position.blockers.state();
+        let state = WorkState::with_blockers(position.blockers);
         tx.count_work_items(&item.scope, None, state, 1);
         tx.usage.add(&item.tenant, Usage::rows(1));
         tx.work_changed |= state == WorkState::Ready;
@@ -332,7 +332,7 @@ impl PlannedWorkItem {
     }
 
     fn insert(&self, position: LanePosition) -> Query {
-        let state = position.blockers.state();
+        let state = WorkState::with_blockers(position.blockers);
         let (replay_of, replay_event) = self.replay_of.unzip();
         query!(
             INSERT_WORK_ITEM,

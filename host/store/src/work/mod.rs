@@ -29,6 +29,7 @@ pub(super) mod projection;
 pub(super) mod promotion;
 pub(super) mod supersede;
 
+mod dead_heads;
 pub(super) mod drain;
 pub(super) mod replay;
 pub(super) mod sweep;

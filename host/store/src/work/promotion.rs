@@ -177,7 +177,14 @@ impl LockedLanes {
             tx.work_changed = true;
         }
         tx.connection.buffer_exact(self.waiting.into_iter().map(|(ordinal, Waiting { scope, stored, blockers })| {
-            query!(SET_BLOCKERS, ordinal, generation = scope.generation, stored, blockers, state = blockers.state())
+            query!(
+                SET_BLOCKERS,
+                ordinal,
+                generation = scope.generation,
+                stored,
+                blockers,
+                state = WorkState::with_blockers(blockers)
+            )
         }));
         save_lanes(tx, self.lanes.into_values());
     }

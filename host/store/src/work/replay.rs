@@ -18,7 +18,7 @@ use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{WorkState, WorkType};
 
-use super::finalize;
+use super::dead_heads;
 use super::lane::{LaneIds, Lanes};
 use super::materialize::{ActionRef, PlannedWorkItem, store_work_items};
 use super::ordinal::item_ordinal;
@@ -231,11 +231,6 @@ impl Store {
         parts.extend((!part.is_empty()).then_some(part));
         Ok(parts)
     }
-
-    /// Unblocks the lanes of a dead head (failed-head policy `block`). Returns `false` if the item is not such a head.
-    pub async fn skip_dead(&self, id: WorkItemId) -> Result<bool, StoreError> {
-        self.write("skip_dead", move |tx| Box::pin(finalize::skip_dead(tx, id))).await
-    }
 }
 
 pub(crate) async fn apply(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Result<Vec<ReplayOutcome>, sqlx::Error> {
@@ -419,6 +414,6 @@ impl Plan {
         store_work_items(tx, Lanes::default(), self.children).await?;
         journal::inherit(tx, self.inherited);
         tx.connection.buffer(self.unguarded.into_iter().map(|id| query!(ALLOW_REPEATS, id)));
-        finalize::leave_lanes(tx, self.dead_heads).await
+        dead_heads::leave_lanes(tx, self.dead_heads).await
     }
 }

@@ -9,6 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use super::class::WriteClass;
 use super::operation::{self, Command, Operation, Output};
 use crate::error::StoreError;
+use crate::flows::direct::{self, DirectOutcome};
 use crate::messages::outbox;
 use crate::messages::send::{self, SendOutcome, SendRequest, Sender};
 use crate::messages::sequencer::{self, Sequence};
@@ -169,6 +170,7 @@ requests! {
     sends: Send(SendRequest) => SendOutcome;
     renewals: Renew(Renewal) => Vec<WorkItemId>;
     outcomes: Record(OwnerRequest<OutcomeRecord>) => Vec<bool>;
+    direct_outcomes: RecordDirect(OwnerRequest<DirectOutcome>) => ();
     sequencings: Sequence(Sequence) => Option<FeedSegment>;
     commands: Command(Command) => Output;
     rates: ReserveRates(Vec<RateReservation>) => Vec<Duration>;
@@ -192,7 +194,7 @@ impl Request {
     pub(super) fn class(&self) -> WriteClass {
         match self {
             Self::Shard(..) | Self::Heartbeat(..) | Self::Renew(..) => WriteClass::Lease,
-            Self::Record(..) | Self::Expire(..) => WriteClass::Outcome,
+            Self::Record(..) | Self::RecordDirect(..) | Self::Expire(..) => WriteClass::Outcome,
             Self::Sequence(..) => WriteClass::Feed,
             Self::Admit(..) | Self::ReserveRates(..) => WriteClass::Admission,
             Self::Finish(..) => WriteClass::Finish,
@@ -215,6 +217,7 @@ impl Request {
             Self::Send(request, _) => request.rows(),
             Self::Renew(renewal, _) => renewal.rows.len(),
             Self::Record(request, _) => request.items.len(),
+            Self::RecordDirect(request, _) => request.items.len(),
             // A page is rarely full, and all shards should fit in one group.
             Self::Sequence(request, _) => request.rows_max as usize / 8,
             Self::Command(command, _) => command.ids.len(),
@@ -232,6 +235,9 @@ impl Request {
             Self::Finish(finish, _) => finish.request.body_bytes(),
             Self::Send(request, _) => request.bytes(),
             Self::Record(request, _) => request.items.iter().map(OutcomeRecord::journal_bytes).sum(),
+            Self::RecordDirect(request, _) => {
+                request.items.iter().flat_map(|(_, record)| record).map(OutcomeRecord::journal_bytes).sum()
+            }
             Self::Enqueue(attempt, _) => attempt.request.webhook.bytes(),
             _ => 0,
         }
@@ -293,11 +299,15 @@ impl Batches {
         shards: &mut ShardSet,
         retry: RetryMode,
     ) -> Result<(), sqlx::Error> {
+        let failed = direct::end(tx, shards, self.direct_outcomes.requests(retry)).await?;
+        self.direct_outcomes.results = vec![Ok(()); self.direct_outcomes.callers.len()];
         let mut ids = self.message_ids();
+        ids.extend(failed.iter().flat_map(|request| &request.items).map(|record| record.id));
         ids.extend(tx.obsolete_messages.iter().chain(&tx.abandoned_steps).map(|(id, _)| *id));
         let mut messages = MessageSet::load(tx, shards, ids).await?;
         // Outcomes run first because they can make a message reschedulable. Commands run before admissions, so that a
         // cancel wins over an admission in the same group.
+        failed.into_iter().for_each(|request| _ = messages.record(request));
         self.outcomes.decide(retry, |request| Ok(messages.record(request)));
         for (id, now) in tx.obsolete_messages.drain(..) {
             messages.cancel(id, now);

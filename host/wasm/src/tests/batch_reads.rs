@@ -201,16 +201,11 @@ async fn dry_run_uses_only_recorded_reads() {
     let event = event("hostile", &[], json!({ "do": "prepare_read", "keys": ["a"] }).to_string());
     let value = Some(Bytes::from_static(b"1"));
     let reading = Reading { reader: reader(&generation).name, key: "a".to_owned(), value };
-    let recording = RecordedReads::Retained(vec![reading]);
-    let first = generation.dry_run(Invocation::new(&event, 1), &recording, &Vec::new(), LONG_TIMEOUT).await.outcome;
-    assert_eq!(
-        generation.dry_run(Invocation::new(&event, 1), &recording, &Vec::new(), LONG_TIMEOUT).await.outcome,
-        first
-    );
-    let Ok(RunOutcome::Completed(output)) = &first else { panic!("{first:?}") };
-    assert_eq!(output.note.as_deref(), Some("a=1"));
+    let requested = generation.prepare(Invocation::new(&event, 1), Deadline::after(LONG_TIMEOUT)).await.unwrap();
+    let recording = RecordedReads::Retained(vec![reading.clone()]);
+    assert_eq!(crate::replay_reads(&requested, &recording), Ok(vec![reading]));
     for missing in [RecordedReads::NONE, RecordedReads::TooLarge { count: 1, bytes: 1 << 20 }] {
-        let outcome = generation.dry_run(Invocation::new(&event, 1), &missing, &Vec::new(), LONG_TIMEOUT).await.outcome;
+        let outcome = crate::replay_reads(&requested, &missing);
         assert!(matches!(&outcome, Err(failure) if failure.class == FailureClass::ReadRejected), "{outcome:?}");
     }
 }

@@ -3,7 +3,6 @@
 use expect_test::expect;
 use forebay_core::model::journal::Completion;
 use forebay_core::model::pack::GuestLimits;
-use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::step::StepResponse;
 
 use super::hostile::{NOOP_GUEST, WatGuest};
@@ -103,9 +102,10 @@ async fn log_budget_is_renewed_and_lines_are_not_repeated() {
         for _ in 0..3 {
             flow.answer("").await;
         }
-        let invocation = Invocation::new(&flow.event, 1);
-        let dry_run = generation.dry_run(invocation, &RecordedReads::NONE, &flow.journal, LONG_TIMEOUT).await;
-        assert_eq!(dry_run.outcome, Ok(RunOutcome::Unanswered));
+        let muted = LogBuffer::muted();
+        let invocation = Invocation { log: Some(&muted), ..Invocation::new(&flow.event, 1) };
+        let first = generation.run(invocation, &[], Deadline::after(LONG_TIMEOUT)).await;
+        assert!(matches!(first.end, crate::SegmentEnd::Awaits(_)));
     })
     .await;
     assert_eq!((text.matches("<a line>").count(), text.matches("truncated").count()), (3, 3), "{text}");

@@ -2,7 +2,7 @@
 
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::journal::{Effect, Step, StepContext};
-use forebay_core::model::reading::RecordedReads;
+use forebay_core::model::keys::RunKeys;
 use forebay_core::model::step::StepResponse;
 use serde_json::{Value, json};
 
@@ -90,6 +90,7 @@ impl<'a> TestFlow<'a> {
     fn context(&self) -> StepContext<'_> {
         StepContext {
             work_item: WorkItemId::from_bytes([3; 16]),
+            keys: RunKeys([0; 32]),
             pack: &self.event.pack,
             limits: &self.generation.manifest().limits,
             destinations: &[],
@@ -191,9 +192,6 @@ async fn fuel_and_memory_per_step_are_constant() {
     assert!(early.abs_diff(late) < early / 100, "{samples:?}");
     assert_eq!(samples[0].1, samples[2].1);
     assert_eq!(flow.replay().await.fuel, run.fuel);
-    let invocation = Invocation::new(&flow.event, 1);
-    let dry_run = generation.dry_run(invocation, &RecordedReads::NONE, &flow.journal, LONG_TIMEOUT).await;
-    assert_eq!((dry_run.outcome, dry_run.fuel), (Ok(RunOutcome::Unanswered), run.fuel));
 }
 
 // STP-11

@@ -66,7 +66,8 @@ const SOAK_COUNTS: [&str; 9] = [
 const UPGRADE_COUNTS: [&str; 1] = ["runs that waited across a replacement"];
 
 /// The further counts of a simulation, over all of its seeds.
-const SIMULATION_COUNTS: [&str; 7] = [
+const SIMULATION_COUNTS: [&str; 8] = [
+    KEPT_KEYS,
     "bulk flows",
     "flows without steps",
     "coalesced flows",
@@ -76,8 +77,8 @@ const SIMULATION_COUNTS: [&str; 7] = [
     "acknowledged operations that a failover lost",
 ];
 
-/// Faults of the host that are known. They are reported, but do not fail a run.
-const EXPECTED: [Violation; 1] = [Violation::KeyChanged];
+/// The count of requests that a rewind has lost, and that were made again with the same key.
+pub(crate) const KEPT_KEYS: &str = "requests repeated with their key after a rewind";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Violation {
@@ -126,8 +127,9 @@ impl Violation {
             Self::Early => "TL-3, SLP-1",
             Self::OutOfOrder => "CLM-3, COA-1, LAN-4",
             Self::SentAfterCancel => "TL-5, TMR-2",
-            Self::Duplicated => "ADM-5, STP-4, TMR-3, SIG-1, CHD-1, RPL-1",
-            Self::KeyChanged | Self::Resent => "STP-4",
+            Self::Duplicated => "ADM-5, STP-4, STP-14, TMR-3, SIG-1, CHD-1, RPL-1",
+            Self::KeyChanged => "STP-14",
+            Self::Resent => "STP-4",
             Self::WrongState => "STT-1",
             Self::WrongAnswer => "STP-3",
             Self::Diverged => "STP-10, STP-12",
@@ -138,10 +140,6 @@ impl Violation {
             Self::OverLimit => "ADM-1, SCH-6, QCL-6, PRS-2, LAN-1, SHR-2",
             Self::NotDurable => "ADM-3, SCH-4, TL-6, STP-10",
         }
-    }
-
-    pub(crate) fn is_expected(self) -> bool {
-        EXPECTED.contains(&self)
     }
 }
 
@@ -165,8 +163,8 @@ pub(crate) struct Checker {
     ready_since: Option<i64>,
     /// The body that was sent with each key. A receiver remembers a key even if the database has lost it.
     keys: HashMap<String, Effect>,
-    /// The key with which each step was first sent, even if the database has lost it.
-    step_keys: HashMap<Effect, String>,
+    /// The key with which each step or report of a flow was first sent, even if the database has lost it.
+    first_keys: HashMap<Effect, String>,
     /// When each operation or tick first appeared.
     first_seen: HashMap<OperationId, i64>,
     counts: BTreeMap<String, usize>,
@@ -247,9 +245,9 @@ impl Checker {
         self
     }
 
-    /// Returns the kinds of violations so far, except the expected ones.
+    /// Returns the kinds of violations so far.
     pub(crate) fn violations(&self) -> Vec<Violation> {
-        self.violations.keys().copied().filter(|violation| !violation.is_expected()).collect()
+        self.violations.keys().copied().collect()
     }
 
     /// Returns whether nothing that happened before `since` is still waiting for its effect or its report.
@@ -296,8 +294,7 @@ impl Checker {
     /// Describes each kind of violation, with the clauses that it breaks and its first examples.
     pub(crate) fn findings(&self) -> BTreeMap<Violation, String> {
         let describe = |(violation, examples): (&Violation, &Vec<String>)| {
-            let label = if violation.is_expected() { "expected" } else { "violation" };
-            let heading = format!("{label}: {violation:?} ({}), against {}", examples.len(), violation.clauses());
+            let heading = format!("violation: {violation:?} ({}), against {}", examples.len(), violation.clauses());
             let examples = examples.iter().take(EXAMPLES_MAX);
             (*violation, examples.fold(heading, |text, example| format!("{text}\n  {example}")))
         };
@@ -476,8 +473,10 @@ impl Checker {
         let Effect { id, cause, .. } = &receipt.effect;
         let is_reused =
             *self.keys.entry(receipt.key.clone()).or_insert_with(|| receipt.effect.clone()) != receipt.effect;
-        let has_new_key = cause.is_step()
-            && *self.step_keys.entry(receipt.effect.clone()).or_insert_with(|| receipt.key.clone()) != receipt.key;
+        let first_key = self.first_keys.get(&receipt.effect).cloned();
+        if first_key.is_none() && (cause.is_step() || receipt.effect.count.is_some()) {
+            self.first_keys.insert(receipt.effect.clone(), receipt.key.clone());
+        }
         let attempts = self.progress.effects.entry((id.clone(), *cause));
         let attempts =
             attempts.or_insert_with(|| Attempts { first: receipt.clone(), since: at, responses: Vec::new() });
@@ -489,7 +488,9 @@ impl Checker {
             self.count("retries");
         } else if is_reused {
             self.report(Violation::Duplicated, format!("{id} ({cause:?}) has the key of another effect"));
-        } else if has_new_key {
+        } else if first_key.as_ref() == Some(&receipt.key) {
+            self.count(KEPT_KEYS);
+        } else if first_key.is_some() {
             self.report(Violation::KeyChanged, format!("{id} ({cause:?}) had another key before the rewind"));
         }
     }

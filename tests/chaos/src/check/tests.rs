@@ -319,13 +319,17 @@ fn requests_derive_from_one_journal_unless_a_failover_lost_them() {
 }
 
 #[test]
-fn new_key_for_the_same_step_after_a_failover_is_expected() {
+fn request_keeps_its_key_after_a_failover_and_no_other_gets_it() {
     let lost = || start().stages(&[Single]).cut().step(0, &[], 1).lose(&[], &[], &["a/0 Step(0)"]);
-    let findings = |script: Script| Vec::from_iter(Checker::default().update(&script.records).findings().into_keys());
-    assert_eq!(findings(lost().step(0, &[], 2)), []);
-    let changed = lost().receive_with(0, Cause::Step(0), |receipt| receipt.key = "new".to_owned());
-    assert_eq!(findings(changed.clone()), [KeyChanged]);
-    changed.end(&[(0, 7)]).assert(&[]);
+    let with_key = |key: &'static str| move |receipt: &mut Receipt| receipt.key = key.to_owned();
+    lost().step(0, &[], 2).end(&[(0, 2)]).assert(&[]);
+    lost().receive_with(0, Cause::Step(0), with_key("new")).end(&[(0, 7)]).assert(&[KeyChanged]);
+    lost()
+        .step(0, &[], 2)
+        .end(&[(0, 2)])
+        .send(1)
+        .receive_with(1, Cause::Request, with_key("a/0 Step(0)"))
+        .assert(&[Duplicated]);
 }
 
 #[test]
@@ -391,8 +395,8 @@ fn survivors_of_a_failover_stay_in_order() {
 fn flow_runs_again_only_if_its_commit_was_lost() {
     let ran = || start().flow(0).counted(0, 1, "x").flow(1).cut().counted(1, 2, "y");
     let lost = || ran().flow(2).counted(2, 3, "z").lose(&[2], &[], &["y", "z"]);
-    lost().counted(1, 2, "new").flow(3).counted(3, 3, "next").assert(&[]);
-    lost().counted(1, 2, "y").assert(&[]);
+    lost().counted(1, 2, "y").flow(3).counted(3, 3, "next").assert(&[]);
+    lost().counted(1, 2, "new").assert(&[KeyChanged]);
     lost().assert(&[Lost]);
     lost().counted(1, 3, "new").assert(&[WrongState]);
     lost().counted(1, 2, "y").flow(3).counted(3, 3, "z").assert(&[Duplicated]);

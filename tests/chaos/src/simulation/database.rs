@@ -16,10 +16,18 @@ const CLAIMS: &str =
 const MOST_PROCESSING: &str =
     "SELECT pack, count(*) FROM work_item WHERE state IN (1, 2, 3) AND state = 3 GROUP BY pack ORDER BY 2 DESC";
 /// The states 1, 4 and 5 of a message are `publishing`, `published` and `cancelled`.
-const ATTEMPTS: &str = "SELECT 'msg_' || lower(hex(id)), attempt FROM message WHERE state = 1";
+const ATTEMPTS: &str = "
+    SELECT 'msg_' || lower(hex(id)), attempt FROM message WHERE state = 1
+    UNION ALL
+    SELECT 'msg_' || lower(hex(message_id)), 1 FROM step WHERE shard >= 0";
 const PUBLISHED_BEFORE: &str = "SELECT count(*) FROM message WHERE state = 4 AND finished_at < ?";
+/// The kind 0 of a step is `request`.
 const ROWS: &str = "
     SELECT 'msg_' || lower(hex(id)), state = 5, due_at FROM message
+    UNION ALL
+    SELECT idempotency_key, 0, 0 FROM message_payload WHERE idempotency_key LIKE '%:%'
+    UNION ALL
+    SELECT 'msg_' || lower(hex(idempotency_key)), 0, 0 FROM step WHERE kind = 0
     UNION ALL
     SELECT 'evt_' || lower(hex(id)), id IN (SELECT event_id FROM work_item WHERE cancellation <> 0), 0 FROM event";
 
@@ -72,7 +80,7 @@ impl Database {
         self.connection()?.query_row(PUBLISHED_BEFORE, [time], |row| row.get(0))
     }
 
-    /// Returns all events and messages, by the IDs that clients and receivers know.
+    /// Returns all events, messages and requests, by the IDs and keys that clients and receivers know.
     pub(super) fn rows(&mut self) -> Result<HashMap<String, Row>> {
         let mut statement = self.connection()?.prepare(ROWS)?;
         let rows =

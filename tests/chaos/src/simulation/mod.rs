@@ -37,13 +37,13 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use self::scenario::Scenario;
-use crate::check::Violation;
+use crate::check::KEPT_KEYS;
 use crate::history::{FaultKind, now};
 
 /// Number of ordinary seeds in `make test`.
 const SEEDS: usize = 4;
 /// Seeds that have failed. Any change to the host shifts what a seed does, so each fault needs its own test too.
-const FAILED_SEEDS: [u64; 2] = [1_798_515_284_301, 1_798_515_520_190];
+const FAILED_SEEDS: [u64; 4] = [1_798_515_284_301, 1_798_515_520_190, 1_798_521_700_048, 1_798_521_700_104];
 /// This seed has had several traces. Its checkpoints vary in their number of files.
 const UNSTEADY_SEED: u64 = 1_798_515_520_229;
 /// Number of seeds with a rewind that may be needed until one loses a step whose request is then made again.
@@ -96,15 +96,15 @@ fn seed_with_checkpoints_repeats_its_trace() -> anyhow::Result<()> {
     block_on(search::search([UNSTEADY_SEED].into_iter(), 2)).map(drop)
 }
 
-/// When the host is fixed, remove this test and the violation from `check::EXPECTED`.
+// STP-14
 #[test]
-fn rewind_changes_the_key_of_a_step() -> anyhow::Result<()> {
+fn request_keeps_its_key_after_a_rewind() -> anyhow::Result<()> {
     for seed in seeds(|scenario| scenario.has(FaultKind::Rewind) && scenario.is_short()).take(REWINDS_MAX) {
-        if block_on(search::search([seed].into_iter(), 1))?.expected.contains_key(&Violation::KeyChanged) {
+        if block_on(search::search([seed].into_iter(), 1))?.counts[KEPT_KEYS] > 0 {
             return Ok(());
         }
     }
-    bail!("no seed has found the expected violation")
+    bail!("no seed has repeated a request after a rewind")
 }
 
 /// `make simulate`, which passes its variables in the environment.

@@ -40,30 +40,26 @@ impl Report {
         Ok(serde_json::from_slice(&std::fs::read(dir.join(REPORT_FILE))?)?)
     }
 
-    /// Describes the violations that are not expected, after the events that led up to them.
+    /// Describes the violations, after the events that led up to them.
     pub(super) fn failure(&self) -> Option<String> {
-        let mut findings = self.findings.iter().filter(|(violation, _)| !violation.is_expected()).peekable();
-        findings.peek()?;
-        let lines = self.last_events.iter().chain(findings.map(|(_, finding)| finding));
-        Some(lines.cloned().collect::<Vec<_>>().join("\n"))
+        let lines = self.last_events.iter().chain(self.findings.values());
+        (!self.findings.is_empty()).then(|| lines.cloned().collect::<Vec<_>>().join("\n"))
     }
 }
 
 #[derive(Default)]
 pub(super) struct Summary {
     pub(super) seeds: usize,
-    /// The seeds that have found each expected violation.
-    pub(super) expected: BTreeMap<Violation, Vec<u64>>,
     simulated: Duration,
     faults: Counts,
     failures: Counts,
     sightings: Counts,
-    counts: Counts,
+    pub(super) counts: Counts,
     probes: Counts,
 }
 
 impl Summary {
-    pub(super) fn add(&mut self, seed: u64, report: Report) {
+    pub(super) fn add(&mut self, report: Report) {
         self.seeds += 1;
         self.simulated += report.simulated;
         for (sum, counts) in [
@@ -75,7 +71,6 @@ impl Summary {
         ] {
             counts.into_iter().for_each(|(name, count)| *sum.entry(name).or_default() += count);
         }
-        report.findings.into_keys().for_each(|violation| self.expected.entry(violation).or_default().push(seed));
     }
 
     pub(super) fn faults(&self) -> usize {
@@ -103,9 +98,6 @@ impl fmt::Display for Summary {
         for (heading, counts) in headings.into_iter().zip([&self.faults, &self.failures, &self.counts, &self.probes]) {
             writeln!(f, "{heading}")?;
             counts.iter().try_for_each(|(name, count)| writeln!(f, "{count:10} {name}"))?;
-        }
-        for (violation, seeds) in &self.expected {
-            writeln!(f, "expected: {violation:?} in {} seeds, such as {}", seeds.len(), seeds[0])?;
         }
         let hours = self.simulated.as_secs_f64() / 3_600.0;
         let failures: usize = self.failures.values().sum();

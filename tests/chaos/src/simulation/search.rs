@@ -51,13 +51,13 @@ pub(super) async fn search(seeds: impl Iterator<Item = u64>, runs: usize) -> any
                 "seed {seed} has two traces. Compare those of `make simulate SEED={seed}`"
             );
         }
-        Ok((seed, report))
+        Ok(report)
     };
     let mut reports = stream::iter(seeds).map(check).buffer_unordered(env::cores());
     let mut summary = Summary::default();
     let mut progress_at = env::deadline(PROGRESS_INTERVAL);
-    while let Some((seed, report)) = reports.try_next().await? {
-        summary.add(seed, report);
+    while let Some(report) = reports.try_next().await? {
+        summary.add(report);
         if env::has_passed(progress_at) {
             println!("{} seeds and {} faults so far", summary.seeds, summary.faults());
             progress_at = env::deadline(PROGRESS_INTERVAL);
@@ -76,7 +76,7 @@ pub(super) async fn inspect(seed: u64) -> anyhow::Result<Summary> {
     let report = simulate(seed, Mode::Trace, &dir).await?;
     println!("Its digest is {:016x}.", report.digest);
     let mut summary = Summary::default();
-    summary.add(seed, report);
+    summary.add(report);
     Ok(summary)
 }
 

@@ -112,7 +112,14 @@ async fn callback_urls_are_masked_for_tokens_that_only_read() -> anyhow::Result<
     let (harness, root) = start(&["scripted"], "[intake]\npublic_url = 'https://hooks.example.com'").await?;
     let viewer = root.create_token("viewer --role read");
     let ops = json!(["callback", {"call": {"to": "sink", "method": "POST", "body": "{callback}"}}, "return_results"]);
-    let event = script(&harness, &root, ops).await?;
+    // A step that is retried gets a message.
+    harness.sink.set_reply(Reply::Status(StatusCode::BAD_GATEWAY));
+    let recover = async {
+        wait_for(&root, "messages", |list| list["items"][0].is_object()).await?;
+        harness.sink.set_reply(Reply::OK);
+        anyhow::Ok(())
+    };
+    let (event, ()) = tokio::try_join!(script(&harness, &root, ops), recover)?;
     let run = format!("runs/{}?journal=true", id(&event["runs"][0]));
     let url = root.get(&run).await["journal"]["steps"][0]["response"]["body"]["data"].take();
     let token = url.as_str().and_then(|url| url.rsplit('/').next()).unwrap();

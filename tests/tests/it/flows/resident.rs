@@ -1,4 +1,4 @@
-//! Resident runs and the short cut: what a step costs, and that nothing else tells them from replay.
+//! Resident runs and direct attempts: what a step costs, and that nothing else tells them from replay.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -80,8 +80,8 @@ impl TestEnv {
         self.metric(&format!(r#"forebay_resumptions_total{{pack="{pack}",via="{via}"}}"#)).await
     }
 
-    /// Waits until several more steps have taken the short cut.
-    async fn await_short_cut(&self) -> anyhow::Result<()> {
+    /// Waits until several more steps have been attempted directly.
+    async fn await_direct_steps(&self) -> anyhow::Result<()> {
         self.harness.admin().wait_for_metric(DIRECT_STEPS, self.metric(DIRECT_STEPS).await? + 3.0).await
     }
 
@@ -90,7 +90,7 @@ impl TestEnv {
         let explain = async || {
             let run = self.harness.admin().event(event).await?["runs"][0].take();
             let step = run["steps"].as_array().and_then(|steps| steps.last()).context("no steps")?;
-            let message = step["message_id"].as_str().context("no message")?.to_owned();
+            let Some(message) = step["message_id"].as_str().map(str::to_owned) else { return Ok(Default::default()) };
             let why = self.harness.admin().get(&format!("/api/v1/messages/{message}?why=true")).await?;
             Ok((serde_json::from_value(step["number"].clone())?, message, why["diagnosis"].to_string()))
         };
@@ -281,16 +281,16 @@ async fn sequential_step_takes_three_round_trips() -> anyhow::Result<()> {
 
 // STP-1, STP-10, TEN-10
 #[tokio::test(flavor = "multi_thread")]
-async fn operators_stop_a_loop_on_the_short_cut() -> anyhow::Result<()> {
+async fn operators_stop_a_loop_of_direct_steps() -> anyhow::Result<()> {
     let env = TestEnv::with_defaults("").await?;
     let event = env.send("k", repeat("gated", ENDLESS, &["api"])).await?;
-    env.await_short_cut().await?;
+    env.await_direct_steps().await?;
     env.forebay("lane set api paused").await?;
     let (step, _) = env.stalled(&event, "paused").await?;
     assert_eq!(env.sent("/api/gated/"), (step, step));
     env.forebay("lane set api open").await?;
 
-    env.await_short_cut().await?;
+    env.await_direct_steps().await?;
     env.forebay("tenant set demo --state disabled").await?;
     // Either the run is held after a response, or its next step is.
     let steps = tokio::select! {
@@ -300,7 +300,7 @@ async fn operators_stop_a_loop_on_the_short_cut() -> anyhow::Result<()> {
     assert_eq!(env.sent("/api/gated/"), (steps, steps));
     env.forebay("tenant set demo --state active").await?;
 
-    env.await_short_cut().await?;
+    env.await_direct_steps().await?;
     env.forebay("lane set demo/api closed").await?;
     let (step, message) = env.stalled(&event, "closed").await?;
     env.forebay(&format!("message cancel {message}")).await?;
@@ -316,12 +316,12 @@ async fn operators_stop_a_loop_on_the_short_cut() -> anyhow::Result<()> {
         };
         wait::until(arguments, attempt, is_done).await
     };
-    env.await_short_cut().await?;
+    env.await_direct_steps().await?;
     env.forebay(&format!("pack install --activate {}", env.write_default_pack("2")?.display())).await?;
     drain("scripted@1 --to 2", |run| run["generation"] == 2).await?;
     // The old generation's instance must not go on.
     env.harness.admin().wait_for_metric(r#"forebay_resumptions_total{pack="scripted",via="replay"}"#, 1.0).await?;
-    env.await_short_cut().await?;
+    env.await_direct_steps().await?;
     env.forebay("pack activate scripted@1").await?;
     let dead = drain("scripted@2 --dead-letter", |run| run["state"] == "dead").await?;
     env.harness.settle().await?;
@@ -332,12 +332,12 @@ async fn operators_stop_a_loop_on_the_short_cut() -> anyhow::Result<()> {
 
 // STP-1, STP-10
 #[tokio::test(flavor = "multi_thread")]
-async fn rate_limit_and_circuit_stop_a_loop_on_the_short_cut() -> anyhow::Result<()> {
+async fn rate_limit_and_circuit_stop_a_loop_of_direct_steps() -> anyhow::Result<()> {
     let env = TestEnv::with_defaults("").await?;
     let set_sink = format!("destination set sink url=http://{}/sink", env.api.address);
     env.forebay(&set_sink).await?;
     let limited = env.send("limited", repeat("loop", ENDLESS, &["sink"])).await?;
-    env.await_short_cut().await?;
+    env.await_direct_steps().await?;
     env.forebay(&format!("{set_sink} rate_limit=1/h")).await?;
     let (limited_at, _) = env.stalled(&limited, "rate limit").await?;
 

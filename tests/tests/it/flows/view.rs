@@ -93,7 +93,7 @@ async fn check_resource(settings: &str) -> anyhow::Result<()> {
     let children = env.list(&format!("parent={}", run["id"].as_str().context("no ID")?)).await?;
     assert_eq!(column(&children, "id"), json!([child["event_id"]]));
     let event = env.harness.admin().event(run["event_id"].as_str().context("no event")?).await?;
-    assert_eq!((column(&event["messages"], "step"), &event["message_count"]), (json!([0, 2]), &json!(2)));
+    assert_eq!((column(&event["messages"], "step"), &event["message_count"]), (json!([0]), &json!(1)));
 
     let waiting = env.list("status=waiting").await?;
     let progress = json!({"step_count": 6, "pending_step_count": 1, "waiting_for": run["waiting_for"][0]});

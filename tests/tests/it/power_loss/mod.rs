@@ -172,7 +172,8 @@ async fn stored_ids(
     let mut connection = SqliteConnectOptions::new().filename(copy.path().join(DATABASE)).connect().await?;
     let integrity: String = sqlx::query_scalar("PRAGMA integrity_check").fetch_one(&mut connection).await?;
     ensure!(integrity == "ok", "the database is corrupt: {integrity}");
-    let sql = "SELECT 'evt_' || lower(hex(id)) FROM event UNION ALL SELECT 'msg_' || lower(hex(id)) FROM message";
+    let sql =
+        "SELECT 'evt_' || lower(hex(id)) FROM event UNION ALL SELECT 'msg_' || lower(hex(idempotency_key)) FROM step";
     let ids: Vec<String> = sqlx::query_scalar(sql).fetch_all(&mut connection).await?;
     connection.close().await?;
     Ok(ids.into_iter().collect())

@@ -150,7 +150,7 @@ async fn cut_power(harness: &mut Harness, log: &Log, rng: &mut StdRng) -> anyhow
     Ok(checked)
 }
 
-/// Checks that a cut at the very instant at which a step is sent leaves its message. Returns the number of samples.
+/// Checks that a cut at the very instant at which a step is sent leaves its row. Returns the number of samples.
 async fn check_earlier_cuts(trace: &Trace, data: &Path, rng: &mut StdRng) -> anyhow::Result<usize> {
     let steps = trace.operations.iter().enumerate().filter_map(|(index, (_, operation))| {
         let Operation::Request(request) = operation else { return None };

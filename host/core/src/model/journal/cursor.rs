@@ -7,7 +7,7 @@
 //! Invariants:
 //! - The stored positions are `0..n` without gaps. They include every completion that preceded a stored step or
 //!   withdrawal.
-//! - Memory and the cost of each call do not depend on the number of steps that have completed.
+//! - A completed step leaves nothing in memory but a count for each distinct request, from which keys derive.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -19,6 +19,7 @@ use super::{
 use crate::model::cancellation::Cancellation;
 use crate::model::failure::{Failure, FailureClass};
 use crate::model::ids::MessageId;
+use crate::model::keys::{Occurrence, Occurrences};
 use crate::model::message::NewMessage;
 use crate::model::pack::GuestLimits;
 use crate::model::retry::RetryPolicy;
@@ -108,6 +109,8 @@ pub struct Cursor {
     /// Steps that it has started, and that are not stored.
     unsent: VecDeque<Unsent>,
     unsent_bytes: u64,
+    /// How often it has started each operation.
+    occurrences: Occurrences,
     /// Size of the requests that it has started and of the outcomes that it has received.
     total_bytes: u64,
     /// The change of the stored size that is not due to `unsent`.
@@ -152,12 +155,35 @@ struct Unsent {
     number: u32,
     started_after: u32,
     operation: Operation,
-    /// Set if an earlier message carried the same request.
-    idempotency_key: Option<MessageId>,
+    key: Key,
     retries: u32,
     pacing: Pacing,
     /// Set if the step ends without being sent.
     error: Option<StepError>,
+}
+
+/// The idempotency key of a step that is not stored.
+#[derive(Debug, Clone, Copy)]
+enum Key {
+    New(Occurrence),
+    /// That of an earlier message, which carried the same request.
+    Kept(MessageId),
+}
+
+impl Unsent {
+    /// Returns the ID of the step's message, and its idempotency key.
+    fn ids(&self, context: StepContext<'_>) -> (MessageId, MessageId) {
+        let message = context.message_id(self.number, self.retries);
+        match self.key {
+            Key::Kept(key) => (message, key),
+            Key::New(occurrence) if self.operation.request().is_some() => (message, context.keys.key(occurrence)),
+            Key::New(occurrence) if self.operation.kind().is_child() => {
+                let id = context.keys.id(occurrence, context.now);
+                (id, id)
+            }
+            Key::New(_) => (message, message),
+        }
+    }
 }
 
 impl Cursor {
@@ -176,6 +202,7 @@ impl Cursor {
             recent: VecDeque::new(),
             unsent: VecDeque::new(),
             unsent_bytes: 0,
+            occurrences: Occurrences::default(),
             total_bytes: 0,
             size_change: match origin {
                 Origin::Own => 0,
@@ -240,7 +267,7 @@ impl Cursor {
     /// Returns the memory in use, in bytes.
     pub fn memory_bytes(&self) -> u64 {
         let steps = self.open.len() + self.recent.len() + self.unsent.len();
-        self.held_bytes + self.unsent_bytes + steps as u64 * STEP_OVERHEAD_BYTES
+        self.held_bytes + self.unsent_bytes + self.occurrences.memory_bytes() + steps as u64 * STEP_OVERHEAD_BYTES
     }
 
     /// Records that the guest has started a step.
@@ -250,8 +277,9 @@ impl Cursor {
         self.total_bytes += bytes;
         self.check_step(operation, limits).map_err(StartError::Limit)?;
         self.has_responded |= operation.kind() == StepKind::Respond;
-        let stored = self.ahead.pop_front().map(|entry| (entry.digest == operation.digest(), entry));
-        let mut idempotency_key = None;
+        let digest = operation.digest();
+        let stored = self.ahead.pop_front().map(|entry| (entry.digest == digest, entry));
+        let mut key = Key::New(self.occurrences.add(digest));
         let reused = match (self.origin, stored) {
             (Origin::Own, Some((true, entry))) => Some(entry),
             (Origin::Own, Some((false, _))) => return Err(StartError::Diverged(number)),
@@ -264,7 +292,7 @@ impl Cursor {
                 Some(Finished { status: Some(_), .. }) => None,
                 // The parent's request may have taken effect.
                 Some(_) | None => {
-                    idempotency_key = Some(entry.idempotency_key);
+                    key = Key::Kept(entry.idempotency_key);
                     None
                 }
             },
@@ -282,7 +310,7 @@ impl Cursor {
                     number,
                     started_after: self.received,
                     operation: operation.clone(),
-                    idempotency_key,
+                    key,
                     retries: 0,
                     pacing: Pacing::default(),
                     error: (self.cancellation() == Cancellation::Requested).then(StepError::run_cancelled),
@@ -490,7 +518,7 @@ impl Cursor {
             number: step.number,
             started_after: step.started_after,
             operation: step.operation,
-            idempotency_key: Some(step.idempotency_key),
+            key: Key::Kept(step.idempotency_key),
             retries,
             pacing: Pacing { delay, throttles_lane: throttle.is_some() },
             error,
@@ -559,41 +587,14 @@ impl Cursor {
     }
 
     /// Returns what to store when a cancelled run ends with an error. Its unsent steps are dropped.
-    pub fn abandonment(&self, context: StepContext<'_>) -> JournalUpdate {
-        self.update(context, 0, self.received).0
+    pub fn abandonment(&self) -> JournalUpdate {
+        self.placement(self.received)
     }
 
-    /// Builds the update for the first `count` unsent steps and the first `settled` completions.
-    fn update(&self, context: StepContext<'_>, count: usize, settled: u32) -> (JournalUpdate, Vec<NewMessage>) {
+    /// Builds the update that stores the positions of the first `settled` completions.
+    fn placement(&self, settled: u32) -> JournalUpdate {
         let delivers_cancellation = self.cancelled_at.is_some_and(|position| position < settled);
         let mut update = JournalUpdate { bytes: self.size_change, delivers_cancellation, ..JournalUpdate::default() };
-        let mut messages = Vec::with_capacity(count);
-        for unsent in self.unsent.iter().take(count) {
-            let message = context.message_id(unsent.number, unsent.retries);
-            let mut operation = unsent.operation.clone();
-            let refusal = context.resolve(&mut operation).err();
-            let error = unsent.error.clone().or(refusal);
-            let takes_effect = error.is_none();
-            let outcome = error.map(Err).or_else(|| context.immediate_outcome(unsent.number, &operation));
-            update.bytes += (operation_bytes(&operation) + outcome.as_ref().map_or(0, outcome_bytes)).cast_signed();
-            let step = Step {
-                number: unsent.number,
-                started_after: unsent.started_after,
-                position: None,
-                message,
-                idempotency_key: unsent.idempotency_key.unwrap_or(message),
-                retries: unsent.retries,
-                inherited: false,
-                operation,
-                started_at: context.now,
-                finished: outcome.map(|outcome| (outcome, context.now)),
-            };
-            if takes_effect {
-                messages.extend(context.message(&step, unsent.pacing));
-                update.effects.extend(context.effect(&step));
-            }
-            update.steps.push(step);
-        }
         // Only inherited steps can have a stored position that is not settled. A large join has many such completions.
         for received in
             self.recent.iter().take_while(|received| received.position < settled || self.origin != Origin::Own)
@@ -605,6 +606,39 @@ impl Cursor {
             update.truncate = Some(self.started);
             let stale = self.open.values().filter(|entry| entry.position.is_some());
             update.positions.extend(stale.map(|entry| (entry.number, None)));
+        }
+        update
+    }
+
+    /// Builds the update for the first `count` unsent steps and the first `settled` completions.
+    fn update(&self, context: StepContext<'_>, count: usize, settled: u32) -> (JournalUpdate, Vec<NewMessage>) {
+        let mut update = self.placement(settled);
+        let mut messages = Vec::with_capacity(count);
+        for unsent in self.unsent.iter().take(count) {
+            let (message, idempotency_key) = unsent.ids(context);
+            let mut operation = unsent.operation.clone();
+            let refusal = context.resolve(&mut operation).err();
+            let error = unsent.error.clone().or(refusal);
+            let takes_effect = error.is_none();
+            let outcome = error.map(Err).or_else(|| context.immediate_outcome(unsent.number, &operation));
+            update.bytes += (operation_bytes(&operation) + outcome.as_ref().map_or(0, outcome_bytes)).cast_signed();
+            let step = Step {
+                number: unsent.number,
+                started_after: unsent.started_after,
+                position: None,
+                message,
+                idempotency_key,
+                retries: unsent.retries,
+                inherited: false,
+                operation,
+                started_at: context.now,
+                finished: outcome.map(|outcome| (outcome, context.now)),
+            };
+            if takes_effect {
+                messages.extend(context.message(&step, unsent.pacing));
+                update.effects.extend(context.effect(&step));
+            }
+            update.steps.push(step);
         }
         (update, messages)
     }

@@ -20,6 +20,7 @@ static PACK: LazyLock<PackName> = LazyLock::new(|| "pack".parse().unwrap());
 fn context(item: u8) -> StepContext<'static> {
     StepContext {
         work_item: WorkItemId::from_bytes([item; 16]),
+        keys: RunKeys([item; 32]),
         pack: &PACK,
         limits: &LIMITS,
         destinations: &[],
@@ -146,6 +147,21 @@ fn replay_resends_only_the_failures_of_a_join() {
     assert_ne!(uncertain.message, steps[0].message);
     assert_ne!(rejected.idempotency_key, steps[2].idempotency_key);
     assert_eq!((update.truncate, update.bytes, update.positions), (Some(3), -6, vec![(1, None)]));
+}
+
+// STP-14
+#[test]
+fn keys_depend_on_the_request_and_its_repetitions_but_not_on_its_place() {
+    let keys = |names: [&str; 3], context| {
+        let mut cursor = open(Origin::Own, &[]);
+        names.iter().for_each(|name| cursor.start(&request(name), &LIMITS).unwrap());
+        Vec::from_iter(cursor.suspension(context).0.steps.iter().map(|step| step.idempotency_key))
+    };
+    let first = keys(["a", "b", "a"], context(1));
+    assert!(first[0] != first[1] && first[0] != first[2]);
+    let rewound = StepContext { keys: context(1).keys, now: NOW + Duration::from_secs(1), ..context(2) };
+    assert_eq!(keys(["b", "a", "a"], rewound), [first[1], first[0], first[2]]);
+    assert!(keys(["a", "b", "a"], context(2)).iter().all(|key| !first.contains(key)));
 }
 
 // STP-5

@@ -8,6 +8,7 @@
 use std::collections::HashSet;
 
 use super::*;
+use crate::model::work_item::WorkState;
 
 const HOSTS: usize = 2;
 const LANES: usize = 2;
@@ -270,7 +271,7 @@ impl Model {
                     Operation::Finish { epoch, outcome, .. } => {
                         let epoch_matches = row.epoch == epoch || scenario.bug == Some(Bug::EpochNotCompared);
                         (row.state == WorkState::Processing && epoch_matches)
-                            .then_some(releases_lanes(outcome.state(), outcome.leaves()))
+                            .then_some(outcome.state().releases_lanes(outcome.leaves()))
                     }
                     Operation::Skip(_) => (row.state == WorkState::Dead && row.lanes.contains(&true)).then_some(true),
                     Operation::Enqueue(_) => None,
@@ -293,7 +294,7 @@ impl Model {
                 self.stale_finish_applied |= self.item(item).epoch != epoch;
                 let row = self.item(item);
                 row.state = outcome.state();
-                let released = if releases_lanes(row.state, outcome.leaves()) { row.lanes } else { [false; LANES] };
+                let released = if row.state.releases_lanes(outcome.leaves()) { row.lanes } else { [false; LANES] };
                 if outcome.leaves() {
                     row.lanes = [false; LANES];
                 }
@@ -319,7 +320,14 @@ impl Model {
         for lane in (0..LANES).filter(|lane| membership[*lane]) {
             blockers += self.lanes[lane].lane.append(item_id(item), position);
         }
-        let row = ItemRow { state: blockers.state(), blockers, lanes: membership, position, epoch: 0, holder: None };
+        let row = ItemRow {
+            state: WorkState::with_blockers(blockers),
+            blockers,
+            lanes: membership,
+            position,
+            epoch: 0,
+            holder: None,
+        };
         self.items[item] = Some(row);
     }
 
@@ -327,7 +335,7 @@ impl Model {
         for (item, blockers) in promote(transaction.successors.iter().map(|(_, successor)| *successor)).unwrap() {
             let row = self.item(usize::try_from(item).unwrap());
             row.blockers = blockers;
-            row.state = blockers.state();
+            row.state = WorkState::with_blockers(blockers);
         }
         for lane in (0..LANES).filter(|lane| released[*lane]) {
             let next = transaction.successors.iter().find(|(successor_lane, _)| *successor_lane == lane);

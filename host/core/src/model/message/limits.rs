@@ -6,7 +6,8 @@ use bytes::Bytes;
 use http::{HeaderName, HeaderValue};
 
 use super::is_reserved_header;
-use crate::model::event::{CONTENT_TYPE_BYTES_MAX, Header};
+use crate::model::event::CONTENT_TYPE_BYTES_MAX;
+use crate::model::header::Header;
 
 /// Maximum number of custom headers per request. Servers commonly accept about 100 headers in total.
 pub const HEADERS_MAX: usize = 64;

@@ -29,7 +29,8 @@ pub use lifecycle::{
     AttemptCompletion, Lifecycle, RedriveRejection, Resolution, TooLate, check_cancellable, is_resolvable,
 };
 
-use super::event::{EVENT_TYPE_BYTES_MAX, Header};
+use super::event::EVENT_TYPE_BYTES_MAX;
+use super::header::Header;
 use super::ids::{EventId, MessageId, WorkItemId};
 use super::names::{DestinationName, PackName, TenantName};
 use super::pack::GenerationNumber;

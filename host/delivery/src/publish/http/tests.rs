@@ -3,17 +3,20 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use forebay_core::model::event::Header;
+use forebay_core::http::Verdict;
+use forebay_core::model::header::Header;
 use forebay_core::model::ids::MessageId;
-use forebay_core::model::message::Outcome;
+use forebay_core::model::message::{Outcome, UncertainPolicy};
+use forebay_core::model::step::StepCall;
 use forebay_platform::env::{Clock, ManualClock};
 use forebay_platform::outbound::testing::{Sink, SinkRequest, SinkResponse};
 use forebay_platform::outbound::{Guard, client_config};
 use hmac::{Hmac, KeyInit, Mac};
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, Method, StatusCode};
 use sha2::Sha256;
 
 use super::*;
+use crate::publish::attempt::mask_url;
 
 mod rules;
 

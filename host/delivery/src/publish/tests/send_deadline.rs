@@ -74,7 +74,7 @@ async fn paused_owner_does_not_send_after_takeover() {
         let now = fixture.shared.env.now();
         let successor = HostId::new(START, [u8::try_from(pause_at).unwrap() + 2; 10]);
         lease = fixture.store.acquire_shard(ShardId(0), successor, LEASE, now).await.unwrap().unwrap();
-        let (id, generation, attempt) = (message.id, message.generation, 1);
+        let (id, generation, attempt) = (message.id, message.generation(), 1);
         let after = AfterAttempt::RetryAt(now + LEASE);
         let outcome = OutcomeRecord {
             id,

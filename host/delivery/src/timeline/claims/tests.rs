@@ -97,6 +97,11 @@ fn limiter(clock: Arc<ManualClock>, max: InFlightLimits) -> ShardPermits {
     PermitPool::new(max, clock, metrics::Gauge::noop()).register(ShardId(0), 1)
 }
 
+fn key_of(message: &ClaimedMessage) -> ClaimKey {
+    let ClaimKind::Queued { generation, seq } = message.kind else { panic!("the claim is not from a queue") };
+    ClaimKey { id: message.id, generation, seq }
+}
+
 impl Harness {
     fn new() -> Self {
         Self::with_destinations([destination("sink")], CLAIMS_MAX)
@@ -139,7 +144,7 @@ impl Harness {
     fn claim_at(&mut self, now: Timestamp) -> Vec<(MessageId, u32)> {
         self.schedule.discover(&self.index, now, |_| {});
         self.schedule.wake(now);
-        self.pick(now).into_iter().map(|message| (message.id, message.generation)).collect()
+        self.pick(now).into_iter().map(|message| (message.id, key_of(&message).generation)).collect()
     }
 
     fn pick(&mut self, now: Timestamp) -> Vec<ClaimedMessage> {
@@ -157,8 +162,7 @@ impl Harness {
         pending.iter().for_each(observe);
         let mut messages = Vec::new();
         for (message, permit) in self.claims.activate(pending) {
-            let ClaimedMessage { id, generation, seq, .. } = message;
-            assert!(self.permits.insert(ClaimKey { id, generation, seq }, permit).is_none());
+            assert!(self.permits.insert(key_of(&message), permit).is_none());
             messages.push(message);
         }
         messages
@@ -173,7 +177,7 @@ impl Harness {
         let matching = self.claims.claims.keys().filter(|key| (key.id, key.generation) == (id, generation));
         let seq = matching.map(|key| key.seq).min().unwrap();
         let permit = self.permits.remove(&ClaimKey { id, generation, seq });
-        self.settle_one(Settlement { id, generation, seq, result, permit })
+        self.settle_one(Settlement { id, kind: ClaimKind::Queued { generation, seq }, result, permit })
     }
 
     fn settle_one(&mut self, settlement: Settlement) -> SettlementSummary {

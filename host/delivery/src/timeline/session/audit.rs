@@ -1,45 +1,14 @@
 //! Tells the watchdog what the session makes of messages that are due in SQL.
 
 use forebay_core::lanes::BlockReason;
-use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MessageEntry, MessageState};
 use forebay_core::model::time::Timestamp;
 use forebay_tenants::Hold;
 
 use super::queues::Queues;
 use crate::timeline::database::IndexError;
-use crate::timeline::keys::ClaimKey;
+use crate::timeline::request::Verdict;
 use crate::timeline::values::EntryState;
-
-/// A session's reply to the watchdog.
-#[derive(Debug)]
-pub(in crate::timeline) struct Audit {
-    /// Epoch of the session's lease.
-    pub epoch: u64,
-    /// Sequence number up to which the feed has been applied.
-    pub applied: u64,
-    /// Whether backpressure from the index holds back the feed.
-    pub is_feed_paused: bool,
-    /// The number of claims that the session has made, or `None` while one is outstanding.
-    pub idle_after: Option<u64>,
-    /// One verdict per message, or `None` while the session is catching up or the clock is untrusted.
-    pub verdicts: Option<Vec<Verdict>>,
-}
-
-/// What a session makes of a message that is due or `publishing` in SQL.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::timeline) enum Verdict {
-    /// The index lacks the message, or contradicts its row.
-    Unknown,
-    /// The message is claimed.
-    Claimed,
-    /// The message has a [`BlockReason`], is postponed, or is about to expire.
-    Blocked,
-    /// The message is in an ordered lane whose head is not due.
-    Behind(MessageId),
-    /// Nothing keeps the message from being claimed.
-    Ready,
-}
 
 /// Judges one message. `blocked` applies to the entire shard.
 pub(super) fn verdict(
@@ -48,9 +17,6 @@ pub(super) fn verdict(
     blocked: Option<BlockReason>,
     now: Timestamp,
 ) -> Result<Verdict, IndexError> {
-    if queues.claims().contains(&ClaimKey::direct(row.id)) {
-        return Ok(Verdict::Claimed);
-    }
     let Some(entry) = queues.index().entry(row.id)? else { return Ok(Verdict::Unknown) };
     if queues.claims().contains(&entry.claim_key()) {
         return Ok(Verdict::Claimed);

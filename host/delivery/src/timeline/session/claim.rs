@@ -9,16 +9,16 @@ use forebay_store::{ShardId, ShardLease};
 use tokio::sync::mpsc;
 
 use super::queues::Queues;
+use super::steps::HeldRuns;
 use super::time::WorkTimer;
 use crate::publish::{SendDeadline, Settlement, ShardPermits, TimeUpperBound};
 use crate::timeline::claims::{ClaimTurn, Claims, SettlementSummary, TurnEnd};
 use crate::timeline::clock::Interval;
 use crate::timeline::context::ShardContext;
 use crate::timeline::database::IndexError;
-use crate::timeline::keys::ClaimKey;
-use crate::timeline::local_lanes::StepRequest;
 use crate::timeline::metrics::ShardMetrics;
 use crate::timeline::schedule::Discovery;
+use crate::timeline::step_request::StepRequest;
 
 /// Estimated memory per claim, including publisher state but not the message body.
 pub(super) const CLAIM_BYTES: usize = 1_024;
@@ -33,6 +33,7 @@ pub(super) struct Claimer<'s> {
     metrics: &'s ShardMetrics,
     settlement_tx: mpsc::Sender<Settlement>,
     permits: ShardPermits,
+    pub(super) held_runs: HeldRuns,
     /// Whether the last turn left requests for in-flight permits.
     has_waiters: bool,
     /// Schedules the next turn. Deferred while admissions fail.
@@ -54,6 +55,7 @@ impl<'s> Claimer<'s> {
             metrics,
             settlement_tx,
             permits: ctx.publisher.shard_permits(shard, ctx.options.shard_weights.get(&shard).copied().unwrap_or(1)),
+            held_runs: HeldRuns::default(),
             has_waiters: false,
             timer: WorkTimer::new(),
             admission_backoff: Backoff::new(ADMISSION_BACKOFF, ADMISSION_BACKOFF_MAX),
@@ -109,31 +111,29 @@ impl<'s> Claimer<'s> {
         Ok(claimed)
     }
 
-    /// Claims those of a run's new steps that their lanes admit now, and replies with them. Returns their number.
+    /// Answers the runs that have just `arrived` and those whose wait is over. Returns the number of claims.
     pub(super) fn claim_steps(
-        &self,
+        &mut self,
         queues: &mut Queues,
-        StepRequest { steps, answered, reply }: StepRequest,
+        arrived: Vec<StepRequest>,
         destinations: &Destinations,
         pressure: &ResourcePressure,
         (lease, lease_deadline): (ShardLease, &SendDeadline),
         now: Interval,
     ) -> Result<usize, IndexError> {
         let ShardContext { publisher, evidence, .. } = self.ctx;
-        let offered = |id| publisher.offered_claim(id).map(|(generation, seq)| ClaimKey { id, generation, seq });
-        let answered: Vec<ClaimKey> = answered.into_iter().filter_map(offered).collect();
         queues.set_claim_limit(self.limit(queues.claims(), pressure));
-        let pending = queues.update(now.earliest, |batch, schedule, claims| {
+        let (replies, mut pending) = queues.update(now.earliest, |batch, schedule, claims| {
             let mut turn = ClaimTurn::new(batch, schedule, &self.permits, now);
-            claims.claim_direct(&mut turn, destinations, steps, &answered, |id| publisher.release_offered(id));
-            Ok(turn.pending)
+            let replies = self.held_runs.serve(&mut turn, claims, destinations, arrived);
+            Ok((replies, turn.pending))
         })?;
         let claimed = pending.len();
-        if claimed > 0 {
-            pending.iter().for_each(|pending| self.metrics.record_claim(pending, now.earliest));
-            evidence.record(lease.shard, &pending, now.earliest);
-            let steps = queues.activate_claims(pending);
-            let latest = TimeUpperBound::new(now.latest, now.at);
+        pending.iter().for_each(|pending| self.metrics.record_claim(pending, now.earliest));
+        evidence.record(lease.shard, &pending, now.earliest);
+        let latest = TimeUpperBound::new(now.latest, now.at);
+        for (reply, count) in replies {
+            let steps = queues.activate_claims(pending.drain(..count).collect());
             // If the run has stopped waiting, the claims are dropped, which releases them.
             _ = reply.send(publisher.hold_steps(lease, lease_deadline, steps, latest, &self.settlement_tx));
         }
@@ -166,8 +166,9 @@ impl<'s> Claimer<'s> {
         if self.has_waiters { self.permits.notified().await } else { std::future::pending().await }
     }
 
-    /// Leaves the permit wait queues, so that other shards do not wait for this one.
-    pub(super) fn cancel_waits(&self) {
+    /// Leaves the permit wait queues, so that other shards do not wait for this one, and refuses the held runs.
+    pub(super) fn cancel_waits(&mut self) {
+        self.held_runs = HeldRuns::default();
         self.permits.cancel_waits();
     }
 
@@ -183,7 +184,7 @@ impl<'s> Claimer<'s> {
 
     /// Returns the number of active claims that the work plan and backpressure allow.
     fn limit(&self, claims: &Claims, pressure: &ResourcePressure) -> usize {
-        let unresolved = Amount::from_records(claims.unrecorded(), CLAIM_BYTES);
+        let unresolved = Amount::from_records(claims.unresolved(), CLAIM_BYTES);
         let available = self.ctx.work.available(WorkClass::DueScheduler, unresolved);
         available.records.min(available.bytes / CLAIM_BYTES).min(pressure.claims_max(self.ctx.options.claimed_max))
     }

@@ -5,8 +5,8 @@ use tokio::sync::mpsc;
 use crate::publish::Settlement;
 use crate::timeline::claims::OVERDRAFT_MAX;
 use crate::timeline::feed::{PAGES_MAX, Page};
-use crate::timeline::local_lanes::{StepRequest, StepSender};
 use crate::timeline::request::{REQUESTS_MAX, ShardRequest};
+use crate::timeline::step_request::StepRequest;
 
 /// Maximum number of settlements applied per turn.
 pub(super) const SETTLEMENTS_MAX: usize = 256;
@@ -56,8 +56,8 @@ impl Inbox {
         &self.settlement_tx
     }
 
-    pub(in crate::timeline) fn step_sender(&self) -> StepSender {
-        StepSender::new(self.step_tx.clone())
+    pub(in crate::timeline) fn step_sender(&self) -> mpsc::Sender<StepRequest> {
+        self.step_tx.clone()
     }
 
     pub(super) fn has_steps(&self) -> bool {
@@ -154,13 +154,18 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::publish::ClaimResult;
+    use crate::publish::{ClaimKind, ClaimResult};
 
     #[tokio::test]
     async fn drain_sees_a_settlement_that_is_already_buffered() {
         let (mut inbox, _pages, _requests) = Inbox::new(1);
         let (id, result) = (MessageId::from_bytes([0; 16]), ClaimResult::Recalled);
-        assert!(inbox.settlement_tx().try_send(Settlement { id, generation: 1, seq: 1, result, permit: None }).is_ok());
+        assert!(
+            inbox
+                .settlement_tx()
+                .try_send(Settlement { id, kind: ClaimKind::Queued { generation: 1, seq: 1 }, result, permit: None })
+                .is_ok()
+        );
         inbox.recv_any().await;
         assert_eq!(inbox.recv_settlements().now_or_never(), Some(1));
     }

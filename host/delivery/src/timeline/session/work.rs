@@ -16,10 +16,10 @@ use crate::publish::Settlement;
 use crate::timeline::feed::{PAGE_BYTES_MAX, PAGE_ROWS_MAX, PAGES_MAX, ROW_BYTES};
 use crate::timeline::keys::LaneNumber;
 use crate::timeline::lease::LeaseState;
-use crate::timeline::local_lanes::STEPS_MAX;
 use crate::timeline::recovery;
 use crate::timeline::request::{REQUESTS_MAX, ShardRequest};
 use crate::timeline::schedule::{self, TURN_BYTES, TURN_MESSAGES_MAX};
+use crate::timeline::step_request::STEPS_MAX;
 use crate::timeline::values::Entry;
 
 /// Outcomes get double weight because they release the capacity that other classes wait for.

@@ -22,7 +22,7 @@ mod placement;
 mod receiver;
 mod recovery;
 mod resizing;
-mod shortcut;
+mod steps;
 mod tenants;
 mod trimming;
 mod watchdog;

@@ -93,7 +93,7 @@ impl Receiver {
 }
 
 async fn handle(Path(behavior): Path<String>, State(shared): State<Arc<Shared>>, headers: HeaderMap) -> Response {
-    let id = headers["webhook-id"].to_str().unwrap().parse().unwrap();
+    let id = headers["webhook-id"].to_str().unwrap().rsplit(':').next().unwrap().parse().unwrap();
     match behavior.as_str() {
         "hold" => {
             let mut hanging = shared.hanging.subscribe();

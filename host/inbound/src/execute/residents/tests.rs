@@ -1,8 +1,5 @@
-use std::pin::pin;
-
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::ManualClock;
-use futures_util::FutureExt;
 
 use super::*;
 
@@ -32,12 +29,8 @@ async fn suspend(cache: &Arc<Cache<()>>, name: &str, run: u8, steps: u32) -> boo
         Some(resident) => resident.lock().await,
         None => cache.new_entry(id(run), tenant(name), Arc::new(drop)),
     };
-    *guard.run = cache.keep(&guard, RunSize { bytes: 1, steps }, None).then_some(());
+    *guard.run = cache.keep(&guard, RunSize { bytes: 1, cost: steps }).then_some(());
     guard.run.is_some()
-}
-
-async fn finish(cache: &Arc<Cache<()>>, run: u8) {
-    *cache.get(id(run)).unwrap().lock().await.run = None;
 }
 
 fn residents(cache: &Cache<()>) -> Vec<u8> {
@@ -89,7 +82,7 @@ async fn long_run_takes_no_more_than_its_tenants_share() {
     let cache = cache(2);
     suspend(&cache, "quiet", 0, 1).await;
     let guard = cache.new_entry(id(1), tenant("busy"), Arc::new(drop));
-    assert!(!cache.keep(&guard, RunSize { bytes: 2 * UNIT, steps: 1_000 }, None));
+    assert!(!cache.keep(&guard, RunSize { bytes: 2 * UNIT, cost: 1_000 }));
     assert_eq!(residents(&cache), [0]);
 }
 
@@ -102,26 +95,6 @@ async fn executing_run_is_not_evicted() {
     assert!(!suspend(&cache, "acme", 1, 100).await);
     drop(executing);
     assert!(suspend(&cache, "acme", 1, 100).await);
-}
-
-// STP-11
-#[tokio::test]
-async fn runs_wait_in_order_and_only_while_residents_advance() {
-    let (cache, acme) = (cache(2), tenant("acme"));
-    suspend(&cache, "acme", 0, 1).await;
-    suspend(&cache, "acme", 1, 1).await;
-    assert!(cache.reserve(&acme, UNIT).now_or_never().unwrap().is_none());
-
-    finish(&cache, 0).await;
-    let first = cache.reserve(&acme, UNIT).await.unwrap();
-    let mut second = pin!(cache.reserve(&acme, UNIT));
-    assert!(second.as_mut().now_or_never().is_none());
-    finish(&cache, 1).await;
-    assert!(cache.reserve(&acme, UNIT).now_or_never().is_none());
-    let second = second.await.unwrap();
-
-    drop((first, second));
-    assert!(cache.state.lock().holdings.is_empty());
 }
 
 // STP-11

@@ -6,10 +6,10 @@ use forebay_core::model::journal::Completion;
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::reading::{Reading, RequestedRead};
 use forebay_core::model::step::{StepRequest, StepResponse};
-use forebay_store::{AdmissionRequest, HeldOutcome, OutcomeRecord, ShardLease};
+use forebay_delivery::publish::Answer;
+use forebay_store::{AdmissionRequest, AttemptOutcome, OutcomeRecord, ShardLease};
 use forebay_wasm::{Command, Deadline, Instance, Invocation, RunOutcome, Segment, SegmentEnd};
 use futures_util::future::{BoxFuture, ready};
-use tokio::sync::oneshot;
 
 use super::*;
 use crate::execute::{ExecutorDeps, Flow, ResidencyOptions, Residents};
@@ -18,7 +18,7 @@ use crate::execute::{ExecutorDeps, Flow, ResidencyOptions, Residents};
 struct Probe {
     manifest: Arc<Manifest>,
     starts: AtomicU32,
-    /// A response of `slow` waits for a permit.
+    /// A response of `slow` computes until it gets a permit.
     latch: Arc<Semaphore>,
 }
 
@@ -62,7 +62,11 @@ impl Instance for ProbeInstance {
             match body.as_str() {
                 "done" => return Ok(RunOutcome::Completed(FlowOutput::EMPTY)).into(),
                 "fail" => return Err(Failure::new(FailureClass::Rejected, "no")).into(),
-                "slow" => self.0.acquire().await.unwrap().forget(),
+                "slow" => {
+                    while self.0.forget_permits(1) == 0 {
+                        tokio::task::yield_now().await;
+                    }
+                }
                 _ => {}
             }
             segment(vec![format!("/after-{body}")], self.0)
@@ -134,13 +138,13 @@ impl TestEnv {
 
     /// Offers an outcome as the publisher does, and returns whether the run has recorded it.
     async fn offer(&self, host: &Host, number: u32, record: OutcomeRecord) -> bool {
-        let (recorded, receiver) = oneshot::channel();
-        let outcome = HeldOutcome { work_item: self.id, number, lease: self.lease, record, recorded };
-        host.residents.for_publisher().offer(outcome);
+        let (answer, receiver) =
+            Answer::new(self.id, number, AttemptOutcome { lease: self.lease, direct: None, record });
+        host.residents.offer(answer);
         receiver.await.is_ok()
     }
 
-    /// Answers a step on `host`. Returns whether that took the short cut.
+    /// Answers a step on `host`. Returns whether the run went on without a claim.
     async fn respond(&self, host: &Host, number: u32, body: &'static str) -> bool {
         let record = self.attempt(number, body).await;
         let is_recorded = self.offer(host, number, record.clone()).await;
@@ -234,7 +238,7 @@ async fn response_does_not_overtake_a_recorded_outcome() {
             env.claim(&b).await;
         }
         env.record(env.attempt(1, "y").await).await;
-        assert!(env.respond(&a, 0, "z").await);
+        assert_eq!(env.respond(&a, 0, "z").await, !is_claimed_in_between);
         env.claim(&a).await;
         let expected = paths(&["/first", "/first", "/first", "/after-x", "/after-y", "/after-z"]);
         assert_eq!(env.progress().await, (WorkState::Waiting, expected, 1 + u32::from(is_claimed_in_between)));

@@ -1,6 +1,6 @@
 //! Tests of accepted, duplicate and rejected webhooks.
 
-use forebay_core::model::event::Header;
+use forebay_core::model::header::Header;
 use forebay_core::model::pack::{AckResponse, KeyRule, Ordering, QueueClassRule, Route};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::step::StepResponse;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forebay_core::model::event::Header;
+use forebay_core::model::header::Header;
 use forebay_core::model::pack::{AckResponse, KeyRule, Route};
 use forebay_core::model::step::StepResponse;
 use forebay_store::testing::done;

@@ -1,7 +1,7 @@
 //! Tests of signal routes and callback URLs.
 
 use forebay_api::SignalState;
-use forebay_core::model::event::Header;
+use forebay_core::model::header::Header;
 use forebay_core::model::pack::{GuestLimits, KeyRule, Route};
 use forebay_core::model::signal::{CallbackToken, SignalAddress};
 use forebay_core::model::tenant::{Tenant, TenantState};

@@ -8,7 +8,7 @@
 
 mod login;
 mod stream;
-mod types;
+pub(super) mod types;
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -19,9 +19,7 @@ use postgres_protocol::message::frontend;
 
 pub(super) use self::login::Login;
 use self::stream::Stream;
-use self::types::Column;
-pub(crate) use self::types::PostgresRow;
-pub(super) use self::types::{Datum, Parameters, unescape};
+use self::types::{Column, Parameters, PostgresRow};
 use super::errors::{self, Class};
 use super::request::{Command, Output, Response};
 use super::row::{Row, columns};

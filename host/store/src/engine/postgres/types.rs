@@ -13,7 +13,7 @@ use postgres_protocol::message::frontend::{self, BindError};
 use postgres_protocol::types::{ArrayDimension, array_to_sql};
 use postgres_protocol::{IsNull, Oid};
 
-use crate::engine::row::corrupt;
+use crate::engine::errors::corrupt;
 use crate::engine::values::{Kind, Value};
 
 const BOOL: Oid = 16;

@@ -1,7 +1,7 @@
 //! Compression and splitting of Event bodies.
 
 use forebay_api::Body;
-use forebay_core::model::event::Header;
+use forebay_core::model::header::Header;
 use forebay_core::model::pack::ReusedKey;
 use forebay_core::model::retention::{DAY, RetentionPeriods};
 

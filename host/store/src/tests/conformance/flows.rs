@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 use forebay_api::DrainOutcome;
 use forebay_core::model::flow::{FlowChanges, SourceId, SourceState, TimerKey};
 use forebay_core::model::journal::{Cursor, JournalHead, JournalUpdate, Next, Origin, RecordedInput, StepContext};
+use forebay_core::model::keys::{RunKeys, digest_parts};
 use forebay_core::model::message::{AfterAttempt, NewMessage};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GuestLimits;
@@ -76,6 +77,7 @@ pub(super) fn context(fixture: &Fixture, work_item: WorkItemId) -> StepContext<'
     static PACK: LazyLock<PackName> = LazyLock::new(pack);
     StepContext {
         work_item,
+        keys: RunKeys(digest_parts([&work_item.as_bytes()[..]])),
         pack: &PACK,
         limits: &LIMITS,
         destinations: &[],

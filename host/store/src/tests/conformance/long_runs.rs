@@ -3,9 +3,9 @@
 use forebay_core::model::journal::{JournalUpdate, PAGE_OUTCOME_BYTES_MAX, PAGE_STEPS, Step};
 use forebay_core::model::step::StepResponse;
 
+use super::direct::Resident;
 use super::flows::{errors, purge_everything, request, response, wait};
 use super::measure::start_measured;
-use super::shortcut::Resident;
 use super::*;
 use crate::flows::journal;
 use crate::testing::GENERATION;
@@ -69,7 +69,7 @@ async fn cost_of_a_step_does_not_depend_on_the_journal() {
         let finish = run.suspension(&fixture, &Vec::from_iter(0..length), 1);
         run.commit(&fixture, finish).await;
         let (id, mut finish) = (run.item.id, run.suspension(&fixture, &[length], 1));
-        finish.shortcut.admissions.clear();
+        finish.admissions.clear();
         let reads = fixture.min_cost(async |tx| {
             let queries = [
                 query!(journal::HEADS, id),
@@ -93,7 +93,7 @@ async fn drain_cancels_a_large_join_in_pages() {
     fixture.finish(&other, super::flows::next_step(&fixture, &other).await.0).await;
     let mut run = Resident::waiting(&fixture, 1).await;
     let mut finish = run.suspension(&fixture, &[0], 1_024);
-    finish.shortcut.admissions.clear();
+    finish.admissions.clear();
     run.commit(&fixture, finish).await;
     mark_dead(&fixture).await;
     assert_eq!(super::execution::wind_down(&fixture).await, 1);

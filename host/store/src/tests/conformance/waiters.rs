@@ -1,6 +1,6 @@
 //! Callers that wait for runs. The clock stands still unless a test advances it, so only commits wake them.
 
-use forebay_core::model::event::Header;
+use forebay_core::model::header::Header;
 use forebay_core::model::pack::{Coalescing, ReusedKey};
 use forebay_core::model::signal::CallbackToken;
 use forebay_core::model::step::StepResponse;

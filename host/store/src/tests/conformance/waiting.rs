@@ -1,8 +1,7 @@
 //! Sleeps, signals and their timeouts.
 
 use forebay_core::model::message::AfterAttempt;
-use forebay_core::model::retention::DAY;
-use forebay_core::model::signal::SIGNAL_LIFETIME;
+use forebay_core::model::retention::{DAY, SIGNAL_LIFETIME};
 use forebay_core::model::step::Operation;
 use forebay_core::model::time::Due;
 use futures_util::future::{join_all, join3};

@@ -160,7 +160,7 @@ fn cancellation_is_delivered_only_with_something_that_depends_on_it() {
     let mut cursor = resumed(Origin::Own, &steps, Cancellation::Requested);
     assert_eq!(receive(&mut cursor), [0, 1]);
     assert!(!cursor.suspension(context(1)).0.delivers_cancellation);
-    assert!(cursor.abandonment(context(1)).delivers_cancellation);
+    assert!(cursor.abandonment().delivers_cancellation);
     cursor.retry(steps[0].clone(), None, "busy");
     let (update, messages) = cursor.suspension(context(1));
     assert_eq!((error_kinds(&update), messages), (vec![Some(StepErrorKind::Cancelled)], Vec::new()));

@@ -1,22 +1,9 @@
-//! Dry runs, which execute a flow without side effects or logging and measure its fuel, and output digests.
+//! The digest of a flow's output, which is stored with its run and compared by a verification.
 
-use forebay_core::model::failure::Failure;
 use forebay_core::model::time::Due;
 use sha2::{Digest, Sha256};
 
 use super::{EmittedMessage, FlowOutput, RunOutcome, StateChange, TimerChange};
-
-/// Outcome of one execution of a flow.
-pub type Outcome = Result<RunOutcome, Failure>;
-
-/// Result of a dry run.
-#[derive(Debug, Clone)]
-pub struct DryRunResult {
-    /// Outcome of the flow.
-    pub outcome: Outcome,
-    /// Total fuel consumed by `prepare` and `run`.
-    pub fuel: u64,
-}
 
 impl RunOutcome {
     /// Returns the digest of the output, or `None` if the flow has no output.

@@ -1,37 +1,32 @@
-//! Simulates what steps do: timers, signals, children and cancellation. It follows `forebay_store::runs`.
+//! Carries out what steps do: timers, signals, children and cancellation. It follows `forebay_store::runs`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use forebay_core::model::cancellation::Cancellation;
-use forebay_core::model::event::{Event, Header};
+use forebay_core::model::event::Event;
 use forebay_core::model::failure::Failure;
+use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, MessageId, ReceiptId, WorkItemId};
 use forebay_core::model::journal::{Effect, JournalUpdate, Step, timer_outcome};
 use forebay_core::model::lineage::FamilyLimits;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::SignalName;
-use forebay_core::model::signal::{CallbackToken, SIGNAL_LIFETIME, SignalAddress};
+use forebay_core::model::retention::SIGNAL_LIFETIME;
+use forebay_core::model::signal::{CallbackToken, SignalAddress};
 use forebay_core::model::step::{ChildRun, Operation, StepError, StepErrorKind, StepKind, StepResponse};
 use forebay_core::model::time::Timestamp;
 use forebay_store::CancelMode;
 use forebay_wasm::{Outcome, RunOutcome};
 use sha2::{Digest, Sha256};
 
-use super::{Answer, Lane, RunIndex, Scheduled, Simulation, StepKey, Stub, Trigger};
+use super::{Answer, Lane, MemoryHost, RunIndex, Scheduled, StepKey, StepResponder, Stub};
+use crate::execute::{Ending, RunInput};
 
 /// The position of an outcome that was not recorded.
 const UNPLACED: u32 = u32::MAX;
 
-/// How a run has ended.
-pub(super) enum Ending {
-    /// With this result.
-    Done(Option<Bytes>),
-    Cancelled,
-    Dead(Failure),
-}
-
-/// The signals and waits of a simulation.
+/// The signals and waits of a host.
 #[derive(Default)]
 pub(super) struct Signals {
     /// In the order of their arrival.
@@ -63,7 +58,7 @@ impl Signals {
     }
 }
 
-impl Simulation {
+impl MemoryHost {
     /// Adds a signal. An empty `content_type` is omitted.
     pub fn signal(&mut self, address: &SignalAddress, mut headers: Vec<Header>, content_type: &str, body: Bytes) {
         if !content_type.is_empty() && headers.iter().all(|header| header.name != "content-type") {
@@ -94,10 +89,10 @@ impl Simulation {
             return false;
         }
         let can_compensate = mode == CancelMode::Compensate && !run.journal.is_empty();
-        if can_compensate && run.item.cancellation != Cancellation::None {
+        if can_compensate && run.rerun.cancellation != Cancellation::None {
             return true;
         }
-        run.item.cancellation = Cancellation::Requested;
+        run.rerun.cancellation = Cancellation::Requested;
         self.evict(index);
         // A request that has a response ahead is in flight. The others have not been sent, or are being retried.
         let in_flight = BTreeSet::from_iter(self.agenda.keys().map(|(.., step)| *step).filter(|step| step.0 == index));
@@ -118,28 +113,6 @@ impl Simulation {
             self.cancel(child, mode);
         }
         true
-    }
-
-    /// Returns the stubs for the new steps of an update, and removes the outcomes that they replace.
-    pub(super) fn take_stubs(&self, update: &mut JournalUpdate, messages: &[NewMessage]) -> BTreeMap<u32, Stub> {
-        let due_times = due_times(messages);
-        let mut stubs = BTreeMap::new();
-        // A step that has already failed has no effect.
-        for step in update.steps.iter_mut().filter(|step| !matches!(step.finished, Some((Err(_), _)))) {
-            let sent_at = due_times.get(&step.message).filter(|_| step.operation.kind() == StepKind::Request);
-            let Some(mut stub) = (self.respond)(&step.operation, sent_at.copied().unwrap_or(self.now)) else {
-                continue;
-            };
-            if let (Stub::Ends(Answer { outcome: Ok(response), .. }), Some(child)) = (&mut stub, step.child())
-                && step.operation.kind() == StepKind::Start
-                && response.body.is_empty()
-            {
-                response.body = child.to_string().into();
-            }
-            step.finished = None;
-            stubs.insert(step.number, stub);
-        }
-        stubs
     }
 
     /// Stores an update, and carries out its steps unless they have stubs.
@@ -191,6 +164,7 @@ impl Simulation {
 
     /// Ends a run, withdraws the steps that it still waits for, and tells its parent.
     pub(super) fn end(&mut self, index: RunIndex, outcome: Outcome, ending: Ending) {
+        self.evict(index);
         self.leave_lanes(index);
         let run = &mut self.runs[index];
         run.outcome = Some(outcome);
@@ -202,12 +176,12 @@ impl Simulation {
         let is_open = |step: &Step| step.finished.is_none() && step.operation.kind().has_timer();
         let withdrawn = run.journal.iter().filter(|step| is_open(step) || gives_back(step));
         let withdrawn = Vec::from_iter(withdrawn.map(|step| step.number));
-        let id = run.item.id;
+        let id = run.rerun.input.id;
         let error = |kind, message| Err(StepError { kind, message });
         let reported = match ending {
             Ending::Done(result) => Ok(StepResponse::ok(result.unwrap_or_default())),
             Ending::Cancelled => {
-                run.item.cancellation = Cancellation::Completed;
+                run.rerun.cancellation = Cancellation::Completed;
                 error(StepErrorKind::Cancelled, format!("the child {id} was cancelled"))
             }
             Ending::Dead(Failure { class, message }) => {
@@ -287,9 +261,9 @@ impl Simulation {
             headers: Vec::new(),
             body: child.input,
             received_at: self.now,
-            ..parent.trigger.event.clone()
+            ..parent.rerun.input.event.clone()
         };
-        let index = self.create(Trigger::new(event));
+        let index = self.create(RunInput::new(event, None));
         self.runs[root].family.size += 1;
         self.runs[step.0].family.children.insert(step.1, index);
         let family = &mut self.runs[index].family;
@@ -298,6 +272,24 @@ impl Simulation {
             self.end_step(step, Ok(StepResponse::ok(id.to_string())));
         }
     }
+}
+
+/// Returns the stub for a new step, whose message is among `messages`.
+pub(super) fn find_stub(respond: &StepResponder, step: &Step, messages: &[NewMessage], now: Timestamp) -> Option<Stub> {
+    // A step that has already failed has no effect.
+    if matches!(step.finished, Some((Err(_), _))) {
+        return None;
+    }
+    // Only a request that is sent again has a delay.
+    let retry = (step.retries > 0).then(|| messages.iter().find(|message| message.id == step.message)).flatten();
+    let mut stub = respond(&step.operation, retry.map_or(now, |message| message.due_at))?;
+    if let (Stub::Ends(Answer { outcome: Ok(response), .. }), Some(child)) = (&mut stub, step.child())
+        && step.operation.kind() == StepKind::Start
+        && response.body.is_empty()
+    {
+        response.body = child.to_string().into();
+    }
+    Some(stub)
 }
 
 fn due_times(messages: &[NewMessage]) -> BTreeMap<MessageId, Timestamp> {

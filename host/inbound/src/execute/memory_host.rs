@@ -1,6 +1,6 @@
 //! Runs one tenant's flows without a store, a network or a real clock, for pack fixtures.
 //!
-//! The executor's own code decides what each execution commits. This module stands in only for the store and the
+//! A [`Rerun`] decides what each execution commits. This module stands in only for the store and the
 //! timeline, by applying those commits in memory. It keeps the order of lanes, but a failed flow is not retried.
 //!
 //! Executing takes no simulated time. The caller moves the clock, and runs receive their outcomes one by one as it passes
@@ -11,64 +11,32 @@ mod run;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_core::model::event::Event;
-use forebay_core::model::failure::Failure;
 use forebay_core::model::flow::{FlowChanges, SourceState, TimerKey};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::message::{DueAction, NewMessage};
 use forebay_core::model::names::RouteName;
 use forebay_core::model::pack::{GenerationNumber, Ordering};
-use forebay_core::model::reading::{Reading, RecordedReads};
+use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::step::Operation;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
 use forebay_tenants::Settings;
-use forebay_wasm::{Deadline, Invocation, LoadedGeneration, RandomSeed, replay_reads};
+use forebay_wasm::{Deadline, LoadedGeneration, LogBuffer};
 
 use self::effects::Signals;
-use self::run::SimulatedRun;
-use super::{Flow, FlowTrace, ReadTransport, read_all};
+use self::run::HostedRun;
+use super::{Flow, FlowTrace, ReadTransport, Rerun, RunInput, read_all};
 
-/// The public URL of the simulated host.
-pub const PUBLIC_URL: &str = "https://forebay.test";
-
-/// The position of a run among those of its simulation, in the order of their creation.
+/// The position of a run among those of its host, in the order of their creation.
 pub type RunIndex = usize;
 
 /// A run and the number of one of its steps.
 type StepKey = (RunIndex, u32);
-
-/// The reason for a flow to run.
-#[derive(Debug, Clone)]
-pub struct Trigger {
-    /// The event, or the one that set the timer.
-    pub event: Event,
-    /// The timer that fires.
-    pub timer: Option<DueAction>,
-    /// Attempt number that the guest sees.
-    pub attempt: u32,
-    /// The seed of the run that this one repeats.
-    pub recorded_seed: Option<RandomSeed>,
-    /// Records to use instead of calling the readers.
-    pub reads: Option<RecordedReads>,
-    /// Whether this repeats a run that ended as cancelled. Its stubs say which steps failed for that reason.
-    pub was_cancelled: bool,
-}
-
-impl Trigger {
-    /// Creates the trigger for the first attempt of an event.
-    pub fn new(event: Event) -> Self {
-        Self { event, timer: None, attempt: 1, recorded_seed: None, reads: None, was_cancelled: false }
-    }
-
-    fn seed(&self) -> RandomSeed {
-        self.recorded_seed
-            .unwrap_or_else(|| RandomSeed::derive(&RandomSeed::TEST_KEY, &self.event, self.timer.as_ref()))
-    }
-}
 
 /// The end of a step that lies ahead.
 #[derive(Debug, Clone)]
@@ -102,10 +70,10 @@ pub enum Fired {
     Timer,
 }
 
-/// What a run has done by the end of its simulation.
+/// What a run has done by the end of its scenario.
 pub struct RunReport {
-    /// Why it ran.
-    pub trigger: Trigger,
+    /// What it started from.
+    pub input: RunInput,
     /// Time at which it was created.
     pub created_at: Timestamp,
     /// Its steps and outcome.
@@ -128,7 +96,7 @@ struct Scheduled {
 }
 
 /// The runs, signals, state, timers and clock of one scenario.
-pub struct Simulation {
+pub struct MemoryHost {
     /// The simulated time.
     pub now: Timestamp,
     /// Records that runs created from now on use instead of calling the readers.
@@ -140,28 +108,28 @@ pub struct Simulation {
     /// State by source key.
     states: BTreeMap<String, SourceState>,
     /// Pending timers, in firing order.
-    timers: Vec<(Timestamp, TimerKey, Trigger)>,
+    timers: Vec<(Timestamp, TimerKey, RunInput)>,
     /// Timers that have fired, and whose runs have not begun. They can still be cancelled.
     fired: BTreeMap<TimerKey, RunIndex>,
-    runs: Vec<SimulatedRun>,
+    runs: Vec<HostedRun>,
     /// The unfinished runs of each lane.
     lanes: BTreeMap<Lane, BTreeSet<RunIndex>>,
     /// Runs that can begin.
     startable: BTreeSet<RunIndex>,
     /// Runs that have begun, and may be able to continue.
     woken: BTreeSet<RunIndex>,
-    /// Number of runs whose guests wait in memory.
-    parked: u32,
+    /// Runs whose guests wait in memory.
+    parked: BTreeSet<RunIndex>,
     /// The ends of steps, by recorded position and time. A step that has ended otherwise keeps its entry.
     agenda: BTreeMap<(u32, Timestamp, StepKey), Scheduled>,
     signals: Signals,
 }
 
-impl Simulation {
+impl MemoryHost {
     /// Number of waiting guests that stay in memory. Other runs are resumed by a replay.
     pub const PARKED_MAX: u32 = 16;
 
-    /// Creates a simulation with the given setting overrides and initial states.
+    /// Creates a host with the given setting overrides and initial states.
     pub fn new(
         flow: Arc<LoadedGeneration>,
         settings: Settings,
@@ -186,7 +154,7 @@ impl Simulation {
             lanes: BTreeMap::new(),
             startable: BTreeSet::new(),
             woken: BTreeSet::new(),
-            parked: 0,
+            parked: BTreeSet::new(),
             agenda: BTreeMap::new(),
             signals: Signals::default(),
         }
@@ -199,12 +167,12 @@ impl Simulation {
 
     /// Returns `true` if every run has ended.
     pub fn is_idle(&self) -> bool {
-        self.runs.iter().all(SimulatedRun::has_ended)
+        self.runs.iter().all(HostedRun::has_ended)
     }
 
-    /// Creates a run for each trigger. They share one batch of reads, unless one might depend on another's state.
-    pub async fn submit(&mut self, triggers: Vec<Trigger>) {
-        let runs = Vec::from_iter(triggers.into_iter().map(|trigger| self.create(trigger)));
+    /// Creates a run for each input. They share one batch of reads, unless one might depend on another's state.
+    pub async fn submit(&mut self, inputs: Vec<RunInput>) {
+        let runs = Vec::from_iter(inputs.into_iter().map(|input| self.create(input)));
         if self.flow.manifest().state.is_none() {
             self.read(&runs).await;
         }
@@ -231,8 +199,8 @@ impl Simulation {
             Fired::Step
         } else {
             self.now = self.now.max(timer?);
-            let (_, key, trigger) = self.timers.remove(0);
-            let run = self.create(trigger);
+            let (_, key, input) = self.timers.remove(0);
+            let run = self.create(input);
             self.fired.insert(key, run);
             Fired::Timer
         };
@@ -255,7 +223,7 @@ impl Simulation {
 
     /// Describes each run.
     pub fn into_reports(self) -> Vec<RunReport> {
-        self.runs.into_iter().map(SimulatedRun::into_report).collect()
+        self.runs.into_iter().map(HostedRun::into_report).collect()
     }
 
     /// Ends the step that is next on the agenda, if it is due by `until`.
@@ -279,19 +247,22 @@ impl Simulation {
     }
 
     /// Adds a run to the end of its lanes.
-    fn create(&mut self, mut trigger: Trigger) -> RunIndex {
+    fn create(&mut self, mut input: RunInput) -> RunIndex {
         let index = self.runs.len();
-        let event = &trigger.event;
+        let event = &input.event;
         let route = self.flow.manifest().routes.iter().find(|route| route.path == event.route);
-        let ordering = route.filter(|_| trigger.timer.is_none()).map_or(Ordering::Source, |route| route.ordering);
+        let ordering = route.filter(|_| input.timer.is_none()).map_or(Ordering::Source, |route| route.ordering);
         let source = event.source_key.clone().filter(|_| ordering != Ordering::None).map(Lane::Source);
         let route = (ordering == Ordering::Route).then(|| Lane::Route(event.route.clone()));
         let lanes = Vec::from_iter(source.into_iter().chain(route));
         for lane in &lanes {
             self.lanes.entry(lane.clone()).or_default().insert(index);
         }
-        trigger.reads.clone_from(&self.reads);
-        self.runs.push(SimulatedRun::new(index, trigger, lanes, self.now));
+        input.settings.clone_from(&self.settings);
+        input.reads = self.reads.clone().unwrap_or(RecordedReads::NONE);
+        let mut rerun = Rerun::new(Arc::clone(&self.flow), input, Arc::clone(&self.transport), Duration::MAX);
+        rerun.log = LogBuffer::default();
+        self.runs.push(HostedRun::new(index, rerun, self.reads.is_none(), lanes, self.now));
         self.promote(index);
         index
     }
@@ -317,34 +288,26 @@ impl Simulation {
 
     /// Calls `prepare` for these runs, and performs their reads in one batch.
     async fn read(&mut self, runs: &[RunIndex]) {
-        let mut known: Vec<Option<Result<Vec<Reading>, Failure>>> = Vec::new();
+        let limit = self.flow.manifest().limits.deadline;
+        let mut readers = Vec::new();
         let mut requests = Vec::new();
-        for &run in runs {
-            let Trigger { event, timer, attempt, reads: recorded, .. } = self.runs[run].trigger.clone();
-            let timer = timer.as_ref();
-            let state = self.state(&event);
-            let settings = self.settings.as_ref();
-            let seed = self.runs[run].trigger.seed();
-            let invocation =
-                Invocation { timer, seed, state: state.as_deref(), settings, ..Invocation::new(&event, attempt) };
-            let deadline = self.deadline();
-            known.push(match (self.flow.prepare(invocation, deadline).await, &recorded) {
-                (Err(failure), _) => Some(Err(failure)),
-                (Ok(reads), Some(recorded)) => Some(replay_reads(&reads, recorded)),
-                (Ok(reads), None) => {
-                    requests.push((event.tenant.clone(), event.received_at, reads));
-                    None
+        for &index in runs {
+            let HostedRun { rerun, calls_readers: true, .. } = &mut self.runs[index] else { continue };
+            match rerun.prepare(self.now, Deadline::after(limit)).await {
+                Err(failure) => rerun.readings = Some(Err(failure)),
+                Ok(reads) => {
+                    readers.push(index);
+                    requests.push((rerun.input.event.tenant.clone(), rerun.input.event.received_at, reads));
                 }
-            });
+            }
         }
         let settings = self.settings.clone();
         let transport = Arc::clone(&self.transport);
-        let deadline = self.deadline();
+        let deadline = Deadline::after(limit);
         let flow: Arc<dyn Flow> = Arc::<LoadedGeneration>::clone(&self.flow);
         let fetched = read_all(&flow, GenerationNumber(1), settings, requests, transport, Env::system(), deadline);
-        let mut fetched = fetched.await.into_iter();
-        for (&run, result) in runs.iter().zip(known) {
-            self.runs[run].readings = result.or_else(|| fetched.next());
+        for (index, readings) in readers.into_iter().zip(fetched.await) {
+            self.runs[index].rerun.readings = Some(readings);
         }
     }
 
@@ -357,9 +320,9 @@ impl Simulation {
         for (key, id) in changes.timers {
             self.timers.retain(|(_, pending, _)| *pending != key);
             if let Some(run) = self.fired.remove(&key) {
-                self.runs[run].input.is_obsolete = !self.runs[run].has_begun;
+                self.runs[run].is_obsolete = !self.runs[run].has_begun;
             }
-            self.timers.extend(id.and_then(|id| timer(event, id, messages)).map(|(at, trigger)| (at, key, trigger)));
+            self.timers.extend(id.and_then(|id| timer(event, id, messages)).map(|(at, input)| (at, key, input)));
         }
         self.timers.sort_by_key(|(due_at, ..)| *due_at);
     }
@@ -368,15 +331,11 @@ impl Simulation {
         let state = self.states.get(event.source_key.as_ref()?)?;
         state.expire_at.is_none_or(|expire_at| self.now < expire_at).then(|| state.value.clone())
     }
-
-    fn deadline(&self) -> Deadline {
-        Deadline::after(self.flow.manifest().limits.deadline)
-    }
 }
 
-/// Returns the due time and the trigger of the timer that is the message `id`.
-fn timer(event: &Event, id: MessageId, messages: &[NewMessage]) -> Option<(Timestamp, Trigger)> {
+/// Returns the due time and the input of the timer that is the message `id`.
+fn timer(event: &Event, id: MessageId, messages: &[NewMessage]) -> Option<(Timestamp, RunInput)> {
     let NewMessage { body, due_at, action, .. } = messages.iter().find(|message| message.id == id)?.clone();
-    let timer = Some(DueAction { id, name: action?.name, body, due_at });
-    Some((due_at, Trigger { timer, ..Trigger::new(event.clone()) }))
+    let timer = DueAction { id, name: action?.name, body, due_at };
+    Some((due_at, RunInput::new(event.clone(), Some(timer))))
 }

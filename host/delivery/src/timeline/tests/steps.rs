@@ -1,28 +1,46 @@
-//! Tests of the short cut. The test plays the executor.
+//! Tests of direct attempts. The test plays the executor.
+
+use std::pin::pin;
+use std::sync::atomic::{self, AtomicU32};
 
 use forebay_core::model::destination_lane::Gate;
+use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::journal::{JournalUpdate, Step};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::reading::RecordedReads;
-use forebay_core::model::step::{StepCall, StepTag};
+use forebay_core::model::step::{StepCall, StepRequest, StepTag};
 use forebay_core::model::tenant::{Tenant, TenantState};
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_store::testing::{GENERATION, done, tenant};
-use forebay_store::{
-    Continuation, Disposition, Finish, FinishOutcome, HeldOutcome, Payload, ResidentRuns, ShardLease, Shortcut,
-    StepClaims, UNSEQUENCED,
-};
+use forebay_store::{Continuation, Disposition, Finish, FinishOutcome, ShardLease};
+use futures_util::FutureExt;
 use tokio::sync::mpsc;
 
 use super::failpoint::WritePhase;
 use super::*;
-use crate::timeline::claims::OVERTAKES_MAX;
+use crate::publish::{Answer, StepPermit};
+use crate::timeline::session::HANDOVERS_MAX;
 
-struct Offers(mpsc::UnboundedSender<HeldOutcome>);
+const NO_RUN: WorkItemId = WorkItemId::from_bytes([0; 16]);
 
-impl ResidentRuns for Offers {
-    fn offer(&self, outcome: HeldOutcome) {
-        _ = self.0.send(outcome);
+/// Returns the row that the journal would have for `message`.
+fn step_of(message: &NewMessage) -> Step {
+    let NewMessage { id, destination, content_type, headers, body, step, due_at, .. } = message.clone();
+    let StepCall { tag, method, path, options, .. } = step.unwrap();
+    let (destination, report_uncertain) = (Some(destination), tag.report_uncertain);
+    Step {
+        number: tag.number,
+        started_after: 0,
+        position: None,
+        message: id,
+        idempotency_key: id,
+        retries: 0,
+        inherited: false,
+        operation: StepRequest { destination, method, path, content_type, headers, body, report_uncertain, options }
+            .into(),
+        started_at: due_at,
+        finished: None,
     }
 }
 
@@ -33,7 +51,8 @@ impl Harness {
     }
 
     fn step(&self, destination: &str) -> NewMessage {
-        let tag = StepTag::default();
+        static NUMBER: AtomicU32 = AtomicU32::new(0);
+        let tag = StepTag { number: NUMBER.fetch_add(1, atomic::Ordering::Relaxed), ..StepTag::default() };
         let call = StepCall { tag, method: http::Method::POST, response_bytes_max: 1_024, ..StepCall::default() };
         NewMessage { due_after: Some(Duration::ZERO), step: Some(call), ..self.message(destination, self.now()) }
     }
@@ -43,15 +62,15 @@ impl Harness {
         &self,
         run: &ClaimedWorkItem,
         step: &NewMessage,
-        answered: Option<&HeldOutcome>,
+        answer: Option<&Answer>,
         admissions: Vec<(MessageId, ShardLease)>,
     ) -> Vec<MessageId> {
-        let continuation = answered
-            .map(|held| Continuation { generation: GENERATION, outcomes: vec![(held.lease, held.record.clone())] });
-        let wait =
-            Disposition::Wait { messages: vec![step.clone()], reads: RecordedReads::NONE, changes: Box::default() };
-        let finish =
-            Finish { shortcut: Shortcut { continuation, admissions }, ..self.fixture.finish_request(run, wait) };
+        let continuation =
+            answer.map(|answer| Continuation { generation: GENERATION, outcomes: vec![answer.outcome.clone()] });
+        let journal = Some(JournalUpdate { steps: vec![step_of(step)], ..JournalUpdate::default() });
+        let changes = Box::new(FlowChanges { journal, ..FlowChanges::default() });
+        let wait = Disposition::Wait { messages: vec![step.clone()], reads: RecordedReads::NONE, changes };
+        let finish = Finish { continuation, admissions, ..self.fixture.finish_request(run, wait) };
         match self.store.finish(finish).await.unwrap() {
             FinishOutcome::Admitted(admitted) => admitted,
             FinishOutcome::Applied => Vec::new(),
@@ -64,8 +83,8 @@ impl Harness {
 struct Executor {
     harness: Harness,
     host: TestHost,
-    lanes: HostLanes,
-    offers: mpsc::UnboundedReceiver<HeldOutcome>,
+    lanes: StepLanes,
+    offers: mpsc::UnboundedReceiver<Answer>,
 }
 
 impl Executor {
@@ -73,9 +92,9 @@ impl Executor {
         let host = harness.start().await;
         harness.barrier().await;
         let (sender, offers) = mpsc::unbounded_channel();
-        host.publisher.set_resident_runs(Arc::new(Offers(sender)));
-        let (shards, store) = (Arc::clone(&host.timeline.shards), harness.store.clone());
-        let executor = Self { harness, host, lanes: HostLanes { shards, store, reply_wait: TIMEOUT }, offers };
+        host.publisher.offer_answers_to(move |answer| _ = sender.send(answer));
+        let lanes = StepLanes { wait_max: TIMEOUT, ..host.timeline.step_lanes() };
+        let executor = Self { harness, host, lanes, offers };
         executor.wait_for_claims(0).await;
         executor
     }
@@ -84,38 +103,34 @@ impl Executor {
         wait_until(async || self.host.timeline.inspect().await[0].0.in_flight == count).await;
     }
 
-    async fn claim(&self, run: &ClaimedWorkItem, step: &NewMessage) -> Option<Box<dyn StepClaims>> {
-        self.lanes.claim(&run.tenant, run.id, std::slice::from_ref(step), &[]).await
+    async fn permit(&self, run: &ClaimedWorkItem, step: &NewMessage, answer: Option<&Answer>) -> Option<StepPermit> {
+        let answers = answer.map_or(&[][..], std::slice::from_ref);
+        self.lanes.acquire(&run.tenant, run.id, std::slice::from_ref(step), answers).await.pop()
     }
 
-    /// Returns whether any of `steps` is claimed, and releases it again.
+    /// Returns whether any of `steps` gets a permit, and gives that back.
     async fn admits(&self, steps: &[NewMessage]) -> bool {
-        let run = WorkItemId::from_bytes([0; 16]);
-        self.lanes.claim(&tenant(), run, steps, &[]).await.map(|claims| claims.send(&[])).is_some()
+        let permits = self.lanes.acquire(&tenant(), NO_RUN, steps, &[]).await;
+        permits.into_iter().map(|permit| permit.send_if_in(&[])).count() > 0
     }
 
-    /// Suspends `run` on a new step. Returns its id, and whether it took the short cut.
-    async fn advance(&self, run: &ClaimedWorkItem, to: &str, answered: Option<HeldOutcome>) -> (MessageId, bool) {
-        let steps = [self.harness.step(to)];
-        let ids = Vec::from_iter(answered.iter().map(|held| held.record.id));
-        let claims = self.lanes.claim(&run.tenant, run.id, &steps, &ids).await;
-        let admissions = claims.as_ref().map(|claims| claims.admissions()).unwrap_or_default();
-        let admitted = self.harness.suspend(run, &steps[0], answered.as_ref(), admissions).await;
-        if let Some(held) = answered {
-            held.recorded.send(()).unwrap();
-        }
-        if let Some(claims) = claims {
-            claims.send(&admitted);
-        }
-        (steps[0].id, admitted == [steps[0].id])
+    /// Suspends `run` on a new step. Returns its id, and whether it is attempted directly.
+    async fn advance(&self, run: &ClaimedWorkItem, to: &str, answer: Option<Answer>) -> (MessageId, bool) {
+        let step = self.harness.step(to);
+        let permit = self.permit(run, &step, answer.as_ref()).await;
+        let admissions = permit.iter().map(StepPermit::admission).collect();
+        let admitted = self.harness.suspend(run, &step, answer.as_ref(), admissions).await;
+        answer.into_iter().for_each(Answer::confirm);
+        permit.into_iter().for_each(|permit| permit.send_if_in(&admitted));
+        (step.id, admitted == [step.id])
     }
 
     /// Waits for the next response, while time passes so that retries become due.
-    async fn offer(&mut self) -> HeldOutcome {
+    async fn offer(&mut self) -> Answer {
         let offered = async {
             loop {
                 tokio::select! {
-                    held = self.offers.recv() => break held.unwrap(),
+                    answer = self.offers.recv() => break answer.unwrap(),
                     () = env::sleep(NUDGE_INTERVAL / 5) => self.host.advance(SECOND / 10),
                 }
             }
@@ -123,11 +138,32 @@ impl Executor {
         tokio::time::timeout_at(env::deadline(TIMEOUT), offered).await.expect("timed out waiting for a response")
     }
 
+    /// Waits for the next response, while time stands still.
+    async fn answer(&mut self) -> Answer {
+        let offered = tokio::time::timeout_at(env::deadline(TIMEOUT), self.offers.recv()).await;
+        offered.expect("timed out waiting for a response").unwrap()
+    }
+
     async fn stop(self) -> Harness {
         drop(self.offers);
         self.harness.receiver.release();
         self.host.stop().await;
         self.harness
+    }
+
+    /// Starts a host whose lane `narrow` has one permit. A run holds that, and has just completed a step.
+    async fn with_busy_lane() -> (Self, ClaimedWorkItem, Answer) {
+        let mut harness = Harness::new().await;
+        harness.add_destination("narrow", "ok", |destination| destination.limits.messages = 1);
+        let mut executor = Self::start(harness).await;
+        let run = executor.harness.run_of("acme").await;
+        let mut answer = None;
+        for _ in 0..2 {
+            let (id, is_direct) = executor.advance(&run, "narrow", answer).await;
+            assert!(is_direct && executor.harness.receiver.next().await == id);
+            answer = Some(executor.answer().await);
+        }
+        (executor, run, answer.unwrap())
     }
 }
 
@@ -139,36 +175,24 @@ async fn sequential_steps_touch_neither_the_feed_nor_the_index() {
     let index = executor.harness.fixture.directory.path().join("timeline/shard-00000");
     failpoint::arm_crash(&index, 0, WritePhase::Before);
     let mut answered = None;
-    for _ in 0..2 * OVERTAKES_MAX {
+    for _ in 0..2 * HANDOVERS_MAX {
         let (id, is_direct) = executor.advance(&run, "ok", answered.take()).await;
         assert!(is_direct);
         assert_eq!(executor.harness.receiver.next().await, id);
         let held = executor.offer().await;
-        assert_eq!((held.work_item, held.record.id, held.record.attempt), (run.id, id, 1));
+        assert_eq!((held.run, held.outcome.record.id, held.outcome.record.attempt), (run.id, id, 1));
         answered = Some(held);
     }
     // The publisher records a response that the run declines.
-    let last = answered.take().unwrap().record.id;
+    let last = answered.take().unwrap().number;
     executor.wait_for_claims(0).await;
-    let entry = executor.harness.entry(last).await;
-    assert_eq!((entry.state, entry.seq), (MessageState::Published, UNSEQUENCED));
+    assert!(executor.harness.store.steps(run.id, last..last + 1).await.unwrap()[0].response().is_some());
     assert_eq!(executor.harness.store.feed_end(ShardId(0)).await.unwrap(), 1, "only the barrier");
     assert!(failpoint::disarm(&index), "the index was written");
     executor.stop().await.store.assert_counters_match().await;
 }
 
-// STP-1
-#[tokio::test(flavor = "multi_thread")]
-async fn direct_payload_equals_the_stored_one() {
-    let harness = Harness::new().await;
-    for idempotency_key in [None, Some("key".to_owned())] {
-        let (run, step) = (harness.run_of("acme").await, NewMessage { idempotency_key, ..harness.step("ok") });
-        harness.suspend(&run, &step, None, Vec::new()).await;
-        assert_eq!(harness.store.payloads(&[step.id]).await.unwrap(), [Payload::of_new(&tenant(), run.id, &step)]);
-    }
-}
-
-// STP-10
+// STP-10, SLP-1
 #[tokio::test(flavor = "multi_thread")]
 async fn steps_that_cannot_be_sent_at_once_are_refused() {
     let mut harness = Harness::new().await;
@@ -178,13 +202,15 @@ async fn steps_that_cannot_be_sent_at_once_are_refused() {
     let delayed = || NewMessage { due_after: Some(SECOND), ..step("ok") };
     let mut throttling = delayed();
     throttling.step.as_mut().unwrap().tag.throttles_lane = true;
+    let mut timer = step("ok");
+    timer.step.as_mut().unwrap().tag.is_timer = true;
     assert!(executor.admits(&[delayed(), step("ok")]).await);
     assert!(executor.admits(&[step("ordered")]).await, "a step without a key is unordered, and opens its lane");
     for steps in [
         vec![delayed()],
         vec![step("ok"), throttling],
         vec![step("unknown")],
-        vec![NewMessage { ordering_key: Some("key".to_owned()), ..step("ordered") }],
+        vec![timer],
         vec![NewMessage { expire_at: Some(executor.harness.now()), ..step("ok") }],
         vec![NewMessage { step: None, ..step("ok") }],
     ] {
@@ -261,36 +287,75 @@ async fn exhausted_resource_refuses_steps() {
     let host = harness.start().await;
     wait_until(async || host.timeline.inspect().await[0].0.blocked_by == Some(BlockReason::Capacity)).await;
     let (run, steps) = (harness.run_of("acme").await, [harness.step("ok")]);
-    assert!(host.timeline.local_lanes().claim(&run.tenant, run.id, &steps, &[]).await.is_none());
+    assert!(host.timeline.step_lanes().acquire(&run.tenant, run.id, &steps, &[]).await.is_empty());
     host.stop().await;
 }
 
 // STP-10
 #[tokio::test(flavor = "multi_thread")]
-async fn run_keeps_its_place_in_a_full_lane_but_cannot_starve_the_queue() {
-    let mut harness = Harness::new().await;
-    harness.add_destination("narrow", "ok", |destination| destination.limits.messages = 1);
-    let mut executor = Executor::start(harness).await;
-    let run = executor.harness.run_of("acme").await;
-    let mut expected = vec![executor.advance(&run, "narrow", None).await.0];
-    let mut held = executor.offer().await;
+async fn step_overtakes_no_queued_message() {
+    let (mut executor, run, answer) = Executor::with_busy_lane().await;
     let queued = executor.harness.emit_one("narrow", executor.harness.now()).await;
     executor.host.wait_for_lanes("narrow", |lane| lane.pending == 1).await;
-    for _ in 0..OVERTAKES_MAX {
-        let (id, is_direct) = executor.advance(&run, "narrow", Some(held)).await;
-        assert!(is_direct);
-        expected.push(id);
-        held = executor.offer().await;
-    }
-    let (last, is_direct) = executor.advance(&run, "narrow", Some(held)).await;
+    let (step, is_direct) = executor.advance(&run, "narrow", Some(answer)).await;
     assert!(!is_direct);
-    for id in expected.into_iter().chain([queued, last]) {
+    for id in [queued, step] {
         assert_eq!(executor.harness.receiver.next().await, id);
     }
-    // A step that came from the queue hands its place over too.
-    let held = executor.offer().await;
-    assert!(executor.advance(&run, "narrow", Some(held)).await.1);
+    // A step that came from the queue hands its permits over too.
+    let answer = executor.offer().await;
+    assert!(executor.advance(&run, "narrow", Some(answer)).await.1);
     executor.stop().await;
+}
+
+// STP-10
+#[tokio::test(flavor = "multi_thread")]
+async fn new_run_waits_for_a_busy_lane_instead_of_queueing() {
+    let (executor, _, answer) = Executor::with_busy_lane().await;
+    let (lanes, acme, steps) = (executor.lanes.clone(), tenant(), [executor.harness.step("narrow")]);
+    let mut waiting = pin!(lanes.acquire(&acme, NO_RUN, &steps, &[]));
+    assert!(waiting.as_mut().now_or_never().is_none());
+    // The session answers requests in order.
+    assert!(executor.admits(&[executor.harness.step("ok")]).await);
+    assert!(waiting.as_mut().now_or_never().is_none());
+    drop(answer);
+    waiting.await.pop().unwrap().send_if_in(&[]);
+    executor.stop().await;
+}
+
+// STP-10
+#[tokio::test(flavor = "multi_thread")]
+async fn loop_passes_a_waiting_run_a_bounded_number_of_times() {
+    let (mut executor, run, mut answer) = Executor::with_busy_lane().await;
+    let (lanes, acme, steps) = (executor.lanes.clone(), tenant(), [executor.harness.step("narrow")]);
+    let mut waiting = pin!(lanes.acquire(&acme, NO_RUN, &steps, &[]));
+    for _ in 0..=HANDOVERS_MAX {
+        assert!(waiting.as_mut().now_or_never().is_none());
+        assert!(executor.advance(&run, "narrow", Some(answer)).await.1);
+        answer = executor.answer().await;
+    }
+    assert!(waiting.await.is_empty());
+    drop(answer);
+    executor.stop().await;
+}
+
+// STP-2, STP-10
+#[tokio::test(flavor = "multi_thread")]
+async fn no_run_waits_for_a_lane_that_is_slow_or_has_let_one_down() {
+    for is_slow in [true, false] {
+        let (executor, _, answer) = Executor::with_busy_lane().await;
+        if is_slow {
+            executor.host.advance(SECOND / 2);
+        } else {
+            let impatient = StepLanes { wait_max: SECOND / 5, ..executor.lanes.clone() };
+            assert!(impatient.acquire(&tenant(), NO_RUN, &[executor.harness.step("narrow")], &[]).await.is_empty());
+        }
+        let steps = [executor.harness.step("narrow")];
+        let refusal = tokio::time::timeout_at(env::deadline(TIMEOUT / 2), executor.admits(&steps));
+        assert_eq!(refusal.await, Ok(false));
+        drop(answer);
+        executor.stop().await;
+    }
 }
 
 // STP-10, SHR-1
@@ -309,6 +374,7 @@ async fn run_gives_up_its_permit_to_a_tenant_that_waits() {
     let (run, held) = runs.pop().unwrap();
     assert!(executor.advance(&run, "ok", Some(held)).await.1, "a step takes over the permit of its predecessor");
     runs.push((run, executor.offer().await));
+    executor.host.advance(SECOND / 2);
     assert!(!executor.admits(&[executor.harness.step("ok")]).await);
 
     let Executor { harness, host, .. } = &executor;
@@ -334,7 +400,7 @@ async fn failed_direct_attempt_is_retried_from_the_queue() {
     executor.harness.receiver.recover();
     executor.host.advance(SECOND);
     let held = executor.offer().await;
-    assert_eq!((held.work_item, held.record.id, held.record.attempt), (run.id, id, 2));
+    assert_eq!((held.run, held.outcome.record.id, held.outcome.record.attempt), (run.id, id, 2));
     drop(held);
     executor.harness.wait_for_state(id, MessageState::Published).await;
     executor.stop().await;
@@ -364,6 +430,18 @@ async fn next_owner_recovers_direct_attempts_even_after_a_resize() {
         }
         resize(&mut harness, shards).await;
         let host = harness.start().await;
+        for &id in &ids {
+            wait_until(async || {
+                harness
+                    .store
+                    .message_entries(&[id])
+                    .await
+                    .unwrap()
+                    .iter()
+                    .any(|entry| entry.state != MessageState::Publishing)
+            })
+            .await;
+        }
         host.advance(SECOND);
         assert_eq!(harness.receiver.next_sorted(3).await, ids);
         host.stop().await;
@@ -376,24 +454,26 @@ async fn next_owner_recovers_direct_attempts_even_after_a_resize() {
 
 // STP-10, STP-1
 #[tokio::test(flavor = "multi_thread")]
-async fn step_of_an_unconfirmed_commit_is_sent_once_and_is_not_uncertain() {
+async fn step_of_an_unconfirmed_commit_is_recovered() {
     for is_late in [false, true] {
         let mut executor = Executor::start(Harness::new().await).await;
-        let (run, mut step) = (executor.harness.run_of("acme").await, executor.harness.step("ok"));
-        step.step.as_mut().unwrap().tag.report_uncertain = true;
-        let mut claims = executor.claim(&run, &step).await;
-        let admissions = claims.as_ref().unwrap().admissions();
+        let (run, step) = (executor.harness.run_of("acme").await, executor.harness.step("ok"));
+        let mut permit = executor.permit(&run, &step, None).await;
+        let admissions = vec![permit.as_ref().unwrap().admission()];
+        assert!(executor.permit(&run, &step, None).await.is_none(), "a step has only one direct claim");
         if is_late {
-            drop(claims.take());
+            drop(permit.take());
             // The turn that frees the permit also looks for the row.
-            executor.host.wait_for_lanes("ok", |lane| lane.in_flight_messages == 0).await;
-            assert!(executor.claim(&run, &step).await.is_none(), "a step has only one direct claim");
+            executor.wait_for_claims(0).await;
         }
         assert_eq!(executor.harness.suspend(&run, &step, None, admissions).await, [step.id]);
-        drop(claims);
-        let record = executor.offer().await.record;
-        assert_eq!((record.id, record.attempt), (step.id, 1));
-        executor.wait_for_claims(0).await;
+        drop(permit);
+        let mut watchdog = ShardWatchdog::new(executor.host.timeline.clone(), executor.harness.store.clone());
+        for _ in 0..if is_late { 2 } else { 0 } {
+            watchdog.round(executor.harness.now()).await.unwrap();
+        }
+        let record = executor.offer().await.outcome.record;
+        assert_eq!((record.id, record.attempt), (step.id, 2));
         assert_eq!(executor.harness.receiver.next().await, step.id);
         assert!(executor.stop().await.receiver.received.is_empty());
     }
@@ -401,29 +481,13 @@ async fn step_of_an_unconfirmed_commit_is_sent_once_and_is_not_uncertain() {
 
 // STP-10, STP-1
 #[tokio::test(flavor = "multi_thread")]
-async fn stopping_session_returns_an_unsent_step_to_the_queue() {
-    let executor = Executor::start(Harness::new().await).await;
-    let (run, step) = (executor.harness.run_of("acme").await, executor.harness.step("ok"));
-    let claims = executor.claim(&run, &step).await.unwrap();
-    executor.harness.suspend(&run, &step, None, claims.admissions()).await;
-    executor.host.stop.cancel();
-    wait_until(async || !executor.host.timeline.is_active()).await;
-    drop(claims);
-    let entry = executor.stop().await.entry(step.id).await;
-    assert_eq!((entry.state, entry.attempt), (MessageState::RetryWait, 0));
-}
-
-// STP-10, STP-1
-#[tokio::test(flavor = "multi_thread")]
 async fn direct_claim_does_not_interfere_with_the_same_step_in_the_queue() {
-    let mut executor = Executor::start(Harness::new().await).await;
+    let executor = Executor::start(Harness::new().await).await;
     let (run, step) = (executor.harness.run_of("acme").await, executor.harness.step("hold"));
-    let claims = executor.claim(&run, &step).await.unwrap();
+    let permit = executor.permit(&run, &step, None).await.unwrap();
     executor.harness.suspend(&run, &step, None, Vec::new()).await;
-    executor.harness.barrier().await;
-    assert_eq!(executor.harness.entry(step.id).await.attempt, 0, "the step waits for its direct claim to settle");
-    drop(claims);
     executor.harness.receiver.wait_for_hanging(1).await;
+    drop(permit);
     executor.wait_for_claims(1).await;
     let entry = executor.harness.entry(step.id).await;
     assert_eq!((entry.state, entry.attempt), (MessageState::Publishing, 1));
@@ -437,11 +501,10 @@ async fn steps_that_were_never_stored_do_not_hold_up_the_shard() {
     let host = harness.start_with("timeline", Arc::clone(&harness.clock), 8).await;
     host.wait_until_active().await;
     harness.barrier().await;
-    let lanes =
-        HostLanes { shards: Arc::clone(&host.timeline.shards), store: harness.store.clone(), reply_wait: TIMEOUT };
+    let lanes = StepLanes { wait_max: TIMEOUT, ..host.timeline.step_lanes() };
     let run = harness.run_of("acme").await;
     for _ in 0..12 {
-        assert!(lanes.claim(&run.tenant, run.id, &[harness.step("ok")], &[]).await.is_some());
+        assert_eq!(lanes.acquire(&run.tenant, run.id, &[harness.step("ok")], &[]).await.len(), 1);
     }
     harness.barrier().await;
     assert_eq!(host.timeline.inspect().await[0].0.pressure, []);
@@ -461,7 +524,7 @@ async fn outcome_of_an_unconfirmed_commit_settles_its_claim() {
     executor.wait_for_claims(0).await;
     assert_eq!(executor.harness.receiver.next().await, id);
     let harness = executor.stop().await;
-    assert_eq!(harness.entry(id).await.state, MessageState::Published);
+    assert_eq!(harness.store.message_entries(&[id]).await.unwrap(), []);
     assert!(harness.receiver.received.is_empty());
     harness.store.assert_counters_match().await;
 }
@@ -475,5 +538,6 @@ async fn watchdog_accounts_for_a_direct_attempt() {
     for _ in 0..20 {
         assert_eq!(watchdog.round(executor.harness.now()).await.unwrap().overdue, []);
     }
+    assert_eq!(executor.harness.store.direct_attempts(ShardId(0)).await.unwrap().len(), 1);
     executor.stop().await;
 }

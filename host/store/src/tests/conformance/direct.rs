@@ -1,4 +1,4 @@
-//! Finishes that also record the outcomes of steps and admit the next ones.
+//! Direct attempts, and the finishes that record their outcomes and admit the next ones.
 
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::journal::{Cursor, JournalUpdate, Next, Origin};
@@ -6,11 +6,10 @@ use forebay_core::model::message::{AfterAttempt, NewMessage, Resolution};
 use forebay_core::model::step::StepErrorKind;
 use forebay_core::model::storage::StorageQuota;
 use forebay_core::model::tenant::{Tenant, TenantDirectory, TenantState};
+use forebay_core::model::trace::TraceContext;
 
-use super::flows::{
-    LIMITS, answer, context, done_with, errors, input, purge_everything, request, respond, response, wait,
-};
-use super::publishing::{acquire, admit, record};
+use super::flows::{LIMITS, answer, context, done_with, errors, input, purge_everything, request, response, wait};
+use super::publishing::{acquire, admit, outcome, record};
 use super::*;
 use crate::testing::GENERATION;
 
@@ -50,10 +49,34 @@ impl Resident {
             self.cursor.finish(number, Ok(response()), START);
             assert!(matches!(self.cursor.next(&LIMITS), Next::Completion(_)));
         }
-        let outcomes = answered.iter().map(|&number| (self.lease, answer(self.steps[number as usize]))).collect();
+        let outcome = |&number: &u32| {
+            let attempt = self.attempt(number);
+            AttemptOutcome { lease: self.lease, direct: Some(attempt), record: answer(attempt.id) }
+        };
+        let outcomes = answered.iter().map(outcome).collect();
         let continuation = (!answered.is_empty()).then_some(Continuation { generation: GENERATION, outcomes });
-        let shortcut = Shortcut { continuation, admissions: Vec::new() };
-        Finish { shortcut, ..fixture.finish_request(&self.item, Disposition::Release) }
+        Finish { continuation, ..fixture.finish_request(&self.item, Disposition::Release) }
+    }
+
+    fn attempt(&self, number: u32) -> DirectAttempt {
+        DirectAttempt { run: self.item.id, number, id: self.steps[number as usize] }
+    }
+
+    /// Records the outcome of a direct attempt, as the publisher does if the run does not.
+    async fn record(&self, fixture: &Fixture, number: u32, record: Option<OutcomeRecord>) {
+        fixture.store.record_direct_outcomes(self.lease, vec![(self.attempt(number), record)], START).await.unwrap();
+    }
+
+    async fn respond(&self, fixture: &Fixture, number: u32) {
+        self.record(fixture, number, Some(answer(self.steps[number as usize]))).await;
+    }
+
+    /// Returns the numbers of the steps that are being attempted directly.
+    async fn in_flight(&self, fixture: &Fixture) -> Vec<u32> {
+        let attempts = fixture.store.direct_attempts(self.lease.shard).await.unwrap();
+        let mut numbers = Vec::from_iter(attempts.iter().map(|attempt| attempt.number));
+        numbers.sort_unstable();
+        numbers
     }
 
     /// Returns the finish for a flow that receives the responses `answered` and then starts `count` steps.
@@ -61,7 +84,7 @@ impl Resident {
         let mut finish = self.continuation(fixture, answered);
         (0..count).for_each(|_| self.cursor.start(&request().into(), &LIMITS).unwrap());
         let (update, messages) = self.cursor.suspension(context(fixture, self.item.id));
-        finish.shortcut.admissions = messages.iter().map(|message| (message.id, self.lease)).collect();
+        finish.admissions = messages.iter().map(|message| (message.id, self.lease)).collect();
         finish.disposition = wait(self.steps.is_empty().then(input), update.clone(), messages);
         self.steps.extend(update.steps.iter().map(|step| step.message));
         self.update = update;
@@ -121,13 +144,34 @@ async fn sequential_step_takes_one_transaction() {
         assert!(spent.0 == 1 && spent.1 <= if is_last { 3 } else { 2 }, "step {number}: {spent:?}");
         let next = run.steps[number as usize + 1..].to_vec();
         assert_eq!(outcome, if is_last { FinishOutcome::Applied } else { FinishOutcome::Admitted(next) });
-        assert_eq!(fixture.message_state(run.steps[number as usize]).await, MessageState::Published);
+        assert_eq!(run.in_flight(&fixture).await, Vec::from_iter((!is_last).then_some(number + 1)));
         fixture.assert_counters_match().await;
     }
     assert_eq!(run.positions(&fixture).await, [0, 1, 2, 3].map(Some));
-    assert_eq!(run.feed(&fixture).await, []);
+    assert_eq!(RawConnection::open(&fixture).await.count("SELECT count(*) FROM message").await, 0);
     let detail = fixture.store.work_item(run.item.id).await.unwrap().unwrap();
     assert_eq!((detail.state, detail.attempt, fixture.claim(8).await.len()), (WorkState::Done, 1, 1));
+}
+
+// STP-10
+#[tokio::test]
+async fn sequential_step_writes_three_rows() {
+    /// The tenant's usage and the store's witness are written once for a whole group of commits.
+    const ROWS_PER_TRANSACTION: u64 = 2;
+    let fixture = Fixture::new().await;
+    let rows_written = async || {
+        let read = fixture.store.write("count", |tx| {
+            Box::pin(async { tx.connection.query_one::<u64>(query!("SELECT total_changes()")).await })
+        });
+        read.await.unwrap()
+    };
+    let mut run = Resident::waiting(&fixture, 1).await;
+    for number in 0..3 {
+        let before = rows_written().await;
+        let finish = run.suspension(&fixture, &[number], 1);
+        run.commit(&fixture, finish).await;
+        assert_eq!(rows_written().await - before, 3 + ROWS_PER_TRANSACTION, "the outcome, the next step and the run");
+    }
 }
 
 // STP-10
@@ -137,11 +181,11 @@ async fn step_that_cannot_be_admitted_is_queued() {
     let fixture = start().await;
     let mut run = Resident::claim(&fixture).await;
     let mut finish = run.suspension(&fixture, &[], 6);
-    finish.shortcut.admissions[1].1.epoch += 1;
-    finish.shortcut.admissions[2].1 = acquire(&fixture, 1 - run.lease.shard.0).await;
+    finish.admissions[1].1.epoch += 1;
+    finish.admissions[2].1 = acquire(&fixture, 1 - run.lease.shard.0).await;
     messages(&mut finish)[3].due_after = Some(LEASE);
     messages(&mut finish)[4].expire_at = Some(START);
-    finish.shortcut.admissions.pop();
+    finish.admissions.pop();
     assert_eq!(run.commit(&fixture, finish).await, FinishOutcome::Admitted(vec![run.steps[0]]));
     assert_eq!(
         run.feed(&fixture).await,
@@ -167,17 +211,17 @@ async fn continuation_applies_only_with_all_of_its_outcomes() {
     type Fault<'a> = &'a dyn Fn(&mut Finish, &mut Continuation);
     let faults: [Fault<'_>; 6] = [
         &|_, continuation| continuation.outcomes.clear(),
-        &|_, continuation| continuation.outcomes[1].0.epoch += 1,
-        &|_, continuation| continuation.outcomes[1].1.attempt += 1,
-        &|_, continuation| continuation.outcomes[1].1.after = AfterAttempt::RetryAt(START),
-        &|_, continuation| continuation.outcomes[1].1.step_outcome = None,
+        &|_, continuation| continuation.outcomes[1].lease.epoch += 1,
+        &|_, continuation| continuation.outcomes[1].direct.as_mut().unwrap().id = MessageId::from_bytes([0; 16]),
+        &|_, continuation| continuation.outcomes[1].record.after = AfterAttempt::RetryAt(START),
+        &|_, continuation| continuation.outcomes[1].record.step_outcome = None,
         &|finish, _| finish.work_item_id = other,
     ];
     for (index, fault) in faults.into_iter().enumerate() {
         let mut finish = finish.clone();
-        let mut continuation = finish.shortcut.continuation.take().unwrap();
+        let mut continuation = finish.continuation.take().unwrap();
         fault(&mut finish, &mut continuation);
-        finish.shortcut.continuation = Some(continuation);
+        finish.continuation = Some(continuation);
         assert_eq!(fixture.store.finish(finish).await.unwrap(), FinishOutcome::LeaseLost, "fault {index}");
         assert_eq!(errors(&fixture, run.item.id).await, []);
     }
@@ -193,14 +237,16 @@ async fn continuation_applies_only_with_all_of_its_outcomes() {
 // STP-11
 #[apply(all_engines)]
 #[tokio::test]
-async fn overtaken_continuation_records_only_its_outcome() {
+async fn overtaken_continuation_changes_nothing() {
     let fixture = start().await;
     let mut run = Resident::waiting(&fixture, 7).await;
-    let (id, lease, store) = (run.item.id, run.lease, &fixture.store);
+    let (id, store) = (run.item.id, &fixture.store);
     let mut next = 0;
     let mut assert_overtaken = async |run: &mut Resident, expected: WorkState| {
         let finish = run.suspension(&fixture, &[next], 1);
-        assert_eq!(store.finish(finish).await.unwrap(), FinishOutcome::Overtaken, "step {next}");
+        assert_eq!(store.finish(finish).await.unwrap(), FinishOutcome::LeaseLost, "step {next}");
+        assert!(run.in_flight(&fixture).await.contains(&next));
+        run.respond(&fixture, next).await;
         next += 1;
         assert_eq!((fixture.state(id).await, errors(&fixture, id).await.len()), (expected, next as usize));
         assert_eq!(run.positions(&fixture).await, [None; 7]);
@@ -232,7 +278,7 @@ async fn overtaken_continuation_records_only_its_outcome() {
     assert_overtaken(&mut run, WorkState::Delayed).await;
     store.drain_generation(&pack(), GENERATION, DrainTarget::DeadLetter, START).await.unwrap();
     assert_overtaken(&mut run, WorkState::Dead).await;
-    assert_eq!(store.publishing_entries(lease.shard, None, 100).await.unwrap().len(), 1);
+    assert_eq!(run.in_flight(&fixture).await, [6]);
 }
 
 // STP-3, STP-12
@@ -241,7 +287,7 @@ async fn overtaken_continuation_records_only_its_outcome() {
 async fn outcome_that_a_run_has_not_seen_keeps_it_ready() {
     let fixture = start().await;
     let mut run = Resident::waiting(&fixture, 3).await;
-    assert!(respond(&fixture, run.lease, run.steps[0]).await);
+    run.respond(&fixture, 0).await;
     let finish = run.suspension(&fixture, &[2], 1);
     assert_eq!(run.commit(&fixture, finish).await, FinishOutcome::Admitted(vec![run.steps[3]]));
     assert_eq!(run.positions(&fixture).await, [None, None, Some(0), None]);
@@ -251,7 +297,7 @@ async fn outcome_that_a_run_has_not_seen_keeps_it_ready() {
     let (entries, page) = fixture.store.journal_entries(run.item.id, &numbers, start).await.unwrap();
     assert!(run.cursor.refresh(entries, page));
     assert!(matches!(run.cursor.next(&LIMITS), Next::Completion(completion) if completion.number == 0));
-    assert!(respond(&fixture, run.lease, run.steps[1]).await);
+    run.respond(&fixture, 1).await;
     let finish = run.suspension(&fixture, &[], 1);
     run.commit(&fixture, finish).await;
     assert_eq!(run.positions(&fixture).await, [Some(1), None, Some(0), None, None]);
@@ -266,7 +312,7 @@ async fn position_is_never_stored_without_its_outcome() {
     let fixture = start().await;
     let mut run = Resident::waiting(&fixture, 2).await;
     let mut finish = run.suspension(&fixture, &[0, 1], 1);
-    finish.shortcut.continuation.as_mut().unwrap().outcomes.remove(0);
+    finish.continuation.as_mut().unwrap().outcomes.remove(0);
     assert!(fixture.store.finish(finish).await.is_err());
     assert_eq!(run.positions(&fixture).await, [None, None]);
 }
@@ -274,24 +320,24 @@ async fn position_is_never_stored_without_its_outcome() {
 // STP-1, STP-5, STP-10
 #[apply(all_engines)]
 #[tokio::test]
-async fn admitted_step_joins_the_feed_unless_its_attempt_ends_it() {
+async fn step_becomes_a_message_unless_its_attempt_completes_it() {
     let fixture = start().await;
-    let run = Resident::waiting(&fixture, 5).await;
+    let mut run = Resident::waiting(&fixture, 5).await;
     let ([retried, uncertain, expired, cancelled, orphan], store) = (run.steps[..].try_into().unwrap(), &fixture.store);
-    assert!(matches!(store.cancel(cancelled, START).await.unwrap(), CancelOutcome::TooLate(_)));
     let retry = AfterAttempt::RetryAt(START);
-    for (id, after) in
-        [(retried, retry), (uncertain, AfterAttempt::Uncertain), (expired, AfterAttempt::Expired), (cancelled, retry)]
-    {
-        assert!(record(&fixture, run.lease, id, 1, after).await);
+    for (number, after) in (0..).zip([retry, AfterAttempt::Uncertain, AfterAttempt::Expired, retry]) {
+        run.record(&fixture, number, Some(outcome(run.steps[number as usize], 1, 1, after))).await;
     }
     let queued = [
         (retried, MessageState::RetryWait),
         (uncertain, MessageState::Uncertain),
+        (expired, MessageState::Expired),
         (cancelled, MessageState::RetryWait),
     ];
     assert_eq!(run.feed(&fixture).await, queued);
     assert_eq!(admit(&fixture, run.lease, retried, 1).await, Admission::Admitted { attempt: 2 });
+    run.record(&fixture, 0, Some(outcome(retried, 1, 2, AfterAttempt::Dead))).await;
+    assert_eq!(fixture.message_state(retried).await, MessageState::Publishing, "the attempt is no longer direct");
     assert!(record(&fixture, run.lease, retried, 2, retry).await);
     assert_eq!(run.feed(&fixture).await, queued, "a later attempt keeps its place");
     assert_eq!(store.cancel(cancelled, START).await.unwrap(), CancelOutcome::Cancelled);
@@ -300,12 +346,52 @@ async fn admitted_step_joins_the_feed_unless_its_attempt_ends_it() {
     assert_eq!(errors(&fixture, run.item.id).await, expected.map(Some));
 
     fixture.advance(2 * LEASE);
-    let next_owner = acquire(&fixture, run.lease.shard.0).await;
-    let found = store.publishing_entries(next_owner.shard, None, 100).await.unwrap();
-    assert_eq!(Vec::from_iter(found.iter().map(|entry| (entry.id, entry.attempt))), [(orphan, 1)]);
-    assert!(!record(&fixture, run.lease, orphan, 1, AfterAttempt::Published).await);
-    assert!(record(&fixture, next_owner, orphan, 1, retry).await);
-    assert_eq!(run.feed(&fixture).await.last(), Some(&(orphan, MessageState::RetryWait)));
+    let next_lease = acquire(&fixture, run.lease.shard.0).await;
+    run.respond(&fixture, 4).await;
+    assert_eq!(run.in_flight(&fixture).await, [4], "the former owner is fenced");
+    assert_eq!(store.admitted_attempts(vec![run.attempt(0), run.attempt(4)]).await.unwrap(), [orphan]);
+    run.lease = next_lease;
+    run.record(&fixture, 4, None).await;
+    assert_eq!(run.in_flight(&fixture).await, [0; 0]);
+    assert_eq!(run.feed(&fixture).await.last(), Some(&(orphan, MessageState::Publishing)));
+    assert!(record(&fixture, run.lease, orphan, 1, retry).await);
+    fixture.assert_counters_match().await;
+}
+
+// STP-1, STP-4
+#[apply(all_engines)]
+#[tokio::test]
+async fn retry_sends_what_the_direct_attempt_has_sent() {
+    let fixture = start().await;
+    let mut run = Resident::claim(&fixture).await;
+    let mut finish = run.suspension(&fixture, &[], 1);
+    let message = &mut messages(&mut finish)[0];
+    message.trace = TraceContext::parse("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01");
+    message.step.as_mut().unwrap().options.timeout = Some(LEASE);
+    let (sent, expire_at) = (Payload::of_new(&tenant(), run.item.id, message), message.expire_at);
+    assert!(sent.trace.is_some());
+    run.commit(&fixture, finish).await;
+    run.record(&fixture, 0, None).await;
+    assert_eq!(fixture.store.payloads(&run.steps).await.unwrap(), [sent]);
+    assert_eq!(fixture.store.message_entries(&run.steps).await.unwrap()[0].expire_at, expire_at);
+}
+
+// STP-3, STP-10
+#[apply(all_engines)]
+#[tokio::test]
+async fn continuation_records_the_responses_to_direct_and_queued_steps() {
+    let fixture = start().await;
+    let mut run = Resident::claim(&fixture).await;
+    let mut finish = run.suspension(&fixture, &[], 2);
+    finish.admissions.pop();
+    run.commit(&fixture, finish).await;
+    admit(&fixture, run.lease, run.steps[1], 1).await;
+    let mut finish = run.completion(&fixture, &[1, 0]);
+    assert_eq!(fixture.store.finish(finish.clone()).await.unwrap(), FinishOutcome::LeaseLost);
+    finish.continuation.as_mut().unwrap().outcomes[0].direct = None;
+    assert_eq!(run.commit(&fixture, finish).await, FinishOutcome::Applied);
+    assert_eq!(run.feed(&fixture).await, [(run.steps[1], MessageState::Published)]);
+    assert_eq!(run.positions(&fixture).await, [Some(1), Some(0)]);
     fixture.assert_counters_match().await;
 }
 
@@ -319,7 +405,7 @@ async fn loser_of_a_race_outlasts_its_run() {
     assert_eq!(run.commit(&fixture, finish).await, FinishOutcome::Applied);
     fixture.drain().await;
     purge_everything(&fixture).await;
-    assert!(respond(&fixture, run.lease, run.steps[0]).await);
+    run.respond(&fixture, 0).await;
     assert_eq!(
         (fixture.state(run.item.id).await, run.positions(&fixture).await),
         (WorkState::Done, vec![None, Some(0)])
@@ -337,12 +423,10 @@ async fn erasure_ends_a_resident_run() {
     fixture.change_tenant(ResourceOp::Set("{}".to_owned())).await;
     let mut run = Resident::waiting(&fixture, 70).await;
     fixture.change_tenant(ResourceOp::Remove).await;
-    assert_eq!(fixture.store.erase(&[tenant()], &fixture.env).await.unwrap(), []);
+    assert_eq!(fixture.store.erase(&[tenant()], &fixture.env).await.unwrap(), [tenant()]);
     let finish = run.suspension(&fixture, &[0], 1);
     assert_eq!(run.commit(&fixture, finish).await, FinishOutcome::LeaseLost);
-    fixture.store.sequence_all().await;
-    fixture.advance(LEASE);
-    assert_eq!(fixture.store.erase(&[tenant()], &fixture.env).await.unwrap(), [tenant()]);
+    run.record(&fixture, 1, None).await;
     let mut raw = RawConnection::open(&fixture).await;
     for table in ["step", "deleted_journal", "message"] {
         assert_eq!(raw.count(&format!("SELECT count(*) FROM {table}")).await, 0, "{table}");

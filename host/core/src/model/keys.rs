@@ -1,0 +1,81 @@
+//! The idempotency keys of a run's requests and messages (STP-14).
+//!
+//! A key is a hash of the run's identity, of what is sent, and of how often the run has sent the same before. It depends
+//! on no time, ID or step number, so it survives a rewind, after which parallel steps may start in another order.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use sha2::{Digest, Sha256};
+
+use super::ids::MessageId;
+use super::time::Timestamp;
+
+/// Approximate size of one entry of [`Occurrences`].
+const ENTRY_BYTES: u64 = 24;
+
+/// The secret from which the keys of one run derive. Each replay has another.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct RunKeys(pub [u8; 32]);
+
+/// Something that a run sends, told apart from its identical predecessors.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Occurrence {
+    digest: [u8; 32],
+    earlier: u32,
+}
+
+/// Counts how often a run has sent each thing. The limits on its steps and output bound the size.
+#[derive(Debug, Clone, Default)]
+pub struct Occurrences {
+    /// By the beginning of the digest. If two digests share a count, their keys still differ.
+    counts: BTreeMap<[u8; 8], u32>,
+}
+
+impl RunKeys {
+    /// Returns the idempotency key of an occurrence. It has the form of an ID, but no time.
+    pub fn key(&self, Occurrence { digest, earlier }: Occurrence) -> MessageId {
+        let hash =
+            Sha256::new().chain_update(self.0).chain_update(digest).chain_update(earlier.to_be_bytes()).finalize();
+        MessageId::from_bytes(std::array::from_fn(|index| hash[index]))
+    }
+
+    /// Returns the ID for a child or a timer. It sorts by `time`, and its [other bytes](MessageId::untimed) are the
+    /// identity of the run that it starts.
+    pub fn id(&self, occurrence: Occurrence, time: Timestamp) -> MessageId {
+        let key = self.key(occurrence);
+        MessageId::new(time, std::array::from_fn(|index| key.as_bytes()[index]))
+    }
+}
+
+impl fmt::Debug for RunKeys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("RunKeys(..)")
+    }
+}
+
+impl Occurrences {
+    /// Counts an occurrence of the thing with this digest.
+    pub fn add(&mut self, digest: [u8; 32]) -> Occurrence {
+        let count = self.counts.entry(std::array::from_fn(|index| digest[index])).or_default();
+        let earlier = *count;
+        *count += 1;
+        Occurrence { digest, earlier }
+    }
+
+    /// Counts an occurrence of the thing that consists of `parts`.
+    pub fn add_parts<'a>(&mut self, parts: impl IntoIterator<Item = &'a [u8]>) -> Occurrence {
+        self.add(digest_parts(parts))
+    }
+
+    /// Returns the memory in use, in bytes.
+    pub fn memory_bytes(&self) -> u64 {
+        self.counts.len() as u64 * ENTRY_BYTES
+    }
+}
+
+/// Hashes `parts` with their lengths, so that no other list has the same digest.
+pub fn digest_parts<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> [u8; 32] {
+    let add = |digest: Sha256, part: &[u8]| digest.chain_update((part.len() as u64).to_be_bytes()).chain_update(part);
+    parts.into_iter().fold(Sha256::new(), add).finalize().into()
+}

@@ -1,0 +1,84 @@
+//! Decides which random values a replay draws anew (RND-2).
+//!
+//! A replay draws the same values as the run that it replays, or its requests would not match the journal. But an API
+//! answers the key of a rejected request with the stored error, so a key that was drawn for one must change. The host
+//! does not see what a guest makes of a value, and so takes it to belong to a rejected write in two cases:
+//!
+//! - It was drawn in the segment that started the write, and that segment started no other write.
+//! - The write contains it in hexadecimal or as a UUID, and no other step does.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+
+use super::step::Operation;
+
+/// Maximum number of marks. Each one can match a value by chance.
+const MARKS_MAX: usize = 4_096;
+
+/// The values that one replay draws anew.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Redraw {
+    /// Segments, by the number of completions that precede them.
+    segments: BTreeSet<u32>,
+    /// See [`marks`].
+    marks: BTreeSet<u32>,
+}
+
+impl Redraw {
+    /// Includes the values of a rejected write, which was started in `segment`.
+    pub fn include(&mut self, segment: u32, operation: &Operation) {
+        self.segments.insert(segment);
+        self.marks.extend(marks(operation).take(MARKS_MAX - self.marks.len()));
+    }
+
+    /// Excludes the values of any other step. This must follow all calls of [`Self::include`].
+    pub fn exclude(&mut self, segment: u32, operation: &Operation) {
+        if operation.is_write() {
+            self.segments.remove(&segment);
+        }
+        for mark in marks(operation) {
+            self.marks.remove(&mark);
+        }
+    }
+
+    /// Returns `true` if the replay must get another value than the one that its predecessor drew in `segment`.
+    pub fn covers(&self, segment: u32, value: &[u8]) -> bool {
+        // Rust's `uuid` reads its bytes as a little-endian number.
+        let ends =
+            [value.first_chunk().copied().map(u32::from_be_bytes), value.last_chunk().copied().map(u32::from_le_bytes)];
+        self.segments.contains(&segment) || ends.into_iter().flatten().any(|mark| self.marks.contains(&mark))
+    }
+}
+
+/// Returns the first eight digits of each hexadecimal number in an operation, which are also the first group of a UUID.
+fn marks(operation: &Operation) -> impl Iterator<Item = u32> {
+    let headers = operation.headers().iter().map(|header| &header.value[..]);
+    let texts = headers.chain([operation.key().unwrap_or_default().as_bytes(), operation.body()]);
+    let numbers = texts.flat_map(|text| text.split(|byte| !byte.is_ascii_hexdigit()));
+    numbers.filter_map(|digits| u32::from_str_radix(str::from_utf8(digits.get(..8)?).ok()?, 16).ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::signal::SignalAddress;
+
+    fn write(body: &'static str) -> Operation {
+        let address = SignalAddress { name: "name".parse().unwrap(), key: String::new() };
+        Operation::Signal { address, body: body.into() }
+    }
+
+    // RND-2
+    #[test]
+    fn value_is_drawn_anew_only_if_no_other_write_needs_it() {
+        let mut redraw = Redraw::default();
+        redraw.include(1, &write("stripe-node-retry-0A0B0C0D-0e0f-4000-8000-000000000000 order=11223344"));
+        redraw.include(2, &write(""));
+        redraw.exclude(1, &write("order=11223344"));
+        assert!(redraw.covers(0, &[10, 11, 12, 13, 14, 15]) && redraw.covers(1, &[15, 14, 13, 12, 11, 10]));
+        assert!(!redraw.covers(1, &[0x11, 0x22, 0x33, 0x44]) && !redraw.covers(1, &[10]));
+        assert!(redraw.covers(2, &[0]));
+    }
+}

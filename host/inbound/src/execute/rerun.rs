@@ -1,0 +1,345 @@
+//! The one driver of flows outside the executors: for previews, verifications, rehearsals and fixtures.
+//!
+//! A [`Rerun`] executes a run with the executor's own [`Start`] and [`Execution`], so the same input and journal lead to
+//! the same steps, limits and failures. It stores and sends nothing. Its callers differ only in where they get the
+//! answers to steps:
+//!
+//! | Caller | Answers |
+//! |---|---|
+//! | Verification, rehearsal | The stored journal, and nothing beyond it |
+//! | Preview | The outcomes of similar steps of a past run |
+//! | Fixture | Stubs, and the other runs of a `memory_host` |
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use forebay_core::model::cancellation::Cancellation;
+use forebay_core::model::event::Event;
+use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::flow::FlowChanges;
+use forebay_core::model::ids::{LeaseToken, WorkItemId};
+use forebay_core::model::journal::{Cursor, JournalHead, JournalUpdate, Step, StepOutcome};
+use forebay_core::model::message::{DueAction, NewMessage};
+use forebay_core::model::pack::{FailedHeadPolicy, GuestLimits};
+use forebay_core::model::queue::{QueueClass, QueueClasses};
+use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead};
+use forebay_core::model::time::Timestamp;
+use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
+use forebay_platform::env::Entropy;
+use forebay_store::Disposition;
+use forebay_tenants::Settings;
+use forebay_wasm::{
+    Deadline, JournalSource, LoadedGeneration, LogBuffer, Outcome, RandomSeed, RunOutcome, replay_reads,
+};
+
+use super::ExecuteOptions;
+use super::durable::{Execution, HostContext, Start};
+use super::input::Input;
+use super::occupancy::{Occupancy, OccupiedSlot};
+use super::outcome::{RouteLanePolicy, disposition};
+use super::reads::ReadTransport;
+
+/// The beginning of the callback URLs that a [`Rerun`] creates.
+pub const PUBLIC_URL: &str = "https://forebay.test";
+
+/// What the guest of one run sees, except for its steps.
+#[derive(Debug, Clone)]
+pub struct RunInput {
+    /// The WorkItem.
+    pub id: WorkItemId,
+    /// The Event, or the one that set the timer.
+    pub event: Event,
+    /// The timer that fired, if one started the run.
+    pub timer: Option<DueAction>,
+    /// The number of the attempt.
+    pub attempt: u32,
+    /// The secret of the Event or timer.
+    pub seed: RandomSeed,
+    /// The source's state when the run started.
+    pub state: Option<Bytes>,
+    /// The tenant's settings when the run started.
+    pub settings: Option<Arc<Settings>>,
+    /// The records that answer its batch reads.
+    pub reads: RecordedReads,
+    /// Whether this repeats a run that ended as cancelled. Its answers say which steps failed for that reason.
+    pub was_cancelled: bool,
+}
+
+impl RunInput {
+    /// Creates the input of a first attempt that no database knows.
+    pub fn new(event: Event, timer: Option<DueAction>) -> Self {
+        Self {
+            id: WorkItemId::from_bytes(*timer.as_ref().map_or(event.id.as_bytes(), |timer| timer.id.as_bytes())),
+            seed: RandomSeed::public(&event, timer.as_ref()),
+            event,
+            timer,
+            attempt: 1,
+            state: None,
+            settings: None,
+            reads: RecordedReads::NONE,
+            was_cancelled: false,
+        }
+    }
+}
+
+/// What the executor would store for one execution.
+#[derive(Default)]
+pub struct Commit {
+    /// The changes to the journal.
+    pub update: JournalUpdate,
+    /// The messages of new steps, and the output of a run that is done.
+    pub messages: Vec<NewMessage>,
+    /// Its changes to state and timers.
+    pub changes: FlowChanges,
+    /// `None` if the run suspends.
+    pub ending: Option<Ending>,
+}
+
+/// How a run has ended.
+pub enum Ending {
+    /// With this result.
+    Done(Option<Bytes>),
+    /// Because it was cancelled.
+    Cancelled,
+    /// With a failure, which a host might retry.
+    Dead(Failure),
+}
+
+/// A run that executes without being stored.
+pub struct Rerun {
+    pub(super) input: RunInput,
+    /// The results of its batch reads, once they are known.
+    pub(super) readings: Option<Result<Vec<Reading>, Failure>>,
+    /// How far its cancellation has come. A guest that is in memory does not notice a change.
+    pub(super) cancellation: Cancellation,
+    pub(super) log: LogBuffer,
+    flow: Arc<LoadedGeneration>,
+    limits: GuestLimits,
+    /// Supplies base URLs, and is never called.
+    transport: Arc<dyn ReadTransport>,
+    head: JournalHead,
+    /// `None` while the guest is not in memory, and an error if it could not be started.
+    execution: Option<Result<Execution, Failure>>,
+    prepare_fuel: u64,
+}
+
+/// Makes a callback URL depend only on its run and step.
+struct NoEntropy;
+
+impl Entropy for NoEntropy {
+    fn fill(&self, bytes: &mut [u8]) {
+        bytes.fill(0);
+    }
+}
+
+impl Rerun {
+    /// Creates a run that has no steps yet, on a host with this `flow.deadline_ms`. Its guest logs nothing.
+    pub fn new(
+        flow: Arc<LoadedGeneration>,
+        input: RunInput,
+        transport: Arc<dyn ReadTransport>,
+        deadline_max: Duration,
+    ) -> Self {
+        let limits = flow.manifest().limits;
+        Self {
+            readings: None,
+            cancellation: if input.was_cancelled { Cancellation::Delivered } else { Cancellation::None },
+            log: LogBuffer::muted(),
+            input,
+            flow,
+            limits: GuestLimits { deadline: limits.deadline.min(deadline_max), ..limits },
+            transport,
+            head: JournalHead::default(),
+            execution: None,
+            prepare_fuel: 0,
+        }
+    }
+
+    /// Gives the run a journal. If that has a recorded input, the run resumes with it and with the recorded reads.
+    /// Otherwise it is a replay, which inherits the steps.
+    pub fn with_journal(self, mut head: JournalHead) -> Self {
+        let readings = head.input.is_some().then(|| Ok(std::mem::take(&mut head.readings)));
+        Self { readings, head, ..self }
+    }
+
+    /// Executes the guest as far as `journal` and the outcomes passed to [`Self::finish`] allow. A guest that is not in
+    /// memory starts from the beginning.
+    pub async fn advance(&mut self, journal: &dyn JournalSource, now: Timestamp) {
+        // The slot is nobody else's, so only the limits of the guest engine apply.
+        let slot = Occupancy::new(&ExecuteOptions::default()).occupy(&self.item(), QueueClasses::NONE).await;
+        if self.execution.is_none() {
+            self.execution = Some(self.start(&slot, journal, now).await);
+        }
+        if let Some(Ok(execution)) = &mut self.execution {
+            execution.advance(&slot, journal).await;
+        }
+    }
+
+    /// Returns what the executor would store after [`Self::advance`], and goes on as if it were stored.
+    ///
+    /// `answers` is called with each new step and the messages. If it returns `true`, the step stays outstanding until it
+    /// is [finished](Self::finish), even if a host would have ended it at once.
+    pub async fn commit(
+        &mut self,
+        journal: &dyn JournalSource,
+        now: Timestamp,
+        mut answers: impl FnMut(&Step, &[NewMessage]) -> bool,
+    ) -> Commit {
+        let dead = |failure| Commit { ending: Some(Ending::Dead(failure)), ..Commit::default() };
+        let item = self.item();
+        let event = &self.input.event;
+        let execution = match self.execution.as_mut().expect("a run advances before it commits") {
+            Ok(execution) => execution,
+            Err(failure) => return dead(failure.clone()),
+        };
+        let host = HostContext { now, public_url: Some(PUBLIC_URL), entropy: &NoEntropy, transport: &*self.transport };
+        let outcome = match execution.conclude(&item, event, journal, host).await {
+            Ok(outcome) => outcome,
+            Err(failure) => return dead(failure),
+        };
+        let retry = ExecuteOptions::default().retry;
+        let (messages, mut changes, is_done) =
+            match disposition(outcome, &item, event, FailedHeadPolicy::DEFAULT, &retry, now) {
+                Some(Disposition::Wait { messages, changes, .. }) => (messages, *changes, false),
+                Some(Disposition::Done { messages, changes, .. }) => (messages, *changes.unwrap_or_default(), true),
+                _ => unreachable!("`conclude` returns failures as errors"),
+            };
+        let mut update = changes.journal.take();
+        for step in update.iter_mut().flat_map(|update| &mut update.steps) {
+            if answers(step, &messages) {
+                step.finished = None;
+            }
+        }
+        self.head.input = Some(execution.seen().clone());
+        execution.confirm(update.as_ref());
+        let update = update.unwrap_or_default();
+        if update.delivers_cancellation {
+            self.cancellation = Cancellation::Delivered;
+        }
+        let ending = is_done.then(|| match changes.cancellation {
+            Some(Cancellation::Completed) => Ending::Cancelled,
+            _ => Ending::Done(changes.result.take()),
+        });
+        Commit { update, messages, changes, ending }
+    }
+
+    /// Gives an outcome to a guest that is in memory. Any other must find it in its journal.
+    pub fn finish(&mut self, number: u32, outcome: StepOutcome, at: Timestamp) {
+        if let Some(Ok(execution)) = &mut self.execution {
+            execution.cursor_mut().finish(number, outcome, at);
+        }
+    }
+
+    /// Returns how the flow has ended, or [`RunOutcome::Unanswered`] if it waits. This includes a failure that
+    /// [`Self::commit`] has found, even if the run still waits for its requests before it ends.
+    pub fn outcome(&self) -> Outcome {
+        let Some(execution) = &self.execution else { return Ok(RunOutcome::Unanswered) };
+        let execution = execution.as_ref().map_err(Failure::clone)?;
+        let outcome = execution.run().outcome().cloned().unwrap_or(Ok(RunOutcome::Unanswered));
+        let gives_up = matches!(outcome, Ok(RunOutcome::Cancelled { .. })) && self.cancellation != Cancellation::None;
+        execution.failure.clone().filter(|_| !gives_up).map_or(outcome, Err)
+    }
+
+    /// Returns the guest's place in its journal, if it is in memory.
+    pub fn cursor(&self) -> Option<&Cursor> {
+        Some(&self.execution()?.run().cursor)
+    }
+
+    /// Returns the fuel that `prepare` and the guest in memory have consumed.
+    pub fn fuel(&self) -> u64 {
+        self.prepare_fuel + self.execution().map_or(0, |execution| execution.run().fuel)
+    }
+
+    /// Calls `prepare`, and returns the keys to read.
+    pub(super) async fn prepare(&mut self, now: Timestamp, deadline: Deadline) -> Result<Vec<RequestedRead>, Failure> {
+        let (start, item, input) = self.begin(JournalHead::default(), now)?;
+        let (reads, fuel) = self.flow.metered_prepare(start.invocation(&item, &input), deadline).await;
+        self.prepare_fuel = fuel;
+        reads
+    }
+
+    /// Keeps the guest of a suspended run in memory, without its permits. Returns `false` if it must be replayed.
+    pub(super) fn park(&mut self) -> bool {
+        let Some(Ok(execution)) = &mut self.execution else { return false };
+        execution.park();
+        execution.is_resumable()
+    }
+
+    /// Takes the guest out of memory.
+    pub(super) fn evict(&mut self) {
+        self.execution = None;
+    }
+
+    /// Replays a flow that has ended, as a host would that had lost it. Returns the outcomes of both executions.
+    pub(super) async fn replay(&mut self, mut journal: Vec<Step>, now: Timestamp) -> Option<(Outcome, Outcome)> {
+        let execution = self.execution.take()?.ok()?;
+        let original = execution.run().outcome()?.clone();
+        // A flow that has failed has stored neither its input nor the order of its last completions.
+        let JournalUpdate { positions, .. } = execution.run().cursor.abandonment();
+        JournalUpdate { positions, ..JournalUpdate::default() }.apply(&mut journal);
+        self.head.input = Some(execution.seen().clone());
+        drop(execution);
+        self.log = LogBuffer::muted();
+        self.advance(&journal, now).await;
+        Some((original, self.outcome()))
+    }
+
+    fn execution(&self) -> Option<&Execution> {
+        self.execution.as_ref()?.as_ref().ok()
+    }
+
+    /// Executes the guest's first segment. That shares its deadline with `prepare`, unless the reads are known.
+    async fn start(
+        &mut self,
+        slot: &OccupiedSlot,
+        journal: &dyn JournalSource,
+        now: Timestamp,
+    ) -> Result<Execution, Failure> {
+        let head = JournalHead { steps: journal.page(0).await?, ..self.head.clone() };
+        let (start, item, input) = self.begin(head, now)?;
+        let deadline = Deadline::after(self.limits.deadline);
+        let readings = match self.readings.clone() {
+            Some(readings) => readings?,
+            None => replay_reads(&self.prepare(now, deadline.clone()).await?, &self.input.reads)?,
+        };
+        self.readings = Some(Ok(readings.clone()));
+        Ok(start.run(slot, &item, &input, readings, deadline, self.limits).await)
+    }
+
+    /// Returns what an executor has once it has claimed and loaded the run.
+    fn begin(&self, journal: JournalHead, now: Timestamp) -> Result<(Start, ClaimedWorkItem, Input), Failure> {
+        let RunInput { event, timer, seed, state, settings, .. } = self.input.clone();
+        // A timer outlives its route.
+        if timer.is_none() && RouteLanePolicy::for_event(self.flow.manifest(), &event).is_none() {
+            let reason = format!("the pack does not declare the route `{}`", event.route);
+            return Err(Failure::new(FailureClass::Host, reason));
+        }
+        let item = self.item();
+        let mut input = Input { event, action: timer, is_obsolete: false, state, journal };
+        let start = Start::new(&item, &mut input, Arc::clone(&self.flow) as _, seed, settings, now)?;
+        Ok((start.with_log(self.log.clone()), item, input))
+    }
+
+    fn item(&self) -> ClaimedWorkItem {
+        let RunInput { id, event, timer, attempt, .. } = &self.input;
+        ClaimedWorkItem {
+            id: *id,
+            event_id: event.id,
+            work_type: if timer.is_some() { WorkType::WorkflowActionApply } else { WorkType::ConnectorEvent },
+            tenant: event.tenant.clone(),
+            generation: event.generation,
+            lease: LeaseToken::from_bytes([0; 16]),
+            epoch: 1,
+            lease_until: Timestamp::MAX,
+            attempt: *attempt,
+            failures: 0,
+            reclaimed: false,
+            replay: timer.is_some(),
+            journal_bytes: 0,
+            cancellation: self.cancellation,
+            class: QueueClass::Default,
+            backlog: None,
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! Direct attempts, for which the step's row is the only record (STP-10).
+//!
+//! A step that its lane admits at once has no message. The commit that stores it sets `step.shard`, which is its
+//! Publish Admission, and its response clears that again. If the attempt ends in any other way, the step becomes a
+//! message that is `publishing`, to which the ordinary rules for outcomes and recovery apply.
+//!
+//! The lock on the WorkItem protects the row, and the shard's lease fences it.
+
+use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
+
+use forebay_core::model::ids::{MessageId, WorkItemId};
+use forebay_core::model::message::NewMessage;
+use forebay_core::model::step::{StepCall, StepRequest, StepTag};
+use forebay_core::model::time::Timestamp;
+
+use super::journal::FinishedStep;
+use super::resume::OpenSteps;
+use crate::engine::{ReadBatch, ReadHandle, ReadResults, Row, columns, corrupt, query, row_struct};
+use crate::messages::transitions::OwnerRequest;
+use crate::messages::{OutcomeRecord, outbox};
+use crate::sharding::ShardId;
+use crate::shards::{ShardLease, ShardSet};
+use crate::transaction::Transaction;
+use crate::transaction::emitted::EmittedMessage;
+use crate::{Store, StoreError};
+
+const SELECT: &str = "
+    SELECT work_item_id AS run, number, message_id AS id, shard
+    FROM {batch} {join} step {index:PRIMARY} ON work_item_id = :run AND number = :number";
+
+pub(crate) const OF_SHARD: &str = "
+    SELECT work_item_id AS run, number, message_id AS id FROM step {index:step_attempt}
+    WHERE shard = :shard ORDER BY message_id";
+
+/// A step can outlast its WorkItem while its tenant is being erased. It then gets no message.
+const MESSAGE: &str = "
+    SELECT work_item_id, number, message_id, idempotency_key, started_at, target, method, path, content_type,
+        request_headers, request_body, report_uncertain, call_options AS request_options, expire_at, response_max,
+        blob_max, traceparent, event_id, tenant, queue_class
+    FROM {batch} {join} step {index:PRIMARY} ON work_item_id = :run AND number = :number
+    {join} work_item {index:work_item_id} ON work_item.id = work_item_id";
+
+const HAND_OVER: &str = "
+    UPDATE step {index:PRIMARY}
+    SET is_direct = 0, shard = NULL, expire_at = NULL, response_max = NULL, blob_max = NULL, call_options = NULL,
+        traceparent = NULL
+    FROM {batch} WHERE (work_item_id = :run AND number = :number) AND message_id = :id";
+
+row_struct! {
+    /// The first attempt of a step that has no message.
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+    pub struct DirectAttempt {
+        /// The run that has started the step.
+        pub run: WorkItemId,
+        /// Number of the step.
+        pub number: u32,
+        /// The ID that its message would have.
+        pub id: MessageId,
+    }
+}
+
+/// A direct attempt and its outcome, unless that is lost.
+pub type DirectOutcome = (DirectAttempt, Option<OutcomeRecord>);
+
+/// Those of some direct attempts that have no outcome yet, each with the shard that has admitted it.
+pub(crate) struct InFlight(HashMap<DirectAttempt, Option<ShardId>>);
+
+impl InFlight {
+    /// Adds the query to `reads`, after the one that locks the runs.
+    pub(crate) fn read(reads: &mut ReadBatch, attempts: impl Iterator<Item = DirectAttempt>) -> ReadHandle {
+        reads.add(attempts.map(|DirectAttempt { run, number, .. }| query!(SELECT, run, number)))
+    }
+
+    pub(crate) fn receive(results: &ReadResults, handle: ReadHandle) -> Result<Self, sqlx::Error> {
+        Ok(Self(results.read_with(handle, columns!(attempt, shard))?.into_iter().collect()))
+    }
+
+    /// Returns `true` if `attempt` is in flight in the shard of `lease`, but only the first time that it is asked.
+    pub(crate) fn take(&mut self, attempt: &DirectAttempt, lease: &ShardLease) -> bool {
+        self.0.remove(attempt) == Some(Some(lease.shard))
+    }
+}
+
+impl Store {
+    /// Returns the direct attempts of a shard that have no outcome. The limits on in-flight messages bound their number.
+    pub async fn direct_attempts(&self, shard: ShardId) -> Result<Vec<DirectAttempt>, StoreError> {
+        self.read_with_timeout("direct_attempts", async |connection| {
+            Ok(connection.query_all(query!(OF_SHARD, shard)).await?)
+        })
+        .await
+    }
+
+    /// Returns those of `attempts` that are durably admitted and have no outcome. The read is witnessed.
+    pub async fn admitted_attempts(&self, attempts: Vec<DirectAttempt>) -> Result<Vec<MessageId>, StoreError> {
+        self.read_witnessed("admitted_attempts", move |connection| {
+            let attempts = attempts.clone();
+            Box::pin(async move {
+                let mut reads = ReadBatch::default();
+                let handle = InFlight::read(&mut reads, attempts.iter().copied());
+                let InFlight(shards) = InFlight::receive(&reads.fetch(connection).await?, handle)?;
+                let admitted = attempts.iter().filter(|attempt| shards.get(attempt).is_some_and(Option::is_some));
+                Ok(admitted.map(|attempt| attempt.id).collect())
+            })
+        })
+        .await
+    }
+}
+
+/// Records the responses, and turns the other steps into messages. Returns the outcomes to record for those.
+pub(crate) async fn end(
+    tx: &mut Transaction<'_>,
+    shards: &mut ShardSet,
+    requests: Vec<OwnerRequest<DirectOutcome>>,
+) -> Result<Vec<OwnerRequest<OutcomeRecord>>, sqlx::Error> {
+    if requests.is_empty() {
+        return Ok(Vec::new());
+    }
+    let attempts = || requests.iter().flat_map(|request| &request.items).map(|(attempt, _)| *attempt);
+    let runs = OpenSteps::lock_with(tx, BTreeSet::from_iter(attempts().map(|attempt| attempt.run)), Vec::new()).await?;
+    let (results, handle) = shards.load_with(tx, |reads| InFlight::read(reads, attempts())).await?;
+    let mut in_flight = InFlight::receive(&results, handle)?;
+    let mut finished = Vec::new();
+    let mut unfinished = Vec::new();
+    let mut outcomes = Vec::new();
+    for OwnerRequest { lease, mut items, now } in requests {
+        items.retain(|(attempt, _)| shards.fence(&lease).is_some() && in_flight.take(attempt, &lease));
+        let mut records = Vec::new();
+        for (attempt, record) in items {
+            match record.as_ref().and_then(|record| attempt.finished_by(record)) {
+                Some(step) => finished.push(step),
+                None => {
+                    unfinished.push(attempt);
+                    records.extend(record);
+                }
+            }
+        }
+        outcomes.push(OwnerRequest { lease, items: records, now });
+    }
+    runs.record(tx, finished);
+    let rows = unfinished.iter().map(|&DirectAttempt { run, number, .. }| query!(MESSAGE, run, number));
+    let messages = tx.connection.query(rows).await?.all(decode_message)?;
+    tx.connection
+        .buffer(unfinished.into_iter().map(|DirectAttempt { run, number, id }| query!(HAND_OVER, run, number, id)));
+    outbox::emit(tx, shards, messages).await?;
+    Ok(outcomes)
+}
+
+impl DirectAttempt {
+    /// Returns the end of the step, if `record` has its response.
+    pub(crate) fn finished_by(self, record: &OutcomeRecord) -> Option<FinishedStep> {
+        let (outcome, at) = record.response()?.clone();
+        Some(FinishedStep { work_item: self.run, number: self.number, message: self.id, outcome, at })
+    }
+}
+
+/// Restores the message that the step would have had if its lane had not admitted it at once.
+fn decode_message(row: &Row) -> Result<EmittedMessage, sqlx::Error> {
+    let StepRequest { destination, method, path, content_type, headers, body, report_uncertain, options } =
+        row.read()?;
+    let destination = destination.ok_or_else(|| corrupt("admitted step", "no destination"))?;
+    let started_at: Timestamp = row.get("started_at")?;
+    let call = StepCall {
+        tag: StepTag { number: row.get("number")?, report_uncertain, ..StepTag::default() },
+        method,
+        path,
+        response_bytes_max: row.get("response_max")?,
+        blob_bytes_max: row.get("blob_max")?,
+        options,
+    };
+    let message = NewMessage {
+        headers,
+        idempotency_key: Some(row.get::<MessageId>("idempotency_key")?.to_string()),
+        due_after: Some(Duration::ZERO),
+        expire_at: row.get("expire_at")?,
+        step: Some(call),
+        trace: row.get("traceparent")?,
+        ..NewMessage::new(row.get("message_id")?, destination, &content_type, body, started_at)
+    };
+    Ok(EmittedMessage {
+        event_id: row.get("event_id")?,
+        work_item_id: row.get("work_item_id")?,
+        key: None,
+        tenant: row.get("tenant")?,
+        queue_class: row.get("queue_class")?,
+        message,
+        is_admitted: true,
+        now: started_at,
+    })
+}

@@ -1,0 +1,73 @@
+//! Derives from the journals of a replay's predecessors which random values it draws anew (RND-2).
+//!
+//! Nothing is stored for this. The predecessors have ended and are retained with their Event, and outcomes that arrived
+//! after a replay was created are ignored, so every execution gets the same result.
+
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::redraw::Redraw;
+use forebay_core::model::time::Timestamp;
+
+use crate::engine::{query, row_struct};
+use crate::{Store, StoreError};
+
+const PREDECESSOR: &str = "
+    SELECT replay_of AS id, created_at AS replayed_at,
+        CASE WHEN has_inherited = 1 THEN (
+            SELECT max(started_after) FROM step
+            WHERE step.work_item_id = work_item.replay_of AND step.status < 400
+                AND step.finished_at <= work_item.created_at)
+        END AS handled
+    FROM work_item WHERE id = :id AND replay_of IS NOT NULL";
+
+/// A write with a 5xx may have taken effect, so it keeps its values.
+const REJECTED: &str = "
+    SELECT number FROM step
+    WHERE work_item_id = :id AND is_write = 1 AND status >= 400 AND status < 500 AND finished_at <= :replayed_at
+        AND (completion IS NULL OR completion >= :handled)
+    ORDER BY number";
+
+row_struct! {
+    /// The run that a replay repeats.
+    struct Predecessor {
+        id: WorkItemId,
+        replayed_at: Timestamp,
+        /// The number of completions that the replay takes over even if they are failures.
+        handled: Option<u32>,
+    }
+}
+
+impl Store {
+    /// Returns one entry for each replay that leads from the original run to the run `id`, in order.
+    pub async fn redraws(&self, mut id: WorkItemId) -> Result<Vec<Redraw>, StoreError> {
+        let mut redraws = Vec::new();
+        while let Some(predecessor) = self.query_optional::<Predecessor>(query!(PREDECESSOR, id)).await? {
+            id = predecessor.id;
+            redraws.push(self.redraw(predecessor).await?);
+        }
+        redraws.reverse();
+        Ok(redraws)
+    }
+
+    async fn redraw(&self, Predecessor { id, replayed_at, handled }: Predecessor) -> Result<Redraw, StoreError> {
+        let handled = handled.unwrap_or(0);
+        let rejected: Vec<u32> = self.query_all(query!(REJECTED, id, replayed_at, handled)).await?;
+        let mut redraw = Redraw::default();
+        if rejected.is_empty() {
+            return Ok(redraw);
+        }
+        for wants_rejected in [true, false] {
+            let mut page = self.step_page(id, 0).await?;
+            while let Some(next) = page.last().map(|last| last.number + 1) {
+                for step in &page {
+                    match (wants_rejected, rejected.binary_search(&step.number).is_ok()) {
+                        (true, true) => redraw.include(step.started_after, &step.operation),
+                        (false, false) => redraw.exclude(step.started_after, &step.operation),
+                        (true, false) | (false, true) => {}
+                    }
+                }
+                page = self.step_page(id, next).await?;
+            }
+        }
+        Ok(redraw)
+    }
+}

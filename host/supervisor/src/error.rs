@@ -1,0 +1,49 @@
+//! The error of the operations that an operator asks for.
+
+use forebay_inbound::intake::RouteConflict;
+use forebay_store::StoreError;
+use forebay_wasm::{GenerationError, LoadError};
+
+/// Error returned by rollout, preview and verification operations.
+#[derive(Debug, thiserror::Error)]
+pub enum RolloutError {
+    /// The pack is invalid or cannot be served.
+    #[error("{0}")]
+    Rejected(String),
+    /// The pack or generation does not exist.
+    #[error("{0} not found: run `forebay pack show` to see the installed packs")]
+    NotFound(String),
+    /// The operation conflicts with the pack's current state.
+    #[error("{0}")]
+    Conflict(String),
+    /// No [`UploadPermit`](crate::UploadPermit) is available.
+    #[error("another install, preview or verification is in progress: retry when it has finished")]
+    Busy,
+    /// A compilation was interrupted, through no fault of the pack.
+    #[error("{0}. Try again")]
+    Interrupted(String),
+    /// A store operation failed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+}
+
+impl From<LoadError> for RolloutError {
+    fn from(error: LoadError) -> Self {
+        RolloutError::Rejected(error.to_string())
+    }
+}
+
+impl From<GenerationError> for RolloutError {
+    fn from(error: GenerationError) -> Self {
+        match error {
+            GenerationError::Rejected(error) => error.into(),
+            GenerationError::Interrupted(_) => RolloutError::Interrupted(error.to_string()),
+        }
+    }
+}
+
+impl From<RouteConflict> for RolloutError {
+    fn from(conflict: RouteConflict) -> Self {
+        RolloutError::Rejected(conflict.to_string())
+    }
+}

@@ -1,0 +1,90 @@
+//! The steps that a call of `run` starts, and the mailbox through which it pauses (see `instance`).
+
+use std::sync::Arc;
+
+use forebay_core::model::failure::Failure;
+use forebay_core::model::journal::{Completion, operation_bytes};
+use forebay_core::model::pack::Manifest;
+use forebay_core::model::time::Timestamp;
+use parking_lot::Mutex;
+use wasmtime::WasmBacktrace;
+
+use crate::contract::steps;
+use crate::deadline::Deadline;
+use crate::operation::validate_step;
+use crate::output::bad_output;
+use crate::run::Command;
+
+/// What a command and each header of a step count against `limits.output_kib` besides their contents, so that the limit
+/// also bounds the host's memory for many empty ones.
+const COMMAND_OVERHEAD_BYTES: u64 = 64;
+const HEADER_OVERHEAD_BYTES: u64 = 32;
+
+/// The steps of a call of `run`, as the store knows them.
+pub(super) struct StepState {
+    pub(super) mailbox: Arc<Mutex<Mailbox>>,
+    /// Number of steps that the guest has started.
+    pub(super) count: u32,
+    /// The commands of the current segment.
+    pub(super) commands: Vec<Command>,
+    pub(super) command_bytes: u64,
+    /// The time on the guest's clock when the flow began.
+    pub(super) started_at: Timestamp,
+    /// Attached to the error that unwinds a dropped instance. Wasmtime walks and symbolicates the stack for any error
+    /// that has no backtrace.
+    pub(super) empty_backtrace: Option<WasmBacktrace>,
+}
+
+#[derive(Default)]
+pub(super) struct Mailbox {
+    pub(super) pause: Option<Pause>,
+    pub(super) resumption: Option<Resumption>,
+}
+
+/// The end of a segment in `steps.next`.
+pub(super) struct Pause {
+    pub(super) commands: Vec<Command>,
+    pub(super) fuel: u64,
+    pub(super) linear_memory_bytes: u64,
+}
+
+/// The arguments of [`Instance::resume`](crate::Instance::resume).
+pub(super) struct Resumption {
+    pub(super) completion: Completion,
+    pub(super) is_replay: bool,
+    pub(super) deadline: Deadline,
+}
+
+impl StepState {
+    pub(super) fn start(&mut self, step: steps::Step, manifest: &Manifest) -> Result<steps::Handle, Failure> {
+        let operation = validate_step(step, manifest, self.started_at)?;
+        let content_type = operation.request().map_or(0, |request| request.content_type.len() as u64);
+        let overhead = HEADER_OVERHEAD_BYTES * operation.headers().len() as u64;
+        let bytes = operation_bytes(&operation) + content_type + overhead;
+        self.push(Command::Start(operation), bytes, manifest)?;
+        self.count += 1;
+        Ok(self.count - 1)
+    }
+
+    pub(super) fn withdraw(&mut self, handle: steps::Handle, manifest: &Manifest) -> Result<(), Failure> {
+        if handle >= self.count {
+            return Err(bad_output(format!("cannot withdraw step {handle}: pass a handle that `start` has returned")));
+        }
+        self.push(Command::Withdraw(handle), 0, manifest)
+    }
+
+    fn push(&mut self, command: Command, content_bytes: u64, manifest: &Manifest) -> Result<(), Failure> {
+        self.command_bytes += content_bytes + COMMAND_OVERHEAD_BYTES;
+        let bytes = self.command_bytes;
+        let bytes_max = manifest.limits.output_bytes;
+        if bytes > bytes_max {
+            return Err(bad_output(format!(
+                "the {} steps started or withdrawn since the last await total {bytes} bytes, which exceeds {bytes_max}: \
+                 start fewer at once, or raise `limits.output_kib`",
+                self.commands.len() + 1
+            )));
+        }
+        self.commands.push(command);
+        Ok(())
+    }
+}
