@@ -601,7 +601,7 @@ CREATE TABLE message (
     queue_class         INTEGER,
     -- For a step: its number * 8, plus 1 if it reports uncertainty, 2 if it throttles its lane and 4 if it is a timer.
     step                INTEGER,
-    -- The store's time at emission, unless the sender chose the due time. A value in the future reveals a wrong clock.
+    -- Start of the present wait, unless the sender chose the due time. A value in the future reveals a wrong clock.
     queued_at           INTEGER,
     -- The generation that the action keeps in use until it is terminal.
     open_action         INTEGER AS (CASE WHEN state < 4 THEN action_generation END) VIRTUAL,

@@ -33,6 +33,8 @@ pub struct Step {
     pub path: Option<String>,
     /// ID of the request's latest message, if it had to wait or was retried. Cancelling that resumes the flow with an error.
     pub message_id: Option<MessageId>,
+    /// The key that the host has sent with the request, as `webhook-id`. Null for other steps.
+    pub idempotency_key: Option<String>,
     /// Whether the step was taken over from the run that this one replays.
     pub reused: bool,
     /// Number of attempts to send the request. Null for other steps, and once retention has deleted the message.

@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-use forebay_store::StoreError;
+use forebay_store::{SqlError, StoreError};
 
 use super::output::sanitize_multiline;
 
@@ -76,6 +76,12 @@ impl From<io::Error> for CliError {
 impl From<StoreError> for CliError {
     fn from(error: StoreError) -> Self {
         CliError::Failed(error.to_string())
+    }
+}
+
+impl From<SqlError> for CliError {
+    fn from(error: SqlError) -> Self {
+        StoreError::from(error).into()
     }
 }
 

@@ -11,9 +11,9 @@ use forebay_core::model::ids::AuditId;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{SqlError, columns, from_row, query};
 use serde_json::Value;
 
-use crate::engine::{columns, from_row, query};
 use crate::query::scan::{Index, KeyKind, Scan};
 use crate::transaction::Transaction;
 use crate::{PAGE_ROWS_MAX, PURGE_PAGE_MAX, Page, PageRequest, Store, StoreError};
@@ -95,7 +95,7 @@ impl Store {
     }
 }
 
-async fn save(tx: &mut Transaction<'_>, entry: AuditEntry, payer: Option<TenantName>) -> Result<(), sqlx::Error> {
+async fn save(tx: &mut Transaction<'_>, entry: AuditEntry, payer: Option<TenantName>) -> Result<(), SqlError> {
     let AuditEntry { id, at, actor, address, operation, path, tenant, details, status } = entry;
     let details = Value::Object(details).to_string();
     let bytes = (path.len() + details.len()) as u64;
@@ -115,14 +115,14 @@ async fn save(tx: &mut Transaction<'_>, entry: AuditEntry, payer: Option<TenantN
     Ok(())
 }
 
-async fn delete(tx: &mut Transaction<'_>, ids: Vec<AuditId>) -> Result<(), sqlx::Error> {
+async fn delete(tx: &mut Transaction<'_>, ids: Vec<AuditId>) -> Result<(), SqlError> {
     uncount(tx, &ids).await?;
     tx.connection.buffer(ids.into_iter().map(|id| query!(DELETE, id)));
     Ok(())
 }
 
 /// Locks the entries that count towards a tenant's usage, and subtracts them from it.
-async fn uncount(tx: &mut Transaction<'_>, ids: &[AuditId]) -> Result<(), sqlx::Error> {
+async fn uncount(tx: &mut Transaction<'_>, ids: &[AuditId]) -> Result<(), SqlError> {
     let entries = tx.connection.query(ids.iter().map(|&id| query!(LOCK_CHARGED, id))).await?;
     let entries: Vec<(TenantName, Timestamp, u64)> = entries.all(columns!(tenant, charged_to, bytes))?;
     let created = lock_tenants(tx, entries.iter().map(|(tenant, ..)| tenant).collect()).await?;
@@ -138,7 +138,7 @@ async fn uncount(tx: &mut Transaction<'_>, ids: &[AuditId]) -> Result<(), sqlx::
 async fn lock_tenants(
     tx: &mut Transaction<'_>,
     names: BTreeSet<&TenantName>,
-) -> Result<BTreeMap<TenantName, Timestamp>, sqlx::Error> {
+) -> Result<BTreeMap<TenantName, Timestamp>, SqlError> {
     let locks: Vec<_> = names.into_iter().map(|name| query!(LOCK_TENANT, name)).collect();
     Ok(BTreeMap::from_iter(tx.connection.query(locks).await?.all(columns!(name, created_at))?))
 }

@@ -18,8 +18,8 @@ use forebay_core::model::blob::{Blob, BlobState};
 use forebay_core::model::ids::{BlobId, EventId, MessageId, WorkItemId};
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::storage::Usage;
+use forebay_sql::{SqlError, columns, query, row_struct};
 
-use crate::engine::{columns, query, row_struct};
 use crate::transaction::Transaction;
 use crate::transaction::effects::Ending;
 use crate::{Store, StoreError, UsageByTenant};
@@ -186,7 +186,7 @@ impl Store {
 
     /// Returns `true` if a blob is still to be written: it is not discarded, and its run is not cancelled by force.
     pub async fn is_blob_wanted(&self, id: BlobId) -> Result<bool, StoreError> {
-        Ok(self.query_optional::<BlobId>(query!(WANTED, id, cause = Ending::Forced)).await?.is_some())
+        Ok(self.query_optional::<BlobId, _>(query!(WANTED, id, cause = Ending::Forced)).await?.is_some())
     }
 
     /// Records the multipart upload of a blob, so that any host can abort it.
@@ -261,14 +261,14 @@ fn cursor(after: Option<BlobId>) -> BlobId {
 }
 
 /// Records an empty blob, unless it exists or its run does not.
-async fn insert(tx: &mut Transaction<'_>, id: BlobId, origin: BlobOrigin) -> Result<(), sqlx::Error> {
+async fn insert(tx: &mut Transaction<'_>, id: BlobId, origin: BlobOrigin) -> Result<(), SqlError> {
     let BlobOrigin { run, step, message, failed_attempts } = origin;
     let owners: Vec<(TenantName, PackName, EventId)> =
         tx.connection.query(query!(OWNER, run)).await?.all(columns!(tenant, pack, family_id))?;
     let Some((tenant, pack, family_id)) = owners.first() else { return Ok(()) };
     let earlier = tx.connection.query_all(query!(EARLIER_ATTEMPTS, message, failed_attempts)).await?;
     discard(tx, earlier).await?;
-    if tx.connection.query_optional::<BlobRow>(query!(BY_ID, id)).await?.is_none() {
+    if tx.connection.query_optional::<BlobRow, _>(query!(BY_ID, id)).await?.is_none() {
         tx.usage.add(tenant, Usage::blob(0));
         tx.connection.buffer(query!(
             INSERT,
@@ -287,7 +287,7 @@ async fn insert(tx: &mut Transaction<'_>, id: BlobId, origin: BlobOrigin) -> Res
     Ok(())
 }
 
-async fn reserve(tx: &mut Transaction<'_>, id: BlobId, room: BlobRoom) -> Result<BlobReservation, sqlx::Error> {
+async fn reserve(tx: &mut Transaction<'_>, id: BlobId, room: BlobRoom) -> Result<BlobReservation, SqlError> {
     let Some(row) = lock(tx, vec![id]).await?.pop().filter(|row| row.state == BlobState::Writing) else {
         return Ok(BlobReservation::Abandoned);
     };
@@ -307,7 +307,7 @@ pub(crate) async fn erase(
     tx: &mut Transaction<'_>,
     tenants: Vec<TenantName>,
     limit: usize,
-) -> Result<Vec<TenantName>, sqlx::Error> {
+) -> Result<Vec<TenantName>, SqlError> {
     let rows = tx.connection.query(tenants.iter().map(|tenant| query!(OF_TENANT, tenant, limit))).await?;
     let rows: Vec<(TenantName, BlobId)> = rows.all(columns!(tenant, id))?;
     let (owners, ids) = rows.into_iter().unzip();
@@ -315,7 +315,7 @@ pub(crate) async fn erase(
     Ok(owners)
 }
 
-async fn discard(tx: &mut Transaction<'_>, ids: Vec<BlobId>) -> Result<(), sqlx::Error> {
+async fn discard(tx: &mut Transaction<'_>, ids: Vec<BlobId>) -> Result<(), SqlError> {
     for row in lock(tx, ids).await? {
         update(tx, row, BlobState::Discarded, 0);
     }
@@ -323,7 +323,7 @@ async fn discard(tx: &mut Transaction<'_>, ids: Vec<BlobId>) -> Result<(), sqlx:
 }
 
 /// Discards the blobs that are still in the state in which they were found unused.
-async fn discard_unchanged(tx: &mut Transaction<'_>, unused: Vec<(BlobId, BlobState)>) -> Result<(), sqlx::Error> {
+async fn discard_unchanged(tx: &mut Transaction<'_>, unused: Vec<(BlobId, BlobState)>) -> Result<(), SqlError> {
     for row in lock(tx, unused.iter().map(|(id, _)| *id).collect()).await? {
         if unused.contains(&(row.id, row.state)) {
             update(tx, row, BlobState::Discarded, 0);
@@ -332,7 +332,7 @@ async fn discard_unchanged(tx: &mut Transaction<'_>, unused: Vec<(BlobId, BlobSt
     Ok(())
 }
 
-async fn lock(tx: &mut Transaction<'_>, mut ids: Vec<BlobId>) -> Result<Vec<BlobRow>, sqlx::Error> {
+async fn lock(tx: &mut Transaction<'_>, mut ids: Vec<BlobId>) -> Result<Vec<BlobRow>, SqlError> {
     ids.sort_unstable();
     tx.connection.query_all(ids.into_iter().map(|id| query!(LOCK, id))).await
 }

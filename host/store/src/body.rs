@@ -5,9 +5,8 @@
 
 use bytes::Bytes;
 use forebay_platform::env;
-
-use crate::engine::compression::{compress, decompress};
-use crate::engine::{Connection, Query, columns, corrupt, from_row, query};
+use forebay_sql::compression::{compress, decompress};
+use forebay_sql::{Class, Connection, Query, SqlError, columns, corrupt, from_row, query};
 
 /// Uncompressed size of every part but the last.
 pub(crate) const PART_BYTES: usize = 1024 * 1024;
@@ -56,7 +55,7 @@ impl EncodedBody {
 
 impl Part {
     /// Returns the uncompressed bytes.
-    pub(crate) fn decode(self) -> Result<Bytes, sqlx::Error> {
+    pub(crate) fn decode(self) -> Result<Bytes, SqlError> {
         match self.codec {
             VERBATIM => Ok(self.bytes),
             ZSTD => decompress(&self.bytes).map(Bytes::from).ok_or_else(|| corrupt("body", "invalid zstd frame")),
@@ -108,7 +107,7 @@ impl BodyTable {
         owner: i64,
         length: u64,
         first: Bytes,
-    ) -> Result<Bytes, sqlx::Error> {
+    ) -> Result<Bytes, SqlError> {
         if first.len() as u64 == length {
             return Ok(first);
         }
@@ -126,9 +125,10 @@ impl BodyTable {
             for (_, part) in rest {
                 body.extend_from_slice(&part.decode()?);
             }
-            Ok::<_, sqlx::Error>(body)
+            Ok::<_, SqlError>(body)
         };
-        let body = env::spawn_blocking(join).await.map_err(|_| sqlx::Error::WorkerCrashed)??;
+        let body =
+            env::spawn_blocking(join).await.map_err(|error| SqlError::new(Class::Other, error.to_string()))??;
         if body.len() as u64 != length {
             return Err(corrupt("body", format_args!("{} bytes instead of {length}", body.len())));
         }

@@ -1,6 +1,6 @@
 //! Store errors, classified by how the caller should react.
 
-use crate::engine::errors::{code, describe, is_unstorable};
+use forebay_sql::{Class, SqlError};
 
 /// Error returned by store operations.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -29,19 +29,21 @@ pub enum StoreError {
     InvalidState(String),
 }
 
-impl From<sqlx::Error> for StoreError {
-    fn from(error: sqlx::Error) -> Self {
-        match error {
-            sqlx::Error::PoolTimedOut => StoreError::Busy { queue: "read" },
-            sqlx::Error::Decode(_) | sqlx::Error::ColumnDecode { .. } => StoreError::InvalidState(format!(
+impl From<SqlError> for StoreError {
+    fn from(error: SqlError) -> Self {
+        match error.class() {
+            Class::Busy => StoreError::Busy { queue: "read" },
+            Class::Unusable => StoreError::InvalidState(error.to_string()),
+            Class::Corrupt => StoreError::InvalidState(format!(
                 "failed to decode a stored row ({error}): fix the row or restore a backup"
             )),
             // Report only the code, because the database's message may quote provider data.
-            error if is_unstorable(&error) => StoreError::Unstorable(
-                code(&error)
+            Class::Unstorable => StoreError::Unstorable(
+                error
+                    .code()
                     .map_or_else(|| error.to_string(), |code| format!("rejected by the database (error {code})")),
             ),
-            error => StoreError::Unavailable(describe(&error)),
+            _ => StoreError::Unavailable(error.to_string()),
         }
     }
 }

@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use forebay_core::health::Finding;
 use forebay_platform::env::{self, Env};
+use forebay_sql::primary::{CHECK_INTERVAL, Primary};
+use forebay_sql::{Class, horizon, settings};
 use metrics::{counter, describe_counter, describe_gauge};
 use parking_lot::Mutex;
 
-use crate::engine::primary::{CHECK_INTERVAL, Primary};
-use crate::maintenance::settings;
-use crate::monitor::{horizon, wakeups};
+use crate::monitor::wakeups;
 use crate::{Store, StoreError};
 
 const ERRORS: &str = "forebay_store_errors_total";
@@ -69,8 +69,10 @@ pub(crate) async fn follow_primary(primary: Arc<Primary>) {
         if primary.check().await && primary.changes() != inspected {
             inspected = primary.changes();
             let inspection = tokio::time::timeout(PROBE_TIMEOUT, settings::require_usable(primary.url()));
-            if let Ok(Err(StoreError::InvalidState(problem))) = inspection.await {
-                tracing::error!(problem, "hosts will refuse to start on the new database primary");
+            if let Ok(Err(problem)) = inspection.await
+                && problem.class() == Class::Unusable
+            {
+                tracing::error!(%problem, "hosts will refuse to start on the new database primary");
             }
         }
     }

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{columns, query};
 
-use crate::engine::{columns, query};
 use crate::{Store, StoreError};
 
 /// Counts by series name. A name has at most 63 bytes.

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{SqlError, columns, query};
 
-use crate::engine::{columns, query};
 use crate::messages::send::{self, SendOutcome, SendRequest, Sender};
 use crate::transaction::Transaction;
 use crate::transaction::authority::retain_existing;
@@ -83,7 +83,7 @@ async fn raise(
     mut keys: Vec<IncidentKey>,
     repeat: Duration,
     now: Timestamp,
-) -> Result<(), sqlx::Error> {
+) -> Result<(), SqlError> {
     let now = tx.time(now);
     keys.sort_unstable();
     keys.dedup();
@@ -100,7 +100,7 @@ async fn report(
     pending: PendingIncidents,
     messages: SendRequest,
     interval: Duration,
-) -> Result<bool, sqlx::Error> {
+) -> Result<bool, SqlError> {
     let now = tx.time(messages.now);
     let last: Timestamp = tx.connection.query_one(query!(LAST_REPORT)).await?;
     // A report from the future means that the clock was set back, which must not silence later ones.

@@ -1,4 +1,4 @@
-//! The SQL store: Forebay's source of truth, and the only crate that uses sqlx.
+//! The SQL store: Forebay's source of truth. It reaches the database through `forebay-sql`.
 //!
 //! All writes go through the writer, which performs group commit without a timer. It collects the requests that arrived
 //! during the previous transaction, applies them in one transaction and replies once the commit is durable. Standalone
@@ -12,9 +12,7 @@
 //! - The current time is always passed in as `now`.
 
 mod body;
-mod engine;
 mod error;
-mod gauges;
 mod health;
 mod monitor;
 
@@ -60,24 +58,29 @@ use std::time::Duration;
 pub use audit::AuditFilter;
 pub use blobs::{BlobOrigin, BlobReservation, BlobRoom, BlobRow};
 pub use compat::{CutoverStatus, LegacyAction, LegacyClaim, LegacyLease, LegacyOutcome, LegacyScan, SchedulerLease};
-pub use engine::migrate;
-pub use engine::migrations::MigrationReport;
-pub use engine::read_pool::PoolWaits;
-pub use engine::schema::{check_unlocked, is_missing};
-pub use engine::timeouts::TransactionTimeouts;
-pub use engine::url::DatabaseUrl;
-pub use engine::witness::Witness;
 pub use error::StoreError;
 pub use flows::direct::{DirectAttempt, DirectOutcome};
 pub use flows::journal::ReplayBasis;
 pub use flows::{FlowQuery, LoadedFlows, RecordedTick, ScheduleId, ScheduleStatus};
 use forebay_platform::env::{self, Env};
+pub use forebay_sql::backup::{
+    BLOB_DIRECTORY, Backup, CopyProgress, RESTORE_DIRECTORY, Restored, backup, backup_blobs_path, restore,
+};
+pub use forebay_sql::migrations::MigrationReport;
+pub use forebay_sql::read_pool::PoolWaits;
+use forebay_sql::read_pool::{ReadConnection, ReadPool};
+use forebay_sql::row::Rows;
+use forebay_sql::schema::{self, DataDir};
+pub use forebay_sql::schema::{check_unlocked, is_missing};
+use forebay_sql::server::{Isolation, Server};
+pub use forebay_sql::timeouts::TransactionTimeouts;
+pub use forebay_sql::url::DatabaseUrl;
+pub use forebay_sql::witness::Witness;
+use forebay_sql::{Connection, Engine, FromRow, Query, query};
+pub use forebay_sql::{LeaseClock, SqlError, migrate};
 use futures_util::future::BoxFuture;
 pub use history::{HistoryRange, SeriesCounts};
 pub use incidents::PendingIncidents;
-pub use maintenance::backup::{
-    BLOB_DIRECTORY, Backup, CopyProgress, RESTORE_DIRECTORY, Restored, backup, backup_blobs_path, restore,
-};
 pub use maintenance::counters::CounterMismatch;
 pub use maintenance::coverage::{CoverageRepair, RouteRules, RouteRulesParser};
 pub use maintenance::doctor::{DATABASE_LOCK_CHECK, Inspection, RepairReport, inspect, repair};
@@ -136,11 +139,6 @@ pub use work::shares::TenantShares;
 pub use work::sweep::{Sweep, SweepCursor};
 pub use writer::commit::describe_metrics;
 
-use self::engine::read_pool::{ReadConnection, ReadPool};
-use self::engine::row::Rows;
-use self::engine::schema::{self, DataDir};
-use self::engine::server::{Isolation, Server};
-use self::engine::{Connection, Engine, FromRow, Query, query};
 use self::monitor::Monitor;
 use self::rewind::RewindGuard;
 use self::writer::connection::WriterConnection;
@@ -171,27 +169,18 @@ pub struct StoreOptions {
     pub timeouts: TransactionTimeouts,
 }
 
-/// Clock used for leases on a shared database.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LeaseClock {
-    /// The database's clock, so that a host with a skewed clock cannot steal a lease.
-    Database,
-    /// The host's local clock. Suitable for a single host, and for tests that control time.
-    Host,
-}
-
 /// Returns the most connections that a store opens to a server, given [`StoreOptions::writers`] and
 /// [`StoreOptions::read_connections`]. The periodic check of the primary briefly opens one more, and PostgreSQL's
 /// monitor keeps another.
 pub fn connections_max(writers: u32, read_connections: u32) -> u32 {
-    read_connections + engine::read_pool::RESERVED_CONNECTIONS + writer::class::connections_max(writers)
+    read_connections + forebay_sql::read_pool::RESERVED_CONNECTIONS + writer::class::connections_max(writers)
 }
 
 /// Returns the most file descriptors that connections use on any engine, given [`StoreOptions::writers`] and
 /// [`StoreOptions::read_connections`].
 pub fn descriptors_max(writers: u32, read_connections: u32) -> usize {
     let server = connections_max(writers, read_connections) + 2;
-    let pooled = read_connections + engine::read_pool::RESERVED_CONNECTIONS;
+    let pooled = read_connections + forebay_sql::read_pool::RESERVED_CONNECTIONS;
     // Each read connection, the writer and the checkpointer open the database and the WAL. The shared-memory file and
     // the descriptor for syncing exist once.
     let sqlite = 2 * (pooled + 2) + 2;
@@ -228,9 +217,9 @@ impl Store {
 
     async fn open_file(dir: DataDir, options: &StoreOptions, env: Env) -> Result<Self, StoreError> {
         let mut connection = schema::open(&dir).await?;
-        let shards = shards::layout::open(&mut Connection::sqlite(&mut connection), options.shards).await?;
-        let random_key = Arc::new(random_key::open(&mut Connection::sqlite(&mut connection), &env).await?);
-        let guard = RewindGuard::create(&mut Connection::sqlite(&mut connection), 1, options, &env).await?;
+        let shards = shards::layout::open(&mut connection.connection(), options.shards).await?;
+        let random_key = Arc::new(random_key::open(&mut connection.connection(), &env).await?);
+        let guard = RewindGuard::create(&mut connection.connection(), 1, options, &env).await?;
         let path = dir.database_path();
         let read_pool = ReadPool::for_file(path.clone(), options.read_connections, options.read_timeout, env.clone())?;
         let read_pool = Arc::new(read_pool);
@@ -248,7 +237,7 @@ impl Store {
         options: &StoreOptions,
         env: Env,
     ) -> Result<Self, StoreError> {
-        maintenance::settings::require_usable(url).await?;
+        forebay_sql::settings::require_usable(url).await?;
         let server = Server::open(url, options.timeouts).await?;
         let mut session = server.connect(Isolation::ReadCommitted).await?;
         let shards = shards::layout::open(&mut session.connection(), options.shards).await?;
@@ -353,7 +342,7 @@ impl Store {
     }
 
     /// Like [`Store::query`], but decodes all rows as `T`.
-    fn query_all<T: FromRow>(
+    fn query_all<T: FromRow<M>, M: 'static>(
         &self,
         queries: impl IntoIterator<Item = Query>,
     ) -> BoxFuture<'_, Result<Vec<T>, StoreError>> {
@@ -362,12 +351,12 @@ impl Store {
     }
 
     /// Like [`Store::query`], but decodes the first row as `T`, if there is one.
-    async fn query_optional<T: FromRow>(&self, query: Query) -> Result<Option<T>, StoreError> {
+    async fn query_optional<T: FromRow<M>, M: 'static>(&self, query: Query) -> Result<Option<T>, StoreError> {
         Ok(self.query(query).await?.optional(T::from_row)?)
     }
 
     /// Like [`Store::query_optional`], but fails if there is no row.
-    async fn query_one<T: FromRow>(&self, query: Query) -> Result<T, StoreError> {
+    async fn query_one<T: FromRow<M>, M: 'static>(&self, query: Query) -> Result<T, StoreError> {
         Ok(self.query(query).await?.one(T::from_row)?)
     }
 

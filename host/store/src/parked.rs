@@ -18,10 +18,10 @@ use forebay_core::model::pack::ReusedKey;
 use forebay_core::model::parking::{Amount, Room};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
+use forebay_sql::{ReadBatch, SqlError, columns, from_row, headers, query, row_struct};
 use sha2::{Digest, Sha256};
 
 use crate::body::{BodyTable, EncodedBody, Part};
-use crate::engine::{ReadBatch, columns, from_row, headers, query, row_struct};
 use crate::transaction::Transaction;
 use crate::transaction::authority::Authority;
 use crate::work::contention::OnBusy;
@@ -124,7 +124,7 @@ from_row!(|row| ParkedEvent {
     anomalies: Anomalies(row.get("anomalies")?),
     content_type,
     headers,
-    body: row.read::<Part>()?.decode()?,
+    body: row.read::<Part, _>()?.decode()?,
 });
 
 row_struct! {
@@ -370,7 +370,7 @@ async fn park(
     tx: &mut Transaction<'_>,
     request: &ParkRequest,
     encoded: &[EncodedAccount],
-) -> Result<ParkOutcome, sqlx::Error> {
+) -> Result<ParkOutcome, SqlError> {
     let app = &request.app;
     let route = &request.route;
     let now = request.now;
@@ -381,9 +381,9 @@ async fn park(
     let fingerprints = encoded.iter().flat_map(|account| &account.events).map(|(fingerprint, _)| *fingerprint);
     let known = reads.add(fingerprints.map(|fingerprint| query!(FINGERPRINTS, fingerprint)));
     let results = reads.fetch(&mut tx.connection).await?;
-    let mut last: i64 = results.read(last)?.pop().ok_or(sqlx::Error::RowNotFound)?;
+    let mut last: i64 = results.read(last)?.pop().ok_or_else(SqlError::no_row)?;
     let total: Amount = results.read(total)?.pop().unwrap_or_default();
-    let held = results.read::<ParkedAccount>(held)?.into_iter().filter(|held| held.route == *route);
+    let held = results.read::<ParkedAccount, _>(held)?.into_iter().filter(|held| held.route == *route);
     let held: HashMap<String, Amount> = held.map(|held| (held.account, held.amount)).collect();
     let mut known: HashSet<[u8; 32]> = HashSet::from_iter(results.read(known)?);
     // Nothing would ever erase or expire the events of a tenant that has been deleted since the request was admitted.
@@ -454,7 +454,7 @@ async fn park(
 async fn hand_over(
     tx: &mut Transaction<'_>,
     webhooks: &BTreeMap<i64, EncodedWebhook>,
-) -> Result<Vec<Result<EnqueueOutcome, StoreError>>, sqlx::Error> {
+) -> Result<Vec<Result<EnqueueOutcome, StoreError>>, SqlError> {
     let events = lock(tx, webhooks.keys().copied().collect()).await?;
     let group = Vec::from_iter(events.iter().map(|event| &webhooks[&event.ordinal]));
     let results = materialize::apply(tx, &group, OnBusy::Wait).await?;
@@ -475,7 +475,7 @@ pub(crate) async fn erase(
     tx: &mut Transaction<'_>,
     tenants: Vec<TenantName>,
     limit: usize,
-) -> Result<Vec<TenantName>, sqlx::Error> {
+) -> Result<Vec<TenantName>, SqlError> {
     let rows = tx.connection.query(tenants.iter().map(|tenant| query!(OF_TENANT, tenant, limit))).await?;
     let rows: Vec<(TenantName, i64)> = rows.all(columns!(tenant, ordinal))?;
     let (owners, ordinals): (Vec<_>, Vec<_>) = rows.into_iter().unzip();
@@ -487,7 +487,7 @@ pub(crate) async fn erase(
 }
 
 /// Takes the lock, and returns those of the events that are still parked, in order.
-async fn lock(tx: &mut Transaction<'_>, ordinals: Vec<i64>) -> Result<Vec<Parked>, sqlx::Error> {
+async fn lock(tx: &mut Transaction<'_>, ordinals: Vec<i64>) -> Result<Vec<Parked>, SqlError> {
     let mut reads = ReadBatch::default();
     reads.add(query!(LOCK));
     let existing = reads.add(ordinals.into_iter().map(|ordinal| query!(EXISTING, ordinal)));

@@ -4,9 +4,9 @@
 //! never leaves the host.
 
 use forebay_platform::env::Env;
+use forebay_sql::{Connection, SqlError, query};
 
 use crate::Store;
-use crate::engine::{Connection, query};
 
 const SELECT: &str = "SELECT random_key FROM store_identity WHERE random_key IS NOT NULL";
 
@@ -15,7 +15,7 @@ const CREATE: &str = "UPDATE store_identity SET random_key = :key WHERE random_k
 /// Returns the key, creating it in a new database. If hosts race to do so, one wins.
 ///
 /// The migration cannot create it, because not every engine has a secure generator.
-pub(crate) async fn open(connection: &mut Connection<'_>, env: &Env) -> Result<[u8; 32], sqlx::Error> {
+pub(crate) async fn open(connection: &mut Connection<'_>, env: &Env) -> Result<[u8; 32], SqlError> {
     if let Some(key) = connection.query_optional(query!(SELECT)).await? {
         return Ok(key);
     }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::rate_limit::{Bucket, RateLimit};
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{SqlError, columns, from_row, query};
 
-use crate::engine::{columns, from_row, query};
 use crate::transaction::{Results, Transaction};
 use crate::{PURGE_PAGE_MAX, Store, StoreError};
 
@@ -70,7 +70,7 @@ impl Store {
 pub(crate) async fn apply(
     tx: &mut Transaction<'_>,
     batches: Vec<Vec<RateReservation>>,
-) -> Result<Results<Vec<Duration>>, sqlx::Error> {
+) -> Result<Results<Vec<Duration>>, SqlError> {
     let ids: BTreeSet<String> = batches.iter().flatten().map(RateReservation::bucket_id).collect();
     let Bucket { debt, updated_at } = Bucket::default();
     tx.connection.buffer(ids.iter().map(|id| query!(ENSURE, id = id.as_str(), debt, updated_at)));

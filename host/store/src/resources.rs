@@ -13,9 +13,9 @@ use std::borrow::Cow;
 
 use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::row::Column;
+use forebay_sql::{SqlError, columns, from_row, query, row_struct};
 
-use crate::engine::row::Column;
-use crate::engine::{columns, from_row, query, row_struct};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
@@ -232,7 +232,7 @@ pub(crate) struct OptionalTenant(pub(crate) Option<TenantName>);
 impl Column for OptionalTenant {
     type Stored<'r> = &'r str;
 
-    fn from_stored(stored: &str) -> Result<Self, sqlx::Error> {
+    fn from_stored(stored: &str) -> Result<Self, SqlError> {
         Ok(Self(if stored.is_empty() { None } else { Some(TenantName::from_stored(stored)?) }))
     }
 }
@@ -252,7 +252,7 @@ row_struct! {
     }
 }
 
-async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> Result<ResourceOutcome, sqlx::Error> {
+async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> Result<ResourceOutcome, SqlError> {
     let ResourceChange { key, op, expected, count_max, now } = change;
     let kind = &*key.kind;
     let tenant = key.tenant();
@@ -316,7 +316,7 @@ async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> Result<Resou
 }
 
 /// Deletes all resources of `tenants`.
-pub(crate) async fn purge_tenants(tx: &mut Transaction<'_>, tenants: &[TenantName]) -> Result<(), sqlx::Error> {
+pub(crate) async fn purge_tenants(tx: &mut Transaction<'_>, tenants: &[TenantName]) -> Result<(), SqlError> {
     let head = tx.connection.query_one(query!(LOCK_HEAD)).await?;
     let ids = tx.connection.query_all(tenants.iter().map(|tenant| query!(LOCK_OWNED, tenant))).await?;
     tx.connection.buffer(tenants.iter().map(|tenant| query!(PURGE_OWNED, tenant)));

@@ -1,6 +1,6 @@
 //! Rewinds: what a store does about a database that has gone back in time (REW-1 to REW-4).
 //!
-//! `engine::witness` notices a rewind and stops the writes. The store is then of no more use, and neither is anything
+//! `forebay_sql::witness` notices a rewind and stops the writes. The store is then of no more use, and neither is anything
 //! that was derived from it. Its owner drops all of that and opens a new store.
 //!
 //! Invariants:
@@ -18,12 +18,12 @@ use std::time::Duration;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_platform::rate_limited_log::RateLimitedLog;
+use forebay_sql::witness::{CREATE_WRITER, LiveWitness, REWINDS, StoredCommits, Witness};
+use forebay_sql::{Connection, FromRow, Query, SqlError, columns, query, server};
 use futures_util::future::BoxFuture;
 use metrics::{counter, describe_counter};
 use tokio::sync::watch;
 
-use crate::engine::witness::{CREATE_WRITER, LiveWitness, REWINDS, StoredCommits, Witness};
-use crate::engine::{Connection, FromRow, Query, columns, query, server};
 use crate::transaction::Transaction;
 use crate::transaction::incidents::{IncidentKey, IncidentKind};
 use crate::{DatabaseUrl, Store, StoreError, StoreOptions};
@@ -85,12 +85,12 @@ enum Verdict {
 
 /// The code of [`Store::read_witnessed`]. Each attempt of the transaction runs a clone of it.
 pub(crate) trait Read<T>:
-    for<'c> FnOnce(&'c mut Connection<'_>) -> BoxFuture<'c, Result<T, sqlx::Error>> + Clone + Send + Sync + 'static
+    for<'c> FnOnce(&'c mut Connection<'_>) -> BoxFuture<'c, Result<T, SqlError>> + Clone + Send + Sync + 'static
 {
 }
 
 impl<T, F> Read<T> for F where
-    F: for<'c> FnOnce(&'c mut Connection<'_>) -> BoxFuture<'c, Result<T, sqlx::Error>> + Clone + Send + Sync + 'static
+    F: for<'c> FnOnce(&'c mut Connection<'_>) -> BoxFuture<'c, Result<T, SqlError>> + Clone + Send + Sync + 'static
 {
 }
 
@@ -249,7 +249,7 @@ impl Store {
     }
 
     /// Like [`Store::read_witnessed`], but decodes all rows of `queries` as `T`.
-    pub(crate) async fn query_witnessed<T: FromRow + Send + 'static>(
+    pub(crate) async fn query_witnessed<T: FromRow<M> + Send + 'static, M: 'static>(
         &self,
         operation: &'static str,
         queries: Vec<Query>,
@@ -261,7 +261,7 @@ impl Store {
     }
 }
 
-async fn judge(tx: &mut Transaction<'_>, witness: Witness, now: Timestamp) -> Result<Verdict, sqlx::Error> {
+async fn judge(tx: &mut Transaction<'_>, witness: Witness, now: Timestamp) -> Result<Verdict, SqlError> {
     let stored = StoredCommits::decode(tx.connection.query(witness.query()).await?)?;
     if witness.is_in(&stored) {
         return Ok(Verdict::Present);
@@ -286,13 +286,13 @@ async fn judge(tx: &mut Transaction<'_>, witness: Witness, now: Timestamp) -> Re
 }
 
 /// Records that the store is alive. Returns the number of recorded rewinds and the database's time.
-async fn beat(tx: &mut Transaction<'_>, witness: Arc<LiveWitness>) -> Result<(u64, Timestamp), sqlx::Error> {
+async fn beat(tx: &mut Transaction<'_>, witness: Arc<LiveWitness>) -> Result<(u64, Timestamp), SqlError> {
     let (rewinds, seen_at) = tx.connection.query(query!(REWINDS)).await?.one(columns!(rewinds, seen_at))?;
     tx.connection.buffer(query!(BEAT, beat = witness.next_number(), seen_at, writer = witness.get().writer));
     Ok((rewinds, seen_at))
 }
 
-async fn prune(tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
+async fn prune(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
     let surplus: Vec<i64> = tx.connection.query_all(query!(SURPLUS, limit = PRUNED_MAX, kept = WRITERS_MAX)).await?;
     tx.connection.buffer(surplus.iter().map(|&writer| query!(DELETE_SLOTS, writer)));
     tx.connection.buffer(surplus.iter().map(|&id| query!(DELETE_WRITERS, id)));

@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use forebay_core::model::time::Timestamp;
+use forebay_sql::query;
 
-use crate::engine::query;
 use crate::{PURGE_PAGE_MAX, Store, StoreError};
 
 /// Time for which a signature is remembered. It bounds the size of the table.

@@ -10,8 +10,8 @@ use std::time::Duration;
 use forebay_core::model::ids::{HostId, MessageId, WorkItemId};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
+use forebay_sql::Query;
 
-use crate::engine::Query;
 use crate::flows::direct::DirectOutcome;
 use crate::messages::sequencer::Sequence;
 use crate::messages::transitions::{MessageSet, OwnerRequest};

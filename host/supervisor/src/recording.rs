@@ -96,7 +96,8 @@ impl Recording {
         let DryRunner { store, resources, env, .. } = runner;
         let Some(basis) = store.replay_basis(self.input.id).await? else { return Ok(None) };
         let (state, settings) = current_input(store, resources.as_deref(), &self.input.event, env.now()).await?;
-        let input = RunInput { state, settings, attempt: 1, was_cancelled: false, ..self.input };
+        let mut input = RunInput { state, settings, attempt: 1, was_cancelled: false, ..self.input };
+        input.seed.redraws.push(store.redraw(input.id, env.now(), basis.handled).await?);
         let head = JournalHead { handled: basis.handled, last_write: basis.last_write, ..JournalHead::default() };
         Ok(Some(Self { input, head, ..self }))
     }

@@ -1,5 +1,5 @@
 //! SQL statements must refer to enum values by name through `sql!`. The numeric codes are defined only in
-//! `host/store/src/engine/codes.rs`.
+//! `host/sql/src/codes.rs`.
 
 use super::source::{assert_no_findings, production_files};
 
@@ -11,7 +11,7 @@ const OPERATORS: [&str; 4] = [" = ", " < ", " <> ", " IN ("];
 #[test]
 fn sql_has_no_literal_enum_codes() {
     let mut findings = Vec::new();
-    for file in production_files("host/store/") {
+    for file in production_files("host/store/").into_iter().chain(production_files("host/sql/")) {
         for (index, line) in file.production().lines().enumerate() {
             if !line.trim_start().starts_with("//") && has_literal_code(line) {
                 findings.push(format!("{}:{}: {}", file.path, index + 1, line.trim()));

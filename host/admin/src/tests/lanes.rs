@@ -50,6 +50,7 @@ impl TestServer {
             error,
             trace: None,
             step_outcome: None,
+            ended_at: forebay_store::testing::START,
         };
         assert_eq!(self.store.record_outcomes(lease, vec![record], NOW).await.unwrap(), [true]);
         self.store.release_shard(lease).await.unwrap();

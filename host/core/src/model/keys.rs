@@ -11,6 +11,14 @@ use sha2::{Digest, Sha256};
 use super::ids::MessageId;
 use super::time::Timestamp;
 
+/// Returns `true` if an API may answer a request's key with this failure `status` again, so that a replay needs another.
+///
+/// The excepted statuses say that the request was not looked at, or that an earlier attempt is still running
+/// (<https://docs.stripe.com/error-low-level#idempotency>). Such an attempt may take effect, so its key must stay.
+pub fn spends_key(status: u16) -> bool {
+    !matches!(status, 401 | 408 | 409 | 425 | 429)
+}
+
 /// Approximate size of one entry of [`Occurrences`].
 const ENTRY_BYTES: u64 = 24;
 

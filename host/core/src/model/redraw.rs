@@ -4,14 +4,14 @@
 //! answers the key of a rejected request with the stored error, so a key that was drawn for one must change. The host
 //! does not see what a guest makes of a value, and so takes it to belong to a rejected write in two cases:
 //!
-//! - It was drawn in the segment that started the write, and that segment started no other write.
+//! - It was drawn in the segment that started the write, and that segment started nothing else but sleeps.
 //! - The write contains it in hexadecimal or as a UUID, and no other step does.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use super::step::Operation;
+use super::step::{Operation, StepKind};
 
 /// Maximum number of marks. Each one can match a value by chance.
 const MARKS_MAX: usize = 4_096;
@@ -35,7 +35,7 @@ impl Redraw {
 
     /// Excludes the values of any other step. This must follow all calls of [`Self::include`].
     pub fn exclude(&mut self, segment: u32, operation: &Operation) {
-        if operation.is_write() {
+        if operation.kind() != StepKind::Sleep {
             self.segments.remove(&segment);
         }
         for mark in marks(operation) {
@@ -80,5 +80,8 @@ mod tests {
         assert!(redraw.covers(0, &[10, 11, 12, 13, 14, 15]) && redraw.covers(1, &[15, 14, 13, 12, 11, 10]));
         assert!(!redraw.covers(1, &[0x11, 0x22, 0x33, 0x44]) && !redraw.covers(1, &[10]));
         assert!(redraw.covers(2, &[0]));
+        let wait = SignalAddress { name: "name".parse().unwrap(), key: "drawn".to_owned() };
+        redraw.exclude(2, &Operation::Wait { address: wait, timeout: None });
+        assert!(!redraw.covers(2, &[0]));
     }
 }

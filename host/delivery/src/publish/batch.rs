@@ -327,7 +327,8 @@ impl Engine {
             status: result.status(),
             error,
             trace: Some(AttemptTrace { duration_ms: elapsed.as_millis() as u64, response }),
-            step_outcome: step_outcome.map(|outcome| (outcome, finished_at)),
+            step_outcome,
+            ended_at: finished_at,
         };
         if let Some(error) = &record.error
             && self.failure_log.should_log(started_at + elapsed)

@@ -82,5 +82,6 @@ fn outcome(row: &MessageEntry, destinations: &Destinations, now: Timestamp) -> O
         error,
         trace: None,
         step_outcome: None,
+        ended_at: now,
     }
 }

@@ -370,10 +370,6 @@ fn is_due(entry: &MessageEntry, now: Timestamp) -> bool {
 /// A due time that the sender chose never counts. It may be the present clock that is wrong, and such a message must
 /// not be sent early.
 fn waits_for_wrong_clock(row: &WatchedMessage, now: Timestamp) -> bool {
-    let computed_at = match row.entry.state {
-        MessageState::RetryWait => row.admitted_at,
-        MessageState::Scheduled if row.entry.generation == 1 => row.queued_at,
-        _ => None,
-    };
+    let computed_at = row.queued_at.filter(|_| row.entry.state.is_pending());
     computed_at.is_some_and(|at| at.min(row.entry.eligible_at) > now + CLOCK_TOLERANCE)
 }

@@ -126,7 +126,8 @@ pub(super) async fn run(runner: &FlowRunner, recorder: &Recorder, resident: Arc<
         return tracing::trace!("an answered run has no free slot");
     };
     for Answer { number, outcome, .. } in &answers {
-        if let Some((outcome, at)) = outcome.record.response().cloned() {
+        let at = outcome.record.ended_at;
+        if let Some(outcome) = outcome.record.response().cloned() {
             cursor.finish(*number, outcome, at);
         }
     }

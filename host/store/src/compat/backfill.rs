@@ -6,9 +6,9 @@ use forebay_core::model::names::{PackName, RouteName};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 use forebay_platform::env::Env;
+use forebay_sql::{Row, SqlError, corrupt, query};
 
 use super::ownership::{self, Finished, SET_MIRROR};
-use crate::engine::{Row, corrupt, query};
 use crate::transaction::{Scope, Transaction};
 use crate::work::lane::Lanes;
 use crate::work::materialize::{PlannedWorkItem, store_work_items};
@@ -68,7 +68,7 @@ impl Store {
 }
 
 /// Returns the ordinals of the next batch of Events without a WorkItem.
-pub(super) async fn oldest(tx: &mut Transaction<'_>, pack: &PackName) -> Result<Vec<i64>, sqlx::Error> {
+pub(super) async fn oldest(tx: &mut Transaction<'_>, pack: &PackName) -> Result<Vec<i64>, SqlError> {
     tx.connection.query_all(query!(OLDEST, pack, limit = BATCH_EVENTS)).await
 }
 
@@ -78,7 +78,7 @@ pub(super) async fn create(
     pack: PackName,
     ordinals: Vec<i64>,
     env: Env,
-) -> Result<(), sqlx::Error> {
+) -> Result<(), SqlError> {
     let generation = tx.connection.query_one(query!(GENERATION, pack = &pack)).await?;
     let scope = Scope { pack, work_type: WORK_TYPE, generation };
     let rows = tx.connection.query(ordinals.into_iter().map(|ordinal| query!(LOCK, ordinal))).await?;
@@ -103,7 +103,7 @@ pub(super) async fn create(
 }
 
 /// Returns `None` if another host has created the mirror.
-fn decode(row: &Row, scope: &Scope, env: &Env) -> Result<Option<Mirror>, sqlx::Error> {
+fn decode(row: &Row, scope: &Scope, env: &Env) -> Result<Option<Mirror>, SqlError> {
     if !row.get::<bool>("lacks_mirror")? {
         return Ok(None);
     }

@@ -8,9 +8,9 @@ use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 use forebay_platform::env::Env;
+use forebay_sql::{Connection, Engine, Query, SqlError, Sum, columns, database_now, query};
 
 use super::backfill::{self, BATCH_EVENTS, BATCHES_MAX};
-use crate::engine::{Connection, Engine, Query, Sum, columns, database_now, query};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
@@ -99,7 +99,7 @@ impl CutoverStatus {
         pack: &PackName,
         events: Query,
         now: Timestamp,
-    ) -> Result<Self, sqlx::Error> {
+    ) -> Result<Self, SqlError> {
         let (mode, lease) = settings(connection, pack).await?;
         let (Sum(unfinished_work_items), scheduler_leases) =
             connection.query(query!(OTHER_WORK, pack, now)).await?.one(columns!(unfinished, leases))?;
@@ -125,7 +125,7 @@ impl CutoverStatus {
 }
 
 /// Returns the pack's mode and legacy lease duration.
-async fn settings(connection: &mut Connection<'_>, pack: &PackName) -> Result<(ExecutionMode, Duration), sqlx::Error> {
+async fn settings(connection: &mut Connection<'_>, pack: &PackName) -> Result<(ExecutionMode, Duration), SqlError> {
     let row: Option<(ExecutionMode, u64)> =
         connection.query(query!(SETTINGS, pack)).await?.optional(columns!(mode, lease_ms))?;
     Ok(row.map_or((ExecutionMode::Native, LEGACY_LEASE_DEFAULT), |(mode, ms)| (mode, Duration::from_millis(ms))))
@@ -189,7 +189,7 @@ enum Progress {
     Refused(String),
 }
 
-async fn apply(tx: &mut Transaction<'_>, Request { pack, step, lease, env }: Request) -> Result<Progress, sqlx::Error> {
+async fn apply(tx: &mut Transaction<'_>, Request { pack, step, lease, env }: Request) -> Result<Progress, SqlError> {
     let (mode, current_lease) = settings(&mut tx.connection, &pack).await?;
     if !mode.allows(step) {
         return Ok(Progress::Refused(format!("it is in `{mode}` mode, where the next step is `{}`", mode.next_step())));
@@ -227,7 +227,7 @@ async fn apply(tx: &mut Transaction<'_>, Request { pack, step, lease, env }: Req
 }
 
 /// Waits for the enqueues that act on the current mode, and holds up new ones.
-async fn lock_mode(connection: &mut Connection<'_>, pack: &PackName) -> Result<(), sqlx::Error> {
+async fn lock_mode(connection: &mut Connection<'_>, pack: &PackName) -> Result<(), SqlError> {
     if connection.engine() == Engine::Postgres {
         // Overlapping share locks can starve a row lock there, whereas table locks are granted in order.
         connection.buffer(query!("LOCK TABLE cutover IN EXCLUSIVE MODE"));

@@ -4,9 +4,7 @@
 //! to a statement's condition, because they depend on which tables exist.
 
 use forebay_core::model::time::Timestamp;
-
-use crate::engine::errors::is_missing_object;
-use crate::engine::{Connection, Query, query};
+use forebay_sql::{Connection, Query, SqlError, query};
 
 /// The Event is waiting and due, or its lease has expired.
 const IS_DUE: &str = "
@@ -68,13 +66,13 @@ impl SchemaStage {
     /// Asks the database, starting with the strictest stage. Any error but a missing table or column is returned.
     ///
     /// The result must not be cached, and the connection must not be in a transaction.
-    pub(super) async fn detect(connection: &mut Connection<'_>) -> Result<Self, sqlx::Error> {
+    pub(super) async fn detect(connection: &mut Connection<'_>) -> Result<Self, SqlError> {
         for (stage, probe) in [
             (Self::Complete, query!("SELECT projection_key, projection_active_key FROM work_item WHERE 1 = 0")),
             (Self::NoGenerations, query!("SELECT 1 FROM work_item WHERE 1 = 0")),
         ] {
             match connection.query(probe).await {
-                Err(error) if is_missing_object(&error) => {}
+                Err(error) if error.is_missing_object() => {}
                 result => return result.map(|_| stage),
             }
         }

@@ -7,8 +7,8 @@ use forebay_core::compat::ExecutionMode;
 use forebay_core::model::header::Header;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::Ordering;
+use forebay_sql::{Connection, Query, ReadBatch, ReadHandle, ReadResults, SqlError, columns, query};
 
-use crate::engine::{Connection, Query, ReadBatch, ReadHandle, ReadResults, columns, query};
 use crate::work::projection::{lane_key, projection};
 use crate::work::supersede::coalesces;
 use crate::{NewEvent, Webhook, WebhookKind};
@@ -39,7 +39,7 @@ impl Offers {
         reads.add(packs.into_iter().map(|pack| query!(LOCK_MODES, pack)))
     }
 
-    pub(crate) fn from_lookup(results: &ReadResults, lookup: ReadHandle) -> Result<Self, sqlx::Error> {
+    pub(crate) fn from_lookup(results: &ReadResults, lookup: ReadHandle) -> Result<Self, SqlError> {
         Ok(Self { modes: BTreeMap::from_iter(results.read_with(lookup, columns!(pack, mode))?), inserts: Vec::new() })
     }
 

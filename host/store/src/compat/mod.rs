@@ -18,13 +18,12 @@ pub(crate) mod stats;
 mod worker;
 
 pub use cutover::CutoverStatus;
-use forebay_core::compat::{ExecutionMode, ExecutionOwner, LegacyExecution, LegacyStatus};
+use forebay_core::compat::LegacyExecution;
+use forebay_sql::from_row;
 pub use scheduler_lease::SchedulerLease;
 pub use worker::{LegacyAction, LegacyClaim, LegacyLease, LegacyOutcome, LegacyScan};
 
 use crate::Store;
-use crate::engine::row::Column;
-use crate::engine::{corrupt, from_row};
 
 impl Store {
     /// Returns `true` if both handles refer to the same open store.
@@ -32,20 +31,5 @@ impl Store {
         std::sync::Arc::ptr_eq(&self.writer, &other.writer)
     }
 }
-
-/// Decodes enums by name. They are stored as text, because other programs read and write them.
-macro_rules! text_columns {
-    ($($type:ty),+) => {$(
-        impl Column for $type {
-            type Stored<'r> = &'r str;
-
-            fn from_stored(name: Self::Stored<'_>) -> Result<Self, sqlx::Error> {
-                name.parse().map_err(|_| corrupt(stringify!($type), name))
-            }
-        }
-    )+};
-}
-
-text_columns!(ExecutionMode, ExecutionOwner, LegacyStatus);
 
 from_row!(|row| LegacyExecution { owner: row.get("execution_owner")?, status, claimed_at });

@@ -8,8 +8,8 @@ use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
+use forebay_sql::{ReadBatch, SqlError, columns, query};
 
-use crate::engine::{ReadBatch, columns, query};
 use crate::transaction::milestone::Milestone;
 use crate::transaction::{Scope, Transaction};
 use crate::work::candidate::Candidate;
@@ -62,7 +62,7 @@ impl Verdicts {
         tx: &mut Transaction<'_>,
         mirrors: Vec<(i64, u32)>,
         now: Timestamp,
-    ) -> Result<Self, sqlx::Error> {
+    ) -> Result<Self, SqlError> {
         if mirrors.is_empty() {
             return Ok(Self(BTreeMap::new()));
         }
@@ -119,7 +119,7 @@ pub(crate) async fn take(
     tx: &mut Transaction<'_>,
     mirrors: Vec<(i64, u32)>,
     now: Timestamp,
-) -> Result<Verdicts, sqlx::Error> {
+) -> Result<Verdicts, SqlError> {
     let verdicts = Verdicts::lock(tx, mirrors, now).await?;
     verdicts.transfer(tx, verdicts.0.keys().copied().collect());
     Ok(verdicts)
@@ -130,7 +130,7 @@ pub(crate) async fn arbitrate(
     tx: &mut Transaction<'_>,
     candidates: Vec<Candidate>,
     now: Timestamp,
-) -> Result<Vec<Candidate>, sqlx::Error> {
+) -> Result<Vec<Candidate>, SqlError> {
     let mirrors: Vec<_> = candidates.iter().filter_map(Candidate::as_mirror).collect();
     if mirrors.is_empty() {
         return Ok(candidates);
@@ -171,7 +171,7 @@ pub(super) struct Finished {
 }
 
 /// Copies legacy outcomes to their mirrors, and advances their lanes and projections (OWN-5).
-pub(super) async fn converge(tx: &mut Transaction<'_>, rows: Vec<Finished>, now: Timestamp) -> Result<(), sqlx::Error> {
+pub(super) async fn converge(tx: &mut Transaction<'_>, rows: Vec<Finished>, now: Timestamp) -> Result<(), SqlError> {
     if rows.is_empty() {
         return Ok(());
     }

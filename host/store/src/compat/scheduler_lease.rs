@@ -8,8 +8,8 @@ use forebay_core::model::ids::HostId;
 use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
+use forebay_sql::{SqlError, query};
 
-use crate::engine::query;
 use crate::transaction::Transaction;
 use crate::work::claiming;
 use crate::{ClaimRequest, Store, StoreError};
@@ -79,7 +79,7 @@ async fn acquire(
     owner: HostId,
     duration: Duration,
     now: Timestamp,
-) -> Result<Option<SchedulerLease>, sqlx::Error> {
+) -> Result<Option<SchedulerLease>, SqlError> {
     tx.connection.buffer(query!(CREATE, pack = &pack, owner));
     let fence: u64 = tx.connection.query_one(query!(LOCK, pack = &pack)).await?;
     let now = tx.time(now);
@@ -94,7 +94,7 @@ async fn touch(
     SchedulerLease { pack, owner, fence }: SchedulerLease,
     duration: Option<Duration>,
     now: Timestamp,
-) -> Result<bool, sqlx::Error> {
+) -> Result<bool, SqlError> {
     tx.connection.query(query!(LOCK, pack = &pack)).await?;
     let now = tx.time(now);
     let until = duration.map(|duration| now + duration);
@@ -105,7 +105,7 @@ async fn claim(
     tx: &mut Transaction<'_>,
     request: ClaimRequest,
     lease: SchedulerLease,
-) -> Result<Vec<ClaimedWorkItem>, sqlx::Error> {
+) -> Result<Vec<ClaimedWorkItem>, SqlError> {
     if lease.pack != request.pack || !touch(tx, lease, None, request.now).await? {
         return Ok(Vec::new());
     }

@@ -7,10 +7,9 @@ use forebay_core::compat::{LegacyExecution, LegacyStatus};
 use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
+use forebay_sql::{Connection, Query, Row, SqlError, columns, query};
 
 use super::guard::{self, SchemaStage};
-use crate::engine::errors::is_missing_object;
-use crate::engine::{Connection, Query, Row, columns, query};
 use crate::query::stats::{ExactStats, Precision};
 
 /// Runs the WorkItem statistics query `counts`, and corrects its result in the same snapshot.
@@ -20,7 +19,7 @@ pub(crate) async fn read(
     pack: Option<&PackName>,
     precision: Precision,
     now: Timestamp,
-) -> Result<ExactStats, sqlx::Error> {
+) -> Result<ExactStats, SqlError> {
     // A correction is a group of open Events, with the state of their mirrors. It has a status, unlike the counts, and
     // so sorts after the counts that it reduces.
     let corrections = query!(
@@ -48,7 +47,7 @@ pub(crate) async fn read(
         .then(event_due(precision, SchemaStage::Complete, now))
         .then(open_events);
     let rows = match connection.query(query).await {
-        Err(error) if is_missing_object(&error) => {
+        Err(error) if error.is_missing_object() => {
             return event_only(connection, pack, precision, now).await?.ok_or(error);
         }
         rows => rows?,
@@ -71,7 +70,7 @@ fn event_due(precision: Precision, stage: SchemaStage, now: Timestamp) -> Query 
 }
 
 /// Moves a group of Events from their mirrors' state to their own.
-fn correct(stats: &mut ExactStats, status: LegacyStatus, row: &Row) -> Result<(), sqlx::Error> {
+fn correct(stats: &mut ExactStats, status: LegacyStatus, row: &Row) -> Result<(), SqlError> {
     let execution = LegacyExecution { status, ..LegacyExecution::default() };
     let Some(state) = execution.counted_state(row.get("is_active")?) else { return Ok(()) };
     let count: i64 = row.get("total")?;
@@ -95,9 +94,9 @@ async fn event_only(
     pack: Option<&PackName>,
     precision: Precision,
     now: Timestamp,
-) -> Result<Option<ExactStats>, sqlx::Error> {
+) -> Result<Option<ExactStats>, SqlError> {
     let owner = connection.query(query!("SELECT execution_owner FROM legacy_event WHERE 1 = 0")).await;
-    let lacks_owner = owner.is_err_and(|error| is_missing_object(&error));
+    let lacks_owner = owner.is_err_and(|error| error.is_missing_object());
     if !lacks_owner && SchemaStage::detect(connection).await? == SchemaStage::Complete {
         return Ok(None);
     }

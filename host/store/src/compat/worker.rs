@@ -14,9 +14,9 @@ use forebay_core::model::header::Header;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{Query, SqlError, columns, database_now, from_row, query};
 
 use super::guard::{self, SchemaStage};
-use crate::engine::{Query, columns, database_now, from_row, query};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
@@ -210,7 +210,7 @@ impl Claimer {
         tx: &mut Transaction<'_>,
         pack: PackName,
         candidates: Vec<EventId>,
-    ) -> Result<Option<LegacyClaim>, sqlx::Error> {
+    ) -> Result<Option<LegacyClaim>, SqlError> {
         for id in candidates {
             if let Some(ordinal) = tx.connection.query_optional(query!(ORDINAL, id)).await?
                 && let Some(attempts) =
@@ -231,13 +231,13 @@ impl Claimer {
         pack: &PackName,
         ordinal: i64,
         guards: Query,
-    ) -> Result<Option<u32>, sqlx::Error> {
+    ) -> Result<Option<u32>, SqlError> {
         let Some(attempts) = tx.connection.query_optional(query!(TRY_LOCK, ordinal)).await? else { return Ok(None) };
         let check = query!(MATCHES, ordinal, pack).then(guard::is_due(tx.time(self.now))).then(guards);
-        Ok(tx.connection.query_optional::<bool>(check).await?.map(|_| attempts))
+        Ok(tx.connection.query_optional::<bool, _>(check).await?.map(|_| attempts))
     }
 
-    async fn lease(&self, tx: &mut Transaction<'_>, ordinal: i64, attempts: u32) -> Result<LegacyClaim, sqlx::Error> {
+    async fn lease(&self, tx: &mut Transaction<'_>, ordinal: i64, attempts: u32) -> Result<LegacyClaim, SqlError> {
         let now = tx.time(self.now);
         tx.connection.buffer_exact(query!(LEASE, ordinal, attempts, worker = self.worker.as_str(), now));
         tx.connection.query_one(query!(CLAIMED, ordinal)).await
@@ -248,7 +248,7 @@ impl Claimer {
         tx: &mut Transaction<'_>,
         lease: LegacyLease,
         action: LegacyAction,
-    ) -> Result<LegacyOutcome, sqlx::Error> {
+    ) -> Result<LegacyOutcome, SqlError> {
         let ordinal: Option<i64> = tx.connection.query_optional(query!(ORDINAL, id = lease.event)).await?;
         let Some(ordinal) = ordinal else { return Ok(LegacyOutcome::LeaseLost) };
         let now = tx.time(self.now);
@@ -271,7 +271,7 @@ impl Claimer {
 
     /// Coalesces the Events of the same route and source that directly follow `completed`: claims the last of them, and
     /// skips the others. Stops at the first Event that differs or cannot be claimed.
-    async fn hand_off(&self, tx: &mut Transaction<'_>, completed: i64) -> Result<Option<LegacyClaim>, sqlx::Error> {
+    async fn hand_off(&self, tx: &mut Transaction<'_>, completed: i64) -> Result<Option<LegacyClaim>, SqlError> {
         let followers = tx.connection.query(query!(FOLLOWERS, completed, limit = COALESCED_MAX)).await?;
         let followers: Vec<(PackName, i64, bool)> = followers.all(columns!(pack, ordinal, coalesces))?;
         let mut latest = None;

@@ -13,10 +13,10 @@ use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::step::{StepCall, StepRequest, StepTag};
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{ReadBatch, ReadHandle, ReadResults, Row, SqlError, columns, corrupt, query, row_struct};
 
 use super::journal::FinishedStep;
 use super::resume::OpenSteps;
-use crate::engine::{ReadBatch, ReadHandle, ReadResults, Row, columns, corrupt, query, row_struct};
 use crate::messages::transitions::OwnerRequest;
 use crate::messages::{OutcomeRecord, outbox};
 use crate::sharding::ShardId;
@@ -72,7 +72,7 @@ impl InFlight {
         reads.add(attempts.map(|DirectAttempt { run, number, .. }| query!(SELECT, run, number)))
     }
 
-    pub(crate) fn receive(results: &ReadResults, handle: ReadHandle) -> Result<Self, sqlx::Error> {
+    pub(crate) fn receive(results: &ReadResults, handle: ReadHandle) -> Result<Self, SqlError> {
         Ok(Self(results.read_with(handle, columns!(attempt, shard))?.into_iter().collect()))
     }
 
@@ -112,7 +112,7 @@ pub(crate) async fn end(
     tx: &mut Transaction<'_>,
     shards: &mut ShardSet,
     requests: Vec<OwnerRequest<DirectOutcome>>,
-) -> Result<Vec<OwnerRequest<OutcomeRecord>>, sqlx::Error> {
+) -> Result<Vec<OwnerRequest<OutcomeRecord>>, SqlError> {
     if requests.is_empty() {
         return Ok(Vec::new());
     }
@@ -149,13 +149,13 @@ pub(crate) async fn end(
 impl DirectAttempt {
     /// Returns the end of the step, if `record` has its response.
     pub(crate) fn finished_by(self, record: &OutcomeRecord) -> Option<FinishedStep> {
-        let (outcome, at) = record.response()?.clone();
-        Some(FinishedStep { work_item: self.run, number: self.number, message: self.id, outcome, at })
+        let outcome = record.response()?.clone();
+        Some(FinishedStep { work_item: self.run, number: self.number, message: self.id, outcome, at: record.ended_at })
     }
 }
 
 /// Restores the message that the step would have had if its lane had not admitted it at once.
-fn decode_message(row: &Row) -> Result<EmittedMessage, sqlx::Error> {
+fn decode_message(row: &Row) -> Result<EmittedMessage, SqlError> {
     let StepRequest { destination, method, path, content_type, headers, body, report_uncertain, options } =
         row.read()?;
     let destination = destination.ok_or_else(|| corrupt("admitted step", "no destination"))?;

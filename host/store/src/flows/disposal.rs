@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 
 use forebay_core::model::ids::WorkItemId;
+use forebay_sql::{SqlError, columns, query};
 
-use crate::engine::{columns, query};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
@@ -47,11 +47,11 @@ impl Store {
 }
 
 /// Deletes the journals and logs of locked WorkItems, which are given with their sizes.
-pub(crate) async fn delete(tx: &mut Transaction<'_>, items: Vec<(WorkItemId, u64)>) -> Result<(), sqlx::Error> {
+pub(crate) async fn delete(tx: &mut Transaction<'_>, items: Vec<(WorkItemId, u64)>) -> Result<(), SqlError> {
     let connection = &mut tx.connection;
     let with_steps = items.iter().filter(|(_, bytes)| *bytes > 0);
     let probes = Vec::from_iter(with_steps.map(|&(id, _)| query!(HAS_STEP, id, number = SHORT_STEPS_MAX)));
-    let mut long = BTreeSet::from_iter(connection.query_all::<WorkItemId>(probes).await?);
+    let mut long = BTreeSet::from_iter(connection.query_all::<WorkItemId, _>(probes).await?);
     long.extend(items.iter().filter(|(_, bytes)| *bytes > SHORT_BYTES_MAX).map(|(id, _)| *id));
     let ids = || items.iter().map(|(id, _)| *id);
     let short = ids().filter(|id| !long.contains(id));
@@ -67,9 +67,9 @@ pub(crate) async fn delete(tx: &mut Transaction<'_>, items: Vec<(WorkItemId, u64
     Ok(())
 }
 
-async fn delete_page(tx: &mut Transaction<'_>, id: WorkItemId) -> Result<(), sqlx::Error> {
+async fn delete_page(tx: &mut Transaction<'_>, id: WorkItemId) -> Result<(), SqlError> {
     let connection = &mut tx.connection;
-    if connection.query_optional::<WorkItemId>(query!(LOCK_DELETED, id)).await?.is_none() {
+    if connection.query_optional::<WorkItemId, _>(query!(LOCK_DELETED, id)).await?.is_none() {
         return Ok(());
     }
     let sizes: Vec<(u32, u64)> =

@@ -24,8 +24,8 @@ use forebay_core::model::signal::SignalAddress;
 use forebay_core::model::step::{ChildRun, Operation, StepError, StepKind, StepRequest, StepResponse};
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::{Due, Timestamp};
+use forebay_sql::{Query, ReadBatch, ReadHandle, ReadResults, Row, SqlError, columns, corrupt, from_row, query};
 
-use crate::engine::{Query, ReadBatch, ReadHandle, ReadResults, Row, columns, corrupt, from_row, query};
 use crate::sharding::ShardId;
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
@@ -180,7 +180,7 @@ impl Store {
 
     /// Returns `true` if a WorkItem is `waiting`, so that no outcome has been recorded since it last suspended.
     pub async fn is_waiting(&self, id: WorkItemId) -> Result<bool, StoreError> {
-        Ok(self.query_optional::<WorkItemId>(query!(WAITING, id)).await?.is_some())
+        Ok(self.query_optional::<WorkItemId, _>(query!(WAITING, id)).await?.is_some())
     }
 
     /// Returns the steps of a WorkItem whose numbers are in `numbers`, in order. Each can have several megabytes.
@@ -205,7 +205,7 @@ impl HeadReads {
         Self { heads, pages: reads.add(ids.iter().map(|&id| page(id, 0))) }
     }
 
-    pub(super) fn decode(self, results: &ReadResults) -> Result<HashMap<WorkItemId, JournalHead>, sqlx::Error> {
+    pub(super) fn decode(self, results: &ReadResults) -> Result<HashMap<WorkItemId, JournalHead>, SqlError> {
         let mut heads: HashMap<_, _> = results.read_with(self.heads, decode_head)?.into_iter().collect();
         let mut entries: Vec<(WorkItemId, StepEntry)> = results.read_with(self.pages, columns!(work_item_id, entry))?;
         entries.sort_unstable_by_key(|(_, entry)| entry.number);
@@ -286,7 +286,7 @@ fn insert_input(work_item_id: WorkItemId, input: RecordedInput) -> Query {
     )
 }
 
-fn decode_head(row: &Row) -> Result<(WorkItemId, JournalHead), sqlx::Error> {
+fn decode_head(row: &Row) -> Result<(WorkItemId, JournalHead), SqlError> {
     let state = row.get("document")?;
     let pair = |header: Header| (header.name, String::from_utf8_lossy(&header.value).into_owned());
     let settings: Option<Vec<Header>> = row.get("settings")?;
@@ -426,7 +426,7 @@ impl From<StepOutcome> for OutcomeColumns {
 }
 
 /// Decodes a step's outcome and its time, unless the step is outstanding.
-fn decode_outcome(row: &Row) -> Result<Option<(StepOutcome, Timestamp)>, sqlx::Error> {
+fn decode_outcome(row: &Row) -> Result<Option<(StepOutcome, Timestamp)>, SqlError> {
     let Some(finished_at) = row.get("finished_at")? else { return Ok(None) };
     let outcome = match decode_error(row)? {
         Some(error) => Err(error),
@@ -436,7 +436,7 @@ fn decode_outcome(row: &Row) -> Result<Option<(StepOutcome, Timestamp)>, sqlx::E
 }
 
 /// Decodes `error_kind` and `error`.
-pub(super) fn decode_error(row: &Row) -> Result<Option<StepError>, sqlx::Error> {
+pub(super) fn decode_error(row: &Row) -> Result<Option<StepError>, SqlError> {
     let Some(kind) = row.get("error_kind")? else { return Ok(None) };
     Ok(Some(StepError { kind, message: row.get::<Option<String>>("error")?.unwrap_or_default() }))
 }
@@ -449,15 +449,15 @@ from_row!(|row| StepResponse {
     redirected_to,
 });
 
-pub(super) fn decode_blob(row: &Row) -> Result<Option<Blob>, sqlx::Error> {
+pub(super) fn decode_blob(row: &Row) -> Result<Option<Blob>, SqlError> {
     let Some(id) = row.get("blob_id")? else { return Ok(None) };
     Ok(Some(Blob { id, size: row.get("blob_bytes")? }))
 }
 
-fn decode_operation(row: &Row) -> Result<Operation, sqlx::Error> {
+fn decode_operation(row: &Row) -> Result<Operation, SqlError> {
     let delay = row.get::<Option<u64>>("delay_ms")?.map(Duration::from_millis);
     let due = delay.map(Due::After).or(row.get::<Option<Timestamp>>("due_at")?.map(Due::At));
-    let address = || Ok::<_, sqlx::Error>(SignalAddress { name: row.get("target")?, key: row.get("path")? });
+    let address = || Ok::<_, SqlError>(SignalAddress { name: row.get("target")?, key: row.get("path")? });
     Ok(match row.get("kind")? {
         StepKind::Request => Operation::Request(row.read()?),
         StepKind::Sleep => Operation::Sleep(due.ok_or_else(|| corrupt("sleep", "no due time"))?),
@@ -513,7 +513,7 @@ from_row!(|row| StepEntry {
     finished: decode_finished(row)?,
 });
 
-fn decode_finished(row: &Row) -> Result<Option<Finished>, sqlx::Error> {
+fn decode_finished(row: &Row) -> Result<Option<Finished>, SqlError> {
     let Some(at) = row.get("finished_at")? else { return Ok(None) };
     let outcome = match decode_error(row)? {
         Some(error) => Some(Err(error)),

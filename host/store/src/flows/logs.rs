@@ -9,8 +9,8 @@ use forebay_core::model::header::Header;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::run_log::{RunLog, SEGMENTS_MAX};
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{Query, ReadBatch, ReadHandle, ReadResults, SqlError, columns, corrupt, query, row_struct};
 
-use crate::engine::{Query, ReadBatch, ReadHandle, ReadResults, columns, corrupt, query, row_struct};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
@@ -66,7 +66,7 @@ impl StoredLogs {
         reads.add(runs.into_iter().map(|id| query!(SIZES, id)))
     }
 
-    pub(crate) fn receive(results: &ReadResults, handle: ReadHandle) -> Result<Self, sqlx::Error> {
+    pub(crate) fn receive(results: &ReadResults, handle: ReadHandle) -> Result<Self, SqlError> {
         let mut logs = Self::default();
         for (id, segment, bytes) in results.read_with(handle, columns!(work_item_id, segment, bytes))? {
             logs.sizes.entry(id).or_default().insert(segment, bytes);

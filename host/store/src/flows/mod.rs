@@ -3,7 +3,6 @@
 //! A run's [`FlowChanges`] are written by the transaction that finishes or suspends its WorkItem, so the lease fences
 //! them too. A run without changes causes no statement here.
 
-pub(crate) mod columns;
 pub(crate) mod direct;
 pub(crate) mod disposal;
 pub(crate) mod journal;
@@ -21,11 +20,11 @@ use forebay_core::model::flow::{FlowChanges, SourceId, SourceState};
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::JournalHead;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{ReadBatch, SqlError, columns, query};
 
 use self::journal::{Admissions, FinishedStep, HeadReads};
 pub use self::schedules::{RecordedTick, ScheduleId, ScheduleStatus};
 use self::state::LockedStates;
-use crate::engine::{ReadBatch, columns, query};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
@@ -94,7 +93,7 @@ pub(crate) async fn write(
     finished: Vec<FinishedStep>,
     admissions: Admissions,
     locked: &LockedStates,
-) -> Result<(), sqlx::Error> {
+) -> Result<(), SqlError> {
     let Some(now) = runs.last().map(|run| run.now).or(finished.last().map(|step| step.at)) else { return Ok(()) };
     let mut inputs = Vec::new();
     let mut journals = Vec::new();
@@ -125,7 +124,7 @@ const TRY_LOCK_MESSAGE: &str = "
 ///
 /// A message that another transaction has locked is left alone. That transaction may be handing it off or recording its
 /// outcome, and may be about to wait for a lane or WorkItem that this one holds.
-async fn cancel_messages(tx: &mut Transaction<'_>, ids: Vec<MessageId>, now: Timestamp) -> Result<(), sqlx::Error> {
+async fn cancel_messages(tx: &mut Transaction<'_>, ids: Vec<MessageId>, now: Timestamp) -> Result<(), SqlError> {
     let locked: Vec<MessageId> =
         tx.connection.query_all(ids.into_iter().map(|id| query!(TRY_LOCK_MESSAGE, id))).await?;
     tx.obsolete_messages.extend(locked.into_iter().map(|id| (id, now)));

@@ -4,10 +4,11 @@
 //! after a replay was created are ignored, so every execution gets the same result.
 
 use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::keys::spends_key;
 use forebay_core::model::redraw::Redraw;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{columns, query, row_struct};
 
-use crate::engine::{query, row_struct};
 use crate::{Store, StoreError};
 
 const PREDECESSOR: &str = "
@@ -20,8 +21,8 @@ const PREDECESSOR: &str = "
     FROM work_item WHERE id = :id AND replay_of IS NOT NULL";
 
 /// A write with a 5xx may have taken effect, so it keeps its values.
-const REJECTED: &str = "
-    SELECT number FROM step
+const REFUSED: &str = "
+    SELECT number, status FROM step
     WHERE work_item_id = :id AND is_write = 1 AND status >= 400 AND status < 500 AND finished_at <= :replayed_at
         AND (completion IS NULL OR completion >= :handled)
     ORDER BY number";
@@ -40,17 +41,22 @@ impl Store {
     /// Returns one entry for each replay that leads from the original run to the run `id`, in order.
     pub async fn redraws(&self, mut id: WorkItemId) -> Result<Vec<Redraw>, StoreError> {
         let mut redraws = Vec::new();
-        while let Some(predecessor) = self.query_optional::<Predecessor>(query!(PREDECESSOR, id)).await? {
+        while let Some(predecessor) = self.query_optional(query!(PREDECESSOR, id)).await? {
+            let Predecessor { replayed_at, handled, .. } = predecessor;
             id = predecessor.id;
-            redraws.push(self.redraw(predecessor).await?);
+            redraws.push(self.redraw(id, replayed_at, handled.unwrap_or(0)).await?);
         }
         redraws.reverse();
         Ok(redraws)
     }
 
-    async fn redraw(&self, Predecessor { id, replayed_at, handled }: Predecessor) -> Result<Redraw, StoreError> {
-        let handled = handled.unwrap_or(0);
-        let rejected: Vec<u32> = self.query_all(query!(REJECTED, id, replayed_at, handled)).await?;
+    /// Returns what a replay of the run `id` draws anew, if it is created at `replayed_at` and takes over `handled`
+    /// completions even if they are failures.
+    pub async fn redraw(&self, id: WorkItemId, replayed_at: Timestamp, handled: u32) -> Result<Redraw, StoreError> {
+        let refused: Vec<(u32, u16)> =
+            self.query(query!(REFUSED, id, replayed_at, handled)).await?.all(columns!(number, status))?;
+        let rejected = refused.into_iter().filter(|(_, status)| spends_key(*status));
+        let rejected = Vec::from_iter(rejected.map(|(number, _)| number));
         let mut redraw = Redraw::default();
         if rejected.is_empty() {
             return Ok(redraw);

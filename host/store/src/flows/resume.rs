@@ -18,9 +18,9 @@ use forebay_core::model::step::StepKind;
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
+use forebay_sql::{ReadBatch, SqlError, columns, query, row_struct};
 
 use super::journal::FinishedStep;
-use crate::engine::{ReadBatch, columns, query, row_struct};
 use crate::transaction::{Scope, Transaction};
 
 /// A run and the number of one of its steps.
@@ -76,7 +76,7 @@ pub(crate) async fn finish_messages(
     tx: &mut Transaction<'_>,
     mut finished: Vec<FinishedStep>,
     timers: Vec<EndedTimer>,
-) -> Result<(), sqlx::Error> {
+) -> Result<(), SqlError> {
     let key = |timer: &EndedTimer| (timer.step.work_item, timer.step.number);
     let runs = finished.iter().map(|step| step.work_item).collect();
     let mut open = OpenSteps::lock_with(tx, runs, timers.iter().map(key).collect()).await?;
@@ -97,7 +97,7 @@ pub(crate) async fn finish_messages(
 
 impl OpenSteps {
     /// Locks the runs of `steps`.
-    pub(crate) async fn lock(tx: &mut Transaction<'_>, steps: Vec<StepKey>) -> Result<Self, sqlx::Error> {
+    pub(crate) async fn lock(tx: &mut Transaction<'_>, steps: Vec<StepKey>) -> Result<Self, SqlError> {
         Self::lock_with(tx, BTreeSet::new(), steps).await
     }
 
@@ -106,7 +106,7 @@ impl OpenSteps {
         tx: &mut Transaction<'_>,
         mut runs: BTreeSet<WorkItemId>,
         steps: Vec<StepKey>,
-    ) -> Result<Self, sqlx::Error> {
+    ) -> Result<Self, SqlError> {
         runs.extend(steps.iter().map(|(run, _)| *run));
         let mut reads = ReadBatch::default();
         let runs = reads.add(runs.into_iter().map(|id| query!(LOCK_ITEM, id)));
@@ -130,7 +130,7 @@ impl OpenSteps {
         tx: &mut Transaction<'_>,
         outcomes: Vec<(StepKey, StepOutcome)>,
         now: Timestamp,
-    ) -> Result<(), sqlx::Error> {
+    ) -> Result<(), SqlError> {
         let mut finished = Vec::new();
         let mut waits = Vec::new();
         let mut timers = Vec::new();
@@ -179,7 +179,7 @@ pub(crate) async fn stop_waiting(
     tx: &mut Transaction<'_>,
     steps: Vec<(StepKey, MessageId)>,
     now: Timestamp,
-) -> Result<(), sqlx::Error> {
+) -> Result<(), SqlError> {
     let (waits, timers) = steps.into_iter().unzip();
     delete_waits(tx, waits);
     super::cancel_messages(tx, timers, now).await

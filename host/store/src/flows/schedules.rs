@@ -7,8 +7,8 @@ use std::collections::HashMap;
 
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{SqlError, columns, from_row, query};
 
-use crate::engine::{columns, from_row, query};
 use crate::transaction::Transaction;
 use crate::transaction::authority::retain_existing;
 use crate::{Store, StoreError};
@@ -78,7 +78,7 @@ impl Store {
     }
 }
 
-async fn record(tx: &mut Transaction<'_>, mut ticks: Vec<(ScheduleId, RecordedTick)>) -> Result<(), sqlx::Error> {
+async fn record(tx: &mut Transaction<'_>, mut ticks: Vec<(ScheduleId, RecordedTick)>) -> Result<(), SqlError> {
     retain_existing(&mut tx.connection, &mut ticks, |(id, _)| &id.tenant).await?;
     tx.connection.buffer(ticks.into_iter().map(|(id, RecordedTick { at, cadence })| {
         query!(SET, tenant = &id.tenant, pack = &id.pack, name = &id.name, tick = at, cadence)

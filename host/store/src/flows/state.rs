@@ -7,9 +7,9 @@ use forebay_core::model::flow::{SourceId, SourceState};
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{ReadBatch, ReadHandle, ReadResults, SqlError, columns, from_row, query};
 
 use super::FlowQuery;
-use crate::engine::{ReadBatch, ReadHandle, ReadResults, columns, from_row, query};
 use crate::transaction::Transaction;
 use crate::{PURGE_PAGE_MAX, Page, PageRequest, Store, StoreError};
 
@@ -90,7 +90,7 @@ impl LockedStates {
         reads.add(BTreeSet::from_iter(sources).into_iter().map(lock))
     }
 
-    pub(crate) fn receive(results: &ReadResults, handle: ReadHandle) -> Result<Self, sqlx::Error> {
+    pub(crate) fn receive(results: &ReadResults, handle: ReadHandle) -> Result<Self, SqlError> {
         Ok(Self(results.read_with(handle, columns!(source, summary))?.into_iter().collect()))
     }
 
@@ -119,7 +119,7 @@ pub(crate) async fn delete(
     tx: &mut Transaction<'_>,
     sources: Vec<SourceId>,
     condition: impl Fn(&StateSummary) -> bool,
-) -> Result<(), sqlx::Error> {
+) -> Result<(), SqlError> {
     let mut reads = ReadBatch::default();
     let handle = LockedStates::lock(&mut reads, sources.iter());
     let locked = LockedStates::receive(&reads.fetch(&mut tx.connection).await?, handle)?;

@@ -10,9 +10,10 @@ use forebay_core::model::message::MessageState;
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::step::{StepErrorKind, StepKind};
 use forebay_core::model::url::elide_query;
+use forebay_sql::{Connection, Query, ReadBatch, Row, SqlError, columns, from_row, query, row_struct};
 
 use super::journal::{decode_blob, decode_error};
-use crate::engine::{Connection, Query, ReadBatch, Row, columns, from_row, query, row_struct};
+use crate::messages::outbox;
 use crate::{LoggedAttempt, SCAN_ROWS_MAX, Store, StoreError};
 
 /// Maximum number of steps in a page.
@@ -30,7 +31,7 @@ const SELECT: &str = "
     SELECT step.work_item_id, step.number, step.kind, step.message_id, step.idempotency_key, step.target, step.method,
         step.path, step.inherited, step.retries, step.started_at, step.finished_at, step.status, step.answer_status,
         step.outcome_bytes, step.error_kind, step.error, step.signal_id, step.blob_id, step.blob_bytes,
-        step.redirected_to, step.is_direct,
+        step.redirected_to, step.is_direct, (SELECT tenant FROM work_item WHERE work_item.id = :id) AS tenant,
         CASE WHEN step.status >= 400 THEN substr(step.response_body, 1, 512) END AS excerpt,
         CASE WHEN step.shard IS NULL THEN message.state ELSE {message_publishing} END AS message_state,
         coalesce(message.eligible_at, step.started_at) AS eligible_at, message.error AS attempt_error,
@@ -147,7 +148,7 @@ fn select(id: WorkItemId, start: u32, end: u32, only: Only) -> Query {
 }
 
 /// Returns the selected steps with their runs, sorted by both. Takes a second round trip if any has a child or has failed.
-async fn load(connection: &mut Connection<'_>, selects: Vec<Query>) -> Result<Vec<(WorkItemId, Step)>, sqlx::Error> {
+async fn load(connection: &mut Connection<'_>, selects: Vec<Query>) -> Result<Vec<(WorkItemId, Step)>, SqlError> {
     let mut rows: Vec<StepRow> = connection.query_all(selects).await?;
     rows.sort_unstable_by_key(|row| (row.work_item_id, row.step.number));
 
@@ -192,10 +193,10 @@ impl StepRow {
 
 /// Fills in what `runs` say about their steps. The listed ones show where a long run is: its last steps, and the first
 /// that it still waits for.
-pub(crate) async fn attach(connection: &mut Connection<'_>, runs: &mut [Run]) -> Result<(), sqlx::Error> {
+pub(crate) async fn attach(connection: &mut Connection<'_>, runs: &mut [Run]) -> Result<(), SqlError> {
     let totals = Vec::from_iter(runs.iter().map(|run| query!(TOTALS, id = run.id)));
     let mut runs: HashMap<WorkItemId, &mut Run> = runs.iter_mut().map(|run| (run.id, run)).collect();
-    for totals in connection.query_all::<Totals>(totals).await? {
+    for totals in connection.query_all::<Totals, _>(totals).await? {
         let Some(run) = runs.get_mut(&totals.work_item_id) else { continue };
         run.step_count += totals.steps;
         run.pending_step_count += totals.steps - totals.finished;
@@ -228,7 +229,7 @@ pub(crate) async fn attach(connection: &mut Connection<'_>, runs: &mut [Run]) ->
 pub(crate) async fn progress(
     connection: &mut Connection<'_>,
     runs: HashMap<WorkItemId, bool>,
-) -> Result<HashMap<WorkItemId, Progress>, sqlx::Error> {
+) -> Result<HashMap<WorkItemId, Progress>, SqlError> {
     let last_steps = connection.query(Vec::from_iter(runs.keys().map(|&id| query!(LAST_STEP, id)))).await?;
     let mut last_steps: Vec<(WorkItemId, u32)> = last_steps.all(columns!(work_item_id, number))?;
     // What short runs leave of their share goes to the long ones.
@@ -255,7 +256,7 @@ pub(crate) async fn progress(
         progress.entry(id).and_modify(|run| run.pending_step_count = run.pending_step_count.and(Some(pending)));
         selects.push(select(id, first, first + 1, Only::All));
     }
-    for row in connection.query_all::<StepRow>(selects).await? {
+    for row in connection.query_all::<StepRow, _>(selects).await? {
         progress.entry(row.work_item_id).and_modify(|run| run.waiting_for = Wait::of(&row.step));
     }
     Ok(progress)
@@ -269,6 +270,7 @@ from_row!(|row| Step {
     method,
     path: if is_request(row)? { Some(elide_query(row.get("path")?)) } else { row.get("path")? },
     message_id: if is_request(row)? && !row.get::<bool>("is_direct")? { row.get("message_id")? } else { None },
+    idempotency_key: sent_key(row)?,
     reused: row.get("inherited")?,
     attempts: attempts(row)?,
     failed_attempts: Vec::new(),
@@ -286,11 +288,16 @@ from_row!(|row| Step {
     signal_id,
 });
 
-fn is_request(row: &Row) -> Result<bool, sqlx::Error> {
+fn is_request(row: &Row) -> Result<bool, SqlError> {
     Ok(row.get::<StepKind>("kind")? == StepKind::Request)
 }
 
-fn state(row: &Row) -> Result<StepState, sqlx::Error> {
+fn sent_key(row: &Row) -> Result<Option<String>, SqlError> {
+    let (true, Some(tenant)) = (is_request(row)?, row.get("tenant")?) else { return Ok(None) };
+    Ok(Some(outbox::scoped_key(&tenant, row.get::<MessageId>("idempotency_key")?)))
+}
+
+fn state(row: &Row) -> Result<StepState, SqlError> {
     Ok(match row.get("error_kind")? {
         None if row.get::<Option<i64>>("finished_at")?.is_none() => StepState::Pending,
         None => StepState::Completed,
@@ -302,7 +309,7 @@ fn state(row: &Row) -> Result<StepState, sqlx::Error> {
 }
 
 /// Each retry that the flow has requested is a message of its own, which counts as one attempt.
-fn attempts(row: &Row) -> Result<Option<u32>, sqlx::Error> {
+fn attempts(row: &Row) -> Result<Option<u32>, SqlError> {
     if row.get("is_direct")? {
         return Ok(Some(row.get::<u32>("retries")? + 1));
     }
@@ -312,7 +319,7 @@ fn attempts(row: &Row) -> Result<Option<u32>, sqlx::Error> {
     Ok(Some(row.get::<u32>("retries")? + failed + u32::from(is_in_flight || has_succeeded)))
 }
 
-fn waiting(row: &Row) -> Result<Option<StepProgress>, sqlx::Error> {
+fn waiting(row: &Row) -> Result<Option<StepProgress>, SqlError> {
     let (StepState::Pending, Some(state)) = (state(row)?, row.get("message_state")?) else { return Ok(None) };
     Ok(Some(StepProgress { state, eligible_at: row.get("eligible_at")?, last_error: row.get("attempt_error")? }))
 }

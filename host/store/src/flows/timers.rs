@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use forebay_core::model::flow::TimerKey;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{SqlError, query};
 
-use crate::engine::query;
 use crate::transaction::Transaction;
 
 pub(super) const CURRENT: &str = "SELECT message_id FROM {batch} {join} timer ON message_id = :message_id";
@@ -29,7 +29,7 @@ pub(super) async fn write(
     tx: &mut Transaction<'_>,
     timers: BTreeMap<TimerKey, Option<MessageId>>,
     now: Timestamp,
-) -> Result<(), sqlx::Error> {
+) -> Result<(), SqlError> {
     let replaced = tx.connection.query_all(timers.keys().map(|key| query!(SELECT, id = key.0))).await?;
     super::cancel_messages(tx, replaced, now).await?;
     let (set, cancelled): (Vec<_>, Vec<_>) = timers.into_iter().partition(|(_, message)| message.is_some());

@@ -10,10 +10,10 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::storage::Usage;
 use forebay_core::model::work_item::WorkState;
 use forebay_platform::env;
+use forebay_sql::sequences::Sequences;
+use forebay_sql::{Connection, Query, Row, SqlError, query};
 
 use super::transaction::in_transaction;
-use crate::engine::sequences::Sequences;
-use crate::engine::{Connection, Query, Row, query};
 use crate::transaction::{COUNT_MESSAGES, COUNT_WORK_ITEMS, Scope, Transaction, usage};
 use crate::work::duplicates::EXACT;
 use crate::{Store, StoreError};
@@ -151,7 +151,7 @@ pub(crate) async fn recount(connection: &mut Connection<'_>) -> Result<Vec<Count
 async fn lock_and_recount(
     connection: &mut Connection<'_>,
     persistent: &[CounterMismatch],
-) -> Result<Vec<CounterMismatch>, sqlx::Error> {
+) -> Result<Vec<CounterMismatch>, SqlError> {
     if connection.engine().is_server() {
         connection.buffer(query!(LOCK_REPAIRS));
     }
@@ -165,11 +165,11 @@ async fn lock_and_recount(
     Ok(corrected)
 }
 
-async fn sample(connection: &mut Connection<'_>) -> Result<Vec<CounterMismatch>, sqlx::Error> {
+async fn sample(connection: &mut Connection<'_>) -> Result<Vec<CounterMismatch>, SqlError> {
     Ok(compare(connection).await?.into_iter().map(|(_, mismatch)| mismatch).collect())
 }
 
-async fn compare(connection: &mut Connection<'_>) -> Result<Vec<(Counter, CounterMismatch)>, sqlx::Error> {
+async fn compare(connection: &mut Connection<'_>) -> Result<Vec<(Counter, CounterMismatch)>, SqlError> {
     let mut counters = connection
         .query(query!(MISMATCHES))
         .await?
@@ -203,7 +203,7 @@ enum Counter {
 }
 
 impl Counter {
-    fn decode(row: &Row) -> Result<Self, sqlx::Error> {
+    fn decode(row: &Row) -> Result<Self, SqlError> {
         Ok(match row.get::<String>("kind")?.as_str() {
             "work_items" => Self::WorkItems(row.read()?, row.get("state")?),
             _ => Self::Messages(row.get("state")?),

@@ -13,11 +13,11 @@ use forebay_core::model::pack::{Coalescing, GenerationNumber};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
+use forebay_sql::sequences::Sequences;
+use forebay_sql::{Connection, Lock, SqlError, columns, database_now, from_row, query};
 
 use super::transaction::in_transaction;
 use crate::StoreError;
-use crate::engine::sequences::Sequences;
-use crate::engine::{Connection, Lock, columns, database_now, from_row, query};
 use crate::transaction::authority::Authority;
 use crate::transaction::{Scope, Transaction};
 use crate::work::lane::Lanes;
@@ -182,7 +182,7 @@ pub(crate) async fn missing(connection: &mut Connection<'_>, first: i64, end: i6
 pub(crate) async fn load_uncovered(
     connection: &mut Connection<'_>,
     ordinals: Vec<i64>,
-) -> Result<Vec<UncoveredEvent>, sqlx::Error> {
+) -> Result<Vec<UncoveredEvent>, SqlError> {
     connection.query_all(ordinals.into_iter().map(|ordinal| query!(UNCOVERED, ordinal).with_lock(Lock::None))).await
 }
 
@@ -196,7 +196,7 @@ async fn repair_batch(
     ordinals: Vec<i64>,
     env: &Env,
     rules: &RulesCache<'_>,
-) -> Result<CoverageRepair, sqlx::Error> {
+) -> Result<CoverageRepair, SqlError> {
     // Tenants and generations precede Events in the lock order, so a read without locks must find them first.
     let snapshot = load_uncovered(&mut tx.connection, ordinals).await?;
     let tenants: HashSet<_> = snapshot.iter().map(|event| event.tenant.clone()).collect();

@@ -1,6 +1,6 @@
 //! Inspects and repairs a database without opening a [`crate::Store`].
 //!
-//! Inspection writes nothing except the scratch rows of the server probes (see `engine::probe`) and, on a cluster, the
+//! Inspection writes nothing except the scratch rows of the server probes (see `forebay_sql::probe`) and, on a cluster, the
 //! lease of the writer node.
 
 use std::path::Path;
@@ -9,17 +9,16 @@ use forebay_core::health::Finding;
 use forebay_core::model::time::Timestamp;
 use forebay_core::watchdog::CLOCK_TOLERANCE;
 use forebay_platform::env::Env;
-use sqlx::Connection as _;
+use forebay_sql::horizon::{self, Holder};
+use forebay_sql::migrations::{self, MIGRATIONS, MigrationReport};
+use forebay_sql::schema::{self, DataDir};
+use forebay_sql::server::{self, Isolation, Server};
+use forebay_sql::settings::Settings;
+use forebay_sql::url::DatabaseUrl;
+use forebay_sql::{Connection, Engine, SqlError, database_now, query};
 
 use super::counters::{self, CounterMismatch};
 use super::coverage::{self, CoverageRepair, RouteRulesParser};
-use super::settings::Settings;
-use crate::engine::migrations::{self, MIGRATIONS, MigrationReport};
-use crate::engine::schema::{self, DataDir};
-use crate::engine::server::{self, Isolation, Server};
-use crate::engine::url::DatabaseUrl;
-use crate::engine::{Connection, Engine, database_now, query};
-use crate::monitor::horizon::{self, Holder};
 use crate::shards::destinations::{self, DestinationRow};
 use crate::shards::layout;
 use crate::{LeaseClock, StoreError, StoreOptions, watchdog};
@@ -78,7 +77,7 @@ impl Inspection {
             return Ok(());
         };
         self.findings.push(Finding::ok("database", "integrity check passed"));
-        self.check_contents(&mut Connection::sqlite(&mut connection), &schema, options, env).await?;
+        self.check_contents(&mut connection.connection(), &schema, options, env).await?;
         Ok(connection.close().await?)
     }
 
@@ -102,7 +101,7 @@ impl Inspection {
             self.findings.extend(holder.and_then(|holder| holder.finding()));
         }
         self.findings.extend(settings.check_connections(connections));
-        let schema = migrations::pending(&mut connection, MIGRATIONS).await?;
+        let schema = migrations::pending(&mut connection, MIGRATIONS).await.map_err(SqlError::from)?;
         // The probes write to a table of ours.
         let can_probe = schema.from > 0 && !self.findings.iter().any(Finding::is_critical);
         let engine = if can_probe { Some(server.probe().await?.engine()) } else { None };
@@ -219,7 +218,7 @@ pub async fn repair(
     }
     let dir = DataDir::lock(data)?;
     let mut connection = dir.connect_or_create().await?;
-    let repair = repair_contents(&mut Connection::sqlite(&mut connection), env, rules).await?;
+    let repair = repair_contents(&mut connection.connection(), env, rules).await?;
     connection.close().await?;
     Ok(repair)
 }

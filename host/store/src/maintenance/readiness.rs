@@ -8,12 +8,11 @@ use std::collections::BTreeMap;
 use forebay_core::health::Finding;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
+use forebay_sql::migrations::{self, MIGRATIONS, MigrationError};
+use forebay_sql::{Engine, Query, SqlError, query};
 
 use super::coverage::{self, UncoveredEvent};
 use super::doctor::check_schema;
-use crate::engine::errors::{is_forbidden, is_missing_object};
-use crate::engine::migrations::{self, MIGRATIONS, MigrationError};
-use crate::engine::{Engine, Query, query};
 use crate::{Store, StoreError};
 
 /// Maximum number of Event ordinals per scan step. Startup repeats steps until the scan is complete.
@@ -236,12 +235,12 @@ impl Store {
 }
 
 /// Converts a schema or privilege error into a [`Finding`]. Other errors are propagated.
-fn classify_error(error: sqlx::Error) -> Result<Option<Finding>, StoreError> {
-    if is_missing_object(&error) {
+fn classify_error(error: SqlError) -> Result<Option<Finding>, StoreError> {
+    if error.is_missing_object() {
         let detail = format!("a required table or column is missing ({error})");
         return Ok(Some(Finding::critical("schema", detail).with_remedy(SCHEMA_REMEDY)));
     }
-    if is_forbidden(&error) {
+    if error.is_forbidden() {
         let detail = format!("database write access denied ({error})");
         let remedy =
             "grant the privileges listed in docs/reference/databases.md, or point `database.url` at a writable server";

@@ -10,13 +10,12 @@
 use std::path::Path;
 
 use forebay_core::model::names::{DestinationName, TenantName};
-use sqlx::Connection as _;
+use forebay_sql::schema::DataDir;
+use forebay_sql::sequences::Sequences;
+use forebay_sql::server::{Isolation, Server};
+use forebay_sql::{Connection, SqlError, columns, query, row_struct};
 
 use super::transaction::in_transaction;
-use crate::engine::schema::DataDir;
-use crate::engine::sequences::Sequences;
-use crate::engine::server::{Isolation, Server};
-use crate::engine::{Connection, columns, query, row_struct};
 use crate::messages::sequencer::{self, Sequence};
 use crate::sharding::shard_of;
 use crate::shards::{ShardSet, layout};
@@ -74,7 +73,7 @@ pub async fn resize_shards(
     }
     let dir = DataDir::lock(data)?;
     let mut connection = dir.connect_or_create().await?;
-    let moved = resize(&mut Connection::sqlite(&mut connection), shards, progress).await;
+    let moved = resize(&mut connection.connection(), shards, progress).await;
     connection.close().await?;
     moved
 }
@@ -88,7 +87,7 @@ async fn resize(
         return Ok(0);
     }
     if connection.engine().is_server()
-        && let hosts @ 1.. = connection.query_one::<u64>(query!(LIVE_HOSTS)).await?
+        && let hosts @ 1.. = connection.query_one::<u64, _>(query!(LIVE_HOSTS)).await?
     {
         return Err(StoreError::InvalidState(format!(
             "the database is in use (live hosts: {hosts}): stop every host, and allow timeline.lease_seconds for any \
@@ -123,7 +122,7 @@ async fn resize(
 async fn step<T>(
     connection: &mut Connection<'_>,
     shards: u16,
-    body: impl AsyncFn(&mut Transaction<'_>) -> Result<T, sqlx::Error>,
+    body: impl AsyncFn(&mut Transaction<'_>) -> Result<T, SqlError>,
 ) -> Result<T, StoreError> {
     let guarded = async |tx: &mut Transaction<'_>| {
         let guard = query!("UPDATE shard_layout SET resizing = 1 WHERE shards = :shards AND resizing = 1", shards);
@@ -137,7 +136,7 @@ async fn step<T>(
 }
 
 /// Sequences one page of the outbox. Returns `false` if it was empty.
-async fn drain_outbox(tx: &mut Transaction<'_>) -> Result<bool, sqlx::Error> {
+async fn drain_outbox(tx: &mut Transaction<'_>) -> Result<bool, SqlError> {
     let Some(shard) = tx.connection.query_optional(query!("SELECT shard FROM message_outbox LIMIT 1")).await? else {
         return Ok(false);
     };
@@ -148,7 +147,7 @@ async fn drain_outbox(tx: &mut Transaction<'_>) -> Result<bool, sqlx::Error> {
 }
 
 /// Creates the new shards, fences all former owners and aligns the feeds. Returns all shards, old and new.
-async fn prepare_shards(tx: &mut Transaction<'_>, shards: u16) -> Result<Vec<ShardId>, sqlx::Error> {
+async fn prepare_shards(tx: &mut Transaction<'_>, shards: u16) -> Result<Vec<ShardId>, SqlError> {
     let connection = &mut tx.connection;
     layout::create_shards(connection, shards).await?;
     let highest = connection.query(query!("SELECT max(last_seq) AS seq, max(epoch) AS epoch FROM shard")).await?;
@@ -163,7 +162,7 @@ async fn move_page(
     source: ShardId,
     after: i64,
     shards: u16,
-) -> Result<Option<(i64, u64)>, sqlx::Error> {
+) -> Result<Option<(i64, u64)>, SqlError> {
     let mut set = ShardSet::default();
     let (results, page) = set.load_with(tx, |reads| reads.add(query!(PAGE, source, after, limit = PAGE_ROWS))).await?;
     let page: Vec<Message> = results.read(page)?;

@@ -6,11 +6,10 @@ use std::time::Duration;
 
 use forebay_core::model::retry::exponential_delay;
 use forebay_platform::env;
+use forebay_sql::sequences::Sequences;
+use forebay_sql::{Connection, SqlError};
 
 use crate::StoreError;
-use crate::engine::Connection;
-use crate::engine::errors::is_conflict;
-use crate::engine::sequences::Sequences;
 use crate::transaction::{Transaction, TxContext};
 
 /// Maximum number of attempts for a repair transaction.
@@ -26,13 +25,13 @@ const CONTEXT: TxContext = TxContext { shard_count: 0, stripe: 0, database_clock
 pub(crate) async fn in_transaction<T>(
     connection: &mut Connection<'_>,
     sequences: &mut Sequences,
-    mut body: impl AsyncFnMut(&mut Transaction<'_>) -> Result<T, sqlx::Error>,
+    mut body: impl AsyncFnMut(&mut Transaction<'_>) -> Result<T, SqlError>,
 ) -> Result<T, StoreError> {
     for attempt in 0..ATTEMPTS_MAX {
         let mut tx = Transaction::new(connection.reborrow(), sequences.clone(), CONTEXT, attempt);
         tx.connection.begin();
         let result = match body(&mut tx).await {
-            Ok(value) => tx.connection.commit().await.map(|()| value).map_err(sqlx::Error::from),
+            Ok(value) => tx.connection.commit().await.map(|()| value).map_err(SqlError::from),
             Err(error) => Err(error),
         };
         match result {
@@ -42,7 +41,7 @@ pub(crate) async fn in_transaction<T>(
             }
             Err(error) => {
                 let rollback = tx.connection.rollback().await;
-                if rollback.is_err() || !is_conflict(&error) {
+                if rollback.is_err() || !error.is_conflict() {
                     return Err(error.into());
                 }
             }

@@ -17,10 +17,10 @@ use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkType;
+use forebay_sql::{SqlError, columns, from_row, query, row_struct};
 use sha2::{Digest, Sha256};
 
 use super::bodies;
-use crate::engine::{columns, from_row, query, row_struct};
 use crate::transaction::{Scope, Transaction, check_row_count};
 use crate::work::lane::Lanes;
 use crate::work::materialize::{ActionRef, PlannedWorkItem, store_work_items};
@@ -96,7 +96,7 @@ impl Store {
 pub(crate) async fn hand_off(
     tx: &mut Transaction<'_>,
     handoff_times: BTreeMap<i64, Timestamp>,
-) -> Result<(), sqlx::Error> {
+) -> Result<(), SqlError> {
     if handoff_times.is_empty() {
         return Ok(());
     }

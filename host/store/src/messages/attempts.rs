@@ -3,11 +3,11 @@
 //! Unsuccessful attempts are rows of `message_attempt`. A message succeeds at most once, so that attempt is stored in
 //! the message's own row and costs no extra statement.
 
-use crate::engine::{Connection, Row, from_row, query};
 use bytes::Bytes;
 use forebay_api as api;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{Connection, Row, SqlError, from_row, query};
 
 /// Number of earliest failures that are kept. They show how an outage began.
 const FIRST_KEPT: u32 = 10;
@@ -74,7 +74,7 @@ pub(super) fn append(connection: &mut Connection<'_>, mut attempts: Vec<(i64, u3
 }
 
 /// Returns a message's log, oldest first.
-pub(crate) async fn load(connection: &mut Connection<'_>, id: MessageId) -> Result<Vec<LoggedAttempt>, sqlx::Error> {
+pub(crate) async fn load(connection: &mut Connection<'_>, id: MessageId) -> Result<Vec<LoggedAttempt>, SqlError> {
     let mut attempts: Vec<LoggedAttempt> = connection.query_all(query!(SELECT, id)).await?;
     attempts.sort_unstable_by_key(|attempt| attempt.number);
     Ok(attempts)
@@ -82,7 +82,7 @@ pub(crate) async fn load(connection: &mut Connection<'_>, id: MessageId) -> Resu
 
 from_row!(|row| LoggedAttempt { number, started_at, status, error, trace: decode_trace(row)? });
 
-fn decode_trace(row: &Row) -> Result<Option<AttemptTrace>, sqlx::Error> {
+fn decode_trace(row: &Row) -> Result<Option<AttemptTrace>, SqlError> {
     let Some(duration_ms) = row.get("duration_ms")? else { return Ok(None) };
     Ok(Some(AttemptTrace { duration_ms, response: row.get::<Option<Bytes>>("response")?.unwrap_or_default() }))
 }

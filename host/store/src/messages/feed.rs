@@ -4,8 +4,8 @@
 //! commit order. A command such as a cancel gives the message a new `seq`, so that it appears in the feed again.
 
 use forebay_core::model::message::MessageEntry;
+use forebay_sql::{Engine, ReadBatch, columns, query};
 
-use crate::engine::{Engine, ReadBatch, columns, query};
 use crate::sharding::shard_not_found;
 use crate::transaction::feeds::FeedUpdate;
 use crate::{ShardId, Store, StoreError};
@@ -90,9 +90,9 @@ impl Store {
                 // The trim watermark is read last, so that it covers every deletion that affected the page.
                 let trimmed = reads.add(query!(TRIMMED, shard));
                 let results = reads.fetch(connection).await?;
-                let Some(end) = results.read::<u64>(end)?.pop() else { return Ok(None) };
-                let trimmed = results.read::<u64>(trimmed)?.pop().unwrap_or(0);
-                let mut entries = results.read::<MessageEntry>(entries)?;
+                let Some(end) = results.read::<u64, _>(end)?.pop() else { return Ok(None) };
+                let trimmed = results.read::<u64, _>(trimmed)?.pop().unwrap_or(0);
+                let mut entries = results.read::<MessageEntry, _>(entries)?;
                 entries.retain(|entry| entry.seq <= end);
                 Ok(Some(FeedPage { entries, end, has_gap: after < end.min(trimmed) }))
             })

@@ -21,9 +21,9 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::step::StepCall;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
+use forebay_sql::{Row, SqlError, from_row, query};
 
 pub use self::attempts::{AttemptTrace, LoggedAttempt};
-use crate::engine::{Row, from_row, query};
 use crate::{ShardId, Store, StoreError};
 
 /// A request for Publish Admission, decided by compare-and-swap.
@@ -76,8 +76,10 @@ pub struct OutcomeRecord {
     pub error: Option<String>,
     /// Details for the attempt log, or `None` if the attempt is being recovered.
     pub trace: Option<AttemptTrace>,
-    /// The outcome passed to the flow, and the time of its arrival, if the destination responded to a step.
-    pub step_outcome: Option<(StepOutcome, Timestamp)>,
+    /// The outcome passed to the flow, if the destination responded to a step.
+    pub step_outcome: Option<StepOutcome>,
+    /// The time at which the attempt ended, from which a retry's delay counts.
+    pub ended_at: Timestamp,
 }
 
 /// The payload of a message.
@@ -129,14 +131,14 @@ impl Payload {
 }
 
 impl OutcomeRecord {
-    /// Returns the outcome for the flow and the time of its arrival, if the attempt has completed a step.
-    pub fn response(&self) -> Option<&(StepOutcome, Timestamp)> {
+    /// Returns the outcome for the flow, if the attempt has completed a step.
+    pub fn response(&self) -> Option<&StepOutcome> {
         self.step_outcome.as_ref().filter(|_| self.after == AfterAttempt::Published)
     }
 
     /// Returns the size of the response to record in a journal.
     pub fn journal_bytes(&self) -> usize {
-        self.step_outcome.iter().flat_map(|(outcome, _)| outcome).map(|response| response.body.len()).sum()
+        self.step_outcome.iter().flatten().map(|response| response.body.len()).sum()
     }
 }
 
@@ -319,7 +321,7 @@ from_row!(|row| Payload {
     work_item_id,
 });
 
-fn decode_call(row: &Row) -> Result<Option<StepCall>, sqlx::Error> {
+fn decode_call(row: &Row) -> Result<Option<StepCall>, SqlError> {
     let Some(tag) = row.get("step")? else { return Ok(None) };
     Ok(Some(StepCall {
         tag,

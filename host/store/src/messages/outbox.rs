@@ -8,16 +8,16 @@ use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MessageEntry, MessageState, NewMessage};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{Connection, Query, SqlError, query};
 
 use super::send;
 use super::sequencer::{self, Pending};
 use crate::body::{BodyTable, EncodedBody};
-use crate::engine::{Connection, Query, query};
-use crate::flows::columns::encode_tag;
 use crate::sharding::ShardId;
 use crate::shards::ShardSet;
 use crate::transaction::Transaction;
 use crate::transaction::emitted::EmittedMessage;
+use forebay_sql::encodings::encode_tag;
 
 const SELECT_EXISTING: &str = "SELECT id FROM {batch} {join} message ON id = :id";
 
@@ -37,7 +37,7 @@ pub(crate) async fn emit(
     tx: &mut Transaction<'_>,
     shards: &mut ShardSet,
     emitted: Vec<EmittedMessage>,
-) -> Result<(), sqlx::Error> {
+) -> Result<(), SqlError> {
     if emitted.is_empty() {
         return Ok(());
     }
@@ -49,7 +49,7 @@ pub(crate) async fn emit(
         let repeatable = emitted.iter().filter(|emitted| emitted.message.step.is_none());
         let select = repeatable.map(|emitted| query!(SELECT_EXISTING, id = emitted.message.id)).collect::<Vec<_>>();
         let (results, ids) = shards.load_with(tx, |reads| reads.add(select)).await?;
-        existing_ids.extend(results.read::<MessageId>(ids)?);
+        existing_ids.extend(results.read::<MessageId, _>(ids)?);
     }
     let mut keys = Vec::new();
     let mut messages = Vec::with_capacity(emitted.len());
@@ -160,12 +160,16 @@ fn insert_message(
     )
 }
 
+/// Neither a tenant's name nor a message ID contains a colon, so no tenant can produce another's `webhook-id`.
+pub(crate) fn scoped_key(tenant: &TenantName, key: impl std::fmt::Display) -> String {
+    format!("{tenant}:{key}")
+}
+
 /// Returns the key that the receiver of `message` sees.
 pub(super) fn idempotency_key(tenant: &TenantName, message: &NewMessage) -> String {
     match &message.idempotency_key {
         Some(key) if message.action.is_some() => key.clone(),
-        // Neither a tenant's name nor a message ID contains a colon, so no tenant can produce another's `webhook-id`.
-        Some(key) => format!("{tenant}:{key}"),
+        Some(key) => scoped_key(tenant, key),
         None => message.id.to_string(),
     }
 }

@@ -14,8 +14,8 @@ use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::storage::StorageQuota;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{ReadBatch, SqlError, query, row_struct};
 
-use crate::engine::{ReadBatch, query, row_struct};
 use crate::transaction::emitted::{EmittedMessage, SendKey};
 use crate::transaction::usage::UsageByTenant;
 use crate::transaction::{Results, Transaction};
@@ -108,7 +108,7 @@ pub(crate) async fn apply(
     tx: &mut Transaction<'_>,
     requests: Vec<SendRequest>,
     sender: Sender,
-) -> Result<Results<SendOutcome>, sqlx::Error> {
+) -> Result<Results<SendOutcome>, SqlError> {
     if requests.is_empty() {
         return Ok(Vec::new());
     }
@@ -133,7 +133,7 @@ pub(super) fn insert_keys(tx: &mut Transaction<'_>, mut keys: Vec<((SendKey, u32
 }
 
 impl SendState {
-    async fn load(tx: &mut Transaction<'_>, requests: &[SendRequest]) -> Result<Self, sqlx::Error> {
+    async fn load(tx: &mut Transaction<'_>, requests: &[SendRequest]) -> Result<Self, SqlError> {
         let ids: BTreeSet<_> =
             requests.iter().flat_map(|request| &request.items).filter_map(|item| Some(item.key?.id)).collect();
         let mut reads = ReadBatch::default();

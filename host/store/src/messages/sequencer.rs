@@ -14,8 +14,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use forebay_core::model::message::MessageEntry;
+use forebay_sql::{SqlError, from_row, query};
 
-use crate::engine::{from_row, query};
 use crate::sharding::{ShardId, shard_not_found};
 use crate::shards::{ShardSet, layout};
 use crate::transaction::feeds::FeedSegment;
@@ -75,7 +75,7 @@ pub(super) fn placeholder(ordinal: i64) -> i64 {
 }
 
 /// Adds rows to the outbox, in order.
-pub(super) async fn defer(tx: &mut Transaction<'_>, pending: Vec<Pending>) -> Result<(), sqlx::Error> {
+pub(super) async fn defer(tx: &mut Transaction<'_>, pending: Vec<Pending>) -> Result<(), SqlError> {
     if !pending.is_empty() {
         layout::verify(tx).await?;
     }
@@ -90,7 +90,7 @@ pub(crate) async fn apply(
     tx: &mut Transaction<'_>,
     shards: &mut ShardSet,
     requests: Vec<Sequence>,
-) -> Result<Results<Option<FeedSegment>>, sqlx::Error> {
+) -> Result<Results<Option<FeedSegment>>, SqlError> {
     if requests.is_empty() {
         return Ok(Vec::new());
     }

@@ -31,6 +31,7 @@ use forebay_core::model::step::StepTag;
 use forebay_core::model::storage::{QuotaLevel, Usage};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{FromRow, ReadBatch, ReadHandle, ReadResults, Row, SqlError, columns, from_row, query};
 
 use super::attempts::{self, AttemptTrace, LoggedAttempt};
 use super::sequencer::{self, Pending};
@@ -38,7 +39,6 @@ use super::{
     Admission, AdmissionRequest, CancelOutcome, OutcomeRecord, RedriveOutcome, RescheduleOutcome, ResolveOutcome,
     actions,
 };
-use crate::engine::{FromRow, ReadBatch, ReadHandle, ReadResults, Row, columns, from_row, query};
 use crate::flows::journal::FinishedStep;
 use crate::flows::resume::{self, EndedTimer};
 use crate::sharding::ShardId;
@@ -58,7 +58,7 @@ const LOAD: &str = "
     SELECT id, ordinal, shard, state, generation, attempt, due_at, eligible_at, expire_at, admitted_at, status, error,
         coalesce(lane_seq, seq) AS lane_seq, action_generation, uncertain_attempts, failed_attempts, step,
         CASE WHEN step IS NOT NULL THEN work_item_id END AS work_item_id,
-        logged_attempts, tenant, event_id IS NULL AS is_sent
+        logged_attempts, queued_at, tenant, event_id IS NULL AS is_sent
     FROM {batch} {join} message {index:message_id} ON id = :id FOR UPDATE OF message";
 
 const UPDATE: &str = "
@@ -66,7 +66,7 @@ const UPDATE: &str = "
     SET state = :state, attempt = :attempt, eligible_at = :eligible_at, admitted_at = :admitted_at, status = :status,
         error = :error, finished_at = :finished_at, uncertain_attempts = :uncertain_attempts,
         failed_attempts = :failed_attempts, logged_attempts = :logged_attempts, success_duration_ms = :duration_ms,
-        success_response = :response
+        success_response = :response, queued_at = :queued_at
     FROM {batch}
     WHERE ordinal = :ordinal AND state = :old_state AND generation = :old_generation AND attempt = :old_attempt";
 
@@ -76,7 +76,7 @@ const RESEQUENCE: &str = "
     SET state = :state, attempt = :attempt, eligible_at = :eligible_at, admitted_at = :admitted_at, status = :status,
         error = :error, finished_at = :finished_at, uncertain_attempts = :uncertain_attempts,
         failed_attempts = :failed_attempts, logged_attempts = :logged_attempts, success_duration_ms = :duration_ms,
-        success_response = :response, seq = coalesce(:seq, seq), lane_seq = :lane_seq,
+        success_response = :response, queued_at = :queued_at, seq = coalesce(:seq, seq), lane_seq = :lane_seq,
         generation = :generation, due_at = :due_at
     FROM {batch}
     WHERE ordinal = :ordinal AND state = :old_state AND generation = :old_generation AND attempt = :old_attempt";
@@ -99,6 +99,8 @@ struct Entry {
     logged_attempts: u32,
     /// The value of `logged_attempts` as loaded.
     logged_before: u32,
+    /// The time from which a host computed the present wait, unless the sender chose it (TL-12).
+    queued_at: Option<Timestamp>,
     /// The attempt that succeeded in this transaction. Never loaded, because such a row does not change again.
     success: Option<AttemptTrace>,
     /// Position in an ordered lane. Negative until the generation is sequenced.
@@ -175,8 +177,9 @@ impl Entry {
         }
     }
 
-    fn mark_new_generation(&mut self, generation: u32) -> u32 {
+    fn mark_new_generation(&mut self, generation: u32, queued_at: Option<Timestamp>) -> u32 {
         self.change = Change::NewGeneration;
+        self.queued_at = queued_at;
         generation
     }
 }
@@ -193,8 +196,8 @@ from_row!(|row| Lifecycle {
     uncertain_attempts,
 });
 
-impl FromRow for Entry {
-    fn from_row(row: &Row) -> Result<Self, sqlx::Error> {
+impl FromRow<Self> for Entry {
+    fn from_row(row: &Row) -> Result<Self, SqlError> {
         let lifecycle = row.read()?;
         Ok(Self {
             ordinal: row.get("ordinal")?,
@@ -206,6 +209,7 @@ impl FromRow for Entry {
             failed_attempts: row.get("failed_attempts")?,
             logged_attempts: row.get("logged_attempts")?,
             logged_before: row.get("logged_attempts")?,
+            queued_at: row.get("queued_at")?,
             success: None,
             lane_seq: row.get("lane_seq")?,
             action_generation: row.get("action_generation")?,
@@ -240,6 +244,7 @@ macro_rules! update {
             uncertain_attempts = $entry.lifecycle.uncertain_attempts,
             failed_attempts = $entry.failed_attempts,
             logged_attempts = $entry.logged_attempts,
+            queued_at = $entry.queued_at,
             duration_ms,
             response,
             $($name = $value,)*
@@ -265,7 +270,7 @@ impl<'s> MessageSet<'s> {
         tx: &mut Transaction<'_>,
         shards: &'s mut ShardSet,
         ids: Vec<MessageId>,
-    ) -> Result<Self, sqlx::Error> {
+    ) -> Result<Self, SqlError> {
         if ids.is_empty() {
             return Ok(Self::new(tx, shards, HashMap::new()));
         }
@@ -286,7 +291,7 @@ impl<'s> MessageSet<'s> {
         shards: &'s mut ShardSet,
         results: &ReadResults,
         rows: ReadHandle,
-    ) -> Result<Self, sqlx::Error> {
+    ) -> Result<Self, SqlError> {
         let entries = results.read_with::<(MessageId, Entry)>(rows, columns!(id, entry))?;
         Ok(Self::new(tx, shards, entries.into_iter().collect()))
     }
@@ -370,10 +375,11 @@ impl<'s> MessageSet<'s> {
             }
             entry.mark_updated();
             entry.status = status;
+            entry.queued_at = Some(outcome.ended_at);
             entry.error = error.clone();
             if matches!(entry.lifecycle.state, MessageState::Published | MessageState::HandedOff) {
                 entry.success = trace;
-                entry.step_outcome = outcome.step_outcome;
+                entry.step_outcome = outcome.step_outcome.map(|step| (step, outcome.ended_at));
             } else {
                 entry.failed_attempts += 1;
                 // The log can be a hundred times as large as its message (QUO-4).
@@ -444,7 +450,9 @@ impl<'s> MessageSet<'s> {
     pub(crate) fn reschedule(&mut self, id: MessageId, due_at: Timestamp) -> RescheduleOutcome {
         let Some(entry) = self.entries.get_mut(&id) else { return RescheduleOutcome::NotFound };
         match entry.lifecycle.reschedule(due_at) {
-            Ok(generation) => RescheduleOutcome::Rescheduled { generation: entry.mark_new_generation(generation) },
+            Ok(generation) => {
+                RescheduleOutcome::Rescheduled { generation: entry.mark_new_generation(generation, None) }
+            }
             Err(too_late) => RescheduleOutcome::TooLate(too_late),
         }
     }
@@ -472,7 +480,9 @@ impl<'s> MessageSet<'s> {
                 return RedriveOutcome::NotDead(MessageState::HandedOff);
             }
             match entry.lifecycle.redrive(now) {
-                Ok(generation) => RedriveOutcome::Redriven { generation: entry.mark_new_generation(generation) },
+                Ok(generation) => {
+                    RedriveOutcome::Redriven { generation: entry.mark_new_generation(generation, Some(now)) }
+                }
                 Err(RedriveRejection::Expired(expire_at)) => RedriveOutcome::Expired(expire_at),
                 Err(RedriveRejection::NotDead(state)) => RedriveOutcome::NotDead(state),
             }
@@ -486,6 +496,7 @@ impl<'s> MessageSet<'s> {
         match entry.lifecycle.resolve(resolution, now) {
             Ok(()) => {
                 entry.change = Change::Resequenced;
+                entry.queued_at = Some(now);
                 ResolveOutcome::Resolved
             }
             Err(state) => ResolveOutcome::NotUncertain(state),
@@ -519,7 +530,7 @@ impl<'s> MessageSet<'s> {
     }
 
     /// Writes all changes and creates WorkItems for actions that were handed off.
-    pub(crate) async fn save(self, tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
+    pub(crate) async fn save(self, tx: &mut Transaction<'_>) -> Result<(), SqlError> {
         let mut updated = Vec::new();
         let mut resequenced = Vec::new();
         let mut handoffs = BTreeMap::new();
@@ -567,7 +578,7 @@ async fn write_resequenced(
     tx: &mut Transaction<'_>,
     shards: &mut ShardSet,
     mut entries: Vec<Entry>,
-) -> Result<(), sqlx::Error> {
+) -> Result<(), SqlError> {
     // Messages that move to the end of a lane together keep their relative order.
     entries.sort_unstable_by_key(|entry| (entry.lane_seq < 0, entry.lane_seq.abs()));
     let mut updates = Vec::with_capacity(entries.len());

@@ -3,7 +3,6 @@
 //! It exchanges [`wakeups`] with other hosts. Every [`CHECK_INTERVAL`] it also looks for what holds back the [`horizon`],
 //! and ends the sessions of hosts that have stopped in the middle of a request.
 
-pub(crate) mod horizon;
 pub(crate) mod wakeups;
 
 use std::convert::Infallible;
@@ -11,13 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_platform::env;
+use forebay_sql::horizon::{self, Horizon};
+use forebay_sql::postgres::Route;
+use forebay_sql::primary::{CHECK_INTERVAL, Primary};
+use forebay_sql::side_connection::SideConnection;
+use forebay_sql::{Row, SqlError, query};
 use tokio::time::sleep_until;
 
-use self::horizon::Horizon;
-use crate::engine::postgres::Route;
-use crate::engine::primary::{CHECK_INTERVAL, Primary};
-use crate::engine::side_connection::SideConnection;
-use crate::engine::{Row, query};
 use crate::writer::durability::Notifiers;
 
 /// Minimum time between two notifications of one host. Wakeups that arise meanwhile are merged.
@@ -76,7 +75,7 @@ impl Monitor {
         }
     }
 
-    async fn serve(&self, mut connection: SideConnection) -> Result<Infallible, sqlx::Error> {
+    async fn serve(&self, mut connection: SideConnection) -> Result<Infallible, SqlError> {
         let peers = &self.notifiers.peers;
         let application: String = connection.query(query!(APPLICATION)).await?.one(Row::read)?;
         // A pooler would leave the subscription with a session that other clients use.
@@ -125,10 +124,10 @@ impl Monitor {
         }
     }
 
-    async fn check(&self, connection: &mut SideConnection, application: &str) -> Result<(), sqlx::Error> {
+    async fn check(&self, connection: &mut SideConnection, application: &str) -> Result<(), SqlError> {
         if let Some(timeout) = self.idle_timeout {
             let ended = connection.query(query!(END_STALLED, application, seconds = timeout.as_secs())).await?;
-            for pid in ended.all(Row::read::<i64>)? {
+            for pid in ended.all(Row::read::<i64, _>)? {
                 tracing::warn!(pid, "ended the database session of a host that stopped in the middle of a request");
             }
         }

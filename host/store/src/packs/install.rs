@@ -10,10 +10,10 @@ use bytes::Bytes;
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{SqlError, columns, query};
 use sha2::{Digest, Sha256};
 
 use super::{ActivateOutcome, InstallMode, InstallOutcome};
-use crate::engine::{columns, query};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
@@ -131,7 +131,7 @@ impl Store {
 async fn install(
     tx: &mut Transaction<'_>,
     installation: Installation,
-) -> Result<Result<InstallOutcome, StoreError>, sqlx::Error> {
+) -> Result<Result<InstallOutcome, StoreError>, SqlError> {
     let Installation { ref pack, digest, manifest, component_digest, component_bytes, mode, now } = installation;
     tx.connection.buffer(query!(CREATE_PACK, name = pack, active_generation = NONE_ACTIVE));
     tx.connection.query(query!(LOCK_PACK, pack)).await?;
@@ -169,13 +169,14 @@ async fn activate(
     number: Option<GenerationNumber>,
     expected: Option<GenerationNumber>,
     now: Timestamp,
-) -> Result<ActivateOutcome, sqlx::Error> {
-    let Some(active) = tx.connection.query_optional::<GenerationNumber>(query!(LOCK_PACK, pack = &pack)).await? else {
+) -> Result<ActivateOutcome, SqlError> {
+    let Some(active) = tx.connection.query_optional::<GenerationNumber, _>(query!(LOCK_PACK, pack = &pack)).await?
+    else {
         return Ok(ActivateOutcome::NotFound);
     };
     let active = Some(active).filter(|active| *active != NONE_ACTIVE);
     if let Some(number) = number
-        && !tx.connection.query_one::<bool>(query!(EXISTS, pack = &pack, number)).await?
+        && !tx.connection.query_one::<bool, _>(query!(EXISTS, pack = &pack, number)).await?
     {
         return Ok(ActivateOutcome::NotFound);
     }

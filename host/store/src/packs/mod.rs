@@ -10,9 +10,9 @@ use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
+use forebay_sql::{Sum, columns, from_row, query, row_struct};
 use sha2::{Digest, Sha256};
 
-use crate::engine::{Sum, columns, from_row, query, row_struct};
 use crate::{Store, StoreError};
 
 /// Maximum number of generations in a listing.

@@ -12,8 +12,8 @@ use forebay_core::model::message::MessageEntry;
 use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
+use forebay_sql::{Connection, Query, Row, SqlError, columns, from_row, query};
 
-use crate::engine::{Connection, Query, Row, columns, from_row, query};
 use crate::flows::summary;
 use crate::messages::{attempts, bodies};
 use crate::work::{duplicates, events};
@@ -116,7 +116,7 @@ impl Store {
         let mut work_items: Vec<Run> =
             connection.query_all(runs(EVENT_RESULT_BYTES_MAX, query!(WORK_ITEMS_BY_EVENT, id))).await?;
         let replays = runs(EVENT_RESULT_BYTES_MAX, query!(REPLAYS_BY_EVENT, id, limit = EVENT_REPLAYS_MAX));
-        work_items.extend(connection.query_all::<Run>(replays).await?);
+        work_items.extend(connection.query_all::<Run, _>(replays).await?);
         summary::attach(&mut connection, &mut work_items).await?;
         let limit = EVENT_MESSAGES_MAX;
         let mut messages: Vec<MessageSummary> =
@@ -158,7 +158,7 @@ impl Store {
     pub async fn message(&self, id: MessageId) -> Result<Option<MessageDetail>, StoreError> {
         let mut pooled = self.read_connection().await?;
         let mut connection = pooled.connection();
-        let Some(mut detail) = connection.query_optional::<MessageDetail>(query!(MESSAGE, id)).await? else {
+        let Some(mut detail) = connection.query_optional::<MessageDetail, _>(query!(MESSAGE, id)).await? else {
             return Ok(None);
         };
         bodies::complete(&mut connection, id, &mut detail.payload.body).await?;
@@ -176,7 +176,7 @@ const EVENT_INTAKE: &str = "
 pub(super) async fn signals(
     connection: &mut Connection<'_>,
     events: Vec<EventId>,
-) -> Result<HashMap<EventId, Signal>, sqlx::Error> {
+) -> Result<HashMap<EventId, Signal>, SqlError> {
     let rows = connection.query(events.into_iter().map(|id| query!(SIGNAL, id))).await?;
     Ok(HashMap::from_iter(rows.all(columns!(event_id, signal))?))
 }
@@ -220,7 +220,7 @@ const RECORDED_READS: &str = "
     SELECT total, bytes, records FROM work_item {join} work_item_read ON work_item_read.ordinal = work_item.ordinal
     WHERE work_item.id = :id";
 
-/// Leaves out the timers of steps. See `flows::columns` for the bits of `step`.
+/// Leaves out the timers of steps. See `forebay_sql::encodings` for the bits of `step`.
 const MESSAGES_BY_EVENT: &str = "
     SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
         expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step, created_at, finished_at,
@@ -291,13 +291,13 @@ from_row!(|row| Signal {
 });
 
 /// The guest's requested retry delay is not stored here; it is reflected in `run_after`.
-fn failure(row: &Row) -> Result<Option<Failure>, sqlx::Error> {
+fn failure(row: &Row) -> Result<Option<Failure>, SqlError> {
     let class: Option<FailureClass> = row.get("failure_class")?;
     let message: Option<String> = row.get("failure_message")?;
     Ok(class.map(|class| Failure { class, message: message.unwrap_or_default() }))
 }
 
-fn projection(row: &Row) -> Result<Option<ProjectionStatus>, sqlx::Error> {
+fn projection(row: &Row) -> Result<Option<ProjectionStatus>, SqlError> {
     if !row.get::<bool>("is_projected")? {
         return Ok(None);
     }
@@ -321,7 +321,7 @@ from_row!(|row| MessageDetail {
     attempts: Vec::new(),
 });
 
-fn action(row: &Row) -> Result<Option<Action>, sqlx::Error> {
+fn action(row: &Row) -> Result<Option<Action>, SqlError> {
     let Some(name) = row.get("action")? else { return Ok(None) };
     Ok(Some(Action {
         name,

@@ -10,11 +10,11 @@ use forebay_core::model::anomaly::Anomalies;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::message::MessageState;
 use forebay_core::model::work_item::WorkState;
+use forebay_sql::{Connection, Engine, Query, SqlError, from_row, query};
 
 use super::filter::{AttemptFailure, EventFilter, MessageFilter};
 use super::inspect::{MessageSummary, PAGE_ROWS_MAX, Page, PageRequest, signals};
 use super::scan::{Index, KeyKind, SCAN_ROWS_MAX, Scan};
-use crate::engine::{Connection, Engine, Query, from_row, query};
 use crate::flows::summary;
 use crate::{Store, StoreError};
 
@@ -127,7 +127,7 @@ pub(crate) async fn events(
 }
 
 /// Adds the progress of runs and the states of signals to a page.
-async fn describe(connection: &mut Connection<'_>, events: &mut [EventSummary]) -> Result<(), sqlx::Error> {
+async fn describe(connection: &mut Connection<'_>, events: &mut [EventSummary]) -> Result<(), SqlError> {
     // The WorkItem of a signal is done from the start.
     let done = events.iter().filter(|event| event.state == WorkState::Done).map(|event| event.id);
     let mut signals = signals(connection, done.collect()).await?;

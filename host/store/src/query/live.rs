@@ -7,9 +7,9 @@
 use forebay_api::{self as api};
 use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{Connection, SqlError, database_now, query};
 
 use super::stats::{ExactStats, Precision};
-use crate::engine::{Connection, database_now, query};
 use crate::{Store, StoreError, compat};
 
 /// A single statement, so that all counts come from one snapshot. A lease is valid through its last millisecond.
@@ -117,7 +117,7 @@ pub(crate) async fn read(
     pack: Option<&PackName>,
     precision: Precision,
     now: Timestamp,
-) -> Result<ExactStats, sqlx::Error> {
+) -> Result<ExactStats, SqlError> {
     let query = match precision {
         Precision::Exact => query!(EXACT, pack, now),
         Precision::Cheap => query!(CHEAP, pack, now),

@@ -2,8 +2,8 @@
 
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::names::{PackName, TenantName};
+use forebay_sql::{ReadBatch, query};
 
-use crate::engine::{ReadBatch, query};
 use crate::{Store, StoreError};
 
 const EVENT_PACK: &str =

@@ -6,8 +6,8 @@ use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{WorkState, WorkType};
+use forebay_sql::{Row, SqlError, Sum, columns, database_now, query};
 
-use crate::engine::{Row, Sum, columns, database_now, query};
 use crate::work::claim::lease_expired;
 use crate::work::holds::is_held;
 use crate::{Store, StoreError};
@@ -83,11 +83,7 @@ impl Store {
 }
 
 /// Decodes an item, and a key that sorts it into claim order.
-fn decode(
-    row: &Row,
-    loaded: &[GenerationNumber],
-    now: Timestamp,
-) -> Result<(impl Ord + use<>, QueuedRun), sqlx::Error> {
+fn decode(row: &Row, loaded: &[GenerationNumber], now: Timestamp) -> Result<(impl Ord + use<>, QueuedRun), SqlError> {
     let generation = row.get("generation")?;
     let claimable = |reason: &str| {
         if loaded.contains(&generation) {

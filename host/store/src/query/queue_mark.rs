@@ -1,8 +1,8 @@
 //! Constant-time detection of queue changes made by other hosts.
 
 use forebay_core::model::names::PackName;
+use forebay_sql::{Sum, columns, query};
 
-use crate::engine::{Sum, columns, query};
 use crate::{Store, StoreError};
 
 /// Fingerprint of a pack's queue. The total row count changes on enqueue and retention, and the ready count changes

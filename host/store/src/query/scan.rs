@@ -3,8 +3,9 @@
 //! A [`Scan`] names its index, so its cost does not depend on the query planner. It is narrowed to a window of at most
 //! [`SCAN_ROWS_MAX`] entries before any other condition is evaluated.
 
+use forebay_sql::{Connection, FromRow, Query, SqlError, Value, query};
+
 use crate::StoreError;
-use crate::engine::{Connection, FromRow, Query, Value, query};
 
 /// Maximum number of rows scanned for one page.
 pub const SCAN_ROWS_MAX: i64 = 20_000;
@@ -59,7 +60,7 @@ impl Scan {
     }
 
     /// Narrows the scan to the window that follows the row `after`. Returns the cursor of the next window, if any.
-    pub(crate) async fn narrow<Id: FromRow + Into<Value> + Copy>(
+    pub(crate) async fn narrow<Id: FromRow<M> + Into<Value> + Copy, M: 'static>(
         &mut self,
         connection: &mut Connection<'_>,
         after: Option<Id>,
@@ -84,7 +85,7 @@ impl Scan {
                 return Ok(floor);
             }
             // Starting at an existing row skips gaps in the ordinals.
-            KeyKind::AllOrdinals => self.nth_key::<i64>(connection, 0).await?.map(|top| top + 1 - SCAN_ROWS_MAX),
+            KeyKind::AllOrdinals => self.nth_key::<i64, _>(connection, 0).await?.map(|top| top + 1 - SCAN_ROWS_MAX),
             KeyKind::SomeOrdinals => self.nth_key(connection, SCAN_ROWS_MAX - 1).await?,
         };
         let Some(floor) = floor.filter(|floor| *floor > 0) else { return Ok(None) };
@@ -105,18 +106,22 @@ impl Scan {
     }
 
     /// Returns the first `limit` rows that match `conditions`.
-    pub(crate) async fn fetch<T: FromRow>(
+    pub(crate) async fn fetch<T: FromRow<M>, M: 'static>(
         &self,
         connection: &mut Connection<'_>,
         columns: &'static str,
         joins: &'static str,
         conditions: &[Query],
         limit: i64,
-    ) -> Result<Vec<T>, sqlx::Error> {
+    ) -> Result<Vec<T>, SqlError> {
         connection.query_all(self.select(columns, joins, conditions).then(query!("LIMIT :limit", limit))).await
     }
 
-    async fn nth_key<K: FromRow>(&self, connection: &mut Connection<'_>, n: i64) -> Result<Option<K>, sqlx::Error> {
+    async fn nth_key<K: FromRow<M>, M: 'static>(
+        &self,
+        connection: &mut Connection<'_>,
+        n: i64,
+    ) -> Result<Option<K>, SqlError> {
         connection.query_optional(self.select(self.index.key, "", &[]).then(query!("LIMIT 1 OFFSET :n", n))).await
     }
 

@@ -9,8 +9,8 @@ use forebay_api::ClaimableCounts;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
+use forebay_sql::{Query, Row, SqlError, Sum, corrupt, query};
 
-use crate::engine::{Query, Row, Sum, corrupt, query};
 use crate::{Store, StoreError};
 
 /// Row counts by state.
@@ -72,7 +72,7 @@ impl Stats {
         }
     }
 
-    fn add(&mut self, row: &Row) -> Result<(), sqlx::Error> {
+    fn add(&mut self, row: &Row) -> Result<(), SqlError> {
         let Sum(count) = row.get("total")?;
         if row.get("is_message")? {
             self.messages.insert(row.get("state")?, count);
@@ -127,7 +127,7 @@ impl ExactStats {
     }
 
     /// Accumulates a row of a statement of `live`.
-    pub(crate) fn add(&mut self, row: &Row) -> Result<(), sqlx::Error> {
+    pub(crate) fn add(&mut self, row: &Row) -> Result<(), SqlError> {
         let Sum(count) = row.get("total")?;
         match row.get::<String>("kind")?.as_str() {
             "work_items" => {

@@ -25,9 +25,9 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
+use forebay_sql::{Connection, Lock, SqlError, columns, database_now, from_row, query, row_struct};
 
 use super::{events, messages};
-use crate::engine::{Connection, Lock, columns, database_now, from_row, query, row_struct};
 use crate::flows::state;
 use crate::shards::gates;
 use crate::transaction::Transaction;
@@ -262,13 +262,13 @@ async fn load(
     connection: &mut Connection<'_>,
     tenants: &[TenantName],
     lock: Lock,
-) -> Result<BTreeMap<TenantName, Erasure>, sqlx::Error> {
+) -> Result<BTreeMap<TenantName, Erasure>, SqlError> {
     let rows = connection.query(tenants.iter().map(|name| query!(DELETIONS, name).with_lock(lock))).await?;
     Ok(BTreeMap::from_iter(rows.all(columns!(name, progress))?))
 }
 
 /// Locks the tenants, and returns those of `deletions` that are still in progress.
-async fn lock(tx: &mut Transaction<'_>, mut deletions: Deletions) -> Result<Deletions, sqlx::Error> {
+async fn lock(tx: &mut Transaction<'_>, mut deletions: Deletions) -> Result<Deletions, SqlError> {
     let tenants: Vec<TenantName> = deletions.keys().cloned().collect();
     let current = load(&mut tx.connection, &tenants, Lock::Update).await?;
     deletions.retain(|name, deleted_at| current.get(name).is_some_and(|erasure| erasure.started_at == *deleted_at));
@@ -276,7 +276,7 @@ async fn lock(tx: &mut Transaction<'_>, mut deletions: Deletions) -> Result<Dele
 }
 
 /// Deletes a page, which `deletions` share equally. Returns those that had rows, and so may have more.
-async fn delete_page(tx: &mut Transaction<'_>, deletions: Deletions, stage: Stage) -> Result<Deletions, sqlx::Error> {
+async fn delete_page(tx: &mut Transaction<'_>, deletions: Deletions, stage: Stage) -> Result<Deletions, SqlError> {
     let mut deletions = lock(tx, deletions).await?;
     let limit = PAGE_ROWS / deletions.len().max(1);
     let owners = match stage {
@@ -314,11 +314,7 @@ async fn delete_page(tx: &mut Transaction<'_>, deletions: Deletions, stage: Stag
 }
 
 /// Deletes finished messages. Returns `false` if some may remain.
-async fn delete_messages(
-    tx: &mut Transaction<'_>,
-    deletions: Deletions,
-    ordinals: Vec<i64>,
-) -> Result<bool, sqlx::Error> {
+async fn delete_messages(tx: &mut Transaction<'_>, deletions: Deletions, ordinals: Vec<i64>) -> Result<bool, SqlError> {
     let deletions = lock(tx, deletions).await?;
     // Another host may have erased some since the scan.
     let rows = tx.connection.query(ordinals.into_iter().map(|ordinal| query!(MESSAGE_OWNERS, ordinal))).await?;
@@ -341,7 +337,7 @@ fn record_progress(tx: &mut Transaction<'_>, deletions: &Deletions, events: &[Te
 }
 
 /// Deletes the tenants, with their resources and their rows in the tables that have few per tenant.
-async fn finish(tx: &mut Transaction<'_>, deletions: Deletions) -> Result<Vec<TenantName>, sqlx::Error> {
+async fn finish(tx: &mut Transaction<'_>, deletions: Deletions) -> Result<Vec<TenantName>, SqlError> {
     let tenants = Vec::from_iter(lock(tx, deletions).await?.into_keys());
     if tenants.is_empty() {
         return Ok(tenants);

@@ -7,11 +7,11 @@ use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::retention::RetentionCutoffs;
 use forebay_core::model::storage::Usage;
+use forebay_sql::{Connection, Lock, SqlError, columns, from_row, query};
 
 use super::items::{self, Item};
 use super::sorted_unique;
 use crate::body::BodyTable;
-use crate::engine::{Connection, Lock, columns, from_row, query};
 use crate::transaction::{Transaction, check_row_count};
 use crate::work::duplicates::EXACT;
 use crate::work::ordinal::{WORK_TYPE, WORK_TYPES_PER_EVENT, item_ordinal};
@@ -60,7 +60,7 @@ pub(super) async fn find_candidates(
     connection: &mut Connection<'_>,
     item_ordinals: Vec<i64>,
     cutoffs: &RetentionCutoffs,
-) -> Result<Option<Vec<i64>>, sqlx::Error> {
+) -> Result<Option<Vec<i64>>, SqlError> {
     let ordinals = sorted_unique(item_ordinals.into_iter().map(|ordinal| ordinal.div_euclid(WORK_TYPES_PER_EVENT)));
     // Retain Events that also have a WorkItem written by another program.
     let foreign = ordinals.iter().flat_map(|ordinal| {
@@ -80,19 +80,19 @@ pub(super) async fn remove(
     tx: &mut Transaction<'_>,
     ordinals: Vec<i64>,
     cutoffs: &RetentionCutoffs,
-) -> Result<DeletedRows, sqlx::Error> {
+) -> Result<DeletedRows, SqlError> {
     let candidates = load_eligible(&mut tx.connection, ordinals, cutoffs, Lock::Update).await?;
     delete(tx, candidates).await
 }
 
 /// Deletes Events whatever their state.
-pub(super) async fn erase(tx: &mut Transaction<'_>, ordinals: Vec<i64>) -> Result<DeletedRows, sqlx::Error> {
+pub(super) async fn erase(tx: &mut Transaction<'_>, ordinals: Vec<i64>) -> Result<DeletedRows, SqlError> {
     let mut events = load(&mut tx.connection, ordinals, Lock::Update).await?;
     attach_items(&mut tx.connection, &mut events, Lock::Update).await?;
     delete(tx, events).await
 }
 
-async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<DeletedRows, sqlx::Error> {
+async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<DeletedRows, SqlError> {
     uncount(tx, &candidates).await?;
     let ordinals: Vec<i64> = candidates.iter().map(|event| event.ordinal).collect();
     let receipts: BTreeSet<i64> = candidates.iter().map(|event| event.receipt).collect();
@@ -112,7 +112,7 @@ async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<
 }
 
 /// Subtracts locked Events and their variants from the usage of their tenants.
-async fn uncount(tx: &mut Transaction<'_>, events: &[Candidate]) -> Result<(), sqlx::Error> {
+async fn uncount(tx: &mut Transaction<'_>, events: &[Candidate]) -> Result<(), SqlError> {
     let sum = |event: &Candidate| query!(VARIANTS, ordinal = event.ordinal, tenant = &event.tenant, exact = EXACT);
     let sums = tx.connection.query(events.iter().map(sum)).await?;
     for (tenant, variants, bytes) in sums.all::<(TenantName, u64, u64)>(columns!(tenant, variants, bytes))? {
@@ -126,9 +126,9 @@ async fn uncount(tx: &mut Transaction<'_>, events: &[Candidate]) -> Result<(), s
 
 /// Deletes receipts that have no Events left. The locking read serializes this with another host that is deleting a
 /// sibling Event.
-async fn remove_receipts(connection: &mut Connection<'_>, receipts: BTreeSet<i64>) -> Result<(), sqlx::Error> {
+async fn remove_receipts(connection: &mut Connection<'_>, receipts: BTreeSet<i64>) -> Result<(), SqlError> {
     let lookups = receipts.iter().map(|&receipt| query!(RECEIPTS_IN_USE, receipt));
-    let in_use = BTreeSet::from_iter(connection.query_all::<i64>(lookups).await?);
+    let in_use = BTreeSet::from_iter(connection.query_all::<i64, _>(lookups).await?);
     let unused = receipts.difference(&in_use);
     connection.buffer(unused.map(|&ordinal| query!("DELETE FROM receipt WHERE ordinal IN {batch}", ordinal)));
     Ok(())
@@ -141,7 +141,7 @@ async fn load_eligible(
     mut ordinals: Vec<i64>,
     cutoffs: &RetentionCutoffs,
     lock: Lock,
-) -> Result<Vec<Candidate>, sqlx::Error> {
+) -> Result<Vec<Candidate>, SqlError> {
     let newest: Option<i64> = connection.query_one(query!("SELECT max(ordinal) FROM event")).await?;
     ordinals.retain(|ordinal| newest.is_none_or(|newest| *ordinal < newest));
     let min_ordinal = items::min_ordinal(connection).await?;
@@ -163,7 +163,7 @@ async fn load_eligible(
 }
 
 /// Loads Events without their WorkItems, sorted by ordinal.
-async fn load(connection: &mut Connection<'_>, ordinals: Vec<i64>, lock: Lock) -> Result<Vec<Candidate>, sqlx::Error> {
+async fn load(connection: &mut Connection<'_>, ordinals: Vec<i64>, lock: Lock) -> Result<Vec<Candidate>, SqlError> {
     let lookups = sorted_unique(ordinals).into_iter().map(|ordinal| query!(EVENTS, ordinal).with_lock(lock));
     let mut events: Vec<Candidate> = connection.query_all(lookups).await?;
     events.sort_unstable_by_key(|event| event.ordinal);
@@ -175,7 +175,7 @@ async fn retain_without_messages(
     connection: &mut Connection<'_>,
     candidates: &mut Vec<Candidate>,
     lock: Lock,
-) -> Result<(), sqlx::Error> {
+) -> Result<(), SqlError> {
     let ids = sorted_unique(candidates.iter().map(|candidate| candidate.id));
     let lookup = |id: EventId| if lock == Lock::None { query!(HAVE_MESSAGES, id) } else { query!(LOCK_MESSAGES, id) };
     let referenced: HashSet<EventId> = HashSet::from_iter(connection.query_all(ids.into_iter().map(lookup)).await?);
@@ -184,11 +184,7 @@ async fn retain_without_messages(
 }
 
 /// Loads the WorkItems of each Event.
-async fn attach_items(
-    connection: &mut Connection<'_>,
-    events: &mut [Candidate],
-    lock: Lock,
-) -> Result<(), sqlx::Error> {
+async fn attach_items(connection: &mut Connection<'_>, events: &mut [Candidate], lock: Lock) -> Result<(), SqlError> {
     let ordinals: Vec<i64> = events.iter().map(|event| event.ordinal).collect();
     let original = |&event: &i64| query!(items::BY_ORDINAL, ordinal = original_item(event)).with_lock(lock);
     let replays = |&event: &i64| query!(items::BY_EVENT, event).with_lock(lock);

@@ -4,8 +4,8 @@ use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::retention::{RetentionCutoffs, WorkItemRetentionInfo};
 use forebay_core::model::storage::Usage;
+use forebay_sql::{Connection, Row, SqlError, from_row, query};
 
-use crate::engine::{Connection, Row, from_row, query};
 use crate::flows::disposal;
 use crate::transaction::{Scope, Transaction, check_row_count};
 
@@ -56,7 +56,7 @@ impl Item {
 
 from_row!(|row| Item { ordinal, id, details: decode_details(row)?, replay_event, action, tenant, bytes });
 
-fn decode_details(row: &Row) -> Result<Option<(Scope, WorkItemRetentionInfo)>, sqlx::Error> {
+fn decode_details(row: &Row) -> Result<Option<(Scope, WorkItemRetentionInfo)>, SqlError> {
     // Never delete a WorkItem written by another program.
     let (Ok(scope), Ok(state)) = (row.read(), row.get("state")) else { return Ok(None) };
     let is_set = |column| row.get::<Option<i64>>(column).map(|value| value.is_some());
@@ -70,13 +70,13 @@ fn decode_details(row: &Row) -> Result<Option<(Scope, WorkItemRetentionInfo)>, s
 }
 
 /// Returns the lowest WorkItem ordinal. If negative, it belongs to the newest replay.
-pub(super) async fn min_ordinal(connection: &mut Connection<'_>) -> Result<i64, sqlx::Error> {
+pub(super) async fn min_ordinal(connection: &mut Connection<'_>) -> Result<i64, SqlError> {
     let lowest: Option<i64> = connection.query_one(query!("SELECT min(ordinal) FROM work_item")).await?;
     Ok(lowest.unwrap_or(0))
 }
 
 /// Deletes locked WorkItems with their journals and reads. Returns the number of WorkItems deleted.
-pub(super) async fn remove(tx: &mut Transaction<'_>, mut items: Vec<Item>) -> Result<u64, sqlx::Error> {
+pub(super) async fn remove(tx: &mut Transaction<'_>, mut items: Vec<Item>) -> Result<u64, SqlError> {
     items.sort_unstable_by_key(|item| item.ordinal);
     for item in &items {
         let Some((scope, status)) = &item.details else { continue };

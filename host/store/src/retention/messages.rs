@@ -11,12 +11,12 @@ use forebay_core::model::message::MessageState;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::retention::{MessageRetentionInfo, RetentionCutoffs};
 use forebay_core::model::storage::Usage;
+use forebay_sql::{Connection, Lock, SqlError, from_row, query};
 
 use super::items::{self, Item};
 use super::sorted_unique;
 use crate::body::BodyTable;
 use crate::body::PART_BYTES;
-use crate::engine::{Connection, Lock, from_row, query};
 use crate::flows::timers;
 use crate::messages::attempts;
 use crate::messages::sequencer::TRIM;
@@ -77,7 +77,7 @@ pub(super) async fn find_candidates(
     connection: &mut Connection<'_>,
     ordinals: Vec<i64>,
     cutoffs: &RetentionCutoffs,
-) -> Result<Option<CandidateKeys>, sqlx::Error> {
+) -> Result<Option<CandidateKeys>, SqlError> {
     let mut candidates = load_expired(connection, ordinals, cutoffs, Lock::None).await?;
     let actions =
         candidates.iter().filter(|candidate| candidate.is_handed_off()).map(|candidate| candidate.ordinal).collect();
@@ -100,7 +100,7 @@ pub(super) async fn remove(
     tx: &mut Transaction<'_>,
     keys: CandidateKeys,
     cutoffs: &RetentionCutoffs,
-) -> Result<DeletedRows, sqlx::Error> {
+) -> Result<DeletedRows, SqlError> {
     let min_ordinal = items::min_ordinal(&mut tx.connection).await?;
     let mut chains = ReplayChains::load(&mut tx.connection, keys.actions.clone(), Lock::Update).await?;
     let ordinals = keys.messages.into_iter().chain(keys.actions).collect();
@@ -110,7 +110,7 @@ pub(super) async fn remove(
 }
 
 /// Deletes those messages that are terminal, whatever their age and the state of the WorkItems that apply them.
-pub(super) async fn erase(tx: &mut Transaction<'_>, ordinals: Vec<i64>) -> Result<DeletedRows, sqlx::Error> {
+pub(super) async fn erase(tx: &mut Transaction<'_>, ordinals: Vec<i64>) -> Result<DeletedRows, SqlError> {
     let mut chains = ReplayChains::load(&mut tx.connection, ordinals.clone(), Lock::Update).await?;
     let mut messages = load(&mut tx.connection, ordinals, Lock::Update).await?;
     messages.retain(|message| message.status.state.is_terminal());
@@ -120,7 +120,7 @@ pub(super) async fn erase(tx: &mut Transaction<'_>, ordinals: Vec<i64>) -> Resul
     delete(tx, messages).await
 }
 
-async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<DeletedRows, sqlx::Error> {
+async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<DeletedRows, SqlError> {
     let mut watermarks: BTreeMap<i64, i64> = BTreeMap::new();
     for message in &candidates {
         tx.uncount_message(message.status.state);
@@ -156,7 +156,7 @@ async fn load_expired(
     mut ordinals: Vec<i64>,
     cutoffs: &RetentionCutoffs,
     lock: Lock,
-) -> Result<Vec<Candidate>, sqlx::Error> {
+) -> Result<Vec<Candidate>, SqlError> {
     let newest: Option<i64> = connection.query_one(query!("SELECT max(ordinal) FROM message")).await?;
     ordinals.retain(|ordinal| newest.is_none_or(|newest| *ordinal < newest));
     let mut candidates = load(connection, ordinals, lock).await?;
@@ -165,7 +165,7 @@ async fn load_expired(
 }
 
 /// Loads messages without their WorkItems, sorted by ordinal.
-async fn load(connection: &mut Connection<'_>, ordinals: Vec<i64>, lock: Lock) -> Result<Vec<Candidate>, sqlx::Error> {
+async fn load(connection: &mut Connection<'_>, ordinals: Vec<i64>, lock: Lock) -> Result<Vec<Candidate>, SqlError> {
     let lookups = sorted_unique(ordinals).into_iter().map(|ordinal| query!(MESSAGES, ordinal).with_lock(lock));
     let mut messages: Vec<Candidate> = connection.query_all(lookups).await?;
     messages.sort_unstable_by_key(|message| message.ordinal);
@@ -181,7 +181,7 @@ struct ReplayChains {
 }
 
 impl ReplayChains {
-    async fn load(connection: &mut Connection<'_>, actions: Vec<i64>, lock: Lock) -> Result<Self, sqlx::Error> {
+    async fn load(connection: &mut Connection<'_>, actions: Vec<i64>, lock: Lock) -> Result<Self, SqlError> {
         let mut chains = Self::default();
         let by_action = |message: i64| query!(items::BY_ACTION, message).with_lock(lock);
         let mut batch: Vec<Item> = connection.query_all(sorted_unique(actions).into_iter().map(by_action)).await?;

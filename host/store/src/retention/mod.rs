@@ -26,13 +26,13 @@ mod status;
 use std::collections::BTreeSet;
 
 use forebay_api::DeletedRows;
+use forebay_sql::{Connection, SqlError, database_now, query, row_struct};
 use strum::VariantArray;
 
 use forebay_core::model::retention::{RetentionCutoffs, RetentionPeriods};
 use forebay_core::model::time::Timestamp;
 pub use status::EXPIRED_COUNT_MAX;
 
-use crate::engine::{Connection, database_now, query, row_struct};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
@@ -157,7 +157,7 @@ pub(crate) async fn find_candidates(
     category: RetentionCategory,
     cutoffs: RetentionCutoffs,
     from: Option<RetentionCursor>,
-) -> Result<(Vec<RetentionCursor>, Option<PurgeRequest>), sqlx::Error> {
+) -> Result<(Vec<RetentionCursor>, Option<PurgeRequest>), SqlError> {
     let page = page(connection, category, &cutoffs, from).await?;
     let ordinals = page.iter().map(|cursor| cursor.ordinal).collect();
     let candidates = if category.is_message() {
@@ -174,7 +174,7 @@ async fn page(
     category: RetentionCategory,
     cutoffs: &RetentionCutoffs,
     from: Option<RetentionCursor>,
-) -> Result<Vec<RetentionCursor>, sqlx::Error> {
+) -> Result<Vec<RetentionCursor>, SqlError> {
     let Some((low, high)) = category.key_range(cutoffs) else { return Ok(Vec::new()) };
     let mut page = Vec::new();
     let limit = PURGE_PAGE_MAX as usize;
@@ -194,13 +194,13 @@ async fn page(
         } else {
             query!(EVENTS_AFTER, low, high, limit)
         };
-        page.extend(connection.query_all::<RetentionCursor>(after_key).await?);
+        page.extend(connection.query_all::<RetentionCursor, _>(after_key).await?);
     }
     Ok(page)
 }
 
 /// Deletes the candidates that are still eligible.
-pub(crate) async fn apply(tx: &mut Transaction<'_>, request: PurgeRequest) -> Result<DeletedRows, sqlx::Error> {
+pub(crate) async fn apply(tx: &mut Transaction<'_>, request: PurgeRequest) -> Result<DeletedRows, SqlError> {
     match request.candidates {
         Candidates::Events(ordinals) => events::remove(tx, ordinals, &request.cutoffs).await,
         Candidates::Messages(keys) => messages::remove(tx, keys, &request.cutoffs).await,

@@ -3,9 +3,9 @@
 use forebay_api::{RetentionCategories, RetentionCategoryStatus};
 use forebay_core::model::retention::RetentionPeriods;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{Connection, SqlError, database_now, query};
 
 use super::RetentionCategory;
-use crate::engine::{Connection, database_now, query};
 use crate::{Store, StoreError};
 
 /// Cap on the number of expired rows counted per category.
@@ -51,7 +51,7 @@ async fn category_stats(
     category: RetentionCategory,
     policy: &RetentionPeriods,
     now: Timestamp,
-) -> Result<RetentionCategoryStatus, sqlx::Error> {
+) -> Result<RetentionCategoryStatus, SqlError> {
     let limit = EXPIRED_COUNT_MAX;
     let overdue = match category.key_range(&policy.cutoffs(now)) {
         Some((low, high)) if category.is_message() => {
@@ -63,10 +63,7 @@ async fn category_stats(
     Ok(RetentionCategoryStatus { overdue, oldest: oldest(connection, category).await? })
 }
 
-async fn oldest(
-    connection: &mut Connection<'_>,
-    category: RetentionCategory,
-) -> Result<Option<Timestamp>, sqlx::Error> {
+async fn oldest(connection: &mut Connection<'_>, category: RetentionCategory) -> Result<Option<Timestamp>, SqlError> {
     // Dead rows have negated keys, so their oldest has the largest negative key.
     let query = match category {
         RetentionCategory::Messages => {

@@ -9,9 +9,9 @@ use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
+use forebay_sql::{ReadBatch, SqlError, query, row_struct};
 
 use crate::compat::ownership;
-use crate::engine::{ReadBatch, query, row_struct};
 use crate::transaction::effects::{Ending, WindDown};
 use crate::transaction::milestone::Milestone;
 use crate::transaction::{Scope, Transaction};
@@ -105,7 +105,7 @@ pub(super) async fn apply(
     ids: Vec<WorkItemId>,
     mode: CancelMode,
     now: Timestamp,
-) -> Result<Vec<CancelRunOutcome>, sqlx::Error> {
+) -> Result<Vec<CancelRunOutcome>, SqlError> {
     let mut sorted = ids.clone();
     sorted.sort_unstable();
     sorted.dedup();
@@ -141,7 +141,7 @@ pub(super) async fn apply(
     Ok(ids.iter().map(|id| outcomes.get(id).copied().unwrap_or(CancelRunOutcome::NotFound)).collect())
 }
 
-async fn request(tx: &mut Transaction<'_>, runs: Vec<LockedRun>, now: Timestamp) -> Result<(), sqlx::Error> {
+async fn request(tx: &mut Transaction<'_>, runs: Vec<LockedRun>, now: Timestamp) -> Result<(), SqlError> {
     for run in &runs {
         tx.count_work_items(&run.scope, Some(run.state), WorkState::Ready, 1);
         tx.work_changed = true;
@@ -153,12 +153,7 @@ async fn request(tx: &mut Transaction<'_>, runs: Vec<LockedRun>, now: Timestamp)
     WindDown::begin(tx, runs.iter().map(|run| (run.id, Ending::Cancelled)).collect()).await
 }
 
-async fn end(
-    tx: &mut Transaction<'_>,
-    runs: Vec<LockedRun>,
-    mode: CancelMode,
-    now: Timestamp,
-) -> Result<(), sqlx::Error> {
+async fn end(tx: &mut Transaction<'_>, runs: Vec<LockedRun>, mode: CancelMode, now: Timestamp) -> Result<(), SqlError> {
     // A replay that has not run yet ends in either mode, but may have inherited children.
     let ending = mode.ending();
     for run in &runs {

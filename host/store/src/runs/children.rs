@@ -15,10 +15,9 @@ use forebay_core::model::step::{ChildRun, StepError, StepErrorKind, StepResponse
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
 use forebay_core::model::work_item::WorkState;
+use forebay_sql::{Query, SqlError, columns, query, row_struct};
 
 use super::{RunEvent, Source, store_events};
-use crate::engine::row::Column;
-use crate::engine::{Query, columns, corrupt, query, row_struct};
 use crate::flows::resume::{OpenSteps, StepKey};
 use crate::transaction::Transaction;
 use crate::work::replay;
@@ -84,20 +83,12 @@ row_struct! {
     }
 }
 
-impl Column for Lineage {
-    type Stored<'r> = &'r [u8];
-
-    fn from_stored(stored: &[u8]) -> Result<Self, sqlx::Error> {
-        Self::decode(stored).ok_or_else(|| corrupt("lineage", format_args!("{} bytes", stored.len())))
-    }
-}
-
 /// Starts children. Steps that do not wait for theirs end at once, as do those that are refused.
 pub(super) async fn start(
     tx: &mut Transaction<'_>,
     children: Vec<NewChild<'_>>,
     now: Timestamp,
-) -> Result<(), sqlx::Error> {
+) -> Result<(), SqlError> {
     let mut families = Families::lock(tx, children.iter().map(|new| new.step.0).collect()).await?;
     let mut events = Vec::new();
     let mut adoptions = Vec::new();
@@ -135,11 +126,7 @@ fn adopt(id: WorkItemId, new: &NewChild<'_>, lineage: &Lineage, family_id: Event
 }
 
 /// Makes the parent of a locked run, if it has one, wait for the run's replay instead.
-pub(crate) async fn hand_over(
-    tx: &mut Transaction<'_>,
-    run: WorkItemId,
-    replay: WorkItemId,
-) -> Result<(), sqlx::Error> {
+pub(crate) async fn hand_over(tx: &mut Transaction<'_>, run: WorkItemId, replay: WorkItemId) -> Result<(), SqlError> {
     let Parent { parent_id, parent_step, lineage, family_id } =
         tx.connection.query_one(query!(PARENT, id = run)).await?;
     if let (Some(parent_id), Some(lineage)) = (parent_id, lineage) {
@@ -156,9 +143,9 @@ async fn resume(
     tx: &mut Transaction<'_>,
     new: &NewChild<'_>,
     now: Timestamp,
-) -> Result<Option<(WorkItemId, Option<StepOutcome>)>, sqlx::Error> {
+) -> Result<Option<(WorkItemId, Option<StepOutcome>)>, SqlError> {
     let id = latest_replays(tx, vec![new.id]).await?[0];
-    let Some(child) = tx.connection.query_optional::<Child>(query!(ENDS, id)).await? else { return Ok(None) };
+    let Some(child) = tx.connection.query_optional::<Child, _>(query!(ENDS, id)).await? else { return Ok(None) };
     if child.state == WorkState::Dead {
         let generation = Some(new.source.scope.generation);
         let request = Replay {
@@ -183,7 +170,7 @@ async fn resume(
 pub(super) async fn latest_replays(
     tx: &mut Transaction<'_>,
     mut runs: Vec<WorkItemId>,
-) -> Result<Vec<WorkItemId>, sqlx::Error> {
+) -> Result<Vec<WorkItemId>, SqlError> {
     let mut unchecked = runs.clone();
     while !unchecked.is_empty() {
         let rows = tx.connection.query(unchecked.into_iter().map(|id| query!(REPLAYS, id))).await?;
@@ -195,7 +182,7 @@ pub(super) async fn latest_replays(
 }
 
 /// Ends the steps that wait for these runs, which have just ended.
-pub(super) async fn report(tx: &mut Transaction<'_>, runs: Vec<WorkItemId>, now: Timestamp) -> Result<(), sqlx::Error> {
+pub(super) async fn report(tx: &mut Transaction<'_>, runs: Vec<WorkItemId>, now: Timestamp) -> Result<(), SqlError> {
     let children: Vec<Child> = tx.connection.query_all(runs.into_iter().map(|id| query!(ENDS, id))).await?;
     let outcome = |child: Child| Some((child.parent_id.zip(child.parent_step)?, child.outcome()?));
     finish(tx, children.into_iter().filter_map(outcome).collect(), now).await
@@ -205,7 +192,7 @@ async fn finish(
     tx: &mut Transaction<'_>,
     outcomes: Vec<(StepKey, StepOutcome)>,
     now: Timestamp,
-) -> Result<(), sqlx::Error> {
+) -> Result<(), SqlError> {
     OpenSteps::lock(tx, outcomes.iter().map(|(step, _)| *step).collect()).await?.finish(tx, outcomes, now).await
 }
 
@@ -237,7 +224,7 @@ struct Families {
 }
 
 impl Families {
-    async fn lock(tx: &mut Transaction<'_>, parents: BTreeSet<WorkItemId>) -> Result<Self, sqlx::Error> {
+    async fn lock(tx: &mut Transaction<'_>, parents: BTreeSet<WorkItemId>) -> Result<Self, SqlError> {
         let rows = tx.connection.query(parents.into_iter().map(|id| query!(LINEAGES, id))).await?;
         let rows: Vec<(WorkItemId, Option<Lineage>, EventId)> = rows.all(columns!(id, lineage, family_id))?;
         let lineages: HashMap<_, _> = rows

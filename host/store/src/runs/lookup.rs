@@ -7,8 +7,8 @@ use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::signal::{CallbackToken, SignalAddress};
 use forebay_core::model::work_item::WorkState;
+use forebay_sql::{columns, query, row_struct};
 
-use crate::engine::{columns, query, row_struct};
 use crate::{Store, StoreError};
 
 const ORIGINAL_RUN: &str = "
@@ -76,7 +76,7 @@ impl Store {
         {
             (run, callback.state, callback.generation) = replay;
         }
-        if run != token.run && !self.query_one::<bool>(query!(HAS_URL, run, number = token.step, url)).await? {
+        if run != token.run && !self.query_one::<bool, _>(query!(HAS_URL, run, number = token.step, url)).await? {
             callback.state = WorkState::Done;
         }
         Ok(Some(callback))

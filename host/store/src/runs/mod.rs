@@ -26,11 +26,11 @@ use forebay_core::model::pack::{Coalescing, Ordering, ReusedKey};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
+use forebay_sql::{SqlError, columns, query, row_struct};
 use sha2::{Digest, Sha256};
 
 use self::children::NewChild;
 use self::signals::{NewWait, Rendezvous};
-use crate::engine::{columns, query, row_struct};
 use crate::transaction::effects::WindDown;
 use crate::transaction::milestone::Milestone;
 use crate::transaction::{Scope, Transaction};
@@ -74,7 +74,7 @@ struct RunEvent<'a> {
 }
 
 /// Carries out the effects that the transaction's requests have recorded.
-pub(crate) async fn apply(tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
+pub(crate) async fn apply(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
     let Some(now) = tx.effects.now() else { return Ok(()) };
     tx.load_time().await?;
     let now = tx.time(now);
@@ -89,7 +89,7 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
     rendezvous.complete(tx, now).await
 }
 
-async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now: Timestamp) -> Result<(), sqlx::Error> {
+async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now: Timestamp) -> Result<(), SqlError> {
     let effects = take(&mut tx.effects.steps);
     let needs_source = |effect: &Effect| !matches!(effect, Effect::Respond(_) | Effect::Withdraw(_));
     let mut runs = Vec::from_iter(effects.iter().filter(|(_, effect)| needs_source(effect)).map(|(run, _)| *run));
@@ -143,14 +143,14 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
 }
 
 /// Tells the parents of the runs that have ended, and prepares to end their outstanding steps.
-async fn end_runs(tx: &mut Transaction<'_>, now: Timestamp) -> Result<(), sqlx::Error> {
+async fn end_runs(tx: &mut Transaction<'_>, now: Timestamp) -> Result<(), SqlError> {
     let ended = take(&mut tx.effects.ended);
     children::report(tx, ended.iter().map(|(run, _)| *run).collect(), now).await?;
     WindDown::begin(tx, ended).await
 }
 
 /// Stores Events with their WorkItems. Those of a tenant that is being erased are dropped.
-async fn store_events(tx: &mut Transaction<'_>, events: Vec<RunEvent<'_>>, now: Timestamp) -> Result<(), sqlx::Error> {
+async fn store_events(tx: &mut Transaction<'_>, events: Vec<RunEvent<'_>>, now: Timestamp) -> Result<(), SqlError> {
     let webhooks = Vec::from_iter(events.into_iter().map(|event| EncodedWebhook::from_run(event.into_webhook(now))));
     materialize::apply(tx, &Vec::from_iter(&webhooks), OnBusy::Wait).await.map(drop)
 }

@@ -17,8 +17,8 @@ use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::retention::SIGNAL_LIFETIME;
 use forebay_core::model::step::{StepError, StepErrorKind, StepResponse};
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{ReadBatch, SqlError, columns, query, row_struct};
 
-use crate::engine::{ReadBatch, columns, query, row_struct};
 use crate::flows::resume::{self, OpenSteps, StepKey};
 use crate::transaction::Transaction;
 use crate::transaction::effects::NewSignal;
@@ -141,7 +141,7 @@ impl Rendezvous {
         tx: &mut Transaction<'_>,
         steps: Vec<StepKey>,
         now: Timestamp,
-    ) -> Result<(), sqlx::Error> {
+    ) -> Result<(), SqlError> {
         let rows = tx.connection.query_all(steps.iter().map(|&(run, number)| query!(CONSUMED, run, number))).await?;
         let mut outstanding = Vec::new();
         let mut released = Vec::new();
@@ -159,7 +159,7 @@ impl Rendezvous {
     }
 
     /// Pairs the first signals of each address with its first waits, and ends those steps.
-    pub(super) async fn complete(mut self, tx: &mut Transaction<'_>, now: Timestamp) -> Result<(), sqlx::Error> {
+    pub(super) async fn complete(mut self, tx: &mut Transaction<'_>, now: Timestamp) -> Result<(), SqlError> {
         lock(tx, self.0.keys().copied());
         // A further round is needed only after one that has deleted dead waits.
         while !self.0.is_empty() {
@@ -189,7 +189,7 @@ impl Rendezvous {
         &self,
         tx: &mut Transaction<'_>,
         now: Timestamp,
-    ) -> Result<BTreeMap<Address, (Vec<QueuedSignal>, Vec<QueuedWait>)>, sqlx::Error> {
+    ) -> Result<BTreeMap<Address, (Vec<QueuedSignal>, Vec<QueuedWait>)>, SqlError> {
         let mut reads = ReadBatch::default();
         let signals = reads.add(self.0.iter().map(|(&address, &limit)| query!(FIRST_SIGNALS, address, now, limit)));
         let waits = reads.add(self.0.iter().map(|(&address, &limit)| query!(FIRST_WAITS, address, limit)));
@@ -229,7 +229,7 @@ async fn consume(
     open: OpenSteps,
     pairs: Vec<(QueuedSignal, QueuedWait)>,
     now: Timestamp,
-) -> Result<(), sqlx::Error> {
+) -> Result<(), SqlError> {
     let Some(bytes_max) = pairs.iter().map(|(_, wait)| wait.bytes_max).max() else { return Ok(()) };
     let ids = Vec::from_iter(pairs.iter().map(|(signal, _)| signal.event_id));
     let events = events::load(&mut tx.connection, &ids, u32::try_from(bytes_max).unwrap_or(u32::MAX)).await?;

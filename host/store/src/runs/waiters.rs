@@ -17,12 +17,12 @@ use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::step::StepResponse;
 use forebay_core::model::work_item::WorkState;
 use forebay_platform::env::{self, Clock};
+use forebay_sql::read_pool::ReadPool;
+use forebay_sql::{SqlError, columns, query, row_struct};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout_at;
 
-use crate::engine::read_pool::ReadPool;
-use crate::engine::{columns, query, row_struct};
 use crate::transaction::milestone::Milestone;
 use crate::{Store, StoreError};
 
@@ -216,7 +216,7 @@ impl Waiters {
     }
 }
 
-async fn read(pool: &ReadPool, keys: &[Key]) -> Result<HashMap<WorkItemId, Progress>, sqlx::Error> {
+async fn read(pool: &ReadPool, keys: &[Key]) -> Result<HashMap<WorkItemId, Progress>, SqlError> {
     let runs = BTreeSet::from_iter(keys.iter().map(|(run, _)| *run));
     let queries = Vec::from_iter(runs.into_iter().map(|id| query!(PROGRESS, id, bytes_max = INLINE_BODY_BYTES_MAX)));
     let mut pooled = pool.acquire().await?;

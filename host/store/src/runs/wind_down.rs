@@ -24,11 +24,11 @@ use forebay_core::model::message::MessageState;
 use forebay_core::model::step::{StepError, StepKind};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
+use forebay_sql::{Lock, ReadBatch, SqlError, columns, from_row, query, row_struct};
 
 use super::cancel::{self, CancelMode};
 use super::children;
 use super::signals::Rendezvous;
-use crate::engine::{Lock, ReadBatch, columns, from_row, query, row_struct};
 use crate::flows::resume::{OpenSteps, StepKey};
 use crate::transaction::Transaction;
 use crate::transaction::effects::{Ending, WindDown};
@@ -99,14 +99,14 @@ struct Plan {
 impl Store {
     /// Ends a page of the steps that ended and cancelled runs have left behind. Returns `false` if none were due.
     pub async fn wind_down(&self, now: Timestamp) -> Result<bool, StoreError> {
-        if self.query_optional::<WorkItemId>(query!(ANY)).await?.is_none() {
+        if self.query_optional::<WorkItemId, _>(query!(ANY)).await?.is_none() {
             return Ok(false);
         }
         self.write_rows("wind_down", WindDown::PAGE_STEPS, move |tx| Box::pin(take_due(tx, now))).await
     }
 }
 
-async fn take_due(tx: &mut Transaction<'_>, now: Timestamp) -> Result<bool, sqlx::Error> {
+async fn take_due(tx: &mut Transaction<'_>, now: Timestamp) -> Result<bool, SqlError> {
     let due = query!(LOCK_DUE, now = tx.time(now), limit = PAGE_RUNS);
     let due: Vec<WindDown> = tx.connection.query_all(due).await?;
     tx.connection.buffer(due.iter().map(|&WindDown { run, cause, .. }| query!(DELETE, run, cause)));
@@ -120,7 +120,7 @@ pub(super) async fn advance(
     tx: &mut Transaction<'_>,
     rendezvous: &mut Rendezvous,
     now: Timestamp,
-) -> Result<(), sqlx::Error> {
+) -> Result<(), SqlError> {
     let mut wind_downs = take(&mut tx.effects.wind_downs);
     wind_downs.sort_unstable_by_key(|wind_down| (wind_down.run, wind_down.cause));
     let mut reads = ReadBatch::default();
@@ -141,7 +141,7 @@ pub(super) async fn advance(
     let results = reads.fetch(&mut tx.connection).await?;
     let states = HashMap::<WorkItemId, WorkState>::from_iter(results.read_with(runs, columns!(id, state))?);
     let mut plan = Plan::default();
-    for step in results.read::<VisitedStep>(steps)? {
+    for step in results.read::<VisitedStep, _>(steps)? {
         let run = step.work_item_id;
         let first = ranges.partition_point(|(wind_down, _)| wind_down.run < run);
         let of_run = ranges[first..].iter().take_while(|(wind_down, _)| wind_down.run == run);
@@ -197,7 +197,7 @@ impl Plan {
         tx: &mut Transaction<'_>,
         rendezvous: &mut Rendezvous,
         now: Timestamp,
-    ) -> Result<BTreeSet<WorkItemId>, sqlx::Error> {
+    ) -> Result<BTreeSet<WorkItemId>, SqlError> {
         rendezvous.withdraw(tx, Vec::from_iter(self.withdrawn), now).await?;
         let errors = self.failed.iter().map(|step| (*step, Err(StepError::run_cancelled()))).collect();
         OpenSteps::lock(tx, self.failed).await?.finish(tx, errors, now).await?;
@@ -235,14 +235,14 @@ struct Children {
 async fn try_lock_children(
     tx: &mut Transaction<'_>,
     families: Vec<(WorkItemId, WorkItemId)>,
-) -> Result<Children, sqlx::Error> {
+) -> Result<Children, SqlError> {
     let (parents, children): (Vec<_>, Vec<_>) = families.into_iter().unzip();
     let children = children::latest_replays(tx, children).await?;
     let mut reads = ReadBatch::default();
     let [locked, all] = [Lock::SkipLocked, Lock::None]
         .map(|lock| reads.add(children.iter().map(|&id| query!(LOCK_RUN, id).with_lock(lock))));
     let results = reads.fetch(&mut tx.connection).await?;
-    let unfinished = |handle| -> Result<BTreeSet<WorkItemId>, sqlx::Error> {
+    let unfinished = |handle| -> Result<BTreeSet<WorkItemId>, SqlError> {
         let runs: Vec<(WorkItemId, WorkState)> = results.read_with(handle, columns!(id, state))?;
         Ok(runs.into_iter().filter(|(_, state)| !state.is_terminal()).map(|(id, _)| id).collect())
     };

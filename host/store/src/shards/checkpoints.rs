@@ -5,9 +5,9 @@
 
 use forebay_api as api;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{SqlError, from_row, query};
 
 use super::{ShardId, ShardLease, ShardSet};
-use crate::engine::{from_row, query};
 use crate::transaction::{Results, Transaction};
 use crate::{Store, StoreError};
 
@@ -82,7 +82,7 @@ pub(crate) async fn apply(
     tx: &mut Transaction<'_>,
     shards: &mut ShardSet,
     requests: impl Iterator<Item = CheckpointRequest>,
-) -> Result<Results<Option<Vec<CheckpointRow>>>, sqlx::Error> {
+) -> Result<Results<Option<Vec<CheckpointRow>>>, SqlError> {
     let mut results = Vec::new();
     for CheckpointRequest { lease, checkpoint, retained_max } in requests {
         if shards.fence(&lease).is_none() {

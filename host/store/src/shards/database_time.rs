@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Clock;
+use forebay_sql::{Connection, database_now};
 
-use crate::engine::{Connection, database_now};
 use crate::{LeaseClock, Store, StoreError};
 
 /// A reading of the database's clock, bracketed by two local monotonic times.

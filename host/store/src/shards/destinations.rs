@@ -4,8 +4,8 @@ use forebay_api::PendingMessages;
 use forebay_core::model::destination::{API_DESTINATIONS_MAX, OWNED_DESTINATIONS_MAX};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{Connection, Engine, Row, SqlError, columns, corrupt, from_row, query};
 
-use crate::engine::{Connection, Engine, Row, columns, corrupt, from_row, query};
 use crate::resources::OptionalTenant;
 use crate::sharding::ShardId;
 use crate::{ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, Store, StoreError};
@@ -71,10 +71,12 @@ impl Store {
         self.read_witnessed("destinations", |connection| Box::pin(load_all(connection, None))).await
     }
 
-    /// Counts a destination's non-terminal messages. There is no index by destination, so this scans all non-terminal
-    /// messages of the shards that it can use, up to a limit.
+    /// Counts a destination's direct attempts and non-terminal messages. There is no index by destination, so this scans
+    /// all non-terminal messages of the shards that it can use, up to a limit.
     pub async fn count_pending(&self, destination: &DestinationName) -> Result<PendingMessages, StoreError> {
-        let mut pending = PendingMessages { messages: 0, has_more: false };
+        // An attempt that becomes a message in between is then counted twice, rather than not at all.
+        let attempts = self.query_one(query!(DIRECT_ATTEMPTS, destination)).await?;
+        let mut pending = PendingMessages { messages: attempts, has_more: false };
         let mut scanned = 0;
         let only = destination.owner().map(|owner| self.shard_of(&owner, destination));
         for shard in (0..self.shard_count()).map(ShardId).filter(|shard| only.is_none_or(|only| only == *shard)) {
@@ -111,6 +113,9 @@ const ALL: &str = "
     SELECT tenant, name, document, version, removed, created_at, changed_at FROM resource
     WHERE kind = :kind AND tenant = :tenant ORDER BY name";
 
+const DIRECT_ATTEMPTS: &str =
+    "SELECT count(*) FROM step {index:step_attempt} WHERE shard >= 0 AND target = :destination";
+
 /// The `state` predicate must match the partial index `message_open`.
 const OPEN: &str = "
     SELECT seq, destination FROM message WHERE shard = :shard AND seq > :after AND state < {message_published}
@@ -124,13 +129,13 @@ const OPEN_MYSQL: &str = "
 pub(crate) async fn load_all(
     connection: &mut Connection<'_>,
     owner: Option<&TenantName>,
-) -> Result<Vec<DestinationRow>, sqlx::Error> {
+) -> Result<Vec<DestinationRow>, SqlError> {
     connection.query_all(query!(ALL, kind = DESTINATION_KIND, tenant = owner.map_or("", TenantName::as_str))).await
 }
 
 from_row!(|row| DestinationRow { name: decode_name(row)?, document, version, removed, created_at, changed_at });
 
-fn decode_name(row: &Row) -> Result<DestinationName, sqlx::Error> {
+fn decode_name(row: &Row) -> Result<DestinationName, SqlError> {
     let OptionalTenant(owner) = row.get("tenant")?;
     DestinationName::within(owner.as_ref(), &row.get::<String>("name")?).map_err(|error| corrupt("name", error))
 }

@@ -4,9 +4,8 @@ use forebay_api::GateStatus;
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{SqlError, from_row, query};
 
-use crate::engine::row::Column;
-use crate::engine::{Value, from_row, query};
 use crate::resources::OptionalTenant;
 use crate::transaction::Transaction;
 use crate::transaction::authority::retain_existing;
@@ -97,36 +96,13 @@ from_row!(|row| GateStatus {
     changed_at
 });
 
-const PAUSED: i64 = 1;
-const CLOSED: i64 = 2;
-
-impl Column for Gate {
-    type Stored<'r> = i64;
-
-    fn from_stored(stored: i64) -> Result<Self, sqlx::Error> {
-        // Fail closed on unknown values.
-        Ok(if stored == PAUSED { Gate::Paused } else { Gate::Closed })
-    }
-}
-
-impl From<Gate> for Value {
-    fn from(gate: Gate) -> Self {
-        match gate {
-            // An open gate has no row.
-            Gate::Open => Value::Integer(0),
-            Gate::Paused => Value::Integer(PAUSED),
-            Gate::Closed => Value::Integer(CLOSED),
-        }
-    }
-}
-
 /// Makes all hosts reload the gates after this transaction. The version precedes the gates in the lock order.
 pub(crate) fn begin_change(tx: &mut Transaction<'_>) {
     tx.gates_changed = true;
     tx.connection.buffer(query!(INCREMENT_VERSION));
 }
 
-async fn set(tx: &mut Transaction<'_>, change: GateChange) -> Result<(), sqlx::Error> {
+async fn set(tx: &mut Transaction<'_>, change: GateChange) -> Result<(), SqlError> {
     if let (GateOrigin::Destination, Some(tenant)) = (change.origin, &change.tenant) {
         let mut senders = vec![tenant.clone()];
         retain_existing(&mut tx.connection, &mut senders, |sender| sender).await?;

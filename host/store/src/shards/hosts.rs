@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use forebay_core::model::ids::HostId;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{SqlError, columns, query};
 
 use super::withdrawals;
 use crate::ShardId;
-use crate::engine::{columns, query};
 use crate::transaction::{Results, Transaction};
 
 /// Maximum number of hosts in a [`Membership`].
@@ -47,7 +47,7 @@ const PRUNE_AFTER_PERIODS: u32 = 10;
 pub(crate) async fn apply(
     tx: &mut Transaction<'_>,
     heartbeats: Vec<Heartbeat>,
-) -> Result<Results<Membership>, sqlx::Error> {
+) -> Result<Results<Membership>, SqlError> {
     let mut results = Vec::with_capacity(heartbeats.len());
     for heartbeat in heartbeats {
         let hosts = tx.connection.query(query!(SELECT_ALL, limit = HOSTS_MAX)).await?;

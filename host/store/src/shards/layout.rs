@@ -1,9 +1,9 @@
 //! The number of shards, which all hosts must agree on. `maintenance::resize` changes it.
 
 use forebay_core::health::Finding;
+use forebay_sql::{Class, Connection, SqlError, columns, query};
 
 use crate::StoreError;
-use crate::engine::{Connection, columns, query};
 use crate::transaction::Transaction;
 
 /// Maximum number of shards.
@@ -36,7 +36,7 @@ pub(crate) async fn open(connection: &mut Connection<'_>, configured: Option<u16
     if finding.is_critical() {
         return Err(StoreError::InvalidState(finding.to_string()));
     }
-    if connection.query_one::<u16>(query!("SELECT count(*) FROM shard")).await? < shards {
+    if connection.query_one::<u16, _>(query!("SELECT count(*) FROM shard")).await? < shards {
         create_shards(connection, shards).await?;
     }
     Ok(shards)
@@ -59,30 +59,30 @@ pub(crate) fn check_range(shards: u16) -> Result<u16, StoreError> {
 }
 
 /// Returns the number of shards and whether a change to it is unfinished. If hosts race to create it, one wins.
-pub(crate) async fn load_or_create(connection: &mut Connection<'_>, initial: u16) -> Result<(u16, bool), sqlx::Error> {
+pub(crate) async fn load_or_create(connection: &mut Connection<'_>, initial: u16) -> Result<(u16, bool), SqlError> {
     if let Some(layout) = load(connection).await? {
         return Ok(layout);
     }
     connection.modify(query!(CREATE, shards = initial)).await?;
-    load(connection).await?.ok_or(sqlx::Error::RowNotFound)
+    load(connection).await?.ok_or_else(SqlError::no_row)
 }
 
-async fn load(connection: &mut Connection<'_>) -> Result<Option<(u16, bool)>, sqlx::Error> {
+async fn load(connection: &mut Connection<'_>) -> Result<Option<(u16, bool)>, SqlError> {
     connection.query(query!(SELECT)).await?.optional(columns!(shards, resizing))
 }
 
 /// Creates the missing rows of shards `0..shards`.
-pub(crate) async fn create_shards(connection: &mut Connection<'_>, shards: u16) -> Result<(), sqlx::Error> {
+pub(crate) async fn create_shards(connection: &mut Connection<'_>, shards: u16) -> Result<(), SqlError> {
     let create = |id: u16| query!(CREATE_SHARDS, id, last_seq = 0_i64, epoch = 0_i64, lease_until = 0_i64);
     connection.modify((0..shards).map(create)).await.map(drop)
 }
 
 /// Fails the transaction if the shards were resized while this host was frozen or cut off.
-pub(crate) async fn verify(tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
+pub(crate) async fn verify(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
     let shards = tx.context.shard_count;
     // The assertion below costs no round trip, but fails as an ordinary conflict. The retry finds out why.
     if tx.attempt > 0 && load(&mut tx.connection).await? != Some((shards, false)) {
-        return Err(sqlx::Error::Configuration("the number of shards has changed: restart this host".into()));
+        return Err(SqlError::new(Class::Other, "the number of shards has changed: restart this host"));
     }
     tx.connection.buffer_expecting(query!(ASSERT, shards), 0);
     Ok(())

@@ -19,8 +19,8 @@ use forebay_core::model::ids::{HostId, MessageId};
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{ReadBatch, ReadResults, SqlError, from_row, query};
 
-use crate::engine::{ReadBatch, ReadResults, from_row, query};
 use crate::sharding::{Partitions, ShardId, shard_not_found, shard_of};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
@@ -197,13 +197,13 @@ impl ShardSet {
         &mut self,
         tx: &mut Transaction<'_>,
         push: impl FnOnce(&mut ReadBatch) -> H,
-    ) -> Result<(ReadResults, H), sqlx::Error> {
+    ) -> Result<(ReadResults, H), SqlError> {
         let mut reads = ReadBatch::default();
         let rows = self.0.is_empty().then(|| reads.add(query!(LOAD)));
         let handle = push(&mut reads);
         let results = reads.fetch(&mut tx.connection).await?;
         if let Some(rows) = rows {
-            for loaded in results.read::<ShardRow>(rows)? {
+            for loaded in results.read::<ShardRow, _>(rows)? {
                 let stored = StoredShard {
                     loaded,
                     ownership: loaded.ownership(),

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use forebay_api::ServiceWindow;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{SqlError, from_row, query};
 
-use crate::engine::{from_row, query};
 use crate::transaction::Transaction;
 use crate::transaction::authority::retain_existing;
 use crate::{Store, StoreError};
@@ -38,7 +38,7 @@ impl Store {
     }
 }
 
-async fn record(tx: &mut Transaction<'_>, mut windows: Vec<ServiceWindow>) -> Result<(), sqlx::Error> {
+async fn record(tx: &mut Transaction<'_>, mut windows: Vec<ServiceWindow>) -> Result<(), SqlError> {
     retain_existing(&mut tx.connection, &mut windows, |window| &window.tenant).await?;
     for window in &windows {
         tx.connection.buffer(query!(PRUNE, shard = window.shard, before = window.started_at - RETENTION));

@@ -8,9 +8,9 @@ use forebay_api::Withdrawal;
 use forebay_core::model::failure;
 use forebay_core::model::ids::HostId;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{SqlError, from_row, query};
 
 use super::ShardId;
-use crate::engine::{from_row, query};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
@@ -54,7 +54,7 @@ const DELETE: &str = "DELETE FROM shard_withdrawal WHERE shard = :shard AND host
 from_row!(|row| Withdrawal { shard, host, until: row.get("until_time")?, reason });
 
 /// Returns the withdrawals in effect at `now` and deletes the expired ones.
-pub(crate) async fn current(tx: &mut Transaction<'_>, now: Timestamp) -> Result<Vec<(ShardId, HostId)>, sqlx::Error> {
+pub(crate) async fn current(tx: &mut Transaction<'_>, now: Timestamp) -> Result<Vec<(ShardId, HostId)>, SqlError> {
     let rows = tx.connection.query_all(query!(SELECT_ALL, limit = WITHDRAWALS_MAX)).await?;
     let mut current = Vec::with_capacity(rows.len());
     for Withdrawal { shard, host, until, .. } in rows {

@@ -25,13 +25,13 @@ use forebay_testkit::database::Backend;
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
-use super::engine::read_pool::ReadConnection;
 pub use super::writer::faults::CommitFault;
 use super::{
     ClaimRequest, Disposition, EnqueueOutcome, Finish, FinishOutcome, InstallMode, InstallOutcome, LeaseClock,
     NewEvent, PeekRequest, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, Store, StoreOptions, TENANT_KIND,
     TenantShares, TransactionTimeouts, Webhook,
 };
+use forebay_sql::read_pool::ReadConnection;
 
 /// Initial time of the manual clock.
 pub const START: Timestamp = Timestamp::from_millis(1_700_000_000_000);
@@ -99,7 +99,7 @@ pub fn create_database_url() -> String {
         server => server,
     };
     backend.create_migrated(async |url| {
-        crate::engine::server::migrate(&url.parse().unwrap()).await?;
+        forebay_sql::server::migrate(&url.parse().unwrap()).await?;
         Ok(())
     })
 }

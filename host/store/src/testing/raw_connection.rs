@@ -2,21 +2,18 @@
 
 use std::path::Path;
 
-use sqlx::sqlite::{SqliteConnectOptions, SqliteConnection};
-use sqlx::{ConnectOptions, Connection as _};
+use forebay_sql::Query;
+use forebay_sql::connection::Connection;
+use forebay_sql::schema::FileConnection;
+use forebay_sql::server::{Isolation, Server};
+use forebay_sql::session::Session;
 
 use crate::TransactionTimeouts;
-use crate::engine::Query;
-use crate::engine::connection::Connection;
-use crate::engine::schema;
-use crate::engine::server::{Isolation, Server};
-use crate::engine::session::Session;
 use crate::testing::Fixture;
 
 /// A database connection that bypasses the store.
-#[allow(private_interfaces, reason = "other crates only use the methods")]
 pub enum RawConnection {
-    Sqlite(SqliteConnection),
+    Sqlite(FileConnection),
     Server(Session),
 }
 
@@ -38,23 +35,23 @@ impl RawConnection {
         }
         // Use the writer's settings, so that measured statements get the same query plans.
         let path = fixture.directory.path().join("data").join("forebay.sqlite");
-        Self::Sqlite(schema::writer_options(&path).connect().await.unwrap())
+        Self::Sqlite(FileConnection::open(&path).await.unwrap())
     }
 
     /// Connects to the SQLite database in the data directory `data`.
     pub async fn open_dir(data: &Path) -> Self {
         let path = data.join("forebay.sqlite");
-        Self::Sqlite(SqliteConnectOptions::new().filename(path).connect().await.unwrap())
+        Self::Sqlite(FileConnection::open_plain(&path).await.unwrap())
     }
 
     /// Creates a plain SQLite database at `path`, as another program would.
     pub async fn create(path: &Path) -> Self {
-        Self::Sqlite(SqliteConnectOptions::new().filename(path).create_if_missing(true).connect().await.unwrap())
+        Self::Sqlite(FileConnection::open_plain(path).await.unwrap())
     }
 
     pub(crate) fn connection(&mut self) -> Connection<'_> {
         match self {
-            Self::Sqlite(connection) => Connection::sqlite(connection),
+            Self::Sqlite(connection) => connection.connection(),
             Self::Server(session) => session.connection(),
         }
     }

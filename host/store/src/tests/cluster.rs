@@ -2,12 +2,12 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use forebay_sql::connection::CommitError;
+use forebay_sql::server::{Isolation, Server};
+use forebay_sql::session::Session;
 use forebay_testkit::database::cluster::{Cluster, Topology};
 
 use super::*;
-use crate::engine::connection::CommitError;
-use crate::engine::server::{Isolation, Server};
-use crate::engine::session::Session;
 
 const TRANSACTIONS: i64 = 200;
 const ROWS: i64 = 20;

@@ -1,10 +1,10 @@
 //! URLs, authentication and TLS.
 
+use forebay_sql::server;
 use forebay_testkit::database::{DatabaseServer, Product, ServerOptions};
 use forebay_testkit::local_servers;
 
 use super::*;
-use crate::engine::server;
 
 /// Logs in, and returns whether the server reports the connection as encrypted.
 async fn is_encrypted(url: &str) -> Result<bool, String> {

@@ -138,10 +138,11 @@ async fn close_waits_for_pending_sync() {
 #[tokio::test]
 async fn sync_that_fails_inside_sqlite_disables_writes_too() {
     let fixture = Fixture::new().await;
-    let observe = |code| fixture.store.writer.sync_failure.observe(&crate::engine::errors::from_sqlite(code, "failed"));
-    observe(rusqlite::ffi::SQLITE_FULL);
+    let observe = |code| fixture.store.writer.sync_failure.observe(&SqlError::from_sqlite(code, "failed"));
+    // SQLITE_FULL, and then SQLITE_IOERR_FSYNC.
+    observe(13);
     fixture.deliver("d-1", None).await;
-    observe(rusqlite::ffi::SQLITE_IOERR_FSYNC);
+    observe(1034);
     assert!(matches!(fixture.store.enqueue(new_webhook(&fixture, "d-2")).await, Err(StoreError::Unknown(_))));
     assert!(matches!(fixture.store.enqueue(new_webhook(&fixture, "d-3")).await, Err(StoreError::Unavailable(_))));
 }

@@ -2,11 +2,9 @@
 
 use std::path::PathBuf;
 
-use sqlx::sqlite::SqliteConnectOptions;
-use sqlx::{ConnectOptions as _, Connection as _};
+use forebay_sql::schema::{self, DataDir};
 
 use super::*;
-use crate::engine::schema::{self, DataDir};
 
 fn database_path(directory: &TempDir) -> PathBuf {
     directory.path().join("data").join("forebay.sqlite")
@@ -30,8 +28,8 @@ async fn sqlite_opens_with_wal_and_full_sync() {
     let directory = TempDir::new().unwrap();
     let data = DataDir::lock(&directory.path().join("data")).unwrap();
     let mut connection = schema::open(&data).await.unwrap();
-    let synchronous: i64 = sqlx::query_scalar("PRAGMA synchronous").fetch_one(&mut connection).await.unwrap();
-    let journal: String = sqlx::query_scalar("PRAGMA journal_mode").fetch_one(&mut connection).await.unwrap();
+    let synchronous: i64 = connection.connection().query_one(Query::unchecked("PRAGMA synchronous")).await.unwrap();
+    let journal: String = connection.connection().query_one(Query::unchecked("PRAGMA journal_mode")).await.unwrap();
     assert_eq!((synchronous, journal.as_str()), (2, "wal"));
 }
 
@@ -41,7 +39,8 @@ async fn sqlite_transactions_are_serializable() {
     let directory = TempDir::new().unwrap();
     let data = DataDir::lock(&directory.path().join("data")).unwrap();
     let mut connection = schema::open(&data).await.unwrap();
-    let uncommitted: i64 = sqlx::query_scalar("PRAGMA read_uncommitted").fetch_one(&mut connection).await.unwrap();
+    let uncommitted: i64 =
+        connection.connection().query_one(Query::unchecked("PRAGMA read_uncommitted")).await.unwrap();
     assert_eq!(uncommitted, 0, "SQLite's transactions are serializable unless this is set");
 }
 
@@ -111,7 +110,10 @@ async fn data_dir_is_locked_exclusively() {
     let directory = TempDir::new().unwrap();
     let store = open(&directory).await.unwrap();
     assert!(open_error(&directory).await.contains("another process"));
-    assert!(matches!(migrate(&directory.path().join("data"), None).await, Err(StoreError::InvalidState(_))));
+    assert!(matches!(
+        migrate(&directory.path().join("data"), None).await.map_err(StoreError::from),
+        Err(StoreError::InvalidState(_))
+    ));
     store.close().await;
     open(&directory).await.unwrap();
 }
@@ -177,10 +179,9 @@ async fn migrate_reports_applied_versions() {
     let data = directory.path().join("data");
     // Simulate an interrupted creation: a database file without tables.
     std::fs::create_dir_all(&data).unwrap();
-    let empty = SqliteConnectOptions::new().filename(database_path(&directory)).create_if_missing(true);
-    let mut empty = empty.connect().await.unwrap();
-    sqlx::query("PRAGMA journal_mode = WAL").execute(&mut empty).await.unwrap();
-    empty.close().await.unwrap();
+    let mut empty = RawConnection::create(&database_path(&directory)).await;
+    empty.execute("PRAGMA journal_mode = WAL").await;
+    empty.close().await;
     let first = migrate(&data, None).await.unwrap();
     assert_eq!((first.from, first.applied.last().map(|(version, _)| *version)), (0, Some(first.to)));
     let second = migrate(&data, None).await.unwrap();
@@ -191,7 +192,7 @@ async fn migrate_reports_applied_versions() {
 async fn migrate_does_not_create_missing_store() {
     let directory = TempDir::new().unwrap();
     let data = directory.path().join("mistyped");
-    let migrate_error = async || match migrate(&data, None).await {
+    let migrate_error = async || match migrate(&data, None).await.map_err(StoreError::from) {
         Err(StoreError::InvalidState(message)) => message,
         other => panic!("{other:?}"),
     };

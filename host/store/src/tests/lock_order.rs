@@ -1,10 +1,10 @@
 //! Lane lock order on database servers. An inconsistent order would cause deadlocks.
 
 use forebay_core::model::pack::Coalescing;
+use forebay_sql::sequences::Sequences;
 
 use super::multi_host::start_host;
 use super::*;
-use crate::engine::sequences::Sequences;
 use crate::transaction::{Transaction, TxContext};
 use crate::work::contention::Attempt;
 use crate::work::finalize;

@@ -5,10 +5,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use forebay_core::model::retention::RetentionPeriods;
+use forebay_sql::migrations;
+use forebay_sql::sequences::Sequences;
 
 use super::*;
-use crate::engine::migrations;
-use crate::engine::sequences::Sequences;
 use crate::query::listing;
 use crate::query::live;
 use crate::retention;
@@ -275,13 +275,7 @@ impl Fixture {
         let mut raw = RawConnection::open(self).await;
         let steps = Arc::new(AtomicU64::new(0));
         match &mut raw {
-            RawConnection::Sqlite(connection) => {
-                let counter = Arc::clone(&steps);
-                connection.lock_handle().await.unwrap().set_progress_handler(1, move || {
-                    counter.fetch_add(1, Ordering::Relaxed);
-                    true
-                });
-            }
+            RawConnection::Sqlite(connection) => connection.count_instructions(Arc::clone(&steps)).await,
             // Concurrent tests can evict a table definition from the server's cache. Reloading its statistics would add
             // about 50 row reads to the next statement.
             RawConnection::Server(_) if Backend::current() == Backend::MariaDb => {
@@ -303,9 +297,6 @@ impl Fixture {
         let mut meter = Meter::start(&mut tx, &steps).await;
         let sample = operations(&mut tx, &mut meter).await;
         tx.connection.rollback().await.unwrap();
-        if let RawConnection::Sqlite(connection) = &mut raw {
-            connection.lock_handle().await.unwrap().remove_progress_handler();
-        }
         raw.close().await;
         sample
     }

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use forebay_sql::migrations::{self, MIGRATIONS, Migration, MigrationError};
+use forebay_sql::server;
 use futures_util::future::join_all;
 
 use super::*;
-use crate::engine::migrations::{self, MIGRATIONS, Migration, MigrationError};
-use crate::engine::server;
 
 const fn migration(version: i64, script: &'static str) -> Migration {
     Migration { version, description: "test", compatible_from: 1, sqlite: script, mysql: script, postgres: script }

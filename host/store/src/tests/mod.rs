@@ -23,7 +23,6 @@ mod rollout;
 mod scale_out;
 mod timeouts;
 
-use crate::engine::{Query, query};
 use crate::testing::RawConnection;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,20 +37,21 @@ use forebay_core::model::queue::{QueueClass, QueueClasses};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkState, WorkType};
 use forebay_platform::env::ManualClock;
+use forebay_sql::{Query, query};
 use forebay_testkit::database::{self, Backend};
 use forebay_testkit::proxy::Proxy;
 use forebay_testkit::{all_engines, apply, local_servers, server_dialects, server_engines};
 use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
-use super::engine::codes::Coded as _;
-use super::engine::dialect::Engine;
 use super::maintenance::{counters, coverage};
 use super::shards::ShardSet;
 use super::testing::{
     CommitFault, Fixture, LEASE, START, create_database, create_database_url, done, env, options, pack, tenant,
 };
 use super::*;
+use forebay_sql::codes::Coded as _;
+use forebay_sql::dialect::Engine;
 
 /// Creates a fixture on the current test's engine.
 async fn start() -> Fixture {

@@ -3,10 +3,10 @@
 use forebay_api::DeletedRows;
 use forebay_core::model::message::{AfterAttempt, NewMessage};
 use forebay_core::model::retention::{DAY, RetentionPeriods};
+use forebay_sql::sequences::Sequences;
 use futures_util::future::join_all;
 
 use super::*;
-use crate::engine::sequences::Sequences;
 use crate::maintenance::transaction::in_transaction;
 use crate::transaction::Transaction;
 
@@ -258,7 +258,7 @@ async fn revoked_privilege_is_a_capability_gap() {
     execute(&format!("CREATE USER {user} {password} 'Secret-1'"));
     // Table privileges take effect on the next statement. A host needs no others once the schema exists.
     let mut raw = RawConnection::open(&owner).await;
-    for table in crate::engine::migrations::tables(&mut raw.connection()).await.unwrap() {
+    for table in forebay_sql::migrations::tables(&mut raw.connection()).await.unwrap() {
         execute(&format!("GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO {user}"));
     }
     let restricted = database::with_user(&url, &user, "Secret-1").parse().unwrap();
@@ -393,6 +393,7 @@ async fn relative_due_times_use_database_clock() {
                     error,
                     trace: None,
                     step_outcome: None,
+                    ended_at: START,
                 };
                 assert_eq!(host.store.record_outcomes(lease, vec![outcome], before).await.unwrap(), [true]);
                 admitted += 1;

@@ -1,9 +1,9 @@
 //! SQLite query plans of the queue statements. The store collects no statistics, so plans do not depend on the data.
 
 use expect_test::{Expect, expect};
+use forebay_sql::explainable;
 
 use super::*;
-use crate::engine::explainable;
 use crate::flows::{journal, resume};
 use crate::packs;
 use crate::runs::{signals, wind_down};

@@ -1,13 +1,12 @@
 //! What only PostgreSQL has: prepared statements, notifications between hosts, and the horizon.
 
+use forebay_sql::horizon::{AGE_MAX, REPORT_AFTER};
+use forebay_sql::postgres::{Route, STATEMENTS_MAX};
+use forebay_sql::side_connection::SideConnection;
+use forebay_sql::{ReadBatch, columns};
 use forebay_testkit::database::{DatabaseServer, Product, ServerOptions};
 
 use super::*;
-use crate::engine::errors::is_conflict;
-use crate::engine::postgres::{Route, STATEMENTS_MAX};
-use crate::engine::side_connection::SideConnection;
-use crate::engine::{ReadBatch, columns};
-use crate::monitor::horizon::{AGE_MAX, REPORT_AFTER};
 
 macro_rules! direct {
     ($($test:tt)*) => { forebay_testkit::on_backends! { [on_postgres Postgres] $($test)* } };
@@ -59,13 +58,13 @@ async fn server_sees_no_values_in_statements_or_its_log() {
     loser.begin();
     loser.buffer(query!(INSERT, name = "secret", created_at = 0_i64));
     loser.buffer_exact(query!(SWAP, name = "secret", seen = 7_i64));
-    assert!(is_conflict(&loser.commit().await.unwrap_err().into()));
+    assert!(SqlError::from(loser.commit().await.unwrap_err()).is_conflict());
     loser.rollback().await.unwrap();
 
     let lock = || query!("SELECT id FROM lane WHERE `key` = :key FOR UPDATE NOWAIT", key = "secret-0");
     holder.begin();
     holder.query(lock()).await.unwrap();
-    assert!(is_conflict(&loser.modify(lock()).await.unwrap_err()));
+    assert!(loser.modify(lock()).await.unwrap_err().is_conflict());
 
     let activity = database::query(&url, "SELECT query FROM pg_stat_activity").unwrap().concat();
     let log = server.log().unwrap();
@@ -122,7 +121,7 @@ async fn statements_survive_errors_and_are_bounded() {
 async fn read_continues_after_its_statement_has_become_invalid() {
     let url = create_database_url();
     let fixture = Fixture::with(|options| options.database_url = Some(url.parse().unwrap())).await;
-    let read = async || fixture.store.query_one::<i64>(query!("SELECT value FROM mark WHERE name = 'gates'")).await;
+    let read = async || fixture.store.query_one::<i64, _>(query!("SELECT value FROM mark WHERE name = 'gates'")).await;
     read().await.unwrap();
     database::execute(&url, "ALTER TABLE mark ALTER value TYPE numeric").unwrap();
     assert_eq!(read().await.unwrap(), 0);
@@ -152,7 +151,7 @@ async fn outbox_of_one_shard_is_read_without_that_of_another() {
 #[tokio::test]
 async fn numerics_decode_exactly_or_not_at_all() {
     let fixture = start().await;
-    let decode = async |text: &str| fixture.store.query_one::<i64>(query!("SELECT :text::numeric", text)).await.ok();
+    let decode = async |text: &str| fixture.store.query_one::<i64, _>(query!("SELECT :text::numeric", text)).await.ok();
     for number in [0, 1, -1, 9_999, 10_000, -100_000_001, 5_000_000_000_000, i64::MAX, i64::MIN] {
         assert_eq!(decode(&number.to_string()).await, Some(number));
     }
@@ -168,12 +167,12 @@ async fn large_results_do_not_block_a_large_request() {
     let (_fixture, url, _server) = start_alone(ServerOptions { tls: true, ..ServerOptions::default() }).await;
     for mode in ["disable", "require"] {
         let url: DatabaseUrl = format!("{url}?sslmode={mode}").parse().unwrap();
-        let mut session = crate::engine::server::session(&url).await.unwrap();
+        let mut session = forebay_sql::server::session(&url).await.unwrap();
         let mut reads = ReadBatch::default();
         reads.add(query!("SELECT repeat('x', 16000000)"));
         let length = reads.add(query!("SELECT length(:bytes)", bytes = vec![0_u8; 4_000_000]));
         let results = reads.fetch(&mut session.connection()).await.unwrap();
-        assert_eq!(results.read::<u32>(length).unwrap(), [4_000_000]);
+        assert_eq!(results.read::<u32, _>(length).unwrap(), [4_000_000]);
     }
 }
 

@@ -1,13 +1,12 @@
 //! Value encoding, batching and error handling of a connection, checked against real servers.
 
 use bytes::Bytes;
+use forebay_sql::connection::CommitError;
+use forebay_sql::{ReadBatch, query};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::engine::connection::CommitError;
-use crate::engine::errors::{is_conflict, is_request_error};
-use crate::engine::{ReadBatch, query};
 
 const INSERT: &str = "INSERT INTO tenant (name, created_at) VALUES (:name, :at)";
 const INSERT_ALL: &str = "INSERT INTO tenant (name, created_at) VALUES {batch}";
@@ -111,8 +110,8 @@ async fn transaction_takes_one_request_to_read_and_one_to_write() {
     let swapped = batch.add([swap(0, 1), swap(1, 1), swap(2, 7)]);
     let sum = batch.add(query!("SELECT sum(created_at) FROM tenant WHERE name LIKE 'n-%'"));
     let results = batch.fetch(&mut connection).await.unwrap();
-    assert!(results.read::<i64>(empty).unwrap().is_empty());
-    assert_eq!((results.affected(swapped), results.read::<i64>(sum).unwrap()), (2, vec![302]));
+    assert!(results.read::<i64, _>(empty).unwrap().is_empty());
+    assert_eq!((results.affected(swapped), results.read::<i64, _>(sum).unwrap()), (2, vec![302]));
     assert!(connection.time().is_some());
     connection.buffer_exact(swap(0, 2));
     connection.commit().await.unwrap();
@@ -133,10 +132,10 @@ async fn wrong_row_count_stops_the_commit() {
         connection.buffer_expecting(query!("DELETE FROM tenant WHERE name = 'acme'"), expected);
         let Err(CommitError::BeforeCommit(error)) = connection.commit().await else { panic!("expected a mismatch") };
         if connection.engine().is_server() {
-            assert!(is_conflict(&error), "{error}");
+            assert!(error.is_conflict(), "{error}");
             assert!(connection.commit().await.is_err(), "a failed transaction must not commit");
         } else {
-            assert!(is_request_error(&error), "{error}");
+            assert!(error.is_request_error(), "{error}");
         }
         connection.rollback().await.unwrap();
         assert_eq!(raw.count("SELECT count(*) FROM tenant WHERE name = 'kept'").await, 0);
@@ -180,12 +179,12 @@ async fn tidb_errors_are_classified() {
         raw.connection().modify(query!("SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = :number", number)).await.unwrap_err()
     };
     for number in [8002, 8022, 8028, 9001, 9005, 9007] {
-        assert!(is_conflict(&raise(number).await), "{number}");
+        assert!(raise(number).await.is_conflict(), "{number}");
     }
     for number in [8004, 8025] {
         assert!(matches!(StoreError::from(raise(number).await), StoreError::Unstorable(_)), "{number}");
     }
-    assert!(crate::engine::errors::is_forbidden(&raise(8121).await));
+    assert!(raise(8121).await.is_forbidden());
 }
 
 #[apply(all_engines)]
@@ -206,9 +205,9 @@ async fn probe_enables_optional_locks() {
 async fn probe_rejects_tables_without_transactions() {
     let url = Backend::MariaDb.create_database();
     let parsed: DatabaseUrl = url.parse().unwrap();
-    crate::engine::server::migrate(&parsed).await.unwrap();
+    forebay_sql::server::migrate(&parsed).await.unwrap();
     database::execute(&url, "ALTER TABLE sequence ENGINE = MyISAM").unwrap();
-    let server = crate::engine::server::Server::for_repair(&parsed).await.unwrap();
+    let server = forebay_sql::server::Server::for_repair(&parsed).await.unwrap();
     let error = server.probe().await.err().unwrap();
     assert!(error.to_string().contains("use InnoDB"), "{error}");
 }

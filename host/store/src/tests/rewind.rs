@@ -49,8 +49,8 @@ async fn one_lost_commit_of_another_connection_stops_all_writes() {
 async fn lost_block_of_ordinals_is_not_used() {
     let fixture = start().await;
     let mut raw = RawConnection::open(&fixture).await;
-    let sequences = crate::engine::sequences::Sequences::default();
-    let slot = crate::engine::witness::WitnessSlot { witness: Arc::clone(&fixture.store.guard.witness), slot: 1 };
+    let sequences = forebay_sql::sequences::Sequences::default();
+    let slot = forebay_sql::witness::WitnessSlot { witness: Arc::clone(&fixture.store.guard.witness), slot: 1 };
     let before = witness(&fixture);
     sequences.reserve(&mut raw.connection(), 1, Some(&slot)).await.unwrap();
     assert_ne!(witness(&fixture), before);

@@ -1,9 +1,9 @@
 //! The inbound write path on a shared database: its round trips, and what concurrent hosts do not wait for.
 
+use forebay_sql::sequences::Sequences;
+
 use super::multi_host::start_host;
 use super::*;
-use crate::engine::errors::is_conflict;
-use crate::engine::sequences::Sequences;
 use crate::transaction::{Transaction, TxContext};
 use crate::work::contention::{Attempt, Attempted, OnBusy};
 use crate::work::enqueue::EncodedWebhook;
@@ -192,5 +192,5 @@ async fn lane_write_fails_if_the_row_changed() {
     tx.connection.execute_raw("UPDATE lane SET last_ordinal = last_ordinal + 1").await.unwrap();
     lanes.advance(departure).unwrap();
     lanes.save(&mut tx);
-    assert!(is_conflict(&tx.connection.commit().await.unwrap_err().into()));
+    assert!(SqlError::from(tx.connection.commit().await.unwrap_err()).is_conflict());
 }

@@ -1,8 +1,9 @@
 //! Unresponsive hosts and database servers. Waits must be bounded, and errors must say whether a commit may have
 //! happened.
 
+use forebay_sql::server::{Isolation, Server};
+
 use super::*;
-use crate::engine::server::{Isolation, Server};
 
 async fn start_with_timeouts(timeouts: TransactionTimeouts) -> Fixture {
     Fixture::with(|options| {

@@ -4,8 +4,8 @@ use std::collections::HashSet;
 
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
+use forebay_sql::{Connection, Engine, ReadBatch, ReadHandle, ReadResults, SqlError, columns, query, sorted};
 
-use crate::engine::{Connection, Engine, ReadBatch, ReadHandle, ReadResults, columns, query, sorted};
 use crate::error::StoreError;
 
 const TENANTS: &str = "SELECT name FROM {batch} {join} tenant ON name = :name AND deleted_at IS NULL";
@@ -31,7 +31,7 @@ impl Authority {
         &mut self,
         connection: &mut Connection<'_>,
         generations: HashSet<(PackName, GenerationNumber)>,
-    ) -> Result<(), sqlx::Error> {
+    ) -> Result<(), SqlError> {
         if !generations.is_subset(&self.generations) {
             self.generations.extend(Self::load(connection, HashSet::new(), generations).await?.generations);
         }
@@ -52,8 +52,8 @@ impl Authority {
         reads.add(sorted(unknown).into_iter().map(|name| query!(TENANTS, name)))
     }
 
-    pub(crate) fn receive(&mut self, results: &ReadResults, handle: ReadHandle) -> Result<(), sqlx::Error> {
-        self.tenants.extend(results.read::<TenantName>(handle)?);
+    pub(crate) fn receive(&mut self, results: &ReadResults, handle: ReadHandle) -> Result<(), SqlError> {
+        self.tenants.extend(results.read::<TenantName, _>(handle)?);
         Ok(())
     }
 
@@ -74,7 +74,7 @@ impl Authority {
         connection: &mut Connection<'_>,
         tenants: HashSet<TenantName>,
         generations: HashSet<(PackName, GenerationNumber)>,
-    ) -> Result<Self, sqlx::Error> {
+    ) -> Result<Self, SqlError> {
         let mut reads = ReadBatch::default();
         let tenants = reads.add(sorted(tenants).iter().map(|name| query!(TENANTS, name)));
         let generations =
@@ -105,7 +105,7 @@ pub(crate) async fn retain_existing<T>(
     connection: &mut Connection<'_>,
     rows: &mut Vec<T>,
     tenant: fn(&T) -> &TenantName,
-) -> Result<(), sqlx::Error> {
+) -> Result<(), SqlError> {
     let names = rows.iter().map(tenant).cloned().collect();
     let existing = Authority::load(connection, names, HashSet::new()).await?.tenants;
     rows.retain(|row| existing.contains(tenant(row)));

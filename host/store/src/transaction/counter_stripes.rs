@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::storage::Usage;
 use forebay_platform::env::Env;
+use forebay_sql::{Connection, SqlError, columns, query};
 
 use super::{COUNT_MESSAGES, COUNT_WORK_ITEMS, Transaction, usage};
-use crate::engine::{Connection, columns, query};
 use crate::{Store, StoreError};
 
 /// Maximum number of rows of each table that one transaction folds.
@@ -64,7 +64,7 @@ enum Generations {
 }
 
 /// Folds a page of WorkItem counters. Returns `true` if the page was full.
-async fn fold_work_items(connection: &mut Connection<'_>, generations: Generations) -> Result<bool, sqlx::Error> {
+async fn fold_work_items(connection: &mut Connection<'_>, generations: Generations) -> Result<bool, SqlError> {
     let only_inactive = generations == Generations::Inactive;
     let rows = connection.query(query!(WORK_ITEMS, only_inactive, limit = FOLDED_ROWS_MAX)).await?;
     // The codes stay integers, because newer hosts may use some that this one does not know.
@@ -86,7 +86,7 @@ async fn fold_work_items(connection: &mut Connection<'_>, generations: Generatio
 }
 
 /// Moves all counts to stripe 0. It only adds and subtracts, so it is correct while the stripes are in use.
-pub(crate) async fn fold(tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
+pub(crate) async fn fold(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
     let connection = &mut tx.connection;
     let messages = connection.query(query!(MESSAGES, limit = FOLDED_ROWS_MAX)).await?;
     let stored = connection.query(query!(USAGE, shared_stripes = usage::STRIPES, limit = FOLDED_ROWS_MAX)).await?;

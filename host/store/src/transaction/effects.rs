@@ -6,11 +6,11 @@ use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::journal::Effect;
 use forebay_core::model::names::SignalName;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::row::Column;
+use forebay_sql::{SqlError, Value, columns, corrupt, query};
 use strum::FromRepr;
 
 use super::Transaction;
-use crate::engine::row::Column;
-use crate::engine::{Value, columns, corrupt, query};
 
 const LAST_STEPS: &str = "
     SELECT :id AS id, (SELECT {max}(number) FROM step WHERE work_item_id = :id) AS last_step FROM {batch}";
@@ -69,7 +69,7 @@ impl WindDown {
     pub(crate) const PAGE_STEPS: usize = 1_024;
 
     /// Makes the transaction end the steps that these locked runs have started so far.
-    pub(crate) async fn begin(tx: &mut Transaction<'_>, runs: Vec<(WorkItemId, Ending)>) -> Result<(), sqlx::Error> {
+    pub(crate) async fn begin(tx: &mut Transaction<'_>, runs: Vec<(WorkItemId, Ending)>) -> Result<(), SqlError> {
         let rows = tx.connection.query(runs.iter().map(|&(id, _)| query!(LAST_STEPS, id))).await?;
         let last_steps = HashMap::<Option<WorkItemId>, Option<u32>>::from_iter(rows.all(columns!(id, last_step))?);
         tx.effects.wind_downs.extend(runs.into_iter().filter_map(|(run, cause)| {
@@ -109,7 +109,7 @@ impl From<Ending> for Value {
 impl Column for Ending {
     type Stored<'r> = i64;
 
-    fn from_stored(code: i64) -> Result<Self, sqlx::Error> {
+    fn from_stored(code: i64) -> Result<Self, SqlError> {
         usize::try_from(code).ok().and_then(Self::from_repr).ok_or_else(|| corrupt("ending", code))
     }
 }

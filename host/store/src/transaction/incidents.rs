@@ -1,13 +1,13 @@
 //! Counts incidents in the transaction that causes them. The crate's `incidents` module reports them.
 
-use crate::engine::row::Column;
-use crate::engine::{Connection, columns, corrupt, from_row, query};
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Display;
 
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::time::Timestamp;
 use forebay_core::watchdog::CLOCK_TOLERANCE;
+use forebay_sql::row::Column;
+use forebay_sql::{Connection, SqlError, columns, corrupt, from_row, query};
 use strum::{EnumString, IntoStaticStr};
 
 /// Kind of problem. Converts to the type of its operational event.
@@ -104,7 +104,7 @@ impl IncidentDeltas {
         &mut self,
         connection: &mut Connection<'_>,
         failed: HashMap<MessageId, (IncidentKind, Timestamp)>,
-    ) -> Result<(), sqlx::Error> {
+    ) -> Result<(), SqlError> {
         let rows = connection.query(failed.keys().map(|&id| query!(RECIPIENTS, id))).await?;
         let rows: Vec<(MessageId, String, String)> = rows.all(columns!(id, tenant, destination))?;
         for (id, tenant, subject) in rows {
@@ -146,7 +146,7 @@ pub(crate) fn raise(connection: &mut Connection<'_>, keys: Vec<IncidentKey>, now
 impl Column for IncidentKind {
     type Stored<'r> = &'r str;
 
-    fn from_stored(stored: &str) -> Result<Self, sqlx::Error> {
+    fn from_stored(stored: &str) -> Result<Self, SqlError> {
         stored.parse().map_err(|_| corrupt("incident kind", stored))
     }
 }

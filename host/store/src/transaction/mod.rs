@@ -18,6 +18,8 @@ use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{WorkState, WorkType};
+use forebay_sql::sequences::Sequences;
+use forebay_sql::{Class, Connection, SqlError, from_row, query};
 
 use self::authority::Authority;
 use self::effects::Effects;
@@ -26,8 +28,6 @@ use self::feeds::FeedUpdates;
 use self::incidents::IncidentDeltas;
 use self::milestone::Milestone;
 use self::usage::UsageByTenant;
-use crate::engine::sequences::Sequences;
-use crate::engine::{Connection, from_row, query};
 use crate::error::StoreError;
 use crate::sharding::Partitions;
 
@@ -144,7 +144,7 @@ impl<'c> Transaction<'c> {
     }
 
     /// Makes [`Self::time`] available. Costs a round trip only if the transaction has not made one yet.
-    pub(crate) async fn load_time(&mut self) -> Result<(), sqlx::Error> {
+    pub(crate) async fn load_time(&mut self) -> Result<(), SqlError> {
         if self.context.database_clock && self.connection.time().is_none() {
             self.connection.flush().await?;
         }
@@ -205,21 +205,13 @@ impl<'c> Transaction<'c> {
     }
 }
 
-/// Rows changed between being read and being written in the same transaction.
-#[derive(Debug, thiserror::Error)]
-#[error("concurrent modification: {written} of {expected} rows matched")]
-struct RowCountMismatch {
-    written: u64,
-    expected: usize,
-}
-
 /// Checks that a statement matched exactly `expected` rows.
 ///
 /// The rows were read in the same transaction, so a mismatch means that something else modified them. The error rolls
 /// the request back.
-pub(crate) fn check_row_count(written: u64, expected: usize) -> Result<(), sqlx::Error> {
+pub(crate) fn check_row_count(written: u64, expected: usize) -> Result<(), SqlError> {
     if usize::try_from(written) == Ok(expected) {
         return Ok(());
     }
-    Err(sqlx::Error::AnyDriverError(Box::new(RowCountMismatch { written, expected })))
+    Err(SqlError::new(Class::RowCount, format!("concurrent modification: {written} of {expected} rows matched")))
 }

@@ -8,8 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::storage::Usage;
 use forebay_core::model::tenant::TenantDirectory;
-
-use crate::engine::{Connection, Query, ReadBatch, ReadHandle, ReadResults, columns, from_row, query};
+use forebay_sql::{Connection, Query, ReadBatch, ReadHandle, ReadResults, SqlError, columns, from_row, query};
 
 /// Rows per tenant that was created at runtime. There can be too many of those to fold their stripes at startup.
 pub(super) const STRIPES: i64 = 32;
@@ -42,7 +41,7 @@ impl UsageByTenant {
         reads.add(BTreeSet::from_iter(tenants).into_iter().map(|tenant| query!(SELECT, tenant)))
     }
 
-    pub(crate) fn receive(results: &ReadResults, handle: ReadHandle) -> Result<Self, sqlx::Error> {
+    pub(crate) fn receive(results: &ReadResults, handle: ReadHandle) -> Result<Self, SqlError> {
         let mut sums = Self::default();
         for (tenant, usage) in results.read_with::<(TenantName, Usage)>(handle, columns!(tenant, usage))? {
             sums.add(&tenant, usage);
@@ -53,7 +52,7 @@ impl UsageByTenant {
     pub(crate) async fn load<'a>(
         connection: &mut Connection<'_>,
         tenants: impl Iterator<Item = &'a TenantName>,
-    ) -> Result<Self, sqlx::Error> {
+    ) -> Result<Self, SqlError> {
         let mut reads = ReadBatch::default();
         let handle = Self::look_up(&mut reads, tenants);
         Self::receive(&reads.fetch(connection).await?, handle)

@@ -3,8 +3,8 @@
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageEntry;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{Engine, from_row, query, row_struct};
 
-use crate::engine::{Engine, from_row, query, row_struct};
 use crate::{ShardId, ShardRow, Store, StoreError};
 
 const SHARD: &str = "
@@ -68,7 +68,7 @@ pub struct WatchedMessage {
     pub cursor: i64,
     /// Start of the latest attempt.
     pub admitted_at: Option<Timestamp>,
-    /// The store's time at which the message was emitted, unless its sender chose its due time.
+    /// The time from which a host computed the message's wait, unless its sender chose its due time.
     pub queued_at: Option<Timestamp>,
 }
 

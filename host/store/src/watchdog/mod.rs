@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use forebay_core::model::time::Timestamp;
 use forebay_core::watchdog::CLOCK_TOLERANCE;
+use forebay_sql::{Connection, FromRow, Query, ReadBatch, ReadHandle, ReadResults, SqlError, query};
 
-use crate::engine::{Connection, FromRow, Query, ReadBatch, ReadHandle, ReadResults, query};
 use crate::{Store, StoreError};
 
 /// Matches no row, but fails on a read-only server.
@@ -58,14 +58,14 @@ struct PrimaryReads {
 }
 
 impl PrimaryReads {
-    async fn fetch(connection: &mut Connection<'_>, groups: Vec<Vec<Query>>) -> Result<Self, sqlx::Error> {
+    async fn fetch(connection: &mut Connection<'_>, groups: Vec<Vec<Query>>) -> Result<Self, SqlError> {
         let mut reads = ReadBatch::default();
         let handles = Vec::from_iter(groups.into_iter().map(|group| reads.add(group))).into_iter();
         Ok(Self { results: reads.fetch(connection).await?, handles, database_now: connection.time() })
     }
 
     /// Decodes the rows of the next group.
-    fn take<T: FromRow>(&mut self) -> Result<Vec<T>, sqlx::Error> {
+    fn take<T: FromRow<M>, M: 'static>(&mut self) -> Result<Vec<T>, SqlError> {
         self.results.read(self.handles.next().expect("each group is taken once"))
     }
 }
@@ -77,15 +77,15 @@ impl Store {
         let mut reads = self.read_primary(vec![newest_rows(), leases, vec![query!(VERSIONS)]]).await?;
         Ok(Overview {
             now: reads.database_now.unwrap_or(now),
-            stored_at: reads.take::<Timestamp>()?.into_iter().max(),
-            leased_until: reads.take::<Timestamp>()?.into_iter().max(),
-            version: reads.take::<u64>()?.into_iter().sum(),
+            stored_at: reads.take::<Timestamp, _>()?.into_iter().max(),
+            leased_until: reads.take::<Timestamp, _>()?.into_iter().max(),
+            version: reads.take::<u64, _>()?.into_iter().sum(),
         })
     }
 
     /// Returns [`Overview::version`] as a read connection sees it.
     pub async fn version_for_reads(&self) -> Result<u64, StoreError> {
-        Ok(self.query_all::<u64>(query!(VERSIONS)).await?.into_iter().sum())
+        Ok(self.query_all::<u64, _>(query!(VERSIONS)).await?.into_iter().sum())
     }
 
     /// Renews the heartbeats and shard leases that were written while the clock was ahead, so that they expire after

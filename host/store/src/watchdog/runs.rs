@@ -10,10 +10,10 @@ use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 use forebay_core::watchdog::CLOCK_TOLERANCE;
+use forebay_sql::codes::HELD_FROM;
+use forebay_sql::{Query, SqlError, columns, query, row_struct};
 
-use crate::engine::{Query, columns, query, row_struct};
 use crate::transaction::{Scope, Transaction};
-use crate::work::holds::HELD_FROM;
 use crate::{ScheduleId, Store, StoreError};
 
 /// Number of waiting runs that one call checks per generation and queue class.
@@ -248,11 +248,11 @@ impl Store {
     }
 }
 
-async fn resume(tx: &mut Transaction<'_>, id: WorkItemId) -> Result<bool, sqlx::Error> {
+async fn resume(tx: &mut Transaction<'_>, id: WorkItemId) -> Result<bool, SqlError> {
     let item = tx.connection.query(query!(LOCK_ITEM, id)).await?;
     let item: Option<(Scope, WorkState)> = item.optional(columns!(scope, state))?;
     let Some((scope, WorkState::Waiting)) = item else { return Ok(false) };
-    if tx.connection.query_optional::<u32>(query!(OPEN_STEP, id)).await?.is_some() {
+    if tx.connection.query_optional::<u32, _>(query!(OPEN_STEP, id)).await?.is_some() {
         return Ok(false);
     }
     tx.connection.buffer(query!(RESUME, id));
@@ -267,7 +267,7 @@ async fn shorten(
     state: WorkState,
     latest: Timestamp,
     until: Timestamp,
-) -> Result<u64, sqlx::Error> {
+) -> Result<u64, SqlError> {
     let counts: Vec<RunCount> = tx.connection.query_all(query!(COUNTS)).await?;
     let mut rows: Vec<QueueEnd> =
         tx.connection.query_all(last_rows(&counts, state, latest, SHORTENED_ROWS_MAX)).await?;

@@ -10,8 +10,8 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
+use forebay_sql::{Query, query, row_struct};
 
-use crate::engine::{Query, query, row_struct};
 use crate::transaction::Scope;
 
 /// Makes a delayed item a candidate among the ready ones.

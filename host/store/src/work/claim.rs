@@ -9,9 +9,9 @@ use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClasses;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkType;
+use forebay_sql::{Sum, columns, database_now, query};
 
 use super::shares::TenantShares;
-use crate::engine::{Sum, columns, database_now, query};
 use crate::transaction::Scope;
 use crate::{Store, StoreError};
 

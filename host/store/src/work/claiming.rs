@@ -15,6 +15,7 @@ use forebay_core::model::names::TenantName;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
+use forebay_sql::{ReadBatch, SqlError, columns, query};
 
 use super::candidate::{BY_ID, Candidate, MAKE_READY, Range};
 use super::claim::{CLAIM_ROWS_MAX, ClaimRequest, lease_expired, scopes};
@@ -22,7 +23,6 @@ use super::fairness::ReadyPages;
 use super::holds;
 use super::ordinal::is_replay;
 use crate::compat::ownership;
-use crate::engine::{ReadBatch, columns, query};
 use crate::transaction::{Results, Scope, Transaction};
 
 /// Maximum number of due rows promoted per range and claim. Exceeds the claim size, so that promotion keeps up when
@@ -56,7 +56,7 @@ pub(crate) struct LeaseGrant {
 pub(crate) async fn apply(
     tx: &mut Transaction<'_>,
     requests: Vec<ClaimRequest>,
-) -> Result<Results<Vec<ClaimedWorkItem>>, sqlx::Error> {
+) -> Result<Results<Vec<ClaimedWorkItem>>, SqlError> {
     let mut results = Vec::with_capacity(requests.len());
     for request in requests {
         results.push(Ok(claim(tx, request).await?));
@@ -64,10 +64,7 @@ pub(crate) async fn apply(
     Ok(results)
 }
 
-pub(crate) async fn claim(
-    tx: &mut Transaction<'_>,
-    request: ClaimRequest,
-) -> Result<Vec<ClaimedWorkItem>, sqlx::Error> {
+pub(crate) async fn claim(tx: &mut Transaction<'_>, request: ClaimRequest) -> Result<Vec<ClaimedWorkItem>, SqlError> {
     let grant = LeaseGrant { lease: request.lease, lease_duration: request.lease_duration, now: request.now };
     let candidates = match request.only {
         Some(id) => Vec::from_iter(find_by_id(tx, &request, id).await?),
@@ -82,9 +79,9 @@ async fn find_by_id(
     tx: &mut Transaction<'_>,
     request: &ClaimRequest,
     id: WorkItemId,
-) -> Result<Option<Candidate>, sqlx::Error> {
+) -> Result<Option<Candidate>, SqlError> {
     let new_claims_max = ClaimCandidates::read(tx, request, Vec::new()).await?.new_claims_max;
-    let Some(mut candidate) = tx.connection.query_optional::<Candidate>(query!(BY_ID, id)).await? else {
+    let Some(mut candidate) = tx.connection.query_optional::<Candidate, _>(query!(BY_ID, id)).await? else {
         return Ok(None);
     };
     // The operator asked for this item alone.
@@ -101,7 +98,7 @@ async fn find_by_id(
 }
 
 /// Locks and returns the next rows in claim order.
-async fn find_next(tx: &mut Transaction<'_>, request: &ClaimRequest) -> Result<Vec<Candidate>, sqlx::Error> {
+async fn find_next(tx: &mut Transaction<'_>, request: &ClaimRequest) -> Result<Vec<Candidate>, SqlError> {
     let mut ranges = Vec::new();
     for scope in scopes(request) {
         let classes = QueueClass::ALL.into_iter().filter(|class| request.classes.contains(*class));
@@ -149,7 +146,7 @@ struct ClaimCandidates {
 }
 
 impl ClaimCandidates {
-    async fn read(tx: &mut Transaction<'_>, request: &ClaimRequest, ranges: Vec<Range>) -> Result<Self, sqlx::Error> {
+    async fn read(tx: &mut Transaction<'_>, request: &ClaimRequest, ranges: Vec<Range>) -> Result<Self, SqlError> {
         let mut found = Self { new_claims_max: if request.stale_only { 0 } else { request.rows() }, ..Self::default() };
         let mut reads = ReadBatch::default();
         let budget = request.budget.filter(|_| !request.stale_only).map(|budget| {
@@ -161,7 +158,7 @@ impl ClaimCandidates {
         let results = reads.fetch(&mut tx.connection).await?;
         if let Some((budget, counted)) = budget {
             let processing =
-                results.read::<i64>(counted)?.iter().sum::<i64>() + tx.uncounted_processing_rows(&request.pack);
+                results.read::<i64, _>(counted)?.iter().sum::<i64>() + tx.uncounted_processing_rows(&request.pack);
             found.new_claims_max =
                 found.new_claims_max.min(usize::try_from(i64::from(budget) - processing).unwrap_or(0));
         }
@@ -194,7 +191,7 @@ pub(crate) async fn acquire(
     tx: &mut Transaction<'_>,
     grant: LeaseGrant,
     candidates: Vec<Candidate>,
-) -> Result<Vec<ClaimedWorkItem>, sqlx::Error> {
+) -> Result<Vec<ClaimedWorkItem>, SqlError> {
     let candidates = ownership::arbitrate(tx, candidates, grant.now).await?;
     if candidates.is_empty() {
         return Ok(Vec::new());

@@ -5,8 +5,9 @@
 //! *defers* the requests that need them, commits the rest, and the deferred requests are submitted again. The same applies to
 //! the parents of children that end.
 
+use forebay_sql::Engine;
+
 use crate::StoreError;
-use crate::engine::Engine;
 
 /// After this many deferrals, a request's transaction waits for its lanes, so that the request cannot starve.
 ///

@@ -3,9 +3,9 @@
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::lane::LaneIds;
 use forebay_core::model::work_item::WorkState;
+use forebay_sql::{SqlError, query, row_struct};
 
 use super::promotion;
-use crate::engine::{query, row_struct};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
@@ -32,7 +32,7 @@ impl Store {
     }
 }
 
-async fn skip(tx: &mut Transaction<'_>, id: WorkItemId) -> Result<bool, sqlx::Error> {
+async fn skip(tx: &mut Transaction<'_>, id: WorkItemId) -> Result<bool, SqlError> {
     let row: Option<LockedItem> = tx.connection.query_optional(query!(LOCK, id)).await?;
     let Some(head) = row.filter(|row| row.state == WorkState::Dead && !row.lanes.is_empty()) else { return Ok(false) };
     leave_lanes(tx, vec![(head.ordinal, head.lanes)]).await?;
@@ -40,7 +40,7 @@ async fn skip(tx: &mut Transaction<'_>, id: WorkItemId) -> Result<bool, sqlx::Er
 }
 
 /// Removes dead WorkItems, given by ordinal, from their lanes and advances those lanes.
-pub(super) async fn leave_lanes(tx: &mut Transaction<'_>, dead_heads: Vec<(i64, LaneIds)>) -> Result<(), sqlx::Error> {
+pub(super) async fn leave_lanes(tx: &mut Transaction<'_>, dead_heads: Vec<(i64, LaneIds)>) -> Result<(), SqlError> {
     tx.connection.buffer_exact(dead_heads.iter().map(|&(ordinal, _)| query!(LEAVE_LANES, ordinal)));
     promotion::leave(tx, dead_heads).await
 }

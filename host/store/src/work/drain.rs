@@ -17,13 +17,13 @@ use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
+use forebay_sql::{SqlError, Sum, columns, from_row, query, row_struct};
 
 use super::claim::lease_expired;
 use super::lane::LaneIds;
 use super::promotion;
 use super::replay::{self, Replay, ReplayOutcome};
 use crate::compat::ownership;
-use crate::engine::{Sum, columns, from_row, query, row_struct};
 use crate::runs::children;
 use crate::transaction::effects::Ending;
 use crate::transaction::milestone::Milestone;
@@ -117,7 +117,7 @@ impl Store {
     /// Returns the number of a generation's unfinished WorkItems and pending actions.
     pub async fn undrained(&self, pack: &PackName, generation: GenerationNumber) -> Result<u64, StoreError> {
         let Sum(unfinished) = self.query_one(query!(UNFINISHED, pack, generation)).await?;
-        Ok(unfinished + self.query_one::<u64>(query!(ACTIONS, pack, generation)).await?)
+        Ok(unfinished + self.query_one::<u64, _>(query!(ACTIONS, pack, generation)).await?)
     }
 
     /// Returns the number of rows that [`Self::drain_generation`] would drain if none of them were executing.
@@ -212,7 +212,7 @@ impl Store {
     async fn pending_after(&self, pack: &PackName, from: GenerationNumber, after: i64) -> Result<Vec<i64>, StoreError> {
         let Sum(unfinished) = self.query_one(query!(UNFINISHED, pack, generation = from)).await?;
         // Check the claim index too, in case the counters are wrong.
-        if unfinished == 0 && !self.query_one::<bool>(query!(HAS_CLAIMABLE, pack, generation = from)).await? {
+        if unfinished == 0 && !self.query_one::<bool, _>(query!(HAS_CLAIMABLE, pack, generation = from)).await? {
             return Ok(Vec::new());
         }
         self.query_all(query!(PENDING, pack, generation = from, after, limit = BATCH_ROWS)).await
@@ -283,7 +283,7 @@ row_struct! {
 }
 
 /// Drains a batch and returns the number of rows that were still drainable.
-async fn apply(tx: &mut Transaction<'_>, drain: Drain) -> Result<u64, sqlx::Error> {
+async fn apply(tx: &mut Transaction<'_>, drain: Drain) -> Result<u64, SqlError> {
     let rows = load(tx, &drain).await?;
     let count = rows.len() as u64;
     match drain.target {
@@ -293,7 +293,7 @@ async fn apply(tx: &mut Transaction<'_>, drain: Drain) -> Result<u64, sqlx::Erro
     Ok(count)
 }
 
-async fn replace(tx: &mut Transaction<'_>, drain: Drain, request: Replay) -> Result<bool, sqlx::Error> {
+async fn replace(tx: &mut Transaction<'_>, drain: Drain, request: Replay) -> Result<bool, SqlError> {
     let rows = load(tx, &drain).await?;
     let Some(tenant) = rows.first().map(|row| row.tenant.clone()) else { return Ok(false) };
     let usage = UsageByTenant::load(&mut tx.connection, [&tenant].into_iter()).await?;
@@ -308,7 +308,7 @@ async fn replace(tx: &mut Transaction<'_>, drain: Drain, request: Replay) -> Res
 }
 
 /// Locks the batch and returns the rows that are still drainable.
-async fn load(tx: &mut Transaction<'_>, drain: &Drain) -> Result<Vec<DrainedItem>, sqlx::Error> {
+async fn load(tx: &mut Transaction<'_>, drain: &Drain) -> Result<Vec<DrainedItem>, SqlError> {
     let lock = drain.rows.iter().map(|&ordinal| query!(LOAD, ordinal));
     let mut rows: Vec<DrainedItem> = tx.connection.query_all(lock).await?;
     let now = tx.time(drain.now).as_millis();
@@ -348,7 +348,7 @@ async fn mark_dead(
     rows: Vec<DrainedItem>,
     fate: &str,
     now: Timestamp,
-) -> Result<(), sqlx::Error> {
+) -> Result<(), SqlError> {
     for row in &rows {
         tx.count_work_items(&row.scope, Some(row.state), WorkState::Dead, 1);
         tx.effects.end(row.id, Ending::DeadLettered, now);

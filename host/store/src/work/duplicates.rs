@@ -12,11 +12,11 @@ use forebay_core::model::ids::EventId;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{Connection, SqlError, columns, from_row, query};
 use sha2::{Digest, Sha256};
 
 use super::enqueue::{NewEvent, Webhook};
 use crate::body::{EncodedBody, Part};
-use crate::engine::{Connection, columns, from_row, query};
 use crate::transaction::Transaction;
 
 /// Fingerprint of exact duplicates.
@@ -92,7 +92,7 @@ impl Duplicates {
     }
 
     /// Writes the duplicates. Their Events must already be inserted.
-    pub(super) async fn store(mut self, tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
+    pub(super) async fn store(mut self, tx: &mut Transaction<'_>) -> Result<(), SqlError> {
         let connection = &mut tx.connection;
         if connection.engine().is_server() {
             // Retention may have deleted an Event since the snapshot. Nothing would ever delete its duplicates.
@@ -140,7 +140,7 @@ pub(super) fn variant_key(ordinal: i64, event: &NewEvent) -> DuplicateKey {
 pub(super) async fn counts(
     connection: &mut Connection<'_>,
     keys: Vec<DuplicateKey>,
-) -> Result<HashMap<DuplicateKey, u64>, sqlx::Error> {
+) -> Result<HashMap<DuplicateKey, u64>, SqlError> {
     let rows = connection.query(keys.into_iter().map(|(ordinal, fingerprint)| query!(COUNTS, ordinal, fingerprint)));
     let rows: Vec<(i64, [u8; 32], u64)> = rows.await?.all(columns!(ordinal, fingerprint, count))?;
     Ok(rows.into_iter().map(|(ordinal, fingerprint, count)| ((ordinal, fingerprint), count)).collect())
@@ -161,7 +161,7 @@ fn fingerprint(event: &NewEvent, label: Option<&str>) -> [u8; 32] {
 }
 
 /// Returns up to [`VARIANTS_MAX`] of an Event's variants, oldest first.
-pub(crate) async fn variants(connection: &mut Connection<'_>, id: EventId) -> Result<Vec<EventVariant>, sqlx::Error> {
+pub(crate) async fn variants(connection: &mut Connection<'_>, id: EventId) -> Result<Vec<EventVariant>, SqlError> {
     let mut variants: Vec<EventVariant> =
         connection.query_all(query!(VARIANTS, id, exact = EXACT, limit = VARIANTS_MAX)).await?;
     variants.sort_by_key(|variant| variant.received_at);
@@ -172,5 +172,5 @@ from_row!(|row| EventVariant {
     received_at,
     count,
     event_type,
-    body: Body { bytes: row.get("body_bytes")?, ..Body::from_bytes(&row.read::<Part>()?.decode()?) }
+    body: Body { bytes: row.get("body_bytes")?, ..Body::from_bytes(&row.read::<Part, _>()?.decode()?) }
 });

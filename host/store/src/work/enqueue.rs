@@ -12,10 +12,10 @@ use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
 use forebay_platform::env;
+use forebay_sql::headers;
 
 use crate::StoreError;
 use crate::body::EncodedBody;
-use crate::engine::headers;
 
 /// Webhooks up to this size are compressed on the caller's thread, in about a millisecond.
 pub(crate) const INLINE_ENCODING_BYTES_MAX: usize = 256 * 1024;

@@ -4,9 +4,9 @@ use std::collections::HashMap;
 
 use forebay_core::model::event::Event;
 use forebay_core::model::ids::EventId;
+use forebay_sql::{Connection, SqlError, columns, from_row, query};
 
 use crate::body::{BodyTable, Part};
-use crate::engine::{Connection, columns, from_row, query};
 use crate::{Store, StoreError};
 
 const EVENTS: &str = "
@@ -46,7 +46,7 @@ pub(crate) async fn load(
     connection: &mut Connection<'_>,
     ids: &[EventId],
     body_bytes_max: u32,
-) -> Result<Vec<Event>, sqlx::Error> {
+) -> Result<Vec<Event>, SqlError> {
     let rows = connection.query(ids.iter().map(|&id| query!(EVENTS, id, body_bytes_max))).await?;
     let rows: Vec<(i64, u64, Event)> = rows.all(columns!(ordinal, body_bytes, event))?;
     let mut events = Vec::with_capacity(rows.len());
@@ -61,6 +61,6 @@ pub(crate) async fn load(
 from_row! {
     |row| Event {
         id, receipt_id, tenant, pack, generation, route, source_key, dedup_key, event_type, payload_digest, content_type,
-        headers, received_at, trace, body: row.read::<Part>()?.decode()?,
+        headers, received_at, trace, body: row.read::<Part, _>()?.decode()?,
     }
 }

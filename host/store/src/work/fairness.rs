@@ -19,6 +19,7 @@
 use std::collections::BTreeMap;
 
 use forebay_core::model::names::TenantName;
+use forebay_sql::SqlError;
 
 use super::candidate::{Candidate, Range};
 use super::claim::ClaimRequest;
@@ -58,7 +59,7 @@ impl ReadyPages {
         tx: &mut Transaction<'_>,
         request: &ClaimRequest,
         limit: usize,
-    ) -> Result<Vec<Candidate>, sqlx::Error> {
+    ) -> Result<Vec<Candidate>, SqlError> {
         let (preferred, fallback): (Vec<_>, Vec<_>) =
             self.0.into_iter().partition(|(range, _)| request.preference.contains(range.class));
         let mut candidates = Vec::new();
@@ -101,7 +102,7 @@ impl Selection<'_> {
         tx: &mut Transaction<'_>,
         pages: Vec<Page>,
         page_rows: usize,
-    ) -> Result<Vec<Candidate>, sqlx::Error> {
+    ) -> Result<Vec<Candidate>, SqlError> {
         let needs_search = pages.iter().any(|page| page.rows.len() == page_rows && page.last_tenant.is_some());
         let last = pages.iter().map(|page| page.last_tenant.as_ref().unwrap_or(&page.rows[0].tenant)).max().cloned();
         let mut rows = sorted(pages.into_iter().flat_map(|page| page.rows).collect());
@@ -144,7 +145,7 @@ impl Selection<'_> {
         tx: &mut Transaction<'_>,
         first_page: Vec<TenantName>,
         last: Option<TenantName>,
-    ) -> Result<(), sqlx::Error> {
+    ) -> Result<(), SqlError> {
         let is_before_last = |cursor: &TenantName| Some(cursor) < last.as_ref();
         let saved = self.shares.tier(self.tier).cursor.take().filter(is_before_last);
         let mut cursor = self.report_page(&first_page, first_page.len()).max(saved);
@@ -173,7 +174,7 @@ impl Selection<'_> {
     }
 
     /// Reads more rows of the tenants that occur in `selected` more often than their queues have rows left.
-    async fn read(&mut self, tx: &mut Transaction<'_>, selected: &[TenantName]) -> Result<(), sqlx::Error> {
+    async fn read(&mut self, tx: &mut Transaction<'_>, selected: &[TenantName]) -> Result<(), SqlError> {
         let mut limits = BTreeMap::new();
         for tenant in selected {
             let taken = self.queues.entry(tenant.clone()).or_default().taken;

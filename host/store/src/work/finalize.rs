@@ -24,6 +24,7 @@ use forebay_core::model::reading::{RecordedReads, RunRecord};
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
+use forebay_sql::{Lock, Query, ReadBatch, ReadHandle, SqlError, columns, query, row_struct};
 
 use super::claim::Renewal;
 use super::contention::{Attempt, Attempted, OnBusy};
@@ -32,7 +33,6 @@ use super::handoff::{self, Handoff};
 use super::lane::LaneIds;
 use super::promotion::{Departure, LockedLanes};
 use super::records;
-use crate::engine::{Lock, Query, ReadBatch, ReadHandle, columns, query, row_struct};
 use crate::flows::direct::InFlight;
 use crate::flows::journal::{Admissions, FinishedStep};
 use crate::flows::logs::StoredLogs;
@@ -166,7 +166,7 @@ pub(crate) async fn finish(
     tx: &mut Transaction<'_>,
     shards: &mut ShardSet,
     attempts: Vec<Attempt<Finish>>,
-) -> Result<(Results<Attempted<Finish, FinishOutcome>>, Vec<EmittedMessage>), sqlx::Error> {
+) -> Result<(Results<Attempted<Finish, FinishOutcome>>, Vec<EmittedMessage>), SqlError> {
     if attempts.is_empty() {
         return Ok((Vec::new(), Vec::new()));
     }
@@ -193,7 +193,7 @@ pub(crate) async fn finish(
     let messages = MessageSet::receive(tx, shards, &locked, messages)?;
     let states = LockedStates::receive(&locked, states)?;
     let logs = StoredLogs::receive(&locked, logs)?;
-    let rows: HashMap<_, _> = locked.read::<LockedItem>(rows)?.into_iter().map(|row| (row.id, row)).collect();
+    let rows: HashMap<_, _> = locked.read::<LockedItem, _>(rows)?.into_iter().map(|row| (row.id, row)).collect();
     let leaving = finishes().filter(|finish| may_leave_lanes(&finish.disposition));
     let departures: Vec<_> =
         leaving.flat_map(item_ids).filter_map(|id| rows.get(&id)).map(LockedItem::departure).collect();
@@ -246,7 +246,7 @@ async fn lock_parents(
     parents: BTreeSet<WorkItemId>,
     rows: &HashMap<WorkItemId, LockedItem>,
     on_busy: OnBusy,
-) -> Result<BTreeSet<WorkItemId>, sqlx::Error> {
+) -> Result<BTreeSet<WorkItemId>, SqlError> {
     if !tx.connection.engine().is_server() {
         return Ok(BTreeSet::new());
     }
@@ -277,12 +277,7 @@ fn item_ids(finish: &Finish) -> impl Iterator<Item = WorkItemId> {
 
 impl Plan<'_> {
     /// Adds the finish with the given index in the group.
-    fn add(
-        &mut self,
-        tx: &mut Transaction<'_>,
-        index: usize,
-        mut finish: Finish,
-    ) -> Result<FinishOutcome, sqlx::Error> {
+    fn add(&mut self, tx: &mut Transaction<'_>, index: usize, mut finish: Finish) -> Result<FinishOutcome, SqlError> {
         let head = match finish.continuation.take() {
             Some(continuation) => self.take_resident(tx, &finish, continuation),
             None => self.take_leased(&finish),
@@ -443,7 +438,7 @@ async fn write(
     mut lanes: LockedLanes,
     states: LockedStates,
     handoffs: Vec<Handoff>,
-) -> Result<Vec<(usize, ClaimedWorkItem)>, sqlx::Error> {
+) -> Result<Vec<(usize, ClaimedWorkItem)>, SqlError> {
     for update in &updates {
         tx.count_work_items(&update.row.scope, Some(update.row.state), update.state, 1);
         tx.usage.add(&update.row.tenant, update.usage_change());
@@ -652,7 +647,7 @@ impl ItemUpdate {
 pub(crate) async fn renew(
     tx: &mut Transaction<'_>,
     renewals: Vec<Renewal>,
-) -> Result<Results<Vec<WorkItemId>>, sqlx::Error> {
+) -> Result<Results<Vec<WorkItemId>>, SqlError> {
     let mut leases = Vec::new();
     for renewal in &renewals {
         tx.load_time().await?;
@@ -671,10 +666,7 @@ pub(crate) async fn renew(
 }
 
 /// Determines which leases are still owned after the update matched fewer rows than requested.
-async fn filter_owned(
-    tx: &mut Transaction<'_>,
-    renewals: Vec<Renewal>,
-) -> Result<Results<Vec<WorkItemId>>, sqlx::Error> {
+async fn filter_owned(tx: &mut Transaction<'_>, renewals: Vec<Renewal>) -> Result<Results<Vec<WorkItemId>>, SqlError> {
     let leases = renewals.iter().flat_map(|renewal| &renewal.rows);
     let owned = tx.connection.query(leases.map(|&(id, lease, epoch)| query!(SELECT_OWNED, id, lease, epoch))).await?;
     let renewed: HashSet<(WorkItemId, LeaseToken, u32)> =

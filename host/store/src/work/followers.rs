@@ -12,9 +12,9 @@ use forebay_core::model::lane::{Blockers, LaneIds};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
+use forebay_sql::{query, row_struct};
 
 use super::ordinal::is_replay;
-use crate::engine::{query, row_struct};
 use crate::{Store, StoreError};
 
 /// Selects the first blocked items of a route lane.
@@ -76,7 +76,7 @@ impl Store {
             }
         }
         let mut queues: HashMap<i64, Vec<WaitingItem>> = HashMap::new();
-        for item in self.query_all::<WaitingItem>(route.into_iter().chain(source)).await? {
+        for item in self.query_all::<WaitingItem, _>(route.into_iter().chain(source)).await? {
             queues.entry(item.lane_id).or_default().push(item);
         }
         Ok(heads.iter().map(|head| select(head, &mut queues).unwrap_or_default()).collect())

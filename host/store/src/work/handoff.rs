@@ -11,6 +11,7 @@ use forebay_core::model::lane::count_superseded;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
+use forebay_sql::{ReadBatch, SqlError, query, row_struct};
 
 use super::candidate::Candidate;
 use super::claiming::{self, LeaseGrant};
@@ -19,7 +20,6 @@ use super::lane::LaneIds;
 use super::promotion::{Departure, LockedLanes};
 use super::supersede::{self, SupersededItem};
 use crate::compat::ownership::Verdicts;
-use crate::engine::{ReadBatch, query, row_struct};
 use crate::transaction::{Scope, Transaction};
 
 /// A request to claim the successor of a finished head.
@@ -72,7 +72,7 @@ pub(crate) async fn supersede(
     tx: &mut Transaction<'_>,
     locked: &mut LockedLanes,
     handoffs: Vec<Handoff>,
-) -> Result<Vec<PendingClaim>, sqlx::Error> {
+) -> Result<Vec<PendingClaim>, SqlError> {
     let mut successors = Vec::new();
     let departures: Vec<_> = handoffs.iter().map(|handoff| Departure::of_head(handoff.lanes)).collect();
     let mut reads = ReadBatch::default();
@@ -83,9 +83,9 @@ pub(crate) async fn supersede(
     let queues: Vec<_> = handoffs.iter().map(read_queues).collect();
     let results = reads.fetch(&mut tx.connection).await?;
     for (handoff, (queue, route_queue)) in handoffs.into_iter().zip(queues) {
-        let mut waiting = results.read::<WaitingItem>(queue)?;
+        let mut waiting = results.read::<WaitingItem, _>(queue)?;
         if let Some(route_queue) = route_queue {
-            let next = results.read::<i64>(route_queue)?;
+            let next = results.read::<i64, _>(route_queue)?;
             waiting
                 .truncate(waiting.iter().zip(next).take_while(|(item, next)| item.candidate.ordinal == *next).count());
         }
@@ -127,7 +127,7 @@ pub(crate) async fn supersede(
 pub(crate) async fn claim(
     tx: &mut Transaction<'_>,
     successors: Vec<PendingClaim>,
-) -> Result<Vec<(usize, ClaimedWorkItem)>, sqlx::Error> {
+) -> Result<Vec<(usize, ClaimedWorkItem)>, SqlError> {
     let mut claimed = Vec::with_capacity(successors.len());
     for PendingClaim { finish_index, candidate, grant } in successors {
         let acquired = claiming::acquire(tx, grant, vec![candidate]).await?;

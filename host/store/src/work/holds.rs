@@ -12,14 +12,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use forebay_core::model::hash::fnv1a;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::work_item::{WorkState, WorkType};
+use forebay_sql::codes::HELD_FROM;
+use forebay_sql::{SqlError, columns, query};
 
 use super::candidate::{Candidate, MAKE_READY, Range};
-use crate::engine::{columns, query};
 use crate::transaction::{Scope, Transaction};
 use crate::{Store, StoreError};
-
-/// The lowest `sort_key` of a held item: a time in the year 9892.
-pub(crate) const HELD_FROM: i64 = 250_000_000_000_000;
 
 /// Number of a tenant's items that one transaction holds in each range of the claim index, or releases.
 const PAGE_ROWS: usize = 256;
@@ -69,7 +67,7 @@ fn held_key(tenant: &TenantName) -> i64 {
 }
 
 /// Holds those of a claim's locked candidates that must wait, and returns the others.
-pub(super) async fn apply(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<Vec<Candidate>, sqlx::Error> {
+pub(super) async fn apply(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<Vec<Candidate>, SqlError> {
     let (mut held, claimable): (Vec<_>, Vec<_>) =
         candidates.into_iter().partition(|row| tx.tenants.holds_runs(&row.tenant, row.scope.work_type));
     if held.is_empty() {
@@ -79,7 +77,7 @@ pub(super) async fn apply(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) 
     let ranges: BTreeSet<_> = held.iter().map(|row| (row.tenant.clone(), row.scope.clone(), row.class)).collect();
     let pages =
         ranges.into_iter().map(|(tenant, scope, class)| Range { scope, class }.lock_ready_of(&tenant, PAGE_ROWS));
-    held.extend(tx.connection.query_all::<Candidate>(pages).await?);
+    held.extend(tx.connection.query_all::<Candidate, _>(pages).await?);
     let held: BTreeMap<i64, Candidate> = held.into_iter().map(|row| (row.ordinal, row)).collect();
     for row in held.values() {
         tx.count_work_items(&row.scope, Some(row.state), WorkState::Delayed, 1);
@@ -95,9 +93,9 @@ pub(super) async fn apply(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) 
     Ok(claimable)
 }
 
-async fn release(tx: &mut Transaction<'_>, tenant: TenantName, work_type: WorkType) -> Result<bool, sqlx::Error> {
+async fn release(tx: &mut Transaction<'_>, tenant: TenantName, work_type: WorkType) -> Result<bool, SqlError> {
     let tenant = &tenant;
-    if tx.connection.query_optional::<i64>(query!(LOCK, tenant, work_type)).await?.is_none() {
+    if tx.connection.query_optional::<i64, _>(query!(LOCK, tenant, work_type)).await?.is_none() {
         return Ok(false);
     }
     let rows = tx.connection.query(query!(HELD, tenant, work_type, held_key = held_key(tenant), limit = PAGE_ROWS));

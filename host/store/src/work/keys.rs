@@ -18,10 +18,12 @@ use forebay_core::model::anomaly::{Anomalies, Anomaly};
 use forebay_core::model::ids::{EventId, ReceiptId};
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::{GenerationNumber, Ordering, ReusedKey};
+use forebay_sql::{
+    FromRow, Lock, Query, ReadBatch, ReadHandle, ReadResults, SqlError, columns, query, row_struct, sorted,
+};
 
 use super::duplicates::{self, Difference, derived_key};
 use super::enqueue::{NewEvent, Webhook};
-use crate::engine::{FromRow, Lock, Query, ReadBatch, ReadHandle, ReadResults, columns, query, row_struct, sorted};
 use crate::transaction::{Transaction, check_row_count};
 
 const OWNERS: &str = "
@@ -170,7 +172,7 @@ impl Owners {
         reads.add(keys.into_iter().map(|key| key.owner(Lock::None)))
     }
 
-    pub(super) fn from_lookup(results: &ReadResults, lookup: ReadHandle) -> Result<Self, sqlx::Error> {
+    pub(super) fn from_lookup(results: &ReadResults, lookup: ReadHandle) -> Result<Self, SqlError> {
         Ok(Self(results.read_with(lookup, columns!(key, owner))?.into_iter().collect()))
     }
 
@@ -180,7 +182,7 @@ impl Owners {
         &self,
         tx: &mut Transaction<'_>,
         webhooks: &[&Webhook],
-    ) -> Result<Vec<bool>, sqlx::Error> {
+    ) -> Result<Vec<bool>, SqlError> {
         let mut are_stored = vec![true; webhooks.len()];
         let mut derived = Vec::new();
         let mut variants = Vec::new();
@@ -211,7 +213,7 @@ impl Owners {
         tx: &mut Transaction<'_>,
         arrivals: &mut [Arrival<'_>],
         reads: ReadBatch,
-    ) -> Result<ReadResults, sqlx::Error> {
+    ) -> Result<ReadResults, SqlError> {
         let results = self.insert_unowned(tx, arrivals, reads).await?;
         let mut derived = Vec::new();
         for arrival in arrivals.iter_mut() {
@@ -236,7 +238,7 @@ impl Owners {
     }
 
     /// Locks the owners of `keys`, and replaces what is known about them with their current state.
-    async fn lock(&mut self, tx: &mut Transaction<'_>, keys: Vec<EventKey>) -> Result<(), sqlx::Error> {
+    async fn lock(&mut self, tx: &mut Transaction<'_>, keys: Vec<EventKey>) -> Result<(), SqlError> {
         let mut reads = ReadBatch::default();
         let expected = keys.len();
         // After waiting for a lock, PostgreSQL shows the holder's WorkItem only to the next statement.
@@ -257,7 +259,7 @@ impl Owners {
         tx: &mut Transaction<'_>,
         arrivals: &mut [Arrival<'_>],
         mut reads: ReadBatch,
-    ) -> Result<ReadResults, sqlx::Error> {
+    ) -> Result<ReadResults, SqlError> {
         let mut new = Vec::new();
         for arrival in arrivals {
             if !self.0.contains_key(&arrival.key) {

@@ -18,11 +18,12 @@ use forebay_core::model::lane::{Blockers, Lane, LaneKind};
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{
+    FromRow, Lock, Query, ReadBatch, ReadHandle, ReadResults, Row, SqlError, columns, corrupt, from_row, query,
+    row_struct,
+};
 
 use super::contention::OnBusy;
-use crate::engine::{
-    FromRow, Lock, Query, ReadBatch, ReadHandle, ReadResults, Row, columns, corrupt, from_row, query, row_struct,
-};
 use crate::transaction::Transaction;
 
 row_struct! {
@@ -136,13 +137,13 @@ impl Lanes {
     }
 
     /// Records the results of [`Self::look_up`] or [`Self::lock`].
-    pub(super) fn receive(&mut self, results: &ReadResults, reads: LaneReads) -> Result<(), sqlx::Error> {
+    pub(super) fn receive(&mut self, results: &ReadResults, reads: LaneReads) -> Result<(), SqlError> {
         for (key, row) in results.read_with::<(LaneKey, LaneRow)>(reads.by_key, columns!(key, row))? {
             self.ids.insert(key, Some(row.id));
             self.locked.extend(reads.is_exclusive.then_some((row.id, row)));
         }
         if let Some(locks) = reads.locks {
-            self.locked.extend(results.read::<LaneRow>(locks)?.into_iter().map(|row| (row.id, row)));
+            self.locked.extend(results.read::<LaneRow, _>(locks)?.into_iter().map(|row| (row.id, row)));
         }
         Ok(())
     }
@@ -157,7 +158,7 @@ impl Lanes {
     }
 
     /// Locks the lanes that are not locked yet, creating them if necessary.
-    pub(crate) async fn load(&mut self, tx: &mut Transaction<'_>, mut keys: Vec<LaneKey>) -> Result<(), sqlx::Error> {
+    pub(crate) async fn load(&mut self, tx: &mut Transaction<'_>, mut keys: Vec<LaneKey>) -> Result<(), SqlError> {
         keys.retain(|key| self.id(key).is_none_or(|id| !self.locked.contains_key(&id)));
         let mut reads = ReadBatch::default();
         let lookup = self.look_up(tx, &mut reads, keys.clone(), OnBusy::Wait);
@@ -180,7 +181,7 @@ impl Lanes {
         keys: impl Iterator<Item = LaneKey>,
         item: i64,
         now: Timestamp,
-    ) -> Result<LanePosition, sqlx::Error> {
+    ) -> Result<LanePosition, SqlError> {
         let mut lanes = LaneIds::default();
         let mut last = 0;
         for key in keys {
@@ -233,8 +234,8 @@ impl LaneKey {
     }
 }
 
-impl FromRow for LaneRow {
-    fn from_row(row: &Row) -> Result<Self, sqlx::Error> {
+impl FromRow<Self> for LaneRow {
+    fn from_row(row: &Row) -> Result<Self, SqlError> {
         let lane = Lane { head: row.get("head")?, last: row.get("last_ordinal")? };
         Ok(Self { id: row.get("id")?, lane, stored: lane })
     }

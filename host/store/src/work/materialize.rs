@@ -19,6 +19,7 @@ use forebay_core::model::signal::SignalAddress;
 use forebay_core::model::storage::{StorageQuota, Usage};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
+use forebay_sql::{Query, ReadBatch, SqlError, query};
 
 use super::contention::{Attempt, Attempted, OnBusy};
 use super::duplicates::{Difference, Duplicates};
@@ -30,7 +31,6 @@ use super::projection::{self, Projection, ProjectionRole, projection};
 use super::supersede::coalesces;
 use crate::body::{BodyTable, EncodedBody};
 use crate::compat::intake::Offers;
-use crate::engine::{Query, ReadBatch, query};
 use crate::transaction::effects::NewSignal;
 use crate::transaction::usage::UsageByTenant;
 use crate::transaction::{Results, Scope, Transaction};
@@ -99,7 +99,7 @@ struct Plan<'a> {
 pub(crate) async fn enqueue(
     tx: &mut Transaction<'_>,
     attempts: Vec<Attempt<EncodedWebhook>>,
-) -> Result<Results<Attempted<EncodedWebhook, EnqueueOutcome>>, sqlx::Error> {
+) -> Result<Results<Attempted<EncodedWebhook, EnqueueOutcome>>, SqlError> {
     let on_busy = OnBusy::for_group(tx.connection.engine(), &attempts);
     let group: Vec<_> = attempts.iter().map(|attempt| &attempt.request).collect();
     let results = apply(tx, &group, on_busy).await?.into_iter().zip(attempts);
@@ -111,7 +111,7 @@ pub(crate) async fn apply(
     tx: &mut Transaction<'_>,
     group: &[&EncodedWebhook],
     on_busy: OnBusy,
-) -> Result<Results<Option<EnqueueOutcome>>, sqlx::Error> {
+) -> Result<Results<Option<EnqueueOutcome>>, SqlError> {
     if group.is_empty() {
         return Ok(Vec::new());
     }
@@ -163,7 +163,7 @@ async fn over_quota(
     group: &[&EncodedWebhook],
     owners: &Owners,
     mut usage: UsageByTenant,
-) -> Result<HashSet<usize>, sqlx::Error> {
+) -> Result<HashSet<usize>, SqlError> {
     let mut positions = Vec::new();
     let mut late = Vec::new();
     for (position, EncodedWebhook { webhook, is_accepted, .. }) in group.iter().enumerate() {
@@ -192,7 +192,7 @@ async fn look_up(
     webhooks: &[&Webhook],
     lane_keys: Vec<LaneKey>,
     on_busy: OnBusy,
-) -> Result<(Owners, Lanes, Offers, UsageByTenant), sqlx::Error> {
+) -> Result<(Owners, Lanes, Offers, UsageByTenant), SqlError> {
     let mut reads = ReadBatch::default();
     let mut lanes = Lanes::default();
     let tenants =
@@ -262,7 +262,7 @@ impl<'a> Plan<'a> {
         EnqueueOutcome::Duplicate { receipt_id, events, counts }
     }
 
-    async fn store(self, tx: &mut Transaction<'_>, lanes: Lanes) -> Result<(), sqlx::Error> {
+    async fn store(self, tx: &mut Transaction<'_>, lanes: Lanes) -> Result<(), SqlError> {
         tx.connection.buffer(self.receipts.into_iter().map(|(ordinal, EncodedWebhook { webhook, headers, .. })| {
             query!(
                 INSERT_RECEIPT,
@@ -290,7 +290,7 @@ pub(crate) async fn store_work_items(
     tx: &mut Transaction<'_>,
     mut lanes: Lanes,
     items: Vec<PlannedWorkItem>,
-) -> Result<(), sqlx::Error> {
+) -> Result<(), SqlError> {
     lanes.load(tx, items.iter().flat_map(PlannedWorkItem::lanes).collect()).await?;
     let mut rows = Vec::with_capacity(items.len());
     let mut queued = BTreeMap::new();

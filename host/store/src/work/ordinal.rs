@@ -1,8 +1,7 @@
 //! The layout of a WorkItem's ordinal.
 
 use forebay_core::model::work_item::WorkType;
-
-use crate::engine::codes::Coded as _;
+use forebay_sql::codes::Coded as _;
 
 /// Work type of an Event's original WorkItem, the one created by its webhook.
 pub(crate) const WORK_TYPE: WorkType = WorkType::ConnectorEvent;
@@ -24,7 +23,7 @@ pub(crate) fn is_replay(ordinal: i64) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::codes::CONSTANTS;
+    use forebay_sql::codes::CONSTANTS;
 
     #[test]
     fn sql_constants_match_ordinal_layout() {

@@ -25,11 +25,11 @@ use forebay_core::model::lane::LaneKind;
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::Coalescing;
 use forebay_core::model::time::Timestamp;
+use forebay_sql::{SqlError, query, row_struct};
 
 use super::lane::LaneKey;
 use super::supersede::{self, SupersededItem};
 use crate::compat::ownership;
-use crate::engine::{query, row_struct};
 use crate::transaction::{Scope, Transaction};
 
 /// A WorkItem's membership in a projection.
@@ -85,7 +85,7 @@ row_struct! {
 
 /// Supersedes all but the last queued item in each lane. `lanes` maps the id of each locked lane to the creation time
 /// of its last item.
-pub(crate) async fn supersede(tx: &mut Transaction<'_>, lanes: BTreeMap<i64, Timestamp>) -> Result<(), sqlx::Error> {
+pub(crate) async fn supersede(tx: &mut Transaction<'_>, lanes: BTreeMap<i64, Timestamp>) -> Result<(), SqlError> {
     let Some(&now) = lanes.values().max() else { return Ok(()) };
     let mut queued: Vec<QueuedItem> =
         tx.connection.query_all(lanes.keys().map(|&lane_id| query!(QUEUED, lane_id))).await?;

@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use forebay_core::model::lane::{self, BlockerUnderflow, Blockers, LaneIds, Successor};
 use forebay_core::model::work_item::WorkState;
+use forebay_sql::{ReadBatch, ReadResults, SqlError, columns, corrupt, query};
 
 use super::contention::OnBusy;
 use super::lane::{LaneRow, lock_by_id, save_lanes};
-use crate::engine::{ReadBatch, ReadResults, columns, corrupt, query};
 use crate::transaction::{Scope, Transaction};
 
 /// Selects the first blocked item after a position in each lane. Items of other programs' work types are ignored
@@ -78,12 +78,12 @@ impl LockedLanes {
         tx: &mut Transaction<'_>,
         departures: &[Departure],
         on_busy: OnBusy,
-    ) -> Result<Self, sqlx::Error> {
+    ) -> Result<Self, SqlError> {
         let mut reads = ReadBatch::default();
         let rows = lock_by_id(&mut reads, departures.iter().map(|departure| departure.lanes), on_busy);
         let mut locked = Self::default();
         let results = locked.read_successors(tx, reads, departures).await?;
-        locked.lanes = results.read::<LaneRow>(rows)?.into_iter().map(|row| (row.id, row)).collect();
+        locked.lanes = results.read::<LaneRow, _>(rows)?.into_iter().map(|row| (row.id, row)).collect();
         if on_busy == OnBusy::Skip {
             let ids = departures.iter().flat_map(|departure| departure.lanes.ids());
             locked.busy = ids.filter(|id| !locked.lanes.contains_key(id)).collect();
@@ -92,11 +92,7 @@ impl LockedLanes {
     }
 
     /// Reads the successors of `departures` again, after blocked items were removed from their lanes.
-    pub(crate) async fn refresh(
-        &mut self,
-        tx: &mut Transaction<'_>,
-        departures: &[Departure],
-    ) -> Result<(), sqlx::Error> {
+    pub(crate) async fn refresh(&mut self, tx: &mut Transaction<'_>, departures: &[Departure]) -> Result<(), SqlError> {
         for departure in departures {
             departure.lanes.ids().for_each(|id| _ = self.successors.remove(&(id, departure.after)));
         }
@@ -108,7 +104,7 @@ impl LockedLanes {
         tx: &mut Transaction<'_>,
         mut reads: ReadBatch,
         departures: &[Departure],
-    ) -> Result<ReadResults, sqlx::Error> {
+    ) -> Result<ReadResults, SqlError> {
         let mut route = Vec::new();
         let mut source = Vec::new();
         for &Departure { lanes, after } in departures {
@@ -137,7 +133,7 @@ impl LockedLanes {
     }
 
     /// Makes the successors of a departing head the heads of its lanes.
-    pub(crate) fn advance(&mut self, departure: Departure) -> Result<(), sqlx::Error> {
+    pub(crate) fn advance(&mut self, departure: Departure) -> Result<(), SqlError> {
         assert!(!self.is_busy(departure.lanes), "{departure:?} must be locked");
         let mut next = Vec::new();
         for id in departure.lanes.ids() {
@@ -191,7 +187,7 @@ impl LockedLanes {
 }
 
 /// Advances the lanes in which a removed item, given by ordinal, was the head. Its row must already be updated.
-pub(crate) async fn leave(tx: &mut Transaction<'_>, removed: Vec<(i64, LaneIds)>) -> Result<(), sqlx::Error> {
+pub(crate) async fn leave(tx: &mut Transaction<'_>, removed: Vec<(i64, LaneIds)>) -> Result<(), SqlError> {
     let departures: Vec<_> = removed.iter().map(|(_, lanes)| Departure::of_head(*lanes)).collect();
     let mut locked = LockedLanes::lock(tx, &departures, OnBusy::Wait).await?;
     for (item, lanes) in removed {

@@ -4,8 +4,7 @@
 use bytes::Bytes;
 use forebay_core::model::names::ReaderName;
 use forebay_core::model::reading::{Reading, RecordedReads};
-
-use crate::engine::{FromRow, Query, Row, corrupt, query};
+use forebay_sql::{FromRow, Query, Row, SqlError, corrupt, query};
 
 /// Format version, stored in the first byte.
 const VERSION: u8 = 1;
@@ -34,8 +33,11 @@ pub(super) fn insert(ordinal: i64, reads: RecordedReads) -> Query {
 }
 
 /// All three columns are NULL if the run read nothing.
-impl FromRow for RecordedReads {
-    fn from_row(row: &Row) -> Result<Self, sqlx::Error> {
+/// The marker of [`FromRow`] for a type of another crate.
+pub(crate) enum Local {}
+
+impl FromRow<Local> for RecordedReads {
+    fn from_row(row: &Row) -> Result<Self, SqlError> {
         let Some(blob) = row.get::<Option<Bytes>>("records")? else { return Ok(Self::NONE) };
         if blob.is_empty() {
             return Ok(Self::TooLarge { count: row.get("total")?, bytes: row.get("bytes")? });

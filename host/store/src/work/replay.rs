@@ -17,13 +17,13 @@ use forebay_core::model::queue::QueueClass;
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{WorkState, WorkType};
+use forebay_sql::{Connection, ReadBatch, SqlError, columns, query, row_struct};
 
 use super::dead_heads;
 use super::lane::{LaneIds, Lanes};
 use super::materialize::{ActionRef, PlannedWorkItem, store_work_items};
 use super::ordinal::item_ordinal;
 use super::projection::{Projection, ProjectionRole};
-use crate::engine::{Connection, ReadBatch, columns, query, row_struct};
 use crate::flows::journal::{self, Inheritance};
 use crate::transaction::usage::UsageByTenant;
 use crate::transaction::{Scope, Transaction};
@@ -233,7 +233,7 @@ impl Store {
     }
 }
 
-pub(crate) async fn apply(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Result<Vec<ReplayOutcome>, sqlx::Error> {
+pub(crate) async fn apply(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Result<Vec<ReplayOutcome>, SqlError> {
     let mut locked = LockedRows::load(tx, batch.iter().map(|request| request.parent).collect()).await?;
     locked.resolve_generations(tx, &batch).await?;
     let mut plan = Plan::default();
@@ -242,7 +242,7 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Resul
     Ok(outcomes)
 }
 
-async fn check(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Result<Vec<ReplayCheck>, sqlx::Error> {
+async fn check(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Result<Vec<ReplayCheck>, SqlError> {
     let mut locked = LockedRows::load(tx, batch.iter().map(|request| request.parent).collect()).await?;
     locked.resolve_generations(tx, &batch).await?;
     let is_guarded = |request: &Replay| !request.allows_repeats && locked.first_writes.contains_key(&request.parent);
@@ -259,7 +259,7 @@ async fn check(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Result<Vec<Repla
 async fn first_writes(
     connection: &mut Connection<'_>,
     runs: Vec<WorkItemId>,
-) -> Result<HashMap<WorkItemId, u32>, sqlx::Error> {
+) -> Result<HashMap<WorkItemId, u32>, SqlError> {
     let mut found = HashMap::new();
     // Pairs of a run, and the one of its predecessors that is looked at next.
     let mut pending = Vec::from_iter(runs.into_iter().map(|run| (run, run)));
@@ -279,7 +279,7 @@ async fn first_writes(
 }
 
 impl LockedRows {
-    async fn load(tx: &mut Transaction<'_>, mut parents: Vec<WorkItemId>) -> Result<Self, sqlx::Error> {
+    async fn load(tx: &mut Transaction<'_>, mut parents: Vec<WorkItemId>) -> Result<Self, SqlError> {
         parents.sort_unstable();
         parents.dedup();
         let connection = &mut tx.connection;
@@ -304,7 +304,7 @@ impl LockedRows {
         })
     }
 
-    async fn resolve_generations(&mut self, tx: &mut Transaction<'_>, batch: &[Replay]) -> Result<(), sqlx::Error> {
+    async fn resolve_generations(&mut self, tx: &mut Transaction<'_>, batch: &[Replay]) -> Result<(), SqlError> {
         let key = |request: &Replay| Some((self.parents.get(&request.parent)?.scope.pack.clone(), request.generation));
         let keys: HashSet<_> = batch.iter().filter_map(key).collect();
         for (pack, requested) in keys {
@@ -409,7 +409,7 @@ impl Plan {
     }
 
     /// Appends the children before removing dead heads, so that they queue behind items that are already waiting.
-    async fn store(self, tx: &mut Transaction<'_>) -> Result<(), sqlx::Error> {
+    async fn store(self, tx: &mut Transaction<'_>) -> Result<(), SqlError> {
         tx.connection.buffer_exact(self.reserved.into_iter().map(|(ordinal, now)| query!(RESERVE, ordinal, now)));
         store_work_items(tx, Lanes::default(), self.children).await?;
         journal::inherit(tx, self.inherited);

@@ -8,8 +8,8 @@ use forebay_core::model::names::RouteName;
 use forebay_core::model::pack::Coalescing;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
+use forebay_sql::query;
 
-use crate::engine::query;
 use crate::transaction::milestone::Milestone;
 use crate::transaction::{Scope, Transaction};
 

@@ -6,11 +6,11 @@
 //! number and length of lanes. A suspect lane is checked again under lock before it is changed.
 
 use forebay_core::model::lane::{LaneKind, LaneSnapshot};
+use forebay_sql::{Connection, Row, SqlError, query};
 
 use super::contention::OnBusy;
 use super::lane::LaneIds;
 use super::promotion::{Departure, LockedLanes, Waiting};
-use crate::engine::{Connection, Row, query};
 use crate::transaction::{Scope, Transaction};
 use crate::{Store, StoreError};
 
@@ -131,11 +131,7 @@ const SOURCE_LANES: &str = "
     LEFT JOIN lane AS other ON other.id = first.route_lane_id";
 
 /// Returns the ids of the next lanes of `kind` that have blocked items.
-async fn next_blocked_lanes(
-    connection: &mut Connection<'_>,
-    kind: LaneKind,
-    after: i64,
-) -> Result<Vec<i64>, sqlx::Error> {
+async fn next_blocked_lanes(connection: &mut Connection<'_>, kind: LaneKind, after: i64) -> Result<Vec<i64>, SqlError> {
     let mut lanes: Vec<i64> = Vec::new();
     while lanes.len() < SWEEP_LANES_MAX {
         let after = lanes.last().copied().unwrap_or(after);
@@ -153,7 +149,7 @@ async fn observe(
     connection: &mut Connection<'_>,
     kind: LaneKind,
     lanes: Vec<i64>,
-) -> Result<Vec<Observation>, sqlx::Error> {
+) -> Result<Vec<Observation>, SqlError> {
     let queries = lanes.into_iter().map(|id| match kind {
         LaneKind::Route => query!(ROUTE_LANES, id),
         LaneKind::Source | LaneKind::Projection => query!(SOURCE_LANES, id),
@@ -161,7 +157,7 @@ async fn observe(
     connection.query(queries).await?.all(|row| decode_observation(kind, row))
 }
 
-fn decode_observation(kind: LaneKind, row: &Row) -> Result<Observation, sqlx::Error> {
+fn decode_observation(kind: LaneKind, row: &Row) -> Result<Observation, SqlError> {
     let first: i64 = row.get("ordinal")?;
     let lanes: LaneIds = row.read()?;
     let other_head = (lanes.ids().count() == 2).then_some(row.get("other_head")?);
@@ -173,7 +169,7 @@ fn decode_observation(kind: LaneKind, row: &Row) -> Result<Observation, sqlx::Er
 }
 
 /// Repairs the suspects that are still stuck, and returns their number.
-async fn repair_all(tx: &mut Transaction<'_>, suspects: Vec<Suspect>) -> Result<u64, sqlx::Error> {
+async fn repair_all(tx: &mut Transaction<'_>, suspects: Vec<Suspect>) -> Result<u64, SqlError> {
     let mut repaired = 0;
     // Repair sequentially, because one repair can change the correct state of another lane.
     for suspect in suspects {
@@ -182,7 +178,7 @@ async fn repair_all(tx: &mut Transaction<'_>, suspects: Vec<Suspect>) -> Result<
     Ok(repaired)
 }
 
-async fn repair(tx: &mut Transaction<'_>, suspect: Suspect) -> Result<bool, sqlx::Error> {
+async fn repair(tx: &mut Transaction<'_>, suspect: Suspect) -> Result<bool, SqlError> {
     let locked = LockedLanes::lock(tx, &[Departure::of_head(suspect.lanes)], OnBusy::Wait).await?;
     let observed = observe(&mut tx.connection, suspect.kind, vec![suspect.lane_id]).await?.pop();
     // If the first item has changed, its other lane is not locked. Leave it to the next sweep.

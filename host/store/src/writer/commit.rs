@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use forebay_core::model::retry::exponential_delay;
 use forebay_platform::env;
+use forebay_sql::SqlError;
+use forebay_sql::connection::{CommitError, Connection};
 use metrics::{counter, describe_counter};
 use tokio::time::{Instant, timeout_at};
 
@@ -23,8 +25,6 @@ use super::group::Group;
 use super::requests::RetryMode;
 use super::task::{Task, TaskDeps};
 use crate::LeaseClock;
-use crate::engine::connection::{CommitError, Connection};
-use crate::engine::errors::{describe, is_conflict, is_request_error};
 use crate::error::StoreError;
 use crate::transaction::{Transaction, TxContext};
 
@@ -34,7 +34,7 @@ const CONFLICTS: &str = "forebay_store_conflicts_total";
 pub fn describe_metrics() {
     describe_counter!("forebay_store_deferrals_total", "Webhooks and finishes resubmitted because their lane was busy");
     describe_counter!(CONFLICTS, "Transactions retried because of a conflict");
-    crate::gauges::describe();
+    forebay_sql::gauges::describe();
     crate::health::describe();
     crate::rewind::describe();
 }
@@ -74,7 +74,7 @@ enum Step {
 
 enum AttemptError {
     /// A conflict with another transaction. Nothing was written, and it can be retried.
-    Conflict(sqlx::Error),
+    Conflict(SqlError),
     /// One request failed. Nothing was written, and the others can be retried without it.
     Request(StoreError),
     /// The database or the connection failed.
@@ -263,20 +263,20 @@ impl Task {
 }
 
 /// Rolls back after `error`. If that fails too, the connection is dropped, which aborts the transaction.
-async fn rollback(mut connection: Connection<'_>, error: sqlx::Error) -> AttemptError {
+async fn rollback(mut connection: Connection<'_>, error: SqlError) -> AttemptError {
     match connection.rollback().await {
         Ok(()) => error.into(),
-        Err(_) => AttemptError::Store(StoreError::Unavailable(describe(&error))),
+        Err(_) => AttemptError::Store(StoreError::Unavailable(error.to_string())),
     }
 }
 
 impl AttemptError {
     /// Classifies a `COMMIT` error. The outcome is unknown unless the server reported a conflict.
-    fn from_commit(error: sqlx::Error) -> Self {
-        if is_conflict(&error) {
+    fn from_commit(error: SqlError) -> Self {
+        if error.is_conflict() {
             AttemptError::Conflict(error)
         } else {
-            AttemptError::Store(StoreError::Unknown(describe(&error)))
+            AttemptError::Store(StoreError::Unknown(error.to_string()))
         }
     }
 
@@ -287,11 +287,11 @@ impl AttemptError {
     }
 }
 
-impl From<sqlx::Error> for AttemptError {
-    fn from(error: sqlx::Error) -> Self {
-        if is_conflict(&error) {
+impl From<SqlError> for AttemptError {
+    fn from(error: SqlError) -> Self {
+        if error.is_conflict() {
             AttemptError::Conflict(error)
-        } else if is_request_error(&error) {
+        } else if error.is_request_error() {
             AttemptError::Request(error.into())
         } else {
             AttemptError::Store(error.into())

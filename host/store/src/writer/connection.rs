@@ -4,19 +4,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use forebay_platform::env;
-use sqlx::sqlite::SqliteConnection;
+use forebay_sql::SqlError;
+use forebay_sql::connection::Connection;
+use forebay_sql::file_identity::FileIdentity;
+use forebay_sql::inline::InlineConnection;
+use forebay_sql::read_pool::ReadPool;
+use forebay_sql::schema::{self, FileConnection};
+use forebay_sql::sequences::{Reservation, Sequences};
+use forebay_sql::server::{Isolation, Server};
+use forebay_sql::session::Session;
+use forebay_sql::witness::WitnessSlot;
 
 use super::class::WriteClass;
 use super::durability::WalFile;
-use crate::engine::connection::Connection;
-use crate::engine::file_identity::FileIdentity;
-use crate::engine::inline::InlineConnection;
-use crate::engine::read_pool::ReadPool;
-use crate::engine::schema;
-use crate::engine::sequences::{Reservation, Sequences};
-use crate::engine::server::{Isolation, Server};
-use crate::engine::session::Session;
-use crate::engine::witness::WitnessSlot;
 use crate::transaction::authority::Authority;
 
 /// The database that a writer connects to.
@@ -30,7 +30,7 @@ pub(crate) enum Connector {
 
 impl Connector {
     /// Opens a connection. An SQLite file must still have the expected schema version and shard count.
-    pub(crate) async fn connect(&self, shards: u16, read_pool: &ReadPool) -> Result<WriterConnection, sqlx::Error> {
+    pub(crate) async fn connect(&self, shards: u16, read_pool: &ReadPool) -> Result<WriterConnection, SqlError> {
         match self {
             Connector::File(path) => {
                 let open = async { WriterConnection::for_file(schema::reconnect(path, shards).await?, path).await };
@@ -85,7 +85,7 @@ enum Database {
 }
 
 impl Database {
-    async fn file(connection: SqliteConnection, path: &Path) -> Result<Self, sqlx::Error> {
+    async fn file(connection: FileConnection, path: &Path) -> Result<Self, SqlError> {
         let file = FileIdentity::from_path(path)?;
         let connection = schema::into_writer(connection, path).await?;
         Ok(Self::File { connection, file, wal: Arc::new(WalFile::open(path)?) })
@@ -101,7 +101,7 @@ impl Database {
 
 impl WriterConnection {
     /// Takes over from a connection to a migrated SQLite database.
-    pub(crate) async fn for_file(connection: SqliteConnection, path: &Path) -> Result<Self, sqlx::Error> {
+    pub(crate) async fn for_file(connection: FileConnection, path: &Path) -> Result<Self, SqlError> {
         let mut database = Database::file(connection, path).await?;
         let sequences = Sequences::load(&mut database.connection()).await?;
         Ok(Self { database, sequences, reserves_ordinals: false, authority: Authority::default() })
@@ -124,7 +124,7 @@ impl WriterConnection {
         &mut self,
         rows: usize,
         witness: &WitnessSlot,
-    ) -> Result<Option<Reservation>, sqlx::Error> {
+    ) -> Result<Option<Reservation>, SqlError> {
         if !self.reserves_ordinals {
             return Ok(None);
         }
@@ -133,7 +133,7 @@ impl WriterConnection {
 
     /// Checkpoints the rest of the WAL. No write can intervene, so the next transaction restarts the WAL
     /// unless a read is still using it.
-    pub(crate) fn restart_wal(&mut self) -> Result<(), sqlx::Error> {
+    pub(crate) fn restart_wal(&mut self) -> Result<(), SqlError> {
         match &mut self.database {
             Database::File { connection, .. } => connection.execute_raw("PRAGMA wal_checkpoint(PASSIVE)"),
             Database::Server { .. } => Ok(()),
@@ -141,7 +141,7 @@ impl WriterConnection {
     }
 
     /// Closes the connection. On SQLite, checkpoints and truncates the WAL first.
-    pub(crate) async fn close(self) -> Result<(), sqlx::Error> {
+    pub(crate) async fn close(self) -> Result<(), SqlError> {
         match self.database {
             Database::File { mut connection, .. } => connection.execute_raw("PRAGMA wal_checkpoint(TRUNCATE)"),
             Database::Server(session) => {

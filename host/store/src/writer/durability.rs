@@ -22,16 +22,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use forebay_core::model::ids::WorkItemId;
 use forebay_platform::env::{Clock, Driver, spawn_thread};
+use forebay_sql::file_identity::FileIdentity;
+use forebay_sql::schema;
+use forebay_sql::sync_failure::SyncFailure;
+use forebay_sql::witness::PendingCommit;
 use metrics::{Histogram, Unit, describe_histogram, histogram};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
 #[cfg(any(test, feature = "test-util"))]
 use super::faults::FaultInjector;
 use super::group::Group;
-use super::sync_failure::SyncFailure;
-use crate::engine::file_identity::FileIdentity;
-use crate::engine::schema;
-use crate::engine::witness::PendingCommit;
 use crate::error::StoreError;
 use crate::monitor::wakeups::{Peers, Wakeup};
 use crate::runs::waiters::Waiters;

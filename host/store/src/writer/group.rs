@@ -1,5 +1,7 @@
 //! The set of requests that share one commit.
 
+use forebay_sql::SqlError;
+
 use super::requests::{Batches, Request, RetryMode};
 use crate::error::StoreError;
 use crate::transaction::Transaction;
@@ -43,7 +45,7 @@ impl Group {
     }
 
     /// Applies all requests within `tx`.
-    pub(crate) async fn apply(&mut self, tx: &mut Transaction<'_>, retry: RetryMode) -> Result<(), sqlx::Error> {
+    pub(crate) async fn apply(&mut self, tx: &mut Transaction<'_>, retry: RetryMode) -> Result<(), SqlError> {
         self.batches.apply(tx, retry).await
     }
 

@@ -4,6 +4,7 @@ use std::any::Any;
 use std::sync::Arc;
 
 use forebay_core::model::ids::MessageId;
+use forebay_sql::SqlError;
 use futures_util::future::BoxFuture;
 
 use super::class::WriteClass;
@@ -13,7 +14,7 @@ use crate::transaction::{Results, Transaction};
 /// The result of an [`Operation`] or a [`Command`].
 pub(crate) type Output = Box<dyn Any + Send>;
 
-type Pending<'t, A> = BoxFuture<'t, Result<A, sqlx::Error>>;
+type Pending<'t, A> = BoxFuture<'t, Result<A, SqlError>>;
 
 /// The code of an [`Operation`]. Each attempt of the transaction runs a clone of it.
 pub(crate) trait Apply<A>:
@@ -53,10 +54,7 @@ impl Operation {
 }
 
 /// Runs operations in order.
-pub(super) async fn apply(
-    tx: &mut Transaction<'_>,
-    operations: Vec<Operation>,
-) -> Result<Results<Output>, sqlx::Error> {
+pub(super) async fn apply(tx: &mut Transaction<'_>, operations: Vec<Operation>) -> Result<Results<Output>, SqlError> {
     let mut results = Vec::with_capacity(operations.len());
     for operation in operations {
         tx.load_time().await?;

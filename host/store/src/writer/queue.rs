@@ -3,13 +3,13 @@
 use std::future::poll_fn;
 use std::task::{Context, Poll};
 
+use forebay_sql::gauges::{Level, LevelGuard};
 use tokio::sync::mpsc::{self, error::TrySendError};
 
 use super::class::WriteClass;
 use super::group::Group;
 use super::requests::Request;
 use crate::error::StoreError;
-use crate::gauges::{Level, LevelGuard};
 
 /// The sending half of a queue.
 pub(super) struct Queue {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::work_item::ClaimedWorkItem;
+use forebay_sql::SqlError;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::class::WriteClass;
@@ -247,7 +248,7 @@ impl Request {
 impl Batches {
     /// Applies all requests. Claims run last, so that they see the work finished or made claimable by the same
     /// transaction.
-    pub(crate) async fn apply(&mut self, tx: &mut Transaction<'_>, retry: RetryMode) -> Result<(), sqlx::Error> {
+    pub(crate) async fn apply(&mut self, tx: &mut Transaction<'_>, retry: RetryMode) -> Result<(), SqlError> {
         let mut shards = ShardSet::default();
         let (finish_results, emitted) = finalize::finish(tx, &mut shards, self.finishes.requests(retry)).await?;
         self.finishes.results = finish_results;
@@ -281,7 +282,7 @@ impl Batches {
         tx: &mut Transaction<'_>,
         shards: &mut ShardSet,
         retry: RetryMode,
-    ) -> Result<(), sqlx::Error> {
+    ) -> Result<(), SqlError> {
         self.sequencings.results = sequencer::apply(tx, shards, self.sequencings.requests(retry)).await?;
         if !self.shards.requests.is_empty() || !self.checkpoints.requests.is_empty() {
             shards.load_with(tx, |_| ()).await?;
@@ -298,7 +299,7 @@ impl Batches {
         tx: &mut Transaction<'_>,
         shards: &mut ShardSet,
         retry: RetryMode,
-    ) -> Result<(), sqlx::Error> {
+    ) -> Result<(), SqlError> {
         let failed = direct::end(tx, shards, self.direct_outcomes.requests(retry)).await?;
         self.direct_outcomes.results = vec![Ok(()); self.direct_outcomes.callers.len()];
         let mut ids = self.message_ids();

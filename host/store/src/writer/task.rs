@@ -16,6 +16,13 @@ use std::time::Duration;
 
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::env::{self, Env, spawn_thread};
+use forebay_sql::gauges::Level;
+use forebay_sql::read_pool::ReadPool;
+use forebay_sql::schema::DataDir;
+use forebay_sql::sync_failure::SyncFailure;
+use forebay_sql::timeouts::TransactionTimeouts;
+use forebay_sql::wal_checkpoint::{self, Checkpointer};
+use forebay_sql::witness::WitnessSlot;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::sync::{Mutex, watch};
@@ -26,15 +33,8 @@ use super::durability::{Changes, Completion, Durability, Notifiers};
 use super::faults::FaultInjector;
 use super::group::Group;
 use super::queue::Inbox;
-use super::sync_failure::SyncFailure;
-use super::wal_checkpoint::{self, Checkpointer};
 use crate::LeaseClock;
-use crate::engine::read_pool::ReadPool;
-use crate::engine::schema::DataDir;
-use crate::engine::timeouts::TransactionTimeouts;
-use crate::engine::witness::WitnessSlot;
 use crate::error::StoreError;
-use crate::gauges::Level;
 use crate::sharding::Partitions;
 
 /// How long the other tasks of a class wait for a commit before one of them starts the next group. Requests accumulate

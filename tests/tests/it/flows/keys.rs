@@ -179,6 +179,15 @@ async fn replay_draws_anew_only_for_rejected_writes() -> anyhow::Result<()> {
     env.forebay(&format!("event replay {event} --from-start --allow-repeats")).await?;
     assert_eq!(is_same(&seen, &env.paths_of(&event, 2, 2).await?), [false, true]);
 
+    // A 409 can mean that an earlier attempt is still running, so neither the drawn key nor the host's changes.
+    let event = env.send("e", json!([post_drawn("/1", 409), fail])).await?;
+    let run = env.finished(&event, 0).await?;
+    let first = env.take_requests(1).await?;
+    assert_eq!(run["steps"][0]["idempotency_key"], first[0].1);
+    env.forebay(&format!("event replay {event}")).await?;
+    env.finished(&event, 1).await?;
+    assert_eq!(env.take_requests(1).await?, first);
+
     // The tools that repeat a replay give it the values that it had.
     let event = env.send("d", json!([post_drawn("/1", 400)])).await?;
     let original = env.finished(&event, 0).await?;

@@ -253,6 +253,7 @@ function stepDetails(item, step) {
       ["Received", step.response_bytes > 0 ? bytes(step.response_bytes) : null],
       ["Redirected to", step.redirected_to && h("code", null, step.redirected_to)],
       ["Stored body", step.blob && [h("code", null, step.blob.id), ` (${bytes(step.blob.size)})`]],
+      ["Idempotency key", step.idempotency_key && h("code", null, step.idempotency_key)],
       ["Message", idLink(step.message_id)],
       ["Signal", idLink(step.signal_id)],
       ["Child", child && [idLink(child.id), " ", badge(child.status)]],

@@ -19,7 +19,7 @@ use super::{
 use crate::model::cancellation::Cancellation;
 use crate::model::failure::{Failure, FailureClass};
 use crate::model::ids::MessageId;
-use crate::model::keys::{Occurrence, Occurrences};
+use crate::model::keys::{Occurrence, Occurrences, spends_key};
 use crate::model::message::NewMessage;
 use crate::model::pack::GuestLimits;
 use crate::model::retry::RetryPolicy;
@@ -289,7 +289,7 @@ impl Cursor {
                     Some(entry)
                 }
                 // A provider answers a known key with the same rejection again.
-                Some(Finished { status: Some(_), .. }) => None,
+                Some(Finished { status: Some(status), .. }) if spends_key(*status) => None,
                 // The parent's request may have taken effect.
                 Some(_) | None => {
                     key = Key::Kept(entry.idempotency_key);

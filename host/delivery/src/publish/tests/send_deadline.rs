@@ -87,6 +87,7 @@ async fn paused_owner_does_not_send_after_takeover() {
             error: None,
             trace: None,
             step_outcome: None,
+            ended_at: forebay_store::testing::START,
         };
         assert_eq!(fixture.store.record_outcomes(lease, vec![outcome], now).await.unwrap(), [true]);
         assert_eq!(fixture.store.cancel(id, now).await.unwrap(), CancelOutcome::Cancelled);

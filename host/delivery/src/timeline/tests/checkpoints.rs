@@ -204,6 +204,7 @@ async fn run_other_owner(harness: &Harness, scenario: &Scenario) {
         error: None,
         trace: None,
         step_outcome: None,
+        ended_at: START,
     });
     let recorded = harness.store.record_outcomes(lease, outcomes.collect(), harness.now()).await.unwrap();
     assert_eq!(recorded, [true; 3]);

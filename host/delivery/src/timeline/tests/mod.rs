@@ -166,6 +166,7 @@ impl Harness {
             error: None,
             trace: None,
             step_outcome: None,
+            ended_at: START,
         };
         assert_eq!(self.store.record_outcomes(lease, vec![outcome], self.now()).await.unwrap(), [true]);
         self.store.release_shard(lease).await.unwrap();

@@ -225,6 +225,34 @@ async fn waits_computed_while_the_clock_was_ahead_end_but_chosen_delays_do_not()
     watched.host.stop().await;
 }
 
+// TL-12
+#[tokio::test(flavor = "multi_thread")]
+async fn recovery_and_redrive_under_a_clock_that_is_ahead_do_not_wait_for_it() {
+    let harness = Harness::new().await;
+    let recovered = harness.emit_one("fail", START).await;
+    let redriven = harness.emit_one("ok", START).await;
+    let mut raw = RawConnection::open(&harness.fixture).await;
+    // Both attempts began before the clock jumped.
+    let admitted = format!("attempt = 1, admitted_at = {}", START.as_millis());
+    raw.execute(&format!("UPDATE message SET state = 1, {admitted} WHERE destination = 'fail'")).await;
+    raw.execute(&format!("UPDATE message SET state = 7, {admitted} WHERE destination = 'ok'")).await;
+    harness.clock.jump_to(START + 2 * HOUR);
+    let mut watched = Watched::start(harness).await;
+    watched.harness.wait_for_state(recovered, MessageState::RetryWait).await;
+    watched.host.stop().await;
+    let harness = watched.harness;
+    harness.store.redrive(vec![redriven], harness.now()).await.unwrap();
+    harness.receiver.recover();
+    harness.clock.jump_to(START);
+
+    watched = Watched::start(harness).await;
+    assert_eq!(watched.round().await.corrected, 2);
+    for id in [recovered, redriven] {
+        watched.harness.wait_for_state(id, MessageState::Published).await;
+    }
+    watched.host.stop().await;
+}
+
 // TL-10
 #[tokio::test(flavor = "multi_thread")]
 async fn attempt_of_a_dead_host_is_retried_without_its_backoff() {

@@ -127,7 +127,8 @@ impl TestEnv {
             status: Some(200),
             error: None,
             trace: None,
-            step_outcome: Some((Ok(response), self.harness.now())),
+            step_outcome: Some(Ok(response)),
+            ended_at: self.harness.now(),
         }
     }
 

@@ -129,7 +129,8 @@ impl TestEnv {
             status: Some(200),
             error: None,
             trace: None,
-            step_outcome: Some((Ok(StepResponse::ok("")), now)),
+            step_outcome: Some(Ok(StepResponse::ok(""))),
+            ended_at: now,
         };
         assert_eq!(store.record_outcomes(lease, vec![record], now).await.unwrap(), [true]);
         self.settle().await;

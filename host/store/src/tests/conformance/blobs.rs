@@ -46,7 +46,7 @@ async fn sweep(fixture: &Fixture) -> Vec<BlobId> {
 }
 
 async fn record(fixture: &Fixture, lease: ShardLease, message: MessageId, blob: Blob) {
-    let step_outcome = Some((Ok(StepResponse { blob: Some(blob), ..StepResponse::ok("") }), START));
+    let step_outcome = Some(Ok(StepResponse { blob: Some(blob), ..StepResponse::ok("") }));
     let outcomes = vec![OutcomeRecord { step_outcome, ..answer(message) }];
     assert_eq!(fixture.store.record_outcomes(lease, outcomes, START).await.unwrap(), [true]);
 }

@@ -1,7 +1,8 @@
 //! Claim eligibility, ordering and leases.
 
+use forebay_sql::sequences::Sequences;
+
 use super::*;
-use crate::engine::sequences::Sequences;
 use crate::transaction::{Transaction, TxContext};
 use crate::work::candidate::{BOUNDS, BY_ID, EXPIRED, READY, READY_OF_TENANT, TENANTS_AFTER};
 use crate::work::claiming;
@@ -287,12 +288,13 @@ async fn claim_statements_do_not_read_events() {
     let mut raw = RawConnection::open_read_committed(&fixture).await;
     let context = TxContext { shard_count: 1, stripe: 0, database_clock: false };
     let mut tx = Transaction::new(raw.connection(), Sequences::default(), context, 0);
+    tx.connection.sent = Some(Vec::new());
     tx.connection.begin();
     claiming::apply(&mut tx, vec![next, by_id]).await.unwrap();
     tx.connection.flush().await.unwrap();
     tx.connection.rollback().await.unwrap();
 
-    let sent = &tx.connection.sent;
+    let sent = tx.connection.sent.take().unwrap();
     for expected in [BOUNDS, READY, EXPIRED, TENANTS_AFTER, READY_OF_TENANT, BY_ID, claiming::ACQUIRE] {
         assert!(sent.iter().any(|text| text == expected), "the claims did not execute {expected}");
     }

@@ -2,13 +2,13 @@
 
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::retention::{DAY, RetentionPeriods};
+use forebay_sql::query;
 use futures_util::future::join_all;
 
 use super::backlog::BacklogShape;
 use super::measure::{Costs, start_measured};
 use super::publishing::{acquire, admit, record, shard};
 use super::*;
-use crate::engine::query;
 use crate::flows::summary;
 
 /// Delivers `rows` events. `source` maps each index to a source key.

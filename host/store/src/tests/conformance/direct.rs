@@ -153,6 +153,16 @@ async fn sequential_step_takes_one_transaction() {
     assert_eq!((detail.state, detail.attempt, fixture.claim(8).await.len()), (WorkState::Done, 1, 1));
 }
 
+#[apply(all_engines)]
+#[tokio::test]
+async fn direct_attempts_are_pending_for_their_destination() {
+    let fixture = Fixture::new().await;
+    Resident::waiting(&fixture, 2).await;
+    for (name, expected) in [(request().destination.unwrap(), 2), ("other".parse().unwrap(), 0)] {
+        assert_eq!(fixture.store.count_pending(&name).await.unwrap().messages, expected);
+    }
+}
+
 // STP-10
 #[tokio::test]
 async fn sequential_step_writes_three_rows() {
@@ -161,7 +171,7 @@ async fn sequential_step_writes_three_rows() {
     let fixture = Fixture::new().await;
     let rows_written = async || {
         let read = fixture.store.write("count", |tx| {
-            Box::pin(async { tx.connection.query_one::<u64>(query!("SELECT total_changes()")).await })
+            Box::pin(async { tx.connection.query_one::<u64, _>(query!("SELECT total_changes()")).await })
         });
         read.await.unwrap()
     };

@@ -215,7 +215,8 @@ pub(super) async fn assert_settled(fixture: &Fixture) {
 pub(super) async fn commit_group(fixture: &Fixture, finishes: Vec<Finish>, webhooks: Vec<Webhook>) -> Vec<String> {
     let statements = fixture.store.write("group", move |tx| {
         Box::pin(async move {
-            let (mut batches, first) = (Batches::default(), tx.connection.sent.len());
+            let mut batches = Batches::default();
+            tx.connection.sent = Some(Vec::new());
             for finish in finishes {
                 batches.push(Request::Finish(Attempt::last(finish), Reply::channel(None).0));
             }
@@ -224,7 +225,7 @@ pub(super) async fn commit_group(fixture: &Fixture, finishes: Vec<Finish>, webho
             }
             batches.apply(tx, RetryMode::Once).await?;
             tx.connection.flush().await?;
-            Ok(tx.connection.sent[first..].to_vec())
+            Ok(tx.connection.sent.take().unwrap())
         })
     });
     statements.await.unwrap()

@@ -118,7 +118,7 @@ pub(super) async fn respond(fixture: &Fixture, lease: ShardLease, id: MessageId)
 
 /// Returns the outcome of a first attempt that received [`response`].
 pub(super) fn answer(id: MessageId) -> OutcomeRecord {
-    let step_outcome = Some((Ok(response()), START));
+    let step_outcome = Some(Ok(response()));
     OutcomeRecord { status: Some(201), error: None, step_outcome, ..outcome(id, 1, 1, AfterAttempt::Published) }
 }
 

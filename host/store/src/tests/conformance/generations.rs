@@ -2,10 +2,10 @@
 
 use forebay_core::model::generation::GenerationStage;
 use forebay_core::model::names::PackName;
+use forebay_sql::query;
 
 use super::rollout::patterned_bytes;
 use super::*;
-use crate::engine::query;
 
 const FIRST: GenerationNumber = GenerationNumber(1);
 const SECOND: GenerationNumber = GenerationNumber(2);
@@ -182,7 +182,7 @@ async fn orphaned_chunks_are_removed_after_grace_period() {
     fixture.store.store_component([9; 32], &patterned_bytes(10), fixture.now()).await.unwrap();
     let orphans = async || {
         let count = query!("SELECT count(*) FROM component_chunk WHERE digest = :digest", digest = [9_u8; 32]);
-        fixture.store.query_optional::<i64>(count).await.unwrap().unwrap()
+        fixture.store.query_optional::<i64, _>(count).await.unwrap().unwrap()
     };
     fixture.stage(2, patterned_bytes(10)).await;
     assert_eq!(orphans().await, 1, "an installation may still be in progress");

@@ -56,6 +56,7 @@ pub(super) fn outcome(id: MessageId, generation: u32, attempt: u32, after: After
         error,
         trace: None,
         step_outcome: None,
+        ended_at: START,
     }
 }
 

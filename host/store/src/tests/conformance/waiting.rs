@@ -4,6 +4,7 @@ use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::retention::{DAY, SIGNAL_LIFETIME};
 use forebay_core::model::step::Operation;
 use forebay_core::model::time::Due;
+use forebay_sql::sequences::Sequences;
 use futures_util::future::{join_all, join3};
 
 use super::execution::*;
@@ -11,7 +12,6 @@ use super::flows::{purge_everything, request, respond};
 use super::measure::start_measured;
 use super::publishing::{acquire, admit, record};
 use super::*;
-use crate::engine::sequences::Sequences;
 use crate::work::contention::Attempt;
 use crate::work::enqueue::EncodedWebhook;
 use crate::work::materialize;

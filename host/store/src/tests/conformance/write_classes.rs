@@ -2,13 +2,13 @@
 
 use forebay_api::ServiceWindow;
 use forebay_core::model::message::AfterAttempt;
+use forebay_sql::connection::CommitError;
 use futures_util::future::join_all;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::sync::Barrier;
 
 use super::publishing::{admit, record, schedule_message};
 use super::*;
-use crate::engine::connection::CommitError;
 use crate::shards::hosts::Heartbeat;
 use crate::shards::{ShardRequest, ShardSet};
 use crate::transaction::{Transaction, TxContext};

@@ -370,6 +370,7 @@ impl Runner {
                     error: matches!(after, AfterAttempt::Dead).then(|| "gone".to_owned()),
                     trace: None,
                     step_outcome: None,
+                    ended_at: START,
                 };
                 format!("{admitted:?} {:?}", store.record_outcomes(lease, vec![outcome], now).await)
             }

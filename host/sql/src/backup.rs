@@ -1,0 +1,310 @@
+//! Online backup and atomic restore of the SQLite store.
+//!
+//! A backup is a plain SQLite file. Both directions write a copy under a temporary name, verify and sync it, and then
+//! rename it. Every step of a restore before that rename leaves the old store usable (BAK-2).
+//!
+//! Blobs cannot be derived from the database, so those in the data directory are copied to a directory beside the file.
+
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use forebay_core::model::blob::Blob;
+use forebay_core::model::ids::BlobId;
+use sqlx::sqlite::SqliteConnection;
+use sqlx::{ConnectOptions, Connection as _};
+use tempfile::{Builder, NamedTempFile};
+
+use crate::error::{Class, SqlError};
+use crate::migrations::{self, MIGRATIONS};
+use crate::schema::{self, APPLICATION_ID, DATABASE_FILE, DataDir, inherit_owner};
+use crate::{Connection, columns, query};
+
+/// Subdirectory of the data directory in which [`restore`] prepares the new database.
+pub const RESTORE_DIRECTORY: &str = "partial-restore";
+
+/// Subdirectory of the data directory that holds the blobs, unless they are configured to be elsewhere.
+pub const BLOB_DIRECTORY: &str = "blobs";
+
+/// Suffixes of the files that SQLite would apply to whichever database has their name.
+const JOURNAL_SUFFIXES: [&str; 3] = ["-wal", "-shm", "-journal"];
+
+/// Copies hold tenants' data, so only their owner may read them.
+const DIRECTORY_MODE: u32 = 0o700;
+const FILE_MODE: u32 = 0o600;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The restored store reuses epochs and feed positions, so it must not share checkpoint paths with the original.
+/// Its blobs stay where they are.
+const FORK: &str = "
+    UPDATE store_identity SET original_id = coalesce(original_id, id), id = randomblob(16);
+    DELETE FROM shard_checkpoint";
+
+/// State of a backup or restore, reported every few seconds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CopyProgress {
+    /// This many bytes have been copied.
+    Copied(u64),
+    /// The copy's integrity is being checked.
+    Verifying,
+}
+
+/// The result of [`backup`].
+#[derive(Debug)]
+pub struct Backup {
+    /// Size of the file.
+    pub bytes: u64,
+    /// Number of blobs that the file names, but that were not in the data directory.
+    pub missing_blobs: usize,
+}
+
+/// The result of [`restore`].
+#[derive(Debug)]
+pub struct Restored {
+    /// The subdirectory that holds the old store, if there was one.
+    pub replaced: Option<PathBuf>,
+    /// Number of blobs that the restored store names, but that are not in the data directory.
+    pub missing_blobs: usize,
+}
+
+/// The complete blobs that a database names.
+struct StoredBlobs {
+    /// Name of the subdirectory that holds their files.
+    prefix: String,
+    blobs: Vec<Blob>,
+}
+
+/// Writes a snapshot of the store in `data` to the new file `target`.
+///
+/// A host may be running. It is not blocked, but its WAL grows until the copy is complete.
+///
+/// # Errors
+///
+/// Fails if `target` exists, or the store is missing or corrupt. No file is left behind.
+pub async fn backup(data: &Path, target: &Path, progress: fn(CopyProgress)) -> Result<Backup, SqlError> {
+    if schema::is_missing(data) {
+        return Err(failure(
+            data,
+            "no store found: pass the host's data directory, or use your database server's tools",
+        ));
+    }
+    let blobs = backup_blobs_path(target);
+    if let Some(path) = [target, &blobs].into_iter().find(|path| path.exists()) {
+        return Err(failure(path, "already exists: choose a new file name"));
+    }
+    let io_error = |error: io::Error| failure(target, error);
+    let directory = target.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let (file, mut connection) = verified_copy(&data.join(DATABASE_FILE), directory, progress).await?;
+    let stored = StoredBlobs::load(&mut connection).await?;
+    connection.close().await?;
+    file.as_file().sync_all().map_err(io_error)?;
+    // A blob is complete before a snapshot can name it, so the blobs come second.
+    let staging = private_directory("forebay-").suffix(".partial").tempdir_in(directory).map_err(io_error)?;
+    let missing_blobs =
+        stored.copy(&data.join(BLOB_DIRECTORY), staging.path()).map_err(|error| failure(&blobs, error))?;
+    if missing_blobs < stored.blobs.len() {
+        fs::rename(staging.path(), &blobs).and_then(|()| sync_directory(directory)).map_err(io_error)?;
+    }
+    let file = file.persist_noclobber(target).map_err(|error| io_error(error.error))?;
+    sync_directory(directory).map_err(io_error)?;
+    Ok(Backup { bytes: file.metadata().map_err(io_error)?.len(), missing_blobs })
+}
+
+/// Returns the directory that holds the blobs of the backup `file`, if it has any.
+pub fn backup_blobs_path(file: &Path) -> PathBuf {
+    file.with_added_extension("blobs")
+}
+
+/// Replaces the store in `data` with the backup `source`.
+///
+/// The old database and the `derived` subdirectories move to a new subdirectory. The backup's blobs are added to those
+/// in `data`.
+///
+/// # Errors
+///
+/// Fails if the store is in use, or if `source` is not an intact backup that this binary can open.
+pub async fn restore(
+    source: &Path,
+    data: &Path,
+    derived: &[&str],
+    progress: fn(CopyProgress),
+) -> Result<Restored, SqlError> {
+    let io_error = |error: io::Error| failure(data, error);
+    let dir = DataDir::lock(data)?;
+    if data.join(RESTORE_DIRECTORY).exists() {
+        fs::remove_dir_all(data.join(RESTORE_DIRECTORY)).map_err(io_error)?;
+    }
+    let staging = private_directory(RESTORE_DIRECTORY).rand_bytes(0).tempdir_in(data).map_err(io_error)?;
+    inherit_owner(staging.path(), data);
+
+    let (file, mut connection) = verified_copy(source, staging.path(), progress).await?;
+    // SQLite notices missing pages, but pads a partial one with zeros.
+    let page_bytes: u32 = sqlx::query_scalar("PRAGMA page_size").fetch_one(&mut connection).await?;
+    if !fs::metadata(source).map_err(|error| failure(source, error))?.len().is_multiple_of(page_bytes.into()) {
+        return Err(failure(source, "is truncated: copy it again, or use another backup"));
+    }
+    let compatibility = migrations::pending(&mut Connection::sqlite(&mut connection), MIGRATIONS).await;
+    compatibility.map_err(|error| failure(source, error))?;
+    let stored = StoredBlobs::load(&mut connection).await?;
+    sqlx::raw_sql(FORK).execute(&mut connection).await?;
+    connection.close().await?;
+    inherit_owner(file.path(), data);
+    file.as_file().sync_all().map_err(io_error)?;
+
+    let blobs = backup_blobs_path(source);
+    let missing_blobs = stored.copy(&blobs, &data.join(BLOB_DIRECTORY)).map_err(|error| failure(&blobs, error))?;
+
+    merge_wal(&dir.database_path()).await?;
+    let replaced = set_aside(data, derived)?;
+    file.persist(dir.database_path()).map_err(|error| io_error(error.error))?;
+    sync_directory(data).map_err(io_error)?;
+    Ok(Restored { replaced, missing_blobs })
+}
+
+/// Copies the database `source` to a private temporary file in `directory`, and returns it with a connection to it.
+async fn verified_copy(
+    source: &Path,
+    directory: &Path,
+    progress: fn(CopyProgress),
+) -> Result<(NamedTempFile, SqliteConnection), SqlError> {
+    let sql_error =
+        |error: sqlx::Error| failure(source, format!("cannot be copied to {}: {error}", directory.display()));
+    if !fs::metadata(source).map_err(|error| failure(source, error))?.is_file() {
+        return Err(failure(source, "is not a regular file"));
+    }
+    let mut connection = schema::read_options(source).connect().await.map_err(sql_error)?;
+    let application = sqlx::query_scalar::<_, i64>("PRAGMA application_id").fetch_one(&mut connection).await;
+    if application.map_err(sql_error)? != APPLICATION_ID {
+        return Err(failure(source, "is not a Forebay database"));
+    }
+
+    let file = Builder::new().prefix("forebay-").suffix(".partial").tempfile_in(directory);
+    let file = file.map_err(|error| failure(directory, error))?;
+    let path = file.path().to_str().ok_or_else(|| failure(directory, "is not a UTF-8 path"))?;
+    let copy = sqlx::query("VACUUM INTO ?").bind(path).execute(&mut connection);
+    let copied = || CopyProgress::Copied(file.as_file().metadata().map_or(0, |metadata| metadata.len()));
+    with_progress(copy, || progress(copied())).await.map_err(sql_error)?;
+    connection.close().await?;
+
+    let mut connection = schema::options(file.path()).connect().await.map_err(sql_error)?;
+    let check = sqlx::query_scalar::<_, String>("PRAGMA integrity_check(1)").fetch_one(&mut connection);
+    match with_progress(check, || progress(CopyProgress::Verifying)).await.map_err(sql_error)?.as_str() {
+        "ok" => Ok((file, connection)),
+        problem => Err(failure(source, format!("is corrupt: {problem}"))),
+    }
+}
+
+impl StoredBlobs {
+    async fn load(connection: &mut SqliteConnection) -> Result<Self, SqlError> {
+        let prefix = sqlx::query_scalar("SELECT lower(hex(coalesce(original_id, id))) FROM store_identity");
+        let prefix = prefix.fetch_one(&mut *connection).await?;
+        let stored = query!("SELECT id, bytes FROM stored_blob WHERE state = {blob_stored}");
+        let rows: Vec<(BlobId, u64)> = Connection::sqlite(connection).query(stored).await?.all(columns!(id, bytes))?;
+        Ok(Self { prefix, blobs: rows.into_iter().map(|(id, size)| Blob { id, size }).collect() })
+    }
+
+    /// Copies the blobs that `target` lacks from `source`, and returns the number of those that neither has.
+    fn copy(&self, source: &Path, target: &Path) -> io::Result<usize> {
+        if self.blobs.is_empty() {
+            return Ok(0);
+        }
+        let source = source.join(&self.prefix);
+        let directory = target.join(&self.prefix);
+        for path in [target, &directory] {
+            DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(path)?;
+            inherit_owner(path, path.parent().unwrap_or(path));
+        }
+        let mut missing = 0;
+        for blob in &self.blobs {
+            let path = directory.join(blob.id.to_string());
+            if open_complete(&directory, *blob)?.is_some() {
+                continue;
+            }
+            let Some(mut original) = open_complete(&source, *blob)? else {
+                missing += 1;
+                continue;
+            };
+            let mut copy = File::options().write(true).create(true).truncate(true).mode(FILE_MODE).open(&path)?;
+            inherit_owner(&path, &directory);
+            io::copy(&mut original, &mut copy)?;
+            copy.sync_all()?;
+        }
+        sync_directory(&directory).and_then(|()| sync_directory(target)).map(|()| missing)
+    }
+}
+
+/// Opens the file of `blob`, unless it is missing or has the wrong size.
+fn open_complete(directory: &Path, blob: Blob) -> io::Result<Option<File>> {
+    match File::open(directory.join(blob.id.to_string())) {
+        Ok(file) => Ok((file.metadata()?.len() == blob.size).then_some(file)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+fn private_directory(prefix: &'static str) -> Builder<'static, 'static> {
+    let mut builder = Builder::new();
+    builder.prefix(prefix).permissions(Permissions::from_mode(DIRECTORY_MODE));
+    builder
+}
+
+async fn with_progress<T>(work: impl Future<Output = T>, report: impl Fn()) -> T {
+    let mut work = std::pin::pin!(work);
+    loop {
+        match tokio::time::timeout(PROGRESS_INTERVAL, &mut work).await {
+            Ok(output) => return output,
+            Err(_) => report(),
+        }
+    }
+}
+
+/// Makes the old database a single file, so that one rename can replace it. Fails if any program has it open.
+async fn merge_wal(database: &Path) -> Result<(), SqlError> {
+    let merge = async {
+        let mut connection = schema::options(database).busy_timeout(Duration::ZERO).connect().await?;
+        let result = sqlx::query("PRAGMA journal_mode = DELETE").execute(&mut connection).await;
+        result.and(connection.close().await)
+    };
+    match merge.await.map_err(|error: sqlx::Error| SqlError::from(error)) {
+        Err(error) if database.exists() && schema::is_environment_error(&error) => Err(failure(
+            database,
+            format!("cannot be replaced ({error}): close all programs that use it, or restore into a new directory"),
+        )),
+        // A missing or corrupt database is the usual reason for a restore.
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+/// Links the old database into a new subdirectory, and moves there everything that depends on it.
+fn set_aside(data: &Path, derived: &[&str]) -> Result<Option<PathBuf>, SqlError> {
+    let io_error = |error: io::Error| failure(data, format!("failed to keep the old store: {error}"));
+    let replaced = private_directory("replaced-").tempdir_in(data).map_err(io_error)?.keep();
+    inherit_owner(&replaced, data);
+    if data.join(DATABASE_FILE).exists() {
+        fs::hard_link(data.join(DATABASE_FILE), replaced.join(DATABASE_FILE)).map_err(io_error)?;
+    }
+    let journals = JOURNAL_SUFFIXES.map(|suffix| format!("{DATABASE_FILE}{suffix}"));
+    for name in derived.iter().copied().chain(journals.iter().map(String::as_str)) {
+        let path = data.join(name);
+        // A mount point cannot be moved, but it can be emptied.
+        let is_empty = fs::read_dir(&path).is_ok_and(|mut entries| entries.next().is_none());
+        if path.exists() && !is_empty {
+            fs::rename(&path, replaced.join(name))
+                .map_err(|error| failure(&path, format!("cannot be moved ({error}): empty it and try again")))?;
+        }
+    }
+    sync_directory(&replaced).and_then(|()| sync_directory(data)).map_err(io_error)?;
+    let was_empty = fs::remove_dir(&replaced).is_ok();
+    Ok((!was_empty).then_some(replaced))
+}
+
+fn sync_directory(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
+fn failure(path: &Path, reason: impl std::fmt::Display) -> SqlError {
+    SqlError::new(Class::Unusable, format!("{}: {reason}", path.display()))
+}

@@ -1,0 +1,204 @@
+//! Integer codes for enum columns, and symbolic names for them in SQL.
+//!
+//! In a statement, `state = {ready}` stands for `state = 1`. An unknown name is a compile error.
+
+use forebay_core::model::blob::BlobState;
+use forebay_core::model::cancellation::Cancellation;
+use forebay_core::model::lane::LaneKind;
+use forebay_core::model::message::MessageState;
+use forebay_core::model::queue::QueueClass;
+use forebay_core::model::step::StepKind;
+use forebay_core::model::work_item::{WorkState, WorkType};
+
+use crate::error::{SqlError, corrupt};
+use crate::row::Column;
+use crate::values::{Kind, Nullable, Value};
+
+/// An enum that is stored as an integer.
+pub trait Coded {
+    /// Returns the stored code.
+    fn code(self) -> i64;
+}
+
+/// Implements encoding and decoding for each enum, and makes its variants' names placeholders.
+macro_rules! codes {
+    ($($type:ident, $label:literal { $($variant:ident, $name:literal = $number:literal;)+ })+) => {
+        $(
+            impl Coded for $type {
+                fn code(self) -> i64 {
+                    match self {
+                        $($type::$variant => $number,)+
+                    }
+                }
+            }
+
+            impl From<$type> for Value {
+                fn from(value: $type) -> Self {
+                    Value::Integer(value.code())
+                }
+            }
+
+            impl Nullable for $type {
+                const KIND: Kind = Kind::Integer;
+            }
+
+            impl Column for $type {
+                type Stored<'r> = i64;
+
+                fn from_stored(code: i64) -> Result<Self, SqlError> {
+                    match code {
+                        $($number => Ok($type::$variant),)+
+                        _ => Err(corrupt($label, code)),
+                    }
+                }
+            }
+        )+
+
+        pub(crate) const CODES: &[(&str, &str)] = &[$($(($name, stringify!($number)),)+)+];
+    };
+}
+
+codes! {
+    WorkState, "work item state" {
+        // Negative, so that `state < {done}` selects all unfinished items.
+        Waiting, "waiting" = -1;
+        Blocked, "blocked" = 0;
+        Ready, "ready" = 1;
+        Delayed, "delayed" = 2;
+        Processing, "processing" = 3;
+        Done, "done" = 4;
+        Dead, "dead" = 5;
+    }
+    WorkType, "work type" {
+        ConnectorEvent, "connector_event" = 1;
+        WorkflowActionApply, "workflow_action_apply" = 2;
+    }
+    QueueClass, "queue class" {
+        Interactive, "interactive" = 0;
+        Default, "default" = 1;
+        Bulk, "bulk" = 2;
+    }
+    Cancellation, "cancellation" {
+        None, "cancellation_none" = 0;
+        Requested, "cancellation_requested" = 1;
+        Delivered, "cancellation_delivered" = 2;
+        Completed, "cancellation_completed" = 3;
+    }
+    StepKind, "step kind" {
+        Request, "step_request" = 0;
+        Sleep, "step_sleep" = 1;
+        Wait, "step_wait" = 2;
+        Callback, "step_callback" = 3;
+        Start, "step_start" = 4;
+        Call, "step_call" = 5;
+        Signal, "step_signal" = 6;
+        Respond, "step_respond" = 7;
+    }
+    BlobState, "blob state" {
+        Writing, "blob_writing" = 0;
+        Stored, "blob_stored" = 1;
+        Discarded, "blob_discarded" = 2;
+    }
+    LaneKind, "lane kind" {
+        Source, "source_lane" = 1;
+        Route, "route_lane" = 2;
+        Projection, "projection_lane" = 3;
+    }
+    MessageState, "message state" {
+        Scheduled, "message_scheduled" = 0;
+        Publishing, "message_publishing" = 1;
+        RetryWait, "message_retry_wait" = 2;
+        Uncertain, "message_uncertain" = 3;
+        Published, "message_published" = 4;
+        Cancelled, "message_cancelled" = 5;
+        Expired, "message_expired" = 6;
+        Dead, "message_dead" = 7;
+        HandedOff, "message_handed_off" = 8;
+    }
+}
+
+/// The lowest `sort_key` of a held WorkItem: a time in the year 9892.
+pub const HELD_FROM: i64 = 250_000_000_000_000;
+
+/// Other named constants, which may contain placeholders themselves. SQLite only uses a partial index if the query repeats its predicate verbatim.
+pub const CONSTANTS: &[(&str, &str)] = &[
+    // States in which a WorkItem is claimable, now or once its delay or lease expires.
+    ("claimable", "1, 2, 3"),
+    ("any_work_type", "1, 2"),
+    // The id of a body's first part is its owner's ordinal times this. See `body`.
+    ("body_parts", "4096"),
+    ("any_class", "0, 1, 2"),
+    // Message states that need an operator's attention.
+    ("message_needs_attention", "3, 7"),
+    // Whether a row of `step` is a write that has taken effect. Any child that was started may have.
+    (
+        "has_written",
+        "(is_write = 1 AND (status < 400 \
+            OR kind IN ({step_start}, {step_call}) AND coalesce(error_kind, '') <> 'refused'))",
+    ),
+    // The name of the `RunStatus` of a row of `work_item`, which may be missing. A delay that never ends is a hold.
+    (
+        "run_status",
+        "(CASE WHEN work_item.state = {dead} THEN 'failed' \
+            WHEN work_item.state = {done} AND work_item.cancellation = {cancellation_completed} THEN 'cancelled' \
+            WHEN work_item.state = {done} AND work_item.ignored = 1 THEN 'ignored' \
+            WHEN work_item.state = {done} THEN 'succeeded' \
+            WHEN work_item.cancellation <> {cancellation_none} THEN 'cancelling' \
+            WHEN work_item.state = {processing} THEN 'running' \
+            WHEN work_item.state = {waiting} THEN 'waiting' \
+            WHEN work_item.state = {delayed} AND work_item.sort_key < 250000000000000 THEN 'retrying' \
+            ELSE 'queued' END)",
+    ),
+    // The ordinal of an Event's original WorkItem, and the ordinal range across all work types. See `work::ordinal`.
+    ("original_item", "event.ordinal * 16 + 1"),
+    ("event_items", "event.ordinal * 16 AND event.ordinal * 16 + 15"),
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn join_codes<T: Coded>(values: impl IntoIterator<Item = T>) -> String {
+        values.into_iter().map(|value| value.code().to_string()).collect::<Vec<_>>().join(", ")
+    }
+
+    fn constant(name: &str) -> &str {
+        CONSTANTS.iter().find(|(known, _)| *known == name).unwrap().1
+    }
+
+    fn read<T: for<'r> Column<Stored<'r> = i64>>(code: i64) -> Option<T> {
+        T::from_stored(code).ok()
+    }
+
+    #[test]
+    fn codes_round_trip() {
+        for state in WorkState::ALL {
+            assert_eq!(read(state.code()), Some(state));
+        }
+        for class in QueueClass::ALL {
+            assert_eq!(read(class.code()), Some(class));
+        }
+        for state in MessageState::ALL {
+            assert_eq!(read(state.code()), Some(state));
+        }
+        assert_eq!((read::<WorkState>(6), read::<QueueClass>(3), read::<MessageState>(9)), (None, None, None));
+        assert_eq!((read::<WorkType>(0), read::<WorkType>(3)), (None, None));
+        assert_eq!((read::<LaneKind>(0), read::<LaneKind>(4)), (None, None));
+    }
+
+    #[test]
+    fn lists_match_their_enums() {
+        assert_eq!(constant("claimable"), join_codes([WorkState::Ready, WorkState::Delayed, WorkState::Processing]));
+        assert_eq!(constant("any_work_type"), join_codes([WorkType::ConnectorEvent, WorkType::WorkflowActionApply]));
+        assert!(constant("run_status").contains(&format!("sort_key < {HELD_FROM} ")));
+        assert_eq!(constant("any_class"), join_codes(QueueClass::ALL));
+        assert_eq!(constant("message_needs_attention"), join_codes([MessageState::Uncertain, MessageState::Dead]));
+    }
+
+    #[test]
+    fn placeholder_names_are_unique() {
+        let mut names: Vec<&str> = CODES.iter().chain(CONSTANTS).map(|(name, _)| *name).collect();
+        names.sort_unstable();
+        assert!(names.windows(2).all(|pair| pair[0] != pair[1]), "{names:?}");
+    }
+}

@@ -1,0 +1,340 @@
+//! A connection to any engine, which buffers statements until a result is needed.
+//!
+//! `BEGIN` and writes are sent, in order, with the next query or the commit. A transaction that reads once and then
+//! writes therefore takes two round trips.
+
+use forebay_core::model::time::Timestamp;
+use forebay_platform::env;
+use futures_util::future::BoxFuture;
+use sqlx::sqlite::{SqliteArguments, SqliteConnection, SqliteQueryResult};
+use sqlx::{AssertSqlSafe, Executor as _};
+
+pub use super::request::CommitError;
+use crate::dialect::Engine;
+use crate::error::SqlError;
+use crate::inline::InlineConnection;
+use crate::query;
+use crate::query::Query;
+use crate::request::{Command, Output, Response};
+use crate::row::{FromRow, Row, Rows};
+use crate::session::Session;
+
+/// Maximum number of statements that SQLite prepares and caches as one.
+const SQLITE_SCRIPT_MAX: usize = 16;
+
+const SELECT_NOW: &str = "SELECT {now}";
+
+/// The future of a request. It does not hold the iterator of queries, which would keep callers from being `Send`.
+type Pending<'a, T> = BoxFuture<'a, Result<T, SqlError>>;
+
+/// A borrowed connection. Dropping it discards buffered writes.
+pub struct Connection<'c> {
+    target: Target<'c>,
+    buffered: Vec<Command<'static>>,
+    /// Position in `buffered` of the query for `time`.
+    time_query: Option<usize>,
+    time: Option<Timestamp>,
+    /// A query to send at the end of the next request, and then its rows.
+    appended: Option<Query>,
+    appended_rows: Rows,
+    /// If a test sets this, it receives the text of every statement that is sent.
+    #[cfg(feature = "test-util")]
+    pub sent: Option<Vec<String>>,
+}
+
+enum Target<'c> {
+    /// The flag of a pooled connection stays set if a request is cancelled, which its thread goes on with.
+    Sqlite(&'c mut SqliteConnection, Option<&'c mut bool>),
+    Inline(&'c mut InlineConnection),
+    Server(&'c mut Session),
+}
+
+impl<'c> Connection<'c> {
+    /// Wraps an SQLite connection.
+    pub(crate) fn sqlite(connection: &'c mut SqliteConnection) -> Self {
+        Self::new(Target::Sqlite(connection, None))
+    }
+
+    /// Wraps an SQLite connection of the read pool.
+    pub(crate) fn pooled(connection: &'c mut SqliteConnection, is_busy: &'c mut bool) -> Self {
+        Self::new(Target::Sqlite(connection, Some(is_busy)))
+    }
+
+    /// Wraps the connection of SQLite's writer.
+    pub fn inline(connection: &'c mut InlineConnection) -> Self {
+        Self::new(Target::Inline(connection))
+    }
+
+    fn new(target: Target<'c>) -> Self {
+        Self {
+            target,
+            buffered: Vec::new(),
+            time_query: None,
+            time: None,
+            appended: None,
+            appended_rows: Rows::default(),
+            #[cfg(feature = "test-util")]
+            sent: None,
+        }
+    }
+}
+
+impl Session {
+    /// Returns a connection that sends its statements through this session.
+    pub fn connection(&mut self) -> Connection<'_> {
+        Connection::new(Target::Server(self))
+    }
+}
+
+impl Connection<'_> {
+    /// Returns the engine behind this connection.
+    pub fn engine(&self) -> Engine {
+        match &self.target {
+            Target::Sqlite(..) | Target::Inline(_) => Engine::Sqlite,
+            Target::Server(session) => session.engine(),
+        }
+    }
+
+    /// Reborrows the connection for the duration of one transaction.
+    ///
+    /// # Panics
+    ///
+    /// Panics if writes are still buffered.
+    pub fn reborrow(&mut self) -> Connection<'_> {
+        assert!(self.buffered.is_empty(), "cannot reborrow a connection with buffered writes");
+        match &mut self.target {
+            Target::Sqlite(connection, is_busy) => Connection::new(Target::Sqlite(connection, is_busy.as_deref_mut())),
+            Target::Inline(connection) => Connection::inline(connection),
+            Target::Server(session) => session.connection(),
+        }
+    }
+
+    /// Begins a transaction with the next request.
+    pub fn begin(&mut self) {
+        match &mut self.target {
+            Target::Sqlite(..) | Target::Inline(_) => {
+                self.buffered.insert(0, Command::Begin);
+                self.time_query = self.time_query.map(|position| position + 1);
+            }
+            Target::Server(session) => session.begin(),
+        }
+    }
+
+    /// Sends the buffered writes and commits.
+    pub async fn commit(&mut self) -> Result<(), CommitError> {
+        self.run(vec![Command::Commit]).await.map(drop)
+    }
+
+    /// Discards buffered writes and rolls back.
+    pub async fn rollback(&mut self) -> Result<(), SqlError> {
+        let unsent = std::mem::take(&mut self.buffered);
+        self.time_query = None;
+        self.appended = None;
+        match &mut self.target {
+            Target::Sqlite(..) | Target::Inline(_) if matches!(unsent.first(), Some(Command::Begin)) => Ok(()),
+            Target::Sqlite(..) | Target::Inline(_) => self.execute_raw("ROLLBACK").await,
+            Target::Server(session) => session.rollback().await,
+        }
+    }
+
+    /// Reads the database's clock with the next request.
+    pub fn request_time(&mut self) {
+        self.time_query = Some(self.buffered.len());
+        self.buffer(query!(SELECT_NOW));
+    }
+
+    /// Returns the result of [`Connection::request_time`], once a request has been sent.
+    pub fn time(&self) -> Option<Timestamp> {
+        self.time
+    }
+
+    /// Sends `query` at the end of the next request, which must not be a commit. There it does not decide when the
+    /// transaction takes its snapshot.
+    pub(crate) fn append_to_next_request(&mut self, query: Query) {
+        self.appended = Some(query);
+    }
+
+    /// Returns the rows of [`Connection::append_to_next_request`]. If there has been no request, the query is sent by
+    /// itself, so that buffered writes still travel with the commit.
+    pub(crate) async fn appended_rows(&mut self) -> Result<Rows, SqlError> {
+        if self.appended.is_some() {
+            let held = (std::mem::take(&mut self.buffered), self.time_query.take());
+            self.flush().await?;
+            (self.buffered, self.time_query) = held;
+        }
+        Ok(std::mem::take(&mut self.appended_rows))
+    }
+
+    /// Buffers writes whose results are not needed.
+    pub fn buffer(&mut self, queries: impl IntoIterator<Item = Query>) {
+        self.buffered.extend(Command::from_queries(queries));
+    }
+
+    /// Buffers compare-and-swaps. Unless each query matches one row, the request stops there with a conflict.
+    pub fn buffer_exact(&mut self, queries: impl IntoIterator<Item = Query>) {
+        for mut command in Command::from_queries(queries) {
+            if let Command::Query { query, expected_rows } = &mut command {
+                *expected_rows = Some(query.rows());
+            }
+            self.buffered.push(command);
+        }
+    }
+
+    /// Like [`Connection::buffer_exact`], for one query that must match `rows` rows.
+    pub fn buffer_expecting(&mut self, query: Query, rows: usize) {
+        self.buffered.push(Command::Query { query, expected_rows: Some(rows) });
+    }
+
+    /// Executes writes and returns the number of matched rows, whether or not they changed.
+    pub fn modify(&mut self, queries: impl IntoIterator<Item = Query>) -> Pending<'_, u64> {
+        self.send(Command::from_queries(queries), |outputs| Ok(outputs.iter().map(|output| output.affected).sum()))
+    }
+
+    /// Returns the rows of `queries`, for the caller to decode.
+    pub fn query(&mut self, queries: impl IntoIterator<Item = Query>) -> Pending<'_, Rows> {
+        self.send(Command::from_queries(queries), |outputs| Ok(Output::rows(outputs)))
+    }
+
+    /// Decodes all rows of `queries` as `T`.
+    pub fn query_all<T: FromRow<M>, M: 'static>(
+        &mut self,
+        queries: impl IntoIterator<Item = Query>,
+    ) -> Pending<'_, Vec<T>> {
+        self.send(Command::from_queries(queries), |outputs| Output::rows(outputs).all(T::from_row))
+    }
+
+    /// Decodes the first row of `query` as `T`, if there is one.
+    pub async fn query_optional<T: FromRow<M>, M: 'static>(&mut self, query: Query) -> Result<Option<T>, SqlError> {
+        self.query(query).await?.optional(T::from_row)
+    }
+
+    /// Decodes the first row of `query` as `T`. Fails if there is none.
+    pub async fn query_one<T: FromRow<M>, M: 'static>(&mut self, query: Query) -> Result<T, SqlError> {
+        self.query(query).await?.one(T::from_row)
+    }
+
+    /// Like [`Connection::run`], but leaves the buffer alone if there are no `commands`.
+    fn send<T: 'static>(
+        &mut self,
+        commands: Vec<Command<'static>>,
+        convert: fn(Vec<Output>) -> Result<T, SqlError>,
+    ) -> Pending<'_, T> {
+        Box::pin(async move { convert(if commands.is_empty() { Vec::new() } else { self.run(commands).await? }) })
+    }
+
+    /// Sends the buffered statements, if there are any.
+    pub async fn flush(&mut self) -> Result<(), SqlError> {
+        Ok(self.run(Vec::new()).await.map(drop)?)
+    }
+
+    /// Executes a script, such as a migration, without translating it. Its errors are not redacted.
+    pub async fn execute_raw(&mut self, sql: &'static str) -> Result<(), SqlError> {
+        self.flush().await?;
+        match &mut self.target {
+            Target::Sqlite(connection, is_busy) => {
+                Ok(request(is_busy, connection.execute(sqlx::raw_sql(sql))).await.map(drop)?)
+            }
+            Target::Inline(connection) => connection.execute_raw(sql),
+            Target::Server(session) => session.execute_raw(sql.to_owned()).await,
+        }
+    }
+
+    /// On a cluster, renews the lease of the writer node, for callers that manage transactions by themselves.
+    pub(crate) async fn claim_writer_node(&mut self) -> Result<(), SqlError> {
+        match &mut self.target {
+            Target::Sqlite(..) | Target::Inline(_) => Ok(()),
+            Target::Server(session) => session.claim_writer_node().await,
+        }
+    }
+
+    /// Sends the buffer followed by `commands`, and returns the output of each of `commands`.
+    ///
+    /// The future is boxed to keep the state of three drivers out of every caller's future.
+    pub(crate) fn run(&mut self, commands: Vec<Command<'static>>) -> BoxFuture<'_, Result<Vec<Output>, CommitError>> {
+        Box::pin(async move {
+            let mut all = std::mem::take(&mut self.buffered);
+            let buffered = all.len();
+            let clock = self.time_query.take();
+            all.extend(commands);
+            let requested = all.len();
+            all.extend(Command::from_queries(self.appended.take()));
+            #[cfg(feature = "test-util")]
+            if let Some(sent) = &mut self.sent {
+                sent.extend(all.iter().map(|command| command.text().to_owned()));
+            }
+            let mut outputs = match &mut self.target {
+                Target::Sqlite(connection, is_busy) => request(is_busy, Box::pin(run_sqlite(connection, all))).await?,
+                Target::Inline(connection) => connection.run(&all)?,
+                Target::Server(session) => session.run(all).await?,
+            };
+            if let Some(row) = clock.and_then(|index| outputs[index].rows.first()) {
+                self.time = Some(row.read().map_err(CommitError::DuringCommit)?);
+            }
+            if outputs.len() > requested {
+                self.appended_rows = Output::rows(outputs.split_off(requested));
+            }
+            outputs.drain(..buffered);
+            Ok(outputs)
+        })
+    }
+}
+
+/// Awaits the `response` of an SQLite connection's thread, and sets `is_busy` meanwhile.
+async fn request<T>(is_busy: &mut Option<&mut bool>, response: BoxFuture<'_, T>) -> T {
+    is_busy.iter_mut().for_each(|is_busy| **is_busy = true);
+    let response = env::threaded(response).await;
+    is_busy.iter_mut().for_each(|is_busy| **is_busy = false);
+    response
+}
+
+/// Executes `commands` as a few scripts.
+///
+/// The driver caches a script by its whole text. Batched statements therefore go one per script: their combinations of
+/// sizes would rarely repeat, and preparing one costs more than executing it.
+async fn run_sqlite(
+    connection: &mut SqliteConnection,
+    mut commands: Vec<Command<'_>>,
+) -> Result<Vec<Output>, CommitError> {
+    let mut outputs = Vec::with_capacity(commands.len());
+    let joins = |pair: &[Command<'_>]| {
+        matches!(pair, [Command::Begin, _] | [_, Command::Commit]) || !pair.iter().any(Command::is_batched)
+    };
+    while outputs.len() < commands.len() {
+        let rest = &mut commands[outputs.len()..];
+        let count = 1 + rest.windows(2).take(SQLITE_SCRIPT_MAX - 1).take_while(|pair| joins(pair)).count();
+        outputs.extend(run_script(connection, &mut rest[..count]).await?);
+    }
+    Ok(outputs)
+}
+
+/// Sends `commands` to the driver thread as one list of prepared statements.
+async fn run_script(
+    connection: &mut SqliteConnection,
+    commands: &mut [Command<'_>],
+) -> Result<Vec<Output>, CommitError> {
+    let mut sql = String::new();
+    let mut arguments = SqliteArguments::default();
+    commands.iter_mut().for_each(|command| command.prepare(&mut sql, &mut arguments));
+    let stream = connection.fetch_many(sqlx::query_with(AssertSqlSafe(sql), arguments));
+    Response::read(stream, SqliteQueryResult::rows_affected, Row::Sqlite).await.into_outputs(Engine::Sqlite, commands)
+}
+
+/// Clock used for leases on a shared database.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LeaseClock {
+    /// The database's clock, so that a host with a skewed clock cannot steal a lease.
+    Database,
+    /// The host's local clock. Suitable for a single host, and for tests that control time.
+    Host,
+}
+
+/// Returns the database's time, or `None` if leases use the host's clock (always the case on SQLite).
+pub async fn database_now(
+    connection: &mut Connection<'_>,
+    lease_clock: LeaseClock,
+) -> Result<Option<Timestamp>, SqlError> {
+    match (connection.engine(), lease_clock) {
+        (Engine::Sqlite, _) | (_, LeaseClock::Host) => Ok(None),
+        (_, LeaseClock::Database) => connection.query_one(query!(SELECT_NOW)).await.map(Some),
+    }
+}

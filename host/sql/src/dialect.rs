@@ -1,0 +1,83 @@
+//! The database engines and their row locks.
+
+/// Database engine that a statement is rendered for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Engine {
+    /// The embedded SQLite database.
+    Sqlite,
+    /// A MySQL-compatible server, with the features that the `probe` module found to work.
+    MySql {
+        /// Whether shared row locks block writers.
+        shared_locks: bool,
+        /// Whether `SKIP LOCKED` locks some rows and skips the others.
+        skip_locked: bool,
+    },
+    /// PostgreSQL, possibly behind a transaction pooler.
+    Postgres,
+}
+
+impl Engine {
+    /// The dialect for TiDB, which is correct on every MySQL-compatible server.
+    pub const MYSQL_BASIC: Self = Engine::MySql { shared_locks: false, skip_locked: false };
+
+    /// Returns `true` if other hosts may write to the database.
+    pub const fn is_server(self) -> bool {
+        !matches!(self, Engine::Sqlite)
+    }
+
+    /// Returns `true` if [`Lock::SkipLocked`] skips rows instead of waiting for them.
+    pub const fn skips_locked(self) -> bool {
+        matches!(self, Engine::Postgres | Engine::MySql { skip_locked: true, .. })
+    }
+
+    /// Selects the variant for this engine when a statement cannot be shared.
+    pub fn select<T>(self, sqlite: T, mysql: T, postgres: T) -> T {
+        match self {
+            Engine::Sqlite => sqlite,
+            Engine::MySql { .. } => mysql,
+            Engine::Postgres => postgres,
+        }
+    }
+
+    /// Like [`Engine::select`], with one variant for all servers.
+    pub fn pick<T>(self, sqlite: T, server: T) -> T {
+        if self.is_server() { server } else { sqlite }
+    }
+
+    /// Like [`Engine::select`], with one variant for SQLite and PostgreSQL. These have partial indexes where the MySQL
+    /// family indexes a generated column.
+    pub fn unless_mysql<T>(self, standard: T, mysql: T) -> T {
+        if matches!(self, Engine::MySql { .. }) { mysql } else { standard }
+    }
+}
+
+/// Row lock that a read holds until the transaction ends. Ignored on SQLite, which has a single writer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Lock {
+    /// Reads the transaction's snapshot, which may be stale.
+    None,
+    /// Reads the latest version of the row and blocks writers.
+    Share,
+    /// Reads the latest version of the row and blocks writers and other locking reads.
+    Update,
+    /// Like `Update`, but omits rows that are already locked if the engine [can](Engine::skips_locked).
+    SkipLocked,
+}
+
+impl Lock {
+    /// Appends the locking clause of a `SELECT`. Only PostgreSQL can restrict it to one `table`.
+    pub(crate) fn render(self, sql: &mut String, engine: Engine, table: Option<&str>) {
+        sql.push_str(match (self, engine) {
+            (Lock::None, _) | (_, Engine::Sqlite) => return,
+            (Lock::Share, Engine::MySql { shared_locks: true, .. }) => "LOCK IN SHARE MODE",
+            (Lock::Share, Engine::Postgres) => "FOR SHARE",
+            (Lock::Share | Lock::Update | Lock::SkipLocked, _) => "FOR UPDATE",
+        });
+        if let (Some(table), Engine::Postgres) = (table, engine) {
+            sql.extend([" OF ", table]);
+        }
+        if self == Lock::SkipLocked && engine.skips_locked() {
+            sql.push_str(" SKIP LOCKED");
+        }
+    }
+}

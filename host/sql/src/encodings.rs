@@ -1,0 +1,76 @@
+//! Encodings of the values that are neither plain numbers nor [codes](crate::codes).
+
+use forebay_core::compat::{ExecutionMode, ExecutionOwner, LegacyStatus};
+use forebay_core::model::destination_lane::Gate;
+use forebay_core::model::lineage::Lineage;
+use forebay_core::model::step::StepTag;
+
+use crate::error::{SqlError, corrupt};
+use crate::row::Column;
+use crate::values::Value;
+
+/// Returns the value of `message.step`. A single column keeps the cost low for messages that are not steps.
+pub fn encode_tag(tag: StepTag) -> i64 {
+    let flags = [tag.is_timer, tag.throttles_lane, tag.report_uncertain];
+    flags.into_iter().fold(i64::from(tag.number), |bits, flag| (bits << 1) | i64::from(flag))
+}
+
+impl Column for StepTag {
+    type Stored<'r> = i64;
+
+    fn from_stored(stored: i64) -> Result<Self, SqlError> {
+        let number = u32::from_stored(stored >> 3)?;
+        Ok(Self {
+            number,
+            is_timer: stored & 4 != 0,
+            throttles_lane: stored & 2 != 0,
+            report_uncertain: stored & 1 != 0,
+        })
+    }
+}
+
+impl Column for Lineage {
+    type Stored<'r> = &'r [u8];
+
+    fn from_stored(stored: &[u8]) -> Result<Self, SqlError> {
+        Self::decode(stored).ok_or_else(|| corrupt("lineage", format_args!("{} bytes", stored.len())))
+    }
+}
+
+const PAUSED: i64 = 1;
+const CLOSED: i64 = 2;
+
+impl Column for Gate {
+    type Stored<'r> = i64;
+
+    fn from_stored(stored: i64) -> Result<Self, SqlError> {
+        // Fail closed on unknown values.
+        Ok(if stored == PAUSED { Gate::Paused } else { Gate::Closed })
+    }
+}
+
+impl From<Gate> for Value {
+    fn from(gate: Gate) -> Self {
+        match gate {
+            // An open gate has no row.
+            Gate::Open => Value::Integer(0),
+            Gate::Paused => Value::Integer(PAUSED),
+            Gate::Closed => Value::Integer(CLOSED),
+        }
+    }
+}
+
+/// Decodes enums by name. They are stored as text, because other programs read and write them.
+macro_rules! text_columns {
+    ($($type:ty),+) => {$(
+        impl Column for $type {
+            type Stored<'r> = &'r str;
+
+            fn from_stored(name: Self::Stored<'_>) -> Result<Self, SqlError> {
+                name.parse().map_err(|_| corrupt(stringify!($type), name))
+            }
+        }
+    )+};
+}
+
+text_columns!(ExecutionMode, ExecutionOwner, LegacyStatus);

@@ -1,0 +1,48 @@
+//! Encodes values as literals for the MySQL family. This is the only place where data becomes SQL text.
+//!
+//! Invariant: a literal is printable ASCII, and data is copied into it only if [`is_plain`] holds. Every other byte is
+//! written as hex or base64. No value can therefore end its literal, whatever the session's `sql_mode` or character
+//! set.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+
+use crate::values::Value;
+
+/// Blobs up to this size, which includes all keys, are hex constants. Longer ones use the more compact base64.
+const HEX_BYTES_MAX: usize = 64;
+
+/// Returns `true` if `byte` stands for itself inside single quotes on every server.
+fn is_plain(byte: u8) -> bool {
+    matches!(byte, b' '..=b'~') && byte != b'\'' && byte != b'\\'
+}
+
+/// Appends `value` as a MySQL literal.
+pub(crate) fn push(sql: &mut String, value: &Value) {
+    match value {
+        Value::Null(_) => sql.push_str("NULL"),
+        Value::Integer(number @ 0..) => sql.push_str(&number.to_string()),
+        Value::Integer(number) => sql.extend(["(", &number.to_string(), ")"]),
+        Value::Text(text) if text.bytes().all(is_plain) => sql.extend(["'", text, "'"]),
+        // An explicit collation would override that of a binary column, and ignore trailing spaces.
+        Value::Text(text) => push_hex(sql, "_binary X'", text.as_bytes(), "'"),
+        Value::Blob(bytes) if bytes.len() <= HEX_BYTES_MAX => push_hex(sql, "_binary X'", bytes, "'"),
+        Value::Blob(bytes) => push_base64(sql, "FROM_BASE64('", bytes, "')"),
+    }
+}
+
+fn push_hex(sql: &mut String, open: &str, bytes: &[u8], close: &str) {
+    const DIGITS: &[u8; 16] = b"0123456789abcdef";
+    sql.push_str(open);
+    for byte in bytes {
+        sql.push(char::from(DIGITS[usize::from(byte >> 4)]));
+        sql.push(char::from(DIGITS[usize::from(byte & 15)]));
+    }
+    sql.push_str(close);
+}
+
+fn push_base64(sql: &mut String, open: &str, bytes: &[u8], close: &str) {
+    sql.push_str(open);
+    BASE64.encode_string(bytes, sql);
+    sql.push_str(close);
+}

@@ -1,0 +1,370 @@
+//! Schema migrations for all engines.
+//!
+//! Hosts that start together take turns under a database lock. SQLite and PostgreSQL apply all pending migrations in
+//! one transaction and keep no session state, so a transaction pooler may be in between. The MySQL family commits
+//! every DDL statement, so progress is recorded after each statement and an interrupted migration resumes there.
+//!
+//! A binary runs on a newer schema until a migration raises `compatible_from` above the binary's own version. See
+//! "Schema changes" in `CONTRIBUTING.md`. It never runs on a schema that other scripts than its own have built (MIG-3).
+
+use data_encoding::HEXLOWER;
+use sha2::{Digest, Sha256};
+
+use crate::connection::Connection;
+use crate::dialect::Engine;
+use crate::error::{Class, SqlError};
+use crate::query;
+use crate::query::Query;
+use crate::row_struct;
+
+/// One change to the schema, with a script for each engine.
+#[derive(Debug, Clone, Copy)]
+pub struct Migration {
+    /// The schema version that it leads to.
+    pub version: i64,
+    /// What it changes, for `forebay migrate` to print.
+    pub description: &'static str,
+    /// Schema version of the oldest binary that still works once this migration has started.
+    pub compatible_from: i64,
+    /// The script for SQLite.
+    pub sqlite: &'static str,
+    /// The script for the MySQL family.
+    pub mysql: &'static str,
+    /// The script for PostgreSQL.
+    pub postgres: &'static str,
+}
+
+/// The migrations of this binary, in order.
+pub const MIGRATIONS: &[Migration] = &[Migration {
+    version: 1,
+    description: "schema",
+    compatible_from: 1,
+    sqlite: include_str!("../../../migrations/sqlite/0001_schema.sql"),
+    mysql: include_str!("../../../migrations/mysql/0001_schema.sql"),
+    postgres: include_str!("../../../migrations/postgres/0001_schema.sql"),
+}];
+
+/// One row for each migration that was started. `statements` counts the completed statements on the MySQL family.
+const CREATE_HISTORY: &str = "CREATE TABLE IF NOT EXISTS schema_migration (version BIGINT NOT NULL PRIMARY KEY, \
+     compatible_from BIGINT NOT NULL, statements BIGINT NOT NULL, finished BIGINT NOT NULL, checksum TEXT NOT NULL)";
+
+const HISTORY: &str = "SELECT version, compatible_from, finished, checksum FROM schema_migration ORDER BY version";
+
+/// Only uses what the table had before it recorded checksums.
+const UNRELEASED_HISTORY: &str = "SELECT count(compatible_from) FROM schema_migration";
+
+const START: &str = "
+    INSERT INTO schema_migration (version, compatible_from, statements, finished, checksum)
+    VALUES (:version, :compatible_from, 0, 0, :checksum)";
+
+row_struct! {
+    /// A migration that was started.
+    struct Started {
+        version: i64,
+        compatible_from: i64,
+        finished: bool,
+        checksum: String,
+    }
+}
+
+/// How one engine migrates.
+struct Dialect {
+    script: fn(&Migration) -> &'static str,
+    list_tables: fn() -> Query,
+    /// Begins a transaction and waits for other migrators. `None` if DDL is not transactional.
+    begin_exclusive: Option<&'static str>,
+}
+
+const SQLITE: Dialect = Dialect {
+    script: |migration| migration.sqlite,
+    list_tables: || query!("SELECT name FROM sqlite_schema WHERE type = 'table'"),
+    begin_exclusive: Some("BEGIN IMMEDIATE"),
+};
+
+const MYSQL: Dialect = Dialect {
+    script: |migration| migration.mysql,
+    list_tables: || {
+        query!("SELECT CAST(table_name AS CHAR) FROM information_schema.tables WHERE table_schema = DATABASE()")
+    },
+    begin_exclusive: None,
+};
+
+/// The lock key is ASCII "Fbay". The idle timeout evicts a frozen migrator. The final lock timeout bounds how long
+/// running hosts queue behind DDL that is itself waiting for a table.
+const POSTGRES: Dialect = Dialect {
+    script: |migration| migration.postgres,
+    list_tables: || query!("SELECT CAST(tablename AS TEXT) FROM pg_tables WHERE schemaname = current_schema()"),
+    begin_exclusive: Some(
+        "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0; \
+         SET LOCAL idle_in_transaction_session_timeout = '60s'; SELECT pg_advisory_xact_lock(1180852601); \
+         SET LOCAL lock_timeout = '10s'",
+    ),
+};
+
+fn dialect(engine: Engine) -> &'static Dialect {
+    match engine {
+        Engine::Sqlite => &SQLITE,
+        Engine::MySql { .. } => &MYSQL,
+        Engine::Postgres => &POSTGRES,
+    }
+}
+
+/// Summary of a [`migrate`](crate::migrate) run.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MigrationReport {
+    /// Schema version before migrating, or 0 for a new store.
+    pub from: i64,
+    /// Schema version after migrating.
+    pub to: i64,
+    /// Version and description of each applied migration, in order.
+    pub applied: Vec<(i64, String)>,
+}
+
+/// Reason why a database cannot be migrated.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum MigrationError {
+    #[error("the database contains tables of another program, such as `{0}`: use a dedicated database")]
+    Foreign(String),
+    #[error(
+        "the database schema needs a binary with schema version {required} or later, but this binary supports versions \
+         up to {supported}: run the newer binary, or restore a backup from before the upgrade"
+    )]
+    Incompatible { required: i64, supported: i64 },
+    #[error(
+        "migration {version} differs between the database (checksum {recorded:.12}) and this binary ({expected:.12}), so \
+         one of them comes from a modified or unreleased build: run the build that migrated the database, or restore a \
+         backup from before that migration"
+    )]
+    Different { version: i64, recorded: String, expected: String },
+    #[error(
+        "the database was created by a build from before Forebay 0.1.0 and cannot be upgraded: let that build finish \
+         its work, and give this one an empty database or data directory"
+    )]
+    Unreleased,
+    #[error(
+        "the table `schema_migration` does not record the migrations that have built this database: restore a backup \
+         from before that table was changed"
+    )]
+    Unrecorded,
+    #[error(transparent)]
+    Database(#[from] SqlError),
+}
+
+impl From<MigrationError> for SqlError {
+    fn from(error: MigrationError) -> Self {
+        match error {
+            MigrationError::Database(error) if error.class() == Class::Disconnected => error,
+            MigrationError::Database(error) => SqlError::new(
+                Class::Unusable,
+                format!(
+                    "failed to migrate the database ({error}): remove the cause, then run `forebay migrate` as a user that \
+                 can create tables; it resumes where it stopped"
+                ),
+            ),
+            error => SqlError::new(Class::Unusable, error.to_string()),
+        }
+    }
+}
+
+/// Compares the recorded history with `migrations`. Fails if there is no history table.
+pub async fn compare(
+    connection: &mut Connection<'_>,
+    migrations: &[Migration],
+) -> Result<MigrationReport, MigrationError> {
+    let history: Vec<Started> = match connection.query_all(query!(HISTORY)).await {
+        Err(error) if error.is_missing_object() => {
+            let is_unreleased = connection.query(query!(UNRELEASED_HISTORY)).await.is_ok();
+            return Err(if is_unreleased { MigrationError::Unreleased } else { error.into() });
+        }
+        history => history?,
+    };
+    let required = history.iter().map(|started| started.compatible_from).max().unwrap_or(0);
+    let supported = migrations.last().map_or(0, |migration| migration.version);
+    if required > supported {
+        return Err(MigrationError::Incompatible { required, supported });
+    }
+    verify_checksums(&history, migrations, dialect(connection.engine()))?;
+    let version = history.iter().filter(|started| started.finished).map(|started| started.version).max();
+    Ok(report(migrations, version.unwrap_or(0)))
+}
+
+/// Fails unless `history` and `migrations` are the same scripts, up to the end of the shorter one.
+fn verify_checksums(history: &[Started], migrations: &[Migration], dialect: &Dialect) -> Result<(), MigrationError> {
+    for (started, migration) in history.iter().zip(migrations) {
+        let version = started.version.min(migration.version);
+        // The side with the higher version lacks this migration.
+        let or_missing = |own: i64, checksum: String| if own == version { checksum } else { "missing".to_owned() };
+        let recorded = or_missing(started.version, started.checksum.clone());
+        let expected = or_missing(migration.version, checksum((dialect.script)(migration)));
+        if recorded != expected {
+            return Err(MigrationError::Different { version, recorded, expected });
+        }
+    }
+    Ok(())
+}
+
+/// Returns what `sha256sum` prints for `script` if it is checked out with Unix line endings.
+fn checksum(script: &str) -> String {
+    HEXLOWER.encode(&Sha256::digest(script.replace("\r\n", "\n")))
+}
+
+/// Splits a MySQL script after each line that ends with a semicolon.
+fn statements(script: &str) -> impl Iterator<Item = &str> {
+    let mut rest = script.trim_end();
+    std::iter::from_fn(move || {
+        let mut length = 0;
+        for line in rest.split_inclusive('\n') {
+            length += line.len();
+            if line.trim_end().ends_with(';') {
+                break;
+            }
+        }
+        let statement;
+        (statement, rest) = rest.split_at(length);
+        (length > 0).then_some(statement)
+    })
+}
+
+fn report(migrations: &[Migration], from: i64) -> MigrationReport {
+    let pending = migrations.iter().filter(|migration| migration.version > from);
+    let applied: Vec<_> = pending.map(|migration| (migration.version, migration.description.to_owned())).collect();
+    MigrationReport { from, to: applied.last().map_or(from, |(version, _)| *version), applied }
+}
+
+/// Returns the names of all tables in the database.
+pub async fn tables(connection: &mut Connection<'_>) -> Result<Vec<String>, SqlError> {
+    connection.query_all((dialect(connection.engine()).list_tables)()).await
+}
+
+/// Reports what [`run`] would do.
+pub async fn pending(
+    connection: &mut Connection<'_>,
+    migrations: &[Migration],
+) -> Result<MigrationReport, MigrationError> {
+    let mut tables = tables(connection).await?;
+    if tables.iter().any(|name| name == "schema_migration") {
+        return match compare(connection, migrations).await {
+            // Other migration tools use this name too.
+            Err(MigrationError::Database(error)) if error.is_missing_object() => {
+                Err(MigrationError::Foreign("schema_migration".to_owned()))
+            }
+            Ok(report) if report.from == 0 && tables.len() > 1 && !is_interrupted(connection).await? => {
+                Err(MigrationError::Unrecorded)
+            }
+            result => result,
+        };
+    }
+    tables.pop().map_or_else(|| Ok(report(migrations, 0)), |table| Err(MigrationError::Foreign(table)))
+}
+
+/// Returns `true` if a migration has started on an engine that can leave it half applied.
+async fn is_interrupted(connection: &mut Connection<'_>) -> Result<bool, SqlError> {
+    let is_stepwise = dialect(connection.engine()).begin_exclusive.is_none();
+    Ok(is_stepwise && !connection.query_all::<Started, _>(query!(HISTORY)).await?.is_empty())
+}
+
+/// Applies the pending migrations. If there are none, this takes no lock and needs no DDL privilege.
+///
+/// After an error the caller must drop the connection, which releases the lock.
+pub async fn run(connection: &mut Connection<'_>, migrations: &[Migration]) -> Result<MigrationReport, MigrationError> {
+    let report = pending(connection, migrations).await?;
+    if report.applied.is_empty() {
+        return Ok(report);
+    }
+    tracing::debug!(from = report.from, to = report.to, "acquiring the migration lock");
+    let dialect = dialect(connection.engine());
+    match dialect.begin_exclusive {
+        Some(begin) => connection.execute_raw(begin).await?,
+        None => lock_session(connection).await?,
+    }
+    connection.execute_raw(CREATE_HISTORY).await?;
+    // The lock does not reach the other nodes of a cluster.
+    connection.claim_writer_node().await?;
+    // Another host may have migrated while this one waited.
+    let report = compare(connection, migrations).await?;
+    for migration in migrations {
+        let Migration { version, description, compatible_from, .. } = *migration;
+        if version <= report.from {
+            continue;
+        }
+        tracing::info!(version, description, "applying schema migration");
+        let progress = query!("SELECT statements FROM schema_migration WHERE version = :version", version);
+        let resume_at: Option<i64> = connection.query_optional(progress).await?;
+        let script = (dialect.script)(migration);
+        if resume_at.is_none() {
+            connection.modify(query!(START, version, compatible_from, checksum = checksum(script))).await?;
+        }
+        match dialect.begin_exclusive {
+            Some(_) => connection.execute_raw(script).await?,
+            None => apply_stepwise(connection, version, script, resume_at).await?,
+        }
+        connection.modify(query!("UPDATE schema_migration SET finished = 1 WHERE version = :version", version)).await?;
+    }
+    connection.execute_raw(if dialect.begin_exclusive.is_some() { "COMMIT" } else { "DO RELEASE_ALL_LOCKS()" }).await?;
+    Ok(report)
+}
+
+/// Takes the MySQL migration lock. If the client dies, the server holds it until the running statement has ended.
+async fn lock_session(connection: &mut Connection<'_>) -> Result<(), SqlError> {
+    // The timeouts serve the same purposes as on PostgreSQL.
+    connection.execute_raw("SET SESSION wait_timeout = 60, lock_wait_timeout = 10, autocommit = 1").await?;
+    // Lock names are server-wide and limited to 64 characters.
+    const LOCK: &str = "SELECT CAST(GET_LOCK(CONCAT('forebay.', RIGHT(DATABASE(), 56)), 10) AS SIGNED)";
+    while connection.query_one::<i64, _>(query!(LOCK)).await? == 0 {
+        tracing::info!("waiting for another host to finish migrating the schema");
+    }
+    Ok(())
+}
+
+/// Applies a script one statement at a time.
+///
+/// A data change commits together with the record of its completion. DDL commits before that record, so the first
+/// statement of a resumed migration may already have taken effect.
+async fn apply_stepwise(
+    connection: &mut Connection<'_>,
+    version: i64,
+    script: &'static str,
+    resume_at: Option<i64>,
+) -> Result<(), SqlError> {
+    for (index, statement) in (0_i64..).zip(statements(script)) {
+        if Some(index) < resume_at {
+            continue;
+        }
+        connection.claim_writer_node().await?;
+        connection.execute_raw("START TRANSACTION").await?;
+        match connection.execute_raw(statement).await {
+            Err(error) if Some(index) == resume_at && is_already_applied(&error) => {}
+            result => result?,
+        }
+        let record =
+            query!("UPDATE schema_migration SET statements = :index + 1 WHERE version = :version", index, version);
+        connection.modify(record).await?;
+        connection.execute_raw("COMMIT").await?;
+    }
+    Ok(())
+}
+
+/// Returns `true` if the table (1050), column (1060) or index (1061) to create exists, or if the table (1051), column
+/// or index (1091) to drop does not.
+fn is_already_applied(error: &SqlError) -> bool {
+    matches!(error.code(), Some("1050" | "1051" | "1060" | "1061" | "1091"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // MIG-3
+    #[test]
+    fn line_endings_change_neither_checksums_nor_statements() {
+        let unix = "-- A table; with a comment.\nCREATE TABLE t (\n  a BIGINT\n);\n\nINSERT INTO t VALUES (1);\n";
+        for script in [unix.replace('\n', "\r\n"), unix.replacen('\n', "\r\n", 4)] {
+            assert_eq!(checksum(&script), checksum(unix));
+            let split: Vec<String> = statements(&script).map(|statement| statement.replace('\r', "")).collect();
+            assert_eq!(split, statements(unix).collect::<Vec<_>>());
+            assert_eq!(split.len(), 2);
+        }
+        assert_eq!(checksum("abc"), "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
+    }
+}

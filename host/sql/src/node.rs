@@ -1,0 +1,174 @@
+//! Finds out which server a new connection has reached, and whether it can be the primary.
+//!
+//! None of the statements needs a privilege.
+
+use std::collections::HashMap;
+
+use crate::cluster::{ClusterKind, Member};
+use crate::columns;
+use crate::dialect::Engine;
+use crate::driver::Driver;
+use crate::error::SqlError;
+use crate::postgres::Route;
+use crate::query;
+use crate::query::Query;
+use crate::row::Row;
+
+/// A PostgreSQL server is identified by the microsecond at which it started. Its system identifier would not do,
+/// because standbys share it.
+const POSTGRES_NODE: &str = "
+    SELECT CAST(date_part('epoch', pg_postmaster_start_time()) * 1000000 AS int8) AS started_at,
+        coalesce(host(inet_server_addr()) || ':' || inet_server_port(), 'local') AS name,
+        current_setting('transaction_read_only') AS read_only";
+
+const POSTGRES_GUARD: &str = "
+    SELECT 1 / CAST(current_setting('transaction_read_only') = 'off'
+        AND CAST(date_part('epoch', pg_postmaster_start_time()) * 1000000 AS int8) = :started_at AS int4)";
+
+/// Overrides the two settings that would hide rows from the inspection or leave its writes uncommitted.
+const MYSQL_SETUP: &str = "SET SESSION autocommit = 1, sql_select_limit = 18446744073709551615";
+
+const MYSQL_VARIABLES: &str = "
+    SHOW VARIABLES WHERE Variable_name IN ('hostname', 'port', 'server_id', 'server_uid', 'server_uuid',
+        'read_only', 'innodb_read_only', 'transaction_read_only', 'tx_read_only', 'tidb_super_read_only',
+        'tidb_txn_mode', 'wsrep_on', 'wsrep_provider', 'wsrep_cluster_address',
+        'group_replication_group_name', 'group_replication_single_primary_mode')";
+
+const GALERA_STATUS: &str = "
+    SHOW STATUS WHERE Variable_name IN ('wsrep_cluster_status', 'wsrep_local_state_comment', 'wsrep_gcomm_uuid')";
+
+/// Fails with [`NOT_ONLINE`] unless the member is online and in the majority. The tables that say so need a privilege.
+const GROUP_STATUS: &str = "SELECT group_replication_get_communication_protocol()";
+const NOT_ONLINE: &str = "1123";
+
+/// `read_only` does not bind privileged users, so the guard has to. It is a number or a word, depending on the server.
+const MYSQL_GUARD: &str = "
+    SELECT 9223372036854775807 + (CONCAT(@@global.read_only) NOT IN ('0', 'OFF')
+        OR CONCAT_WS('/', @@hostname, @@port, @@global.server_id) <> :expected)";
+
+const READ_ONLY_VARIABLES: [&str; 5] =
+    ["read_only", "innodb_read_only", "transaction_read_only", "tx_read_only", "tidb_super_read_only"];
+
+/// The server that a connection has reached.
+pub(crate) struct Node {
+    /// Differs between any two servers that an address may lead to.
+    pub(crate) id: String,
+    /// What the server calls itself, for messages.
+    pub(crate) name: String,
+    /// A statement that fails on any other server, and on this one once it is read-only.
+    pub(crate) guard: Option<Query>,
+    /// What is between the connection and the server, if that is PostgreSQL.
+    pub(crate) route: Option<Route>,
+    /// Set if the server belongs to a cluster in which other nodes may accept writes.
+    pub(crate) member: Option<Member>,
+    /// Why the server cannot be the primary.
+    pub(crate) defect: Option<String>,
+}
+
+impl Node {
+    /// Inspects the server behind `driver`, which must be closed if there is a [`Node::defect`].
+    pub(crate) async fn inspect(driver: &mut Driver) -> Result<Self, SqlError> {
+        if driver.engine() == Engine::Postgres { Self::postgres(driver).await } else { Self::mysql(driver).await }
+    }
+
+    async fn postgres(driver: &mut Driver) -> Result<Self, SqlError> {
+        let rows = driver.query(vec![query!("BEGIN"), query!(POSTGRES_NODE)]).await?;
+        let (started_at, name, read_only): (i64, String, String) = rows.one(columns!(started_at, name, read_only))?;
+        let defect = (read_only != "off").then(|| read_only_defect("transaction_read_only"));
+        // A pooler discards the server connection of a client that leaves during a transaction. It would otherwise keep
+        // offering its connections to a former primary.
+        if defect.is_none() {
+            driver.modify(vec![query!("ROLLBACK")]).await?;
+        }
+        let guard = Some(query!(POSTGRES_GUARD, started_at));
+        Ok(Self { id: started_at.to_string(), name, guard, route: driver.route(), member: None, defect })
+    }
+
+    async fn mysql(driver: &mut Driver) -> Result<Self, SqlError> {
+        let mut variables = Variables::default();
+        variables.load(driver, vec![query!(MYSQL_SETUP), query!(MYSQL_VARIABLES)]).await?;
+        let name = format!("{}:{}", variables.get("hostname"), variables.get("port"));
+        let expected = ["hostname", "port", "server_id"].map(|name| variables.get(name)).join("/");
+        let mut node = Self {
+            id: [&expected, variables.get("server_uid"), variables.get("server_uuid")].join("/"),
+            name,
+            guard: Some(query!(MYSQL_GUARD, expected)),
+            route: None,
+            member: None,
+            defect: READ_ONLY_VARIABLES.into_iter().find(|name| variables.is_on(name)).map(read_only_defect),
+        };
+        if !variables.get("tidb_txn_mode").is_empty() {
+            // All servers of a TiDB cluster share their locks and data, so they count as one.
+            return Ok(Self { id: String::new(), guard: None, ..node });
+        }
+        if node.defect.is_none() {
+            match node.membership(driver, variables).await? {
+                Ok(member) => node.member = member,
+                Err(defect) => node.defect = Some(defect),
+            }
+        }
+        Ok(node)
+    }
+
+    /// Returns the server's place in its cluster, if it is configured for one, or why it has none.
+    async fn membership(
+        &self,
+        driver: &mut Driver,
+        mut variables: Variables,
+    ) -> Result<Result<Option<Member>, String>, SqlError> {
+        let has_galera = !["", "none"].contains(&variables.get("wsrep_provider"))
+            && !variables.get("wsrep_cluster_address").is_empty();
+        let (kind, id) = if has_galera && !variables.is_on("wsrep_on") {
+            return Ok(Err(
+                "wsrep_on = off: its writes would not reach the Galera cluster in wsrep_cluster_address".into()
+            ));
+        } else if has_galera {
+            variables.load(driver, vec![query!(GALERA_STATUS)]).await?;
+            let is_donor = match (variables.get("wsrep_cluster_status"), variables.get("wsrep_local_state_comment")) {
+                ("Primary", "Synced") => false,
+                ("Primary", "Donor/Desynced" | "Joined") => true,
+                (cluster, node) => return Ok(Err(format!("the Galera node is not ready ({cluster}, {node})"))),
+            };
+            (ClusterKind::Galera { is_donor }, "wsrep_gcomm_uuid")
+        } else if !variables.get("group_replication_group_name").is_empty() {
+            match driver.query(vec![query!(GROUP_STATUS)]).await {
+                Err(error) if error.code() == Some(NOT_ONLINE) => {
+                    return Ok(Err("it is not an online member of the group in group_replication_group_name".into()));
+                }
+                result => drop(result?),
+            }
+            let is_single_primary = variables.is_on("group_replication_single_primary_mode");
+            (ClusterKind::Group { is_single_primary }, "server_uuid")
+        } else {
+            return Ok(Ok(None));
+        };
+        let connection = driver.query(vec![query!("SELECT CONNECTION_ID()")]).await?.one(Row::read)?;
+        Ok(Ok(Some(Member::new(kind, variables.get(id), &self.name, connection))))
+    }
+}
+
+fn read_only_defect(setting: &str) -> String {
+    format!("{setting} = on: it is a replica or does not accept writes")
+}
+
+/// System and status variables of a MySQL-compatible server.
+#[derive(Default)]
+struct Variables(HashMap<String, String>);
+
+impl Variables {
+    async fn load(&mut self, driver: &mut Driver, queries: Vec<Query>) -> Result<(), SqlError> {
+        let decode =
+            |row: &Row| Ok((row.get("Variable_name")?, row.get::<Option<String>>("Value")?.unwrap_or_default()));
+        self.0.extend(driver.query(queries).await?.all(decode)?);
+        Ok(())
+    }
+
+    /// Returns the value, which is empty if the server has no such variable.
+    fn get(&self, name: &str) -> &str {
+        self.0.get(name).map_or("", String::as_str)
+    }
+
+    fn is_on(&self, name: &str) -> bool {
+        !["", "0", "OFF"].contains(&self.get(name))
+    }
+}

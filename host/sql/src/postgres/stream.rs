@@ -1,0 +1,143 @@
+//! The messages on a connection's socket.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::io::{self, ErrorKind};
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf as _, BytesMut};
+use fallible_iterator::FallibleIterator as _;
+use postgres_protocol::message::backend::{ErrorResponseBody, Message};
+use sqlx_core::net::Socket;
+
+use super::unexpected_message;
+use crate::error::SqlError;
+
+const READ_BYTES: usize = 32 * 1024;
+
+/// Maximum number of notifications that are kept during a request. They are hints, so further ones are dropped.
+const NOTIFICATIONS_MAX: usize = 1_024;
+
+pub(super) struct Stream {
+    socket: Box<dyn Socket>,
+    /// Messages to send. They leave while [`Stream::receive`] waits.
+    pub(super) output: BytesMut,
+    input: BytesMut,
+    scratch: Box<[u8]>,
+    /// The ID of the server's process, which receives its own notifications too.
+    pub(super) process_id: i32,
+    notifications: VecDeque<String>,
+}
+
+impl Stream {
+    pub(super) fn new(socket: Box<dyn Socket>) -> Self {
+        Self {
+            socket,
+            output: BytesMut::new(),
+            input: BytesMut::new(),
+            scratch: vec![0; READ_BYTES].into(),
+            process_id: 0,
+            notifications: VecDeque::new(),
+        }
+    }
+
+    /// Returns the next message that answers one of ours.
+    pub(super) async fn receive(&mut self) -> io::Result<Message> {
+        loop {
+            if let Some(message) = self.next().await? {
+                return Ok(message);
+            }
+        }
+    }
+
+    /// Returns the payload of the next notification. No request may be in progress.
+    pub(super) async fn notification(&mut self) -> Result<String, SqlError> {
+        loop {
+            if let Some(payload) = self.notifications.pop_front() {
+                return Ok(payload);
+            }
+            match self.next().await? {
+                None => {}
+                Some(Message::ErrorResponse(body)) => return Err(server_error(&body)),
+                Some(_) => return Err(unexpected_message()),
+            }
+        }
+    }
+
+    /// Reads a message. Returns `None` for those that the server may send at any time.
+    async fn next(&mut self) -> io::Result<Option<Message>> {
+        loop {
+            match Message::parse(&mut self.input)? {
+                None => poll_fn(|context| self.poll_transfer(context)).await?,
+                Some(Message::NotificationResponse(body)) => {
+                    if body.process_id() != self.process_id && self.notifications.len() < NOTIFICATIONS_MAX {
+                        self.notifications.push_back(body.message()?.to_owned());
+                    }
+                    return Ok(None);
+                }
+                Some(Message::NoticeResponse(_) | Message::ParameterStatus(_)) => return Ok(None),
+                message => return Ok(message),
+            }
+        }
+    }
+
+    /// Writes and reads until more input has arrived. Writing everything first could deadlock, because the server stops
+    /// reading while it cannot send the results of earlier statements.
+    fn poll_transfer(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        loop {
+            self.write_available()?;
+            match self.socket.try_read(&mut &mut self.scratch[..]) {
+                Ok(0) => return Poll::Ready(Err(io::Error::new(ErrorKind::UnexpectedEof, "the server disconnected"))),
+                Ok(read) => {
+                    self.input.extend_from_slice(&self.scratch[..read]);
+                    return Poll::Ready(Ok(()));
+                }
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                Err(error) => return Poll::Ready(Err(error)),
+            }
+            if self.output.is_empty() || self.socket.poll_write_ready(context)?.is_pending() {
+                // With TLS, this also sends the records that are still buffered.
+                ready!(self.socket.poll_read_ready(context))?;
+            }
+        }
+    }
+
+    /// Writes as much of the output as the socket takes without blocking.
+    fn write_available(&mut self) -> io::Result<()> {
+        while !self.output.is_empty() {
+            match self.socket.try_write(&self.output) {
+                Ok(0) => return Err(ErrorKind::WriteZero.into()),
+                Ok(written) => self.output.advance(written),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => break,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Frees the buffers that are empty, so that a connection does not keep the memory of its largest request.
+    pub(super) fn release_buffers(&mut self) {
+        for buffer in [&mut self.input, &mut self.output].into_iter().filter(|buffer| buffer.is_empty()) {
+            *buffer = BytesMut::new();
+        }
+    }
+
+    pub(super) async fn shut_down(mut self) -> io::Result<()> {
+        self.write_available()?;
+        poll_fn(|context| self.socket.poll_flush(context)).await?;
+        poll_fn(|context| self.socket.poll_shutdown(context)).await
+    }
+}
+
+/// Converts an error of the server. Its detail and context, which quote rows, are dropped.
+pub(super) fn server_error(body: &ErrorResponseBody) -> SqlError {
+    let field = |kind: u8| {
+        let field = body.fields().find(|field| Ok(field.type_() == kind)).ok().flatten()?;
+        Some(String::from_utf8_lossy(field.value_bytes()).into_owned())
+    };
+    // Only `V` is never translated, but a pooler may omit it.
+    let is_fatal = field(b'V').or_else(|| field(b'S')).is_some_and(|severity| severity != "ERROR");
+    // A migration has changed the type of a statement's result. A new connection prepares it again.
+    let is_outdated = field(b'R').as_deref() == Some("RevalidateCachedQuery");
+    SqlError::from_postgres(&field(b'C').unwrap_or_default(), field(b'M').unwrap_or_default(), is_fatal || is_outdated)
+}

@@ -1,0 +1,359 @@
+//! Finds the primary among the addresses of a URL, and keeps all connections on it.
+//!
+//! Every new connection is inspected (see `node`), and refused unless its server can be the primary. The newest
+//! connection knows best where the URL leads, so what it finds applies to all others:
+//!
+//! | a new connection | the other connections |
+//! |---|---|
+//! | is accepted on another server | are closed, even during a request |
+//! | is refused on the same server | are retired: closed as soon as they are between two requests |
+//! | keeps reaching the wrong node of a cluster | are retired, so that the lease of the writer node can expire |
+//! | fails in any other way | stay, because a full server or a DNS outage says nothing about them |
+//!
+//! A store opens a connection every [`CHECK_INTERVAL`] for this purpose alone. In between, the guard in each request
+//! notices a server that has become read-only, or that a pooler has exchanged.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use forebay_platform::env;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use crate::cluster::{Claim, WRITER_LEASE};
+use crate::driver::{Driver, Request};
+use crate::error::{Class, SqlError};
+use crate::node::Node;
+use crate::request::Response;
+use crate::url::{Address, DatabaseUrl};
+
+/// Time between two calls of [`Primary::check`]. Less than half of [`WRITER_LEASE`], which each call renews.
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long a connection waits for its node to become the writer node.
+const WAIT_MAX: Duration = WRITER_LEASE.saturating_add(CHECK_INTERVAL);
+
+/// Pause between two searches during that wait.
+const SEARCH_PAUSE: Duration = Duration::from_millis(200);
+
+/// Number of searches in a row after which the URL is taken to lead away from the writer node. A single one could be
+/// the work of a load balancer.
+const SEARCHES_BEFORE_RETIRING: u32 = 8;
+
+/// The primary of one URL, and the connections to it.
+pub struct Primary {
+    url: DatabaseUrl,
+    state: Mutex<State>,
+    /// Counts the servers that have been accepted. Changes only while `state` is locked.
+    changes: watch::Sender<u64>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The server on which a connection was last accepted.
+    node: Option<Arc<Node>>,
+    slots: Vec<Weak<Mutex<Slot>>>,
+    /// Why the latest search failed.
+    problem: Option<String>,
+}
+
+/// Where a connection is kept, so that it can be closed without the help of its owner, who may be idle.
+enum Slot {
+    Idle(Driver),
+    /// A request is running, or was cancelled.
+    InUse,
+    Closed,
+}
+
+/// An accepted connection.
+pub(crate) struct Link {
+    pub(crate) node: Arc<Node>,
+    slot: Arc<Mutex<Slot>>,
+    /// Changes once another server has been accepted.
+    changes: watch::Receiver<u64>,
+}
+
+/// Why an address yielded no connection.
+enum Failure {
+    /// No server answered, or it rejected the login.
+    Unreachable(String),
+    /// The server cannot be the primary.
+    Refused(String),
+    /// The server is not the primary now, but may be in a moment.
+    Contested(String),
+}
+
+impl Primary {
+    pub(crate) fn new(url: &DatabaseUrl) -> Arc<Self> {
+        Arc::new(Self { url: url.clone(), state: Mutex::default(), changes: watch::Sender::new(0) })
+    }
+
+    /// Returns the URL that lists the servers.
+    pub fn url(&self) -> &DatabaseUrl {
+        &self.url
+    }
+
+    /// Closes every connection, at once if it is idle and otherwise after its current request.
+    pub fn retire(&self) {
+        self.state.lock().retire();
+    }
+
+    /// Returns why no new connection can be opened, if the latest attempt failed.
+    pub fn problem(&self) -> Option<String> {
+        self.state.lock().problem.clone()
+    }
+
+    /// Opens a connection only to see where the URL leads. Returns `true` if it was accepted.
+    pub async fn check(&self) -> bool {
+        let Ok(link) = self.connect(&[]).await else { return false };
+        link.close().await;
+        true
+    }
+
+    /// Returns a number that changes whenever the primary does.
+    pub fn changes(&self) -> u64 {
+        *self.changes.borrow()
+    }
+
+    /// Connects to the primary and executes `setup`.
+    ///
+    /// # Errors
+    ///
+    /// The class is [`Class::NotPrimary`] if some server answered, and [`Class::Unavailable`] otherwise.
+    pub(crate) async fn connect(&self, setup: &[String]) -> Result<Link, SqlError> {
+        let deadline = env::deadline(WAIT_MAX);
+        let mut searches = 0;
+        loop {
+            let failures = match Box::pin(self.search(setup)).await {
+                Ok(link) => return Ok(link),
+                Err(failures) => failures,
+            };
+            let (class, problem) = summarize(&failures);
+            self.state.lock().record_problem(&problem);
+            if env::has_passed(deadline) || !failures.iter().any(|(_, why)| matches!(why, Failure::Contested(_))) {
+                return Err(SqlError::new(class, problem));
+            }
+            searches += 1;
+            if searches == SEARCHES_BEFORE_RETIRING {
+                self.retire();
+            }
+            env::sleep(SEARCH_PAUSE).await;
+        }
+    }
+
+    /// Tries each address in turn. Returns the first connection that is accepted, or what happened at each address.
+    async fn search(&self, setup: &[String]) -> Result<Link, Vec<(String, Failure)>> {
+        let limit = self.url.connect_timeout();
+        let timed_out = || Failure::Unreachable("connection timed out".to_owned());
+        let mut failures = Vec::new();
+        for host in self.url.hosts() {
+            let addresses = match timeout(limit, self.url.resolve(host)).await {
+                Ok(Ok(addresses)) => addresses,
+                result => {
+                    let error = result.ok().and_then(Result::err);
+                    let failure = error.map_or_else(timed_out, |error| SqlError::from(error).into());
+                    failures.push((self.url.describe(host), failure));
+                    continue;
+                }
+            };
+            for address in addresses {
+                match timeout(limit, self.open(address, setup)).await.unwrap_or_else(|_| Err(timed_out())) {
+                    Ok(link) => return Ok(link),
+                    Err(failure) => failures.push((self.url.describe(address), failure)),
+                }
+            }
+        }
+        Err(failures)
+    }
+
+    async fn open(&self, address: Address, setup: &[String]) -> Result<Link, Failure> {
+        let changes = self.changes();
+        let mut driver = Driver::connect(&self.url.options(address)).await?;
+        let node = Node::inspect(&mut driver).await?;
+        if let Some(failure) = admit(&node, &mut driver, setup).await? {
+            {
+                let mut state = self.state.lock();
+                if state.is_on(&node) {
+                    state.retire();
+                }
+            }
+            driver.close().await;
+            return Err(failure);
+        }
+        let mut state = self.state.lock();
+        if !state.is_on(&node) {
+            // A slow login on the former primary must not undo what a later one has found.
+            if self.changes() != changes {
+                return Err(Failure::Contested("the primary changed during the login".to_owned()));
+            }
+            if let Some(former) = &state.node {
+                tracing::warn!(from = former.name, to = node.name, "the database primary has changed or restarted");
+            }
+            state.retire();
+            self.changes.send_modify(|changes| *changes += 1);
+        }
+        if state.problem.take().is_some() && state.node.is_some() {
+            tracing::info!(server = node.name, "connected to the database primary again");
+        }
+        self.url.prefer(address);
+        let node = Arc::new(node);
+        let slot = Arc::new(Mutex::new(Slot::Idle(driver)));
+        state.node = Some(Arc::clone(&node));
+        state.slots.retain(|slot| slot.strong_count() > 0);
+        state.slots.push(Arc::downgrade(&slot));
+        Ok(Link { node, slot, changes: self.changes.subscribe() })
+    }
+}
+
+/// Sets up a connection to `node`, unless there is a reason to refuse it.
+async fn admit(node: &Node, driver: &mut Driver, setup: &[String]) -> Result<Option<Failure>, SqlError> {
+    if let Some(defect) = &node.defect {
+        return Ok(Some(Failure::Refused(defect.clone())));
+    }
+    if !setup.is_empty() {
+        driver.send(Request::Script(setup.join(";"))).await.into_rows()?;
+    }
+    let Some(member) = &node.member else { return Ok(None) };
+    Ok(match member.claim(driver).await? {
+        Claim::Granted => None,
+        Claim::Denied(reason) => Some(Failure::Contested(reason)),
+    })
+}
+
+impl State {
+    fn is_on(&self, node: &Node) -> bool {
+        self.node.as_ref().is_some_and(|current| current.id == node.id)
+    }
+
+    fn retire(&mut self) {
+        self.slots.drain(..).filter_map(|slot| slot.upgrade()).for_each(|slot| *slot.lock() = Slot::Closed);
+    }
+
+    /// Logs only the start of a series of failures, and only if a primary was known: otherwise the caller gives up.
+    fn record_problem(&mut self, problem: &str) {
+        if self.problem.replace(problem.to_owned()).is_none() && self.node.is_some() {
+            tracing::warn!(problem, "failed to connect to the database primary");
+        }
+    }
+}
+
+impl Link {
+    /// Returns `true` if the connection can take a request.
+    pub(crate) fn is_open(&self) -> bool {
+        matches!(*self.slot.lock(), Slot::Idle(_))
+    }
+
+    /// Sends one request. An `Err` means that nothing was sent. Cancelling the request closes the connection.
+    pub(crate) async fn send(&mut self, request: Request<'_>) -> Result<Response, SqlError> {
+        let mut driver = self.take()?;
+        let response = tokio::select! {
+            biased;
+            response = driver.send(request) => response,
+            Ok(()) = self.changes.changed() => Response::failed(primary_changed()),
+        };
+        if response.error.as_ref().map(SqlError::class) != Some(Class::Disconnected) {
+            self.put_back(driver);
+        }
+        Ok(response)
+    }
+
+    /// Waits for a notification and returns its payload, or `None` if `interruption` completes first.
+    pub(crate) async fn notification(
+        &mut self,
+        interruption: impl Future<Output = ()>,
+    ) -> Result<Option<String>, SqlError> {
+        let mut driver = self.take()?;
+        let payload = tokio::select! {
+            payload = driver.notification() => Some(payload?),
+            () = interruption => None,
+            Ok(()) = self.changes.changed() => return Err(primary_changed()),
+        };
+        self.put_back(driver);
+        Ok(payload)
+    }
+
+    /// Repeats the claim that a cluster's node is the writer node. Does nothing on other servers.
+    pub(crate) async fn claim(&mut self) -> Result<(), SqlError> {
+        let Some(member) = &self.node.member else { return Ok(()) };
+        let mut driver = self.take()?;
+        let claim = match member.claim(&mut driver).await {
+            // Another host may have been filling the table.
+            Err(error) if error.is_conflict() => member.claim(&mut driver).await?,
+            claim => claim?,
+        };
+        if let Claim::Denied(reason) = claim {
+            return Err(SqlError::new(Class::NotPrimary, reason));
+        }
+        self.put_back(driver);
+        Ok(())
+    }
+
+    /// Drops the connection without a word to the server.
+    pub(crate) fn abandon(&self) {
+        *self.slot.lock() = Slot::Closed;
+    }
+
+    pub(crate) async fn close(self) {
+        if let Ok(driver) = self.take() {
+            driver.close().await;
+        }
+    }
+
+    fn take(&self) -> Result<Driver, SqlError> {
+        let mut slot = self.slot.lock();
+        if let Slot::Idle(driver) = std::mem::replace(&mut *slot, Slot::InUse) {
+            return Ok(driver);
+        }
+        Err(SqlError::new(Class::Disconnected, "the connection is closed"))
+    }
+
+    fn put_back(&self, driver: Driver) {
+        let mut slot = self.slot.lock();
+        if matches!(*slot, Slot::InUse) {
+            *slot = Slot::Idle(driver);
+        }
+    }
+}
+
+fn primary_changed() -> SqlError {
+    SqlError::new(Class::Disconnected, "the primary has changed")
+}
+
+impl From<SqlError> for Failure {
+    fn from(error: SqlError) -> Self {
+        let message = error.message().to_owned();
+        let advice = match error.code() {
+            _ if error.is_conflict() => return Self::Contested(message),
+            // The server is starting, recovering or shutting down, or a Galera node is not ready.
+            Some("57P03" | "1047") => "; try again when it is ready",
+            Some("53300" | "1040" | "1203" | "1226") => "; raise the server's connection limit",
+            Some("1142") => "; run `forebay migrate` as a user that can create tables",
+            Some(_) => "; check the user, password, database name and sslmode in the URL",
+            None if error.class() == Class::MissingFile => "; check the file paths in the URL",
+            _ if message.contains("certificate") => {
+                "; set sslrootcert to the server's CA, and use a hostname that its certificate lists"
+            }
+            _ => "",
+        };
+        Self::Unreachable(message + advice)
+    }
+}
+
+/// Describes a failed search.
+fn summarize(failures: &[(String, Failure)]) -> (Class, String) {
+    let describe = |(address, failure): &(String, Failure)| {
+        let (Failure::Unreachable(reason) | Failure::Refused(reason) | Failure::Contested(reason)) = failure;
+        format!("{address}: {reason}")
+    };
+    let details = failures.iter().map(describe).collect::<Vec<_>>().join(" | ");
+    if failures.iter().all(|(_, failure)| matches!(failure, Failure::Unreachable(_))) {
+        return (Class::Unavailable, format!("the database server cannot be reached: {details}"));
+    }
+    let remedy = if failures.iter().any(|(_, failure)| matches!(failure, Failure::Contested(_))) {
+        "if this lasts, give every host the same `database.url`, which lists all nodes of the cluster"
+    } else {
+        "point `database.url` at a server that accepts writes, or list all servers in it"
+    };
+    (Class::NotPrimary, format!("found no writable server ({details}): {remedy}"))
+}

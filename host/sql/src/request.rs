@@ -1,0 +1,263 @@
+//! Several statements that travel to the database in one round trip. Every engine stops at the first one that fails.
+
+use std::borrow::Cow;
+
+use futures_util::TryStreamExt as _;
+use futures_util::stream::BoxStream;
+use sqlx::Either;
+use sqlx::sqlite::SqliteArguments;
+
+use crate::dialect::Engine;
+use crate::error::{Class, SqlError};
+use crate::postgres::types::Parameters;
+use crate::query::Query;
+use crate::row::{Row, Rows};
+use crate::values::Value;
+
+/// Value bytes at which a request is split, to bound memory use and stay within the server's packet limit.
+pub(crate) const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
+
+/// One statement of a request.
+pub(crate) enum Command<'a> {
+    /// Begins a transaction on SQLite. A server's session does this by itself.
+    Begin,
+    Commit,
+    /// A statement with which a session sets itself up.
+    Setup(&'a str),
+    /// A statement that fails if the server is not the primary.
+    Guard(Query),
+    Query {
+        query: Query,
+        /// Number of rows that the statement must match.
+        expected_rows: Option<usize>,
+    },
+}
+
+impl Command<'_> {
+    /// Returns the commands for `queries`, merged into batches of bounded size.
+    pub(crate) fn from_queries(queries: impl IntoIterator<Item = Query>) -> Vec<Self> {
+        let mut commands = Vec::new();
+        let mut bytes = 0;
+        for query in queries {
+            let size = query.encoded_size();
+            match commands.last_mut() {
+                Some(Self::Query { query: batch, .. })
+                    if batch.can_merge(&query) && bytes + size <= REQUEST_BYTES_MAX =>
+                {
+                    batch.merge(query);
+                    bytes += size;
+                }
+                _ => {
+                    commands.push(Self::Query { query, expected_rows: None });
+                    bytes = size;
+                }
+            }
+        }
+        commands
+    }
+
+    /// Returns the statement as it was written. It contains no data.
+    pub(crate) fn text(&self) -> &str {
+        match self {
+            Self::Begin => "BEGIN IMMEDIATE",
+            Self::Commit => "COMMIT",
+            Self::Setup(text) => text,
+            Self::Guard(query) | Self::Query { query, .. } => query.text(),
+        }
+    }
+
+    /// Returns the approximate size in bytes.
+    pub(crate) fn encoded_size(&self) -> usize {
+        self.text().len() + if let Self::Query { query, .. } = self { query.encoded_size() } else { 0 }
+    }
+
+    pub(crate) fn is_batched(&self) -> bool {
+        matches!(self, Self::Query { query, .. } if query.is_batched())
+    }
+
+    pub(crate) fn expected_rows(&self) -> Option<usize> {
+        match self {
+            Self::Query { expected_rows, .. } => *expected_rows,
+            Self::Begin | Self::Commit | Self::Setup(_) | Self::Guard(_) => None,
+        }
+    }
+
+    /// Returns `true` if a second statement checks the row count.
+    fn has_separate_check(&self, engine: Engine) -> bool {
+        self.expected_rows().is_some() && engine != Engine::Postgres
+    }
+
+    /// Appends the SQL for the MySQL family.
+    ///
+    /// No engine has an assertion in plain SQL, so a wrong row count provokes an unrelated error, which
+    /// [`Command::explain`] recognizes.
+    pub(crate) fn render(&self, sql: &mut String, engine: Engine) {
+        match self {
+            Self::Guard(query) | Self::Query { query, .. } => query.render(sql, engine),
+            Self::Begin | Self::Commit | Self::Setup(_) => sql.push_str(self.text()),
+        }
+        sql.push(';');
+        if let Some(rows) = self.expected_rows() {
+            sql.push_str(&format!("SELECT 9223372036854775807 + (ROW_COUNT() <> {rows});"));
+        }
+    }
+
+    /// Like [`Command::render`], for PostgreSQL. Returns the values for the placeholders.
+    pub(crate) fn bind(&self, sql: &mut String) -> Parameters<'_> {
+        let mut parameters = Parameters::default();
+        if self.expected_rows().is_some() {
+            sql.push_str("WITH matched_rows AS (");
+        }
+        match self {
+            Self::Guard(query) | Self::Query { query, .. } => query.bind(sql, &mut parameters),
+            Self::Begin | Self::Commit | Self::Setup(_) => sql.push_str(self.text()),
+        }
+        if let Some(rows) = self.expected_rows() {
+            sql.push_str(" RETURNING 1) SELECT ('concurrent change, matched ' || count(*))::int8 FROM matched_rows");
+            sql.push_str(" HAVING count(*) <> ");
+            parameters.push(sql, Cow::Owned(rows.into()));
+        }
+        sql.push(';');
+        parameters
+    }
+
+    /// Like [`Command::render`], for SQLite. Moves the values to `arguments`.
+    pub(crate) fn prepare(&mut self, sql: &mut String, arguments: &mut SqliteArguments) {
+        match self {
+            Self::Guard(query) | Self::Query { query, .. } => query.prepare(sql, arguments),
+            Self::Begin | Self::Commit | Self::Setup(_) => sql.push_str(self.text()),
+        }
+        sql.push(';');
+        if let Some(rows) = self.expected_rows() {
+            sql.push_str("SELECT abs(-9223372036854775807 - (changes() <> ?));");
+            Value::from(rows).bind(arguments);
+        }
+    }
+
+    /// Converts an error that occurred after `completed` of this command's statements.
+    fn explain(&self, engine: Engine, completed: usize, error: SqlError) -> SqlError {
+        if matches!(self, Self::Guard(_)) && matches!(error.code(), Some("1690" | "22012")) {
+            return SqlError::new(Class::NotPrimary, "the server is read-only or no longer the primary");
+        }
+        let in_check = completed == usize::from(self.has_separate_check(engine));
+        let provoked = in_check && error.code() == Some(engine.select("1", "1690", "22P02"));
+        match self.expected_rows().filter(|_| provoked) {
+            Some(rows) if engine == Engine::Sqlite => self.row_count_error(rows),
+            Some(rows) => SqlError::new(Class::Conflict, self.describe_mismatch(rows)),
+            None if engine == Engine::Sqlite => error,
+            None => error.redact(self.text()),
+        }
+    }
+
+    /// Returns SQLite's error for a statement that did not match `rows` rows. It has no other writer, so this is not a
+    /// conflict: a retry would fail again.
+    pub(crate) fn row_count_error(&self, rows: usize) -> SqlError {
+        SqlError::new(Class::RowCount, self.describe_mismatch(rows))
+    }
+
+    fn describe_mismatch(&self, rows: usize) -> String {
+        format!("concurrent modification: expected {rows} rows in `{:.120}`", self.text())
+    }
+}
+
+/// The result of one statement.
+#[derive(Default)]
+pub(crate) struct Output {
+    pub(crate) rows: Vec<Row>,
+    pub(crate) affected: u64,
+}
+
+impl Output {
+    /// Returns the rows of all `outputs`.
+    pub(crate) fn rows(outputs: Vec<Self>) -> Rows {
+        Rows(outputs.into_iter().flat_map(|output| output.rows).collect())
+    }
+}
+
+/// Error of a request that may have contained a commit.
+#[derive(Debug)]
+pub enum CommitError {
+    /// A statement failed before the commit. Nothing was committed.
+    BeforeCommit(SqlError),
+    /// The commit failed, or the connection did after the commit was sent. The outcome is unknown.
+    DuringCommit(SqlError),
+}
+
+impl From<CommitError> for SqlError {
+    fn from(error: CommitError) -> Self {
+        match error {
+            CommitError::BeforeCommit(error) | CommitError::DuringCommit(error) => error,
+        }
+    }
+}
+
+/// The outputs of the statements that completed, and the error that stopped the others.
+pub(crate) struct Response {
+    pub(crate) outputs: Vec<Output>,
+    pub(crate) error: Option<SqlError>,
+}
+
+impl Response {
+    /// Returns the response to a request that was given up after it had been sent.
+    pub(crate) fn failed(error: SqlError) -> Self {
+        Self { outputs: Vec::new(), error: Some(error) }
+    }
+
+    /// Reads a driver's stream, in which the rows of each statement are followed by its summary.
+    pub(crate) async fn read<S, R>(
+        mut stream: BoxStream<'_, Result<Either<S, R>, sqlx::Error>>,
+        affected: fn(&S) -> u64,
+        row: fn(R) -> Row,
+    ) -> Self {
+        let mut outputs = Vec::new();
+        let mut rows = Vec::new();
+        loop {
+            match stream.try_next().await {
+                Ok(Some(Either::Left(summary))) => {
+                    outputs.push(Output { rows: std::mem::take(&mut rows), affected: affected(&summary) });
+                }
+                Ok(Some(Either::Right(next))) => rows.push(row(next)),
+                end => return Self { outputs, error: end.err().map(SqlError::from) },
+            }
+        }
+    }
+
+    /// Returns all rows, or the error as the server worded it.
+    pub(crate) fn into_rows(self) -> Result<Rows, SqlError> {
+        self.error.map_or_else(|| Ok(Output::rows(self.outputs)), Err)
+    }
+
+    /// Returns exactly one output for each of the `commands` that were sent.
+    pub(crate) fn into_outputs(self, engine: Engine, commands: &[Command<'_>]) -> Result<Vec<Output>, CommitError> {
+        let mut outputs = self.outputs.into_iter();
+        let mut matched = Vec::with_capacity(commands.len());
+        for command in commands {
+            let has_check = command.has_separate_check(engine);
+            if outputs.len() <= usize::from(has_check) {
+                break;
+            }
+            matched.extend(outputs.next());
+            if has_check {
+                outputs.next();
+            }
+        }
+        let failed = commands.get(matched.len());
+        let error = match (self.error, failed) {
+            (None, None) if outputs.len() == 0 => return Ok(matched),
+            (None, _) => SqlError::new(Class::Disconnected, "the results do not match the statements"),
+            (Some(error), Some(command)) => command.explain(engine, outputs.len(), error),
+            (Some(error), None) => error.redact(Command::Commit.text()),
+        };
+        let commit = commands.iter().position(|command| matches!(command, Command::Commit));
+        if commit.is_none_or(|commit| matched.len() < commit && error.class() != Class::Disconnected) {
+            return Err(CommitError::BeforeCommit(error));
+        }
+        // When TiKV or PD times out during the commit itself, a retry could apply the transaction twice.
+        let timed_out = error.code().is_some_and(|code| matches!(code.parse::<u16>(), Ok(9001..=9005)));
+        Err(CommitError::DuringCommit(if timed_out {
+            SqlError::new(Class::Unavailable, error.to_string())
+        } else {
+            error
+        }))
+    }
+}

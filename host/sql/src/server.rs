@@ -1,0 +1,254 @@
+//! Opens a database server and configures its sessions.
+//!
+//! The server's behaviour is probed on every start and not inferred from its version, because some servers accept
+//! statements without honouring them.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::dialect::Engine;
+use crate::error::{Class, SqlError};
+use crate::migrations::{self, MIGRATIONS, MigrationReport};
+use crate::primary::Primary;
+use crate::probe;
+use crate::query;
+use crate::row::Row;
+use crate::session::{Session, SessionOptions};
+use crate::timeouts::TransactionTimeouts;
+use crate::url::DatabaseUrl;
+
+/// Settings for every PostgreSQL transaction. Queue tables change size faster than their statistics, and every
+/// statement is written for index lookups in a fixed join order, so the planner is given no alternatives. Its plans
+/// then do not depend on the values, and can be kept.
+const POSTGRES_SETTINGS: [(&str, &str); 8] = [
+    ("plan_cache_mode", "force_generic_plan"),
+    ("enable_seqscan", "off"),
+    ("enable_bitmapscan", "off"),
+    ("enable_hashjoin", "off"),
+    ("enable_mergejoin", "off"),
+    ("enable_material", "off"),
+    ("join_collapse_limit", "1"),
+    ("jit", "off"),
+];
+
+/// Makes a transaction wait for its WAL to be flushed, without weakening a stricter level.
+const POSTGRES_DURABLE_COMMIT: &str =
+    "CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END";
+
+/// Session variables for the MySQL family. Each is set if the server has it.
+const MYSQL_SETTINGS: [(&str, &str); 11] = [
+    // With other values, a commit starts a transaction, duplicates pass, or `IS NULL` matches the last inserted row.
+    ("completion_type", "0"),
+    ("unique_checks", "1"),
+    ("sql_auto_is_null", "0"),
+    // Galera would repeat statements of a request that have already taken effect.
+    ("wsrep_retry_autocommit", "0"),
+    ("sql_mode", "'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION'"),
+    ("sql_safe_updates", "0"),
+    // Without these, a join scans and locks a whole table if it is small or if the indexed column is mostly NULL.
+    ("max_seeks_for_key", "1"),
+    ("join_cache_level", "0"),
+    // On by default since MariaDB 11.6.2. It fails a locking read of any row that is newer than the snapshot.
+    ("innodb_snapshot_isolation", "OFF"),
+    ("tidb_txn_mode", "'pessimistic'"),
+    ("tidb_opt_enable_hash_join", "OFF"),
+];
+
+/// Flags of `optimizer_switch` that let the server scan a table instead of looking up each key of a batch.
+const MYSQL_SCAN_STRATEGIES: [&str; 3] = ["block_nested_loop", "semijoin", "materialization"];
+
+/// Idle transaction timeouts (in seconds) of MariaDB and TiDB, respectively.
+const IDLE_TIMEOUTS: [&str; 2] = ["idle_transaction_timeout", "tidb_idle_transaction_timeout"];
+
+/// Bounds queries whose callers set no timeout. A connection that stops responding would otherwise never leave the pool.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Seconds that the server waits for a host to take a response. No idle timeout runs while the server is sending.
+const SEND_TIMEOUT_MIN_SECONDS: u64 = 5;
+
+/// Timeouts for repairs, which may contend with running hosts.
+const REPAIR_TIMEOUTS: TransactionTimeouts = TransactionTimeouts {
+    lock_wait: Duration::from_secs(5),
+    attempt: Duration::from_secs(60),
+    total: Duration::from_secs(60),
+    idle: None,
+};
+
+/// Transaction isolation level on the MySQL family. PostgreSQL always uses `READ COMMITTED`, because its locking reads
+/// cannot see past a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Isolation {
+    /// `READ COMMITTED`. Used for state transitions, which either lock their rows or compare-and-swap them.
+    ReadCommitted,
+    /// `REPEATABLE READ`. Used for materialization, which resolves conflicts with locking reads.
+    Snapshot,
+}
+
+/// Connection settings and capabilities of a database server.
+pub struct Server {
+    primary: Arc<Primary>,
+    engine: Engine,
+    /// System variables of a MySQL-compatible server.
+    variables: HashMap<String, Option<String>>,
+    timeouts: TransactionTimeouts,
+}
+
+impl Server {
+    /// Connects, applies pending migrations and probes the server.
+    pub async fn open(url: &DatabaseUrl, timeouts: TransactionTimeouts) -> Result<Self, SqlError> {
+        if url.lacks_tls_mode() {
+            tracing::warn!("the database server's identity is not verified: add sslmode=verify-full to the URL");
+        }
+        migrate(url).await?;
+        Ok(Self { timeouts, ..Self::for_repair(url).await?.probe().await? })
+    }
+
+    /// Creates a handle that uses no optional features, and so needs neither probes nor a schema.
+    pub async fn for_repair(url: &DatabaseUrl) -> Result<Self, SqlError> {
+        let mut variables = HashMap::new();
+        if url.engine() != Engine::Postgres {
+            let mut session = session(url).await?;
+            let names = MYSQL_SETTINGS.map(|(name, _)| name);
+            let names = [&names[..], &IDLE_TIMEOUTS, &["max_allowed_packet", "optimizer_switch"]].concat();
+            let queries = names.into_iter().map(|name| query!("SHOW VARIABLES WHERE Variable_name = :name", name));
+            let decode = |row: &Row| Ok((row.get::<String>("Variable_name")?, row.get::<Option<String>>("Value")?));
+            variables.extend(session.connection().query(queries).await?.all(decode)?);
+            session.close().await;
+        }
+        Ok(Self { primary: Primary::new(url), engine: url.engine(), variables, timeouts: REPAIR_TIMEOUTS })
+    }
+
+    /// Verifies the server's transaction semantics and enables the optional features that work.
+    pub async fn probe(mut self) -> Result<Self, SqlError> {
+        if self.engine != Engine::Postgres && !self.is_tidb() {
+            self.engine = Engine::MySql { shared_locks: true, skip_locked: true };
+        }
+        let connect = || self.connect(Isolation::ReadCommitted);
+        let (mut first, mut second) = tokio::try_join!(connect(), connect()).map_err(|error| connect_error(&error))?;
+        self.engine = probe::probe(first.connection(), second.connection()).await?;
+        first.close().await;
+        second.close().await;
+        Ok(self)
+    }
+
+    /// Returns the server's engine, with the features that probing has found.
+    pub fn engine(&self) -> Engine {
+        self.engine
+    }
+
+    /// Returns what keeps track of the primary.
+    pub fn primary(&self) -> &Arc<Primary> {
+        &self.primary
+    }
+
+    fn is_tidb(&self) -> bool {
+        self.primary.url().has_tidb_dialect() || self.variables.contains_key("tidb_txn_mode")
+    }
+
+    fn number(&self, variable: &str) -> Option<u64> {
+        self.variables.get(variable)?.as_ref()?.parse().ok()
+    }
+
+    /// Returns the size of the largest request that the server accepts.
+    fn packet_bytes(&self) -> u64 {
+        self.number("max_allowed_packet").unwrap_or(u64::MAX)
+    }
+
+    /// Opens a write connection with the given isolation level.
+    pub async fn connect(&self, isolation: Isolation) -> Result<Session, SqlError> {
+        Session::connect(Arc::new(self.session_options(isolation))).await
+    }
+
+    pub(crate) fn read_options(&self) -> SessionOptions {
+        SessionOptions {
+            repeatable: true,
+            request_timeout: QUERY_TIMEOUT,
+            ..self.session_options(Isolation::ReadCommitted)
+        }
+    }
+
+    /// The idle timeout makes the server release the locks of a host that stops in the middle of a transaction.
+    fn session_options(&self, isolation: Isolation) -> SessionOptions {
+        let mut options = SessionOptions {
+            engine: self.engine,
+            packet_bytes: self.packet_bytes(),
+            ..SessionOptions::new(Arc::clone(&self.primary))
+        };
+        let lock_wait = self.timeouts.lock_wait.as_secs();
+        let idle = self.timeouts.idle.map(|idle| idle.as_secs());
+        let send = idle.map(|idle| idle.max(SEND_TIMEOUT_MIN_SECONDS));
+        if self.engine == Engine::Postgres {
+            // One statement does the work of many `SET LOCAL`s. `num_nulls` keeps the values out of the response.
+            let set = |name: &str, value: &str| format!("set_config('{name}', '{value}', true)");
+            let statement = |calls: &[String]| format!("SELECT num_nulls({})", calls.join(", "));
+            let mut calls = Vec::from(POSTGRES_SETTINGS.map(|(name, value)| set(name, value)));
+            options.on_autocommit.push(statement(&calls));
+            calls.push(POSTGRES_DURABLE_COMMIT.to_owned());
+            let timeouts = [
+                ("lock_timeout", Some(lock_wait)),
+                ("idle_in_transaction_session_timeout", idle),
+                ("tcp_user_timeout", send),
+            ];
+            calls.extend(timeouts.into_iter().filter_map(|(name, seconds)| Some(set(name, &format!("{}s", seconds?)))));
+            options.on_begin.push(statement(&calls));
+            return options;
+        }
+        let level = match isolation {
+            Isolation::ReadCommitted => "READ COMMITTED",
+            Isolation::Snapshot => "REPEATABLE READ",
+        };
+        let settings = MYSQL_SETTINGS.iter().filter(|(name, _)| self.variables.contains_key(*name));
+        options.on_connect.extend(settings.map(|(name, value)| format!("SET SESSION {name} = {value}")));
+        let switches = self.variables.get("optimizer_switch").and_then(Option::as_deref).unwrap_or_default();
+        let enabled = MYSQL_SCAN_STRATEGIES.iter().filter(|flag| switches.contains(&format!(",{flag}=on")));
+        options.on_connect.extend(enabled.map(|flag| format!("SET SESSION optimizer_switch = '{flag}=off'")));
+        options.on_connect.push(format!("SET SESSION TRANSACTION ISOLATION LEVEL {level}"));
+        options.on_connect.push(format!("SET SESSION innodb_lock_wait_timeout = {lock_wait}"));
+        options.on_connect.extend(send.map(|send| format!("SET SESSION net_write_timeout = {send}")));
+        match (idle, IDLE_TIMEOUTS.iter().find(|name| self.variables.contains_key(**name))) {
+            (Some(idle), Some(name)) => options.on_connect.push(format!("SET SESSION {name} = {idle}")),
+            // MySQL only has a timeout for idle connections, so that one is shortened during transactions.
+            (Some(idle), None) => {
+                options.on_begin.push(format!("SET SESSION wait_timeout = {idle}"));
+                options.on_end.push("SET SESSION wait_timeout = DEFAULT".to_owned());
+            }
+            (None, _) => {}
+        }
+        options
+    }
+}
+
+/// Applies pending migrations to the database at `url`.
+pub async fn migrate(url: &DatabaseUrl) -> Result<MigrationReport, SqlError> {
+    let mut session = session(url).await?;
+    let report = migrations::run(&mut session.connection(), MIGRATIONS).await?;
+    session.close().await;
+    Ok(report)
+}
+
+/// Opens a connection with the server's default session settings.
+pub async fn session(url: &DatabaseUrl) -> Result<Session, SqlError> {
+    Session::connect(Arc::new(SessionOptions::new(Primary::new(url)))).await.map_err(|error| connect_error(&error))
+}
+
+/// Converts the error of a failed connection attempt, which already says what to do.
+pub fn connect_error(error: &SqlError) -> SqlError {
+    let class = if error.class() == Class::NotPrimary { Class::Unusable } else { Class::Unavailable };
+    SqlError::new(class, error.message())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // MAT-3
+    #[test]
+    fn mariadb_snapshot_isolation_is_turned_off() {
+        let url: DatabaseUrl = "mysql://forebay@localhost/forebay".parse().unwrap();
+        let variables = HashMap::from([("innodb_snapshot_isolation".to_owned(), Some("ON".to_owned()))]);
+        let server = Server { engine: url.engine(), primary: Primary::new(&url), variables, timeouts: REPAIR_TIMEOUTS };
+        let statements = server.session_options(Isolation::Snapshot).on_connect;
+        assert!(statements.iter().any(|sql| sql == "SET SESSION innodb_snapshot_isolation = OFF"));
+    }
+}

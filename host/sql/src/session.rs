@@ -1,0 +1,309 @@
+//! An owned connection to the primary, which adds its settings and guards to the caller's statements.
+//!
+//! Invariants:
+//! - After an error in a transaction, only a rollback is sent. MySQL would otherwise commit later statements one by
+//!   one, and PostgreSQL would report success for a `COMMIT` that rolls back.
+//! - A connection whose request was cancelled is never used again.
+//! - Every transaction, and every request outside one, fails unless it runs on the server that the connection was
+//!   accepted on, and that server is writable. This costs no round trip.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use forebay_platform::env;
+use tokio::time::timeout;
+
+use crate::cluster::{ClusterKind, FENCE_GUARD};
+use crate::dialect::Engine;
+use crate::driver::Request;
+use crate::error::{Class, SqlError};
+use crate::primary::{Link, Primary};
+use crate::query;
+use crate::request::{Command, CommitError, Output, REQUEST_BYTES_MAX, Response};
+
+/// Time spent on requests after which PostgreSQL plans a session's statements again.
+///
+/// A plan that was chosen for an empty table would otherwise last until the table is analyzed. A bad plan uses this time
+/// up quickly, whereas an idle host keeps its plans.
+const REPLAN_AFTER: Duration = Duration::from_secs(1);
+
+/// Surround a search on PostgreSQL. A generic plan would assume that a rare tenant or state is as common as any other,
+/// and look for it in the primary key.
+const PLAN_FOR_VALUES: &str = "SELECT set_config('plan_cache_mode', 'force_custom_plan', true)";
+const PLAN_ONCE: &str = "SELECT set_config('plan_cache_mode', 'force_generic_plan', true)";
+
+/// How a session is set up, and what it adds to the caller's statements.
+pub(crate) struct SessionOptions {
+    pub(crate) primary: Arc<Primary>,
+    pub(crate) engine: Engine,
+    /// Sent after connecting. Empty on PostgreSQL, where a pooler may change the backend between transactions.
+    pub(crate) on_connect: Vec<String>,
+    /// Starts a transaction.
+    pub(crate) on_begin: Vec<String>,
+    /// Precedes a commit or a rollback.
+    pub(crate) on_end: Vec<String>,
+    /// Precedes every request outside a transaction.
+    pub(crate) on_autocommit: Vec<String>,
+    /// Size of the largest request that the server accepts.
+    pub(crate) packet_bytes: u64,
+    /// Whether requests have no effects, and can be repeated if the connection turns out to be closed.
+    pub(crate) repeatable: bool,
+    /// Time after which a request is abandoned together with its connection.
+    pub(crate) request_timeout: Duration,
+}
+
+impl SessionOptions {
+    /// Returns options that keep the server's default settings.
+    pub(crate) fn new(primary: Arc<Primary>) -> Self {
+        let engine = primary.url().engine();
+        let begin = if engine == Engine::Postgres { "BEGIN ISOLATION LEVEL READ COMMITTED" } else { "BEGIN" };
+        Self {
+            primary,
+            engine,
+            on_connect: Vec::new(),
+            on_begin: vec![begin.to_owned()],
+            on_end: Vec::new(),
+            on_autocommit: Vec::new(),
+            packet_bytes: u64::MAX,
+            repeatable: false,
+            request_timeout: Duration::MAX,
+        }
+    }
+}
+
+/// State of the transaction on the server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum State {
+    Idle,
+    Open,
+    Failed,
+}
+
+/// A connection to a database server.
+pub struct Session {
+    link: Link,
+    options: Arc<SessionOptions>,
+    state: State,
+    /// Whether the next request starts a transaction.
+    begins: bool,
+    /// Whether the server refused a statement, as a former primary does after a failover.
+    refused: bool,
+    /// Time spent on requests since the plans were discarded.
+    busy: Duration,
+}
+
+impl Session {
+    pub(crate) async fn connect(options: Arc<SessionOptions>) -> Result<Self, SqlError> {
+        let link = options.primary.connect(&options.on_connect).await?;
+        Ok(Self { link, options, state: State::Idle, begins: false, refused: false, busy: Duration::ZERO })
+    }
+
+    /// Returns the engine behind this session.
+    pub fn engine(&self) -> Engine {
+        self.options.engine
+    }
+
+    /// Closes the connection.
+    pub async fn close(self) {
+        self.link.close().await;
+    }
+
+    /// Returns `false` once the connection has failed or been retired, or a request was cancelled.
+    pub fn is_open(&self) -> bool {
+        self.link.is_open()
+    }
+
+    /// Returns `true` if the session can go back to a pool.
+    pub(crate) fn is_reusable(&self) -> bool {
+        self.is_open() && self.state == State::Idle && !self.begins && !self.refused
+    }
+
+    /// Returns the name of the server, if it is the writer node of a cluster.
+    pub fn writer_node(&self) -> Option<&str> {
+        self.link.node.member.as_ref().map(|_| self.link.node.name.as_str())
+    }
+
+    /// On a cluster, renews the lease of the writer node. Transactions do this by themselves.
+    pub(crate) async fn claim_writer_node(&mut self) -> Result<(), SqlError> {
+        self.link.claim().await
+    }
+
+    /// Starts a transaction with the next request. An unfinished one is rolled back.
+    pub(crate) fn begin(&mut self) {
+        self.begins = true;
+    }
+
+    pub(crate) async fn rollback(&mut self) -> Result<(), SqlError> {
+        self.begins = false;
+        if self.state != State::Idle {
+            let statements: Vec<&str> = self.options.on_end.iter().map(String::as_str).chain(["ROLLBACK"]).collect();
+            self.execute_raw(statements.join(";")).await?;
+            self.state = State::Idle;
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn execute_raw(&mut self, sql: String) -> Result<(), SqlError> {
+        self.round_trip(Request::Script(sql)).await?.into_rows().map(drop)
+    }
+
+    /// Executes `commands`, of which the last may be a commit, and returns the output of each.
+    pub(crate) async fn run(&mut self, commands: Vec<Command<'_>>) -> Result<Vec<Output>, CommitError> {
+        if self.begins {
+            self.rollback().await.map_err(CommitError::BeforeCommit)?;
+            self.begins = true;
+        } else if commands.is_empty() {
+            return Ok(Vec::new());
+        }
+        let options = Arc::clone(&self.options);
+        let mut all = match self.state {
+            State::Idle => {
+                self.state = if std::mem::take(&mut self.begins) { State::Open } else { State::Idle };
+                self.prelude(&options)
+            }
+            State::Open => Vec::new(),
+            State::Failed => {
+                let message = "the transaction has failed and must be rolled back".to_owned();
+                return Err(CommitError::BeforeCommit(SqlError::new(Class::Other, message)));
+            }
+        };
+        let mut first = all.len();
+        let count = commands.len();
+        let searches = self.engine() == Engine::Postgres
+            && commands.iter().any(|command| matches!(command, Command::Query { query, .. } if query.is_search()));
+        all.extend(searches.then_some(Command::Setup(PLAN_FOR_VALUES)));
+        all.extend(commands);
+        let commits = all.pop_if(|command| matches!(command, Command::Commit)).is_some();
+        all.extend(searches.then_some(Command::Setup(PLAN_ONCE)));
+        if commits {
+            self.push_commit(&mut all, &options);
+        }
+        let mut result = self.send_all(&all).await;
+        if options.repeatable
+            && self.state == State::Idle
+            && matches!(&result, Err(CommitError::BeforeCommit(error))
+                if matches!(error.class(), Class::Disconnected | Class::NotPrimary))
+        {
+            self.link = options.primary.connect(&options.on_connect).await.map_err(CommitError::BeforeCommit)?;
+            let commands = all.split_off(first);
+            all = self.prelude(&options);
+            first = all.len();
+            all.extend(commands);
+            result = self.send_all(&all).await;
+        }
+        self.state = match (&result, self.state) {
+            (Err(_), State::Open) => State::Failed,
+            (Ok(_), State::Open) if !commits => State::Open,
+            _ => State::Idle,
+        };
+        Ok(result?.into_iter().skip(first + usize::from(searches)).take(count).collect())
+    }
+
+    /// Galera can roll a transaction back between two statements of a request without reporting it, and then runs the
+    /// remaining ones. With `autocommit` off they cannot commit by themselves, and the loss of a savepoint reveals the
+    /// rollback. `COMMIT` is a request of its own, because nothing could reveal a rollback just before it.
+    fn is_galera(&self) -> bool {
+        self.link.node.member.as_ref().is_some_and(|member| matches!(member.kind, ClusterKind::Galera { .. }))
+    }
+
+    fn guard(&self) -> Option<Command<'static>> {
+        self.link.node.guard.clone().map(Command::Guard)
+    }
+
+    /// Returns the statements that start a transaction if one has just been opened, and otherwise a lone request.
+    fn prelude<'o>(&mut self, options: &'o SessionOptions) -> Vec<Command<'o>> {
+        let begins = self.state == State::Open;
+        let mut prelude = Vec::new();
+        if self.is_galera() {
+            prelude.push(Command::Setup(if begins { "SET autocommit = 0" } else { "SET autocommit = 1" }));
+        }
+        let setup = if begins { &options.on_begin } else { &options.on_autocommit };
+        prelude.extend(setup.iter().map(|sql| Command::Setup(sql)));
+        if self.engine() == Engine::Postgres && self.busy >= REPLAN_AFTER {
+            self.busy = Duration::ZERO;
+            prelude.push(Command::Setup("DISCARD PLANS"));
+        }
+        if begins && self.is_galera() {
+            prelude.push(Command::Setup("SAVEPOINT intact"));
+        }
+        // PostgreSQL decides at the start of a transaction whether it may write. MySQL's guard goes with the commit.
+        if !begins || self.engine() == Engine::Postgres {
+            prelude.extend(self.guard());
+        }
+        prelude
+    }
+
+    /// Appends the commit and the statements around it.
+    fn push_commit<'o>(&self, commands: &mut Vec<Command<'o>>, options: &'o SessionOptions) {
+        commands.extend(options.on_end.iter().map(|sql| Command::Setup(sql)));
+        if self.engine() == Engine::Postgres || self.state != State::Open {
+            return commands.push(Command::Commit);
+        }
+        commands.extend(self.guard());
+        let Some(member) = &self.link.node.member else {
+            // A privileged user's commit passes even if `read_only` was set after the first guard, and the next primary
+            // may not receive it. The second guard turns that success into an unknown outcome.
+            commands.push(Command::Commit);
+            return commands.extend(self.guard());
+        };
+        commands.extend(Command::from_queries(member.fence()));
+        commands.push(Command::Guard(query!(FENCE_GUARD)));
+        if self.is_galera() {
+            commands.push(Command::Setup("RELEASE SAVEPOINT intact"));
+        }
+        commands.push(Command::Commit);
+    }
+
+    /// Sends `commands` in as few requests as their size allows.
+    async fn send_all(&mut self, mut commands: &[Command<'_>]) -> Result<Vec<Output>, CommitError> {
+        let is_commit = |command: &Command<'_>| matches!(command, Command::Commit);
+        let mut outputs = Vec::with_capacity(commands.len());
+        while !commands.is_empty() {
+            let mut bytes = 0;
+            // What follows a commit stays in its request, so that its failure is not mistaken for a rollback.
+            let commit = commands.iter().position(is_commit);
+            let excess = commands[..commit.unwrap_or(commands.len())].iter().position(|command| {
+                bytes += command.encoded_size();
+                bytes > REQUEST_BYTES_MAX
+            });
+            let end = excess.or(commit.filter(|commit| *commit > 0 && self.is_galera()));
+            let (request, rest) = commands.split_at(end.unwrap_or(commands.len()).max(1));
+            let response = self.round_trip(Request::new(self.engine(), request)).await;
+            let response = response.map_err(CommitError::BeforeCommit)?;
+            outputs.extend(response.into_outputs(self.engine(), request).map_err(|error| self.react_to(error))?);
+            commands = rest;
+        }
+        Ok(outputs)
+    }
+
+    fn react_to(&self, error: CommitError) -> CommitError {
+        let (CommitError::BeforeCommit(cause) | CommitError::DuringCommit(cause)) = &error;
+        match (cause.class(), &error) {
+            (Class::NotPrimary, _) => self.link.abandon(),
+            // A node that is losing its cluster may report a conflict for a transaction that the others commit.
+            (Class::Conflict, CommitError::DuringCommit(_)) if self.link.node.member.is_some() => {
+                return CommitError::DuringCommit(SqlError::new(Class::Unavailable, cause.to_string()));
+            }
+            _ => {}
+        }
+        error
+    }
+
+    /// Sends one request. An `Err` means that it had no effect.
+    async fn round_trip(&mut self, request: Request<'_>) -> Result<Response, SqlError> {
+        // The server would drop the connection, which fails the other requests of the group as well.
+        if let Request::Script(sql) = &request
+            && sql.len() as u64 + 1 >= self.options.packet_bytes
+        {
+            let message = format!("a request of {} bytes exceeds max_allowed_packet", sql.len());
+            return Err(SqlError::new(Class::Unstorable, message));
+        }
+        let started_at = env::deadline(Duration::ZERO);
+        self.options.primary.url().count_round_trip();
+        let timed_out = |_| SqlError::new(Class::Unavailable, "the query timed out");
+        let response = timeout(self.options.request_timeout, self.link.send(request)).await.map_err(timed_out)??;
+        self.busy += started_at.elapsed();
+        self.refused |= response.error.as_ref().is_some_and(SqlError::is_forbidden);
+        Ok(response)
+    }
+}

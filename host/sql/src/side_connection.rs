@@ -1,0 +1,47 @@
+//! A connection to PostgreSQL for the host's own housekeeping.
+
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use crate::dialect::Engine;
+use crate::driver::Request;
+use crate::error::{Class, SqlError};
+use crate::postgres::Route;
+use crate::primary::{Link, Primary};
+use crate::query::Query;
+use crate::request::{Command, Output};
+use crate::row::Rows;
+
+/// Time after which a request is abandoned together with its connection.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Follows the primary like a [`Session`](super::session::Session), but touches none of the store's tables. It therefore
+/// needs no settings or guards, and its requests are not counted as round trips of the store.
+pub struct SideConnection(Link);
+
+impl SideConnection {
+    /// Connects to the current primary.
+    pub async fn open(primary: &Primary) -> Result<Self, SqlError> {
+        primary.connect(&[]).await.map(Self)
+    }
+
+    /// Returns what is between the connection and its server, on PostgreSQL.
+    pub fn route(&self) -> Option<Route> {
+        self.0.node.route
+    }
+
+    /// Returns the rows of `queries`, which run in one transaction.
+    pub async fn query(&mut self, queries: impl IntoIterator<Item = Query>) -> Result<Rows, SqlError> {
+        let commands = Command::from_queries(queries);
+        let timed_out = |_| SqlError::new(Class::Unavailable, "the query timed out");
+        let response =
+            timeout(REQUEST_TIMEOUT, self.0.send(Request::Pipeline(&commands))).await.map_err(timed_out)??;
+        Ok(Output::rows(response.into_outputs(Engine::Postgres, &commands)?))
+    }
+
+    /// Waits for a notification and returns its payload, or `None` if `interruption` completes first.
+    pub async fn notification(&mut self, interruption: impl Future<Output = ()>) -> Result<Option<String>, SqlError> {
+        self.0.notification(interruption).await
+    }
+}

@@ -1,0 +1,264 @@
+//! Witnesses, which show whether the database still contains the commits that a host has seen.
+//!
+//! A promoted replica or a restored backup has a prefix of the commits, and then hands out the same epochs, positions
+//! and versions again. Only a value that nobody else advances can reveal that. Each write connection of an open store
+//! therefore has a row in `commit_witness`, which it advances with its commits. The crate's `rewind` module acts on
+//! what is found here, and `docs/design/rewinds.md` has the argument.
+//!
+//! Invariants:
+//! - On a server, a transaction commits only if the database has every commit that was confirmed to this store before
+//!   the transaction began. On SQLite, each new connection is checked.
+//! - The [`Witness`] covers a commit before anyone is told of that commit, but not before it is durable. It never
+//!   covers an unconfirmed commit, so an ordinary crash of the database does not look like a rewind.
+//! - Once a commit is known to be missing, the store never writes again.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use forebay_core::model::time::Timestamp;
+use tokio::sync::watch;
+
+use crate::columns;
+use crate::connection::Connection;
+use crate::error::{Class, SqlError};
+use crate::query;
+use crate::query::Query;
+use crate::row::Rows;
+
+const COMMITS: &str = "SELECT slot, latest FROM commit_witness WHERE writer = :writer";
+
+/// An abandoned attempt may commit after its successor, and must not move the row back.
+const ADVANCE: &str = "
+    UPDATE commit_witness SET latest = greatest(latest, :number)
+    WHERE writer = :writer AND slot = :slot AND latest >= :confirmed";
+
+const CREATE_SLOTS: &str = "
+    INSERT INTO commit_witness (writer, slot, latest) VALUES {batch} ON CONFLICT (writer, slot) DO NOTHING";
+
+/// Creates the row in which an open store records that it is alive.
+pub const CREATE_WRITER: &str =
+    "INSERT INTO writer (id, beat, seen_at) VALUES (:writer, :beat, :seen_at) ON CONFLICT (id) DO NOTHING";
+
+/// Selects the number of recorded rewinds, and the database's time.
+pub const REWINDS: &str = "SELECT value AS rewinds, {now} AS seen_at FROM mark WHERE name = 'rewinds'";
+
+/// The number of the commit that creates a store's rows.
+const FIRST_COMMIT: u64 = 1;
+
+/// Stands for everything that a store had committed, or read in a write transaction, at some moment.
+///
+/// Keep it with state that was derived from the database, and pass it to `Store::contains`
+/// before using that state again.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Witness {
+    /// Random ID of the open store.
+    pub writer: i64,
+    /// Number of rewinds that the database had recorded.
+    pub rewinds: u64,
+    /// The database's time at the store's latest beat.
+    pub seen_at: Timestamp,
+    /// Number of the latest confirmed commit of each write connection.
+    commits: Vec<u64>,
+}
+
+impl Witness {
+    /// Returns the form that [`Witness::decode`] reads.
+    pub fn encode(&self) -> Vec<u8> {
+        let head = [self.writer.to_be_bytes(), self.rewinds.to_be_bytes(), self.seen_at.as_millis().to_be_bytes()];
+        head.into_iter().chain(self.commits.iter().map(|number| number.to_be_bytes())).flatten().collect()
+    }
+
+    /// Returns `None` if `bytes` is malformed.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let ([writer, rewinds, seen_at, commits @ ..], []) = bytes.as_chunks() else { return None };
+        Some(Self {
+            writer: i64::from_be_bytes(*writer),
+            rewinds: u64::from_be_bytes(*rewinds),
+            seen_at: Timestamp::from_millis(i64::from_be_bytes(*seen_at)),
+            commits: commits.iter().copied().map(u64::from_be_bytes).collect(),
+        })
+    }
+
+    /// Returns the query for the writer's rows.
+    pub fn query(&self) -> Query {
+        query!(COMMITS, writer = self.writer)
+    }
+
+    /// Returns `true` if the rows of [`Witness::query`] include all of the commits.
+    pub fn is_in(&self, stored: &StoredCommits) -> bool {
+        let latest = |slot| stored.0.iter().find(|(other, _)| *other == slot).map_or(0, |(_, latest)| *latest);
+        (0..).zip(&self.commits).all(|(slot, confirmed)| latest(slot) >= *confirmed)
+    }
+}
+
+/// A writer's rows in the database: the latest commit of each slot.
+pub struct StoredCommits(Vec<(u32, u64)>);
+
+impl StoredCommits {
+    /// Decodes the rows of [`Witness::query`].
+    pub fn decode(rows: Rows) -> Result<Self, SqlError> {
+        rows.all(columns!(slot, latest)).map(Self)
+    }
+
+    /// Returns the number of the writer's latest commit, or `None` if the database does not know the writer.
+    pub fn latest(&self) -> Option<u64> {
+        self.0.iter().map(|(_, latest)| *latest).max()
+    }
+}
+
+/// The witness of an open store, which its write connections advance.
+#[derive(Debug)]
+pub struct LiveWitness {
+    /// What the database must contain.
+    pub current: watch::Sender<Witness>,
+    /// Set once the database is known to have lost some of it.
+    pub is_rewound: watch::Sender<bool>,
+    last_number: AtomicU64,
+}
+
+impl LiveWitness {
+    /// Creates the rows of a store with the ID `writer` and `slots` write connections.
+    pub async fn create(connection: &mut Connection<'_>, writer: i64, slots: u32) -> Result<Self, SqlError> {
+        connection.begin();
+        let (rewinds, seen_at) = connection.query(query!(REWINDS)).await?.one(columns!(rewinds, seen_at))?;
+        connection.buffer((0..slots).map(|slot| query!(CREATE_SLOTS, writer, slot, latest = FIRST_COMMIT)));
+        connection.buffer(query!(CREATE_WRITER, writer, beat = FIRST_COMMIT, seen_at));
+        connection.commit().await?;
+        let witness = Witness { writer, rewinds, seen_at, commits: vec![FIRST_COMMIT; slots as usize] };
+        Ok(Self {
+            current: watch::Sender::new(witness),
+            is_rewound: watch::Sender::new(false),
+            last_number: AtomicU64::new(FIRST_COMMIT),
+        })
+    }
+
+    /// Returns a copy of the current value.
+    pub fn get(&self) -> Witness {
+        self.current.borrow().clone()
+    }
+
+    /// Returns a number that is above those of all earlier attempts to commit, and below those of all later ones.
+    pub fn next_number(&self) -> u64 {
+        self.last_number.fetch_add(1, Ordering::Relaxed) + 1
+    }
+
+    /// Fails if the database is known to have lost a commit.
+    pub fn check(&self) -> Result<(), SqlError> {
+        if *self.is_rewound.borrow() { Err(missing_commits()) } else { Ok(()) }
+    }
+}
+
+fn missing_commits() -> SqlError {
+    let message = "the database has gone back in time, and this host is rebuilding its state";
+    SqlError::new(Class::Unavailable, message.to_owned())
+}
+
+/// The part of a [`LiveWitness`] that one write connection advances.
+#[derive(Debug, Clone)]
+pub struct WitnessSlot {
+    /// The witness of the whole store.
+    pub witness: Arc<LiveWitness>,
+    /// The number of the connection among the writers of this host.
+    pub slot: u32,
+}
+
+/// The part that a witness has in an open transaction.
+pub struct WitnessCheck {
+    slot: WitnessSlot,
+    /// The commits that the database must have. `None` on SQLite.
+    expected: Option<Witness>,
+}
+
+/// A commit that has been numbered, but is not known to be durable yet.
+#[derive(Debug)]
+pub struct PendingCommit {
+    slot: WitnessSlot,
+    number: u64,
+}
+
+impl WitnessSlot {
+    /// Joins the transaction that `connection` has just begun. A server reads the rows with its first request.
+    pub fn begin(&self, connection: &mut Connection<'_>) -> WitnessCheck {
+        let expected = connection.engine().is_server().then(|| self.witness.get());
+        if let Some(expected) = &expected {
+            connection.append_to_next_request(expected.query());
+        }
+        WitnessCheck { slot: self.clone(), expected }
+    }
+
+    /// Looks for the confirmed commits in a transaction of its own, and stops the store's writes if one is missing.
+    pub async fn verify(&self, connection: &mut Connection<'_>) -> Result<(), SqlError> {
+        let expected = self.witness.get();
+        connection.begin();
+        // A former primary lacks the latest commits too, although nothing is lost. It refuses this write.
+        connection.buffer(self.advance(0));
+        let stored = connection.query(expected.query()).await;
+        connection.rollback().await?;
+        if !expected.is_in(&StoredCommits::decode(stored?)?) && !self.witness.is_rewound.send_replace(true) {
+            tracing::error!(
+                "the database has gone back in time and lost commits; this host stops writing and rebuilds"
+            );
+        }
+        self.witness.check()
+    }
+
+    fn advance(&self, number: u64) -> Query {
+        let current = self.witness.current.borrow();
+        let slot = self.slot;
+        query!(ADVANCE, number, writer = current.writer, slot, confirmed = current.commits[slot as usize])
+    }
+}
+
+impl WitnessCheck {
+    /// Adds the witness to the commit. If the database lacks a confirmed commit, rolls back and fails instead.
+    pub async fn seal(self, connection: &mut Connection<'_>) -> Result<PendingCommit, SqlError> {
+        let Self { slot, expected } = self;
+        if let Some(expected) = expected
+            && !expected.is_in(&StoredCommits::decode(connection.appended_rows().await?)?)
+        {
+            connection.rollback().await?;
+            slot.verify(connection).await?;
+            return Err(SqlError::new(Class::Unavailable, "the server answered with outdated data"));
+        }
+        let number = slot.witness.next_number();
+        if connection.engine().is_server() {
+            connection.buffer_exact(slot.advance(number));
+        } else {
+            connection.buffer(slot.advance(number));
+        }
+        Ok(PendingCommit { slot, number })
+    }
+}
+
+impl PendingCommit {
+    /// Adds the commit to the witness. Call this once it is durable, and before anyone learns of it.
+    pub fn confirm(&self) {
+        let WitnessSlot { witness, slot } = &self.slot;
+        witness.current.send_modify(|current| current.commits[*slot as usize] = self.number);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn witness(commits: Vec<u64>) -> Witness {
+        Witness { writer: -7, rewinds: 2, seen_at: Timestamp::from_millis(5), commits }
+    }
+
+    #[test]
+    fn encoding_round_trips() {
+        let encoded = witness(vec![3, 9]).encode();
+        assert_eq!(Witness::decode(&encoded), Some(witness(vec![3, 9])));
+        assert_eq!([Witness::decode(&encoded[..16]), Witness::decode(&encoded[1..])], [None, None]);
+    }
+
+    // REW-1
+    #[test]
+    fn unconfirmed_commit_of_one_connection_does_not_hide_a_lost_one_of_another() {
+        let witness = witness(vec![3, 9]);
+        assert!(witness.is_in(&StoredCommits(vec![(1, 9), (0, 4)])));
+        assert!(!witness.is_in(&StoredCommits(vec![(0, 10), (1, 8)])));
+        assert!(!witness.is_in(&StoredCommits(Vec::new())));
+    }
+}
