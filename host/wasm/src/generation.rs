@@ -284,7 +284,7 @@ impl LoadedGeneration {
         (result.and_then(|reads| validate_reads(reads, &self.manifest)), fuel)
     }
 
-    /// Calls `run` until the flow ends or first awaits a step. A [`Run`] continues from there.
+    /// Calls `run` until the flow ends or first awaits a step. A [`Run`](crate::Run) continues from there.
     pub async fn run(&self, invocation: Invocation<'_>, readings: &[Reading], deadline: Deadline) -> Segment {
         if let Some(settings) = &self.manifest.forward {
             return forward::run(settings, &self.manifest, invocation.event).into();
