@@ -86,6 +86,7 @@ tidy: ## Check the documents, the contract's tests and the ceilings on the proje
 fmt: ## Format the code
 	cargo fmt --all
 	cd guest-examples && cargo fmt --all
+	cd sdk/engine && cargo fmt
 
 lint advisories: export PATH := $(CARGO_TARGET_DIR)/workflow-tools/bin:$(CARGO_TARGET_DIR)/deny/bin:$(PATH)
 DENY = cargo-deny --locked --manifest-path $(1) check --config deny.toml
@@ -95,14 +96,15 @@ lint: ## Check formatting, lints, the console's types, scripts and licences
 	@.ci/setup debug lint
 	cargo fmt --all --check
 	cd guest-examples && cargo fmt --all --check
+	cd sdk/engine && cargo fmt --check
 	cargo clippy --locked --workspace --all-targets -- --deny warnings
 	cd guest-examples && cargo clippy --locked --workspace --all-targets --target-dir $(FOREBAY_GUEST_TARGET_DIR) -- --deny warnings
 	@if $(call has,npm); then cd tests/console && npm ci --ignore-scripts --no-audit --no-fund && npm test; fi
 	@if $(call has,actionlint); then actionlint .github/workflows/*.yml; fi
 	@if $(call has,shellcheck); then shellcheck --severity warning .ci/* $$(git grep -lE '^#!.*bash' -- ':!*.*'); fi
 	@if $(call has,cargo-deny); then $(call DENY,Cargo.toml) licenses bans sources; \
-	  $(call DENY,guest-examples/Cargo.toml) --allow license-not-encountered --allow license-exception-not-encountered \
-	    licenses bans sources; fi
+	  for guest in guest-examples sdk/engine; do $(call DENY,$$guest/Cargo.toml) --allow license-not-encountered \
+	    --allow license-exception-not-encountered licenses bans sources; done; fi
 
 .PHONY: docs
 docs: export PATH := $(CARGO_TARGET_DIR)/docs-tools/bin:$(PATH)
@@ -165,6 +167,11 @@ freeze: packs ## Record this version's interfaces, packs and databases in tests/
 packs: build ## Build the example and test packs in target/packs (NAMES='hello ts-hello' builds only these)
 	@.ci/setup packs node
 	@.ci/build-packs $(NAMES)
+
+.PHONY: engine
+engine: ## Rebuild the JavaScript engine that `forebay pack build` embeds, from sdk/engine
+	@.ci/setup packs engine
+	CARGO_TARGET_DIR=$(CARGO_TARGET_DIR)/engine sdk/engine/build
 
 .PHONY: demo-pack
 demo-pack: NAMES := checkout

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 fn main() -> io::Result<()> {
-    embed("src/build/javascript", "scripts.rs")?;
-    embed("../../sdk/typescript/src", "sdk.rs")
+    embed("src/build/javascript", "scripts.rs", "include_bytes")?;
+    embed("../../sdk/typescript/src", "sdk.rs", "include_str")
 }
 
 /// Writes an expression with the relative path and the contents of every file below `directory`.
-fn embed(directory: &str, output: &str) -> io::Result<()> {
+fn embed(directory: &str, output: &str, include: &str) -> io::Result<()> {
     println!("cargo::rerun-if-changed={directory}");
     let mut files = Vec::new();
     list(Path::new(directory), &mut files)?;
@@ -18,7 +18,7 @@ fn embed(directory: &str, output: &str) -> io::Result<()> {
     let mut entries = String::new();
     for file in &files {
         let name = file.strip_prefix(directory).map_err(io::Error::other)?.display();
-        let contents = format!("include_str!(concat!(env!(\"CARGO_MANIFEST_DIR\"), \"/{directory}/{name}\"))");
+        let contents = format!("{include}!(concat!(env!(\"CARGO_MANIFEST_DIR\"), \"/{directory}/{name}\"))");
         writeln!(entries, "(\"{name}\", {contents}),").map_err(io::Error::other)?;
     }
     let out_dir = env::var_os("OUT_DIR").ok_or_else(|| io::Error::other("OUT_DIR is not set"))?;
@@ -30,7 +30,9 @@ fn list(directory: &Path, files: &mut Vec<PathBuf>) -> io::Result<()> {
         let path = entry?.path();
         if path.is_dir() && !path.ends_with("node_modules") {
             list(&path, files)?;
-        } else if path.extension().is_some_and(|extension| ["js", "cjs", "ts", "json"].iter().any(|e| extension == *e))
+        } else if path
+            .extension()
+            .is_some_and(|extension| ["js", "cjs", "ts", "json", "wasm"].iter().any(|e| extension == *e))
         {
             files.push(path);
         }

@@ -73,7 +73,7 @@ pub(super) fn check_declared<'a>(
     let mut full_names = Vec::new();
     let mut names = Vec::new();
     for full_name in imports {
-        let name = full_name.split(['/', '@']).nth(1).unwrap_or(full_name);
+        let name = short_name(full_name);
         if !IMPLICIT_IMPORTS.contains(&name) && !declared.iter().any(|import| import.as_str() == name) {
             full_names.push(format!("`{full_name}`"));
             names.push(format!("\"{name}\""));
@@ -85,6 +85,11 @@ pub(super) fn check_declared<'a>(
     let full_names = full_names.join(", ");
     let names = names.join(", ");
     reject(format!("imports {full_names}, which pack.toml does not declare: add {names} to `imports`"))
+}
+
+/// Returns `log` for `forebay:connector/log@0.1.0`.
+pub(super) fn short_name(interface: &str) -> &str {
+    interface.split(['/', '@']).nth(1).unwrap_or(interface)
 }
 
 /// Fails if the component uses an interface of the contract in a version that this host does not support.

@@ -12,8 +12,6 @@ use super::contract::{PACKAGE, Stop, VERSION};
 use super::limits::charge_fuel;
 use super::output::bad_output;
 
-/// Fuel for a byte of UTF-8, which takes about as long to validate as to copy.
-const UTF8_FUEL: u64 = 1;
 /// Fuel for a byte that is decoded from another encoding, scanned or hashed.
 const TRANSFORM_FUEL: u64 = 8;
 /// An HMAC of nothing still hashes this many bytes.
@@ -27,15 +25,6 @@ pub(super) fn add_codecs_to_linker<State: 'static>(
     digests: fn(&mut State) -> &mut OpenDigests,
 ) -> wasmtime::Result<()> {
     let mut interface = linker.instance(&format!("{PACKAGE}/codecs@{VERSION}"))?;
-    interface.func_wrap("decode-utf8", |mut store, (bytes,): (Vec<u8>,)| {
-        charge_fuel(&mut store, bytes.len() as u64 * UTF8_FUEL)?;
-        // Strict validation is several times faster, and does not copy.
-        Ok((String::from_utf8(bytes).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()),))
-    })?;
-    interface.func_wrap("encode-utf8", |mut store, (text,): (String,)| {
-        charge_fuel(&mut store, text.len() as u64 * UTF8_FUEL)?;
-        Ok((text.into_bytes(),))
-    })?;
     interface.func_wrap("decode-text", |mut store, (label, bytes): (String, Vec<u8>)| {
         charge_fuel(&mut store, (label.len() + bytes.len()) as u64 * TRANSFORM_FUEL)?;
         Ok((decode_text(&label, &bytes),))

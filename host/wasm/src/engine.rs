@@ -22,13 +22,13 @@ pub(super) const COMPILATIONS_MAX: u32 = 2;
 /// Maximum number of concurrent trial instantiations.
 pub(super) const TRIALS_MAX: u32 = 2;
 const BACKTRACE_FRAMES_MAX: usize = 32;
-/// Maximum native stack that wasm code may use.
-const WASM_STACK_BYTES: usize = 512 * 1024;
+/// Maximum native stack that wasm code may use. JavaScript must reach its engine's own limit first, which it can catch.
+const WASM_STACK_BYTES: usize = 1024 * 1024;
 /// Fiber stack size: the wasm stack plus space for host functions.
-const CALL_STACK_BYTES: usize = 1024 * 1024;
+const CALL_STACK_BYTES: usize = WASM_STACK_BYTES + 512 * 1024;
 
-/// Per-component limits. A Rust pack has three core modules, one memory and two tables. A TypeScript pack has eleven
-/// modules plus adapters, three memories (two are empty) and three tables. Python needs about 40 modules.
+/// Per-component limits. A Rust or TypeScript pack has a few core modules, one memory and two tables. `jco` needs three
+/// memories and three tables, and Python about 40 modules.
 pub(super) const CORE_INSTANCES_PER_CALL: u32 = 64;
 pub(super) const MEMORIES_PER_CALL: u32 = 3;
 pub(super) const TABLES_PER_CALL: u32 = 4;

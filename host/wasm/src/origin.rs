@@ -13,7 +13,7 @@ pub(super) enum Origin {
     Go,
     TinyGo,
     Python,
-    /// `componentize-qjs`, as used by `pack build` and by `jco componentize --backend qjs`.
+    /// The engine of `pack build`, or that of `jco componentize --backend qjs`.
     QuickJs,
     /// ComponentizeJS, the default backend of `jco componentize`.
     SpiderMonkey,
@@ -35,7 +35,7 @@ impl Origin {
 
     /// Recognizes an export of a core module. These tools do not name themselves as producers.
     pub(super) fn from_export(name: &str) -> Self {
-        if name.starts_with("componentize_qjs_runtime") {
+        if name == "quickjs_load" || name.starts_with("componentize_qjs_runtime") {
             Self::QuickJs
         } else if name.starts_with("libcomponentize_py_runtime") {
             Self::Python

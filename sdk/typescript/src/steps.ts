@@ -73,18 +73,12 @@ export interface Completion {
 /**
  * The contract's `steps` interface, without `next`, which whoever drives the flow calls.
  *
- * It also supplies the promises of steps. A pack has cheaper ones than the standard constructor creates.
- *
  * @internal
  */
 export interface StepHost {
   start(step: Step): number;
   withdraw(handle: number): void;
   now(): number;
-  createPromise(): Promise<unknown>;
-  fulfill(promise: Promise<unknown>, value: unknown): void;
-  /** Also points the error's stack at the author's code. */
-  reject(promise: Promise<unknown>, error: unknown): void;
 }
 
 /**
@@ -116,6 +110,7 @@ const HANDLE = Symbol("handle");
 const REQUEST = Symbol("request");
 const READER = Symbol("reader");
 const CONTEXT = Symbol("context");
+const RESOLVERS = Symbol("resolvers");
 
 /** The promise of a step. It is also the step's record, which saves an object. */
 type StepPromise<T = unknown> = Promise<T> & {
@@ -125,7 +120,32 @@ type StepPromise<T = unknown> = Promise<T> & {
   [REQUEST]?: number;
   [READER]: Reader<T, any>;
   [CONTEXT]: unknown;
+  /** Until the promise has settled. They refer to it, and only a garbage collection could free such a cycle. */
+  [RESOLVERS]?: PromiseWithResolvers<any>;
 };
+
+function takeResolvers(promise: StepPromise): PromiseWithResolvers<unknown> {
+  const resolvers = promise[RESOLVERS]!;
+  promise[RESOLVERS] = undefined;
+  return resolvers;
+}
+
+/**
+ * Copies a step's error without a stack, so that the engine gives it that of the `await` which throws it. Capturing the
+ * caller's stack instead would make every step a sixth slower.
+ */
+function withoutStack(error: unknown): unknown {
+  const hooks = Error as { prepareStackTrace?: unknown };
+  const { prepareStackTrace } = hooks;
+  hooks.prepareStackTrace = () => undefined;
+  if (error instanceof StepError) {
+    error = new StepError(error.code, error.message, error.response);
+  } else if (error instanceof TypeError && error.cause instanceof StepError) {
+    error = new TypeError(error.message, { cause: error.cause });
+  }
+  hooks.prepareStackTrace = prepareStackTrace;
+  return error;
+}
 
 /** A wait, which has a step only while the flow wants its result. */
 interface Wait {
@@ -206,7 +226,7 @@ export class Steps {
     this.#end(handle);
     this.#release(promise);
     this.#endRequest(promise);
-    this.#host.reject(promise, reason);
+    takeResolvers(promise).reject(withoutStack(reason));
   }
 
   /** Starts the sleep that timers wait for, and returns its handle. */
@@ -360,10 +380,11 @@ export class Steps {
   }
 
   #settle(promise: StepPromise, outcome: Outcome, handle: number): void {
+    const { resolve, reject } = takeResolvers(promise);
     try {
-      this.#host.fulfill(promise, promise[READER](outcome, handle, promise[CONTEXT]));
+      resolve(promise[READER](outcome, handle, promise[CONTEXT]));
     } catch (error) {
-      this.#host.reject(promise, error);
+      reject(withoutStack(error));
     }
   }
 
@@ -391,7 +412,9 @@ export class Steps {
   }
 
   #createPromise<T, C>(read: Reader<T, C>, context: C): StepPromise<T> {
-    const promise = this.#host.createPromise() as StepPromise<T>;
+    const resolvers = Promise.withResolvers<T>();
+    const promise = resolvers.promise as StepPromise<T>;
+    promise[RESOLVERS] = resolvers;
     promise[READER] = read;
     promise[CONTEXT] = context;
     return promise;

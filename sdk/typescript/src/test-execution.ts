@@ -14,9 +14,12 @@ type Rejections = Map<Promise<unknown>, unknown>;
 export const runner = {} as {
   /** The flow that is executing. The runner takes the time, the settings and the random numbers from it. */
   current?: Execution;
-  promises: Pick<StepHost, "createPromise" | "fulfill" | "reject">;
-  /** Calls a function and runs the promise callbacks that result from it, and no others. */
-  runApart<T>(call: () => T, unhandled: Rejections): T;
+  /** Where the runtime keeps the rejections that have no handler. */
+  rejections: { unhandled: Rejections };
+  /** Runs all promise callbacks. */
+  runJobs(): void;
+  /** Calls `task` once no promise callback is running or waits to run, so that it may enter a flow. */
+  whenIdle<T>(task: () => Promise<T>): Promise<T>;
 };
 
 /**
@@ -37,18 +40,26 @@ export class Execution {
     /** The state of the random numbers. */
     public seed: bigint,
   ) {
-    this.steps = new Steps({ ...journal, ...runner.promises, now: () => this.clock });
+    this.steps = new Steps({ ...journal, now: () => this.clock });
   }
 
   /** Calls the flow's code, and returns when all of its promise callbacks have run. */
   enter<T>(call: () => T): T {
-    const [{ current }, { steps, readBlob }] = [runner, ambient];
+    // The engine has one queue, and the callbacks that are in it now do not belong to this flow.
+    runner.runJobs();
+    const { current, rejections } = runner;
+    const { unhandled } = rejections;
+    const { steps, readBlob } = ambient;
     runner.current = this;
+    rejections.unhandled = this.unhandled;
     Object.assign(ambient, { steps: this.steps, readBlob: this.world.readBlob });
     try {
-      return runner.runApart(call, this.unhandled);
+      const result = call();
+      runner.runJobs();
+      return result;
     } finally {
       runner.current = current;
+      rejections.unhandled = unhandled;
       Object.assign(ambient, { steps, readBlob });
     }
   }

@@ -5,6 +5,7 @@ import { days } from "./duration.js";
 import { type HttpRequest, Payload } from "./http.js";
 import { type Part, readParts } from "./parts.js";
 import type { Address, HostRequest, Outcome } from "./steps.js";
+import { runner } from "./test-execution.js";
 import type { TestRun } from "./test-run.js";
 
 /** @internal */
@@ -88,7 +89,11 @@ export class World {
   }
 
   /** Advances to the next action and runs it. Returns `false` if none is due by `end`. */
-  async runNext(end: number): Promise<boolean> {
+  runNext(end: number): Promise<boolean> {
+    return runner.whenIdle(() => this.#runNext(end));
+  }
+
+  async #runNext(end: number): Promise<boolean> {
     while (this.#agenda[0]?.isCancelled) this.#agenda.shift();
     if (this.#agenda.length === 0 || this.#agenda[0].at > end) return false;
     const { at, action } = this.#agenda.shift()!;

@@ -47,7 +47,7 @@ export class TestHost<State = unknown> {
 
   constructor(connector: Connector<State>, settings: Record<string, string> = {}) {
     // Anywhere else, a flow would have other globals, and its requests would reach the real APIs.
-    if (!runner.runApart) throw new Error("the test host works only in the sandbox: run `forebay pack test`");
+    if (!runner.whenIdle) throw new Error("the test host works only in the sandbox: run `forebay pack test`");
     this.#world = new World(connector, settings);
   }
 

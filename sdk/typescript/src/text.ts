@@ -8,7 +8,7 @@ const INTEGER_KEY = "\0integer";
 const { stringify } = JSON;
 
 /**
- * The functions that a pack replaces with the host's or the engine's. These versions serve Node.js and top-level code.
+ * The functions that a pack replaces with the host's or the engine's. These versions serve Node.js.
  *
  * @internal
  */

@@ -122,7 +122,7 @@ fn check_unit_tests(pack: &Path) -> anyhow::Result<()> {
         ("cipher", Some("NotSupportedError")),
         ("network", Some("fetch works only in a flow")),
         ("recursion", Some("stack")),
-        ("assertion", Some("actual:   {\"order\":7}\n  expected: {\"order\":8}\n  at src/pack.test.ts:14")),
+        ("assertion", Some("actual:   {\"order\":7}\n  expected: {\"order\":8}\n  at src/pack.test.ts:14:")),
     ];
     for (index, (name, error)) in expected.into_iter().enumerate() {
         let test = &report["tests"][index];

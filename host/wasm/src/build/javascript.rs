@@ -1,30 +1,32 @@
 //! Builds TypeScript and JavaScript packs. esbuild bundles the module with the SDK, and QuickJS evaluates the bundle.
-//! The component is the engine from `componentize-qjs` with a snapshot of its memory.
+//! The component is the engine of sdk/engine with a snapshot of its memory.
 //!
 //! The resulting component is untrusted and validated like any other.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, BufReader, PipeReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use forebay_core::model::pack::Manifest;
 use tempfile::TempDir;
+use wasm_encoder::{CodeSection, ExportKind, ExportSection, Function, FunctionSection, TypeSection};
+use wasmparser::{FuncType, Import, Parser, Payload, TypeRef};
+use wit_component::ComponentEncoder;
 
 use super::npm::{Tools, access_error, write_files};
-use crate::LoadError;
-use crate::contract;
 use crate::manifest::Module;
+use crate::{LoadError, check};
 
 const TOOLS: Tools = Tools {
     directory: "javascript",
-    description: "esbuild, componentize-qjs and the runtime's libraries",
+    description: "esbuild and the runtime's libraries",
     package: include_str!("javascript/package.json"),
     lock: include_str!("javascript/package-lock.json"),
 };
 
-/// The build script and the runtime that it bundles.
-const SCRIPTS: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/scripts.rs"));
+/// The build script, the engine and the runtime that it bundles.
+const SCRIPTS: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/scripts.rs"));
 
 /// Names and contents of the TypeScript SDK's source files.
 pub const TYPESCRIPT_SDK: &[(&str, &str)] = include!(concat!(env!("OUT_DIR"), "/sdk.rs"));
@@ -87,7 +89,9 @@ impl Bundler {
             return Err(LoadError(format!("failed to build {subject}; see the output above")));
         }
         let work_dir = script.work_dir.path();
-        std::fs::read(work_dir.join("component.wasm")).map_err(access_error(work_dir))
+        let module = std::fs::read(work_dir.join("pack.wasm")).map_err(access_error(work_dir))?;
+        componentize(&module, &script.job.imports)
+            .map_err(|error| LoadError(format!("failed to componentize the engine: {error:#}")))
     }
 }
 
@@ -105,11 +109,7 @@ impl Script {
         let work_dir = TOOLS.work_dir(tools_directory, progress)?;
         let dir = work_dir.path();
         let io_error = access_error(work_dir.path());
-        let world = generate_world(&job.imports);
-        let wit = [("forebay-connector.wit", contract::WIT), ("pack.wit", world.as_str())];
-        for (directory, files) in [("", SCRIPTS), ("sdk", TYPESCRIPT_SDK), ("wit", &wit[..])] {
-            write_files(&dir.join(directory), files).map_err(io_error)?;
-        }
+        write_files(dir, SCRIPTS).and_then(|()| write_files(&dir.join("sdk"), TYPESCRIPT_SDK)).map_err(io_error)?;
         std::fs::write(dir.join("manifest.json"), job.settings.to_string()).map_err(io_error)?;
         let (reader, writer) = io::pipe().map_err(node_error)?;
         let node = Command::new("node")
@@ -117,7 +117,6 @@ impl Script {
             .arg("--stack-size=4000")
             .arg(dir.join("build.js"))
             .arg(&job.entry)
-            .arg(contract::VERSION)
             .args(&job.imports)
             // Paths in stack traces are relative to the working directory.
             .current_dir(&job.pack_dir)
@@ -175,10 +174,49 @@ fn describe_manifest(manifest: &Manifest) -> serde_json::Value {
     serde_json::json!({ "runNeededBy": needs_run, "flows": flows, "baseUrls": base_urls })
 }
 
-/// Generates a world with only the declared imports, because the engine imports everything in its world.
-fn generate_world(imports: &BTreeSet<&str>) -> String {
-    let declared: String = imports.iter().map(|import| format!("    import {import};\n")).collect();
-    format!("package {}@{};\n\nworld pack {{\n{declared}    export flow;\n}}\n", contract::PACKAGE, contract::VERSION)
+/// Wraps the engine in a component that imports only the `declared` interfaces.
+///
+/// The engine imports all of them. Functions that trap stand in for the others, which the runtime never calls.
+fn componentize(module: &[u8], declared: &BTreeSet<&str>) -> anyhow::Result<Vec<u8>> {
+    let mut types = Vec::new();
+    let mut undeclared = BTreeMap::<&str, Vec<_>>::new();
+    for payload in Parser::new(0).parse_all(module) {
+        match payload? {
+            Payload::TypeSection(section) => types = section.into_iter_err_on_gc_types().collect::<Result<_, _>>()?,
+            Payload::ImportSection(section) => {
+                for import in section.into_imports() {
+                    let Import { module: interface, name, ty: TypeRef::Func(index) } = import? else { continue };
+                    if !declared.contains(check::short_name(interface)) {
+                        undeclared.entry(interface).or_default().push((name, types[index as usize].clone()));
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+    let mut encoder = ComponentEncoder::default().module(module)?;
+    for (interface, functions) in undeclared {
+        encoder = encoder.adapter(interface, &trapping_module(functions)?)?;
+    }
+    encoder.encode()
+}
+
+fn trapping_module(functions: Vec<(&str, FuncType)>) -> anyhow::Result<Vec<u8>> {
+    let mut types = TypeSection::new();
+    let mut declarations = FunctionSection::new();
+    let mut exports = ExportSection::new();
+    let mut code = CodeSection::new();
+    for (index, (name, signature)) in (0..).zip(functions) {
+        types.ty().func_type(&signature.try_into()?);
+        declarations.function(index);
+        exports.export(name, ExportKind::Func, index);
+        let mut body = Function::new([]);
+        body.instructions().unreachable().end();
+        code.function(&body);
+    }
+    let mut module = wasm_encoder::Module::new();
+    module.section(&types).section(&declarations).section(&exports).section(&code);
+    Ok(module.finish())
 }
 
 fn canonicalize(path: &Path) -> Result<PathBuf, LoadError> {

@@ -53,7 +53,7 @@ async fn typescript_pack_has_the_whole_guest_interface() {
         return optional::skip_test("the TypeScript example pack is not built (install Node.js and run `make packs`)");
     };
     let hello_bytes = PackFile::parse(&hello).unwrap().component.len();
-    assert!(hello_bytes < 2_200_000, "a pack without features has {hello_bytes} bytes");
+    assert!(hello_bytes < 2_000_000, "a pack without features has {hello_bytes} bytes");
     let PackFile { manifest, component, .. } = build();
     assert!(component.len() < 3_000_000, "{} bytes", component.len());
     assert!(lowest_data_address(&component) < 4_096, "the stack is not part of the memory image");
@@ -66,7 +66,7 @@ async fn typescript_pack_has_the_whole_guest_interface() {
     check_cost_per_step(&generation).await;
     check_reads_and_effects(&generation).await;
     for (name, body, expected) in [
-        ("throws", "{}", "panic: TypeError: cannot read property 'b' of undefined\n  at pack.ts:10"),
+        ("throws", "{}", "panic: TypeError: cannot read property 'b' of undefined\n  at throws (pack.ts:10:"),
         ("throws", "{", "invalid_input: the body is not JSON (at pack.ts:10)"),
         ("throwsNameless", "", "panic: ZodError: []"),
         ("throwsObject", "", r#"panic: {"code":7}"#),
@@ -184,7 +184,7 @@ async fn check_fetch_and_timers(generation: &LoadedGeneration) {
 async fn check_cost_per_step(generation: &LoadedGeneration) {
     let fuel = measure_steps(generation, "sequence").await;
     // The first step also pays for the shapes of the objects that all steps use.
-    assert!(fuel[0] < 235_000 && fuel[1..].iter().all(|step| *step < 220_000), "{fuel:?}");
+    assert!(fuel[0] < 210_000 && fuel[1..].iter().all(|step| *step < 200_000), "{fuel:?}");
     // The mean is bounded, because one of these steps includes a garbage collection.
     let fuel = measure_steps(generation, "fetchSequence").await;
     assert!(fuel.iter().sum::<u64>() < 400_000 * fuel.len() as u64, "{fuel:?}");

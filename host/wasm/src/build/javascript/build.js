@@ -1,8 +1,8 @@
-// Bundles a TypeScript or JavaScript module with the SDK, and snapshots it in QuickJS as a component.
+// Bundles a TypeScript or JavaScript module with the SDK, and takes a snapshot of the engine that has evaluated it.
 //
-// Usage, in the pack's directory: node build.js ENTRY CONTRACT_VERSION IMPORT...
-// Reads `wit/`, `sdk/` and `manifest.json` next to this file, and writes `component.wasm` there. If the manifest lists
-// `tests`, the component runs those files instead of the pack's flows. See testing/exports.js.
+// Usage, in the pack's directory: node build.js ENTRY IMPORT...
+// Reads `sdk/` and `manifest.json` next to this file, and writes the core module `pack.wasm` there. If the manifest
+// lists `tests`, the module runs those files instead of the pack's flows. See testing/exports.js.
 //
 // Each line of standard input starts a build, which reuses what it can of the previous one. Its output ends with the
 // line `forebay:built` or `forebay:failed`, and names each of the author's files in a line `forebay:input PATH`. The
@@ -16,15 +16,14 @@ import { fileURLToPath } from "node:url";
 
 import { context, formatMessages } from "esbuild";
 
-import { loadEngine } from "./engine.js";
+import { evaluate } from "./engine.js";
 import { intlData } from "./intl/extract/index.js";
 import { nodeModules } from "./node-modules.js";
-import { repair } from "./repair.js";
 import { featureSelector } from "./select.js";
 import { mapStack } from "./stack.js";
 import { unitTests } from "./testing/plugin.js";
 
-const [entry, version, ...imports] = process.argv.slice(2);
+const [entry, ...imports] = process.argv.slice(2);
 const here = fileURLToPath(new URL(".", import.meta.url));
 const { locales = [], tests = [] } = JSON.parse(readFileSync(`${here}manifest.json`, "utf8"));
 const isTest = tests.length > 0;
@@ -52,8 +51,7 @@ const modules = {
       loader: "ts",
     }));
     onLoad({ filter: /./, namespace: "host" }, ({ path }) => {
-      // See engine.js.
-      if (imports.includes(path)) return { contents: `export default forebayImport$${path};` };
+      if (imports.includes(path)) return { contents: `export default forebayEngine.${path};` };
       const message = JSON.stringify(`add "${path}" to \`imports\` in pack.toml`);
       return { contents: `export default new Proxy({}, { get() { throw new Error(${message}); } });` };
     });
@@ -63,17 +61,28 @@ const modules = {
 /** Whether a file is generated, or belongs to the runtime or to the packages that it uses. */
 const isRuntime = (file) => /^\w+:/.test(file) || resolve(file).startsWith(resolve(here, ".."));
 
-/** Reduces a source map to the table that `mapStack` needs, which is small enough to ship in the component. */
+/** Reduces a source map to the table that stack.js describes, which is small enough to ship in the pack. */
 function tabulate(code, map) {
   const files = [];
   const isOwn = new Map(map.payload.sources.map((file) => [file, !isRuntime(file)]));
   const lines = code.split("\n").map((text, line) => {
-    const { generatedLine, originalSource: file, originalLine } = map.findEntry(line, text.length);
-    if (generatedLine !== line || !isOwn.get(file)) return "";
-    if (!files.includes(file)) files.push(file);
-    return `${files.indexOf(file)}:${originalLine + 1}`;
+    const last = map.findEntry(line, text.length);
+    if (last.generatedLine !== line || !isOwn.get(last.originalSource)) return "";
+    // A minified package would need a point for each token, so a package gets one for each line.
+    const tokens = last.originalSource.includes("node_modules/") ? /\S.*/g : /[\w$]+|\S/g;
+    const points = new Map();
+    for (const { index } of text.matchAll(tokens)) {
+      const found = map.findEntry(line, index);
+      const isUsable = found.generatedLine === line && isOwn.get(found.originalSource);
+      const { generatedColumn, originalSource: file, originalLine, originalColumn } = isUsable ? found : last;
+      if (!files.includes(file)) files.push(file);
+      const shift = `${originalLine}:${originalColumn - generatedColumn}`;
+      if (shift === [...points.values()].at(-1)) continue;
+      points.set([generatedColumn + 1, files.indexOf(file), originalLine + 1, originalColumn + 1].join(":"), shift);
+    }
+    return [...points.keys()].join();
   });
-  return { files, lines: lines.join() };
+  return { files, lines: lines.join(";") };
 }
 
 /** Removes this directory and its packages from the names of modules, so that a pack does not contain their paths. */
@@ -128,15 +137,10 @@ async function bundler({ plugins, ...options }) {
     // Builds for workers use `fetch` and need no DOM. esbuild adds `browser` for the packages that have none.
     conditions: ["worker", "module"],
     define: { "process.env.NODE_ENV": '"production"', global: "globalThis" },
-    supported: {
-      // See promise.js.
-      "async-await": false,
-      "async-generator": false,
-      "for-await": false,
-      "top-level-await": false,
-      // The engine evaluates the bundle as a script.
-      "import-meta": false,
-    },
+    // Bundling renames a class or function whose name is taken, and errors often report theirs as their type.
+    keepNames: true,
+    // A pack's modules may have to be evaluated within a call. See load-time.js.
+    supported: { "top-level-await": false, "import-meta": false },
     logOverride: { "empty-import-meta": "silent" },
     logLevel: "silent",
     outfile: "bundle.js",
@@ -190,19 +194,17 @@ function largestPackages({ outputs }) {
 }
 
 /**
- * Returns the component and esbuild's metafile, or else the message and the source lines of the error that its
+ * Returns the module and esbuild's metafile, or else the message and the source lines of the error that its
  * top-level code has thrown.
  */
 async function snapshot() {
   const { outputFiles, metafile, warnings } = await bundle();
   if (warnings.length > 0 && !isDeferred) console.error(await format(warnings.slice(0, MESSAGES_MAX), "warning"));
   const output = (extension) => outputFiles.find(({ path }) => path.endsWith(extension)).text;
-  const map = new SourceMap(JSON.parse(output(".map")));
-  const sourceLines = tabulate(output(".js"), map);
-  const code = anonymize(repair(output(".js"), map));
-  const script = `globalThis.forebaySourceLines = ${JSON.stringify(sourceLines)};${code}`;
-  const { component, error = "" } = (await engine)(script);
-  return { component, metafile, message: error.split(/\n +at /)[0].trimEnd(), frames: mapStack(error, sourceLines) };
+  const sourceMap = tabulate(output(".js"), new SourceMap(JSON.parse(output(".map"))));
+  const table = `globalThis.forebaySourceMap = ${JSON.stringify(sourceMap)};`;
+  const { module, error = "" } = evaluate(table + anonymize(output(".js")));
+  return { module, metafile, message: error.split(/\n +at /)[0].trimEnd(), frames: mapStack(error, sourceMap) };
 }
 
 async function build() {
@@ -226,15 +228,15 @@ async function build() {
     isDeferred = true;
     result = await snapshot();
   }
-  if (!result.component) throw new BuildError(result.message + result.frames);
-  if (result.component.length > COMPONENT_BYTES_MAX) {
+  if (!result.module) throw new BuildError(result.message + result.frames);
+  if (result.module.length > COMPONENT_BYTES_MAX) {
     throw new BuildError(
-      `component is too large: ${result.component.length} bytes (maximum ${COMPONENT_BYTES_MAX}). Code takes about ` +
+      `component is too large: ${result.module.length} bytes (maximum ${COMPONENT_BYTES_MAX}). Code takes about ` +
         `ten times its size, and most of it comes from:\n${largestPackages(result.metafile)}\nImport only the part ` +
         "of a package that you need, call the API with `fetch`, or keep less data at the top level.",
     );
   }
-  writeFileSync(`${here}component.wasm`, result.component);
+  writeFileSync(`${here}pack.wasm`, result.module);
 }
 
 // The parent cannot remove this directory if it has been killed.
@@ -243,15 +245,11 @@ process.stderr.on("error", () => process.exit(1));
 // esbuild is written in Go, and otherwise spends much of its time collecting garbage.
 process.env.GOGC ??= "400";
 
-const cacheDirectory = resolve(here, "../engine-cache");
-const engine = loadEngine({ witPath: `${here}wit`, imports, version, cacheDirectory });
 const intl = intlData(locales, resolve(here, "../intl-cache"));
 const features = await featureSelector(bundler, isTest ? ["pack:tests"] : []);
 const bundle = await bundler({
   entryPoints: [`${here}${isTest ? "testing/" : ""}exports.js`],
   plugins: [features.plugin, intl.plugin, loader],
-  // `__async` is esbuild's helper for `async` functions, and the first user of that name in the bundle.
-  footer: { js: "__async = globalThis.forebayRunAsync;" },
   sourcemap: "external",
   sourcesContent: false,
   metafile: true,

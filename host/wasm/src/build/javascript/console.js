@@ -25,7 +25,7 @@ export function inspect(value) {
         value.cause === undefined
           ? ""
           : `\ncaused by ${value.cause instanceof Error ? value.cause : inspect(value.cause)}`;
-      return value + mapStack(value.stack, globalThis.forebaySourceLines) + cause;
+      return value + mapStack(value.stack) + cause;
     }
     if (typeof value === "object") return JSON.stringify(value, reveal);
     return String(revealPrimitive(value));

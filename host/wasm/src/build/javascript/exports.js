@@ -4,27 +4,25 @@ import { finishBuilding, steps } from "./globals.js";
 
 import "pack:features";
 
-import diagnostics from "host:diagnostics";
 import stepHost from "host:steps";
 import { isDeferred, loadPack } from "pack:loader";
 
 import manifest from "./manifest.json";
-import { runJobs, unhandledRejections } from "./promise.js";
+import { runJobs, unhandledRejections } from "./jobs.js";
 import { dispatch } from "./sdk/connector.js";
 import { Context } from "./sdk/context.js";
 import { toHostDue, toMillis } from "./sdk/duration.js";
 import { Failure } from "./sdk/failure.js";
 import { Payload, toRequest, toResponse } from "./sdk/http.js";
 import { encodeJson, toKey, toText } from "./sdk/text.js";
-import { mapStack } from "./stack.js";
+import { mapStack, sourceFrames } from "./stack.js";
 
 let connector;
 const run = (ctx) => dispatch(connector, ctx);
 if (!isDeferred) load();
 finishBuilding();
 
-// See engine.js.
-forebayFlow = {
+forebayEngine.flow = {
   prepare: guarded((event, state) => {
     const reads = connector.prepare?.(createContext(event, state, [])) ?? {};
     if (reads instanceof Promise) throw new TypeError("`prepare` must not be async");
@@ -95,24 +93,21 @@ function describe(error) {
   }
 }
 
-/** Turns a `Failure` into the export's error result. Other exceptions trap, so their message is reported first. */
+/** Returns the export's result, which may be a `Failure`. For other exceptions it throws the text to trap with. */
 function guarded(call) {
   return (...args) => {
     try {
       if (!connector) load();
-      return call(...args);
+      return { tag: "ok", val: call(...args) };
     } catch (error) {
-      // `build.js` puts the table in front of the bundle.
-      const frames = mapStack(error?.stack, globalThis.forebaySourceLines);
-      if (error instanceof Failure) throw lowerFailure(error, frames.split("\n")[1]?.trim());
-      diagnostics.panicked(describe(error) + frames);
-      throw new Error("uncaught exception");
+      if (!(error instanceof Failure)) throw describe(error) + mapStack(error?.stack);
+      return { tag: "err", val: lowerFailure(error, sourceFrames(error.stack)[0]?.location) };
     }
   };
 }
 
 function lowerFailure({ kind, message, delayMs, step }, location) {
-  const reason = toText(location ? `${message} (${location})` : message);
+  const reason = toText(location ? `${message} (at ${location})` : message);
   const retry = { delay: Number.isFinite(delayMs) ? toMillis(delayMs) : null, reason };
   return { tag: kind, val: { retry, "retry-step": [step, retry] }[kind] ?? reason };
 }
@@ -142,7 +137,7 @@ function lowerMessage(message) {
 }
 
 function lowerTimer([name, timer]) {
-  return { name, body: timer?.body ?? [], due: timer && toHostDue(timer.due) };
+  return { name, body: timer?.body ?? new Uint8Array(), due: timer && toHostDue(timer.due) };
 }
 
 const optional = (value, convert) => (value === undefined || value === null ? null : convert(value));

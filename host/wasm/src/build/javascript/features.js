@@ -14,8 +14,6 @@ export const FEATURES = {
   "regexp-statics": [".$1", ".$2", ".$3", ".lastMatch", ".lastParen", ".leftContext", ".rightContext"],
   sort: [".sort", ".toSorted"],
   "weak-ref": [".WeakRef"],
-  "async-generators": [".__asyncGenerator"],
-  "async-functions": [".AsyncFunction"],
 
   // Text and data.
   encoding: ["TextDecoder", "TextEncoder"],

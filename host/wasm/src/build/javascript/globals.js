@@ -6,12 +6,11 @@ import config from "host:config";
 import random from "host:random";
 import stepHost from "host:steps";
 
+import "./jobs.js";
 import { console } from "./console.js";
 import { building, finishLoading, needClock, needHost } from "./load-time.js";
-import { QueuedPromise, createPromise, queueMicrotask, runAsync, settle } from "./promise.js";
 import { ambient } from "./sdk/ambient.js";
 import { provideSettings } from "./sdk/config.js";
-import { StepError } from "./sdk/failure.js";
 import { watchedCombinators } from "./sdk/race.js";
 import { Steps } from "./sdk/steps.js";
 import { codec, isUnsafeInteger, stringifyJson, toText } from "./sdk/text.js";
@@ -54,8 +53,6 @@ JSON.stringify = function stringify(value, replacer, space) {
 export function finishBuilding() {
   finishLoading();
   Object.assign(codec, {
-    encode: codecs.encodeUtf8,
-    decode: codecs.decodeUtf8,
     decodeText: codecs.decodeText,
     decodePlainJson: codecs.decodePlainJson,
     fingerprint: (bytes) => codecs.digest("sha256", null, bytes).subarray(0, 16).toHex(),
@@ -65,35 +62,12 @@ export function finishBuilding() {
   void [new ArrayBuffer(CALL_HEAP_BYTES), {}];
 }
 
-/** How steps create and settle their promises. */
-export const promises = {
-  createPromise,
-  fulfill: (promise, value) => settle(promise, false, value),
-  reject: (promise, error) => settle(promise, true, withoutStack(error)),
-};
-
 /** The steps of the flow. An instance runs only one. */
-export const steps = new Steps({ start: stepHost.start, withdraw: stepHost.withdraw, now, ...promises });
+export const steps = new Steps({ start: stepHost.start, withdraw: stepHost.withdraw, now });
 ambient.steps = steps;
 ambient.readBlob = (id, offset, length) => stepHost.readBlob(id, BigInt(offset), length);
 
-/**
- * The engine gives an error without a stack that of the `await` which throws it. Capturing the caller's stack instead
- * would make every step a sixth slower.
- */
-function withoutStack(error) {
-  const { prepareStackTrace } = Error;
-  Error.prepareStackTrace = () => undefined;
-  if (error instanceof StepError) {
-    error = new StepError(error.code, error.message, error.response);
-  } else if (error instanceof TypeError && error.cause instanceof StepError) {
-    error = new TypeError(error.message, { cause: error.cause });
-  }
-  Error.prepareStackTrace = prepareStackTrace;
-  return error;
-}
-
-Object.assign(QueuedPromise, watchedCombinators(QueuedPromise, (losers) => ambient.steps.dismiss(losers)));
+Object.assign(Promise, watchedCombinators(Promise, (losers) => ambient.steps.dismiss(losers)));
 
 function now() {
   if (!building) return Number(clock.now());
@@ -125,17 +99,7 @@ Error.captureStackTrace = function capture(error, above = capture) {
 
 Object.assign(globalThis, {
   Date: (Date.prototype.constructor = virtualDate(now)),
-  Promise: QueuedPromise,
   console,
-  forebayRunAsync: runAsync,
   performance: { now, timeOrigin: 0 },
-  queueMicrotask,
   self: globalThis,
 });
-
-// The built-in version returns one of the engine's promises, which would never settle.
-Array.fromAsync = async (items, map = (item) => item) => {
-  const results = [];
-  for await (const item of items) results.push(await map(item, results.length));
-  return results;
-};

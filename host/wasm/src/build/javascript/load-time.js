@@ -20,7 +20,7 @@ const LODASH_INTERNALS = /^(?:\n.*node_modules\/lodash.*){2}/;
 
 /** Notes that top-level code reads the clock, unless that is known to be harmless. */
 export function needClock() {
-  if (firstNeed || LODASH_INTERNALS.test(mapStack(new Error().stack, globalThis.forebaySourceLines))) return;
+  if (firstNeed || LODASH_INTERNALS.test(mapStack(new Error().stack))) return;
   needHost("reads the clock");
 }
 

@@ -40,9 +40,7 @@ async function findWords(code) {
     legalComments: "none",
   });
   const others = marked.match(/(?<=forebayGlobal\$)\w+|(?<=["`])\w+(?=["`])/g) ?? [];
-  // esbuild's helpers count as words too.
-  const helpers = code.match(/(?<=^var )__\w+/gm) ?? [];
-  return new Set([...Object.keys(properties), ...others, ...helpers]);
+  return new Set([...Object.keys(properties), ...others]);
 }
 
 /**

@@ -32,7 +32,7 @@ const sorted = (locale, options) => WORDS.toSorted((left, right) => left.localeC
 function refused(remedy, run) {
   try {
     const value = run();
-    return "forebayRunAsync" in globalThis ? `returned ${value}` : true;
+    return "forebayEngine" in globalThis ? `returned ${value}` : true;
   } catch (error) {
     return error.message.includes(remedy) || error.message;
   }

@@ -11,6 +11,34 @@ async function order(run) {
 }
 
 export default {
+  "order of async generators and subclasses": () =>
+    order((log) => {
+      class Subclass extends Promise {}
+      async function* numbers() {
+        yield* [1, 2];
+      }
+      (async () => await Subclass.resolve())().then(() => log("subclass"));
+      (async () => {
+        for await (const number of numbers()) log(`yielded ${number}`);
+      })();
+    }),
+  "async code that is compiled at run time": () => {
+    const AsyncFunction = (async () => {}).constructor;
+    return Promise.all([new AsyncFunction("a", "return (await a) + 1")(1), (0, eval)("(async () => 3)()")]);
+  },
+  "endless recursion can be caught": () => {
+    const plain = () => plain() + 1;
+    const throughCallback = () => [0].map(throughCallback);
+    const throughGetter = () => ({ get value() { return throughGetter(); } }).value;
+    const throughGenerator = () => [...(function* again() { yield* again(); })()];
+    return [plain, throughCallback, throughGetter, throughGenerator].map((run) => {
+      try {
+        return run();
+      } catch (error) {
+        return error.name;
+      }
+    });
+  },
   "order of await and return": () =>
     order((log) => {
       (async () => Promise.resolve())().then(() => log("returned"));

@@ -3,7 +3,7 @@
 // It has no `versions.node` and no string tag, because packages that see those use Node's sockets instead of `fetch`.
 
 import { install } from "../install.js";
-import { afterJobs } from "../promise.js";
+import { afterJobs } from "../jobs.js";
 
 function hrtime([startSeconds, startNanoseconds] = [0, 0]) {
   const millis = Date.now() - startSeconds * 1000 - startNanoseconds / 1e6;

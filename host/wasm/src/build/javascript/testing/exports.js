@@ -2,42 +2,41 @@
 //
 // With the input `null`, its flow lists the tests. With the index of one, it runs that test.
 
-import { finishBuilding, promises } from "../globals.js";
+import { finishBuilding } from "../globals.js";
 
 import "pack:features";
 
-import diagnostics from "host:diagnostics";
 import { isDeferred, loadPack } from "pack:loader";
 
 import { inspect } from "../console.js";
-import { runApart, runJobs, unhandledRejections } from "../promise.js";
+import { rejections, runJobs, unhandledRejections } from "../jobs.js";
 import { runner } from "../sdk/test-execution.js";
 import { decodeJson, encodeJson, toText } from "../sdk/text.js";
-import { mapStack } from "../stack.js";
+import { mapStack, sourceFrames } from "../stack.js";
 import { logLines } from "./host.js";
 import { runTest, tests } from "./node-test.js";
 
 /** Characters of one value or log line in the report. */
 const TEXT_LENGTH_MAX = 2_000;
 
-Object.assign(runner, { promises, runApart });
+/** What the test host wants to do once no promise callback is left to run. */
+const idleTasks = [];
+const whenIdle = (task) => new Promise((resolve) => idleTasks.push(() => resolve(task())));
+
+Object.assign(runner, { rejections, runJobs, whenIdle });
 if (!isDeferred) load();
 finishBuilding();
 
-// See ../engine.js.
-forebayFlow = {
-  prepare: () => [],
-  encodeRead() {},
-  decodeRead() {},
+forebayEngine.flow = {
+  prepare: () => ({ tag: "ok", val: [] }),
   run(event) {
     try {
       if (isDeferred) load();
       const index = decodeJson(event.body, "input");
       const value = encodeJson(index === null ? tests.map(summarize) : run(tests[index]));
-      return { note: null, value, messages: [], timers: [], state: { tag: "keep" }, ignored: false };
+      return { tag: "ok", val: { value, messages: [], timers: [], state: { tag: "keep" }, ignored: false } };
     } catch (error) {
-      diagnostics.panicked(toText(inspect(error)));
-      throw new Error("uncaught exception");
+      throw inspect(error);
     }
   },
 };
@@ -48,13 +47,13 @@ function load() {
   for (const error of unhandledRejections()) throw error;
 }
 
-const framesOf = (error) => mapStack(error?.stack, globalThis.forebaySourceLines);
+const framesOf = (error) => mapStack(error?.stack);
 const shorten = (text) => toText(text.length > TEXT_LENGTH_MAX ? `${text.slice(0, TEXT_LENGTH_MAX)} ..` : text);
 
 function summarize({ name, suites: [file, ...suites], isSkipped, declaration }) {
   return {
     name: toText([...suites.map((suite) => suite.name), name].join(" > ")),
-    location: /at (.*)/.exec(framesOf(declaration))?.[1] ?? file.name,
+    location: sourceFrames(declaration?.stack)[0]?.location ?? file.name,
     isSkipped,
   };
 }
@@ -65,7 +64,7 @@ function run(test) {
     () => (errors = []),
     (error) => (errors = [error]),
   );
-  runJobs();
+  for (runJobs(); idleTasks.length > 0; runJobs()) idleTasks.shift()();
   const failures = [...(errors ?? []), ...unhandledRejections()].map(explain);
   if (!errors) failures.push("the test awaits something that never happens; timers run only in a flow");
   return { error: failures[0] ?? null, log: logLines.map(shorten) };

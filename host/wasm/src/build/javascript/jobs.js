@@ -1,0 +1,26 @@
+// Runs the engine's queue of promise callbacks, and remembers the rejections that nobody has handled.
+
+/** Callbacks that run when there are no jobs left. */
+const lateJobs = [];
+
+/** Queues a callback as `process.nextTick` does in an `async` function. */
+export const afterJobs = (callback) => void lateJobs.push(callback);
+
+/** Runs callbacks until there are none left. */
+export function runJobs() {
+  for (forebayEngine.runJobs(); lateJobs.length > 0; forebayEngine.runJobs()) {
+    // The loop also visits the callbacks that are added meanwhile.
+    for (const callback of lateJobs) callback();
+    lateJobs.length = 0;
+  }
+}
+
+/** Holds the reasons of the rejected promises that have no handler. Unit tests have a map for each flow. */
+export const rejections = { unhandled: new Map() };
+
+forebayEngine.onRejection = (promise, reason, isHandled) => {
+  if (isHandled) rejections.unhandled.delete(promise);
+  else rejections.unhandled.set(promise, reason);
+};
+
+export const unhandledRejections = () => (rejections.unhandled.size > 0 ? rejections.unhandled.values() : []);
