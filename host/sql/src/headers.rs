@@ -27,7 +27,7 @@ pub(crate) fn encode(headers: &[Header]) -> Vec<u8> {
     blob
 }
 
-/// Like [`encode`], but compresses a long list.
+/// Like `encode`, but compresses a long list.
 pub fn encode_compressed(headers: &[Header]) -> Vec<u8> {
     let blob = encode(headers);
     compress(&blob).map_or(blob, |frame| [&[COMPRESSED], frame.as_slice()].concat())

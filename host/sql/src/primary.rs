@@ -28,7 +28,7 @@ use crate::node::Node;
 use crate::request::Response;
 use crate::url::{Address, DatabaseUrl};
 
-/// Time between two calls of [`Primary::check`]. Less than half of [`WRITER_LEASE`], which each call renews.
+/// Time between two calls of [`Primary::check`]. Less than half of `WRITER_LEASE`, which each call renews.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long a connection waits for its node to become the writer node.

@@ -130,7 +130,7 @@ impl Rows {
 
 /// A type that is decoded from a row. A [`Column`] is decoded from a row that has no other.
 ///
-/// Implement it with [`row_struct!`] or [`from_row!`].
+/// Implement it with [`row_struct!`](crate::row_struct) or [`from_row!`](crate::from_row).
 ///
 /// `Marker` is always inferred. It lets a crate implement the trait for a type of a third crate, which the orphan rule
 /// only allows if one of the trait's parameters is its own.

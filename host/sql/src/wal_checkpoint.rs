@@ -5,7 +5,7 @@
 //! asks the writer to copy the rest. That takes no longer than a large commit and lets the next commit restart the WAL.
 //!
 //! An open read, by this or any other process, keeps the WAL from restarting. The task therefore also watches the size
-//! of the file. While that exceeds [`schema::WAL_BYTES_MAX`], it keeps checkpointing even if little is written, and
+//! of the file. While that exceeds `schema::WAL_BYTES_MAX`, it keeps checkpointing even if little is written, and
 //! raises an [`Alarm`]. The first restart after the read has ended cuts the file back to that size (SQL-9).
 
 use std::path::{Path, PathBuf};
