@@ -88,8 +88,8 @@ fn unavailable_node_module_fails_the_build() {
     let manifest = include_str!("../../../../tests/packs/ts-oracle/pack.toml");
     fs::create_dir(directory.path().join("src")).unwrap();
     fs::write(directory.path().join("pack.toml"), manifest).unwrap();
-    fs::write(directory.path().join("src/pack.js"), r#"export { request as default } from "node:https";"#).unwrap();
+    fs::write(directory.path().join("src/pack.js"), r#"export { connect as default } from "node:net";"#).unwrap();
     let (pack, log) = build(directory.path());
     assert!(pack.is_err());
-    assert!(log.contains("node:https is not available in a pack: use `fetch`") && log.contains("pack.js:1"), "{log}");
+    assert!(log.contains("node:net is not available in a pack: use `fetch`") && log.contains("pack.js:1"), "{log}");
 }

@@ -119,6 +119,7 @@ const withCallback =
 
 const supported = {
   KeyObject,
+  ...require("constants:crypto"),
   createHash: (algorithm) => new Hash(algorithm),
   createHmac: (algorithm, key, options) =>
     new Hash(algorithm, key instanceof KeyObject ? key.export() : copyBytes(key, options?.encoding)),
