@@ -152,6 +152,7 @@ impl Call {
 /// Gives the guest its fuel, its deadline and the rest of the current epoch tick.
 pub(super) fn begin_segment(mut store: StoreContextMut<'_, CallState>, deadline: Deadline) -> wasmtime::Result<()> {
     store.data_mut().deadline = Some(deadline);
+    store.data_mut().frames.clear();
     store.set_epoch_deadline(1);
     store.set_fuel(store.data().manifest.limits.fuel)
 }

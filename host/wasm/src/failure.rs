@@ -20,16 +20,13 @@ pub(super) fn classify(error: &wasmtime::Error, state: &CallState, limits: &Gues
     if let Some(Stop(failure)) = error.downcast_ref() {
         return failure.clone();
     }
+    let locate = |message: &dyn Fn(&str) -> String| match state.frames.as_str() {
+        "" => message(&format_backtrace(error)),
+        frames => message("") + frames,
+    };
     match error.downcast_ref::<Trap>() {
-        Some(Trap::Interrupt) => deadline(limits, &format_backtrace(error)),
-        Some(Trap::OutOfFuel) => {
-            let message = format!(
-                "out of fuel after {} units{}: reduce the work or raise `limits.fuel`",
-                limits.fuel,
-                format_backtrace(error)
-            );
-            Failure::new(FailureClass::OutOfFuel, message)
-        }
+        Some(Trap::Interrupt) => Failure::new(FailureClass::Deadline, locate(&|stack| deadline(limits, stack).message)),
+        Some(Trap::OutOfFuel) => Failure::new(FailureClass::OutOfFuel, locate(&|stack| out_of_fuel(limits, stack))),
         Some(trap) => match (state.memory.last_denial(), &state.panic) {
             (Some(denial), Some(panic)) => {
                 Failure::new(FailureClass::Memory, format!("{}: {panic}", describe_denial(denial, limits)))
@@ -64,6 +61,11 @@ pub(super) fn classify_instantiation(error: &wasmtime::Error, state: &CallState,
         Some(denial) => Failure::new(FailureClass::Memory, describe_denial(denial, limits)),
         None => Failure::new(FailureClass::Host, format!("failed to instantiate the guest: {error:#}")),
     }
+}
+
+fn out_of_fuel(limits: &GuestLimits, stack: &str) -> String {
+    let suggestion = limits.fuel.saturating_mul(4);
+    format!("out of fuel after {} units{stack}: reduce the work, or try `limits.fuel = {suggestion}`", limits.fuel)
 }
 
 /// Returns a deadline failure. `stack` is the guest's backtrace, or empty if the guest was not running.

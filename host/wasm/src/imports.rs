@@ -41,6 +41,8 @@ pub(super) enum EntryPoint {
 pub(super) struct CallState {
     pub(super) memory: MemoryLimiter,
     pub(super) panic: Option<String>,
+    /// The source lines that an interpreter has last reported in this segment.
+    pub(super) frames: String,
     pub(super) digests: OpenDigests,
     /// Present only in `run`.
     pub(super) steps: Option<StepState>,
@@ -125,6 +127,7 @@ impl CallState {
         Self {
             memory: MemoryLimiter::new(manifest.limits.memory_bytes),
             panic: None,
+            frames: String::new(),
             digests: OpenDigests::default(),
             steps: None,
             blobs: None,
@@ -215,6 +218,11 @@ impl diagnostics::Host for CallState {
     fn panicked(&mut self, mut message: String) {
         message.truncate(message.floor_char_boundary(FAILURE_MESSAGE_BYTES_MAX));
         self.panic = Some(message);
+    }
+
+    fn reached(&mut self, frames: String) {
+        // The rest of the failure message must fit too.
+        frames[..frames.floor_char_boundary(FAILURE_MESSAGE_BYTES_MAX / 2)].clone_into(&mut self.frames);
     }
 }
 

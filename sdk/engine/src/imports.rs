@@ -4,6 +4,7 @@ use rquickjs::{Ctx, Function, IntoJs, Object, Result, TypedArray, Value};
 
 use crate::bindings::forebay::connector::codecs::{self, Algorithm};
 use crate::bindings::forebay::connector::{clock, config, log, random, steps};
+use crate::progress;
 use crate::values::{Wit, with_bytes};
 
 /// Bytes that are passed on without a copy.
@@ -27,7 +28,10 @@ pub(crate) fn create<'js>(ctx: &Ctx<'js>) -> Result<Object<'js>> {
     let steps = object!(ctx,
         "start": |Wit(step)| steps::start(&step),
         "withdraw": steps::withdraw,
-        "next": || Wit(steps::next()),
+        "next": || {
+            progress::begin_segment();
+            Wit(steps::next())
+        },
         "readBlob": |Wit::<String>(id), Wit(offset), length| Wit(steps::read_blob(&id, offset, length)),
     );
     let codecs = object!(ctx,

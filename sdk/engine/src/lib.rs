@@ -7,6 +7,7 @@
 //! `make engine` builds this crate into `host/wasm/src/build/javascript/engine.wasm`.
 
 mod imports;
+mod progress;
 mod snapshot;
 mod values;
 

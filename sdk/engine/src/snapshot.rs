@@ -7,8 +7,8 @@ use std::cell::RefCell;
 
 use rquickjs::{CatchResultExt, CaughtError, Coerced, Ctx, Module, Result};
 
-use crate::CONTEXT;
 use crate::bindings::forebay::connector::clock;
+use crate::{CONTEXT, progress};
 
 thread_local! {
     static BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
@@ -47,7 +47,7 @@ extern "C" fn quickjs_load(deadline: i64) -> bool {
         drop(bytecode);
         module.eval()?.1.finish().map(|()| Vec::new())
     });
-    runtime.set_interrupt_handler(None);
+    CONTEXT.with(|context| progress::start_reporting(context));
     has_succeeded
 }
 

@@ -8,7 +8,7 @@ import type { Outcome } from "./steps.js";
 import { type Labelled, encode } from "./text.js";
 
 const CHUNK_BYTES = 1024 * 1024;
-/** Clients parse events byte by byte. At about 7,000 units of fuel each, this takes a quarter of the default limit. */
+/** Clients parse events byte by byte. At about 7,000 units of fuel each, this takes a fraction of a second. */
 const EVENT_CHUNK_BYTES = 32 * 1024;
 const EVENT_TYPES = /event-stream|ndjson|jsonl|json-seq/i;
 

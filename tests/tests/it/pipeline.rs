@@ -113,7 +113,7 @@ async fn invalid_requests_are_rejected_and_not_stored() -> anyhow::Result<()> {
 /// Returns commands for the hostile guest, each with the expected failure class and message fragment.
 fn hostile_commands() -> Vec<(Value, &'static str, &'static str)> {
     vec![
-        (json!({ "do": "loop" }), "out_of_fuel", "`limits.fuel`"),
+        (json!({ "do": "loop" }), "out_of_fuel", "`limits.fuel = "),
         (json!({ "do": "allocate" }), "memory", "`limits.memory_mib`"),
         (json!({ "do": "panic", "message": "custom panic message" }), "panic", "custom panic message"),
         (json!({ "do": "return", "bytes": 1_000_000 }), "bad_output", "`limits.output_kib`"),

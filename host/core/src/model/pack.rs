@@ -281,7 +281,8 @@ pub struct GuestLimits {
 impl GuestLimits {
     /// Limits used if the manifest sets none.
     pub const DEFAULT: GuestLimits = GuestLimits {
-        fuel: 1_000_000_000,
+        // More than a core consumes within the deadline.
+        fuel: 50_000_000_000,
         memory_bytes: 64 * 1024 * 1024,
         deadline: Duration::from_secs(10),
         output_bytes: 4 * 1024 * 1024,

@@ -141,7 +141,7 @@ async fn start_function_evading_load_check_fails_only_its_call() {
     WatGuest { imports, extra, ..NOOP_GUEST }
         .assert_fails(
             FailureClass::OutOfFuel,
-            expect!["out of fuel after 10000000 units in wait: reduce the work or raise `limits.fuel`"],
+            expect!["out of fuel after 10000000 units in wait: reduce the work, or try `limits.fuel = 40000000`"],
         )
         .await;
 }
@@ -153,14 +153,14 @@ async fn loop_in_realloc_or_post_return_runs_out_of_fuel() {
     WatGuest { realloc, ..NOOP_GUEST }
         .assert_fails(
             FailureClass::OutOfFuel,
-            expect!["out of fuel after 10000000 units: reduce the work or raise `limits.fuel`"],
+            expect!["out of fuel after 10000000 units: reduce the work, or try `limits.fuel = 40000000`"],
         )
         .await;
     let post_return = "(loop $again (br $again))";
     WatGuest { post_return, ..NOOP_GUEST }
         .assert_fails(
             FailureClass::OutOfFuel,
-            expect!["out of fuel after 10000000 units: reduce the work or raise `limits.fuel`"],
+            expect!["out of fuel after 10000000 units: reduce the work, or try `limits.fuel = 40000000`"],
         )
         .await;
 }
@@ -185,7 +185,7 @@ async fn host_call_loop_runs_out_of_fuel() {
     WatGuest { imports, run, ..NOOP_GUEST }
         .assert_fails(
             FailureClass::OutOfFuel,
-            expect!["out of fuel after 10000000 units: reduce the work or raise `limits.fuel`"],
+            expect!["out of fuel after 10000000 units: reduce the work, or try `limits.fuel = 40000000`"],
         )
         .await;
 }
@@ -204,7 +204,7 @@ async fn memory_growth_is_limited() {
     WatGuest { run: grow_forever, ..NOOP_GUEST }
         .assert_fails(
             FailureClass::OutOfFuel,
-            expect!["out of fuel after 10000000 units: reduce the work or raise `limits.fuel`"],
+            expect!["out of fuel after 10000000 units: reduce the work, or try `limits.fuel = 40000000`"],
         )
         .await;
     // Grows until denied, then traps.

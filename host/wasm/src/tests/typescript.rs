@@ -73,7 +73,7 @@ async fn typescript_pack_has_the_whole_guest_interface() {
         ("throwsWithoutPrototype", "", "panic: {}"),
         ("unawaited", "", "rejected: lost"),
         ("stuck", "", "use `ctx.sleep`"),
-        ("loop", "", "`limits.fuel`"),
+        ("loop", "", "try `limits.fuel = 200000000`\n  at loop (pack.ts:92:"),
         ("allocate", "", "`limits.memory_mib`"),
     ] {
         case(&generation, name, body.as_bytes()).assert_fails(expected).await;
@@ -155,7 +155,6 @@ async fn check_waits_and_children(generation: &LoadedGeneration) {
     assert_eq!(flow.journal[3].operation.due(), Some(deadline), "the wait that lost starts again");
     assert_eq!(completed(flow.complete(&mut run, 3, "late").await.unwrap()).note.unwrap(), "late");
 
-    // The manifest has a twentieth of the default fuel, which must be enough for 10,000 children.
     let mut flow = case(generation, "fanOut", b"");
     flow.start().await;
     assert_eq!(flow.journal.len(), 500);

@@ -89,7 +89,7 @@ const cases: Record<string, (ctx: Context) => unknown> = {
     for (;;) await (await fetch("https://sink.test/v1", { ...init, body: JSON.stringify({ step: true }) })).json();
   },
   loop() {
-    for (;;);
+    for (let number = 0; ; ) number = Math.abs(number);
   },
   allocate: () => new Uint8Array(1 << 30),
   // The errors of zod convert to their message alone.

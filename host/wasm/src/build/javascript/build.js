@@ -20,7 +20,7 @@ import { evaluate } from "./engine.js";
 import { intlData } from "./intl/extract/index.js";
 import { nodeModules } from "./node-modules.js";
 import { featureSelector } from "./select.js";
-import { mapStack } from "./stack.js";
+import { PAGE_LINES, mapStack } from "./stack.js";
 import { unitTests } from "./testing/plugin.js";
 
 const [entry, ...imports] = process.argv.slice(2);
@@ -82,7 +82,9 @@ function tabulate(code, map) {
     }
     return [...points.keys()].join();
   });
-  return { files, lines: lines.join(";") };
+  const pages = [];
+  while (lines.length > 0) pages.push(lines.splice(0, PAGE_LINES).join(";"));
+  return { files, pages };
 }
 
 /** Removes this directory and its packages from the names of modules, so that a pack does not contain their paths. */

@@ -15,6 +15,7 @@ import { watchedCombinators } from "./sdk/race.js";
 import { Steps } from "./sdk/steps.js";
 import { codec, isUnsafeInteger, stringifyJson, toText } from "./sdk/text.js";
 import { virtualDate, virtualRandom } from "./sdk/virtual.js";
+import { mapStack } from "./stack.js";
 import { decodeUtf8, encodeUtf8 } from "./utf8.js";
 
 /** Roughly what a short call allocates. */
@@ -96,6 +97,9 @@ Error.captureStackTrace = function capture(error, above = capture) {
   captureStackTrace(error, above);
   if (typeof error.stack === "string") error.stack = withMessage(error, error.stack);
 };
+
+// The engine calls this now and then, and passes the result on to the host.
+forebayEngine.locate = () => mapStack(stack.get.call(new Error()));
 
 Object.assign(globalThis, {
   Date: (Date.prototype.constructor = virtualDate(now)),

@@ -1,0 +1,40 @@
+//! Tells the host where a long computation is, because nothing can ask a guest that has run out of fuel or time.
+//!
+//! QuickJS polls after every 10,000 jumps and calls, which is deterministic. A short segment reports nothing.
+
+use std::cell::Cell;
+
+use rquickjs::{CatchResultExt, Context, Ctx, Function};
+
+use crate::bindings::forebay::connector::diagnostics;
+use crate::member;
+
+/// The poll at which a segment first reports, after roughly ten million units of fuel.
+const FIRST_POLL: u32 = 8;
+/// Polls between later reports, which keeps their cost below one percent.
+const POLL_INTERVAL: u32 = 128;
+
+thread_local! {
+    /// The polls of the current segment.
+    static POLLS: Cell<u32> = const { Cell::new(0) };
+}
+
+pub(crate) fn start_reporting(context: &Context) {
+    let raw = context.as_raw();
+    context.runtime().set_interrupt_handler(Some(Box::new(move || {
+        if POLLS.replace(POLLS.get().wrapping_add(1)) % POLL_INTERVAL == FIRST_POLL {
+            // SAFETY: the context lives as long as the instance, and polls only while it is entered.
+            let ctx = unsafe { Ctx::from_raw(raw) };
+            let frames = member::<Function>(&ctx, "locate").and_then(|locate| locate.call::<_, String>(()));
+            // That fails if the stack or the memory is exhausted, which the author's code will notice by itself.
+            if let Ok(frames) = frames.catch(&ctx) {
+                diagnostics::reached(&frames);
+            }
+        }
+        false
+    })));
+}
+
+pub(crate) fn begin_segment() {
+    POLLS.set(0);
+}
