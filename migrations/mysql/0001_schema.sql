@@ -200,6 +200,7 @@ CREATE TABLE work_item (
     failure_class         VARCHAR(63),
     failure_message       VARCHAR(2048),
     output_digest         BINARY(32),
+    guest_usage           BINARY(32),
     replayed_at           BIGINT,
     replay_of             BINARY(16),
     replay_event          BIGINT,

@@ -200,6 +200,7 @@ CREATE TABLE work_item (
     failure_class         TEXT COLLATE "C",
     failure_message       TEXT,
     output_digest         BYTEA,
+    guest_usage           BYTEA,
     replayed_at           BIGINT,
     replay_of             BYTEA,
     replay_event          BIGINT,

@@ -249,6 +249,8 @@ CREATE TABLE work_item (
     failure_message       TEXT,
     -- Hash of the successful run's output.
     output_digest         BLOB,
+    -- The encoded `GuestUsage` of the latest execution.
+    guest_usage           BLOB,
     -- Time at which the item's replay was created.
     replayed_at           INTEGER,
     -- For a replay, the parent's id and the Event's ordinal.

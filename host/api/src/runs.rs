@@ -1,6 +1,7 @@
 //! Response types for runs.
 
 use forebay_core::model::failure::Failure;
+use forebay_core::model::flow::GuestUsage;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
@@ -78,6 +79,8 @@ pub struct Run {
     pub replayed_at: Option<Timestamp>,
     /// SHA-256 of the output in hexadecimal, or null if no digest was recorded.
     pub output_sha256: Option<String>,
+    /// The fuel and memory that its latest execution has needed, or null if no guest has run.
+    pub usage: Option<GuestUsage>,
     /// Reads performed by the last attempt, or null if there were none.
     pub reads: Option<Reads>,
     /// ID of the message whose action this run applies.
@@ -282,7 +285,7 @@ mod tests {
     // RUN-2
     #[test]
     fn result_is_sent_unchanged() {
-        let json = r#"{"z":123456789012345678901234567890,"a":1.10}"#;
+        let json = r#"{"z":123456789012345678901234567890,"a":1.10,"cut":"ab\ud83d"}"#;
         assert_eq!(serde_json::to_string(&RunResult::new(json.as_bytes())).unwrap(), json);
     }
 }

@@ -256,7 +256,7 @@ impl ApiResponse {
 
     /// Deserializes the body as JSON.
     pub(super) fn json<T: DeserializeOwned>(&self) -> Result<T, CliError> {
-        serde_json::from_slice(&self.body)
+        serde_json::from_slice(&forebay_core::json::well_formed(&self.body))
             .map_err(|error| CliError::Failed(format!("failed to parse the response: {error}")))
     }
 }

@@ -1,14 +1,41 @@
 //! Checks JSON without building a tree, which can take ninety times the memory of its text.
 
+use std::borrow::Cow;
 use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
-/// Fails unless `text` can be parsed as a [`serde_json::Value`].
+/// Fails unless [`well_formed`] makes `text` parsable as a [`serde_json::Value`].
 ///
 /// Merely skipping over the value would accept more, such as very deep nesting and numbers that are out of range.
 pub fn check(text: &[u8]) -> serde_json::Result<()> {
-    serde_json::from_slice(text).map(|Parsed| ())
+    serde_json::from_slice(&well_formed(text)).map(|Parsed| ())
+}
+
+/// Replaces each escape of an unpaired surrogate with that of U+FFFD.
+///
+/// JSON allows them, and JavaScript writes one for a string that was cut within an emoji. A Rust string cannot hold it.
+pub fn well_formed(text: &[u8]) -> Cow<'_, [u8]> {
+    const ESCAPE_BYTES: usize = r"\ud800".len();
+    let unit_at = |position: usize| {
+        let digits = text.get(position..position + ESCAPE_BYTES)?.strip_prefix(br"\u")?;
+        u16::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()
+    };
+    let mut result = Cow::Borrowed(text);
+    let mut position = 0;
+    while let Some(distance) = text.iter().skip(position).position(|byte| *byte == b'\\') {
+        position += distance;
+        position += match (unit_at(position), unit_at(position + ESCAPE_BYTES)) {
+            (Some(0xd800..=0xdbff), Some(0xdc00..=0xdfff)) => 2 * ESCAPE_BYTES,
+            (Some(0xd800..=0xdfff), _) => {
+                result.to_mut()[position..][..ESCAPE_BYTES].copy_from_slice(br"\ufffd");
+                ESCAPE_BYTES
+            }
+            // The escaped character may be another backslash.
+            _ => 2,
+        };
+    }
+    result
 }
 
 /// Any value that has been parsed in full, and dropped.
@@ -59,5 +86,24 @@ impl<'de> Visitor<'de> for Parsed {
 
     fn visit_unit<E>(self) -> Result<Self, E> {
         Ok(self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // GST-9
+    #[test]
+    fn only_unpaired_surrogates_are_replaced() {
+        for (text, expected) in [
+            (r#""ab\ud83d""#, r#""ab\ufffd""#),
+            (r#"{"\uDE00\ud83d":"\ud83d\ud83d\ude00"}"#, r#"{"\ufffd\ufffd":"\ufffd\ud83d\ude00"}"#),
+            (r#""\\ud83d \u00e9\\\ud83d\n""#, r#""\\ud83d \u00e9\\\ufffd\n""#),
+        ] {
+            assert_eq!(str::from_utf8(&well_formed(text.as_bytes())), Ok(expected));
+            check(text.as_bytes()).unwrap();
+        }
+        assert!(check(br#""\ud83"#).is_err() && check(br#""\"#).is_err());
     }
 }

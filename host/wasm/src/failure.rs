@@ -27,15 +27,15 @@ pub(super) fn classify(error: &wasmtime::Error, state: &CallState, limits: &Gues
     match error.downcast_ref::<Trap>() {
         Some(Trap::Interrupt) => Failure::new(FailureClass::Deadline, locate(&|stack| deadline(limits, stack).message)),
         Some(Trap::OutOfFuel) => Failure::new(FailureClass::OutOfFuel, locate(&|stack| out_of_fuel(limits, stack))),
-        Some(trap) => match (state.memory.last_denial(), &state.panic) {
-            (Some(denial), Some(panic)) => {
-                Failure::new(FailureClass::Memory, format!("{}: {panic}", describe_denial(denial, limits)))
+        Some(trap) => match (state.memory.last_denial(), &state.crash) {
+            (Some(denial), Some(crash)) => {
+                Failure::new(FailureClass::Memory, format!("{}: {}", describe_denial(denial, limits), crash.message))
             }
             (Some(denial), None) => Failure::new(
                 FailureClass::Memory,
                 format!("{}{}", describe_denial(denial, limits), format_backtrace(error)),
             ),
-            (None, Some(panic)) => Failure::new(FailureClass::Panic, panic.as_str()),
+            (None, Some(crash)) => crash.clone(),
             (None, None) => {
                 Failure::new(FailureClass::Trap, format!("{}{}", describe_trap(*trap), format_backtrace(error)))
             }
@@ -70,9 +70,11 @@ fn out_of_fuel(limits: &GuestLimits, stack: &str) -> String {
 
 /// Returns a deadline failure. `stack` is the guest's backtrace, or empty if the guest was not running.
 pub(super) fn deadline(limits: &GuestLimits, stack: &str) -> Failure {
+    let millis = limits.deadline.as_millis();
     let message = format!(
-        "flow timed out after {} ms{stack}: reduce the work or raise `limits.deadline_ms`",
-        limits.deadline.as_millis()
+        "flow timed out after {millis} ms{stack}: reduce the work, or try `limits.deadline_ms = {}`, which the host's \
+         `flow.deadline_ms` must allow",
+        3 * millis
     );
     Failure::new(FailureClass::Deadline, message)
 }
@@ -81,10 +83,9 @@ pub(super) fn deadline(limits: &GuestLimits, stack: &str) -> Failure {
 pub(super) fn describe_denial(denial: GrowthDenial, limits: &GuestLimits) -> String {
     match denial {
         GrowthDenial::Memory { requested } => {
-            format!(
-                "requested {requested} bytes of memory in total; `limits.memory_mib` allows {}",
-                limits.memory_bytes
-            )
+            let allowed = limits.memory_bytes >> 20;
+            let suggestion = requested.div_ceil(1 << 20).next_power_of_two();
+            format!("needs more than {allowed} MiB of memory (try `limits.memory_mib = {suggestion}`)")
         }
         GrowthDenial::Table { requested } => {
             format!("requested a table of {requested} entries, which exceeds the host's limit")

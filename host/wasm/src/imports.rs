@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use forebay_core::model::failure::FAILURE_MESSAGE_BYTES_MAX;
+use forebay_core::model::failure::{FAILURE_MESSAGE_BYTES_MAX, Failure, FailureClass};
 use forebay_core::model::pack::{GenerationNumber, Manifest, Reader};
 use forebay_core::model::run_log::LogLevel;
 use forebay_core::model::time::Timestamp;
@@ -40,7 +40,8 @@ pub(super) enum EntryPoint {
 /// Per-call state, owned by the call's store.
 pub(super) struct CallState {
     pub(super) memory: MemoryLimiter,
-    pub(super) panic: Option<String>,
+    /// What the guest has reported before it traps.
+    pub(super) crash: Option<Failure>,
     /// The source lines that an interpreter has last reported in this segment.
     pub(super) frames: String,
     pub(super) digests: OpenDigests,
@@ -126,7 +127,7 @@ impl CallState {
     fn new(manifest: &Arc<Manifest>, origin: LogOrigin, now: Timestamp, random: Sequences) -> Self {
         Self {
             memory: MemoryLimiter::new(manifest.limits.memory_bytes),
-            panic: None,
+            crash: None,
             frames: String::new(),
             digests: OpenDigests::default(),
             steps: None,
@@ -214,10 +215,12 @@ impl clock::Host for CallState {
 }
 
 impl diagnostics::Host for CallState {
-    /// Records the panic message that a guest reports before it traps.
-    fn panicked(&mut self, mut message: String) {
-        message.truncate(message.floor_char_boundary(FAILURE_MESSAGE_BYTES_MAX));
-        self.panic = Some(message);
+    fn panicked(&mut self, message: String) {
+        self.crash = Some(Failure::new(FailureClass::Panic, message));
+    }
+
+    fn threw(&mut self, error: String) {
+        self.crash = Some(Failure::new(FailureClass::Exception, error));
     }
 
     fn reached(&mut self, frames: String) {

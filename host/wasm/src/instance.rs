@@ -84,7 +84,7 @@ pub(super) async fn run(call: Call, source: PermitSource, invocation: Invocation
             Ok(result) => validate_result(result, count, &manifest, started_at),
             Err(error) => Err(classify(&error, store.data(), &manifest.limits)),
         };
-        Segment { commands, end: SegmentEnd::Ended(outcome), fuel }
+        Segment { commands, end: SegmentEnd::Ended(outcome), fuel, memory_bytes: store.data().memory.bytes() }
     };
     let guest = Guest {
         call: call.boxed(),
@@ -112,7 +112,7 @@ impl Guest {
             Ok(Pause { commands, fuel, linear_memory_bytes }) => {
                 self.is_paused = true;
                 self.linear_memory_bytes = linear_memory_bytes;
-                Segment { commands, end: SegmentEnd::Awaits(self), fuel }
+                Segment { commands, end: SegmentEnd::Awaits(self), fuel, memory_bytes: linear_memory_bytes }
             }
             Err(last) => last,
         }

@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::flow::GuestUsage;
 use forebay_core::model::journal::{Completion, Cursor, Next, PAGE_STEPS, StartError, Step, StepEntry, StepOutcome};
 use forebay_core::model::pack::GuestLimits;
 use forebay_core::model::step::{Operation, StepKind};
@@ -28,6 +29,8 @@ pub struct Segment {
     pub end: SegmentEnd,
     /// The fuel that it consumed.
     pub fuel: u64,
+    /// The size of its linear memory at the end.
+    pub memory_bytes: u64,
 }
 
 /// A call to the `steps` interface that does not wait.
@@ -50,7 +53,7 @@ pub enum SegmentEnd {
 
 impl From<Outcome> for Segment {
     fn from(outcome: Outcome) -> Self {
-        Self { commands: Vec::new(), end: SegmentEnd::Ended(outcome), fuel: 0 }
+        Self { commands: Vec::new(), end: SegmentEnd::Ended(outcome), fuel: 0, memory_bytes: 0 }
     }
 }
 
@@ -99,6 +102,8 @@ pub struct Run {
     pub cursor: Cursor,
     /// The fuel that the guest has consumed so far.
     pub fuel: u64,
+    /// The most that one segment has needed.
+    pub usage: GuestUsage,
     /// Commands of the latest segment that the cursor has not seen.
     commands: Vec<Command>,
     /// `None` only while a segment is executing.
@@ -109,7 +114,9 @@ pub struct Run {
 impl Run {
     /// Creates a run from its guest's first segment. `limits.deadline` applies to each later one.
     pub fn new(cursor: Cursor, first: Segment, limits: GuestLimits) -> Self {
-        Self { cursor, fuel: first.fuel, commands: first.commands, guest: Some(first.end), limits }
+        let Segment { commands, end, fuel, memory_bytes } = first;
+        let usage = GuestUsage { fuel, fuel_limit: limits.fuel, memory_bytes, memory_limit_bytes: limits.memory_bytes };
+        Self { cursor, fuel, usage, commands, guest: Some(end), limits }
     }
 
     /// Returns how the flow ended, or `None` if it waits. Only final after [`Self::advance`].
@@ -210,6 +217,8 @@ impl Run {
         let deadline = Deadline::after(self.limits.deadline);
         let segment = instance.resume(completion, self.cursor.replaying().is_some(), deadline).await;
         self.fuel += segment.fuel;
+        self.usage.fuel = self.usage.fuel.max(segment.fuel);
+        self.usage.memory_bytes = self.usage.memory_bytes.max(segment.memory_bytes);
         (self.commands, self.guest) = (segment.commands, Some(segment.end));
     }
 

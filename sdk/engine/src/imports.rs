@@ -4,6 +4,7 @@ use rquickjs::{Ctx, Function, IntoJs, Object, Result, TypedArray, Value};
 
 use crate::bindings::forebay::connector::codecs::{self, Algorithm};
 use crate::bindings::forebay::connector::{clock, config, log, random, steps};
+use crate::keys;
 use crate::progress;
 use crate::values::{Wit, with_bytes};
 
@@ -49,6 +50,16 @@ pub(crate) fn create<'js>(ctx: &Ctx<'js>) -> Result<Object<'js>> {
     );
     let random =
         object!(ctx, "next": || Wit(random::next()), "secureBytes": |length| Wit(random::secure_bytes(length)));
+    let keys = object!(ctx,
+        "generate": |Wit(kind), Wit::<Vec<u8>>(seed)| Wit(keys::generate(kind, &seed)),
+        "decode": |Wit::<Vec<u8>>(der)| Wit(keys::decode(&der)),
+        "encode": |Wit(key), Wit(format)| Wit(keys::encode(&key, format)),
+        "sign": |Wit(key), Wit(scheme), input: Bytes| Wit(with_bytes(&input, |input| keys::sign(&key, scheme, input))),
+        "verify": |Wit(key), Wit(scheme), input: Bytes, Wit::<Vec<u8>>(signature)| {
+            with_bytes(&input, |input| keys::verify(&key, scheme, input, &signature))
+        },
+    );
+    engine.set("keys", keys)?;
     engine.set("steps", steps)?;
     engine.set("codecs", codecs)?;
     engine.set("random", random)?;

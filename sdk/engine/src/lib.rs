@@ -7,6 +7,7 @@
 //! `make engine` builds this crate into `host/wasm/src/build/javascript/engine.wasm`.
 
 mod imports;
+mod keys;
 mod progress;
 mod snapshot;
 mod values;
@@ -67,7 +68,7 @@ fn export<T: Lower>(name: &str, arguments: impl for<'js> IntoArgs<'js>) -> Resul
                 Err(CaughtError::Value(text)) => String::lower(text).unwrap_or_default(),
                 Err(error) => error.to_string(),
             };
-            diagnostics::panicked(message.trim_end());
+            diagnostics::threw(message.trim_end());
             std::process::abort()
         })
     })

@@ -13,6 +13,7 @@
 use rquickjs::{Array, BigInt, Ctx, Error, FromJs, IntoJs, Object, Result, TypedArray, Value};
 
 use crate::bindings::forebay::connector::{codecs, log, steps, types};
+use crate::keys;
 
 /// A type that JavaScript receives.
 pub(crate) trait Lift {
@@ -276,6 +277,8 @@ lift_records! {
     steps::Response { status, headers, body, blob, redirected_to: "redirectedTo" }
     steps::Completion { handle, outcome }
     codecs::DecodedText { encoding, text, is_lossy: "isLossy" }
+    keys::Key { kind, public, private }
+    keys::Decoded { key, format }
 }
 
 lower_records! {
@@ -297,6 +300,8 @@ lower_records! {
     steps::Request { destination, request, options }
     steps::Address { name, key }
     steps::Child { flow, input, source_key: "sourceKey" }
+    keys::Key { kind, public, private }
+    keys::Scheme { hash, is_pss: "isPss", salt_bytes: "saltBytes", is_der: "isDer" }
 }
 
 lift_variants! {
@@ -325,4 +330,6 @@ enums! {
     }
     log::Level { Trace: "trace", Debug: "debug", Info: "info", Warn: "warn", Error: "error" }
     codecs::Algorithm { Md5: "md5", Sha1: "sha1", Sha224: "sha224", Sha256: "sha256", Sha384: "sha384", Sha512: "sha512" }
+    keys::Kind { Rsa: "RSA", P256: "P-256", P384: "P-384", P521: "P-521", Ed25519: "Ed25519" }
+    keys::Format { Spki: "spki", Pkcs8: "pkcs8", Pkcs1: "pkcs1", Sec1: "sec1", Certificate: "certificate" }
 }

@@ -43,7 +43,7 @@
 //! - Each call has a fresh instance. Statics are reset, and a panic affects no other run.
 //! - [`clock`], [`random`] and [`config`] return the same values on every call.
 //! - Declare the imports that you use in `pack.toml`, for example `imports = ["config"]`.
-//! - A panic fails the event with its message. Prefer returning a [`Failure`], which controls whether it is retried.
+//! - A panic fails the run at once, with its message. Return a [`Failure`] to have it retried.
 //!
 //! # Steps
 //!

@@ -4,7 +4,7 @@ import type { Response } from "./destination.js";
 export type FailureKind = "retry" | "retry-step" | "reject" | "invalid-input" | "cancelled";
 
 /**
- * An error that tells the host whether to retry. Any other exception is reported as a panic and retried.
+ * An error that tells the host whether to retry. Any other exception fails the run at once.
  *
  * Reasons are shown to operators and must not contain payloads or secrets.
  */
@@ -106,13 +106,12 @@ export function findCancellation(error: unknown): Failure | undefined {
 }
 
 /**
- * Returns what a flow that has thrown `error` fails with. Running it again cannot change the outcome of a step, so an
- * error that wraps a `StepError` is as permanent as that.
+ * Returns what a flow that has thrown `error` fails with. An error that wraps a failure is treated as that.
  *
  * @internal
  */
 export function unwrapFailure(error: unknown): unknown {
-  const failure = findCancellation(error) ?? findFailures(error).find((failure) => failure instanceof StepError);
+  const failure = findCancellation(error) ?? findFailures(error)[0];
   if (!failure || failure === error) return error;
   // The wrapper's stack leads to the author's code. Its message may contain a payload.
   const frames = (error as Error).stack?.match(/^ +at .*/gm)?.join("\n");

@@ -119,7 +119,7 @@ impl Shape {
             }
             Self::ManyDelayed => {
                 queue.fill(&name, rows, QueueClass::Default, |_| None).await?;
-                let failure = Failure::new(FailureClass::Panic, "delayed by the benchmark");
+                let failure = Failure::new(FailureClass::Deadline, "delayed by the benchmark");
                 let run_after = queue.env.now() + DELAY;
                 finish_all(queue, rows, Disposition::Retry { failure, run_after, leaves_lane: false, changes: None })
                     .await

@@ -1,6 +1,6 @@
 //! The check of the JSON that guests return, against `serde_json`'s document tree.
 //!
-//! - It accepts exactly what the tree accepts.
+//! - It accepts exactly what the tree accepts, and unpaired surrogates.
 //! - It allocates no more than the text takes, apart from an error.
 
 use forebay_core::json;
@@ -14,11 +14,11 @@ pub const SUBJECT: Subject = Subject::new(check, seeds);
 fn check(input: &[u8]) -> bool {
     let mut is_valid = false;
     let allocated = allocation_counter::measure(|| is_valid = json::check(input).is_ok());
-    // A buffer for escaped strings doubles as it grows.
-    assert!(allocated.bytes_max <= 4 * input.len() as u64 + 256, "{allocated:?}");
+    // A buffer for escaped strings doubles as it grows, and replacing a surrogate takes a copy.
+    assert!(allocated.bytes_max <= 5 * input.len() as u64 + 256, "{allocated:?}");
     // The tree gives such keys a meaning of its own.
     if !String::from_utf8_lossy(input).contains("$serde_json") {
-        assert_eq!(is_valid, serde_json::from_slice::<Value>(input).is_ok());
+        assert_eq!(is_valid, serde_json::from_slice::<Value>(&json::well_formed(input)).is_ok());
     }
     is_valid
 }
@@ -26,6 +26,6 @@ fn check(input: &[u8]) -> bool {
 fn seeds() -> Vec<Vec<u8>> {
     let nested = ["[".repeat(127), "]".repeat(127)].concat();
     let wide = format!("[{}0]", r#"{"":0},"#.repeat(100));
-    let seeds = [r#"{"a":[1,-2,3.5e30,true,null],"b\n":"\ud83d\ude00 some text"}"#, "1e308", &nested, &wide];
+    let seeds = [r#"{"a":[1,-2,3.5e30,true,null],"b\n":"\ud83d\ude00 some text \ud83d"}"#, "1e308", &nested, &wide];
     seeds.map(Vec::from).into()
 }

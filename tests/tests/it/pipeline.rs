@@ -114,10 +114,10 @@ async fn invalid_requests_are_rejected_and_not_stored() -> anyhow::Result<()> {
 fn hostile_commands() -> Vec<(Value, &'static str, &'static str)> {
     vec![
         (json!({ "do": "loop" }), "out_of_fuel", "`limits.fuel = "),
-        (json!({ "do": "allocate" }), "memory", "`limits.memory_mib`"),
+        (json!({ "do": "allocate" }), "memory", "`limits.memory_mib = "),
         (json!({ "do": "panic", "message": "custom panic message" }), "panic", "custom panic message"),
         (json!({ "do": "return", "bytes": 1_000_000 }), "bad_output", "`limits.output_kib`"),
-        (json!({ "do": "return", "bytes": 100_000_000 }), "memory", "`limits.memory_mib`"),
+        (json!({ "do": "return", "bytes": 100_000_000 }), "memory", "`limits.memory_mib = "),
         (json!({ "do": "recurse" }), "trap", "stack"),
         (json!({ "do": "reject", "reason": "not for me" }), "rejected", "not for me"),
         (json!({ "do": "emit", "count": 9, "destination": "sink" }), "bad_output", "`limits.messages` is 8"),
@@ -151,7 +151,9 @@ async fn guest_failures_are_isolated_and_reported() -> anyhow::Result<()> {
         let item = harness.admin().event(event).await?["runs"][0].clone();
         assert_eq!(item["state"], "dead", "{command}: {item}");
         assert_eq!(item["failure"]["class"], *class, "{command}: {item}");
-        assert_eq!(item["attempt"], if *class == "panic" { 3 } else { 1 }, "{command}: {item}");
+        assert_eq!(item["attempt"], 1, "{command}: {item}");
+        assert!(item["usage"]["fuel"].as_u64() > Some(0), "{command}: {item}");
+        assert_eq!(item["usage"]["fuel"] == item["usage"]["fuel_limit"], *class == "out_of_fuel", "{command}: {item}");
         let message = item["failure"]["message"].as_str().unwrap_or_default();
         assert!(message.contains(fragment), "{command}: {item}");
     }

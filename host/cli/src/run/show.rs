@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use forebay_api as api;
 use forebay_api::{RunStatus, StepState};
+use forebay_core::model::flow::GuestUsage;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::step::StepKind;
 
@@ -56,6 +57,11 @@ pub(crate) fn format_run(run: &api::Run) -> String {
         ("state", Some(&run.state)),
         ("attempt", Some(&run.attempt)),
         ("failures", Some(&run.failures)),
+        (
+            "fuel",
+            optional(&run.usage.map(|usage| format!("{} of {} between two awaits", usage.fuel, usage.fuel_limit))),
+        ),
+        ("memory", optional(&run.usage.map(format_memory))),
         ("leased until", optional(&run.lease_until)),
         ("created", Some(&run.created_at)),
         ("finished", optional(&run.finished_at)),
@@ -66,6 +72,10 @@ pub(crate) fn format_run(run: &api::Run) -> String {
     ]);
     let separator = if run.steps.is_empty() { "" } else { "\n" };
     fields + separator + &run.steps.iter().map(format_step).collect::<String>() + &format_omitted_steps(run)
+}
+
+fn format_memory(usage: GuestUsage) -> String {
+    format!("{} KiB of {} MiB", usage.memory_bytes >> 10, usage.memory_limit_bytes >> 20)
 }
 
 /// Formats a line about the steps that a run's summary leaves out, if there are any.

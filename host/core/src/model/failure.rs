@@ -34,8 +34,10 @@ pub enum FailureClass {
     Rejected,
     /// The guest could not parse the event. Permanent.
     InvalidInput,
-    /// The guest panicked.
+    /// A guest in Rust panicked. Permanent.
     Panic,
+    /// A guest in JavaScript threw an error that it did not catch. The message starts with the error's name. Permanent.
+    Exception,
     /// The guest trapped for any other reason, such as a stack overflow. Permanent.
     Trap,
     /// The guest ran out of fuel. Permanent.
@@ -99,11 +101,12 @@ impl FailureClass {
 
     /// Returns `true` if a retry cannot succeed (CLM-7).
     ///
-    /// A retry runs the same deterministic code on the same journal, so it would repeat a violation. A panic is retried,
-    /// because an exception is how JavaScript code reports any error, including one that a fresh read or setting cures.
+    /// A retry runs the same deterministic code on the same journal, so it would repeat a violation or a crash.
     pub const fn is_permanent(self) -> bool {
         match self {
             FailureClass::Rejected
+            | FailureClass::Panic
+            | FailureClass::Exception
             | FailureClass::Trap
             | FailureClass::OutOfFuel
             | FailureClass::Memory
@@ -114,7 +117,6 @@ impl FailureClass {
             | FailureClass::RepeatedWrite
             | FailureClass::ReadRejected => true,
             FailureClass::Retry { .. }
-            | FailureClass::Panic
             | FailureClass::Deadline
             | FailureClass::ReadFailed { .. }
             | FailureClass::Host

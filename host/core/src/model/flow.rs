@@ -1,7 +1,9 @@
 //! Data that a durable flow keeps between runs: its recorded input, its source's state and its timers.
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use utoipa::ToSchema;
 
 use super::cancellation::Cancellation;
 use super::event::Event;
@@ -28,6 +30,35 @@ pub struct FlowChanges {
     pub cancellation: Option<Cancellation>,
     /// What the flow has logged since its last commit.
     pub log: RunLog,
+    /// What its guest has needed so far, if one has run.
+    pub usage: Option<GuestUsage>,
+}
+
+/// The most that a run's guest has needed, and the limits under which it ran.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct GuestUsage {
+    /// The most fuel that it has consumed between two awaits.
+    pub fuel: u64,
+    /// The pack's `limits.fuel`.
+    pub fuel_limit: u64,
+    /// Size of its memory, which never shrinks.
+    pub memory_bytes: u64,
+    /// The pack's `limits.memory_mib`, in bytes.
+    pub memory_limit_bytes: u64,
+}
+
+impl GuestUsage {
+    /// Returns the stored form: the fields in their order, in big-endian.
+    pub fn to_bytes(self) -> [u8; 32] {
+        let fields = [self.fuel, self.fuel_limit, self.memory_bytes, self.memory_limit_bytes].map(u64::to_be_bytes);
+        std::array::from_fn(|index| fields.as_flattened()[index])
+    }
+
+    /// Reverses [`Self::to_bytes`].
+    pub fn from_bytes(bytes: [u8; 32]) -> Self {
+        let field = |index: usize| u64::from_be_bytes(bytes.as_chunks().0[index]);
+        Self { fuel: field(0), fuel_limit: field(1), memory_bytes: field(2), memory_limit_bytes: field(3) }
+    }
 }
 
 impl FlowChanges {

@@ -204,10 +204,10 @@ mod tests {
     #[test]
     fn item_is_dead_when_budget_is_exhausted() {
         for failures in 0..2 {
-            let decision = decide(FailureClass::Panic, failures, FailedHeadPolicy::DEFAULT);
+            let decision = decide(FailureClass::Deadline, failures, FailedHeadPolicy::DEFAULT);
             assert!(matches!(decision, AfterFailure::Retry { run_after, .. } if run_after > NOW), "{failures}");
         }
-        let last = decide(FailureClass::Panic, 2, FailedHeadPolicy::DEFAULT);
+        let last = decide(FailureClass::Deadline, 2, FailedHeadPolicy::DEFAULT);
         assert_eq!(last, AfterFailure::Dead { leaves_lane: true });
     }
 
@@ -233,7 +233,7 @@ mod tests {
         let is_retried =
             |class: &FailureClass| matches!(decide(*class, 0, FailedHeadPolicy::DEFAULT), AfterFailure::Retry { .. });
         let retried = Vec::from_iter(FailureClass::stored().into_iter().filter(is_retried).map(FailureClass::as_str));
-        assert_eq!(retried, ["retry", "panic", "deadline", "read_failed", "host"]);
+        assert_eq!(retried, ["retry", "deadline", "read_failed", "host"]);
     }
 
     #[test]
@@ -253,7 +253,7 @@ mod tests {
     #[test]
     fn failed_head_policy_decides_lane_release() {
         let skip_block = FailedHeadPolicy { retrying: HeadPolicy::Skip, dead: HeadPolicy::Block };
-        assert!(matches!(decide(FailureClass::Panic, 0, skip_block), AfterFailure::Retry { leaves_lane: true, .. }));
-        assert_eq!(decide(FailureClass::Panic, 2, skip_block), AfterFailure::Dead { leaves_lane: false });
+        assert!(matches!(decide(FailureClass::Deadline, 0, skip_block), AfterFailure::Retry { leaves_lane: true, .. }));
+        assert_eq!(decide(FailureClass::Deadline, 2, skip_block), AfterFailure::Dead { leaves_lane: false });
     }
 }

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use forebay_api::{self as api, BODY_DISPLAY_BYTES_MAX, Body, Encoding, HeaderValue};
+use forebay_core::json::well_formed;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::header::Header;
 use forebay_core::model::journal::{Step, StepOutcome};
@@ -188,13 +189,14 @@ fn format_header(header: &Header) -> String {
 
 /// Results and signals are usually JSON, so a string or a number is not quoted again.
 fn result_to_json(bytes: &[u8]) -> serde_json::Value {
-    let value = (bytes.len() <= BODY_DISPLAY_BYTES_MAX).then(|| serde_json::from_slice(bytes).ok());
+    let value = (bytes.len() <= BODY_DISPLAY_BYTES_MAX).then(|| serde_json::from_slice(&well_formed(bytes)).ok());
     value.flatten().unwrap_or_else(|| body_to_json(bytes))
 }
 
 fn body_to_json(bytes: &[u8]) -> serde_json::Value {
     if bytes.len() <= BODY_DISPLAY_BYTES_MAX
-        && let Ok(value @ (serde_json::Value::Object(_) | serde_json::Value::Array(_))) = serde_json::from_slice(bytes)
+        && let Ok(value @ (serde_json::Value::Object(_) | serde_json::Value::Array(_))) =
+            serde_json::from_slice(&well_formed(bytes))
     {
         return value;
     }

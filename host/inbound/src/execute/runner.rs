@@ -109,7 +109,8 @@ impl FlowRunner {
         if let Disposition::Dead { changes, .. } = &mut disposition {
             *changes = self.unrecorded_input(item, input);
         }
-        disposition.set_log(log.lines());
+        let usage = execution.as_ref().map(|execution| execution.run().usage).filter(|usage| usage.fuel > 0);
+        disposition.set_diagnostics(log.lines(), usage);
         span::conclude(&mut span, &mut disposition);
         Some(Executed { disposition, policy, times, span, execution })
     }

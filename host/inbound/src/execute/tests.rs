@@ -334,7 +334,7 @@ async fn unconfirmed_finish_is_applied_once() {
 #[tokio::test]
 async fn failures_back_off_until_budget_is_exhausted() {
     let harness = Harness::new().await;
-    harness.load(|_, _| Step::Fail(FailureClass::Panic));
+    harness.load(|_, _| Step::Fail(FailureClass::Deadline));
     let [id] = harness.enqueue(["a"]).await;
     let retry = RetryPolicy { initial: Duration::from_secs(1), max: Duration::from_secs(4), failures_max: 4 };
     let options = ExecuteOptions { slots: 1, retry, ..ExecuteOptions::default() };
@@ -370,7 +370,7 @@ async fn permanent_failure_is_not_retried() {
 #[tokio::test]
 async fn retrying_head_blocks_lane_until_dead() {
     let harness = Harness::new().await;
-    harness.load(|event, _| if event.body == "bad" { Step::Fail(FailureClass::Panic) } else { succeed() });
+    harness.load(|event, _| if event.body == "bad" { Step::Fail(FailureClass::Deadline) } else { succeed() });
     let [bad, next] = harness.enqueue_in_lane("pr-1", ["bad", "next"]).await;
     let [other_lane] = harness.enqueue_in_lane("pr-2", ["elsewhere"]).await;
     let retry = RetryPolicy { failures_max: 2, ..ExecuteOptions::default().retry };
@@ -395,7 +395,7 @@ async fn skip_policy_lets_successors_pass_retrying_head() {
     let harness = Harness::new().await;
     let skip_manifest = manifest(FailedHeadPolicy { retrying: HeadPolicy::Skip, dead: HeadPolicy::Skip });
     harness.load_with_manifest(skip_manifest, |event, _| {
-        if event.body == "bad" { Step::Fail(FailureClass::Panic) } else { succeed() }
+        if event.body == "bad" { Step::Fail(FailureClass::Deadline) } else { succeed() }
     });
     let [bad, next] = harness.enqueue_in_lane("pr-1", ["bad", "next"]).await;
     let executors = harness.executors(4);

@@ -7,6 +7,7 @@ use forebay_api::{self as api, Action, Body, EventVariant, ProjectionStatus, Rea
 use forebay_core::model::anomaly::Anomalies;
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::flow::GuestUsage;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::message::MessageEntry;
 use forebay_core::model::reading::RecordedReads;
@@ -192,7 +193,7 @@ fn runs(result_bytes_max: u32, source: Query) -> Query {
 const RUN_COLUMNS: &str = "
     SELECT work_item.id, work_item.event_id, work_type, work_item.tenant, pack, generation, state, attempt, failures,
         run_after, sort_key, note, ignored, failure_class, failure_message, created_at, finished_at, queue_class,
-        replay_of, work_item.replayed_at, output_digest, response_step, parent_id, {run_status} AS status,
+        replay_of, work_item.replayed_at, output_digest, guest_usage, response_step, parent_id, {run_status} AS status,
         event.route, event.source_key, total, bytes, records, coalesce(length(result), 0) AS result_bytes,
         CASE WHEN length(result) <= :result_bytes_max THEN result END AS result,
         projection_key IS NOT NULL AS is_projected, projection_active_key IS NOT NULL AS is_active,
@@ -274,6 +275,7 @@ from_row!(|row| Run {
     replayed_at,
     action: row.get("action_id")?,
     output_sha256: row.get::<Option<_>>("output_digest")?.map(api::hex),
+    usage: row.get::<Option<_>>("guest_usage")?.map(GuestUsage::from_bytes),
     reads: Reads::from_recorded(&row.read()?),
     step_count: 0,
     pending_step_count: 0,

@@ -15,6 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::failure::Failure;
+use forebay_core::model::flow::GuestUsage;
 use forebay_core::model::ids::{EventId, LeaseToken, MessageId, WorkItemId};
 use forebay_core::model::journal::{JournalUpdate, outcome_bytes};
 use forebay_core::model::message::NewMessage;
@@ -65,7 +66,7 @@ pub(crate) const FINALIZE: &str = "
         failure_class = coalesce(:failure_class, failure_class),
         failure_message = coalesce(:failure_message, failure_message),
         journal_bytes = :journal_bytes, input_bytes = input_bytes + :input_bytes,
-        lease_token = NULL, blockers = 0,
+        guest_usage = coalesce(:guest_usage, guest_usage), lease_token = NULL, blockers = 0,
         epoch = CASE WHEN :old_state = {blocked} THEN :epoch + 1 ELSE :epoch END,
         projection_active_key = CASE WHEN :state = {done} OR :source_lane IS NULL THEN NULL ELSE projection_active_key END
     FROM {batch} WHERE ordinal = :ordinal AND state = :old_state AND epoch = :epoch
@@ -73,7 +74,9 @@ pub(crate) const FINALIZE: &str = "
 
 /// For a locked item that goes on waiting. Unlike [`FINALIZE`], this touches no index.
 pub(crate) const RESIZE_JOURNAL: &str = "
-    UPDATE work_item {index:PRIMARY} SET journal_bytes = :journal_bytes, input_bytes = input_bytes + :input_bytes
+    UPDATE work_item {index:PRIMARY}
+    SET journal_bytes = :journal_bytes, input_bytes = input_bytes + :input_bytes,
+        guest_usage = coalesce(:guest_usage, guest_usage)
     FROM {batch} WHERE ordinal = :ordinal";
 
 /// The columns that most runs never set.
@@ -134,6 +137,7 @@ struct ItemUpdate {
     note: Option<String>,
     failure: Option<Failure>,
     output_digest: Option<[u8; 32]>,
+    guest_usage: Option<[u8; 32]>,
     journal_bytes: u64,
     /// The size of the input and reads that this execution records outside the journal.
     input_bytes: usize,
@@ -463,7 +467,8 @@ async fn write(
             RESIZE_JOURNAL,
             ordinal = update.row.ordinal,
             journal_bytes = update.journal_bytes,
-            input_bytes = update.log_bytes
+            input_bytes = update.log_bytes,
+            guest_usage = update.guest_usage
         )
     }));
     tx.connection.buffer_exact(updates.into_iter().map(ItemUpdate::into_query));
@@ -518,6 +523,7 @@ impl ItemUpdate {
             note: None,
             failure: None,
             output_digest: None,
+            guest_usage: disposition.changes().and_then(|changes| changes.usage).map(GuestUsage::to_bytes),
             journal_bytes: row.journal_bytes.saturating_add_signed(journal.map_or(0, |journal| journal.bytes)),
             input_bytes: disposition
                 .changes()
@@ -635,6 +641,7 @@ impl ItemUpdate {
             ignored = self.ignored,
             note = self.note,
             output_digest = self.output_digest,
+            guest_usage = self.guest_usage,
             journal_bytes = self.journal_bytes,
             input_bytes = (self.input_bytes as u64).cast_signed() + self.log_bytes,
             failure_class,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use forebay_core::model::failure::Failure;
-use forebay_core::model::flow::FlowChanges;
+use forebay_core::model::flow::{FlowChanges, GuestUsage};
 use forebay_core::model::ids::{LeaseToken, MessageId, WorkItemId};
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::pack::GenerationNumber;
@@ -108,7 +108,7 @@ pub enum Disposition {
         run_after: Timestamp,
         /// Whether later items in the lane may overtake this one.
         leaves_lane: bool,
-        /// Only the log.
+        /// Only the log and the usage.
         changes: Option<Box<FlowChanges>>,
     },
     /// The execution failed permanently.
@@ -117,7 +117,7 @@ pub enum Disposition {
         failure: Failure,
         /// Whether the lane continues without this item.
         leaves_lane: bool,
-        /// Only the log, and the input that the flow saw, for reproducing the failure.
+        /// Only the log, the usage, and the input that the flow saw, for reproducing the failure.
         changes: Option<Box<FlowChanges>>,
     },
     /// The item was not executed. Reverts the claim, except for the epoch increment.
@@ -151,16 +151,18 @@ impl Disposition {
         }
     }
 
-    /// Adds what the flow has logged. An item that is released stores nothing.
-    pub fn set_log(&mut self, log: RunLog) {
-        match self {
-            _ if log.is_empty() => {}
+    /// Adds what the flow has logged and needed. An item that is released stores nothing.
+    pub fn set_diagnostics(&mut self, log: RunLog, usage: Option<GuestUsage>) {
+        let changes = match self {
+            _ if log.is_empty() && usage.is_none() => return,
             Disposition::Done { changes, .. }
             | Disposition::Retry { changes, .. }
-            | Disposition::Dead { changes, .. } => changes.get_or_insert_default().log = log,
-            Disposition::Wait { changes, .. } => changes.log = log,
-            Disposition::Release => {}
-        }
+            | Disposition::Dead { changes, .. } => changes.get_or_insert_default(),
+            Disposition::Wait { changes, .. } => changes,
+            Disposition::Release => return,
+        };
+        changes.log = log;
+        changes.usage = usage;
     }
 
     /// Returns the emitted messages.

@@ -19,7 +19,7 @@ fn pool(harness: &Harness, slots: u32) -> Pool {
 #[tokio::test]
 async fn blocked_and_delayed_rows_do_not_trigger_rebuild() {
     let harness = Harness::new().await;
-    let mut starts = harness.load(|_, _| Step::Fail(FailureClass::Panic));
+    let mut starts = harness.load(|_, _| Step::Fail(FailureClass::Deadline));
     let [head, follower] = harness.enqueue_in_lane("pr-1", ["head", "behind"]).await;
     let mut pool = pool(&harness, 2);
     let first = pool.scheduler.id();

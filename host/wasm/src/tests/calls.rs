@@ -63,7 +63,7 @@ async fn memory_limit_is_enforced() {
     let generation = engine.load("hostile", |_| ()).await;
     let failure = failure(&generation, json!({ "do": "allocate" })).await;
     assert_eq!(failure.class, FailureClass::Memory);
-    assert!(failure.message.contains("`limits.memory_mib` allows 16777216"), "{failure}");
+    assert!(failure.message.contains("more than 16 MiB of memory (try `limits.memory_mib = 32`)"), "{failure}");
     let recovered = run_flow(&generation, &hostile_event(json!({ "do": "try_allocate" }))).await.unwrap().unwrap();
     assert_eq!(recovered.note.as_deref(), Some("allocation denied"));
 }

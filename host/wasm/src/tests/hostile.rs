@@ -211,10 +211,7 @@ async fn memory_growth_is_limited() {
     let grow_then_trap =
         "(loop $again (br_if $again (i32.ne (memory.grow (i32.const 16)) (i32.const -1)))) unreachable";
     WatGuest { run: grow_then_trap, ..NOOP_GUEST }
-        .assert_fails(
-            FailureClass::Memory,
-            expect!["requested 16908288 bytes of memory in total; `limits.memory_mib` allows 16777216"],
-        )
+        .assert_fails(FailureClass::Memory, expect!["needs more than 16 MiB of memory (try `limits.memory_mib = 32`)"])
         .await;
 }
 
@@ -235,7 +232,11 @@ async fn table_growth_is_limited() {
 #[tokio::test]
 async fn oversized_memories_and_tables_are_rejected_at_load() {
     let memory = "(memory (export \"memory\") 4096)";
-    WatGuest { memory, ..NOOP_GUEST }.assert_rejected(expect!["failed to instantiate component: requested 268435456 bytes of memory in total; `limits.memory_mib` allows 16777216"]).await;
+    WatGuest { memory, ..NOOP_GUEST }
+        .assert_rejected(expect![
+            "failed to instantiate component: needs more than 16 MiB of memory (try `limits.memory_mib = 256`)"
+        ])
+        .await;
     WatGuest { extra: "(table 1000000 funcref)", ..NOOP_GUEST }.assert_rejected(expect!["failed to compile component: module table does not fit in pooling allocator requirements: table index 0 has a minimum element size of 1000000 which exceeds the limit of 20000"]).await;
     let extra = "(table 1 funcref) (table 1 funcref) (table 1 funcref) (table 1 funcref) (table 1 funcref)";
     WatGuest { extra, ..NOOP_GUEST }.assert_rejected(expect!["failed to compile component: module table does not fit in pooling allocator requirements: defined tables count of 5 exceeds the per-instance limit of 1"]).await;

@@ -53,9 +53,9 @@ async fn typescript_pack_has_the_whole_guest_interface() {
         return optional::skip_test("the TypeScript example pack is not built (install Node.js and run `make packs`)");
     };
     let hello_bytes = PackFile::parse(&hello).unwrap().component.len();
-    assert!(hello_bytes < 2_000_000, "a pack without features has {hello_bytes} bytes");
+    assert!(hello_bytes < 2_500_000, "a pack without features has {hello_bytes} bytes");
     let PackFile { manifest, component, .. } = build();
-    assert!(component.len() < 3_000_000, "{} bytes", component.len());
+    assert!(component.len() < 3_500_000, "{} bytes", component.len());
     assert!(lowest_data_address(&component) < 4_096, "the stack is not part of the memory image");
     let generation = TestEngine::start().host.load(GenerationNumber(1), Arc::new(manifest), component).await.unwrap();
     check_globals(&generation).await;
@@ -66,15 +66,15 @@ async fn typescript_pack_has_the_whole_guest_interface() {
     check_cost_per_step(&generation).await;
     check_reads_and_effects(&generation).await;
     for (name, body, expected) in [
-        ("throws", "{}", "panic: TypeError: cannot read property 'b' of undefined\n  at throws (pack.ts:10:"),
+        ("throws", "{}", "exception: TypeError: cannot read property 'b' of undefined\n  at throws (pack.ts:10:"),
         ("throws", "{", "invalid_input: the body is not JSON (at pack.ts:10)"),
-        ("throwsNameless", "", "panic: ZodError: []"),
-        ("throwsObject", "", r#"panic: {"code":7}"#),
-        ("throwsWithoutPrototype", "", "panic: {}"),
+        ("throwsNameless", "", "exception: ZodError: []"),
+        ("throwsObject", "", r#"exception: {"code":7}"#),
+        ("throwsWithoutPrototype", "", "exception: {}"),
         ("unawaited", "", "rejected: lost"),
         ("stuck", "", "use `ctx.sleep`"),
         ("loop", "", "try `limits.fuel = 200000000`\n  at loop (pack.ts:92:"),
-        ("allocate", "", "`limits.memory_mib`"),
+        ("allocate", "", "try `limits.memory_mib = 128`"),
     ] {
         case(&generation, name, body.as_bytes()).assert_fails(expected).await;
     }

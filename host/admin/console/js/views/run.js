@@ -38,6 +38,7 @@ export async function run({ id, query, get }) {
   const item = await get("/api/v1/runs/{id}", { id, from_step: fromStep, from_child: fromChild });
   const hasEnded = ENDED_STATUSES.includes(item.status);
   const elapsed = (item.finished_at ? Date.parse(item.finished_at) : now()) - Date.parse(item.created_at);
+  const { usage } = item;
   const outputs = [resultSection(item), responseSection(item)].filter(Boolean);
   return [
     heading(`Run ${item.route}`, {
@@ -58,6 +59,8 @@ export async function run({ id, query, get }) {
         ["Finished", time(item.finished_at)],
         [hasEnded ? "Duration" : "Age", duration(elapsed)],
         ["Attempts", item.attempt > 1 ? `${item.attempt}, of which ${item.failures} failed` : null],
+        ["Fuel", usage && `${count(usage.fuel)} of ${count(usage.fuel_limit)} between two awaits`],
+        ["Memory", usage && `${bytes(usage.memory_bytes)} of ${bytes(usage.memory_limit_bytes)}`],
         ["Leased until", time(item.lease_until)],
         ["Queue class", item.queue_class],
         ["Projection", item.projection],

@@ -151,8 +151,10 @@ impl Flow for ReadingFlow {
                 options: Default::default(),
             };
             let end = SegmentEnd::Awaits(Box::new(EndsWith(outcome)));
-            return async { Segment { commands: vec![forebay_wasm::Command::Start(step.into())], end, fuel: 0 } }
-                .boxed();
+            return async {
+                Segment { commands: vec![forebay_wasm::Command::Start(step.into())], end, fuel: 0, memory_bytes: 0 }
+            }
+            .boxed();
         }
         async move { Ok(outcome).into() }.boxed()
     }

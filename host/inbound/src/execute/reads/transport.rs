@@ -129,6 +129,7 @@ impl ReadCallError {
             | FailureClass::Rejected
             | FailureClass::InvalidInput
             | FailureClass::Panic
+            | FailureClass::Exception
             | FailureClass::Trap
             | FailureClass::OutOfFuel
             | FailureClass::Memory

@@ -36,7 +36,12 @@ fn segment(paths: Vec<String>, latch: Arc<Semaphore>) -> Segment {
         options: Default::default(),
     };
     let end = SegmentEnd::Awaits(Box::new(ProbeInstance(latch)));
-    Segment { commands: paths.into_iter().map(|path| Command::Start(request(path).into())).collect(), end, fuel: 0 }
+    Segment {
+        commands: paths.into_iter().map(|path| Command::Start(request(path).into())).collect(),
+        end,
+        fuel: 0,
+        memory_bytes: 0,
+    }
 }
 
 impl Flow for Probe {

@@ -35,7 +35,7 @@ impl Guest {
     fn segment(self) -> Segment {
         let (operations, outcome) = (self.script)(self.received);
         let end = outcome.map_or_else(|| SegmentEnd::Awaits(Box::new(self)), SegmentEnd::Ended);
-        Segment { commands: operations.into_iter().map(Command::Start).collect(), end, fuel: 0 }
+        Segment { commands: operations.into_iter().map(Command::Start).collect(), end, fuel: 0, memory_bytes: 0 }
     }
 }
 
@@ -304,7 +304,7 @@ async fn cancelled_run_compensates_and_a_failed_compensation_is_seen() {
 #[tokio::test]
 async fn run_that_fails_before_it_learns_of_its_cancellation_is_not_retried() {
     let env = TestEnv::sequence(vec![wait()], output()).await;
-    env.load(Arc::new(|_| (Vec::new(), Some(Err(Failure::new(FailureClass::Panic, "broken"))))));
+    env.load(Arc::new(|_| (Vec::new(), Some(Err(Failure::new(FailureClass::Deadline, "broken"))))));
     env.cancel().await;
     assert_eq!(env.progress().await, ("cancelled", 1));
 }

@@ -34,6 +34,14 @@ export default {
       await client.get("missing").catch((error) => [error.name, error.response.status]),
     ];
   },
+  "@googleapis/calendar": async () => {
+    // It draws random numbers while it loads.
+    const { calendar } = await import("@googleapis/calendar");
+    const { events } = calendar({ version: "v3", auth: "key", fetchImplementation: echo });
+    const listed = await events.list({ calendarId: "a@b.c", maxResults: 2 });
+    const inserted = await events.insert({ calendarId: "primary", requestBody: { summary: "é😀" } });
+    return [listed.data, inserted.data];
+  },
   "graphql-request": () =>
     new GraphQLClient(BASE, { fetch: echo }).request("query Q($id: ID) { a(id: $id) }", { id: 1 }),
 };

@@ -8,6 +8,7 @@ import language from "./language.js";
 import nodeModules from "./node-modules.js";
 import parsing from "./parsing.js";
 import promises from "./promises.js";
+import signatures from "./signatures.js";
 import templating from "./templating.js";
 import timeZones from "./time-zones.js";
 import utilities from "./utilities.js";
@@ -24,6 +25,7 @@ export default {
   "node-modules": nodeModules,
   parsing,
   promises,
+  signatures,
   templating,
   "time-zones": timeZones,
   utilities,

@@ -232,7 +232,7 @@ async fn waiting_runs_survive_a_kill() -> anyhow::Result<()> {
     Ok(())
 }
 
-// SLP-1, SIG-1, SIG-3, SIG-4, CHD-1, ANS-1, CAN-1, CAN-3
+// SLP-1, SIG-1, SIG-3, SIG-4, CHD-1, ANS-1, CAN-1, CAN-3, GST-9
 #[tokio::test(flavor = "multi_thread")]
 async fn typescript_flows_wait_start_answer_and_compensate() -> anyhow::Result<()> {
     let Some(file) = paths::built_pack("ts-scripted") else {
@@ -243,7 +243,27 @@ async fn typescript_flows_wait_start_answer_and_compensate() -> anyhow::Result<(
     let manifest = pack.manifest_text.replace("ts-ordered", "ordered") + ROUTES;
     let env = TestEnv::prepare("", "").await?;
     std::fs::write(&env.harness.deployment.host.packs[0], PackFile::encode(&manifest, &pack.component)?)?;
-    Host::launch(env, "ts-scripted").await?.check_each_feature().await
+    let host = Host::launch(env, "ts-scripted").await?;
+    tokio::try_join!(host.check_each_feature(), half_of_a_surrogate_pair_survives(&host)).map(drop)
+}
+
+async fn half_of_a_surrogate_pair_survives(host: &Host) -> anyhow::Result<()> {
+    let start = async |ops: &str, options: &str| {
+        let input = format!(r#"{{"ops":[{ops}]}}"#);
+        host.env
+            .forebay(&format!("run start ts-scripted child --tenant {TENANT} --input {input} --wait{options}"))
+            .await
+    };
+    let cut = r#"{"result":"ab\ud83d"}"#;
+    for (ops, options, expected) in [
+        (cut, " --json", r#""result":"ab\ud83d""#),
+        (cut, "", "ab\u{fffd}"),
+        (&format!(r#"{{"child":{{"ops":[{cut}]}}}},"return_results""#), "", r#"result \"ab\\ud83d\""#),
+    ] {
+        let output = start(ops, options).await?;
+        assert!(output.contains(expected), "{expected}: {output}");
+    }
+    Ok(())
 }
 
 // SIG-1, SIG-3, SIG-4, CHD-1, ANS-1, CAN-1, CAN-3

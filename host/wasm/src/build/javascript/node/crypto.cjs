@@ -1,21 +1,19 @@
-// Hashes, HMAC and random values.
+// Hashes, HMAC, signatures and random values.
 
-const {
-  DIGEST_PART_BYTES,
-  OpenDigest,
-  RANDOM_BYTES_MAX,
-  crypto: webcrypto,
-  digest,
-  isSameSecret,
-} = require("../features/crypto.js");
+const { DIGEST_PART_BYTES, OpenDigest, RANDOM_BYTES_MAX, digest, isSameSecret } = require("../crypto/primitives.js");
+const { crypto: webcrypto } = require("../features/crypto.js");
 const { viewBytes } = require("../utf8.js");
+const { KeyObject, generateKeyPairSync, readKey, readPrivateKey } = require("./crypto-keys.cjs");
+const { constants } = require("constants:crypto");
 
 const HASHES = ["md5", "sha1", "sha224", "sha256", "sha384", "sha512"];
 const RANDOM_INT_RANGE = 2 ** 48;
-const REMEDY = "packs have only random values, hashes and HMAC. Use a package such as @noble/ciphers or @noble/curves";
+const REMEDY = "use a package such as @noble/ciphers, @noble/hashes or @noble/curves";
 
 const copyBytes = (data, encoding) =>
   typeof data === "string" ? Buffer.from(data, encoding) : Buffer.from(viewBytes(data));
+
+const hashName = (algorithm) => algorithm.toLowerCase().replace(/^rsa-|withrsaencryption$|-/g, "");
 
 /** Collects short input for one call of the host, and passes longer input on as it arrives. */
 class Hash {
@@ -27,7 +25,7 @@ class Hash {
   #open;
 
   constructor(algorithm, key = null) {
-    this.#algorithm = algorithm.toLowerCase().replace(/^rsa-|-/g, "");
+    this.#algorithm = hashName(algorithm);
     this.#key = key;
     if (!HASHES.includes(this.#algorithm)) {
       throw new Error(`Digest method not supported: a pack has ${HASHES.join(", ")}. Use @noble/hashes for others`);
@@ -69,19 +67,70 @@ class Hash {
   }
 }
 
-/** A secret key. There are no asymmetric ones. */
-class KeyObject {
-  type = "secret";
-  #secret;
+/** Returns the parameters of a signature. `options` may be given instead of a key. */
+function schemeOf(algorithm, { padding, saltLength = constants.RSA_PSS_SALTLEN_AUTO, dsaEncoding }, digestBytes) {
+  const special = { [constants.RSA_PSS_SALTLEN_DIGEST]: digestBytes, [constants.RSA_PSS_SALTLEN_AUTO]: null };
+  return {
+    hash: hashName(algorithm),
+    isPss: padding === constants.RSA_PKCS1_PSS_PADDING,
+    saltBytes: saltLength in special ? special[saltLength] : saltLength,
+    isDer: dsaEncoding !== "ieee-p1363",
+  };
+}
 
-  constructor(secret) {
-    this.#secret = secret;
-    this.symmetricKeySize = secret.length;
+/** Signs or verifies input that comes in parts. */
+class Signer {
+  #algorithm;
+  #hash;
+
+  constructor(algorithm) {
+    this.#algorithm = algorithm;
+    this.#hash = new Hash(algorithm);
   }
 
-  export() {
-    return Buffer.from(this.#secret);
+  update(data, encoding) {
+    this.#hash.update(data, encoding);
+    return this;
   }
+
+  write(data, encoding) {
+    return Boolean(this.update(data, encoding));
+  }
+
+  end(data, encoding) {
+    return data === undefined ? this : this.update(data, encoding);
+  }
+
+  /** Returns the first two arguments of the key's `sign` or `verify`. */
+  #finish(key, options) {
+    if (key.kind === "Ed25519") throw new Error("Ed25519 takes no digest: use `sign` or `verify` with `null`");
+    const bytes = viewBytes(this.#hash.digest());
+    return [schemeOf(this.#algorithm, options, bytes.length), bytes];
+  }
+
+  sign(options, encoding) {
+    const key = readPrivateKey(options);
+    const signature = key.sign(...this.#finish(key, options));
+    if (!signature) throw new Error("the key cannot sign with this hash and salt");
+    return encoding && encoding !== "buffer" ? Buffer.from(signature).toString(encoding) : Buffer.from(signature);
+  }
+
+  verify(options, signature, encoding) {
+    const key = readKey(options);
+    return key.verify(...this.#finish(key, options), viewBytes(copyBytes(signature, encoding)));
+  }
+}
+
+function sign(algorithm, data, options) {
+  const key = readPrivateKey(options);
+  if (key.kind === "Ed25519" && !algorithm) return Buffer.from(key.sign({}, viewBytes(copyBytes(data))));
+  return new Signer(algorithm ?? "sha256").update(data).sign(options);
+}
+
+function verify(algorithm, data, options, signature) {
+  const key = readKey(options);
+  if (key.kind === "Ed25519" && !algorithm) return key.verify({}, viewBytes(copyBytes(data)), viewBytes(signature));
+  return new Signer(algorithm ?? "sha256").update(data).verify(options, signature);
 }
 
 function randomFillSync(target, offset = 0, size) {
@@ -123,7 +172,12 @@ const supported = {
   createHash: (algorithm) => new Hash(algorithm),
   createHmac: (algorithm, key, options) =>
     new Hash(algorithm, key instanceof KeyObject ? key.export() : copyBytes(key, options?.encoding)),
+  createPrivateKey: (key) => new KeyObject(readPrivateKey(key)),
+  createPublicKey: (key) => new KeyObject(readKey(key).toPublic()),
   createSecretKey: (key, encoding) => new KeyObject(copyBytes(key, encoding)),
+  createSign: (algorithm) => new Signer(algorithm),
+  createVerify: (algorithm) => new Signer(algorithm),
+  generateKeyPairSync,
   getHashes: () => [...HASHES],
   getRandomValues: (array) => webcrypto.getRandomValues(array),
   hash: (algorithm, data, encoding = "hex") => new Hash(algorithm).update(data).digest(encoding),
@@ -132,11 +186,13 @@ const supported = {
   randomFillSync,
   randomInt: withCallback(randomInt),
   randomUUID: () => webcrypto.randomUUID(),
+  sign: withCallback(sign),
   subtle: webcrypto.subtle,
   timingSafeEqual(left, right) {
     if (left.byteLength !== right.byteLength) throw new RangeError("Input buffers must have the same byte length");
     return isSameSecret(viewBytes(left), viewBytes(right));
   },
+  verify: withCallback(verify),
   webcrypto,
 };
 
