@@ -1,5 +1,6 @@
 //! Sends the fixtures of the example packs to a real host, with provider signatures, and checks the messages received.
 
+mod heavy;
 mod kills;
 
 use std::sync::Arc;
