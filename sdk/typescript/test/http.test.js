@@ -70,3 +70,8 @@ test("what the host cannot honour throws", () => {
   assert.throws(() => http.createServer(), /a pack can only make requests/);
   assert.equal(http.STATUS_CODES[404], "Not Found");
 });
+
+test("`WebSocket` exists, and throws when it is used", () => {
+  assert.equal(typeof WebSocket, "function");
+  assert.throws(() => new WebSocket("wss://api.test"), /WebSocket is not available in a pack/);
+});

@@ -19,6 +19,7 @@ import { context, formatMessages } from "esbuild";
 import { evaluate } from "./engine.js";
 import { intlData } from "./intl/extract/index.js";
 import { nodeModules } from "./node-modules.js";
+import { packages } from "./packages.js";
 import { featureSelector } from "./select.js";
 import { PAGE_LINES, mapStack } from "./stack.js";
 import { unitTests } from "./testing/plugin.js";
@@ -132,12 +133,12 @@ const format = async (messages, kind) => (await formatMessages(messages, { kind 
  */
 async function bundler({ plugins, ...options }) {
   const { rebuild, dispose } = await context({
-    plugins: [...plugins, ...(isTest ? [unitTests(tests, imports)] : []), modules, nodeModules],
+    plugins: [...plugins, ...(isTest ? [unitTests(tests, imports)] : []), modules, nodeModules, packages],
     bundle: true,
     format: "esm",
     target: "es2023",
-    // Builds for workers use `fetch` and need no DOM. esbuild adds `browser` for the packages that have none.
-    conditions: ["worker", "module"],
+    // Builds for workers and edge runtimes use `fetch` and need no DOM. esbuild adds `browser` for other packages.
+    conditions: ["worker", "edge-light", "module"],
     define: { "process.env.NODE_ENV": '"production"', global: "globalThis" },
     // Bundling renames a class or function whose name is taken, and errors often report theirs as their type.
     keepNames: true,

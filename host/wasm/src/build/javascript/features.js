@@ -46,6 +46,7 @@ export const FEATURES = {
   fetch: ["fetch", "Headers", "Response"],
   request: ["Request"],
   "body-stream": [".getReader", ".pipeThrough", ".pipeTo", ".tee"],
+  "websocket-stub": ["WebSocket"],
 
   // Locales and time zones.
   intl: ["Intl"],

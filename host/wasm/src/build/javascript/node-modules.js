@@ -17,6 +17,7 @@ function remedy(name) {
 
 /** Returns the exports of one of Node's modules that are plain data. Packages often read them as they load. */
 function constantsOf(name) {
+  if (!isBuiltin(`node:${name}`)) return "{}";
   const descriptors = Object.entries(Object.getOwnPropertyDescriptors(createRequire(import.meta.url)(`node:${name}`)));
   const isConstant = ([key, { value }]) => /^([A-Z\d_]+|constants)$/.test(key) && value !== undefined;
   const entries = descriptors.filter(isConstant).map(([key, { value }]) => [key, value]);
@@ -31,7 +32,8 @@ export const nodeModules = {
     onResolve({ filter: /^process\/(browser(\.js)?)?$/ }, () => ({ path: `${directory}process.cjs` }));
 
     onResolve({ filter: /^(node:)?\w+(\/\w+)?$/ }, async ({ path, importer, kind, resolveDir, pluginData }) => {
-      if (!isBuiltin(path) || pluginData) return undefined;
+      // The module may be newer than the Node.js that builds the pack.
+      if (!(isBuiltin(path) || path.startsWith("node:")) || pluginData) return undefined;
       const name = path.replace("node:", "");
       if (existsSync(`${directory}${name}.cjs`)) return { path: `${directory}${name}.cjs` };
       // A package may have installed a replacement, or have mapped the module to one in its `browser` field.

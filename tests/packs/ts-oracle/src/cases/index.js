@@ -8,6 +8,7 @@ import language from "./language.js";
 import nodeModules from "./node-modules.js";
 import parsing from "./parsing.js";
 import promises from "./promises.js";
+import resolution from "./resolution.js";
 import signatures from "./signatures.js";
 import templating from "./templating.js";
 import timeZones from "./time-zones.js";
@@ -25,6 +26,7 @@ export default {
   "node-modules": nodeModules,
   parsing,
   promises,
+  resolution,
   signatures,
   templating,
   "time-zones": timeZones,

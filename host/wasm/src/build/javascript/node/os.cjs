@@ -1,9 +1,11 @@
-// What API clients put in their `user-agent`.
+// Placeholders for what API clients put in their `user-agent`, and what packages read as they load.
 module.exports = require("./unsupported.cjs")("os", {
   ...require("constants:os"),
   EOL: "\n",
   arch: () => "wasm32",
+  hostname: () => "forebay",
   platform: () => "forebay",
   release: () => "",
+  tmpdir: () => "/tmp",
   type: () => "Forebay",
 });
