@@ -150,6 +150,12 @@ export default {
     const truncated = streamOf(bytes(0x1f, 0x8b, 8)).pipeThrough(new DecompressionStream("gzip"));
     return [(await collect(unpacked)).join(""), await collect(truncated).catch(() => "rejects")];
   },
+  "concatenated gzip files": async () => {
+    const pack = (text) => collect(streamOf(encode(text)).pipeThrough(new CompressionStream("gzip")));
+    const packed = streamOf(...(await pack("a")), ...(await pack("b")), bytes(0, 0));
+    const unpacked = packed.pipeThrough(new DecompressionStream("gzip")).pipeThrough(new TextDecoderStream());
+    return (await collect(unpacked)).join("");
+  },
   digests: () =>
     Promise.all(
       ["SHA-1", "sha-256", { name: "SHA-512" }, "MD5"].map((name) =>
