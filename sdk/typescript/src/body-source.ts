@@ -17,6 +17,10 @@ const SOURCE = Symbol("source");
 /** A `ReadableStream`, or an asynchronous iterable as Node.js accepts. */
 type Stream = Partial<Pick<ReadableStream, "locked" | "getReader" | "tee"> & AsyncIterable<unknown>> & {
   [SOURCE]?: BodySource;
+  /** Whether a web stream has been read or cancelled. The standard hides this, and web-streams-polyfill does not. */
+  _disturbed?: boolean;
+  /** Whether a stream of Node.js has been read. */
+  readableDidRead?: boolean;
 };
 
 /** @internal */
@@ -50,8 +54,13 @@ export class BodySource {
     return this.#stream;
   }
 
+  /** The flow may also have read the stream directly, and what is left of it must not pass for the whole body. */
+  get isDisturbed(): boolean {
+    return Boolean(this.isUsed || this.#stream?._disturbed || this.#stream?.readableDidRead);
+  }
+
   checkUsable(): void {
-    if (this.isUsed || this.#stream?.locked) throw new TypeError("Body is unusable: Body has already been read");
+    if (this.isDisturbed || this.#stream?.locked) throw new TypeError("Body is unusable: Body has already been read");
   }
 
   /** Consumes the body. */

@@ -48,7 +48,7 @@ export abstract class Body {
   }
 
   get bodyUsed(): boolean {
-    return this[BODY]?.isUsed ?? false;
+    return this[BODY]?.isDisturbed ?? false;
   }
 
   arrayBuffer(): Promise<ArrayBuffer> {

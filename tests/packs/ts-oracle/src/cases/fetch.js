@@ -56,6 +56,14 @@ export default {
     const state = [await read.text(), read.bodyUsed, read.body.locked];
     return [...state, await settled(read.text()), attempt(() => locked.clone())];
   },
+  async "a stream that has been read from is no body"() {
+    const stream = streamOf("a", "b");
+    const response = new Response(stream);
+    const reader = stream.getReader();
+    await reader.read();
+    reader.releaseLock();
+    return [response.bodyUsed, attempt(() => post(stream).method), await settled(response.text())];
+  },
   "a streamed body is cloned"() {
     const response = new Response(streamOf("a", "b"));
     return Promise.all([response.clone().text(), response.text()]);

@@ -118,6 +118,10 @@ export default {
     const decoder = new StringDecoder();
     return [...Buffer.from("€")].map((byte) => decoder.write(Buffer.from([byte])));
   },
+  "a stream is a body only once": async () => {
+    const stream = Readable.from([Buffer.from("a")]);
+    return [await new Response(stream).text(), attempt(() => new Response(stream).status)];
+  },
   streams: async () => {
     const written = [];
     await pipeline(
