@@ -80,9 +80,25 @@ export function watchedCombinators({ all, allSettled, any, race }: Combinators, 
 
 const isWatched = (value: unknown): value is Watched<unknown> => value instanceof Watched;
 
+type Settle = (outcome: unknown) => void;
+
+function execute(resolve: Settle, reject: Settle, executor: (resolve: Settle, reject: Settle) => void): void {
+  executor(resolve, reject);
+}
+
+/** Returns a stand-in for `Promise`, with which a combinator of promises reports its outcome to these functions. */
+function settlingWith(resolve: Settle, reject: Settle): PromiseConstructor {
+  return Object.assign(execute.bind(null, resolve, reject), { resolve: (promise: unknown) => promise }) as any;
+}
+
 function watching(combine: Combinator, onLosers?: OnLosers): Combinator {
   return function (values) {
-    const entrants = [...values];
+    let entrants: unknown[];
+    try {
+      entrants = [...values];
+    } catch (error) {
+      return this.reject(error);
+    }
     let watched = entrants.filter(isWatched);
     if (watched.length === 0 && !onLosers) return combine.call(this, entrants);
 
@@ -104,14 +120,20 @@ function watching(combine: Combinator, onLosers?: OnLosers): Combinator {
       isListening = isWanted;
     };
     listen(true);
-    const settled = <T>(result: T) => {
+    const leave = () => {
       listen(false);
       watched = [];
       onLosers?.(pending);
-      return result;
     };
-    const result = combine.call(this, promises).then(settled, (error) => {
-      throw settled(error);
+    // `then` would delay the result by a job, which can change the winner of an enclosing race.
+    const result = new this((resolve, reject) => {
+      let isDecided = false;
+      const deciding = (settle: Settle) => (outcome: unknown) => {
+        if (!isDecided) Promise.resolve().then(leave);
+        isDecided = true;
+        settle(outcome);
+      };
+      combine.call(settlingWith(deciding(resolve), deciding(reject)), promises);
     });
     return watched.length > 0 ? new Watched(result, listen) : result;
   };

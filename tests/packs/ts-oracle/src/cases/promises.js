@@ -1,5 +1,7 @@
 import { attempt, settled } from "../attempt.js";
 
+const COMBINATORS = ["all", "allSettled", "any", "race"];
+
 /** Returns what `run` has logged, interleaved with a counter of microtasks. */
 async function order(run) {
   const log = [];
@@ -50,8 +52,11 @@ export default {
     }),
   "order of combinators": () =>
     order((log) => {
-      for (const name of ["all", "allSettled"]) Promise[name]([1, Promise.resolve()]).then(() => log(name));
+      for (const name of COMBINATORS) Promise[name]([1, Promise.resolve()]).then(() => log(name));
+      Promise.race([Promise.race(["inner"]), Promise.resolve("outer").then()]).then(log);
     }),
+  "combinators reject if they cannot iterate": () =>
+    Promise.all(COMBINATORS.map((name) => settled(Promise[name](undefined)))),
   combinators: async () => [
     await Promise.allSettled([1, Promise.reject(2)]),
     await Promise.any([Promise.reject(1), Promise.reject(2)]).catch((error) => [error.name, error.errors]),
