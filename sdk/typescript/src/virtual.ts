@@ -1,7 +1,8 @@
 // Deterministic replacements for `Date` and `Math.random`.
 
-/** Returns a `Date` constructor that reads the current time from `now`. */
+/** Replaces `Date.now`, and returns a `Date` constructor that also reads the current time from `now`. */
 export function virtualDate(now: () => number): DateConstructor {
+  Date.now = now;
   return new Proxy(Date, {
     apply: (real) => new real(now()).toString(),
     construct(real, args, target) {
@@ -9,7 +10,6 @@ export function virtualDate(now: () => number): DateConstructor {
       if (args.length === 1 && typeof args[0] === "string") args = [real.parse(args[0])];
       return Reflect.construct(real, args.length > 0 ? args : [now()], target);
     },
-    get: (real, key) => (key === "now" ? now : Reflect.get(real, key)),
   });
 }
 

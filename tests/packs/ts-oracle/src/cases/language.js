@@ -66,6 +66,13 @@ export default {
     class Day extends Date {}
     return [new Day(5) instanceof Date, new Day() instanceof Day, new Date().constructor === Date, typeof Date()];
   },
+  "Date.now can be replaced": () => {
+    const { now } = Date;
+    Date.now = () => 5;
+    const replaced = Date.now();
+    Date.now = now;
+    return [replaced === 5, Date.now() > 5];
+  },
   numbers: () => [
     [0.5, 1.5, 2.5, -2.5, 1.005, 1e21, -1e-7].map((number) => [number.toFixed(0), number.toFixed(2)]),
     [25, 0.00001234, 123456].map((number) => [number.toPrecision(1), number.toExponential(), number.toExponential(1)]),
