@@ -193,8 +193,8 @@ async fn typescript_edits_reuse_the_build_process_which_ends_with_the_host() -> 
     session.wait_for_output("done: bye, world", 1).await?;
     session.wait_for_output("error TS2322", 1).await?;
 
-    // Without its types the code is the same, and so is the file, also when another process builds it.
-    std::fs::write(&shared, "export const word = 'bye';")?;
+    // The code and its columns are the same, and so is the file, also when another process builds it.
+    std::fs::write(&shared, "export const word: string = 'bye';")?;
     session.wait_for_output("orders@2 is active", 2).await?;
     session.wait_for_output("the types are correct again", 1).await?;
     assert_eq!(Vec::from_iter(session.descendants().into_iter().filter(bundles)), bundlers);
