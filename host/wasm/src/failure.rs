@@ -14,6 +14,8 @@ use super::limits::GrowthDenial;
 const FRAMES_SHOWN_MAX: usize = 6;
 /// Longer function names are truncated.
 const FRAME_BYTES_MAX: usize = 120;
+/// The highest `limits.memory_mib` that a manifest may have.
+const MEMORY_MIB_MAX: usize = 1_024;
 
 /// Classifies the error that ended a call.
 pub(super) fn classify(error: &wasmtime::Error, state: &CallState, limits: &GuestLimits) -> Failure {
@@ -31,10 +33,9 @@ pub(super) fn classify(error: &wasmtime::Error, state: &CallState, limits: &Gues
             (Some(denial), Some(crash)) => {
                 Failure::new(FailureClass::Memory, format!("{}: {}", describe_denial(denial, limits), crash.message))
             }
-            (Some(denial), None) => Failure::new(
-                FailureClass::Memory,
-                format!("{}{}", describe_denial(denial, limits), format_backtrace(error)),
-            ),
+            (Some(denial), None) => {
+                Failure::new(FailureClass::Memory, locate(&|stack| describe_denial(denial, limits) + stack))
+            }
             (None, Some(crash)) => crash.clone(),
             (None, None) => {
                 Failure::new(FailureClass::Trap, format!("{}{}", describe_trap(*trap), format_backtrace(error)))
@@ -84,7 +85,7 @@ pub(super) fn describe_denial(denial: GrowthDenial, limits: &GuestLimits) -> Str
     match denial {
         GrowthDenial::Memory { requested } => {
             let allowed = limits.memory_bytes >> 20;
-            let suggestion = requested.div_ceil(1 << 20).next_power_of_two();
+            let suggestion = requested.div_ceil(1 << 20).next_power_of_two().min(MEMORY_MIB_MAX);
             format!("needs more than {allowed} MiB of memory (try `limits.memory_mib = {suggestion}`)")
         }
         GrowthDenial::Table { requested } => {

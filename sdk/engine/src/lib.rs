@@ -8,6 +8,7 @@
 
 mod imports;
 mod keys;
+mod memory;
 mod progress;
 mod snapshot;
 mod values;

@@ -1,9 +1,11 @@
-//! Tells the host where a long computation is, because nothing can ask a guest that has run out of fuel or time.
+//! Tells the host where a long computation is, because nothing can ask a guest that has exceeded a limit.
 //!
 //! QuickJS polls after every 10,000 jumps and calls, which is deterministic. A short segment reports nothing.
 
 use std::cell::Cell;
+use std::ptr::NonNull;
 
+use rquickjs::qjs::JSContext;
 use rquickjs::{CatchResultExt, Context, Ctx, Function};
 
 use crate::bindings::forebay::connector::diagnostics;
@@ -17,22 +19,30 @@ const POLL_INTERVAL: u32 = 128;
 thread_local! {
     /// The polls of the current segment.
     static POLLS: Cell<u32> = const { Cell::new(0) };
+    /// The context, once the bundle has loaded.
+    static LOADED: Cell<Option<NonNull<JSContext>>> = const { Cell::new(None) };
 }
 
 pub(crate) fn start_reporting(context: &Context) {
-    let raw = context.as_raw();
-    context.runtime().set_interrupt_handler(Some(Box::new(move || {
+    LOADED.set(Some(context.as_raw()));
+    context.runtime().set_interrupt_handler(Some(Box::new(|| {
         if POLLS.replace(POLLS.get().wrapping_add(1)) % POLL_INTERVAL == FIRST_POLL {
-            // SAFETY: the context lives as long as the instance, and polls only while it is entered.
-            let ctx = unsafe { Ctx::from_raw(raw) };
-            let frames = member::<Function>(&ctx, "locate").and_then(|locate| locate.call::<_, String>(()));
-            // That fails if the stack or the memory is exhausted, which the author's code will notice by itself.
-            if let Ok(frames) = frames.catch(&ctx) {
-                diagnostics::reached(&frames);
-            }
+            report();
         }
         false
     })));
+}
+
+/// Passes the lines that are executing to the host.
+pub(crate) fn report() {
+    let Some(context) = LOADED.get() else { return };
+    // SAFETY: the context lives as long as the instance, which has one thread.
+    let ctx = unsafe { Ctx::from_raw(context) };
+    let frames = member::<Function>(&ctx, "locate").and_then(|locate| locate.call::<_, String>(()));
+    // That fails if the stack is exhausted, which the author's code will notice by itself.
+    if let Ok(frames) = frames.catch(&ctx) {
+        diagnostics::reached(&frames);
+    }
 }
 
 pub(crate) fn begin_segment() {

@@ -110,7 +110,8 @@ async fn retry_from_a_clock_that_was_ahead_is_sent_and_the_clock_is_named() -> a
     wait_for_count(&host, "messages", "retry_wait", 1).await?;
     host.stop().await?;
     let two_hours_ahead = "UPDATE message SET created_at = created_at + 7200000, due_at = due_at + 7200000, \
-                           eligible_at = eligible_at + 7200000, admitted_at = admitted_at + 7200000";
+                           eligible_at = eligible_at + 7200000, admitted_at = admitted_at + 7200000, \
+                           queued_at = queued_at + 7200000";
     execute(&host, two_hours_ahead).await?;
     std::fs::remove_dir_all(host.deployment.host.data.join("timeline"))?;
     host.sink.set_reply(Reply::OK);

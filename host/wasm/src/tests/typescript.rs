@@ -74,7 +74,8 @@ async fn typescript_pack_has_the_whole_guest_interface() {
         ("unawaited", "", "rejected: lost"),
         ("stuck", "", "use `ctx.sleep`"),
         ("loop", "", "try `limits.fuel = 200000000`\n  at loop (pack.ts:92:"),
-        ("allocate", "", "try `limits.memory_mib = 128`"),
+        ("allocate", "", "(try `limits.memory_mib = 256`)\n  at pack.ts:95:"),
+        ("exhaust", "", "memory: needs more than 64 MiB"),
     ] {
         case(&generation, name, body.as_bytes()).assert_fails(expected).await;
     }

@@ -91,7 +91,12 @@ const cases: Record<string, (ctx: Context) => unknown> = {
   loop() {
     for (let number = 0; ; ) number = Math.abs(number);
   },
-  allocate: () => new Uint8Array(1 << 30),
+  async allocate() {
+    await (async () => new Uint8Array(1 << 27))().catch(() => "the error cannot be caught");
+  },
+  async exhaust() {
+    for (const kept = ((globalThis as any).kept = [] as object[]); ; await 0) kept.push(new Uint8Array(9_000));
+  },
   // The errors of zod convert to their message alone.
   throwsNameless() {
     throw Object.assign(new Error("[]"), { name: "ZodError", toString: () => "[]" });
