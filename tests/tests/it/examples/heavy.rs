@@ -51,22 +51,37 @@ impl Scenario {
 
         let request = json!({"pack": self.pack, "flow": self.flow, "input": self.input});
         let started = harness.admin().post(&format!("/api/v1/runs?tenant={TENANT}"), request).await?.json()?;
-        let path = format!("/api/v1/runs/{}", started["id"].as_str().with_context(|| started.to_string())?);
-        let has_ended = |run: &Value| run["finished_at"].is_string();
-        let is_due = |run: &Value| has_ended(run) || requests.borrow().len() > self.interrupted;
-        wait::until("the request to interrupt", async || harness.admin().get(&path).await, is_due).await?;
+        let id = started["id"].as_str().with_context(|| started.to_string())?;
+        follow(&harness, id, &requests, self.interrupted).await?;
         harness.kill().await?;
         harness.restart().await?;
-        let path = format!("{path}?wait_ms=10000");
-        let mut run = wait::until("the run ends", async || harness.admin().get(&path).await, has_ended).await?;
+        let mut run = follow(&harness, id, &requests, usize::MAX).await?;
         assert_eq!((&run["status"], &run["failures"]), (&json!("succeeded"), &json!(0)), "{}", run["failure"]);
-        println!("{}", run["usage"]);
 
         let mut requests = requests.borrow_and_update().clone();
         let repeat = requests.remove(self.interrupted + 1);
         let identity = |request: &ReceivedRequest| (request.headers["idempotency-key"].clone(), request.body.clone());
         assert_eq!(identity(&repeat), identity(&requests[self.interrupted]));
         Ok(Some((run["result"].take(), requests)))
+    }
+}
+
+/// Returns a run once it has ended, or has made the request with the index `last`. Only a standstill times out.
+async fn follow(
+    harness: &Harness,
+    id: &str,
+    requests: &watch::Receiver<Vec<ReceivedRequest>>,
+    last: usize,
+) -> anyhow::Result<Value> {
+    let show = async || harness.admin().get(&format!("/api/v1/runs/{id}?wait_ms=1000")).await;
+    let has_ended = |run: &Value| run["finished_at"].is_string();
+    let count = || requests.borrow().len();
+    loop {
+        let before = count();
+        let run = wait::until("progress", show, |run| has_ended(run) || count() > before.min(last)).await?;
+        if has_ended(&run) || count() > last {
+            return Ok(run);
+        }
     }
 }
 
