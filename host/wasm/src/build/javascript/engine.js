@@ -12,11 +12,16 @@ const EVALUATION_SECONDS_MAX = 20;
 const binary = readFileSync(new URL("engine.wasm", import.meta.url));
 const compiled = new WebAssembly.Module(binary);
 
-/** Returns the CPU time of this process in milliseconds. Unlike the time of day, it ignores other load. */
+/** Returns the CPU time of this process in seconds. Unlike the time of day, it ignores other load. */
 function cpuTime() {
   const { user, system } = process.cpuUsage();
-  return BigInt(Math.round((user + system) / 1000));
+  return (user + system) / 1e6;
 }
+
+let deadline = Infinity;
+
+/** The engine's clock stands at 0 until the deadline. Any real time would stay in its memory, and so in the pack. */
+const now = () => (cpuTime() > deadline ? 1n : 0n);
 
 /** Calls a function of a fresh engine with `input`. Of the host, only the clock is available. */
 function call(name, input, ...args) {
@@ -25,7 +30,7 @@ function call(name, input, ...args) {
     const unavailable = () => {
       throw new Error(`\`${name}\` of ${from} is not available while a pack loads`);
     };
-    (imports[from] ??= {})[name] = name === "now" ? cpuTime : unavailable;
+    (imports[from] ??= {})[name] = name === "now" ? now : unavailable;
   }
   const { exports } = new WebAssembly.Instance(compiled, imports);
   const buffer = () =>
@@ -41,8 +46,8 @@ export function evaluate(source) {
   try {
     const bytecode = call("quickjs_compile", Buffer.from(source));
     if (!bytecode.output) return bytecode;
-    const deadline = cpuTime() + BigInt(EVALUATION_SECONDS_MAX * 1000);
-    const { memory, error } = call("quickjs_load", bytecode.output, deadline);
+    deadline = cpuTime() + EVALUATION_SECONDS_MAX;
+    const { memory, error } = call("quickjs_load", bytecode.output, 0n);
     if (memory) return { module: withMemory(binary, memory) };
     const timeout = `top-level code has computed for ${EVALUATION_SECONDS_MAX} s: does it have an endless loop?`;
     return { error: cpuTime() > deadline ? error.replace(/.*/, timeout) : error };
