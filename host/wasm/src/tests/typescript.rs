@@ -16,7 +16,7 @@ const MANIFEST: &str = r#"
     destinations = [{ name = "sink", url = "https://sink.test/v1" }]
     flows = ["child"]
     build = { kind = "typescript", path = "pack.ts" }
-    limits = { fuel = 50_000_000 }
+    limits = { fuel = 50_000_000, memory_mib = 16 }
     settings = { value = "set" }
     state = {}
     schedules = [{ name = "tick", every_seconds = 1 }]
@@ -75,7 +75,7 @@ async fn typescript_pack_has_the_whole_guest_interface() {
         ("stuck", "", "use `ctx.sleep`"),
         ("loop", "", "try `limits.fuel = 200000000`\n  at loop (pack.ts:92:"),
         ("allocate", "", "(try `limits.memory_mib = 256`)\n  at pack.ts:95:"),
-        ("exhaust", "", "memory: needs more than 64 MiB"),
+        ("exhaust", "", "memory: needs more than 16 MiB"),
     ] {
         case(&generation, name, body.as_bytes()).assert_fails(expected).await;
     }

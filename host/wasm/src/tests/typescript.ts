@@ -95,7 +95,7 @@ const cases: Record<string, (ctx: Context) => unknown> = {
     await (async () => new Uint8Array(1 << 27))().catch(() => "the error cannot be caught");
   },
   async exhaust() {
-    for (const kept = ((globalThis as any).kept = [] as object[]); ; await 0) kept.push(new Uint8Array(9_000));
+    for (const kept = ((globalThis as any).kept = [] as object[]); ; await 0) kept.push(new Uint8Array(1 << 20));
   },
   // The errors of zod convert to their message alone.
   throwsNameless() {
