@@ -193,6 +193,7 @@ CREATE TABLE work_item (
     attempt               BIGINT NOT NULL DEFAULT 0,
     failures              BIGINT NOT NULL DEFAULT 0,
     created_at            BIGINT NOT NULL,
+    began_at              BIGINT,
     finished_at           BIGINT,
     ignored               BIGINT NOT NULL DEFAULT 0,
     mirror                BIGINT NOT NULL DEFAULT 0,
@@ -211,16 +212,19 @@ CREATE TABLE work_item (
     journal_bytes         BIGINT NOT NULL DEFAULT 0,
     input_bytes           BIGINT NOT NULL DEFAULT 0,
     woken                 BIGINT NOT NULL DEFAULT 0,
+    wake_at               BIGINT,
     cancellation          BIGINT NOT NULL DEFAULT 0,
     has_timers            BIGINT NOT NULL DEFAULT 0,
     allows_repeats        BIGINT NOT NULL DEFAULT 0,
-    has_inherited         BIGINT NOT NULL DEFAULT 0,
+    inherited_steps       BIGINT NOT NULL DEFAULT 0,
     response_step         BIGINT,
     parent_id             BINARY(16),
     parent_step           BIGINT,
     lineage               BLOB,
     family_id             BINARY(16),
     family_size           BIGINT NOT NULL DEFAULT 0,
+    origin_id             BINARY(16),
+    is_continued          BIGINT NOT NULL DEFAULT 0,
     result                LONGBLOB,
     ready_tenant          VARCHAR(63) AS (CASE WHEN state = 1 THEN tenant ELSE '' END) STORED,
     waiting_source        BIGINT AS (CASE WHEN state = 0 THEN source_lane_id END) VIRTUAL,
@@ -243,6 +247,8 @@ CREATE TABLE work_item (
     UNIQUE KEY work_item_action (handoff_action),
     KEY work_item_replays (replay_event),
     KEY work_item_family (family_id),
+    KEY work_item_wake (wake_at),
+    KEY work_item_successor (origin_id, is_continued),
     KEY work_item_dead (dead_event),
     KEY work_item_retention (retention_key)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
@@ -259,6 +265,8 @@ CREATE TABLE step (
     number           BIGINT NOT NULL,
     started_after    BIGINT NOT NULL,
     completion       BIGINT,
+    received_at      BIGINT,
+    elapsed_ms       BIGINT,
     digest           BINARY(32) NOT NULL,
     message_id       BINARY(16) NOT NULL,
     idempotency_key  BINARY(16) NOT NULL,
@@ -266,6 +274,8 @@ CREATE TABLE step (
     inherited        BIGINT NOT NULL,
     kind             BIGINT NOT NULL,
     is_write         BIGINT NOT NULL,
+    is_shielded      BIGINT NOT NULL,
+    is_aborted       BIGINT NOT NULL DEFAULT 0,
     started_at       BIGINT NOT NULL,
     target           VARCHAR(63) NOT NULL,
     method           TEXT,
@@ -284,6 +294,7 @@ CREATE TABLE step (
     call_options     MEDIUMTEXT,
     traceparent      TEXT,
     finished_at      BIGINT,
+    sent_at          BIGINT,
     outcome_bytes    BIGINT NOT NULL,
     error_kind       VARCHAR(63),
     error            TEXT,
@@ -339,15 +350,17 @@ CREATE TABLE run_log (
     PRIMARY KEY (work_item_id, segment) /*T![clustered_index] NONCLUSTERED */
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T! SHARD_ROW_ID_BITS = 4 PRE_SPLIT_REGIONS = 4 */;
 
-CREATE TABLE source_state (
+CREATE TABLE pack_record (
     tenant     VARCHAR(63) NOT NULL,
     pack       VARCHAR(63) NOT NULL,
-    source_key VARBINARY(512) NOT NULL,
+    kind       BIGINT NOT NULL,
+    record_key VARBINARY(512) NOT NULL,
+    version    BIGINT NOT NULL,
     updated_at BIGINT NOT NULL,
     expire_at  BIGINT,
     document   LONGBLOB NOT NULL,
-    PRIMARY KEY (tenant, pack, source_key),
-    KEY source_state_expiry (expire_at)
+    PRIMARY KEY (tenant, pack, kind, record_key),
+    KEY pack_record_expiry (expire_at)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE timer (
@@ -374,6 +387,7 @@ CREATE TABLE signal_wait (
     number       BIGINT NOT NULL,
     address      BINARY(32) NOT NULL,
     started_at   BIGINT NOT NULL,
+    due_at       BIGINT NOT NULL,
     bytes_max    BIGINT NOT NULL,
     PRIMARY KEY (work_item_id, number),
     KEY signal_wait_queue (address, started_at, work_item_id, number)
@@ -392,7 +406,7 @@ CREATE TABLE wind_down (
     end_step     BIGINT NOT NULL,
     has_skipped  BIGINT NOT NULL,
     due_at       BIGINT NOT NULL,
-    PRIMARY KEY (work_item_id, cause),
+    PRIMARY KEY (work_item_id, cause, end_step),
     KEY wind_down_due (due_at)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 

@@ -193,6 +193,7 @@ CREATE TABLE work_item (
     attempt               BIGINT NOT NULL DEFAULT 0,
     failures              BIGINT NOT NULL DEFAULT 0,
     created_at            BIGINT NOT NULL,
+    began_at              BIGINT,
     finished_at           BIGINT,
     ignored               BIGINT NOT NULL DEFAULT 0,
     mirror                BIGINT NOT NULL DEFAULT 0,
@@ -211,16 +212,19 @@ CREATE TABLE work_item (
     journal_bytes         BIGINT NOT NULL DEFAULT 0,
     input_bytes           BIGINT NOT NULL DEFAULT 0,
     woken                 BIGINT NOT NULL DEFAULT 0,
+    wake_at               BIGINT,
     cancellation          BIGINT NOT NULL DEFAULT 0,
     has_timers            BIGINT NOT NULL DEFAULT 0,
     allows_repeats        BIGINT NOT NULL DEFAULT 0,
-    has_inherited         BIGINT NOT NULL DEFAULT 0,
+    inherited_steps       BIGINT NOT NULL DEFAULT 0,
     response_step         BIGINT,
     parent_id             BYTEA,
     parent_step           BIGINT,
     lineage               BYTEA,
     family_id             BYTEA,
     family_size           BIGINT NOT NULL DEFAULT 0,
+    origin_id             BYTEA,
+    is_continued          BIGINT NOT NULL DEFAULT 0,
     result                BYTEA,
     ready_tenant          TEXT COLLATE "C" GENERATED ALWAYS AS (
         CASE WHEN state = 1 THEN tenant ELSE '' END
@@ -252,6 +256,8 @@ CREATE UNIQUE INDEX work_item_active_projection ON work_item (source_lane_id) WH
 CREATE UNIQUE INDEX work_item_action ON work_item (handoff_action) WHERE handoff_action IS NOT NULL;
 CREATE INDEX work_item_replays ON work_item (replay_event) WHERE replay_event IS NOT NULL;
 CREATE INDEX work_item_family ON work_item (family_id) WHERE family_id IS NOT NULL;
+CREATE INDEX work_item_wake ON work_item (wake_at) WHERE wake_at IS NOT NULL;
+CREATE INDEX work_item_successor ON work_item (origin_id, is_continued) WHERE origin_id IS NOT NULL;
 CREATE INDEX work_item_dead ON work_item (dead_event) WHERE dead_event IS NOT NULL;
 CREATE INDEX work_item_retention ON work_item (retention_key, ordinal) WHERE retention_key IS NOT NULL;
 
@@ -267,6 +273,8 @@ CREATE TABLE step (
     number           BIGINT NOT NULL,
     started_after    BIGINT NOT NULL,
     completion       BIGINT,
+    received_at      BIGINT,
+    elapsed_ms       BIGINT,
     digest           BYTEA NOT NULL,
     message_id       BYTEA NOT NULL,
     idempotency_key  BYTEA NOT NULL,
@@ -274,6 +282,8 @@ CREATE TABLE step (
     inherited        BIGINT NOT NULL,
     kind             BIGINT NOT NULL,
     is_write         BIGINT NOT NULL,
+    is_shielded      BIGINT NOT NULL,
+    is_aborted       BIGINT NOT NULL DEFAULT 0,
     started_at       BIGINT NOT NULL,
     target           TEXT COLLATE "C" NOT NULL,
     method           TEXT,
@@ -292,6 +302,7 @@ CREATE TABLE step (
     call_options     TEXT,
     traceparent      TEXT,
     finished_at      BIGINT,
+    sent_at          BIGINT,
     outcome_bytes    BIGINT NOT NULL,
     error_kind       TEXT COLLATE "C",
     error            TEXT,
@@ -348,17 +359,19 @@ CREATE TABLE run_log (
     PRIMARY KEY (work_item_id, segment)
 );
 
-CREATE TABLE source_state (
+CREATE TABLE pack_record (
     tenant     TEXT COLLATE "C" NOT NULL,
     pack       TEXT COLLATE "C" NOT NULL,
-    source_key TEXT COLLATE "C" NOT NULL,
+    kind       BIGINT NOT NULL,
+    record_key TEXT COLLATE "C" NOT NULL,
+    version    BIGINT NOT NULL,
     updated_at BIGINT NOT NULL,
     expire_at  BIGINT,
     document   BYTEA NOT NULL,
-    PRIMARY KEY (tenant, pack, source_key)
+    PRIMARY KEY (tenant, pack, kind, record_key)
 );
 
-CREATE INDEX source_state_expiry ON source_state (expire_at) WHERE expire_at IS NOT NULL;
+CREATE INDEX pack_record_expiry ON pack_record (expire_at) WHERE expire_at IS NOT NULL;
 
 CREATE TABLE timer (
     id         BYTEA NOT NULL,
@@ -386,6 +399,7 @@ CREATE TABLE signal_wait (
     number       BIGINT NOT NULL,
     address      BYTEA NOT NULL,
     started_at   BIGINT NOT NULL,
+    due_at       BIGINT NOT NULL,
     bytes_max    BIGINT NOT NULL,
     PRIMARY KEY (work_item_id, number)
 );
@@ -405,7 +419,7 @@ CREATE TABLE wind_down (
     end_step     BIGINT NOT NULL,
     has_skipped  BIGINT NOT NULL,
     due_at       BIGINT NOT NULL,
-    PRIMARY KEY (work_item_id, cause)
+    PRIMARY KEY (work_item_id, cause, end_step)
 );
 
 CREATE INDEX wind_down_due ON wind_down (due_at);

@@ -240,6 +240,8 @@ CREATE TABLE work_item (
     attempt               INTEGER NOT NULL DEFAULT 0,
     failures              INTEGER NOT NULL DEFAULT 0,
     created_at            INTEGER NOT NULL,
+    -- The guest's clock in its first segment.
+    began_at              INTEGER,
     finished_at           INTEGER,
     ignored               INTEGER NOT NULL DEFAULT 0,
     -- 1 if the Event has a row in `legacy_event`, which then decides whether this item may run.
@@ -270,14 +272,16 @@ CREATE TABLE work_item (
     input_bytes           INTEGER NOT NULL DEFAULT 0,
     -- 1 if a step finished while the item was processing, so that it must not start to wait.
     woken                 INTEGER NOT NULL DEFAULT 0,
-    -- 0 none, 1 requested, 2 delivered, 3 completed.
+    -- Time at which the timer of a waiting item may have run out.
+    wake_at               INTEGER,
+    -- 0 none, 1 requested, 2 completed.
     cancellation          INTEGER NOT NULL DEFAULT 0,
     -- 1 once the flow has started a step that has a timer.
     has_timers            INTEGER NOT NULL DEFAULT 0,
     -- 1 if the item is a replay that may repeat successful writes.
     allows_repeats        INTEGER NOT NULL DEFAULT 0,
-    -- 1 if the item is a replay that began with the steps of its parent.
-    has_inherited         INTEGER NOT NULL DEFAULT 0,
+    -- For a replay, it began with its parent's steps below this number.
+    inherited_steps       INTEGER NOT NULL DEFAULT 0,
     -- The step that answers the Event's request.
     response_step         INTEGER,
     -- For a child: the run that started it, the step that awaits it, if any, and its encoded `Lineage`.
@@ -288,6 +292,10 @@ CREATE TABLE work_item (
     family_id             BLOB,
     -- Number of children that the item and its descendants have started, if it has no parent itself.
     family_size           INTEGER NOT NULL DEFAULT 0,
+    -- For a successor: the first of the runs that have continued as one another.
+    origin_id             BLOB,
+    -- 1 if the item has a successor.
+    is_continued          INTEGER NOT NULL DEFAULT 0,
     -- The flow's result, as JSON.
     result                BLOB,
     -- Groups ready rows by tenant in the claim index. Delayed and processing rows stay in time order.
@@ -330,6 +338,8 @@ CREATE UNIQUE INDEX work_item_action ON work_item (handoff_action) WHERE handoff
 -- For listings and retention.
 CREATE INDEX work_item_replays ON work_item (replay_event) WHERE replay_event IS NOT NULL;
 CREATE INDEX work_item_family ON work_item (family_id) WHERE family_id IS NOT NULL;
+CREATE INDEX work_item_wake ON work_item (wake_at) WHERE wake_at IS NOT NULL;
+CREATE INDEX work_item_successor ON work_item (origin_id, is_continued) WHERE origin_id IS NOT NULL;
 CREATE INDEX work_item_dead ON work_item (dead_event) WHERE dead_event IS NOT NULL;
 CREATE INDEX work_item_retention ON work_item (retention_key) WHERE retention_key IS NOT NULL;
 
@@ -351,15 +361,22 @@ CREATE TABLE step (
     started_after    INTEGER NOT NULL,
     -- Order in which the flow received the outcome. NULL until something that depends on it is stored.
     completion       INTEGER,
+    -- Stored with `completion`: the guest's clock afterwards, and how long its timer had run.
+    received_at      INTEGER,
+    elapsed_ms       INTEGER,
     digest           BLOB NOT NULL,
     message_id       BLOB NOT NULL,
     idempotency_key  BLOB NOT NULL,
     retries          INTEGER NOT NULL,
     inherited        INTEGER NOT NULL,
-    -- 0 request, 1 sleep, 2 wait, 3 callback, 4 start, 5 call, 6 signal, 7 respond.
+    -- 0 request, 1 sleep, 2 wait, 3 callback, 4 start, 5 call, 6 signal, 7 respond, 8 records, 9 timer, 10 continue.
     kind             INTEGER NOT NULL,
     -- 1 if a replay must not repeat the step once it has succeeded.
     is_write         INTEGER NOT NULL,
+    -- 1 if the step is carried out even if its run is cancelled.
+    is_shielded      INTEGER NOT NULL,
+    -- 1 if the flow has given up the request while it was outstanding.
+    is_aborted       INTEGER NOT NULL DEFAULT 0,
     started_at       INTEGER NOT NULL,
     -- Name of the destination, signal or flow, or empty.
     target           TEXT NOT NULL,
@@ -387,6 +404,8 @@ CREATE TABLE step (
     traceparent      TEXT,
     -- NULL while the step is outstanding. Afterwards it has either an error or a response.
     finished_at      INTEGER,
+    -- Start of the last attempt of a request.
+    sent_at          INTEGER,
     outcome_bytes    INTEGER NOT NULL,
     error_kind       TEXT,
     error            TEXT,
@@ -456,18 +475,21 @@ CREATE TABLE run_log (
     PRIMARY KEY (work_item_id, segment)
 ) STRICT;
 
--- What a pack remembers about a source.
-CREATE TABLE source_state (
+-- What a pack remembers for a tenant.
+CREATE TABLE pack_record (
     tenant     TEXT NOT NULL,
     pack       TEXT NOT NULL,
-    source_key TEXT NOT NULL,
+    -- 0 shared, 1 the state of the source with this key.
+    kind       INTEGER NOT NULL,
+    record_key TEXT NOT NULL,
+    version    INTEGER NOT NULL,
     updated_at INTEGER NOT NULL,
     expire_at  INTEGER,
     document   BLOB NOT NULL,
-    PRIMARY KEY (tenant, pack, source_key)
+    PRIMARY KEY (tenant, pack, kind, record_key)
 ) STRICT;
 
-CREATE INDEX source_state_expiry ON source_state (expire_at) WHERE expire_at IS NOT NULL;
+CREATE INDEX pack_record_expiry ON pack_record (expire_at) WHERE expire_at IS NOT NULL;
 
 -- The action that a timer currently stands for. `id` is a digest of its source and name.
 CREATE TABLE timer (
@@ -499,6 +521,7 @@ CREATE TABLE signal_wait (
     number       INTEGER NOT NULL,
     address      BLOB NOT NULL,
     started_at   INTEGER NOT NULL,
+    due_at       INTEGER NOT NULL,
     bytes_max    INTEGER NOT NULL,
     PRIMARY KEY (work_item_id, number)
 ) STRICT, WITHOUT ROWID;
@@ -515,14 +538,14 @@ CREATE TABLE signal_lock (
 -- Runs whose outstanding steps are being ended, one page at a time.
 CREATE TABLE wind_down (
     work_item_id BLOB NOT NULL,
-    -- 0 ended, 1 dead-lettered, 2 cancelled, 3 cancelled by force.
+    -- 0 the step before `end_step` was aborted, 1 ended, 2 dead-lettered, 3 cancelled, 4 cancelled by force.
     cause        INTEGER NOT NULL,
     next_step    INTEGER NOT NULL,
     end_step     INTEGER NOT NULL,
     -- 1 if a step before `next_step` could not be ended yet.
     has_skipped  INTEGER NOT NULL,
     due_at       INTEGER NOT NULL,
-    PRIMARY KEY (work_item_id, cause)
+    PRIMARY KEY (work_item_id, cause, end_step)
 ) STRICT, WITHOUT ROWID;
 
 CREATE INDEX wind_down_due ON wind_down (due_at);

@@ -191,9 +191,10 @@ pub(crate) fn check_pack(deps: &AdminDeps, caller: &Caller, pack: &PackName) -> 
     caller.require_host(&format!("use pack `{pack}`, which the tenant does not have"))
 }
 
-/// Returns `true` if the run `{id}` of a request came from the API, for a flow that its pack offers there (ACC-15).
+/// Returns `true` if the run `{id}` of a request came from the API, for a flow that its pack offers there (ACC-15),
+/// or continues such a run.
 pub(crate) async fn is_application_run(deps: &AdminDeps, parts: &mut Parts) -> Result<bool, ApiError> {
-    let id = run_in_path(deps, parts).await?;
+    let id = deps.store.first_predecessor(run_in_path(deps, parts).await?).await?;
     let run = if deps.store.is_from_api(id).await? { deps.store.work_item(id).await? } else { None };
     let Some(run) = run else { return Ok(false) };
     let manifest = deps.services()?.supervisor.active_manifest(&run.pack);

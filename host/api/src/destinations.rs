@@ -79,7 +79,7 @@ pub struct DestinationSettings {
     /// Request rate of all tenants together.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub total_rate_limit: Option<RateLimit>,
-    /// Timeout for one attempt, in milliseconds.
+    /// Timeout for one attempt, in milliseconds. For a step, it is the time without progress.
     pub deadline_ms: u64,
     /// Backoff after the first failed attempt, in milliseconds.
     pub retry_initial_ms: u64,
@@ -87,6 +87,8 @@ pub struct DestinationSettings {
     pub retry_max_ms: u64,
     /// Number of failed attempts after which a message is dead.
     pub attempts_max: u32,
+    /// Whether a pack may end the retries of its steps early.
+    pub pack_retries: bool,
     /// Policy for attempts with an unknown outcome.
     pub uncertain: UncertainPolicy,
     /// HTTP statuses that make a message dead at once.
@@ -174,6 +176,7 @@ impl From<&Destination> for DestinationSettings {
             retry_initial_ms: millis(destination.retry.initial),
             retry_max_ms: millis(destination.retry.max),
             attempts_max: destination.retry.failures_max,
+            pack_retries: destination.pack_retries,
             uncertain: destination.uncertain,
             permanent_statuses: destination.permanent_statuses.iter().map(u16::to_string).collect(),
             response_rules: destination.response_rules.clone(),

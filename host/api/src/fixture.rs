@@ -9,11 +9,11 @@ use data_encoding::BASE64;
 use forebay_core::model::blob::Blob;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, MessageId};
-use forebay_core::model::journal::Step;
+use forebay_core::model::journal::{Reception, Step};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::redraw::Redraw;
-use forebay_core::model::step::{Operation, StepErrorKind, StepRequest};
+use forebay_core::model::step::{Operation, Relation, StepErrorKind, StepRequest};
 use forebay_core::model::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -74,12 +74,38 @@ pub struct Scenario {
     pub base_urls: BTreeMap<DestinationName, String>,
     /// Initial state by source key.
     pub state: BTreeMap<String, Content>,
+    /// The values of the initial records, by key.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub records: BTreeMap<String, Box<RawValue>>,
     /// The fixture's steps, in order.
     pub scenario: Vec<Entry>,
 }
 
+/// Headers by name.
+pub type Headers = BTreeMap<String, HeaderValues>;
+
+/// The values of one header.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(untagged, expecting = "a header must be a string or a list of strings")]
+pub enum HeaderValues {
+    /// It occurs once.
+    One(String),
+    /// It is repeated.
+    Many(Vec<String>),
+}
+
+impl HeaderValues {
+    /// Returns the values in order.
+    pub fn as_slice(&self) -> &[String] {
+        match self {
+            Self::One(value) => std::slice::from_ref(value),
+            Self::Many(values) => values,
+        }
+    }
+}
+
 with_body! {
-    /// A state document or a record.
+    /// A state document or a reading.
     Content {}
 }
 
@@ -113,11 +139,11 @@ with_body! {
         /// Query of the request, without its `?`.
         query: String,
         /// Request headers.
-        headers: BTreeMap<String, String>,
+        headers: Headers,
         /// Responses by reader or by [`stub_name`], in call order.
         responses: BTreeMap<String, Vec<Response>>,
-        /// Decoded records by reader and key, instead of responses. Null is a record that does not exist.
-        records: BTreeMap<String, BTreeMap<String, Option<Content>>>,
+        /// The results of batch reads by reader and key, instead of responses. Null is a key that does not exist.
+        readings: BTreeMap<String, BTreeMap<String, Option<Content>>>,
     }
 }
 
@@ -138,8 +164,12 @@ with_body! {
         at: Timestamp,
         /// Order in which the flow received a recorded response. It takes precedence over the times.
         position: u32,
+        /// How long the flow's timer had run by then.
+        elapsed_ms: u64,
+        /// Without a `position`, the time at which the last attempt of a recorded request began.
+        sent_at: Timestamp,
         /// Response headers.
-        headers: BTreeMap<String, String>,
+        headers: Headers,
         /// Target of a redirect that the host has followed to get this response.
         redirected_to: String,
         /// The blob that held a recorded body. The body itself is needed only if the flow reads it.
@@ -163,6 +193,12 @@ pub struct StoredEvent {
     pub content_type: String,
     /// Arrival time, in RFC 3339.
     pub received_at: Timestamp,
+    /// The flow's clock in its first segment. If it is set, the flow's timers fire only as recorded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub began_at: Option<Timestamp>,
+    /// The times at which they fired, by their position among the flow's completions.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub fired_timers: BTreeMap<u32, Timestamp>,
     /// Message ID of the timer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timer_id: Option<MessageId>,
@@ -181,7 +217,7 @@ pub struct StoredEvent {
 pub fn stub_name(operation: &Operation) -> String {
     match operation {
         Operation::Request(StepRequest { destination: Some(name), .. }) => name.to_string(),
-        Operation::Child(child) => format!("flow:{}", child.flow),
+        Operation::Child(child) if child.relation != Relation::Successor => format!("flow:{}", child.flow),
         _ => format!("step:{}", operation.kind()),
     }
 }
@@ -194,11 +230,11 @@ impl Response {
 }
 
 impl From<Step> for Response {
-    fn from(Step { position, operation, finished, .. }: Step) -> Self {
+    fn from(Step { reception, operation, sent_at, finished, .. }: Step) -> Self {
         let Some((outcome, at)) = finished else { return Self::pending() };
         let response = match outcome {
             Ok(response) => Self {
-                status: operation.request().map(|_| response.status),
+                status: (operation.request().is_some() || response.status != 200).then_some(response.status),
                 headers: Some(header_map(response.headers)).filter(|headers| !headers.is_empty()),
                 redirected_to: response.redirected_to,
                 blob: response.blob,
@@ -207,13 +243,34 @@ impl From<Step> for Response {
             Err(error) if error.kind == StepErrorKind::Withdrawn => return Self::pending(),
             Err(error) => Self { error: Some(error.kind.to_string()), message: Some(error.message), ..Self::default() },
         };
-        Self { at: Some(at), position, ..response }
+        let Some(Reception { position, at, elapsed }) = reception else {
+            return Self { at: Some(at), sent_at, ..response };
+        };
+        let elapsed_ms = (!elapsed.is_zero()).then_some(elapsed.as_millis() as u64);
+        Self { at: Some(at), position: Some(position), elapsed_ms, ..response }
     }
 }
 
-/// Omits credentials, and keeps the first value of a repeated header.
-pub fn header_map(headers: Vec<Header>) -> BTreeMap<String, String> {
-    headers.into_iter().rev().map(HeaderValue::from).filter_map(|header| Some((header.name, header.value?))).collect()
+/// Omits credentials. Of a cookie that is set, it keeps the name and the attributes, which a flow may depend on.
+pub fn header_map(headers: Vec<Header>) -> Headers {
+    let mut lists = BTreeMap::<String, Vec<String>>::new();
+    for header in headers {
+        let cookie = (header.name == "set-cookie").then(|| mask_cookie(&String::from_utf8_lossy(&header.value)));
+        let HeaderValue { name, value } = header.into();
+        if let Some(value) = value.or(cookie) {
+            lists.entry(name).or_default().push(value);
+        }
+    }
+    let shorten = |mut list: Vec<String>| match list.len() {
+        1 => HeaderValues::One(list.remove(0)),
+        _ => HeaderValues::Many(list),
+    };
+    lists.into_iter().map(|(name, list)| (name, shorten(list))).collect()
+}
+
+fn mask_cookie(text: &str) -> String {
+    let (pair, attributes) = text.split_at(text.find(';').unwrap_or(text.len()));
+    format!("{}redacted{attributes}", &pair[..pair.find('=').map_or(0, |index| index + 1)])
 }
 
 fn decode(json: Option<&RawValue>, text: Option<&str>, base64: Option<&str>) -> Result<Option<Bytes>, InvalidBody> {
@@ -247,5 +304,15 @@ mod tests {
             let text = serde_json::to_string_pretty(&Content::with_bytes(bytes)).unwrap();
             assert_eq!(serde_json::from_str::<Content>(&text).unwrap().bytes().unwrap().unwrap(), bytes);
         }
+    }
+
+    // GST-8, HTP-8
+    #[test]
+    fn exported_headers_keep_their_repetitions_but_no_secrets() {
+        let pairs =
+            [("link", "b"), ("set-cookie", "id=7=; Path=/"), ("link", "a"), ("set-cookie", "7"), ("cookie", "7")];
+        let headers = pairs.map(|(name, value)| Header { name: name.to_owned(), value: value.into() });
+        let expected = serde_json::json!({"link": ["b", "a"], "set-cookie": ["id=redacted; Path=/", "redacted"]});
+        assert_eq!(serde_json::json!(header_map(headers.into())), expected);
     }
 }

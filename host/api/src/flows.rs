@@ -1,13 +1,13 @@
-//! Response types for steps, journals and source state.
+//! Response types for steps, journals and records.
 
 use std::collections::BTreeMap;
 
 use forebay_core::model::blob::{Attachment, Blob};
-use forebay_core::model::flow::{SourceId, SourceState};
 use forebay_core::model::ids::{EventId, MessageId};
 use forebay_core::model::journal;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::names::{PackName, TenantName};
+use forebay_core::model::record::{Record, RecordId, RecordKind};
 use forebay_core::model::step::{self, StepError, StepKind};
 use forebay_core::model::time::Timestamp;
 use forebay_core::named_enum;
@@ -24,7 +24,7 @@ pub struct Step {
     pub kind: StepKind,
     /// How the step has ended, if it has.
     pub state: StepState,
-    /// Name of the destination, signal or flow. Empty if the step has none.
+    /// Name of the destination, signal or flow, or `get`, `list` or `write` for records. Empty if the step has none.
     pub target: String,
     /// HTTP method of a request.
     pub method: Option<String>,
@@ -43,7 +43,7 @@ pub struct Step {
     pub failed_attempts: Vec<Attempt>,
     /// Number of responses that the flow has declared retryable.
     pub retries: u32,
-    /// HTTP status that a request has received, or that a `respond` step gives.
+    /// HTTP status that a request has received, or that a `respond` step gives. 409 for a conflict between records.
     pub status: Option<u16>,
     /// Size of the response, signal or result that ended the step.
     pub response_bytes: u64,
@@ -53,8 +53,11 @@ pub struct Step {
     pub blob: Option<Blob>,
     /// Target of the last redirect that the host followed, shortened like `path`.
     pub redirected_to: Option<String>,
-    /// The error that the flow received if the step has failed or was cancelled.
+    /// The error that the flow received if the step has failed or was cancelled. That of an aborted request says whether
+    /// it may have taken effect.
     pub error: Option<StepError>,
+    /// Whether the step was not carried out, because the flow started it after a cancellation and outside `compensate`.
+    pub refused: bool,
     /// When the step was stored.
     pub started_at: Timestamp,
     /// When the outcome was recorded.
@@ -76,7 +79,7 @@ pub enum StepState {
     Completed,
     /// The wait ended without a signal.
     TimedOut,
-    /// The flow stopped waiting for it, for example because it lost a race.
+    /// The flow stopped waiting for it, for example because it lost a race. A request was aborted.
     Withdrawn,
     /// It, its run or its child was cancelled.
     Cancelled,
@@ -146,7 +149,7 @@ pub struct JournalStep {
     pub position: Option<u32>,
     /// What the step does.
     pub kind: StepKind,
-    /// Name of the destination, signal or flow. Empty if the step has none.
+    /// Name of the destination, signal or flow, or `get`, `list` or `write` for records. Empty if the step has none.
     pub target: String,
     /// HTTP method of a request.
     pub method: Option<String>,
@@ -183,34 +186,40 @@ pub struct StepResponse {
     pub redirected_to: Option<String>,
 }
 
-/// The state of a source in a listing.
+/// A record in a listing.
 #[apply(response!)]
 #[derive(Eq)]
-pub struct StateSummary {
-    /// Source key.
+pub struct RecordSummary {
+    /// Key of the record. For a state, this is the source key.
     pub key: String,
+    /// Differs after every write. It is 0 for a state.
+    pub version: u64,
     /// Size in bytes.
     pub bytes: u64,
-    /// When the state was last written.
+    /// When the record was last written.
     pub updated_at: Timestamp,
-    /// When the state expires, or null if it does not.
+    /// When a state expires, or null if the record does not.
     pub expire_at: Option<Timestamp>,
 }
 
-/// The state of a source.
+/// A record with its value.
 #[apply(response!)]
-pub struct StateDetail {
+pub struct RecordDetail {
     /// Tenant name.
     pub tenant: TenantName,
     /// Pack name.
     pub pack: PackName,
-    /// Source key.
+    /// Whether it is the state of a source.
+    pub kind: RecordKind,
+    /// Key of the record. For a state, this is the source key.
     pub key: String,
-    /// When the state was last written.
+    /// Differs after every write. It is 0 for a state.
+    pub version: u64,
+    /// When the record was last written.
     pub updated_at: Timestamp,
-    /// When the state expires, or null if it does not.
+    /// When a state expires, or null if the record does not.
     pub expire_at: Option<Timestamp>,
-    /// The complete document.
+    /// The complete value.
     pub value: Body,
 }
 
@@ -230,12 +239,13 @@ impl Journal {
 impl From<journal::Step> for JournalStep {
     fn from(step: journal::Step) -> Self {
         let response = step.response().map(StepResponse::from);
+        let position = step.position();
         let operation = step.operation;
         let (outcome, finished_at) = step.finished.unzip();
         let request = operation.request();
         Self {
             number: step.number,
-            position: step.position,
+            position,
             kind: operation.kind(),
             target: operation.target().to_owned(),
             method: request.map(|request| request.method.to_string()),
@@ -263,16 +273,10 @@ impl From<&step::StepResponse> for StepResponse {
     }
 }
 
-impl StateDetail {
-    /// Describes the state of `source`.
-    pub fn new(source: &SourceId, state: &SourceState) -> Self {
-        Self {
-            tenant: source.tenant.clone(),
-            pack: source.pack.clone(),
-            key: source.key.clone(),
-            updated_at: state.updated_at,
-            expire_at: state.expire_at,
-            value: Body::complete(&state.value),
-        }
+impl RecordDetail {
+    /// Describes the record `id`.
+    pub fn new(RecordId { tenant, pack, kind, key }: RecordId, record: Record) -> Self {
+        let Record { value, version, updated_at, expire_at } = record;
+        Self { tenant, pack, kind, key, version, updated_at, expire_at, value: Body::complete(&value) }
     }
 }

@@ -131,13 +131,13 @@ pub struct RequestedStep {
     /// Method, path and query of a request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<String>,
-    /// Name of the signal, or of the child's flow.
+    /// Name of the signal or flow, or `get`, `list` or `write` for records.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     /// Key of the signal, or source key of the child.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// End of a sleep or timeout of a wait: `now`, a delay such as `after 5000 ms`, or an RFC 3339 timestamp.
+    /// End of a sleep or timer, or timeout of a wait: `now`, a delay such as `after 5000 ms`, or an RFC 3339 timestamp.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub due: Option<String>,
     /// HTTP status of the run's response.
@@ -164,10 +164,11 @@ pub struct RequestedStep {
     /// Ranges of blobs that the host inserts into the body.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub attachments: Vec<Attachment>,
-    /// How the step ended, if it did: the status of a request, `ok` for other steps, or the kind of error.
+    /// How the step ended, if it did: the status of a request, `ok` for other steps, the kind of error, `aborted`,
+    /// `conflict` or `refused_by_cancellation`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub result: Option<String>,
-    /// In a fixture, what a step other than a request has received: a signal, a result, a run ID or a URL.
+    /// In a fixture, what a step other than a request has received: a signal, a result, records, a run ID or a URL.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub received: Option<serde_json::Value>,
     /// In a fixture, when the step began, unless that is when its run was created.

@@ -37,6 +37,8 @@ pub struct Run {
     pub response_step: Option<u32>,
     /// ID of the run that started this one.
     pub parent_id: Option<WorkItemId>,
+    /// ID of the run that this one has continued as, while that is retained.
+    pub continued_as: Option<WorkItemId>,
     /// Name of the flow, or the route on which the event arrived.
     pub route: RouteName,
     /// Work type.
@@ -89,6 +91,8 @@ pub struct Run {
     pub step_count: u32,
     /// Number of those that have not finished.
     pub pending_step_count: u32,
+    /// Number of those that a cancellation has refused. The flow may lack a `compensate` around them.
+    pub refused_step_count: u32,
     /// Number of those that start a child.
     pub child_count: u32,
     /// Number of children whose failure has ended a step.
@@ -169,7 +173,7 @@ pub struct Logs {
 /// A line that a flow has logged.
 #[apply(response!)]
 pub struct LogLine {
-    /// The flow's clock, which advances only when it receives the outcome of a step.
+    /// The flow's clock, which advances only while it waits.
     pub at: Timestamp,
     /// Number of outcomes that the flow had received.
     pub completed_steps: u32,
@@ -185,6 +189,9 @@ pub struct RunDetail {
     /// The run.
     #[serde(flatten)]
     pub run: Run,
+    /// If the run has continued as a new one, the ID of the last run in that chain.
+    #[schema(required = true)]
+    pub last_successor: Option<WorkItemId>,
     /// The response that the flow has given to its event's request.
     #[schema(required = true)]
     pub response: Option<StepResponse>,

@@ -36,10 +36,10 @@ pub struct StartRun {
 /// Response to `POST /api/v1/runs`.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct StartedRun {
-    /// The run.
+    /// The run, or the last one that it has continued as.
     #[serde(flatten)]
     pub detail: RunDetail,
-    /// Whether the idempotency key was already known. If so, this is the original run.
+    /// Whether the idempotency key was already known. If so, no run was started.
     pub duplicate: bool,
 }
 

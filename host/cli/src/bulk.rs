@@ -31,6 +31,9 @@ pub(super) struct ReplayOptions {
     /// Send every step again, instead of reusing those that the dead run completed
     #[arg(long)]
     from_start: bool,
+    /// Reuse only the steps before the one with this number, and send the others again
+    #[arg(long, value_name = "N", conflicts_with = "from_start")]
+    from_step: Option<u32>,
     /// Replay even if that repeats a write that has succeeded
     #[arg(long)]
     allow_repeats: bool,
@@ -42,6 +45,7 @@ impl ReplayOptions {
         let query = Query::new("/api/v1/runs/replay").param("generation", self.generation);
         query
             .param("from_start", self.from_start.then_some(true))
+            .param("from_step", self.from_step)
             .param("allow_repeats", self.allow_repeats.then_some(true))
     }
 

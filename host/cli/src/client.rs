@@ -254,9 +254,10 @@ impl ApiResponse {
         Ok(Self { body: field.get().to_owned().into() })
     }
 
-    /// Deserializes the body as JSON.
+    /// Deserializes the body as JSON. Half of a surrogate pair is replaced only if `T` cannot hold it.
     pub(super) fn json<T: DeserializeOwned>(&self) -> Result<T, CliError> {
-        serde_json::from_slice(&forebay_core::json::well_formed(&self.body))
+        serde_json::from_slice(&self.body)
+            .or_else(|_| serde_json::from_slice(&forebay_core::json::well_formed(&self.body)))
             .map_err(|error| CliError::Failed(format!("failed to parse the response: {error}")))
     }
 }

@@ -297,6 +297,7 @@ fn format_destination(destination: &DestinationStatus) -> String {
             ("retry_initial_ms", Some(&settings.retry_initial_ms)),
             ("retry_max_ms", Some(&settings.retry_max_ms)),
             ("attempts_max", Some(&settings.attempts_max)),
+            ("pack_retries", Some(&settings.pack_retries)),
             ("uncertain", Some(&settings.uncertain)),
             ("idempotency_header", Some(&settings.idempotency_header)),
             ("permanent_statuses", optional(&permanent_statuses)),

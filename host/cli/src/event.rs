@@ -119,7 +119,7 @@ pub(super) struct PrioritizeArguments {
 pub(super) struct ReplayArguments {
     /// Event ID or run ID; omit it to select events with filters
     #[arg(value_name = "ID", required_unless_present = "filter", conflicts_with = "filter")]
-    id: Option<ReplayTarget>,
+    id: Option<EventOrRun>,
     #[command(flatten)]
     filter: EventFilter,
     /// Count the matches, and those that could repeat a write, without changing anything
@@ -135,12 +135,12 @@ pub(super) struct ReplayArguments {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum ReplayTarget {
+enum EventOrRun {
     Event(EventId),
     Run(WorkItemId),
 }
 
-impl FromStr for ReplayTarget {
+impl FromStr for EventOrRun {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -174,15 +174,15 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
 }
 
 async fn replay(
-    target: ReplayTarget,
+    target: EventOrRun,
     options: ReplayOptions,
     dry_run: bool,
     host: &HostArguments,
 ) -> Result<(), CliError> {
     let client = Client::for_packs(host)?;
     let id = match target {
-        ReplayTarget::Run(id) => id,
-        ReplayTarget::Event(id) => {
+        EventOrRun::Run(id) => id,
+        EventOrRun::Event(id) => {
             let event: api::EventDetail = client.get(&format!("/api/v1/events/{id}")).await?.json()?;
             let missing =
                 || CliError::NotFound(format!("event {id} has no run yet: `forebay doctor` lists such events"));

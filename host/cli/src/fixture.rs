@@ -12,13 +12,13 @@ use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
-use forebay_api::fixture::{Entry, Response, Scenario};
+use forebay_api::fixture::{Entry, Headers, Response, Scenario};
 use forebay_core::model::header::Header;
 use forebay_core::model::pack::{Manifest, Route};
 use forebay_core::model::query::QUERY_HEADER;
 use forebay_wasm::ReadResponse;
 use http::header::CONTENT_TYPE;
-use http::{HeaderMap, HeaderValue, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use serde::de::IgnoredAny;
 
 /// Name of the fixtures directory within a pack.
@@ -174,8 +174,14 @@ fn read_response(response: &Response) -> anyhow::Result<ReadResponse> {
     })
 }
 
-fn header_map(headers: Option<&BTreeMap<String, String>>) -> anyhow::Result<HeaderMap> {
-    headers.into_iter().flatten().map(|(name, value)| Ok((name.parse()?, value.parse()?))).collect()
+fn header_map(headers: Option<&Headers>) -> anyhow::Result<HeaderMap> {
+    let mut map = HeaderMap::new();
+    for (name, values) in headers.into_iter().flatten() {
+        for value in values.as_slice() {
+            map.try_append(name.parse::<HeaderName>()?, value.parse()?)?;
+        }
+    }
+    Ok(map)
 }
 
 /// Returns the headers that are stored for an entry that bypasses intake. They include its query.

@@ -9,7 +9,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 6] = [
     ("Getting started", &["demo", "pack", "dev"]),
     ("Everyday work", &["serve", "forward", "status", "event", "run", "message"]),
     ("Tenants and access", &["tenant", "destination", "secret", "credential", "token", "audit"]),
-    ("Troubleshooting", &["doctor", "routes", "state", "lane"]),
+    ("Troubleshooting", &["doctor", "routes", "record", "lane"]),
     ("Maintenance", &["backup", "restore", "migrate", "shard", "cutover"]),
     ("Setup", &["config", "completions"]),
 ];

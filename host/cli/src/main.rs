@@ -28,13 +28,13 @@ mod message;
 mod migrate;
 mod output;
 mod pack;
+mod record;
 mod routes;
 mod run;
 mod search;
 mod secret;
 mod serve;
 mod shard;
-mod state;
 mod status;
 mod store;
 mod tenant;
@@ -81,9 +81,9 @@ enum Command {
     /// Start, inspect, signal and cancel runs
     #[command(subcommand, after_help = run::HELP)]
     Run(run::Command),
-    /// Inspect and delete the state that packs keep per source
-    #[command(subcommand, after_help = state::HELP)]
-    State(state::Command),
+    /// Inspect and delete the records of packs, and the state of their sources
+    #[command(subcommand, after_help = record::HELP)]
+    Record(record::Command),
     /// Send, inspect, cancel, reschedule and redrive outgoing messages
     #[command(subcommand, after_help = message::HELP)]
     Message(message::Command),
@@ -164,7 +164,7 @@ async fn run(command: Command) -> Result<(), CliError> {
         Command::Event(command) => event::run(command).await,
         Command::Routes(args) => routes::run(args).await,
         Command::Run(command) => run::run(command).await,
-        Command::State(command) => state::run(command).await,
+        Command::Record(command) => record::run(command).await,
         Command::Message(command) => message::run(command).await,
         Command::Tenant(command) => tenant::run(command).await,
         Command::Secret(command) => secret::run(command).await,

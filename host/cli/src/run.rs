@@ -9,7 +9,9 @@ use forebay_api as api;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::PackName;
 
-pub(crate) use self::show::{format_detail, format_progress, format_run, format_signal};
+pub(crate) use self::show::{
+    format_detail, format_ending, format_progress, format_refusals, format_run, format_signal,
+};
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
 use super::output::{NONE, Table, display_or, format_generation};

@@ -334,8 +334,14 @@ impl RunningApp {
 
     /// Stops all components in order, giving up after `timeout`.
     pub async fn shutdown(mut self, timeout: Duration) -> Result<(), ShutdownError> {
+        let credentials = self.destinations.as_ref().map(|(registry, _)| Arc::clone(registry.tenants().credentials()));
+        credentials.iter().for_each(|credentials| credentials.stop_refreshing());
         let step = watch::Sender::new("starting shutdown");
         let result = tokio::time::timeout(timeout, self.stop_in_order(&step)).await;
+        // Unlike any other work, a token request cannot be reclaimed: its answer may hold the only refresh token.
+        if let Some(credentials) = credentials {
+            credentials.finish_requests().await;
+        }
         let last_step = *step.borrow();
         match result {
             Ok(()) => {

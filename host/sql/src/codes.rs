@@ -7,6 +7,7 @@ use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::lane::LaneKind;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::queue::QueueClass;
+use forebay_core::model::record::RecordKind;
 use forebay_core::model::step::StepKind;
 use forebay_core::model::work_item::{WorkState, WorkType};
 
@@ -81,8 +82,11 @@ codes! {
     Cancellation, "cancellation" {
         None, "cancellation_none" = 0;
         Requested, "cancellation_requested" = 1;
-        Delivered, "cancellation_delivered" = 2;
-        Completed, "cancellation_completed" = 3;
+        Completed, "cancellation_completed" = 2;
+    }
+    RecordKind, "record kind" {
+        Shared, "record_shared" = 0;
+        State, "record_state" = 1;
     }
     StepKind, "step kind" {
         Request, "step_request" = 0;
@@ -93,6 +97,9 @@ codes! {
         Call, "step_call" = 5;
         Signal, "step_signal" = 6;
         Respond, "step_respond" = 7;
+        Records, "step_records" = 8;
+        Timer, "step_timer" = 9;
+        Continue, "step_continue" = 10;
     }
     BlobState, "blob state" {
         Writing, "blob_writing" = 0;

@@ -15,6 +15,7 @@ use forebay_core::model::ids::{
 use forebay_core::model::lane::Blockers;
 use forebay_core::model::names::{CredentialName, DestinationName, PackName, RouteName, SignalName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::step::RecordVerb;
 use forebay_core::model::step::{RequestOptions, StepErrorKind};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
@@ -339,6 +340,7 @@ impl_column! {
     SignalName as &'r str: |stored| name(stored);
     CredentialName as &'r str: |stored| name(stored);
     DestinationName as &'r str: |stored| name(stored);
+    RecordVerb as &'r str: |stored| stored.parse().map_err(|_| corrupt("verb", stored));
     StepErrorKind as &'r str: |stored| stored.parse().map_err(|_| corrupt("step error", stored));
     RunStatus as &'r str: |stored| stored.parse().map_err(|_| corrupt("run status", stored));
     http::Method as &'r str: |stored| stored.parse().map_err(|_| corrupt("HTTP method", stored));

@@ -62,6 +62,7 @@ pub use error::StoreError;
 pub use flows::direct::{DirectAttempt, DirectOutcome};
 pub use flows::journal::ReplayBasis;
 pub use flows::{FlowQuery, LoadedFlows, RecordedTick, ScheduleId, ScheduleStatus};
+use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 pub use forebay_sql::backup::{
     BLOB_DIRECTORY, Backup, CopyProgress, RESTORE_DIRECTORY, Restored, backup, backup_blobs_path, restore,
@@ -120,7 +121,7 @@ pub use shards::gates::{GateChange, GateOrigin};
 pub use shards::hosts::{HOSTS_MAX, Membership};
 pub use shards::layout::{SERVER_SHARDS_DEFAULT, SHARDS_MAX};
 pub use shards::{ShardLease, ShardRow};
-use tokio::sync::{broadcast, watch};
+use tokio::sync::{Notify, broadcast, watch};
 use tokio::time::timeout_at;
 pub use transaction::emitted::SendKey;
 pub use transaction::feeds::{FeedSegment, FeedUpdate};
@@ -196,6 +197,8 @@ pub struct Store {
     shards: u16,
     lease_clock: LeaseClock,
     random_key: Arc<[u8; 32]>,
+    opened_at: Timestamp,
+    short_timers: Arc<Notify>,
 }
 
 impl Store {
@@ -218,6 +221,7 @@ impl Store {
     async fn open_file(dir: DataDir, options: &StoreOptions, env: Env) -> Result<Self, StoreError> {
         let mut connection = schema::open(&dir).await?;
         let shards = shards::layout::open(&mut connection.connection(), options.shards).await?;
+        let opened_at = env.now();
         let random_key = Arc::new(random_key::open(&mut connection.connection(), &env).await?);
         let guard = RewindGuard::create(&mut connection.connection(), 1, options, &env).await?;
         let path = dir.database_path();
@@ -228,7 +232,7 @@ impl Store {
             WriterDeps { dir, shards, read_pool: Arc::clone(&read_pool), witness: Arc::clone(&guard.witness), env };
         let writer = Arc::new(Writer::for_file(deps, writer_connection, options)?);
         let lease_clock = options.lease_clock;
-        Ok(Self { writer, read_pool, guard, shards, lease_clock, random_key })
+        Ok(Self { writer, read_pool, guard, shards, lease_clock, random_key, opened_at, short_timers: Arc::default() })
     }
 
     async fn open_server(
@@ -241,6 +245,7 @@ impl Store {
         let server = Server::open(url, options.timeouts).await?;
         let mut session = server.connect(Isolation::ReadCommitted).await?;
         let shards = shards::layout::open(&mut session.connection(), options.shards).await?;
+        let opened_at = env.now();
         let random_key = Arc::new(random_key::open(&mut session.connection(), &env).await?);
         let slots = writer::class::connections_max(options.writers);
         let guard = RewindGuard::create(&mut session.connection(), slots, options, &env).await?;
@@ -262,7 +267,8 @@ impl Store {
             writer.spawn("store-monitor", monitor.run());
         }
         let lease_clock = options.lease_clock;
-        let store = Self { writer, read_pool, guard, shards, lease_clock, random_key };
+        let short_timers = Arc::default();
+        let store = Self { writer, read_pool, guard, shards, lease_clock, random_key, opened_at, short_timers };
         if let Err(error) = store.write("fold_counters", |tx| Box::pin(transaction::counter_stripes::fold(tx))).await {
             tracing::warn!(%error, "failed to fold counter stripes; the next start will try again");
         }

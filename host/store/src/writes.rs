@@ -148,7 +148,12 @@ impl Store {
 
     /// Finalizes an execution. Concurrent calls share a transaction.
     pub async fn finish(&self, finish: Finish) -> Result<FinishOutcome, StoreError> {
-        until_done(finish, |attempt| self.writer.submit(Request::Finish, attempt)).await
+        let wake_after = finish.changes().filter_map(|changes| changes.journal.as_ref()?.wake_after).min();
+        let outcome = until_done(finish, |attempt| self.writer.submit(Request::Finish, attempt)).await;
+        if wake_after.is_some_and(|delay| delay < Self::WAKE_POLL_INTERVAL) {
+            self.short_timers.notify_one();
+        }
+        outcome
     }
 
     /// Moves up to `rows_max` messages from a shard's outbox to its feed.

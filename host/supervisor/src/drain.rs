@@ -103,7 +103,7 @@ impl DryRunner {
             parent: run.id,
             child: WorkItemId::new(now, self.env.id_entropy()),
             generation: Some(to),
-            from_start: false,
+            from_step: None,
             allows_repeats: request.allow_repeats,
             now,
         };

@@ -76,7 +76,7 @@ use metrics::{describe_counter, describe_gauge, gauge};
 pub use pool::Pool;
 pub use preview::{PreviewBaseline, REPORTED_DIFFERENCES_MAX};
 pub use recording::Recording;
-pub use rehearsal::{ReplayForecast, repeated_from_start};
+pub use rehearsal::{ReplayForecast, repeated_anew};
 pub use retention::{CompletedPass, RetentionOptions, RetentionProgress, RetentionTask};
 pub use rollout::{InstalledPack, Rollouts, UploadPermit};
 use tokio::runtime::Handle;

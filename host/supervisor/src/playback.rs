@@ -13,10 +13,12 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use forebay_api as api;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::journal::{Effect, Step, StepOutcome, operation_bytes, outcome_bytes, timer_outcome};
-use forebay_core::model::step::{Operation, StepErrorKind, StepKind, StepResponse};
+use forebay_core::model::journal::{
+    Effect, Finished, Reception, Step, StepOutcome, operation_bytes, outcome_bytes, timer_outcome,
+};
+use forebay_core::model::step::{Operation, Relation, StepError, StepErrorKind, StepKind, StepResponse};
 use forebay_core::model::time::Timestamp;
-use forebay_inbound::execute::{Commit, FlowTrace, Rerun, RunInput, StepResult, TracedStep, step_result};
+use forebay_inbound::execute::{Commit, FlowTrace, Rerun, RunInput, StepResult, TracedStep};
 use forebay_store::{Store, StoreError};
 use forebay_wasm::{Outcome, RunOutcome};
 
@@ -29,6 +31,9 @@ const REPORTED_STEPS_MAX: usize = 32;
 /// A report ends with the step that makes its requests reach this size.
 const REPORTED_BYTES_MAX: u64 = 256 << 10;
 
+/// The result of a step that its flow has given up.
+const WITHDRAWN: StepResult = StepResult::Error(StepErrorKind::Withdrawn);
+
 /// An index of the steps of a past run.
 pub(super) struct Playback<'a> {
     store: &'a Store,
@@ -36,12 +41,15 @@ pub(super) struct Playback<'a> {
     started_at: Timestamp,
     is_cancelled: bool,
     steps: Vec<RecordedStep>,
+    /// When its timers fired. No others do.
+    timers: Vec<Arrival>,
 }
 
 struct RecordedStep {
     digest: [u8; 32],
     endpoint: u64,
-    position: Option<u32>,
+    reception: Option<Reception>,
+    sent_at: Option<Timestamp>,
     finished: Option<(StepResult, Timestamp)>,
     outcome: Option<Box<StepOutcome>>,
 }
@@ -54,6 +62,8 @@ enum Source {
     /// The recorded step with this index.
     Recorded(usize),
     New(StepOutcome),
+    /// The flow's timer fires, if it has one.
+    Timer,
 }
 
 /// What a flow did during a playback.
@@ -65,14 +75,14 @@ pub(super) struct Played {
     reported: Vec<TracedStep>,
     reported_bytes: u64,
     pub(super) outcome: Outcome,
-    /// Whether the flow has stopped because the past run was cancelled.
-    pub(super) is_cancelled: bool,
+    /// Whether the run ends as cancelled, like the past one.
+    is_cancelled: bool,
 }
 
 impl<'a> Playback<'a> {
     /// Reads the journal of `recording` in pages.
     pub(super) async fn load(store: &'a Store, recording: &Recording) -> Result<Self, StoreError> {
-        let RunInput { id: run, was_cancelled: is_cancelled, .. } = recording.input;
+        let RunInput { id: run, was_cancelled: is_cancelled, began_at, .. } = recording.input;
         let count = recording.step_count as usize;
         let mut endpoints = Vec::with_capacity(count);
         while endpoints.len() < count {
@@ -86,6 +96,7 @@ impl<'a> Playback<'a> {
             );
         }
         let mut steps = Vec::with_capacity(endpoints.len());
+        let mut timers = Vec::new();
         let mut held_bytes = 0;
         while steps.len() < endpoints.len() {
             let (_, page) = store.journal_entries(run, &[], steps.len() as u32).await?;
@@ -93,32 +104,31 @@ impl<'a> Playback<'a> {
                 break;
             }
             for (entry, &endpoint) in page.into_iter().zip(&endpoints[steps.len()..]) {
-                let finished = entry.finished.as_ref().and_then(|finished| match &finished.outcome {
-                    Some(Err(error)) => Some((Err(error.kind), finished.at)),
-                    Some(Ok(_)) | None => Some((Ok(finished.status?), finished.at)),
+                let reception = entry.reception;
+                if let (StepKind::Timer, Some(Reception { position, at, .. })) = (entry.kind, reception) {
+                    timers.push((position, at, entry.number));
+                }
+                let end = entry.finished.filter(|_| reception.is_some() || !recording.was_forced);
+                let finished = end.as_ref().and_then(|end| {
+                    let result = end.outcome.as_ref().map(StepResult::from).or(end.status.map(StepResult::Status))?;
+                    Some((result, reception.map_or(end.at, |reception| reception.at)))
                 });
-                // A run that was cancelled by force must stop where it did.
-                let finished = finished.filter(|_| entry.position.is_some() || !is_cancelled);
-                let outcome = entry.finished.and_then(|finished| finished.outcome);
+                let sent_at = end.as_ref().and_then(|end| end.sent_at);
+                let outcome = end.and_then(|end| end.outcome);
                 held_bytes += outcome.as_ref().map_or(0, memory_bytes);
                 let outcome = outcome.filter(|_| held_bytes <= HELD_BYTES_MAX).map(Box::new);
-                steps.push(RecordedStep {
-                    digest: entry.digest,
-                    endpoint,
-                    position: entry.position,
-                    finished,
-                    outcome,
-                });
+                steps.push(RecordedStep { digest: entry.digest, endpoint, reception, sent_at, finished, outcome });
             }
         }
-        Ok(Self { store, run, started_at: recording.started_at, is_cancelled, steps })
+        let started_at = began_at.unwrap_or(recording.started_at);
+        Ok(Self { store, run, started_at, is_cancelled, steps, timers })
     }
 
     /// Drives a run with an empty journal for as long as there are outcomes. Reports its steps from number `start` on.
     pub(super) async fn play(&self, run: &mut Rerun, start: usize) -> Result<Played, StoreError> {
         let mut played = Played { start, ..Played::from(Ok(RunOutcome::Unanswered)) };
         let mut unused = Unused::new(&self.steps);
-        let mut outstanding = BTreeMap::new();
+        let mut outstanding = BTreeMap::from_iter(self.timers.iter().map(|arrival| (*arrival, Source::Timer)));
         let mut withdrawn = BTreeSet::new();
         let mut now = self.started_at;
         // The guest stays in memory, so nothing needs its steps again.
@@ -140,52 +150,65 @@ impl<'a> Playback<'a> {
             if ending.is_some() || matches!(run.outcome(), Err(_) | Ok(RunOutcome::Cancelled { .. })) {
                 break run.outcome();
             }
+            let mut can_continue = update.can_continue;
             for effect in update.effects {
-                if let Effect::Withdraw(number) = effect {
-                    withdrawn.insert(number);
+                let (Effect::Withdraw(number) | Effect::Abort(number)) = effect else { continue };
+                withdrawn.insert(number);
+                if effect == Effect::Abort(number) {
+                    played.set_result(number, WITHDRAWN);
+                    run.finish(number, Finished::new(Err(StepError::aborted(0)), now), None);
+                    can_continue = true;
                 }
             }
-            if update.can_continue {
+            if can_continue {
                 continue;
             }
-            let Some(((_, at, number), source)) = outstanding.pop_first() else { break Ok(RunOutcome::Unanswered) };
-            if withdrawn.remove(&number) {
-                continue;
-            }
-            let outcome = match source {
-                Source::Recorded(index) => self.outcome(index).await?,
-                Source::New(outcome) => Some(outcome),
+            let Some(((_, at, number), source)) = outstanding.pop_first() else { break run.outcome() };
+            let (outcome, sent_at, reception) = match source {
+                Source::Timer => {
+                    now = now.max(at);
+                    run.fire_timer(at).await;
+                    continue;
+                }
+                _ if withdrawn.remove(&number) => continue,
+                Source::Recorded(index) => {
+                    let RecordedStep { sent_at, reception, .. } = self.steps[index];
+                    (self.outcome(index).await?, sent_at, reception)
+                }
+                Source::New(outcome) => (Some(outcome), None, None),
             };
             let Some(outcome) = outcome else {
                 break Err(Failure::new(FailureClass::Host, "the journal changed during the preview"));
             };
-            played.set_result(number, step_result(&outcome));
+            played.set_result(number, StepResult::from(&outcome));
             now = now.max(at);
-            run.finish(number, outcome, at);
+            run.finish(number, Finished { sent_at, ..Finished::new(outcome, at) }, reception);
         };
-        let has_stopped = matches!(played.outcome, Ok(RunOutcome::Unanswered | RunOutcome::Cancelled { .. }));
-        Ok(Played { is_cancelled: self.is_cancelled && has_stopped, ..played })
+        Ok(Played { is_cancelled: self.is_cancelled && played.outcome.is_ok(), ..played })
     }
 
     /// Returns the result to report for a step until the flow receives it, and the outcome that lies ahead, if any.
     /// `recorded` is the index of the step that matches it.
     fn answer(&self, step: &Step, recorded: Option<usize>) -> (Option<StepResult>, Option<(Arrival, Source)>) {
+        let own = step.finished.as_ref().map(|(outcome, _)| StepResult::from(outcome));
+        // The flow does not wait for a timer that has fired, or for a request that it has aborted.
+        if step.operation.kind() == StepKind::Timer || own == Some(WITHDRAWN) {
+            return (own, None);
+        }
         // A URL that this manifest does not cover is refused, even if the past run got a response.
-        let is_refused = step.operation.request().is_some() && step.finished.is_some();
-        let is_comparable = |index: &usize| {
-            !is_refused || matches!(self.steps[*index].finished, Some((Err(StepErrorKind::Refused), _)))
-        };
-        let withdrawn = Err(StepErrorKind::Withdrawn);
-        if let Some(index) = recorded.filter(is_comparable) {
-            let RecordedStep { position, finished, .. } = self.steps[index];
-            let arrival = finished.filter(|(result, _)| *result != withdrawn);
-            let arrival = arrival.map(|(_, at)| (position.unwrap_or(u32::MAX), at, step.number));
+        let is_refused = step.operation.request().is_some() && own.is_some();
+        let is_comparable = |step: &RecordedStep| !is_refused || step.finished.map(|(result, _)| result) == own;
+        if let Some(index) = recorded.filter(|index| is_comparable(&self.steps[*index])) {
+            let RecordedStep { reception, finished, .. } = self.steps[index];
+            let position = reception.map_or(u32::MAX, |reception| reception.position);
+            let arrival =
+                finished.filter(|(result, _)| *result != WITHDRAWN).map(|(_, at)| (position, at, step.number));
             return (finished.map(|(result, _)| result), arrival.map(|arrival| (arrival, Source::Recorded(index))));
         }
         let Some((outcome, at)) = step.finished.clone().or_else(|| unrecorded_outcome(step)) else {
             return (None, None);
         };
-        let result = if step.operation.kind() == StepKind::Sleep { withdrawn } else { step_result(&outcome) };
+        let result = if step.operation.kind() == StepKind::Sleep { WITHDRAWN } else { StepResult::from(&outcome) };
         (Some(result), Some(((u32::MAX, at, step.number), Source::New(outcome))))
     }
 
@@ -247,6 +270,11 @@ impl Played {
         (common < self.digests.len().max(other.digests.len())).then_some(common)
     }
 
+    /// Returns `true` if the flow has stopped without an output, because the past run was cancelled.
+    pub(super) fn was_stopped(&self) -> bool {
+        self.is_cancelled && matches!(self.outcome, Ok(RunOutcome::Unanswered | RunOutcome::Cancelled { .. }))
+    }
+
     /// Returns `true` if the flow started this step, but the report leaves it out.
     pub(super) fn omits(&self, number: usize) -> bool {
         (self.start + self.reported.len()..self.digests.len()).contains(&number)
@@ -273,7 +301,7 @@ impl From<Played> for api::Outcome {
 fn unrecorded_outcome(step: &Step) -> Option<(StepOutcome, Timestamp)> {
     match (&step.operation, step.child()) {
         (Operation::Sleep(due), _) => Some((timer_outcome(StepKind::Sleep), due.at(step.started_at))),
-        (Operation::Child(child), Some(id)) if !child.is_awaited => {
+        (Operation::Child(child), Some(id)) if child.relation == Relation::Detached => {
             Some((Ok(StepResponse::ok(id.to_string())), step.started_at))
         }
         _ => None,

@@ -164,7 +164,7 @@ impl DryRunner {
             let mut before = self.play(baseline, &recording, &playback, 0, &mut comparison.before).await?;
             let mut after = self.play(candidate, &recording, &playback, 0, &mut comparison.after).await?;
             let step = before.first_different_step(&after);
-            let are_cancelled = before.is_cancelled && after.is_cancelled;
+            let are_cancelled = before.was_stopped() && after.was_stopped();
             if step.is_none() && (before.outcome == after.outcome || are_cancelled) {
                 continue;
             }

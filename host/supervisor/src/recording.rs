@@ -7,17 +7,17 @@ use bytes::Bytes;
 use forebay_api::fixture::{Content, Entry, Response, Scenario, StoredEvent, header_map, stub_name};
 use forebay_api::{Run, RunStatus, hex};
 use forebay_core::model::event::Event;
-use forebay_core::model::flow::SourceId;
 use forebay_core::model::journal::{JournalHead, RecordedInput, Step, outcome_bytes};
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::query::QUERY_HEADER;
 use forebay_core::model::reading::{RecordedReads, RunRecord};
-use forebay_core::model::step::StepErrorKind;
+use forebay_core::model::record::RecordId;
+use forebay_core::model::step::StepKind;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::url;
 use forebay_core::model::work_item::{WorkState, WorkType};
 use forebay_inbound::execute::RunInput;
-use forebay_store::{Store, StoreError};
+use forebay_store::{ReplayBasis, Store, StoreError};
 use forebay_tenants::{ResourceCache, Settings};
 use forebay_wasm::RandomSeed;
 
@@ -37,6 +37,8 @@ pub struct Recording {
     pub(super) started_at: Timestamp,
     /// The number of its steps.
     pub(super) step_count: u32,
+    /// Whether it was cancelled without its flow. A playback must then stop after the last recorded reception.
+    pub(super) was_forced: bool,
 }
 
 impl Recording {
@@ -87,18 +89,21 @@ impl Recording {
             settings,
             reads,
             was_cancelled,
+            began_at: Some(head.began_at.unwrap_or(started_at)),
         };
-        Ok(Some(Self { input, head, started_at, step_count: item.step_count }))
+        let was_forced = was_cancelled && item.output_sha256.is_none();
+        Ok(Some(Self { input, head, started_at, step_count: item.step_count, was_forced }))
     }
 
-    /// Returns the recording of a replay that began now, or `None` if the run no longer exists.
-    pub(super) async fn for_replay(self, runner: &DryRunner) -> Result<Option<Self>, StoreError> {
+    /// Returns the recording of a replay that began now with the steps before `end`, or `None` if the run is gone.
+    pub(super) async fn for_replay(self, runner: &DryRunner, end: u32) -> Result<Option<Self>, StoreError> {
         let DryRunner { store, resources, env, .. } = runner;
-        let Some(basis) = store.replay_basis(self.input.id).await? else { return Ok(None) };
+        let Some(basis) = store.replay_basis(self.input.id, end).await? else { return Ok(None) };
         let (state, settings) = current_input(store, resources.as_deref(), &self.input.event, env.now()).await?;
         let mut input = RunInput { state, settings, attempt: 1, was_cancelled: false, ..self.input };
         input.seed.redraws.push(store.redraw(input.id, env.now(), basis.handled).await?);
-        let head = JournalHead { handled: basis.handled, last_write: basis.last_write, ..JournalHead::default() };
+        let ReplayBasis { handled, last_write, .. } = basis;
+        let head = JournalHead { began_at: self.head.began_at, handled, last_write, ..JournalHead::default() };
         Ok(Some(Self { input, head, ..self }))
     }
 
@@ -114,25 +119,28 @@ impl Recording {
         let store = &runner.store;
         let mut base_urls = BTreeMap::new();
         let mut responses = BTreeMap::<String, Vec<Response>>::new();
+        let mut fired_timers = BTreeMap::new();
         let mut start = 0;
         let mut bytes = 0;
         while start < self.step_count {
             let page = store.step_page(self.input.id, start).await?;
             start = page.last().ok_or_else(journal_changed)?.number + 1;
-            for step in page.into_iter().filter(|step| !is_unresolved(step)) {
+            for step in page {
                 base_urls.extend(self.base_url(&step, runner));
                 bytes +=
                     RESPONSE_OVERHEAD_BYTES + step.finished.as_ref().map_or(0, |(outcome, _)| outcome_bytes(outcome));
-                // A run that was cancelled by force must stop where it did.
-                let is_unreceived = self.input.was_cancelled && step.position.is_none();
+                if step.operation.kind() == StepKind::Timer {
+                    fired_timers.extend(step.reception.map(|reception| (reception.position, reception.at)));
+                    continue;
+                }
                 let stubs = responses.entry(stub_name(&step.operation)).or_default();
-                stubs.push(if is_unreceived { Response::pending() } else { step.into() });
+                stubs.push(if self.was_forced && step.reception.is_none() { Response::pending() } else { step.into() });
             }
             if bytes > Self::FIXTURE_BYTES_MAX {
                 return Ok(None);
             }
         }
-        Ok(Some(Scenario { base_urls, ..self.clone().into_scenario(responses) }))
+        Ok(Some(Scenario { base_urls, ..self.clone().into_scenario(responses, fired_timers) }))
     }
 
     /// Returns the base URL that a step's absolute URL is below. Without its query, it reveals no more than that URL.
@@ -143,8 +151,12 @@ impl Recording {
         url::relative_to(&base, &requested).map(|_| (destination, url::origin(&base) + base.path()))
     }
 
-    fn into_scenario(self, responses: BTreeMap<String, Vec<Response>>) -> Scenario {
-        let RunInput { event, attempt, timer, seed, state, settings, reads, was_cancelled, .. } = self.input;
+    fn into_scenario(
+        self,
+        responses: BTreeMap<String, Vec<Response>>,
+        fired_timers: BTreeMap<u32, Timestamp>,
+    ) -> Scenario {
+        let RunInput { event, attempt, timer, seed, state, settings, reads, was_cancelled, began_at, .. } = self.input;
         let stored = StoredEvent {
             id: event.id,
             generation: event.generation,
@@ -152,6 +164,8 @@ impl Recording {
             dedup_key: event.dedup_key,
             content_type: event.content_type,
             received_at: event.received_at,
+            began_at,
+            fired_timers,
             timer_id: timer.as_ref().map(|timer| timer.id),
             random_seed: Some(hex(seed.secret)),
             redraws: seed.redraws,
@@ -163,19 +177,19 @@ impl Recording {
             route: Some(event.route.to_string()),
             source: event.source_key.clone(),
             stored: Some(stored),
-            query: headers.remove(QUERY_HEADER),
+            query: headers.remove(QUERY_HEADER).map(|query| query.as_slice().concat()),
             headers: Some(headers),
             responses: (!responses.is_empty()).then_some(responses),
             ..Entry::with_bytes(timer.as_ref().map_or(&event.body, |timer| &timer.body))
         };
         if let RecordedReads::Retained(readings) = reads {
             for reading in readings {
-                let records = entry.records.get_or_insert_default().entry(reading.reader.to_string()).or_default();
-                records.insert(reading.key, reading.value.as_deref().map(Content::with_bytes));
+                let contents = entry.readings.get_or_insert_default().entry(reading.reader.to_string()).or_default();
+                contents.insert(reading.key, reading.value.as_deref().map(Content::with_bytes));
             }
         }
         Scenario {
-            // The clock of a timer's flow begins at the start of its fixture.
+            // A timer is due at the start of its fixture.
             start: Some(timer.map_or(self.started_at, |timer| timer.due_at)),
             tenant: Some(event.tenant),
             settings: settings.as_deref().cloned().unwrap_or_default(),
@@ -186,12 +200,6 @@ impl Recording {
     }
 }
 
-/// Returns `true` for a request that was refused as it was stored. A fixture refuses it too, so it needs no stub.
-fn is_unresolved(step: &Step) -> bool {
-    let is_refused = matches!(&step.finished, Some((Err(error), at)) if error.kind == StepErrorKind::Refused && *at == step.started_at);
-    is_refused && step.operation.absolute_url().is_some()
-}
-
 /// Returns the state of an event's source and its tenant's settings.
 async fn current_input(
     store: &Store,
@@ -199,8 +207,8 @@ async fn current_input(
     event: &Event,
     now: Timestamp,
 ) -> Result<(Option<Bytes>, Option<Arc<Settings>>), StoreError> {
-    let state = match SourceId::of(event) {
-        Some(source) => store.state(source, now).await?.map(|state| state.value),
+    let state = match RecordId::state_of(event) {
+        Some(source) => store.record(&source, now).await?.map(|state| state.value),
         None => None,
     };
     let settings = resources.map_or(Ok(None), |resources| resources.settings(&event.tenant, &event.pack));

@@ -22,6 +22,8 @@ use super::error::RolloutError;
 
 /// Time after which the rehearsal of one run is given up.
 const RUN_TIME_MAX: Duration = Duration::from_secs(45);
+/// A number that follows the steps of any journal.
+const ALL_STEPS: u32 = u32::MAX;
 
 /// What would become of a request to replay a run.
 #[derive(Debug, Clone, PartialEq)]
@@ -53,7 +55,7 @@ enum Rehearsal {
     /// It would commit its new steps or its output.
     Proceeds,
     /// It could repeat the write with this number, and has started this step instead.
-    Repeats(u32, Option<Operation>),
+    Repeats(u32, Option<Box<Operation>>),
     /// It fails before it has started the stored step with this number.
     FallsShort(u32, FailureClass),
     /// The host could not run it.
@@ -65,14 +67,15 @@ impl DryRunner {
     pub async fn forecast_replays(&self, batch: Vec<Replay>) -> Result<Vec<ReplayForecast>, RolloutError> {
         let deadline = self.env.clock.monotonic() + TIMEOUT;
         let mut cache = GenerationCache::new(self);
-        let parents = Vec::from_iter(batch.iter().map(|request| request.parent));
+        let parents =
+            Vec::from_iter(batch.iter().map(|request| (request.parent, request.from_step.unwrap_or(ALL_STEPS))));
         let mut forecasts = Vec::with_capacity(batch.len());
-        for (id, check) in parents.into_iter().zip(self.store.check_replays(batch).await?) {
+        for ((id, end), check) in parents.into_iter().zip(self.store.check_replays(batch).await?) {
             forecasts.push(match check {
                 ReplayCheck::Refused(outcome) => ReplayForecast::Decided(outcome),
                 ReplayCheck::Unguarded => ReplayForecast::Clear,
                 ReplayCheck::Guarded(_) if self.env.clock.monotonic() > deadline => ReplayForecast::Unknown,
-                ReplayCheck::Guarded(generation) => self.forecast_replay(id, generation, &mut cache).await?,
+                ReplayCheck::Guarded(generation) => self.forecast_replay(id, end, generation, &mut cache).await?,
             });
         }
         Ok(forecasts)
@@ -81,6 +84,7 @@ impl DryRunner {
     async fn forecast_replay(
         &self,
         id: WorkItemId,
+        end: u32,
         generation: GenerationNumber,
         cache: &mut GenerationCache<'_>,
     ) -> Result<ReplayForecast, RolloutError> {
@@ -90,7 +94,7 @@ impl DryRunner {
             Err(RolloutError::Rejected(_)) => return Ok(ReplayForecast::Unknown),
             Err(error) => return Err(error),
         };
-        Ok(self.rehearse_replay(&flow, recording).await?)
+        Ok(self.rehearse_replay(&flow, recording, end).await?)
     }
 
     /// Predicts what `flow` would do if the run `id` were moved to it.
@@ -100,14 +104,14 @@ impl DryRunner {
         id: WorkItemId,
     ) -> Result<DrainForecast, StoreError> {
         let Some(recording) = self.recording(id).await? else { return Ok(DrainForecast::Unknown) };
-        let Some(basis) = self.store.replay_basis(id).await? else { return Ok(DrainForecast::Unknown) };
-        Ok(match self.rehearse(flow, recording.clone()).await {
+        let Some(basis) = self.store.replay_basis(id, ALL_STEPS).await? else { return Ok(DrainForecast::Unknown) };
+        Ok(match self.rehearse(flow, recording.clone(), ALL_STEPS).await {
             Rehearsal::Proceeds => DrainForecast::Continues,
             Rehearsal::Unknown => DrainForecast::Unknown,
             // A request in flight may turn out to be a write, and a replay would forget a cancellation.
             _ if !basis.is_settled => DrainForecast::Unknown,
             Rehearsal::Repeats(..) | Rehearsal::FallsShort(_, FailureClass::NonDeterministic) => {
-                match self.rehearse_replay(flow, recording).await? {
+                match self.rehearse_replay(flow, recording, ALL_STEPS).await? {
                     ReplayForecast::Clear => DrainForecast::Diverges(None),
                     ReplayForecast::Stops(conflict) => DrainForecast::Diverges(Some(conflict)),
                     ReplayForecast::Unknown | ReplayForecast::Decided(_) => DrainForecast::Unknown,
@@ -120,18 +124,21 @@ impl DryRunner {
         })
     }
 
+    /// Rehearses a replay that takes over the steps before `end`.
     async fn rehearse_replay(
         &self,
         flow: &Arc<LoadedGeneration>,
         recording: Recording,
+        end: u32,
     ) -> Result<ReplayForecast, StoreError> {
         let id = recording.input.id;
-        let Some(replay) = recording.for_replay(self).await? else { return Ok(ReplayForecast::Unknown) };
-        Ok(match self.rehearse(flow, replay).await {
+        let Some(replay) = recording.for_replay(self, end).await? else { return Ok(ReplayForecast::Unknown) };
+        Ok(match self.rehearse(flow, replay, end).await {
             Rehearsal::Proceeds | Rehearsal::FallsShort(..) => ReplayForecast::Clear,
             Rehearsal::Unknown => ReplayForecast::Unknown,
             Rehearsal::Repeats(step, instead) => {
                 let what = "has taken effect, and the flow now changes it or goes on without it";
+                let instead = instead.map(|operation| *operation);
                 ReplayForecast::Stops(Box::new(conflict(&self.store, id, step, what, instead).await?))
             }
         })
@@ -143,10 +150,11 @@ impl DryRunner {
         Recording::load(&self.store, self.resources.as_deref(), &event, &item, self.env.now()).await
     }
 
-    /// Runs a flow on the journal of `recording`. Guests may be CPU-bound, so this happens on their runtime.
-    async fn rehearse(&self, flow: &Arc<LoadedGeneration>, Recording { input, head, .. }: Recording) -> Rehearsal {
+    /// Runs a flow on the steps of `recording` before `end`. Guests may be CPU-bound, so this happens on their runtime.
+    async fn rehearse(&self, flow: &Arc<LoadedGeneration>, recording: Recording, end: u32) -> Rehearsal {
+        let Recording { input, head, .. } = recording;
         let permit = self.rehearsals.acquire(Some(&input.event.tenant), 1).await;
-        let journal = StoredJournal::new(self.store.clone(), input.id);
+        let journal = StoredJournal::new(self.store.clone(), input.id).before(end);
         let mut run = self.rerun(flow, input).with_journal(head);
         let now = self.env.now();
         let rehearsal = async move {
@@ -173,7 +181,7 @@ impl Rehearsal {
         match (class, cursor.forgotten_write(), cursor.replaying()) {
             (FailureClass::RepeatedWrite, Some(step), _) => {
                 let instead = cursor.unsent().find(|(number, _)| *number == step).or_else(|| cursor.unsent().next());
-                Self::Repeats(step, instead.map(|(_, operation)| operation.clone()))
+                Self::Repeats(step, instead.map(|(_, operation)| Box::new(operation.clone())))
             }
             (FailureClass::NonDeterministic, ..) => Self::FallsShort(cursor.started(), class),
             (_, _, Some(step)) => Self::FallsShort(step, class),
@@ -182,9 +190,10 @@ impl Rehearsal {
     }
 }
 
-/// Describes the write that a replay from the start would repeat.
-pub async fn repeated_from_start(store: &Store, run: WorkItemId, step: u32) -> Result<StepConflict, StoreError> {
-    conflict(store, run, step, "has taken effect, and the replay starts over", None).await
+/// Describes the write that a replay would repeat because it takes over no step from number `start` on.
+pub async fn repeated_anew(store: &Store, run: WorkItemId, step: u32, start: u32) -> Result<StepConflict, StoreError> {
+    let place = if start == 0 { String::new() } else { format!(" from step {start}") };
+    conflict(store, run, step, &format!("has taken effect, and the replay starts over{place}"), None).await
 }
 
 async fn conflict(

@@ -1,14 +1,16 @@
 //! Ends the steps and cancels the children that the transaction which ended or cancelled a run has left behind (CAN-3).
 //!
+//! It also wakes the runs whose timers may have run out (SLP-2).
+//!
 //! The store has the list of that work, so every host runs this task and any of them continues after a crash.
 
 use std::time::Duration;
 
 use forebay_platform::env::{self, Env};
-use forebay_store::Store;
+use forebay_store::{Store, StoreError};
 
-/// An idle poll reads one row of an index.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Keeps the task from spinning on a run that another transaction has locked.
+const PAUSE_MIN: Duration = Duration::from_millis(1);
 /// Number of consecutive failures after which one is logged. A brief outage is already reported by the store's probe.
 const FAILURES_PER_LOG_LINE: u64 = 120;
 
@@ -16,15 +18,25 @@ const FAILURES_PER_LOG_LINE: u64 = 120;
 pub(super) async fn run(store: Store, env: Env) {
     let mut failures = 0;
     loop {
-        let result = store.wind_down(env.now()).await;
+        let result = advance(&store, &env).await;
         failures = if result.is_ok() { 0 } else { failures + 1 };
-        match result {
-            Ok(true) => continue,
-            Err(error) if failures % FAILURES_PER_LOG_LINE == 0 => {
-                tracing::warn!(%error, failures, "failed to end the steps of finished or cancelled runs; will retry");
-            }
-            Ok(false) | Err(_) => {}
+        if let Err(error) = &result
+            && failures % FAILURES_PER_LOG_LINE == 0
+        {
+            tracing::warn!(%error, failures, "failed to wake runs or to end their steps; will retry");
         }
-        env::sleep(POLL_INTERVAL).await;
+        tokio::select! {
+            biased;
+            () = store.short_timer_set() => {}
+            () = env::sleep(result.unwrap_or(Store::WAKE_POLL_INTERVAL)) => {}
+        }
     }
+}
+
+/// Does a page of each kind of work, and returns the time until there may be more. If there is none, it reads one row of an
+/// index for each.
+async fn advance(store: &Store, env: &Env) -> Result<Duration, StoreError> {
+    let has_more = store.wind_down(env.now()).await?;
+    let next_wake = store.wake_runs(env.now()).await?.unwrap_or(Duration::MAX);
+    Ok(if has_more { Duration::ZERO } else { next_wake.clamp(PAUSE_MIN, Store::WAKE_POLL_INTERVAL) })
 }

@@ -240,6 +240,11 @@ impl Access {
         self.is_bound
     }
 
+    /// Returns `true` if the host adds a credential to the requests below the base URL.
+    pub fn has_credential(&self) -> bool {
+        self.credential.is_some() || self.signer.is_some()
+    }
+
     /// Returns the tenant's base URL for `destination`.
     pub fn base_url<'a>(&'a self, destination: &'a Destination) -> &'a Uri {
         self.url.as_ref().unwrap_or(&destination.url)

@@ -244,6 +244,11 @@ impl ReplyBody<'_> {
         Ok(self.buffer.len() as u64 <= bytes_max)
     }
 
+    /// Returns the size of what has been read but not returned.
+    pub fn buffered_bytes(&self) -> u64 {
+        self.buffer.len() as u64
+    }
+
     /// Returns the size of the buffered and the unread part together, if the server has announced it.
     pub fn remaining_bytes(&self) -> Option<u64> {
         self.source.remaining_bytes()?.checked_add(self.buffer.len() as u64)
@@ -256,12 +261,18 @@ impl ReplyBody<'_> {
         access.offload_masking(buffer.len(), || access.mask(buffer.freeze())).await
     }
 
+    /// Returns the size that the buffer must exceed before [`Self::chunk`] returns a part.
+    ///
+    /// The bytes that it holds back are searched again. Waiting for as many new ones keeps that linear.
+    pub fn lookahead_bytes(&self) -> u64 {
+        2 * self.access.secret_bytes_max().saturating_sub(1) as u64
+    }
+
     /// Returns the next part of the body, starting with the buffered one, or `None` at the end.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, BodyError> {
         // A secret that begins in the last bytes may continue in the next chunk.
         let held_bytes = self.access.secret_bytes_max().saturating_sub(1);
-        // Those are searched again. Waiting for as many new ones keeps that linear, however small the chunks are.
-        self.fill(2 * held_bytes as u64).await?;
+        self.fill(self.lookahead_bytes()).await?;
         let Self { access, buffer, .. } = self;
         let mut masked = access.offload_masking(buffer.len(), || access.mask(buffer.split().freeze())).await;
         if !self.is_complete {

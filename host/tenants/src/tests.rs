@@ -7,6 +7,7 @@ use std::time::Duration;
 use forebay_api::CredentialState;
 use forebay_core::model::destination::Destination;
 use forebay_core::model::tenant::TenantState;
+use forebay_platform::env::ManualClock;
 use forebay_platform::outbound::Client;
 use forebay_platform::outbound::testing::{Sink, SinkResponse};
 use forebay_platform::secrets::{ENCRYPTION_KEY_FILE, RECHECK_AFTER};
@@ -64,19 +65,16 @@ fn spent_tokens(endpoint: &mut Sink) -> Vec<String> {
         .collect()
 }
 
+fn open_host(fixture: &Fixture, env: Env) -> Tenants {
+    let secrets = Secrets::open(fixture.directory.path(), env.clone()).unwrap();
+    let clients = Client::allowing(&["127.0.0.0/8"]).into();
+    Tenants::new(fixture.store.clone(), TenantDirectory::default(), secrets, clients, env)
+}
+
 impl Cluster {
     async fn new() -> Self {
         let fixture = Fixture::new().await;
-        let hosts = std::array::from_fn(|_| {
-            let secrets = Secrets::open(fixture.directory.path(), fixture.env.clone()).unwrap();
-            Tenants::new(
-                fixture.store.clone(),
-                TenantDirectory::default(),
-                secrets,
-                Client::allowing(&["127.0.0.0/8"]).into(),
-                fixture.env.clone(),
-            )
-        });
+        let hosts = std::array::from_fn(|_| open_host(&fixture, fixture.env.clone()));
         let mut destination = Destination::new("api".parse().unwrap(), "https://a.example/".parse().unwrap());
         destination.access.credential = Some("api".parse().unwrap());
         Self { fixture, hosts, destination }
@@ -368,7 +366,9 @@ async fn credentials_of_a_disabled_tenant_are_not_refreshed() {
 // CRD-5
 #[tokio::test]
 async fn abandoned_refresh_is_taken_over_and_its_late_result_dropped() {
-    let (cluster, latch) = (Cluster::new().await, Arc::new(Semaphore::new(0)));
+    let (mut cluster, latch) = (Cluster::new().await, Arc::new(Semaphore::new(0)));
+    let frozen = Arc::new(ManualClock::at(cluster.fixture.now()));
+    cluster.hosts[0] = open_host(&cluster.fixture, Env { clock: frozen, ..cluster.fixture.env.clone() });
     let late = SinkResponse::Held(Arc::clone(&latch), http_response(400, r#"{"error":"invalid_grant"}"#));
     let mut endpoint = token_endpoint([late, reply(200, r#"{"access_token":"a1"}"#)]).await;
     cluster.set("acme", oauth(&endpoint)).await;
@@ -382,6 +382,59 @@ async fn abandoned_refresh_is_taken_over_and_its_late_result_dropped() {
     }
     latch.add_permits(1);
     assert_eq!(cluster.header_after(Duration::ZERO).await, "Bearer a1");
+}
+
+/// Lets the first host start a refresh, whose answer rotates the token. The latch holds that back.
+async fn slow_refresh() -> (Cluster, Sink, Arc<Semaphore>) {
+    let cluster = Cluster::new().await;
+    let latch = Arc::new(Semaphore::new(0));
+    let slow = SinkResponse::Held(Arc::clone(&latch), http_response(200, "access_token=a1&refresh_token=r1"));
+    let mut endpoint = token_endpoint([slow, reply(200, "access_token=a2")]).await;
+    cluster.set("acme", oauth(&endpoint)).await;
+    assert!(cluster.access(0).is_err());
+    endpoint.next().await;
+    cluster.hosts[0].resources.sync().await.unwrap();
+    (cluster, endpoint, latch)
+}
+
+// CRD-5
+#[tokio::test]
+async fn slow_refresh_is_not_taken_over_and_its_answer_is_kept() {
+    let (cluster, mut endpoint, latch) = slow_refresh().await;
+    let resources = &cluster.hosts[0].resources;
+    let version = || resources.list(resources::CREDENTIAL_KIND)[0].resource.version;
+    for _ in 0..3 {
+        let marked = version();
+        cluster.fixture.clock.advance(Duration::from_secs(30));
+        while version() == marked {
+            forebay_platform::env::sleep(Duration::from_millis(10)).await;
+        }
+        cluster.hosts[1].resources.sync().await.unwrap();
+        assert!(cluster.access(0).is_err() && cluster.access(1).is_err());
+        cluster.hosts[1].credentials.drain().await;
+    }
+    latch.add_permits(1);
+    assert_eq!(cluster.header_after(Duration::ZERO).await, "Bearer a1");
+    assert_eq!(cluster.header_after(HOUR).await, "Bearer a2");
+    assert_eq!(spent_tokens(&mut endpoint), ["r1"]);
+}
+
+// CRD-5
+#[tokio::test]
+async fn host_that_shuts_down_finishes_its_refresh_and_starts_no_other() {
+    let (cluster, mut endpoint, latch) = slow_refresh().await;
+    let credentials = &cluster.hosts[0].credentials;
+    credentials.stop_refreshing();
+    let mut finished = std::pin::pin!(credentials.finish_requests());
+    assert!(futures_util::FutureExt::now_or_never(&mut finished).is_none());
+    latch.add_permits(1);
+    finished.await;
+    cluster.hosts[1].resources.sync().await.unwrap();
+    assert_eq!(cluster.header(), "Bearer a1");
+    cluster.fixture.clock.advance(HOUR);
+    drop(cluster.access(0));
+    credentials.finish_requests().await;
+    assert_eq!(spent_tokens(&mut endpoint).len(), 0);
 }
 
 // CRD-5

@@ -99,19 +99,21 @@ pub(super) fn lower_readings(readings: &[Reading]) -> Vec<types::Reading> {
 
 pub(super) fn lower_completion(completion: Completion) -> steps::Completion {
     let outcome = match completion.outcome {
-        Ok(response) => steps::Outcome::Response(steps::Response {
+        None => steps::Outcome::Timer,
+        Some(Ok(response)) => steps::Outcome::Response(steps::Response {
             status: response.status,
             headers: lower_headers(&response.headers),
             body: response.body.into(),
             blob: response.blob.map(|blob| steps::Blob { id: blob.id.to_string(), size: blob.size }),
             redirected_to: response.redirected_to,
         }),
-        Err(error) => steps::Outcome::Error(steps::StepError {
+        Some(Err(error)) => steps::Outcome::Error(steps::StepError {
             kind: match error.kind {
                 StepErrorKind::Uncertain => steps::ErrorKind::Uncertain,
                 StepErrorKind::Failed => steps::ErrorKind::Failed,
                 StepErrorKind::Expired => steps::ErrorKind::Expired,
                 StepErrorKind::Cancelled | StepErrorKind::Withdrawn => steps::ErrorKind::Cancelled,
+                StepErrorKind::RunCancelled => steps::ErrorKind::RunCancelled,
                 StepErrorKind::TooLarge => steps::ErrorKind::TooLarge,
                 StepErrorKind::TimedOut => steps::ErrorKind::TimedOut,
                 StepErrorKind::Refused => steps::ErrorKind::Refused,
@@ -119,7 +121,7 @@ pub(super) fn lower_completion(completion: Completion) -> steps::Completion {
             message: error.message,
         }),
     };
-    steps::Completion { handle: completion.number, outcome }
+    steps::Completion { handle: completion.number, outcome, elapsed: completion.elapsed.as_millis() as u64 }
 }
 
 /// The error with which a host function ends a call.

@@ -1,7 +1,7 @@
 //! The state of a call, and the imports that need nothing else.
 //!
 //! Invariants:
-//! - Imports return the same values on every attempt of an event (GST-5). Only `steps.read-blob` performs I/O.
+//! - Imports return the same values whenever a segment is replayed (GST-5). Only `steps.read-blob` performs I/O.
 //! - A log line contains only the guest's message and its origin. The host adds no event content.
 
 use std::collections::BTreeMap;
@@ -88,7 +88,7 @@ impl CallState {
             is_replay: entry == EntryPoint::Run && invocation.is_replay,
             log_buffer: invocation.log.cloned().unwrap_or_default(),
             setting_overrides: invocation.settings.cloned(),
-            ..Self::new(manifest, origin, invocation.started_at(), random)
+            ..Self::new(manifest, origin, invocation.began_at, random)
         }
     }
 
@@ -145,7 +145,7 @@ impl CallState {
         }
     }
 
-    /// Prepares the segment that follows a completion, which arrived at `at`.
+    /// Prepares the segment that follows a completion, and that first ran at `at`.
     pub(super) fn resume(&mut self, at: Timestamp, is_replay: bool) {
         self.now = self.now.max(at);
         self.is_replay = is_replay;

@@ -27,8 +27,9 @@ use crate::contract::{PACKAGE, Stop, VERSION, lower_completion, lower_event, low
 use crate::deadline::Deadline;
 use crate::failure::{classify, deadline as deadline_failure};
 use crate::imports::CallState;
-use crate::output::{bad_output, validate_result};
-use crate::run::{Instance, Segment, SegmentEnd};
+use crate::operation::take_successor;
+use crate::output::{FUTURE_MAX, bad_output, validate_result};
+use crate::run::{Command, Instance, Segment, SegmentEnd};
 use crate::step_state::{Mailbox, Pause, Resumption, StepState};
 
 /// Fuel for one read of a blob, which bounds the requests that a segment can make to the object store.
@@ -60,7 +61,7 @@ pub(super) async fn run(call: Call, source: PermitSource, invocation: Invocation
     let manifest = Arc::clone(&store.data().manifest);
     let limits = manifest.limits;
     let mailbox = Arc::<Mutex<Mailbox>>::default();
-    let started_at = invocation.started_at();
+    let started_at = invocation.began_at;
     store.data_mut().steps = Some(StepState {
         mailbox: Arc::clone(&mailbox),
         count: 0,
@@ -79,9 +80,12 @@ pub(super) async fn run(call: Call, source: PermitSource, invocation: Invocation
     let call = async move {
         let result = connector.forebay_connector_flow().call_run(&mut store, &event, state.as_deref(), &readings).await;
         let fuel = end_segment(store.as_context_mut());
-        let StepState { count, commands, .. } = store.data_mut().steps.take().expect("set before the call");
+        let StepState { count, mut commands, .. } = store.data_mut().steps.take().expect("set before the call");
         let outcome = match result {
-            Ok(result) => validate_result(result, count, &manifest, started_at),
+            Ok(mut result) => take_successor(&mut result, &event, &manifest).and_then(|successor| {
+                commands.extend(successor.map(Command::Start));
+                validate_result(result, count, &manifest, started_at)
+            }),
             Err(error) => Err(classify(&error, store.data(), &manifest.limits)),
         };
         Segment { commands, end: SegmentEnd::Ended(outcome), fuel, memory_bytes: store.data().memory.bytes() }
@@ -173,16 +177,24 @@ pub(super) fn add_steps_to_linker(linker: &mut Linker<CallState>) -> wasmtime::R
         let CallState { steps, manifest, .. } = store.data_mut();
         Ok(steps.as_mut().ok_or_else(outside_run)?.withdraw(handle, manifest).map_err(Stop)?)
     })?;
+    interface.func_wrap("shield", |mut store, (is_shielded,): (bool,)| {
+        let CallState { steps, manifest, .. } = store.data_mut();
+        Ok(steps.as_mut().ok_or_else(outside_run)?.push(Command::Shield(is_shielded), 0, manifest).map_err(Stop)?)
+    })?;
+    interface.func_wrap("state-limit", |store, (): ()| {
+        Ok((store.data().manifest.state.map(|policy| u32::try_from(policy.bytes_max).unwrap_or(u32::MAX)),))
+    })?;
     interface.func_wrap_async("read-blob", |store, arguments| Box::new(read_blob(store, arguments)))?;
-    interface.func_wrap_async("next", |store, (): ()| Box::new(next(store)))
+    interface.func_wrap_async("next", |store, (timer,): (Option<u64>,)| Box::new(next(store, timer)))
 }
 
 /// Ends the segment, and begins the next one when the holder polls again.
-async fn next(mut store: StoreContextMut<'_, CallState>) -> wasmtime::Result<(steps::Completion,)> {
+async fn next(mut store: StoreContextMut<'_, CallState>, timer: Option<u64>) -> wasmtime::Result<(steps::Completion,)> {
     let mut steps = store.data_mut().steps.take().ok_or_else(outside_run)?;
     let fuel = end_segment(store.as_context_mut());
     let linear_memory_bytes = store.data().memory.bytes();
     steps.command_bytes = 0;
+    steps.commands.extend(timer.map(|millis| Command::SetTimer(Duration::from_millis(millis).min(FUTURE_MAX))));
     steps.mailbox.lock().pause =
         Some(Pause { commands: std::mem::take(&mut steps.commands), fuel, linear_memory_bytes });
 
@@ -195,6 +207,7 @@ async fn next(mut store: StoreContextMut<'_, CallState>) -> wasmtime::Result<(st
         let error = wasmtime::Error::new(Stop(Failure::new(FailureClass::Host, "the instance was dropped")));
         return Err(error.context(steps.empty_backtrace.take().expect("an instance is dropped once")));
     };
+    steps.count += u32::from(completion.outcome.is_none());
     store.data_mut().resume(completion.at, is_replay);
     begin_segment(store, deadline)?;
     Ok((lower_completion(completion),))

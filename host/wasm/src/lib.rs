@@ -120,6 +120,8 @@ pub struct Invocation<'a> {
     pub event: &'a Event,
     /// Attempt number, starting at 1.
     pub attempt: u32,
+    /// The guest's clock. The default is the time at which the event was admitted.
+    pub began_at: Timestamp,
     /// Decides with which calls of its tenant the guest shares a core.
     pub class: QueueClass,
     /// The timer that triggered the flow, if any.
@@ -142,6 +144,7 @@ impl<'a> Invocation<'a> {
         Self {
             event,
             attempt,
+            began_at: event.received_at,
             class: QueueClass::Default,
             timer: None,
             seed: None,
@@ -150,11 +153,6 @@ impl<'a> Invocation<'a> {
             is_replay: false,
             log: None,
         }
-    }
-
-    /// Returns the time on the guest's clock before the first step.
-    fn started_at(&self) -> Timestamp {
-        self.timer.map_or(self.event.received_at, |timer| timer.due_at)
     }
 }
 

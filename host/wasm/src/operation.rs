@@ -1,5 +1,6 @@
 //! Validates the steps that a guest starts, and describes them in error messages.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
@@ -9,15 +10,19 @@ use forebay_core::model::failure::Failure;
 use forebay_core::model::message::limits::check_content_type;
 use forebay_core::model::names::{DestinationName, RouteName, SignalName};
 use forebay_core::model::pack::Manifest;
+use forebay_core::model::record::{CALL_RECORDS_MAX, RecordCall, RecordWrite, VALUE_BYTES_MAX};
 use forebay_core::model::signal::{CALLBACK_SIGNAL, CallbackToken, SignalAddress};
-use forebay_core::model::step::{ChildRun, Operation, RequestOptions, StepRequest, StepResponse, TIMEOUT_MAX};
+use forebay_core::model::step::{
+    ChildRun, Operation, Relation, RequestOptions, Retries, StepRequest, StepResponse, TIMEOUT_MAX,
+};
 use forebay_core::model::time::{Due, Timestamp};
 use forebay_core::model::{url, url_mapping};
 use sha2::{Digest, Sha256};
 
-use crate::contract::{steps, types};
+use crate::contract::{GuestResult, steps, types};
 use crate::output::{
-    METHODS, PATH_BYTES_MAX, bad_output, validate_destination, validate_due, validate_headers, validate_json,
+    FUTURE_MAX, METHODS, PATH_BYTES_MAX, bad_output, validate_destination, validate_due, validate_headers,
+    validate_json,
 };
 use crate::response::check_response;
 
@@ -39,15 +44,86 @@ pub(super) fn validate_step(step: steps::Step, manifest: &Manifest, since: Times
                 .map_err(|_| bad_output("cannot wait for this URL: pass the unchanged URL of a callback"))?;
             Operation::Wait { address: SignalAddress::for_callback(&token), timeout: validate_timeout(due)? }
         }
-        steps::Step::Start(child) => Operation::Child(validate_child(child, manifest)?),
-        steps::Step::Call(child) => Operation::Child(ChildRun { is_awaited: true, ..validate_child(child, manifest)? }),
+        steps::Step::Start(child) => validate_child(child, Relation::Detached, manifest)?,
+        steps::Step::Call(child) => validate_child(child, Relation::Awaited, manifest)?,
         steps::Step::Signal((address, body)) => {
             let address = validate_address(address)?;
             let body = validate_json(body, format_args!("the body of the signal `{}`", address.name), manifest)?;
             Operation::Signal { address, body }
         }
         steps::Step::Respond(response) => Operation::Respond(validate_response(response, manifest)?),
+        steps::Step::GetRecords(keys) => {
+            check_record_keys(keys.iter())?;
+            records_operation(&RecordCall::Get(keys))
+        }
+        steps::Step::ListRecords(steps::RecordRange { prefix, after, limit }) => {
+            check_record_keys(after.iter().chain([&prefix]).filter(|key| !key.is_empty()))?;
+            if !(1..=CALL_RECORDS_MAX).contains(&(limit as usize)) {
+                return Err(bad_output(format!("cannot list {limit} records (expected 1 to {CALL_RECORDS_MAX})")));
+            }
+            records_operation(&RecordCall::List { prefix, after, limit })
+        }
+        steps::Step::WriteRecords(writes) => records_operation(&validate_writes(writes, manifest)?),
     })
+}
+
+/// Takes the successor out of a flow's result, and returns the step that starts it.
+pub(super) fn take_successor(
+    result: &mut GuestResult<types::Output>,
+    event: &types::Event,
+    manifest: &Manifest,
+) -> Result<Option<Operation>, Failure> {
+    let Ok(output) = result else { return Ok(None) };
+    let Some(types::Successor { flow, input }) = output.successor.take() else { return Ok(None) };
+    if output.value.is_some() || output.ignored {
+        return Err(bad_output("a flow that continues as a new run cannot also have a result, or ignore its event"));
+    }
+    // Only the runs that the host has started for a connection may use its grant (APP-11).
+    let mut connection_flows = manifest.connections.iter().flat_map(|flows| flows.names());
+    if matches!(event.trigger, types::Trigger::Start) && connection_flows.any(|name| name.as_str() == event.route) {
+        return Err(bad_output("the flow of a connection cannot continue as a new run: start a child instead"));
+    }
+    let source_key = event.source_key.clone();
+    validate_child(steps::Child { flow, input, source_key }, Relation::Successor, manifest).map(Some)
+}
+
+fn records_operation(call: &RecordCall) -> Operation {
+    Operation::Records { verb: call.verb(), body: serde_json::to_vec(call).expect("a call is JSON").into() }
+}
+
+fn check_record_keys<'a>(keys: impl Iterator<Item = &'a String>) -> Result<(), Failure> {
+    for (index, key) in keys.enumerate() {
+        if index == CALL_RECORDS_MAX {
+            return Err(bad_output(format!("a step has more than {CALL_RECORDS_MAX} records: split it")));
+        }
+        if !(1..=KEY_BYTES_MAX).contains(&key.len()) || key.contains('\0') {
+            let bytes = key.len();
+            return Err(bad_output(format!(
+                "the key of a record must have 1 to {KEY_BYTES_MAX} bytes and no U+0000, but has {bytes} bytes"
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn validate_writes(writes: Vec<steps::RecordWrite>, manifest: &Manifest) -> Result<RecordCall, Failure> {
+    check_record_keys(writes.iter().map(|write| &write.key))?;
+    if HashSet::<&String>::from_iter(writes.iter().map(|write| &write.key)).len() < writes.len() {
+        return Err(bad_output("a step writes the same record twice"));
+    }
+    // Whatever can be written must fit into the response of a read.
+    let bytes_max = VALUE_BYTES_MAX.min(manifest.limits.response_bytes / 2);
+    let validate_value = |value: Vec<u8>| match value.len() as u64 {
+        bytes if bytes > bytes_max => Err(bad_output(format!(
+            "the value of a record is {bytes} bytes, which exceeds {bytes_max}: split it into several records"
+        ))),
+        _ => serde_json::from_slice(&value)
+            .map_err(|error| bad_output(format!("the value of a record is not valid JSON: {error}"))),
+    };
+    let validate_write = |steps::RecordWrite { key, value, version }| {
+        Ok(RecordWrite { key, value: value.map(validate_value).transpose()?, version })
+    };
+    writes.into_iter().map(validate_write).collect::<Result<_, _>>().map(RecordCall::Write)
 }
 
 fn validate_request(step: steps::Request, manifest: &Manifest) -> Result<StepRequest, Failure> {
@@ -101,11 +177,20 @@ fn invalid_request(destination: Option<&DestinationName>, path: &str, problem: &
 }
 
 fn validate_options(options: steps::RequestOptions, body_bytes: usize) -> Result<RequestOptions, String> {
-    let steps::RequestOptions { timeout, manual_redirect, store, attachments, .. } = options;
+    let steps::RequestOptions { timeout, manual_redirect, store, attachments, attempts, retry_time, allow, .. } =
+        options;
     let timeout = timeout.map(Duration::from_millis);
     if timeout.is_some_and(|timeout| timeout.is_zero() || timeout > TIMEOUT_MAX) {
         return Err(format!("must have a timeout of 1 to {} ms", TIMEOUT_MAX.as_millis()));
     }
+    if attempts == Some(0) || retry_time == Some(0) {
+        return Err("must have at least one attempt, and time for it".to_owned());
+    }
+    if allow.len() > 500 || allow.iter().any(|status| !(100..600).contains(status)) {
+        return Err("must allow only statuses from 100 to 599".to_owned());
+    }
+    let retries =
+        Retries { attempts, time: retry_time.map(|millis| Duration::from_millis(millis).min(FUTURE_MAX)), allow };
     if attachments.len() > ATTACHMENTS_MAX {
         return Err(format!("has {} blobs in its body (maximum {ATTACHMENTS_MAX})", attachments.len()));
     }
@@ -117,7 +202,7 @@ fn validate_options(options: steps::RequestOptions, body_bytes: usize) -> Result
         Ok::<_, String>(Attachment { position, blob, offset, length })
     };
     let attachments = attachments.into_iter().map(validate_attachment).collect::<Result<_, _>>()?;
-    Ok(RequestOptions { timeout, manual_redirect, store, attachments, hosts: Vec::new() })
+    Ok(RequestOptions { timeout, retries, manual_redirect, store, attachments, hosts: Vec::new() })
 }
 
 fn validate_address(steps::Address { name, key }: steps::Address) -> Result<SignalAddress, Failure> {
@@ -134,8 +219,7 @@ fn validate_address(steps::Address { name, key }: steps::Address) -> Result<Sign
     Ok(SignalAddress { name, key })
 }
 
-/// Returns a child that is not awaited.
-fn validate_child(child: steps::Child, manifest: &Manifest) -> Result<ChildRun, Failure> {
+fn validate_child(child: steps::Child, relation: Relation, manifest: &Manifest) -> Result<Operation, Failure> {
     let steps::Child { flow, input, source_key } = child;
     let Some(flow) = manifest.flows.iter().find(|declared| declared.as_str() == flow).cloned() else {
         let declared = Vec::from_iter(manifest.flows.iter().map(RouteName::as_str)).join(", ");
@@ -147,7 +231,7 @@ fn validate_child(child: steps::Child, manifest: &Manifest) -> Result<ChildRun, 
         )));
     }
     let input = validate_json(input, format_args!("the input for `{flow}`"), manifest)?;
-    Ok(ChildRun { flow, input, source_key, is_awaited: false })
+    Ok(Operation::Child(ChildRun { flow, input, source_key, relation }))
 }
 
 fn validate_response(response: types::HttpResponse, manifest: &Manifest) -> Result<StepResponse, Failure> {
@@ -189,10 +273,9 @@ pub fn describe_operation(operation: &Operation) -> String {
         Operation::Sleep(_) => format!("a sleep{end}"),
         Operation::Wait { .. } => format!("a wait{end} for `{target}` (key {key})"),
         Operation::Callback => "a new callback URL".to_owned(),
-        Operation::Child(ChildRun { is_awaited, .. }) => {
-            let verb = if *is_awaited { "call" } else { "start" };
-            format!("a {verb} of `{target}` (source key {key}, input {body})")
-        }
+        Operation::Child(_) => format!("a {} of `{target}` (source key {key}, input {body})", operation.kind()),
+        Operation::Records { verb, .. } => format!("a `{verb}` of records (body {body})"),
+        Operation::Timer(_) => format!("a timer{end} that fired"),
         Operation::Signal { .. } => format!("the signal `{target}` (key {key}, body {body})"),
         Operation::Respond(StepResponse { status, headers, .. }) => {
             format!("a {status} response (headers {}, body {body})", digest(format!("{headers:?}").as_bytes()))

@@ -33,7 +33,7 @@ pub(super) const PATH_BYTES_MAX: usize = 16 * 1024;
 const KEYS_PER_EVENT_MAX: usize = 1_000;
 const READ_KEY_BYTES_MAX: usize = 512;
 /// Scheduling horizon of ten years.
-const FUTURE_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
+pub(super) const FUTURE_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// Longest delay for which a guest can throttle a destination.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(86_400);
 
@@ -56,7 +56,7 @@ pub(super) fn validate_result(
 }
 
 fn validate_output(output: types::Output, steps: u32, manifest: &Manifest, since: Timestamp) -> Outcome {
-    let types::Output { note, value, messages, timers, state, ignored } = output;
+    let types::Output { note, value, messages, timers, state, ignored, .. } = output;
     let note = note.map(truncate_note);
     let state = match state {
         types::StateChange::Keep => StateChange::Keep,

@@ -8,9 +8,12 @@ use std::time::Duration;
 
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::GuestUsage;
-use forebay_core::model::journal::{Completion, Cursor, Next, PAGE_STEPS, StartError, Step, StepEntry, StepOutcome};
+use forebay_core::model::journal::{
+    Completion, Cursor, HELD, Next, PAGE_STEPS, StartError, Step, StepEntry, StepOutcome,
+};
 use forebay_core::model::pack::GuestLimits;
 use forebay_core::model::step::{Operation, StepKind};
+use forebay_core::model::time::Timestamp;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 
@@ -33,7 +36,7 @@ pub struct Segment {
     pub memory_bytes: u64,
 }
 
-/// A call to the `steps` interface that does not wait.
+/// What a guest asks of the `steps` interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "nearly all commands are starts")]
 pub enum Command {
@@ -41,6 +44,10 @@ pub enum Command {
     Start(Operation),
     /// Gives up the step with this number.
     Withdraw(u32),
+    /// Sets whether later steps are carried out even if the run is cancelled.
+    Shield(bool),
+    /// Waits with a timer. This is the last command of its segment.
+    SetTimer(Duration),
 }
 
 /// The reason why a [`Segment`] ended.
@@ -84,6 +91,9 @@ pub trait JournalSource: Sync {
 
     /// Returns a step, unless it does not exist.
     fn step(&self, number: u32) -> BoxFuture<'_, Result<Option<Step>, Failure>>;
+
+    /// Returns what [`Cursor::set_sent_at`] needs to know about the outstanding requests `numbers`.
+    fn sent_at(&self, numbers: Vec<u32>) -> BoxFuture<'_, Result<Timestamp, Failure>>;
 }
 
 impl JournalSource for Vec<Step> {
@@ -93,6 +103,11 @@ impl JournalSource for Vec<Step> {
 
     fn step(&self, number: u32) -> BoxFuture<'_, Result<Option<Step>, Failure>> {
         ready(Ok(self.get(number as usize).cloned())).boxed()
+    }
+
+    fn sent_at(&self, numbers: Vec<u32>) -> BoxFuture<'_, Result<Timestamp, Failure>> {
+        let sent_at = |number: u32| self.get(number as usize).and_then(|step| step.sent_at).unwrap_or(HELD);
+        ready(Ok(numbers.into_iter().map(sent_at).max().unwrap_or(HELD))).boxed()
     }
 }
 
@@ -106,6 +121,8 @@ pub struct Run {
     pub usage: GuestUsage,
     /// Commands of the latest segment that the cursor has not seen.
     commands: Vec<Command>,
+    /// The timer with which the guest waits.
+    timer: Option<Duration>,
     /// `None` only while a segment is executing.
     guest: Option<SegmentEnd>,
     limits: GuestLimits,
@@ -116,7 +133,7 @@ impl Run {
     pub fn new(cursor: Cursor, first: Segment, limits: GuestLimits) -> Self {
         let Segment { commands, end, fuel, memory_bytes } = first;
         let usage = GuestUsage { fuel, fuel_limit: limits.fuel, memory_bytes, memory_limit_bytes: limits.memory_bytes };
-        Self { cursor, fuel, usage, commands, guest: Some(end), limits }
+        Self { cursor, fuel, usage, commands, timer: None, guest: Some(end), limits }
     }
 
     /// Returns how the flow ended, or `None` if it waits. Only final after [`Self::advance`].
@@ -157,34 +174,51 @@ impl Run {
         }
     }
 
-    /// Executes the guest until it ends or must suspend. A failure of `journal` ends it.
+    /// Executes the guest until it ends or must suspend. A failure of `journal` ends it. `now` is the real clock.
     ///
     /// The run must be discarded if this future is dropped.
-    pub async fn advance(&mut self, journal: &dyn JournalSource) {
-        if let Err(failure) = self.try_advance(journal).await {
+    pub async fn advance(&mut self, journal: &dyn JournalSource, now: &(dyn Fn() -> Timestamp + Sync)) {
+        if let Err(failure) = self.try_advance(journal, now).await {
             self.guest = Some(SegmentEnd::Ended(Err(failure)));
         }
     }
 
-    async fn try_advance(&mut self, journal: &dyn JournalSource) -> Result<(), Failure> {
+    /// Fires the timer with which the guest waits, if it has one. This is for a playback, which has no attempts to look at.
+    pub async fn fire_timer(&mut self, at: Timestamp) {
+        match self.timer.map(|delay| self.cursor.fire(delay, at, &self.limits)) {
+            Some(Next::Completion(completion)) => self.resume(completion).await,
+            Some(Next::Failed(failure)) => self.guest = Some(SegmentEnd::Ended(Err(failure))),
+            _ => {}
+        }
+    }
+
+    async fn try_advance(
+        &mut self,
+        journal: &dyn JournalSource,
+        now: &(dyn Fn() -> Timestamp + Sync),
+    ) -> Result<(), Failure> {
         loop {
             let commands = std::mem::take(&mut self.commands);
-            if let Some(Err(failure)) = self.outcome() {
-                return Err(failure.clone());
-            }
+            let failure = self.outcome().and_then(|outcome| outcome.as_ref().err()).cloned();
             for command in commands {
                 match command {
-                    Command::Start(operation) => self.start(&operation, journal).await?,
+                    // A flow that gives up on a request and fails must not wait for that request.
                     Command::Withdraw(number) => _ = self.cursor.withdraw(number),
+                    _ if failure.is_some() => {}
+                    Command::Start(operation) => self.start(&operation, journal).await?,
+                    Command::Shield(is_shielded) => self.cursor.shield(is_shielded),
+                    Command::SetTimer(delay) => self.timer = Some(delay),
                 }
             }
+            failure.map_or(Ok(()), Err)?;
             self.read_ahead(journal).await?;
             if self.outcome().is_some() {
                 return self.check_end(journal).await;
             }
-            match self.cursor.next(&self.limits) {
+            match self.cursor.next(&self.limits, self.timer, now()) {
                 Next::Completion(completion) => self.resume(completion).await,
                 Next::Load(number) => self.cursor.load(number, finished_step(journal, number).await?.1),
+                Next::CheckAttempts(numbers) => self.cursor.set_sent_at(journal.sent_at(numbers).await?),
                 Next::Suspend => return Ok(()),
                 Next::Diverged(number) => return Err(divergence(journal, number, "waits without it").await),
                 Next::Failed(failure) => return Err(failure),
@@ -212,6 +246,7 @@ impl Run {
 
     async fn resume(&mut self, completion: Completion) {
         let Some(SegmentEnd::Awaits(instance)) = self.guest.take() else { unreachable!("the guest has not ended") };
+        self.timer = None;
         // A long replay never waits for anything, and must not keep its thread from other runs.
         tokio::task::consume_budget().await;
         let deadline = Deadline::after(self.limits.deadline);
@@ -228,9 +263,9 @@ impl Run {
             return Err(divergence(journal, number, "finishes without it").await);
         }
         match self.outcome() {
-            Some(Ok(RunOutcome::RetryStep { index, .. })) if !self.cursor.can_retry(*index) => {
-                Err(bad_output(format!("cannot retry step {index}: check a response before starting another step")))
-            }
+            Some(Ok(RunOutcome::RetryStep { index, .. })) if !self.cursor.can_retry(*index) => Err(bad_output(
+                format!("cannot retry step {index}: a later step has been carried out, and may depend on its response"),
+            )),
             _ => Ok(()),
         }
     }

@@ -23,7 +23,7 @@ const HEADER_OVERHEAD_BYTES: u64 = 32;
 /// The steps of a call of `run`, as the store knows them.
 pub(super) struct StepState {
     pub(super) mailbox: Arc<Mutex<Mailbox>>,
-    /// Number of steps that the guest has started.
+    /// Number of steps that the guest has started, and of timers that have fired.
     pub(super) count: u32,
     /// The commands of the current segment.
     pub(super) commands: Vec<Command>,
@@ -73,7 +73,7 @@ impl StepState {
         self.push(Command::Withdraw(handle), 0, manifest)
     }
 
-    fn push(&mut self, command: Command, content_bytes: u64, manifest: &Manifest) -> Result<(), Failure> {
+    pub(super) fn push(&mut self, command: Command, content_bytes: u64, manifest: &Manifest) -> Result<(), Failure> {
         self.command_bytes += content_bytes + COMMAND_OVERHEAD_BYTES;
         let bytes = self.command_bytes;
         let bytes_max = manifest.limits.output_bytes;

@@ -29,9 +29,11 @@ pub(crate) fn create<'js>(ctx: &Ctx<'js>) -> Result<Object<'js>> {
     let steps = object!(ctx,
         "start": |Wit(step)| steps::start(&step),
         "withdraw": steps::withdraw,
-        "next": || {
+        "shield": steps::shield,
+        "stateLimit": || Wit(steps::state_limit()),
+        "next": |Wit(timer)| {
             progress::begin_segment();
-            Wit(steps::next())
+            Wit(steps::next(timer))
         },
         "readBlob": |Wit::<String>(id), Wit(offset), length| Wit(steps::read_blob(&id, offset, length)),
     );

@@ -275,7 +275,7 @@ lift_records! {
     steps::StepError { kind, message }
     steps::Blob { id, size }
     steps::Response { status, headers, body, blob, redirected_to: "redirectedTo" }
-    steps::Completion { handle, outcome }
+    steps::Completion { handle, outcome, elapsed }
     codecs::DecodedText { encoding, text, is_lossy: "isLossy" }
     keys::Key { kind, public, private }
     keys::Decoded { key, format }
@@ -291,12 +291,16 @@ lower_records! {
         idempotency_key: "idempotencyKey", due, expire_at: "expireAt",
     }
     types::Timer { name, body, due }
-    types::Output { note, value, messages, timers, state, ignored }
+    types::Output { note, value, messages, timers, state, ignored, successor }
+    types::Successor { flow, input }
     types::Retry { delay, reason }
     steps::Attachment { position, blob, offset, length }
     steps::RequestOptions {
-        report_uncertain: "reportUncertain", timeout, manual_redirect: "manualRedirect", store, attachments,
+        report_uncertain: "reportUncertain", timeout, manual_redirect: "manualRedirect", store, attachments, attempts,
+        retry_time: "retryTime", allow,
     }
+    steps::RecordRange { prefix, after, limit }
+    steps::RecordWrite { key, value, version }
     steps::Request { destination, request, options }
     steps::Address { name, key }
     steps::Child { flow, input, source_key: "sourceKey" }
@@ -306,7 +310,7 @@ lower_records! {
 
 lift_variants! {
     types::Trigger { Webhook: "webhook", Timer(val): "timer", Schedule: "schedule", Start: "start" }
-    steps::Outcome { Response(val): "response", Error(val): "error" }
+    steps::Outcome { Response(val): "response", Error(val): "error", Timer: "timer" }
 }
 
 lower_variants! {
@@ -319,14 +323,15 @@ lower_variants! {
     steps::Step {
         Request(val): "request", Sleep(val): "sleep", Wait(val): "wait", CreateCallback: "create-callback",
         WaitCallback(val): "wait-callback", Start(val): "start", Call(val): "call", Signal(val): "signal",
-        Respond(val): "respond",
+        Respond(val): "respond", GetRecords(val): "get-records", ListRecords(val): "list-records",
+        WriteRecords(val): "write-records",
     }
 }
 
 enums! {
     steps::ErrorKind {
-        Uncertain: "uncertain", Failed: "failed", Expired: "expired", Cancelled: "cancelled", TooLarge: "too-large",
-        TimedOut: "timed-out", Refused: "refused",
+        Uncertain: "uncertain", Failed: "failed", Expired: "expired", Cancelled: "cancelled",
+        RunCancelled: "run-cancelled", TooLarge: "too-large", TimedOut: "timed-out", Refused: "refused",
     }
     log::Level { Trace: "trace", Debug: "debug", Info: "info", Warn: "warn", Error: "error" }
     codecs::Algorithm { Md5: "md5", Sha1: "sha1", Sha224: "sha224", Sha256: "sha256", Sha384: "sha384", Sha512: "sha512" }

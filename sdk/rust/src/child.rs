@@ -9,9 +9,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::decode::{read_json, read_text};
+use crate::encode::write_json;
 use crate::export::bindings::forebay::connector::steps::Child;
 use crate::step::{Step, StepFuture};
-use crate::{Context, Failure, Trigger};
+use crate::{Context, Failure, Successor, Trigger};
 
 impl Context {
     /// Starts one of the `flows` in `pack.toml` as a child, and returns its run ID without waiting for its end.
@@ -37,6 +38,16 @@ impl Context {
         Call(self.child(flow, input), PhantomData)
     }
 
+    /// Has one of the `flows` in `pack.toml` take over when this flow returns: `return ctx.continue_as("sync", &page)`.
+    ///
+    /// The new run has an empty journal, the same source, and this run's place in the lane. Whoever awaits this run
+    /// gets the result of the last one, so this one must set none. A cancelled run does not continue.
+    pub fn continue_as(&self, flow: &str, input: &impl Serialize) -> Result<(), Failure> {
+        self.output.borrow_mut().successor =
+            Some(Successor { flow: flow.to_owned(), input: write_json(input)?.into() });
+        Ok(())
+    }
+
     fn child(&self, flow: &str, input: &impl Serialize) -> StepFuture<'_, Child> {
         let child = Child { flow: flow.to_owned(), input: Vec::new(), source_key: None };
         let mut step = StepFuture::new(&self.steps, child);
@@ -50,7 +61,8 @@ impl Context {
         matches!(event.trigger, Trigger::Start).then_some(&event.route)
     }
 
-    /// Calls `flow` with the event's body as JSON, and makes the value that it returns the run's result.
+    /// Calls `flow` with the event's body as JSON, and makes the value that it returns the run's result, unless it has
+    /// chosen to [continue](Self::continue_as).
     ///
     /// ```
     /// # use forebay_sdk::{Connector, Context, Failure};
@@ -76,7 +88,11 @@ impl Context {
         &self,
         flow: impl AsyncFnOnce(&Self, I) -> Result<O, Failure>,
     ) -> Result<(), Failure> {
-        self.set_result(&flow(self, self.event().json()?).await?)
+        let result = flow(self, self.event().json()?).await?;
+        if self.output.borrow().successor.is_some() {
+            return Ok(());
+        }
+        self.set_result(&result)
     }
 }
 

@@ -8,6 +8,9 @@ use futures_util::stream::{FuturesUnordered, TryStreamExt};
 
 /// Awaits futures concurrently, and returns their results in order or the first error to occur.
 ///
+/// An error drops the other futures, which aborts their requests. [`join_all`](crate::join_all) lets all of them
+/// finish.
+///
 /// Unlike its namesake in `futures`, it never holds an error back while other futures start steps. That would make
 /// [`Response::retry_after`](crate::Response::retry_after) fail.
 pub async fn try_join_all<T, E>(futures: impl IntoIterator<Item: Future<Output = Result<T, E>>>) -> Result<Vec<T>, E> {
@@ -18,7 +21,7 @@ pub async fn try_join_all<T, E>(futures: impl IntoIterator<Item: Future<Output =
 
 /// Returns the output of the future that finishes first, and drops the other.
 ///
-/// That withdraws the loser's sleeps, waits and calls. To keep a future for another race, pass `&mut future`.
+/// That aborts the loser's requests and withdraws its sleeps, waits and calls. To keep a future, pass `&mut future`.
 ///
 /// ```
 /// # use std::time::Duration;

@@ -6,6 +6,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::decode::read_json;
+use crate::encode::write_json;
+use crate::host::state_limit;
 use crate::step::StepQueue;
 use crate::wait::UnreadSignals;
 use crate::{Destination, Due, Event, Failure, Message, Output, Reading, StateChange, Timer, Trigger};
@@ -52,6 +54,7 @@ impl Context {
 
     /// Sends a message after the flow has finished.
     pub fn send(&self, message: Message) {
+        self.steps.add_output();
         self.output.borrow_mut().messages.push(message);
     }
 
@@ -70,26 +73,42 @@ impl Context {
         state.map(|state| read_json("state", state)).transpose()
     }
 
-    /// Replaces the state of the event's source. Requires `[state]` in `pack.toml`.
+    /// Replaces the state of the event's source.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Failure::Reject`] if `pack.toml` has no `[state]`, or the JSON exceeds its `max_kib`.
     pub fn set_state(&self, state: &impl Serialize) -> Result<(), Failure> {
-        self.output.borrow_mut().state = StateChange::Set(serde_json::to_vec(state)?);
+        let limit = state_limit().ok_or_else(|| Failure::reject("`set_state` needs `[state]` in pack.toml"))?;
+        let state = write_json(state)?;
+        if state.len() > limit as usize {
+            return Err(Failure::Reject(format!(
+                "the state is {} bytes, which exceeds {limit}: raise `state.max_kib`, or use `ctx.records()`",
+                state.len()
+            )));
+        }
+        self.steps.add_output();
+        self.output.borrow_mut().state = StateChange::Set(state.into());
         Ok(())
     }
 
     /// Deletes the state of the event's source.
     pub fn delete_state(&self) {
+        self.steps.add_output();
         self.output.borrow_mut().state = StateChange::Delete;
     }
 
     /// Runs a flow for this source after a delay or at a time, replacing its pending timer of the same name.
     pub fn set_timer(&self, name: &str, due: impl Into<Due>, payload: &impl Serialize) -> Result<(), Failure> {
-        let timer = Timer { due: due.into(), body: serde_json::to_vec(payload)? };
+        let timer = Timer { due: due.into(), body: write_json(payload)?.into() };
+        self.steps.add_output();
         self.output.borrow_mut().timers.insert(name.to_owned(), Some(timer));
         Ok(())
     }
 
     /// Cancels a timer of this source, if it is pending.
     pub fn cancel_timer(&self, name: &str) {
+        self.steps.add_output();
         self.output.borrow_mut().timers.insert(name.to_owned(), None);
     }
 
@@ -98,17 +117,17 @@ impl Context {
         &self.readings
     }
 
-    /// Deserializes one of the [`readings`](Self::readings) as JSON. Returns `None` if there is no such record.
-    pub fn record<T: DeserializeOwned>(&self, reader: &str, key: &str) -> Result<Option<T>, Failure> {
+    /// Deserializes one of the [`readings`](Self::readings) as JSON. Returns `None` if the key was not found.
+    pub fn reading<T: DeserializeOwned>(&self, reader: &str, key: &str) -> Result<Option<T>, Failure> {
         let found = self.readings.iter().find(|reading| reading.reader == reader && reading.key == key);
-        found.and_then(|reading| reading.value.as_ref()).map(|value| read_json("record", value)).transpose()
+        found.and_then(|reading| reading.value.as_ref()).map(|value| read_json("the reading", value)).transpose()
     }
 
     /// Sets the run's result, which the API and a [calling](Self::call) parent receive: `return ctx.set_result(&total)`.
     ///
     /// Its JSON must fit in `limits.response_kib`.
     pub fn set_result(&self, result: &impl Serialize) -> Result<(), Failure> {
-        self.output.borrow_mut().value = Some(serde_json::to_vec(result)?);
+        self.output.borrow_mut().value = Some(write_json(result)?.into());
         Ok(())
     }
 

@@ -73,6 +73,7 @@ fn invalid_json(label: &str, error: &serde_json::Error) -> Failure {
     let mut text = error.to_string();
     if !text.starts_with("missing field") {
         let kind = match error.classify() {
+            _ if text.contains(" hex escape") => "half of a surrogate pair",
             serde_json::error::Category::Io => "I/O error",
             serde_json::error::Category::Syntax => "syntax error",
             serde_json::error::Category::Data => "unexpected type or value",

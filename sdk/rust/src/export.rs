@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use self::bindings::exports::forebay::connector::flow::Guest;
 use self::bindings::forebay::connector::{steps, types as wire};
-use crate::step::{Step, StepHost, StepResult, drive};
+use crate::step::{Completion, Step, StepHost, drive};
 use crate::{
     Connector, Context, Due, Event, Failure, Header, HttpRequest, HttpResponse, Message, Output, Read, Reading,
-    StateChange, StepErrorKind, Timestamp, Trigger,
+    StateChange, StepErrorKind, Successor, Timestamp, Trigger,
 };
 
 #[allow(missing_docs, reason = "generated from wit/, which is documented")]
@@ -73,12 +73,20 @@ impl StepHost for ImportedSteps {
         steps::withdraw(handle);
     }
 
-    fn next(&mut self) -> (u32, StepResult) {
-        let steps::Completion { handle, outcome } = steps::next();
-        match outcome {
-            steps::Outcome::Response(response) => (handle, Ok(response)),
-            steps::Outcome::Error(error) => (handle, Err((error.kind.into(), error.message))),
-        }
+    fn shield(&mut self, is_shielded: bool) {
+        steps::shield(is_shielded);
+    }
+
+    fn next(&mut self, timer: Option<u64>) -> Completion {
+        let steps::Completion { handle, outcome, elapsed } = steps::next(timer);
+        let is_run_cancelled =
+            matches!(outcome, steps::Outcome::Error(steps::StepError { kind: steps::ErrorKind::RunCancelled, .. }));
+        let result = match outcome {
+            steps::Outcome::Response(response) => Some(Ok(response)),
+            steps::Outcome::Error(error) => Some(Err((error.kind.into(), error.message))),
+            steps::Outcome::Timer => None,
+        };
+        Completion { handle, result, elapsed, is_run_cancelled }
     }
 }
 
@@ -174,6 +182,7 @@ impl From<Output> for wire::Output {
                 StateChange::Delete => wire::StateChange::Delete,
             },
             ignored: output.ignored,
+            successor: output.successor.map(|Successor { flow, input }| wire::Successor { flow, input }),
         }
     }
 }
@@ -199,7 +208,7 @@ impl From<steps::ErrorKind> for StepErrorKind {
             steps::ErrorKind::Uncertain => Self::Uncertain,
             steps::ErrorKind::Failed => Self::Failed,
             steps::ErrorKind::Expired => Self::Expired,
-            steps::ErrorKind::Cancelled => Self::Cancelled,
+            steps::ErrorKind::Cancelled | steps::ErrorKind::RunCancelled => Self::Cancelled,
             steps::ErrorKind::TooLarge => Self::TooLarge,
             steps::ErrorKind::TimedOut => Self::TimedOut,
             steps::ErrorKind::Refused => Self::Refused,

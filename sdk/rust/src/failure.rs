@@ -30,7 +30,7 @@ pub enum Failure {
         kind: StepErrorKind,
         /// Human-readable reason.
         reason: String,
-        /// The response, if `kind` is a status.
+        /// The response, if `kind` is a status or a conflict.
         response: Option<Box<Response>>,
     },
     /// Send a step again. Created by [`Response::retry_after`](crate::Response::retry_after).
@@ -46,7 +46,7 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// Returns the response, if this is a request that failed because of its status.
+    /// Returns the response, if this is a request that failed because of its status, or a write that met a conflict.
     ///
     /// ```
     /// # use forebay_sdk::{Context, Failure};
@@ -71,23 +71,14 @@ impl Failure {
         matches!(self, Self::Step { kind: StepErrorKind::Uncertain, .. })
     }
 
+    /// Returns whether this is a write of records that found another [version](crate::WriteRecords::if_version).
+    pub fn is_conflict(&self) -> bool {
+        matches!(self, Self::Step { kind: StepErrorKind::Conflict, .. })
+    }
+
     /// Returns whether this is a step that was cancelled, on its own or with its run.
     ///
-    /// The steps that the flow starts afterwards are carried out, so it can compensate. It should then return this failure.
-    ///
-    /// ```
-    /// # use forebay_sdk::{Context, Failure};
-    /// # async fn flow(ctx: &Context) -> Result<(), Failure> {
-    /// let hotel = ctx.destination("hotel");
-    /// hotel.put("/holds/7").await?;
-    /// let payment = ctx.wait_for("payment", "7").await;
-    /// if payment.as_ref().is_err_and(Failure::is_cancelled) {
-    ///     hotel.delete("/holds/7").await?;
-    /// }
-    /// payment?;
-    /// # Ok(())
-    /// # }
-    /// ```
+    /// The flow should return this failure, after any [compensation](crate::Context::compensate).
     pub fn is_cancelled(&self) -> bool {
         matches!(self, Self::Step { kind: StepErrorKind::Cancelled, .. })
     }

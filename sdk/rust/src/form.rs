@@ -10,6 +10,7 @@ use serde_json::value::RawValue;
 
 use crate::Failure;
 use crate::decode::{charset, read_json, read_text};
+use crate::encode::write_json;
 
 /// Percent-encodes a value for use as one path segment.
 pub fn escape(value: impl Display) -> String {
@@ -106,7 +107,7 @@ impl Serialize for Form {
 ///
 /// It goes through JSON text, which keeps the order of fields and the digits of numbers.
 pub(crate) fn encode(fields: &impl Serialize) -> Result<String, Failure> {
-    encode_json(&serde_json::to_string(fields)?)
+    encode_json(&write_json(fields)?)
 }
 
 fn encode_json(json: &str) -> Result<String, Failure> {

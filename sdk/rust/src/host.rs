@@ -3,9 +3,12 @@
 #[cfg(target_arch = "wasm32")]
 use crate::export::bindings::forebay::connector as wire;
 #[cfg(target_arch = "wasm32")]
-pub(crate) use crate::export::bindings::forebay::connector::{codecs::decode_text, steps::read_blob};
+pub(crate) use crate::export::bindings::forebay::connector::{
+    codecs::decode_text,
+    steps::{read_blob, state_limit},
+};
 #[cfg(not(target_arch = "wasm32"))]
-pub(crate) use crate::testing::{decode_text, read_blob};
+pub(crate) use crate::testing::{decode_text, read_blob, state_limit};
 
 /// Logging. Output beyond the manifest's limit is truncated and counted.
 pub mod log {
@@ -89,12 +92,12 @@ pub mod config {
     }
 }
 
-/// A deterministic clock that advances only at steps.
+/// A clock that advances only while the flow waits.
 pub mod clock {
     use crate::Timestamp;
 
-    /// Returns the event's admission time or the timer's due time, and after a step, the time at which it finished.
-    /// It never goes backwards.
+    /// Returns the time at which the flow began or last stopped waiting. A replay sees the same time, and it never goes
+    /// backwards. The event has its own [time of arrival](crate::Event::received_at).
     pub fn now() -> Timestamp {
         #[cfg(target_arch = "wasm32")]
         return Timestamp::from_millis(super::wire::clock::now());

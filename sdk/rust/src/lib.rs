@@ -36,12 +36,14 @@
 //!   [`join`] and [`try_join_all`] to await several, [`race`] for the first of two, and
 //!   [`buffer_unordered`](stream::StreamExt::buffer_unordered) to bound the number in flight. They implement
 //!   [`FusedFuture`](future::FusedFuture), so `futures::select_biased!` works too.
-//! - Dropping a sleep, wait or call withdraws it. A request or child that has started goes on.
-//! - When a run is cancelled, its pending steps fail. Propagate that with `?`, or [compensate](Failure::is_cancelled) first.
+//! - Dropping a future gives up its steps: a request is aborted, and a sleep, wait or call is withdrawn. That happens
+//!   to the loser of a [`race`], at a [timeout](Context::timeout), and to the other futures when [`try_join_all`] or
+//!   `?` returns an error. A child that has started goes on, and so does a [detached](Request::detach) request.
+//! - Once a run is cancelled, its steps fail. Propagate that with `?`, and clean up in [`Context::compensate`].
 //! - The limits on fuel and time apply between two awaits, so a loop can make thousands of steps.
 //! - Messages, timers and state take effect together, when the flow returns `Ok`.
 //! - Each call has a fresh instance. Statics are reset, and a panic affects no other run.
-//! - [`clock`], [`random`] and [`config`] return the same values on every call.
+//! - [`clock`], [`random`] and [`config`] return the same values when the flow is run again.
 //! - Declare the imports that you use in `pack.toml`, for example `imports = ["config"]`.
 //! - A panic fails the run at once, with its message. Return a [`Failure`] to have it retried.
 //!
@@ -59,14 +61,17 @@
 //! | Send a signal | [`ctx.signal(name, key, &body)`](Context::signal) | `()` |
 //! | Start a child | [`ctx.start(flow, &input)`](Context::start) | Its run ID |
 //! | Wait for a child | [`ctx.call::<T>(flow, &input)`](Context::call) | Its [result](Context::set_result) |
+//! | Read or change records | [`ctx.records().get::<T>(key)`](Records) and others | `Option<Record<T>>` |
 //! | Answer the request | [`ctx.respond(response)`](Context::respond) | `()` |
 //!
 //! [`Context::flow`] and [`Context::handle`] dispatch the runs that the API or a parent has started.
+//! [`Context::continue_as`] goes on in a new run, with an empty journal.
 //!
 //! # Numbers
 //!
 //! JSON numbers are exact in a field of an integer type, up to 128 bits. A `serde_json::Value` is exact for 64-bit integers,
 //! and keeps any other number as the nearest `f64`. To pass on a longer decimal unchanged, use a `Box<RawValue>` field.
+//! Writing NaN or an infinity fails, unless `serde_json::json!` has already turned it into `null`.
 
 mod blob;
 mod body;
@@ -74,6 +79,7 @@ mod child;
 mod combinators;
 mod context;
 mod decode;
+mod encode;
 mod event;
 #[doc(hidden)]
 pub mod export;
@@ -83,9 +89,11 @@ mod host;
 mod multipart;
 mod output;
 mod reads;
+mod records;
 mod request;
 mod respond;
 mod response;
+mod scope;
 mod step;
 #[cfg(not(target_arch = "wasm32"))]
 pub mod testing;
@@ -110,11 +118,13 @@ pub use self::failure::Failure;
 pub use self::form::{Form, escape};
 pub use self::host::{clock, config, log, random};
 pub use self::multipart::Multipart;
-pub use self::output::{Due, Message, Output, StateChange, Timer};
+pub use self::output::{Due, Message, Output, StateChange, Successor, Timer};
 pub use self::reads::{HttpRequest, HttpResponse, Read, Reading};
-pub use self::request::{Destination, Request};
+pub use self::records::{ListRecords, Record, RecordPage, Records, WriteRecords};
+pub use self::request::{Destination, Detached, Request};
 pub use self::respond::Respond;
 pub use self::response::{RedirectedTo, Response};
+pub use self::scope::Elapsed;
 pub use self::step::StepErrorKind;
 pub use self::time::Timestamp;
 pub use self::wait::{Callback, SendSignal, Signal, Sleep, Timeout, Wait};
@@ -124,7 +134,7 @@ pub trait Connector {
     /// Handles a webhook, a timer, a tick of a schedule or a started flow. Implement it as an `async fn`.
     fn run(ctx: &Context) -> impl Future<Output = Result<(), Failure>>;
 
-    /// Returns the records to fetch in a batch with those of other events. `run` gets them from [`Context::record`].
+    /// Returns the records to fetch in a batch with those of other events. `run` gets them from [`Context::reading`].
     ///
     /// Called only if `pack.toml` declares readers. Changes made through `ctx` are discarded.
     fn prepare(ctx: &Context) -> Result<Vec<Read>, Failure> {

@@ -7,6 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::decode::read_json;
+use crate::encode::write_json;
 use crate::{Failure, Header, Timestamp};
 
 /// The effects of a flow. The host stores them atomically with the event's completion.
@@ -24,6 +25,17 @@ pub struct Output {
     pub state: StateChange,
     /// Whether the event was ignored, with the note as the reason.
     pub ignored: bool,
+    /// The run that [takes over](crate::Context::continue_as).
+    pub successor: Option<Successor>,
+}
+
+/// A run that takes over from another.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Successor {
+    /// Name of its flow.
+    pub flow: String,
+    /// Its input, as JSON.
+    pub input: Vec<u8>,
 }
 
 impl Output {
@@ -117,7 +129,7 @@ impl Message {
 
     /// Creates a message with a JSON body that is due immediately.
     pub fn json(destination: impl Into<String>, value: &impl Serialize) -> Result<Self, Failure> {
-        Ok(Self::new(destination, "application/json", serde_json::to_vec(value)?))
+        Ok(Self::new(destination, "application/json", write_json(value)?))
     }
 
     /// Adds a header.

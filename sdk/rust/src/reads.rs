@@ -8,6 +8,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::decode::read_json_body;
+use crate::encode::write_json;
 use crate::event::find_header;
 use crate::{Failure, Header};
 
@@ -73,7 +74,7 @@ impl HttpRequest {
             method: "POST".to_owned(),
             path: path.into(),
             headers: vec![Header::new("content-type", "application/json")],
-            body: serde_json::to_vec(value)?,
+            body: write_json(value)?.into(),
         })
     }
 
@@ -110,7 +111,7 @@ impl HttpResponse {
 
     /// Creates a response with a JSON body.
     pub fn json_body(status: u16, value: &impl Serialize) -> Result<Self, Failure> {
-        Ok(Self::new(status, "application/json", serde_json::to_vec(value)?))
+        Ok(Self::new(status, "application/json", write_json(value)?))
     }
 
     /// Adds a header.

@@ -87,12 +87,13 @@ impl<'a> Destination<'a> {
 
 /// A request that is sent when it is awaited, and returns `R`.
 ///
-/// The host follows redirects, and retries transport errors, rate limits, the statuses 401, 408, 425 and 5xx, and
-/// errors that ask for a retry. When the attempts run out, the last response is final. A final status outside 2xx is a
-/// [`Failure`] that [has the response](Failure::response), unless the status is [allowed](Self::allow) or the request
-/// comes from [`fetch`](Context::fetch).
+/// The host follows redirects, and retries transport errors, rate limits, the statuses 408, 425 and 5xx, a 401 to its
+/// own credential, and errors that ask for a retry. When the attempts run out, the last response is final. A final
+/// status outside 2xx is a [`Failure`] that [has the response](Failure::response), unless the status is
+/// [allowed](Self::allow) or the request comes from [`fetch`](Context::fetch).
 ///
-/// Once the flow has waited with the request pending, dropping its future does not cancel it. The response is ignored.
+/// Dropping the future aborts the request, unless it is [detached](Self::detach). No further attempt starts and one in
+/// flight is dropped, so it may or may not have taken effect.
 #[must_use = "a request is not sent unless it is awaited"]
 pub struct Request<'a, R = Response> {
     step: StepFuture<'a, steps::Request>,
@@ -170,9 +171,30 @@ impl<'a, R> Request<'a, R> {
         self
     }
 
-    /// Sets the time that each attempt may take, at most 15 minutes, in place of the destination's.
+    /// Sets how long an attempt may wait for its response or for more of it, at most 15 minutes. The host then retries.
+    ///
+    /// To give up instead, use [`Context::timeout`].
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.options().timeout = Some(millis(timeout));
+        self
+    }
+
+    /// Returns responses with this status to the flow at once, instead of retrying or failing.
+    pub fn allow(mut self, status: u16) -> Self {
+        self.options().allow.push(status);
+        self.allowed.push(status);
+        self
+    }
+
+    /// Makes the host stop retrying after this many attempts, which must be at least 1.
+    pub fn attempts(mut self, attempts: u32) -> Self {
+        self.options().attempts = Some(attempts);
+        self
+    }
+
+    /// Makes the host begin no attempt once this much time has passed since the request started.
+    pub fn retry_time(mut self, time: Duration) -> Self {
+        self.options().retry_time = Some(millis(time));
         self
     }
 
@@ -189,6 +211,16 @@ impl<'a, R> Request<'a, R> {
         self
     }
 
+    /// Starts the request like a spawned task: it is sent even if the flow never awaits it, returns or fails.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a part of the request could not be serialized.
+    pub fn detach(mut self) -> Result<Detached<'a, R>, Failure> {
+        self.step.detach(build)?;
+        Ok(Detached(self))
+    }
+
     fn options(&mut self) -> &mut steps::RequestOptions {
         self.step.draft().options.get_or_insert(steps::RequestOptions {
             report_uncertain: false,
@@ -196,6 +228,9 @@ impl<'a, R> Request<'a, R> {
             manual_redirect: false,
             store: false,
             attachments: Vec::new(),
+            attempts: None,
+            retry_time: None,
+            allow: Vec::new(),
         })
     }
 
@@ -219,23 +254,16 @@ impl<'a, R> Request<'a, R> {
     }
 
     fn poll_response(&mut self, cx: &task::Context<'_>) -> Poll<Result<(u32, Response), Failure>> {
-        let build = |draft: steps::Request| {
-            let label = match &draft.destination {
-                Some(destination) => format!("{} to `{destination}`", draft.request.method),
-                None => draft.request.method.clone(),
-            };
-            (Step::Request(draft), label)
-        };
         self.step.poll(cx, build).map_ok(|(index, response)| (index, Response::new(index, response)))
     }
 }
 
-impl Request<'_> {
-    /// Returns responses with this status to the flow instead of failing.
-    pub fn allow(mut self, status: u16) -> Self {
-        self.allowed.push(status);
-        self
-    }
+fn build(draft: steps::Request) -> (Step, String) {
+    let label = match &draft.destination {
+        Some(destination) => format!("{} to `{destination}`", draft.request.method),
+        None => draft.request.method.clone(),
+    };
+    (Step::Request(draft), label)
 }
 
 fn is_content_type(header: &wire::Header) -> bool {
@@ -273,6 +301,20 @@ where
     }
 }
 
+/// The future of [`Request::detach`]. It need not be awaited, and dropping it does not abort the request.
+pub struct Detached<'a, R = Response>(Request<'a, R>);
+
+impl<'a, R> Future for Detached<'a, R>
+where
+    Request<'a, R>: Future,
+{
+    type Output = <Request<'a, R> as Future>::Output;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.0).poll(cx)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use futures_util::{FutureExt, StreamExt, TryStreamExt};
@@ -299,7 +341,7 @@ mod tests {
         }
     }
 
-    /// Races two requests, drops a third before it is sent, and makes another while the loser is outstanding.
+    /// Races two requests, drops a third before it is sent, and makes another.
     struct Race;
 
     impl Connector for Race {
@@ -347,12 +389,13 @@ mod tests {
         assert_eq!(paths(&host), ["/first?n=0", "/first?n=1", "/second?q=fast", "/second?q=slow"]);
     }
 
-    // STP-12
+    // STP-15
     #[test]
-    fn race_goes_to_the_first_response_and_ignores_the_other() {
+    fn race_goes_to_the_first_response_and_aborts_the_other() {
         let mut host = host(&[("a", 5), ("b", 2), ("last", 10)]);
         assert_eq!(note::<Race>(&mut host), "last 12");
         assert_eq!(paths(&host), ["/a", "/b", "/after/b"]);
+        assert_eq!(Vec::from_iter(host.requests().iter().map(|request| request.is_aborted)), [true, false, false]);
     }
 
     // STP-12

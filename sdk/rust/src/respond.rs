@@ -23,7 +23,7 @@ impl Context {
     /// ```
     pub fn respond(&self, response: HttpResponse) -> Respond<'_> {
         let mut step = StepFuture::new(&self.steps, response);
-        step.detach(build);
+        step.detach(build).expect("a response has no part that can fail");
         Respond(step)
     }
 }

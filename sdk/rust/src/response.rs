@@ -53,7 +53,7 @@ impl Response {
         find_header(&self.headers, name)
     }
 
-    /// Returns a copy of all headers.
+    /// Returns a copy of all headers, including repeated ones. The host removes `set-cookie` if it sent a credential.
     pub fn headers(&self) -> HeaderMap {
         // The host has parsed them with the same types, so none is invalid.
         let parse = |Header { name, value }: &Header| {
@@ -103,7 +103,7 @@ impl Response {
 
     /// Creates a failure that makes the host throttle the destination for `delay` and then send the request again.
     ///
-    /// Return it from the flow before any of its branches awaits a new request.
+    /// The flow may sleep first, but must return it before any of its branches starts another kind of step.
     pub fn retry_after(&self, delay: Duration, reason: impl Into<String>) -> Failure {
         Failure::RetryStep { index: self.index, delay, reason: reason.into() }
     }

@@ -3,17 +3,24 @@
 //! The flow is polled until it is idle. The steps that it is then waiting for are started, those that it has dropped are
 //! withdrawn, and it is polled again after each completion. The host repeats the completions in the same order on a replay,
 //! so the flow takes the same path. A completion wakes only its own future, so its cost does not depend on the others.
+//!
+//! All timeouts share the host's one timer. The executor adds up how long that has run, and sets it to the next
+//! deadline.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::rc::{Rc, Weak};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{self, Poll, Wake, Waker};
+use std::time::Duration;
 
+use crate::encode::write_json;
 use crate::export::bindings::forebay::connector::steps::Response;
 pub(crate) use crate::export::bindings::forebay::connector::steps::Step;
+use crate::export::bindings::forebay::connector::types::Due;
+use crate::export::millis;
 use crate::{Connector, Context, Failure, Output};
 
 /// The reason why a step did not succeed.
@@ -25,57 +32,138 @@ pub enum StepErrorKind {
     Uncertain,
     /// No attempt got a response, the request cannot be sent, or the child has failed.
     Failed,
-    /// The flow is older than `limits.flow_age_seconds`.
+    /// The flow is older than `limits.flow_age_seconds`, or a request has got no response within its retry time.
     Expired,
     /// An operator cancelled the run, the step or the child.
     Cancelled,
-    /// The response exceeds `limits.blob_mib` or the tenant's quota, or the signal exceeds `limits.response_kib`.
+    /// The response exceeds `limits.blob_mib` or the tenant's quota, or a signal or records `limits.response_kib`.
     TooLarge,
-    /// A wait without a timeout has reached `limits.flow_age_seconds`.
+    /// A wait without a timeout has reached `limits.flow_age_seconds`, or a [timeout](Context::timeout) has elapsed.
     TimedOut,
     /// The host does not allow the step, which had no effect. An example is a URL that belongs to no destination.
     Refused,
+    /// A record has another version than the write [requires](crate::WriteRecords::if_version), so nothing has changed.
+    Conflict,
 }
 
 pub(crate) type StepResult = Result<Response, (StepErrorKind, String)>;
 
+/// What the executor must know about a step after it has passed it to the host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Class {
+    Request,
+    /// A wait for a signal or a callback.
+    Wait,
+    /// A sleep, or the wait for a child.
+    Pause,
+    /// A step that ends when it is stored, and so cannot be withdrawn.
+    Immediate,
+}
+
 impl Step {
-    /// Returns `true` if the step only waits, so that the flow can give it up.
-    pub(crate) fn can_withdraw(&self) -> bool {
-        matches!(self, Self::Sleep(_) | Self::Wait(_) | Self::WaitCallback(_) | Self::Call(_))
+    pub(crate) fn class(&self) -> Class {
+        match self {
+            Self::Request(_) => Class::Request,
+            Self::Wait(_) | Self::WaitCallback(_) => Class::Wait,
+            Self::Sleep(_) | Self::Call(_) => Class::Pause,
+            Self::CreateCallback | Self::Start(_) | Self::Signal(_) | Self::Respond(_) => Class::Immediate,
+            Self::GetRecords(_) | Self::ListRecords(_) | Self::WriteRecords(_) => Class::Immediate,
+        }
     }
 }
 
-/// The host's side of steps.
-pub(crate) trait StepHost {
-    /// Starts a step and returns its handle.
-    fn start(&mut self, step: Step) -> u32;
-
-    /// Gives up a sleep, wait or call that has not completed.
-    fn withdraw(&mut self, handle: u32);
-
-    /// Waits until a step has ended, and returns its handle and result.
-    fn next(&mut self) -> (u32, StepResult);
+/// The end of a step, or of the timer.
+pub(crate) struct Completion {
+    pub(crate) handle: u32,
+    /// `None` if the timer has fired.
+    pub(crate) result: Option<StepResult>,
+    /// The milliseconds for which the timer has run.
+    pub(crate) elapsed: u64,
+    /// Whether the step has failed because the whole run has been cancelled.
+    pub(crate) is_run_cancelled: bool,
 }
 
-/// What the flow has done since it last waited.
+/// The host's side of steps. `wit/forebay-connector.wit` describes these functions.
+pub(crate) trait StepHost {
+    fn start(&mut self, step: Step) -> u32;
+    fn shield(&mut self, is_shielded: bool);
+    fn withdraw(&mut self, handle: u32);
+    fn next(&mut self, timer: Option<u64>) -> Completion;
+}
+
+/// The state that the futures of a flow share with the executor.
 #[derive(Default)]
 pub(crate) struct StepQueue {
-    /// A step whose future was dropped in the meantime is not started.
-    starts: RefCell<Vec<(Step, Weak<Slot>)>>,
-    withdrawals: RefCell<Vec<u32>>,
-    /// Steps that take effect even if their futures are dropped.
-    detached: RefCell<Vec<Rc<Slot>>>,
+    /// The steps that were first polled since the flow last waited. Those that it has dropped again are not started.
+    starts: RefCell<Vec<(Step, Rc<Slot>)>>,
+    withdrawals: RefCell<Vec<(u32, Class)>>,
+    /// Set while a [compensation](Context::compensate) is polled.
+    pub(crate) is_shielded: Cell<bool>,
+    /// Whether the flow has learned that its run has been cancelled.
+    is_cancelled: Cell<bool>,
+    /// Whether the flow has since changed its messages, timers or state, outside a compensation.
+    has_late_output: Cell<bool>,
+    /// The waits that have received a signal and not returned it, in the order of their completion.
+    unread: RefCell<Vec<u32>>,
+    /// The milliseconds for which the host's timer has run in total.
+    timer_clock: Cell<u64>,
+    /// The timeouts that wait, by their time on that clock and their number.
+    deadlines: RefCell<BTreeMap<(u64, u64), Waker>>,
+    deadline_count: Cell<u64>,
 }
 
-/// The state that a step's future shares with the executor.
-#[derive(Default)]
+impl StepQueue {
+    /// Records that the flow changes its messages, timers or state.
+    pub(crate) fn add_output(&self) {
+        if self.is_cancelled.get() && !self.is_shielded.get() {
+            self.has_late_output.set(true);
+        }
+    }
+}
+
+/// The end of a timeout.
+pub(crate) struct Deadline<'a> {
+    queue: &'a StepQueue,
+    key: (u64, u64),
+}
+
+impl<'a> Deadline<'a> {
+    pub(crate) fn new(queue: &'a StepQueue, delay: Duration) -> Self {
+        let number = queue.deadline_count.replace(queue.deadline_count.get() + 1);
+        Self { queue, key: (queue.timer_clock.get().saturating_add(millis(delay)), number) }
+    }
+
+    pub(crate) fn poll(&self, cx: &task::Context<'_>) -> Poll<()> {
+        if self.key.0 <= self.queue.timer_clock.get() {
+            return Poll::Ready(());
+        }
+        self.queue.deadlines.borrow_mut().insert(self.key, cx.waker().clone());
+        Poll::Pending
+    }
+}
+
+impl Drop for Deadline<'_> {
+    fn drop(&mut self) {
+        self.queue.deadlines.borrow_mut().remove(&self.key);
+    }
+}
+
+/// The state of one step.
 struct Slot {
-    /// Set once the host has started the step.
-    handle: Cell<Option<u32>>,
-    has_completed: Cell<bool>,
+    class: Class,
+    is_shielded: bool,
+    state: Cell<State>,
     result: Cell<Option<StepResult>>,
     waker: Cell<Option<Waker>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Queued,
+    /// Its future was dropped before the host started it.
+    Discarded,
+    Started(u32),
+    Completed(u32),
 }
 
 /// The common part of the futures of all steps. `D` is the step's draft, which can change until the first poll.
@@ -86,14 +174,21 @@ pub(crate) struct StepFuture<'a, D> {
     error: Option<Failure>,
     /// Set from the first poll until the result is taken.
     slot: Option<Rc<Slot>>,
-    can_withdraw: bool,
+    /// Whether the step goes on if this future is dropped.
+    is_detached: bool,
     /// Describes the step in failure reasons.
     label: String,
 }
 
+/// A wait that has received a signal, and whose future was dropped before it returned that.
+pub(crate) struct UnreadWait {
+    pub(crate) handle: u32,
+    slot: Rc<Slot>,
+}
+
 impl<'a, D> StepFuture<'a, D> {
     pub(crate) fn new(queue: &'a StepQueue, draft: D) -> Self {
-        Self { queue, draft: Some(draft), error: None, slot: None, can_withdraw: false, label: String::new() }
+        Self { queue, draft: Some(draft), error: None, slot: None, is_detached: false, label: String::new() }
     }
 
     pub(crate) fn draft(&mut self) -> &mut D {
@@ -105,8 +200,9 @@ impl<'a, D> StepFuture<'a, D> {
     }
 
     /// Ends the future without starting the step.
-    pub(crate) fn discard(&mut self) {
-        self.draft = None;
+    pub(crate) fn take_draft(&mut self) -> Result<D, Failure> {
+        let draft = self.draft.take().expect("a step cannot be changed after it has been polled");
+        self.error.take().map_or(Ok(draft), Err)
     }
 
     pub(crate) fn is_terminated(&self) -> bool {
@@ -115,7 +211,7 @@ impl<'a, D> StepFuture<'a, D> {
 
     /// Serializes a part of the draft. If that fails, so does the future.
     pub(crate) fn serialize(&mut self, value: &impl serde::Serialize) -> Vec<u8> {
-        self.or_fail(serde_json::to_vec(value).map_err(Failure::from))
+        self.or_fail(write_json(value).map(String::into_bytes))
     }
 
     /// Returns a part of the draft, or a placeholder if it is an error, with which the future then fails.
@@ -127,47 +223,68 @@ impl<'a, D> StepFuture<'a, D> {
     }
 
     /// Queues the step at once, and has it carried out even if this future is dropped.
-    pub(crate) fn detach(&mut self, build: impl FnOnce(D) -> (Step, String)) {
-        if let Some(draft) = self.draft.take() {
-            self.enqueue(build(draft));
-            self.queue.detached.borrow_mut().extend(self.slot.clone());
+    pub(crate) fn detach(&mut self, build: impl FnOnce(D) -> (Step, String)) -> Result<(), Failure> {
+        self.is_detached = true;
+        self.enqueue(build)
+    }
+
+    /// Queues the step unless that has happened. `build` turns the draft into a step and its label.
+    fn enqueue(&mut self, build: impl FnOnce(D) -> (Step, String)) -> Result<(), Failure> {
+        if self.is_draft() {
+            let (step, label) = build(self.take_draft()?);
+            let slot = Rc::new(Slot {
+                class: step.class(),
+                is_shielded: self.queue.is_shielded.get(),
+                state: Cell::new(State::Queued),
+                result: Cell::new(None),
+                waker: Cell::new(None),
+            });
+            self.label = label;
+            self.slot = Some(Rc::clone(&slot));
+            self.queue.starts.borrow_mut().push((step, slot));
         }
+        Ok(())
     }
 
-    fn enqueue(&mut self, (step, label): (Step, String)) {
-        self.can_withdraw = step.can_withdraw();
-        self.label = label;
-        let slot = self.slot.insert(Rc::default());
-        self.queue.starts.borrow_mut().push((step, Rc::downgrade(slot)));
-    }
-
-    /// Returns the step's handle and response. On the first poll, `build` turns the draft into a step and its label.
+    /// Returns the step's handle and response. The first poll queues it.
     pub(crate) fn poll(
         &mut self,
         cx: &task::Context<'_>,
         build: impl FnOnce(D) -> (Step, String),
     ) -> Poll<Result<(u32, Response), Failure>> {
-        if let Some(draft) = self.draft.take() {
-            if let Some(error) = self.error.take() {
-                return Poll::Ready(Err(error));
-            }
-            self.enqueue(build(draft));
-        }
+        self.enqueue(build)?;
         let slot = self.slot.as_ref().expect("a step cannot be polled after it has completed");
-        slot.waker.set(Some(cx.waker().clone()));
-        self.take_result().map_or(Poll::Pending, Poll::Ready)
-    }
-
-    /// Takes the result if the executor has received it.
-    pub(crate) fn take_result(&mut self) -> Option<Result<(u32, Response), Failure>> {
-        let slot = self.slot.as_ref()?;
-        let handle = slot.handle.get()?;
-        let result = slot.result.take()?;
+        let (State::Completed(handle), Some(result)) = (slot.state.get(), slot.result.take()) else {
+            slot.waker.set(Some(cx.waker().clone()));
+            return Poll::Pending;
+        };
+        if let Some((_, rank)) = self.unread_rank() {
+            self.queue.unread.borrow_mut().remove(rank);
+        }
         self.slot = None;
-        Some(match result {
+        Poll::Ready(match result {
             Ok(response) => Ok((handle, response)),
             Err((kind, message)) => Err(Failure::Step { kind, reason: self.reason(handle, &message), response: None }),
         })
+    }
+
+    /// If this is a wait that has received a signal, returns its handle and the number of earlier unread signals.
+    pub(crate) fn unread_rank(&self) -> Option<(u32, usize)> {
+        let slot = self.slot.as_ref().filter(|slot| slot.class == Class::Wait)?;
+        let State::Completed(handle) = slot.state.get() else { return None };
+        Some((handle, self.queue.unread.borrow().iter().position(|other| *other == handle)?))
+    }
+
+    /// Ends the future if it is a wait that has received a signal.
+    pub(crate) fn take_unread(&mut self) -> Option<UnreadWait> {
+        let (handle, _) = self.unread_rank()?;
+        Some(UnreadWait { handle, slot: self.slot.take()? })
+    }
+
+    /// Returns the signal of another wait instead of starting a step.
+    pub(crate) fn adopt(&mut self, wait: UnreadWait) {
+        self.draft = None;
+        self.slot = Some(wait.slot);
     }
 
     pub(crate) fn reason(&self, handle: u32, message: &str) -> String {
@@ -177,8 +294,13 @@ impl<'a, D> StepFuture<'a, D> {
 
 impl<D> Drop for StepFuture<'_, D> {
     fn drop(&mut self) {
-        if let Some(slot) = self.slot.as_ref().filter(|slot| self.can_withdraw && !slot.has_completed.get()) {
-            self.queue.withdrawals.borrow_mut().extend(slot.handle.get());
+        let Some(slot) = self.slot.as_ref().filter(|_| !self.is_detached) else { return };
+        match slot.state.get() {
+            State::Queued => slot.state.set(State::Discarded),
+            State::Started(handle) if slot.class != Class::Immediate => {
+                self.queue.withdrawals.borrow_mut().push((handle, slot.class));
+            }
+            State::Started(_) | State::Completed(_) | State::Discarded => {}
         }
     }
 }
@@ -196,39 +318,99 @@ struct Executor<'a, H> {
     queue: &'a StepQueue,
     host: &'a mut H,
     /// The steps that the host will complete, by handle.
-    outstanding: BTreeMap<u32, Weak<Slot>>,
+    outstanding: BTreeMap<u32, Rc<Slot>>,
+    /// As the host has it.
+    is_shielded: bool,
 }
 
 impl<H: StepHost> Executor<'_, H> {
-    fn start_steps(&mut self) {
-        for (step, weak) in self.queue.starts.borrow_mut().drain(..) {
-            let Some(slot) = weak.upgrade() else { continue };
-            let handle = self.host.start(step);
-            slot.handle.set(Some(handle));
-            self.outstanding.insert(handle, weak);
+    fn shield(&mut self, is_shielded: bool) {
+        if std::mem::replace(&mut self.is_shielded, is_shielded) != is_shielded {
+            self.host.shield(is_shielded);
         }
     }
 
-    /// Passes the queue to the host, and delivers one completion.
-    fn wait(&mut self) -> Result<(), Failure> {
+    /// Passes the queue to the host.
+    fn flush(&mut self) {
         // Withdrawals come first, so that a signal which they release can go to a new wait.
-        for handle in self.queue.withdrawals.take() {
+        for (handle, _) in self.queue.withdrawals.take() {
             self.outstanding.remove(&handle);
             self.host.withdraw(handle);
         }
-        self.start_steps();
-        if self.outstanding.is_empty() {
-            return Err(Failure::reject("the flow awaits something other than a step; use `ctx.sleep` to wait"));
+        for (step, slot) in self.queue.starts.take() {
+            if slot.state.get() == State::Queued {
+                self.shield(slot.is_shielded);
+                let handle = self.host.start(step);
+                slot.state.set(State::Started(handle));
+                self.outstanding.insert(handle, slot);
+            }
         }
-        let (handle, result) = self.host.next();
-        if let Some(slot) = self.outstanding.remove(&handle).and_then(|slot| slot.upgrade()) {
-            slot.has_completed.set(true);
+        // The host would also apply it to the run's successor.
+        self.shield(false);
+    }
+
+    /// Waits for one completion or for the next deadline, and wakes the futures that it concerns.
+    fn wait(&mut self) -> Result<(), Failure> {
+        self.flush();
+        let queue = self.queue;
+        let timer = queue.deadlines.borrow().first_key_value().map(|((time, _), _)| time - queue.timer_clock.get());
+        let elapsed = match timer {
+            _ if !self.outstanding.is_empty() => self.receive(timer),
+            // The host's timer needs a step to wait for. Like that timer, this sleep is not affected by a cancellation.
+            Some(delay) => {
+                self.shield(true);
+                self.host.start(Step::Sleep(Due::After(delay)));
+                self.host.next(None);
+                delay
+            }
+            None => {
+                return Err(Failure::reject("the flow awaits something other than a step; use `ctx.sleep` to wait"));
+            }
+        };
+        queue.timer_clock.set(queue.timer_clock.get().saturating_add(elapsed));
+        let mut deadlines = queue.deadlines.borrow_mut();
+        while let Some(due) = deadlines.first_entry().filter(|first| first.key().0 <= queue.timer_clock.get()) {
+            due.remove().wake();
+        }
+        Ok(())
+    }
+
+    /// Delivers one completion, and returns how long the timer has run.
+    fn receive(&mut self, timer: Option<u64>) -> u64 {
+        let Completion { handle, result, elapsed, is_run_cancelled } = self.host.next(timer);
+        self.queue.is_cancelled.update(|is_cancelled| is_cancelled || is_run_cancelled);
+        if let Some((slot, result)) = self.outstanding.remove(&handle).zip(result) {
+            if result.is_ok() && slot.class == Class::Wait {
+                self.queue.unread.borrow_mut().push(handle);
+            }
+            slot.state.set(State::Completed(handle));
             slot.result.set(Some(result));
             if let Some(waker) = slot.waker.take() {
                 waker.wake();
             }
         }
-        Ok(())
+        elapsed
+    }
+
+    /// Passes on what a flow has left behind when it ended.
+    fn finish(&mut self, result: &Result<(), Failure>) {
+        // The flow will be replayed, and then needs the steps that it has dropped on its way out.
+        if matches!(result, Err(Failure::RetryStep { .. })) {
+            return;
+        }
+        // The host withdraws the others when the run ends, and a run that is retried may still want them.
+        self.queue.withdrawals.borrow_mut().retain(|(_, class)| *class == Class::Request);
+        self.flush();
+        // The host does not store the latest starts of a flow that fails.
+        let is_work = |slot: &Rc<Slot>| matches!(slot.class, Class::Request | Class::Immediate);
+        if result.is_err() && self.outstanding.values().any(is_work) {
+            for (handle, _) in self.outstanding.extract_if(.., |_, slot| !is_work(slot)) {
+                self.host.withdraw(handle);
+            }
+            while !self.outstanding.is_empty() {
+                self.receive(None);
+            }
+        }
     }
 }
 
@@ -236,8 +418,15 @@ impl<H: StepHost> Executor<'_, H> {
 pub(crate) fn drive<C: Connector>(ctx: &Context, host: &mut impl StepHost) -> Result<Output, Failure> {
     let woken = Arc::new(Woken::default());
     let waker = Waker::from(Arc::clone(&woken));
-    let mut flow = pin!(C::run(ctx));
-    let mut executor = Executor { queue: &ctx.steps, host, outstanding: BTreeMap::new() };
+    let mut flow = pin!(async {
+        C::run(ctx).await?;
+        if ctx.steps.has_late_output.get() {
+            let reason = "the run was cancelled, and the flow then changed its output outside `ctx.compensate`";
+            return Err(Failure::Step { kind: StepErrorKind::Cancelled, reason: reason.to_owned(), response: None });
+        }
+        Ok(())
+    });
+    let mut executor = Executor { queue: &ctx.steps, host, outstanding: BTreeMap::new(), is_shielded: false };
     let result = loop {
         if let Poll::Ready(result) = flow.as_mut().poll(&mut task::Context::from_waker(&waker)) {
             break result;
@@ -246,17 +435,6 @@ pub(crate) fn drive<C: Connector>(ctx: &Context, host: &mut impl StepHost) -> Re
             executor.wait()?;
         }
     };
-    match result {
-        // The host stores the detached steps with the output, and withdraws whatever is left.
-        Ok(()) => executor.start_steps(),
-        // Another step would forbid the retry. The flow comes to its detached steps again afterwards.
-        Err(Failure::RetryStep { .. }) => {}
-        // The host does not store the new steps of a flow that fails.
-        Err(_) => {
-            while ctx.steps.detached.borrow().iter().any(|slot| !slot.has_completed.get()) {
-                executor.wait()?;
-            }
-        }
-    }
+    executor.finish(&result);
     result.map(|()| ctx.output.take())
 }

@@ -25,6 +25,7 @@
 //! ```
 
 mod journal;
+mod records;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -34,16 +35,20 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use self::journal::{Journal, Occurrence, Timeline};
+use self::records::RecordStore;
 use crate::export::bindings::forebay::connector::codecs::DecodedText;
 use crate::export::bindings::forebay::connector::steps::Response;
 use crate::log::Level;
 use crate::step::{StepResult, drive};
 use crate::{
     Blob, Connector, Context, Due, Event, Failure, Header, HttpRequest, HttpResponse, Output, Read, Reading, Signal,
-    StateChange, StepErrorKind, Timestamp, Trigger,
+    StateChange, StepErrorKind, Successor, Timestamp, Trigger,
 };
 
 const START: Timestamp = Timestamp::from_millis(1_700_000_000_000);
+
+/// Ends the test of a flow that continues as a new run for ever.
+const SUCCESSORS_MAX: usize = 100_000;
 
 /// Creates a first-attempt event with the given headers and body.
 pub fn event(headers: &[(&str, &str)], body: impl Into<Vec<u8>>) -> Event {
@@ -78,12 +83,15 @@ pub fn blob(bytes: impl Into<Vec<u8>>) -> Blob {
     })
 }
 
-/// A mock host for the events of one source. It keeps state, timers and signals between flows, and enforces no limits.
+/// A mock host for the events of one source. It keeps state, records, timers and signals between flows.
+///
+/// It enforces no limits, except the one given to [`Self::state_limit`].
 #[derive(Debug, Clone, Default)]
 pub struct TestHost {
     imports: Imports,
-    records: HashMap<(String, String), Vec<u8>>,
+    readings: HashMap<(String, String), Vec<u8>>,
     provider: Option<Provider>,
+    records: RecordStore,
     queued: VecDeque<Queued>,
     /// Signals and cancellations, with their delays from the start of the next flow.
     scheduled: Vec<(Duration, Occurrence)>,
@@ -94,13 +102,14 @@ pub struct TestHost {
     callbacks: u32,
     requests: Vec<SentRequest>,
     children: Vec<StartedChild>,
+    successors: Vec<Successor>,
     signals: Vec<SentSignal>,
     answer: Option<HttpResponse>,
     state: Option<Vec<u8>>,
     timers: BTreeMap<String, (Timestamp, Event)>,
 }
 
-/// A request that a flow has sent.
+/// An attempt of a request that a flow has sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SentRequest {
     /// Name of its destination, unless the flow has left the choice to the host.
@@ -115,6 +124,8 @@ pub struct SentRequest {
     pub body: Vec<u8>,
     /// The [timeout](crate::Request::timeout) that the flow has set.
     pub timeout: Option<Duration>,
+    /// Whether the flow has dropped the request after this attempt began, and before it had ended.
+    pub is_aborted: bool,
 }
 
 /// A child that a flow has started or called.
@@ -159,6 +170,8 @@ enum Target {
 #[derive(Debug, Clone, Default)]
 struct Imports {
     settings: HashMap<String, String>,
+    /// Replaces the answer of `steps.state-limit`.
+    state_limit: Option<Option<u32>>,
     now: Option<Timestamp>,
     random: u64,
     logged: Vec<(Level, String)>,
@@ -184,9 +197,21 @@ impl TestHost {
         self
     }
 
-    /// Adds a record that is returned directly, bypassing `encode_read` and `decode_read`.
-    pub fn record(mut self, reader: impl Into<String>, key: impl Into<String>, value: impl Into<Vec<u8>>) -> Self {
-        self.records.insert((reader.into(), key.into()), value.into());
+    /// Limits the size of the state to this many bytes. `None` stands for a manifest without `[state]`.
+    pub fn state_limit(mut self, bytes: Option<u32>) -> Self {
+        self.imports.state_limit = Some(bytes);
+        self
+    }
+
+    /// Adds a [record](Context::records).
+    pub fn record(mut self, key: impl Into<String>, value: &impl Serialize) -> Self {
+        self.records.put(key.into(), json(value).body);
+        self
+    }
+
+    /// Adds the result of a batch read, which bypasses `encode_read` and `decode_read`.
+    pub fn reading(mut self, reader: impl Into<String>, key: impl Into<String>, value: impl Into<Vec<u8>>) -> Self {
+        self.readings.insert((reader.into(), key.into()), value.into());
         self
     }
 
@@ -199,6 +224,9 @@ impl TestHost {
     /// Queues a JSON response for the next step to `destination`, which may also be the start of an absolute URL.
     ///
     /// The body becomes a blob if the request asks for that, or if it exceeds the default of `limits.response_kib`.
+    ///
+    /// The statuses 408, 425, 429 and 5xx are retried as far as the request permits, if the destination has another
+    /// queued response. The first retry follows after a second, and each further one after twice as long.
     pub fn respond(self, destination: &str, status: u16, body: &impl Serialize) -> Self {
         self.respond_with(destination, Ok(HttpResponse { status, ..json(body) }))
     }
@@ -295,6 +323,16 @@ impl TestHost {
         &self.children
     }
 
+    /// Returns the runs as which flows have [continued](Context::continue_as) so far.
+    pub fn successors(&self) -> &[Successor] {
+        &self.successors
+    }
+
+    /// Returns all records. Panics if one does not match `T`.
+    pub fn records<T: DeserializeOwned>(&self) -> BTreeMap<String, T> {
+        self.records.values()
+    }
+
     /// Returns the signals that flows have sent so far.
     pub fn sent_signals(&self) -> &[SentSignal] {
         &self.signals
@@ -333,10 +371,37 @@ impl TestHost {
 
     /// Runs a flow to its end and commits its state and timers. Returns `None` if it ignores the event.
     ///
+    /// Its successors run too. The output is that of the last run, with the messages of all.
+    ///
     /// # Panics
     ///
     /// Panics if a request has no queued response, a call has no queued result, or the flow responds twice.
     pub fn flow<C: Connector>(&mut self, event: &Event) -> Result<Option<Output>, Failure> {
+        let result = self.run_with_successors::<C>(event.clone());
+        self.timeline.forget_cancellations();
+        Ok(Some(result?).filter(|output| !output.ignored))
+    }
+
+    fn run_with_successors<C: Connector>(&mut self, mut event: Event) -> Result<Output, Failure> {
+        let mut messages = Vec::new();
+        for _ in 0..SUCCESSORS_MAX {
+            let mut output = self.run::<C>(&event)?;
+            messages.append(&mut output.messages);
+            let Some(successor) = output.successor else { return Ok(Output { messages, ..output }) };
+            event = Event {
+                route: successor.flow.clone(),
+                body: successor.input.clone(),
+                received_at: self.imports.now.unwrap_or(START),
+                tenant: event.tenant,
+                source_key: event.source_key,
+                ..start_event("", &())
+            };
+            self.successors.push(successor);
+        }
+        panic!("the flow has continued as a new run {SUCCESSORS_MAX} times; end it with `cancel`")
+    }
+
+    fn run<C: Connector>(&mut self, event: &Event) -> Result<Output, Failure> {
         let now = self.imports.now.map_or(event.received_at, |now| now.max(event.received_at));
         self.imports.now = Some(now);
         let result = self.execute::<C>(event);
@@ -355,7 +420,7 @@ impl TestHost {
             let event = Event { trigger: Trigger::Timer(name.clone()), body: timer.body.clone(), ..event.clone() };
             self.timers.insert(name.clone(), (due, event));
         }
-        Ok(Some(output).filter(|output| !output.ignored))
+        Ok(output)
     }
 
     /// Advances the clock, runs the timers that become due, and returns the outputs of those that are not ignored.
@@ -376,18 +441,16 @@ impl TestHost {
     fn execute<C: Connector>(&mut self, event: &Event) -> Result<Output, Failure> {
         HOST.set(self.imports.clone());
         let reads = C::prepare(&Context::new(event.clone(), self.state.clone(), Vec::new()))?;
-        let readings = resolve_reads::<C>(reads, self.records.clone(), self.provider)?;
-        let (state, started_at) = (self.state.clone(), now());
+        let readings = resolve_reads::<C>(reads, self.readings.clone(), self.provider)?;
+        let state = self.state.clone();
+        let started_at = now();
         let imports = HOST.take();
         let mut journal = Journal::new(self, started_at);
         loop {
             HOST.set(imports.clone());
             match drive::<C>(&Context::new(event.clone(), state.clone(), readings.clone()), &mut journal) {
                 Err(Failure::RetryStep { index, .. }) => journal.retry(index),
-                result => {
-                    journal.close();
-                    return result;
-                }
+                result => return journal.close(result),
             }
         }
     }
@@ -454,6 +517,10 @@ pub(crate) fn log(level: Level, message: &str) {
 
 pub(crate) fn setting(name: &str) -> Option<String> {
     HOST.with(|host| host.borrow().settings.get(name).cloned())
+}
+
+pub(crate) fn state_limit() -> Option<u32> {
+    HOST.with_borrow(|host| host.state_limit).unwrap_or(Some(u32::MAX))
 }
 
 pub(crate) fn now() -> Timestamp {

@@ -31,6 +31,8 @@ macro_rules! run {
 }
 pub(crate) use run;
 
+mod rules;
+
 async fn receive(ctx: &Context, seconds: u32) -> Result<Option<u32>, Failure> {
     ctx.wait_for("n", "k").timeout(SECOND * seconds).await?.map(|signal| signal.json()).transpose()
 }
@@ -86,7 +88,7 @@ fn signal_that_the_loser_has_consumed_becomes_available_again() {
     run!(host, |ctx| ctx.sleep(SECOND).await?).unwrap();
     let result =
         run!(host, |ctx| race(ctx.wait_for("n", "j"), ctx.wait_for("n", "k")).await.into_inner()?.json::<u32>()?);
-    assert_eq!((result.as_deref(), host.unconsumed_signals()), (Ok("2"), 1));
+    assert_eq!((result.as_deref(), host.unconsumed_signals()), (Ok("1"), 1));
 }
 
 // SIG-3
@@ -229,7 +231,7 @@ fn cancellation_follows_requests_in_flight_and_allows_compensation() {
         let booking = async { api.post("/hold").await.and(api.post("/confirm").await) };
         let outcome = try_join(booking, ctx.sleep(SECOND * 60)).await.map(drop);
         if outcome.as_ref().is_err_and(Failure::is_cancelled) {
-            api.post("/release").await?;
+            ctx.compensate(api.post("/release")).await?;
         }
         outcome?
     });

@@ -14,8 +14,11 @@ use serde::de::DeserializeOwned;
 use crate::decode::{charset, read_json_body, read_text};
 use crate::event::{find_header, read_query};
 use crate::export::bindings::forebay::connector::steps::{Address, Response};
-use crate::step::{Step, StepFuture};
+use crate::step::{Step, StepFuture, UnreadWait};
 use crate::{Context, Due, Failure, Form, Header, StepErrorKind, Timestamp};
+
+/// Bounds how often a wait yields to those with earlier signals, which the flow may not be polling at all.
+const YIELDS_MAX: usize = 32;
 
 impl Context {
     /// Waits for `duration`, counted from when the future is first awaited. The run needs no memory meanwhile.
@@ -156,17 +159,18 @@ enum Origin {
     Callback { url: String },
 }
 
-/// Signals that the host has delivered to waits which were dropped before they returned them, in that order.
+/// Signals that the host has delivered to waits which were dropped before they returned them.
 ///
 /// This happens if the flow holds a wait while it awaits something else. It is then too late to withdraw the wait.
 #[derive(Default)]
-pub(crate) struct UnreadSignals(RefCell<Vec<(Origin, Signal)>>);
+pub(crate) struct UnreadSignals(RefCell<Vec<(Origin, UnreadWait)>>);
 
 impl UnreadSignals {
-    fn take(&self, origin: &Origin) -> Option<Signal> {
-        let mut signals = self.0.borrow_mut();
-        let index = signals.iter().position(|(other, _)| other == origin)?;
-        Some(signals.remove(index).1)
+    fn take(&self, origin: &Origin) -> Option<UnreadWait> {
+        let mut waits = self.0.borrow_mut();
+        let matching = waits.iter().enumerate().filter(|(_, (other, _))| other == origin);
+        let (index, _) = matching.min_by_key(|(_, (_, wait))| wait.handle)?;
+        Some(waits.swap_remove(index).1)
     }
 }
 
@@ -182,11 +186,15 @@ pub struct Wait<'a> {
     unread: &'a UnreadSignals,
     origin: Origin,
     step: StepFuture<'a, Option<Due>>,
+    /// The number of earlier signals that were unread at the last poll.
+    rank: usize,
+    /// How often it has yielded since that number changed.
+    yields: usize,
 }
 
 impl<'a> Wait<'a> {
     fn new(ctx: &'a Context, origin: Origin) -> Self {
-        Self { unread: &ctx.unread_signals, origin, step: StepFuture::new(&ctx.steps, None) }
+        Self { unread: &ctx.unread_signals, origin, step: StepFuture::new(&ctx.steps, None), rank: 0, yields: 0 }
     }
 
     /// Gives up after a [`Duration`] or at a [`Timestamp`], and then returns `None`. A later signal stays available.
@@ -200,12 +208,22 @@ impl Future for Wait<'_> {
     type Output = Result<Signal, Failure>;
 
     fn poll(self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Self::Output> {
-        let Self { unread, origin, step } = self.get_mut();
+        let Self { unread, origin, step, rank, yields } = self.get_mut();
         if step.is_draft()
-            && let Some(signal) = unread.take(origin)
+            && let Some(wait) = unread.take(origin)
         {
-            step.discard();
-            return Poll::Ready(Ok(signal));
+            step.adopt(wait);
+        }
+        // Among waits that already have their signals, the earliest wins a race because it yields least often (SIG-1).
+        if let Some((_, earlier)) = step.unread_rank() {
+            if std::mem::replace(rank, earlier) != earlier {
+                *yields = 0;
+            }
+            if *yields < earlier.min(YIELDS_MAX) {
+                *yields += 1;
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
         }
         let build = |timeout: Option<Due>| match origin.clone() {
             Origin::Signal { name, key } => {
@@ -228,8 +246,8 @@ impl FusedFuture for Wait<'_> {
 
 impl Drop for Wait<'_> {
     fn drop(&mut self) {
-        if let Some(Ok(completion)) = self.step.take_result() {
-            self.unread.0.borrow_mut().push((self.origin.clone(), Signal::from_step(completion)));
+        if let Some(wait) = self.step.take_unread() {
+            self.unread.0.borrow_mut().push((self.origin.clone(), wait));
         }
     }
 }

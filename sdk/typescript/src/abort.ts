@@ -1,6 +1,6 @@
 // `AbortController` and `AbortSignal`. Unlike in libraries, a timeout that nothing listens to costs no step.
 
-import { timerFunctions } from "./timers.js";
+import { type Timer, timerFunctions } from "./timers.js";
 
 /** Keeps other modules from constructing a signal. */
 const INTERNAL = Symbol("internal");
@@ -18,6 +18,8 @@ export class FlowAbortSignal extends EventTarget {
   readonly #listeners: unknown[] = [];
   /** The results of `any` that include this signal. */
   #dependents: FlowAbortSignal[] | undefined;
+  /** The timers that would abort this signal. */
+  #timers: Timer[] | undefined;
 
   constructor(key: symbol) {
     if (key !== INTERNAL) throw new TypeError("Illegal constructor");
@@ -35,7 +37,9 @@ export class FlowAbortSignal extends EventTarget {
     if (!Number.isInteger(delay) || delay < 0) throw new RangeError("the delay must be an integer of at least 0");
     const signal = new FlowAbortSignal(INTERNAL);
     const expire = () => abort(signal, new DOMException("The operation was aborted due to timeout", "TimeoutError"));
-    timerFunctions.setTimeout(expire, delay).unref().isObserved = () => signal.#isObserved();
+    const timer = timerFunctions.setTimeout(expire, delay).unref();
+    timer.isObserved = () => signal.#isObserved();
+    signal.#timers = [timer];
     return signal;
   }
 
@@ -45,8 +49,12 @@ export class FlowAbortSignal extends EventTarget {
     if (aborted) return FlowAbortSignal.abort(aborted.reason);
     const signal = new FlowAbortSignal(INTERNAL);
     for (const source of sources) {
-      if (source instanceof FlowAbortSignal) (source.#dependents ??= []).push(signal);
-      else source.addEventListener("abort", () => abort(signal, source.reason));
+      if (source instanceof FlowAbortSignal) {
+        (source.#dependents ??= []).push(signal);
+        if (source.#timers) (signal.#timers ??= []).push(...source.#timers);
+      } else {
+        source.addEventListener("abort", () => abort(signal, source.reason));
+      }
     }
     return signal;
   }
@@ -76,6 +84,7 @@ export class FlowAbortSignal extends EventTarget {
   addEventListener(type: string, listener: any, options?: any): void {
     super.addEventListener(type, listener, options);
     if (!this.#listeners.includes(listener)) this.#listeners.push(listener);
+    this.#timers?.forEach((timer) => timer.observe());
   }
 
   removeEventListener(type: string, listener: any, options?: any): void {

@@ -1,4 +1,5 @@
 import type { Part } from "./parts.js";
+import type { Records } from "./records.js";
 import type { Steps } from "./steps.js";
 
 /**
@@ -11,6 +12,8 @@ export const ambient = {} as {
   readBlob(id: string, offset: number, length: number): Uint8Array;
   /** Set if the pack has the class `Blob`. */
   createBlob(parts: Part[], type: string): Blob;
+  /** Set if the pack mentions `records`. */
+  Records: typeof Records;
   /** The `url`s of the manifest's destinations, without trailing slashes. */
   baseUrls?: string[];
 };

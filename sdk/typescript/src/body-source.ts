@@ -2,9 +2,8 @@
 
 import { ambient, optionalGlobal } from "./ambient.js";
 import { toHostDue } from "./duration.js";
-import { StepError } from "./failure.js";
 import { type Part, copyBytes, copyParts, sizeOf, sliceParts } from "./parts.js";
-import type { Outcome } from "./steps.js";
+import { responseOf } from "./steps.js";
 import { type Labelled, encode } from "./text.js";
 
 const CHUNK_BYTES = 1024 * 1024;
@@ -115,13 +114,9 @@ async function* chunksOf(parts: Part[], response?: Labelled): AsyncGenerator<Uin
   const length = EVENT_TYPES.test(response?.declaredType() ?? "") ? EVENT_CHUNK_BYTES : CHUNK_BYTES;
   const pauses = ambient.steps?.hasStarted && (response !== undefined || parts.some((part) => "id" in part));
   for (let start = 0, size = sizeOf(parts); start < size; start += length) {
-    if (pauses && start > 0) await ambient.steps.request({ tag: "sleep", val: toHostDue(0) }, resume, null);
+    if (pauses && start > 0) await ambient.steps.start({ tag: "sleep", val: toHostDue(0) }, responseOf, "pause");
     yield copyParts(sliceParts(parts, start, start + length));
   }
-}
-
-function resume(outcome: Outcome, handle: number): void {
-  if (outcome.tag === "error") throw new StepError(outcome.val.kind, `step ${handle} failed: ${outcome.val.message}`);
 }
 
 async function drain(stream: Stream): Promise<Part[]> {

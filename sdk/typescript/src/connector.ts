@@ -15,7 +15,7 @@ export interface Connector<State = unknown> {
 
   /**
    * Returns the keys, by reader, to fetch in a batch with those of other events. `run` gets the results from
-   * `ctx.record`. Called only if `pack.toml` declares readers.
+   * `ctx.reading`. Called only if `pack.toml` declares readers.
    */
   prepare?(ctx: Pick<Context<State>, "event" | "timer" | "state">): Record<string, Key[]>;
 

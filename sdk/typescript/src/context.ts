@@ -1,9 +1,12 @@
+import { ambient } from "./ambient.js";
+import type { Child, Outcome } from "./contract.js";
 import { Destination } from "./destination.js";
 import { type Due, checkDue } from "./duration.js";
-import { Failure, StepError } from "./failure.js";
+import { Failure } from "./failure.js";
 import { type Content, Payload, toPayload } from "./http.js";
-import type { Child, HostResponse, Outcome, Steps } from "./steps.js";
-import { decode, decodeJson, encode, encodeJson, stringifyJson, toKey, toText } from "./text.js";
+import type { Records } from "./records.js";
+import { type Steps, responseOf } from "./steps.js";
+import { decode, decodeJson, encodeJson, toKey, toText } from "./text.js";
 
 /** Identifies an object. IDs above 2^53 are a `BigInt` in the SDK's JSON. */
 export type Key = string | number | bigint;
@@ -90,6 +93,8 @@ export interface Output {
   timers: Map<string, { due: Due; body: Uint8Array } | null>;
   /** The new state as JSON. `null` deletes the state, and `undefined` keeps it. */
   state?: Uint8Array | null;
+  /** The flow that the run continues as, and its input as JSON. */
+  successor?: { flow: string; input: Uint8Array };
 }
 
 /** @internal */
@@ -121,7 +126,12 @@ export class Context<State = unknown> {
 
   /** Returns a client for one of the `destinations` in `pack.toml`. */
   destination(name: string): Destination {
-    return new Destination(String(name), this.#steps);
+    return new Destination(typeof name === "string" ? name : String(name), this.#steps);
+  }
+
+  /** The key-value store of the tenant and pack. */
+  get records(): Records {
+    return new ambient.Records(this.#steps);
   }
 
   /** Waits for a number of milliseconds or until a time. The run survives restarts, and holds no memory for long. */
@@ -141,7 +151,8 @@ export class Context<State = unknown> {
   /** Sends a signal with a JSON body to a run of this pack and tenant that waits for it, now or later. */
   signal(name: string, key: Key, body?: unknown): Promise<void> {
     const address = { name: toText(name), key: toKey(key) };
-    return this.#steps.start({ tag: "signal", val: [address, encodeJson(body)] }, readNothing, `signal \`${name}\``);
+    const json = encodeJson(body, "signal");
+    return this.#steps.start({ tag: "signal", val: [address, json] }, readNothing, `signal \`${name}\``);
   }
 
   /** Creates a URL to hand to an API that reports back. Requires the host's `intake.public_url`. */
@@ -161,7 +172,7 @@ export class Context<State = unknown> {
 
   /** Starts one of the pack's `flows` with a JSON input, and waits for its result. `T` is not checked. */
   call<T = unknown>(flow: string, input?: unknown, options?: ChildOptions): Promise<T> {
-    return this.#steps.start({ tag: "call", val: toChild(flow, input, options) }, readResult<T>, flow);
+    return this.#steps.startDetached({ tag: "call", val: toChild(flow, input, options) }, readResult<T>, flow);
   }
 
   /**
@@ -175,12 +186,30 @@ export class Context<State = unknown> {
       throw Failure.reject("the status of a response must be an integer from 200 to 599");
     }
     const { headers, body } = toPayload(options);
-    return this.#steps.start({ tag: "respond", val: { status, headers, body } }, readNothing, "response");
+    return this.#steps.startDetached({ tag: "respond", val: { status, headers, body } }, readNothing, "response");
   }
 
-  /** Whether a step of this flow has failed with `cancelled`. Use it in `finally`, and `isCancelled` in `catch`. */
+  /**
+   * Makes the run continue as a new run of one of the pack's `flows`, with an empty journal. Return the result of this
+   * call. The new run keeps the source and its turn, and whoever waits for this run gets the last run's result.
+   */
+  continueAs(flow: string, input?: unknown): undefined {
+    this.#changeOutput("continueAs").successor = { flow: toText(flow), input: encodeJson(input, "input") };
+  }
+
+  /** Whether the flow has learned that its run is cancelled. Use it in `finally`, and `isCancelled` in `catch`. */
   get cancelled(): boolean {
-    return this.#steps.cancellations > 0;
+    return this.#steps.isCancelled;
+  }
+
+  /**
+   * Runs `scope`, whose steps and timers are carried out even if the run has been cancelled, and returns its result.
+   *
+   * The scope passes from each of its steps and timers to the code that awaits it. Code that awaits a promise from
+   * outside leaves the scope, so await those first.
+   */
+  compensate<T>(scope: () => T | PromiseLike<T>): Promise<T> {
+    return this.#steps.compensate(scope);
   }
 
   /** Posts a message to a destination's URL after the flow has finished. */
@@ -191,7 +220,7 @@ export class Context<State = unknown> {
     checkDue(due ?? 0);
     checkDue(expireAt ?? 0);
     const delivery = { destination, orderingKey, idempotencyKey, due, expireAt };
-    this.output.messages.push(Object.assign(toPayload(options), delivery));
+    this.#changeOutput("send").messages.push(Object.assign(toPayload(options), delivery));
   }
 
   /** Returns a copy of the state of the event's source, including this flow's changes. */
@@ -199,36 +228,44 @@ export class Context<State = unknown> {
     return this.#state ? decodeJson(this.#state, "state") : undefined;
   }
 
-  /** Replaces the state of the event's source. Requires `[state]` in `pack.toml`. */
+  /** Replaces the state of the event's source. Requires `[state]` in `pack.toml`, and throws beyond its `max_kib`. */
   setState(state: State): void {
-    this.output.state = this.#state = encodeJson(state);
+    const limit = this.#stateLimit();
+    const json = encodeJson(state, "state");
+    if (json.length > limit) {
+      const remedy = "keep an entry for each object in `ctx.records`, or raise `state.max_kib`";
+      throw Failure.reject(`the state has ${json.length} bytes, which exceeds ${limit}: ${remedy}`);
+    }
+    this.#changeOutput("setState").state = this.#state = json;
   }
 
   /** Deletes the state of the event's source. */
   deleteState(): void {
-    this.output.state = this.#state = null;
+    this.#stateLimit();
+    this.#changeOutput("deleteState").state = this.#state = null;
   }
 
   /** Runs a flow for this source after a delay or at a time, replacing its pending timer of the same name. */
   setTimer(name: string, due: Due, payload?: unknown): void {
     checkDue(due);
-    this.output.timers.set(toKey(name), { due, body: encodeJson(payload) });
+    this.#changeOutput("setTimer").timers.set(toKey(name), { due, body: encodeJson(payload, "payload") });
   }
 
   /** Cancels a timer of this source, if it is pending. */
   cancelTimer(name: string): void {
-    this.output.timers.set(toKey(name), null);
+    this.#changeOutput("cancelTimer").timers.set(toKey(name), null);
   }
 
-  /** Returns a record that `prepare` requested, or `undefined` if it was not found. */
-  record<T = unknown>(reader: string, key: Key): T | undefined {
+  /** Returns what a reader has found for a key that `prepare` requested, or `undefined` if there was nothing. */
+  reading<T = unknown>(reader: string, key: Key): T | undefined {
     const text = toKey(key);
     const value = this.#readings.find((reading) => reading.reader === reader && reading.key === text)?.value;
-    return value ? decodeJson(value, "record") : undefined;
+    return value ? decodeJson(value, "reading") : undefined;
   }
 
   /** Sets a short note for operators. */
   note(note: string): void {
+    this.#steps.touchOutput();
     this.output.note = note;
   }
 
@@ -246,23 +283,29 @@ export class Context<State = unknown> {
   encodeResult(value: unknown): Uint8Array | null {
     if (value === undefined || this.output.ignored) return null;
     try {
-      const json = stringifyJson(value);
-      return json === undefined ? null : encode(json);
+      return encodeJson(value, "result");
     } catch (error) {
       if (!(error instanceof TypeError)) throw error;
       throw Failure.reject("the flow's return value is its result and must be JSON: remove its cycles");
     }
   }
+
+  #changeOutput(method: string): Output {
+    this.#steps.refuseIfCancelled(method);
+    this.#steps.touchOutput();
+    return this.output;
+  }
+
+  #stateLimit(): number {
+    const limit = this.#steps.host.stateLimit();
+    if (limit === null) throw Failure.reject("the pack keeps no state: add `[state]` to pack.toml");
+    return limit;
+  }
 }
 
 function toChild(flow: string, input: unknown, options: ChildOptions | undefined): Child {
-  const sourceKey = options?.sourceKey;
-  return { flow: toText(flow), input: encodeJson(input), sourceKey: sourceKey === undefined ? null : toKey(sourceKey) };
-}
-
-function responseOf(outcome: Outcome, handle: number, label: string): HostResponse {
-  if (outcome.tag === "response") return outcome.val;
-  throw new StepError(outcome.val.kind, `step ${handle} (${label}) failed: ${outcome.val.message}`);
+  const sourceKey = options?.sourceKey === undefined ? null : toKey(options.sourceKey);
+  return { flow: toText(flow), input: encodeJson(input, "input"), sourceKey };
 }
 
 function readNothing(outcome: Outcome, handle: number, label: string): void {

@@ -1,14 +1,15 @@
 import { ambient } from "./ambient.js";
-import { Failure, StepError } from "./failure.js";
+import type { HostResponse, Outcome } from "./contract.js";
+import { Failure, STEP, StepError } from "./failure.js";
 import { type DeliveryOptions, type HttpResponse, Payload, type RequestOptions } from "./http.js";
 import { REDIRECT_STATUSES, toHostOptions, toRequest } from "./http.js";
 import { type Part, partsOf, readParts } from "./parts.js";
-import type { HostResponse, Outcome, Steps } from "./steps.js";
+import type { Steps } from "./steps.js";
 
 /** The options of a step. */
 export interface StepOptions extends RequestOptions, DeliveryOptions {
-  /** Statuses outside 2xx to return to the flow instead of throwing. */
-  allow?: number[];
+  /** Aborts the request, which then gets no further attempt. */
+  signal?: AbortSignal;
   /** With `manual`, a redirect is returned instead of being followed. */
   redirect?: "follow" | "manual";
 }
@@ -19,12 +20,6 @@ export interface Response extends HttpResponse {
   readonly blob: Blob;
   /** The target of the last redirect that the host followed: a path below the base URL, or else an absolute URL. */
   readonly redirectedTo: string | undefined;
-
-  /**
-   * Creates a failure that makes the host throttle the destination for `delayMs` and then send the request again. Throw
-   * it before starting another step.
-   */
-  retryAfter(delayMs: number, reason: string): Failure;
 }
 
 /**
@@ -32,9 +27,9 @@ export interface Response extends HttpResponse {
  *
  * A path is empty, starts with `/`, or is an absolute URL that belongs to the destination, such as that of a next page.
  * Pass untrusted segments through `encodeURIComponent`. The host retries transport errors, rate limits, the statuses
- * 401, 408, 425 and 5xx, and errors that ask for a retry. When the attempts run out, the last response is final. A
- * final status outside 2xx throws a `StepError`, unless it is allowed. Requests are sent concurrently, and each one
- * completes as soon as its response is recorded.
+ * 408, 425 and 5xx, a 401 for its own credential, and errors that ask for a retry. When the attempts run out, the last
+ * response is final. A final status outside 2xx throws a `StepError`, unless it is allowed. Requests are sent
+ * concurrently, and each one completes as soon as its response is recorded.
  */
 export class Destination {
   readonly #name: string;
@@ -50,13 +45,15 @@ export class Destination {
   request(method: string, path: string | URL, options: StepOptions = {}): Promise<Response> {
     const destination = this.#name;
     try {
-      const { allow, redirect, body } = options;
+      const { allow, redirect, body, signal } = options;
+      if (signal?.aborted) throw signal.reason;
       const isManual = redirect !== undefined && isManualRedirect(redirect);
       const attachments = body === undefined ? undefined : [];
       const request = toRequest(method, path, options, attachments);
       const val = { destination, request, options: toHostOptions(options, isManual, attachments) };
-      const sent = { method, destination, allow: isManual ? [...REDIRECT_STATUSES, ...(allow ?? [])] : allow };
-      return this.#steps.request({ tag: "request", val }, readResponse, sent);
+      const sent: Sent = { method, destination };
+      if (allow || isManual) sent.allow = isManual ? [...REDIRECT_STATUSES, ...(allow ?? [])] : allow;
+      return this.#steps.start({ tag: "request", val }, readResponse, sent, signal);
     } catch (error) {
       return Promise.reject(error);
     }
@@ -92,7 +89,7 @@ export class Destination {
 interface Sent {
   method: string;
   destination: string;
-  allow: number[] | undefined;
+  allow?: number[];
 }
 
 function isManualRedirect(redirect: string): boolean {
@@ -103,6 +100,7 @@ function isManualRedirect(redirect: string): boolean {
 function readResponse(outcome: Outcome, handle: number, sent: Sent): Response {
   if (outcome.tag === "error") throw new StepError(outcome.val.kind, describe(handle, sent, outcome.val.message));
   const { status } = outcome.val;
+  ambient.steps.latestRequest = handle;
   const response = new StepResponse(outcome.val, handle);
   if ((status >= 200 && status <= 299) || sent.allow?.includes(status)) return response;
   throw new StepError(status, describe(handle, sent, `status ${status}; see \`run show\` for the response`), response);
@@ -139,7 +137,7 @@ class StepResponse extends Payload implements Response {
     return this.#recorded.redirectedTo ?? undefined;
   }
 
-  retryAfter(delayMs: number, reason: string): Failure {
-    return new Failure("retry-step", reason, delayMs, this.#handle);
+  get [STEP](): number {
+    return this.#handle;
   }
 }

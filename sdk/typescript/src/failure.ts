@@ -1,4 +1,20 @@
+import { ambient } from "./ambient.js";
 import type { Response } from "./destination.js";
+
+/**
+ * The property of a response that has the handle of its step.
+ *
+ * @internal
+ */
+export const STEP = Symbol("step");
+
+/** The options of {@link Failure.retryRequest}. */
+export interface RetryRequestOptions {
+  /** A response of `fetch` or a destination. Defaults to the one that the flow has received last. */
+  response?: Response | globalThis.Response;
+  /** Throttles the whole destination for this long. By default, only the request backs off. */
+  delayMs?: number;
+}
 
 /** How the host treats a {@link Failure}. */
 export type FailureKind = "retry" | "retry-step" | "reject" | "invalid-input" | "cancelled";
@@ -28,6 +44,16 @@ export class Failure extends Error {
     return new Failure("retry", reason, delayMs);
   }
 
+  /**
+   * Creates a failure that makes the host send a request again, because its response is of no use. Throw it before the
+   * flow starts another step. The flow then gets the new response in place of the old one.
+   */
+  static retryRequest(reason: string, { response, delayMs }: RetryRequestOptions = {}): Failure {
+    const step = response ? (response as { [STEP]?: number })[STEP] : ambient.steps.latestRequest;
+    if (step !== undefined) return new Failure("retry-step", reason, delayMs, step);
+    return Failure.reject(`${reason} (not retried: \`retryRequest\` needs a response of \`fetch\` or a destination)`);
+  }
+
   /** Creates a permanent failure that rejects the event. */
   static reject(reason: string): Failure {
     return new Failure("reject", reason);
@@ -45,11 +71,12 @@ export class Failure extends Error {
  * - A number: the response has this status, which is neither 2xx nor allowed.
  * - `uncertain`: the request may or may not have taken effect.
  * - `failed`: no attempt got a response, the request cannot be sent, or the child has failed.
- * - `expired`: the flow is older than `limits.flow_age_seconds`.
+ * - `expired`: the flow is older than `limits.flow_age_seconds`, or the request got no response in its `retryTime`.
  * - `cancelled`: an operator cancelled the run, the step or the child.
  * - `too-large`: the response or signal exceeds the pack's limits, or the tenant's quota for blobs.
  * - `timed-out`: a wait without a timeout has lasted until the flow's maximum age.
  * - `refused`: the host does not allow the step, such as a child that is nested too deeply. It had no effect.
+ * - `conflict`: a record has another version than a write requires. Nothing has changed.
  */
 export type StepErrorKind =
   | number
@@ -59,7 +86,8 @@ export type StepErrorKind =
   | "cancelled"
   | "too-large"
   | "timed-out"
-  | "refused";
+  | "refused"
+  | "conflict";
 
 /**
  * A step that did not succeed. Unless it is caught, the event fails and can be replayed, or a run that was cancelled
@@ -71,6 +99,8 @@ export class StepError extends Failure {
     reason: string,
     /** The response, if the code is a status. */
     readonly response?: Response,
+    /** The keys of the records that had another version, if the code is `conflict`. */
+    readonly keys?: string[],
   ) {
     super(code === "cancelled" ? "cancelled" : "reject", reason);
   }
@@ -78,7 +108,7 @@ export class StepError extends Failure {
 
 /**
  * Returns `true` if `error` comes from a step that was cancelled, even if `fetch` and a client have wrapped it.
- * Compensate, and then throw it again.
+ * Clean up within `ctx.compensate`, and then throw it again.
  */
 export function isCancelled(error: unknown): boolean {
   return findCancellation(error) !== undefined;

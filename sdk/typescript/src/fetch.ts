@@ -4,36 +4,17 @@
 // every body through a stream, which costs many times the fuel of the step and would read blobs into memory.
 
 import { ambient } from "./ambient.js";
+import type { Attachment, Outcome } from "./contract.js";
 import { StepError } from "./failure.js";
 import { FetchHeaders } from "./headers.js";
 import { REDIRECT_STATUSES, toHostOptions } from "./http.js";
 import { type Part, attachParts } from "./parts.js";
 import { type RequestState, toRequestState } from "./request.js";
 import { FetchResponse } from "./response.js";
-import type { Attachment, HostRequest, Outcome, Steps } from "./steps.js";
-import { codec, decodeLatin1, encode, encodeLatin1 } from "./text.js";
-
-/** A request in flight. */
-interface Sent extends RequestState {
-  step?: HostRequest;
-  onAbort?(): void;
-}
+import { decodeLatin1, encode, encodeLatin1 } from "./text.js";
 
 const NO_BODY = new Uint8Array();
 const NO_OPTIONS = {};
-
-/**
- * The errors of a flow's cancelled requests, by {@link identify}.
- *
- * The host carries out the steps that follow a cancellation, so that a flow can compensate. A client would use that to
- * repeat the very request that was cancelled.
- */
-let cancelled: WeakMap<Steps, Map<string, StepError>> | undefined;
-
-function identify({ request, options }: HostRequest): string {
-  const blobs = options?.attachments.map(({ blob, offset }) => blob + offset);
-  return `${request.method} ${request.path} ${codec.fingerprint(request.body)} ${blobs}`;
-}
 
 /** @internal */
 export function durableFetch(input: unknown, init?: RequestInit | null): Promise<FetchResponse> {
@@ -51,24 +32,13 @@ export function durableFetch(input: unknown, init?: RequestInit | null): Promise
   }
 }
 
-function send(sent: Sent, parts: Part[] | undefined): Promise<FetchResponse> {
-  const { steps } = ambient;
+function send(sent: RequestState, parts: Part[] | undefined): Promise<FetchResponse> {
   const attachments: Attachment[] = [];
   const body = parts ? attachParts(parts, attachments) : NO_BODY;
   const request = { method: sent.method, path: sent.url, headers: FetchHeaders.toHost(sent.headers), body };
   const options = toHostOptions(sent.forebay ?? NO_OPTIONS, sent.redirect !== "follow", attachments);
-  sent.step = { destination: null, request, options };
-  const cancellation = cancelled?.get(steps)?.get(identify(sent.step));
-  if (cancellation) throw toNetworkError(cancellation);
-
-  const promise = steps.request({ tag: "request", val: sent.step }, readResponse, sent);
-  if (sent.signal) listenForAbort(sent, steps, promise);
-  return promise;
-}
-
-function listenForAbort(sent: Sent, steps: Steps, promise: Promise<unknown>): void {
-  sent.onAbort = () => steps.abandon(promise, sent.signal!.reason);
-  sent.signal!.addEventListener("abort", sent.onAbort);
+  const val = { destination: null, request, options };
+  return ambient.steps.start({ tag: "request", val }, readResponse, sent, sent.signal);
 }
 
 function sendWhenBuffered(state: RequestState, parts: Promise<Part[]>): Promise<FetchResponse> {
@@ -82,27 +52,18 @@ function sendWhenBuffered(state: RequestState, parts: Promise<Part[]>): Promise<
   });
 }
 
-function readResponse(outcome: Outcome, handle: number, sent: Sent): FetchResponse {
-  if (sent.onAbort) sent.signal!.removeEventListener("abort", sent.onAbort);
+function readResponse(outcome: Outcome, handle: number, sent: RequestState): FetchResponse {
   if (outcome.tag === "response") {
+    ambient.steps.latestRequest = handle;
     if (sent.redirect === "error" && REDIRECT_STATUSES.includes(outcome.val.status)) {
       throw new TypeError("fetch failed", { cause: new Error("unexpected redirect") });
     }
-    return FetchResponse.fromHost(outcome.val, sent);
+    return FetchResponse.fromHost(outcome.val, sent, handle);
   }
   const { kind, message } = outcome.val;
-  const error = new StepError(kind, `step ${handle} (fetch, ${sent.method}) failed: ${message}`);
-  if (kind === "cancelled") {
-    cancelled ??= new WeakMap();
-    const requests = cancelled.get(ambient.steps) ?? new Map();
-    cancelled.set(ambient.steps, requests.set(identify(sent.step!), error));
-  }
-  throw toNetworkError(error);
-}
-
-/** Libraries retry a `TypeError` if it has exactly the message of Node.js, so only a failure of the network gets it. */
-function toNetworkError(cause: StepError): TypeError {
-  return new TypeError(cause.code === "failed" ? "fetch failed" : `fetch failed: ${cause.message}`, { cause });
+  const cause = new StepError(kind, `step ${handle} (fetch, ${sent.method}) failed: ${message}`);
+  // Libraries retry a `TypeError` if it has exactly the message of Node.js, so only a failure of the network gets it.
+  throw new TypeError(kind === "failed" ? "fetch failed" : `fetch failed: ${cause.message}`, { cause });
 }
 
 /** Answers a `data:` URL, which needs no step. */

@@ -6,6 +6,8 @@ import { codec, decodeLatin1, encodeLatin1 } from "./text.js";
 const NAME = /^[\w!#$%&'*+.^`|~-]+$/;
 /** A value that needs no trimming. Nearly all are. */
 const PLAIN_VALUE = /^(?! )[ -~]*(?<! )$/;
+/** A regular expression takes 300 units of fuel per character, so other checks are cheaper for longer values. */
+const SHORT_VALUE_MAX = 32;
 
 /** Headers that describe the connection or the coding of the response, which are the host's business. */
 const DROPPED = new Set([
@@ -30,9 +32,14 @@ function toName(name: unknown): string {
   return text.toLowerCase();
 }
 
+function isPlainAscii(text: string): boolean {
+  if (text.includes("\n") || text.includes("\r") || text.includes("\0")) return false;
+  return text.trim() === text && codec.encode(text).length === text.length;
+}
+
 function toValue(value: unknown, name: string): string {
   const text = `${value}`;
-  if (PLAIN_VALUE.test(text)) return text;
+  if (text.length <= SHORT_VALUE_MAX ? PLAIN_VALUE.test(text) : isPlainAscii(text)) return text;
   const trimmed = text.replace(/^[\t\n\r ]+|[\t\n\r ]+$/g, "");
   if (/[\0\r\n\u0100-\uffff]/.test(trimmed)) {
     throw new TypeError(`the header \`${name}\` has a line break, a NUL or a character outside Latin-1`);

@@ -1,7 +1,7 @@
+import type { Attachment, HostOptions } from "./contract.js";
 import { Failure } from "./failure.js";
 import { type Fields, entriesOf, urlDecode, urlEncode } from "./fields.js";
 import { attachParts, extract, readParts, tagOf } from "./parts.js";
-import type { Attachment, HostOptions } from "./steps.js";
 import { codec, decode, decodeBody, decodeJson, encode, encodeJson, encodeLatin1, toScalar } from "./text.js";
 
 /** An HTTP header. The name is lowercase, and the value is not necessarily UTF-8. */
@@ -20,10 +20,16 @@ export class Payload {
     this.body = body;
   }
 
-  /** Returns the first header with the given name. */
+  /** Returns a header. The values of a repeated one are joined with commas, as in `Headers`. */
   header(name: string): string | undefined {
-    const header = this.headers.find((header) => header.name === name.toLowerCase());
-    return header && decode(header.value);
+    const values = this.headerValues(name);
+    return values.length > 0 ? values.join(", ") : undefined;
+  }
+
+  /** Returns each value of a header. Use it for `set-cookie`, whose values may contain commas. */
+  headerValues(name: string): string[] {
+    const wanted = name.toLowerCase();
+    return this.headers.filter((header) => header.name === wanted).map(({ value }) => decode(value));
   }
 
   /** Decodes the body as UTF-8 if it is valid, and otherwise by its byte order mark or declared charset. */
@@ -52,7 +58,7 @@ export class Payload {
 
   /** Parses the query of an event or signal like a form. Secrets are `<redacted>`. Most providers do not sign it. */
   query<T = Record<string, string | undefined>>(): T {
-    const query = this.header("forebay-query") ?? "";
+    const query = this.headerValues("forebay-query").at(-1) ?? "";
     return Object.fromEntries(urlDecode(query, (component) => decodeComponent(component, this, "query"))) as T;
   }
 
@@ -84,10 +90,12 @@ export type HttpResponse = Payload & { readonly status: number };
 /** A request as the host receives it. The path includes the query. */
 export type HttpRequest = Payload & { readonly method: string; readonly path: string };
 
+type HeaderValue = string | number | bigint | boolean | null | undefined;
+
 /** Headers and at most one of `json`, `form` and `body`. */
 export interface Content {
-  /** Additional headers. `undefined` and `null` are omitted. Credentials are added by the host. */
-  headers?: Record<string, string | number | bigint | boolean | null | undefined> | Iterable<[string, string]>;
+  /** Additional headers. An array repeats its name, and `undefined` and `null` are omitted. */
+  headers?: Record<string, HeaderValue | HeaderValue[]> | Iterable<[string, string]>;
   /** A body to serialize as JSON. A `BigInt` is written as a number. */
   json?: unknown;
   /** A body to send as a URL-encoded form. */
@@ -102,10 +110,16 @@ export interface RequestOptions extends Content {
   query?: Fields;
 }
 
-/** How the host carries out a request. */
+/** How the host carries out a request. These override `pack.toml`. */
 export interface DeliveryOptions {
-  /** The milliseconds that each attempt may take, at most 15 minutes. Overrides `pack.toml` and the destination. */
+  /** The milliseconds that an attempt may wait for its response or for more of it, at most 15 minutes. */
   timeout?: number;
+  /** The number of attempts after which the host stops retrying. */
+  attempts?: number;
+  /** The milliseconds after which the host begins no further attempt. */
+  retryTime?: number;
+  /** Statuses that the flow receives at once. The host does not retry them, and a destination does not throw. */
+  allow?: number[];
   /**
    * Fail with the code `uncertain` instead of repeating an attempt that may have taken effect. Use it for writes to
    * APIs without idempotency keys, and look for the result before trying again.
@@ -144,7 +158,7 @@ export function toPayload({ headers, json, form, body }: Content, attachments?: 
   let bytes: Uint8Array;
   if (json !== undefined) {
     all = [JSON_TYPE];
-    bytes = encodeJson(json);
+    bytes = encodeJson(json, "json");
   } else if (form !== undefined) {
     all = [FORM_TYPE];
     bytes = encode(urlEncode(form));
@@ -159,10 +173,12 @@ export function toPayload({ headers, json, form, body }: Content, attachments?: 
   }
   if (headers != null) {
     for (const [key, value] of entriesOf(headers)) {
-      if (value == null) continue;
       const name = key.toLowerCase();
-      const position = all.findIndex((header) => header.name === name);
-      all[position < 0 ? all.length : position] = { name, value: codec.encode(toScalar(value, `header \`${name}\``)) };
+      for (const item of Array.isArray(value) ? value : [value]) {
+        if (item == null) continue;
+        if (name === "content-type") all = all.filter((header) => header.name !== name);
+        all.push({ name, value: codec.encode(toScalar(item, `header \`${name}\``)) });
+      }
     }
   }
   return new Payload(all, bytes);
@@ -175,7 +191,7 @@ export function toRequest(method: string, path: string | URL, options: RequestOp
   if (typeof path !== "string") path = tagOf(path) === "URL" ? path.href : toScalar(path, "a path");
   const query = options.query && urlEncode(options.query);
   const request = toPayload(options, attachments) as Writable<HttpRequest>;
-  request.method = method.toUpperCase();
+  request.method = method === "POST" || method === "GET" ? method : method.toUpperCase();
   request.path = query ? path.replace(/#.*|$/s, () => (/^[^#]*\?/.test(path) ? "&" : "?") + query) : path;
   return request as HttpRequest;
 }
@@ -186,21 +202,34 @@ export function toRequest(method: string, path: string | URL, options: RequestOp
  * @internal
  */
 export function toHostOptions(
-  { timeout, reportUncertain, store }: DeliveryOptions,
+  { timeout, attempts, retryTime, allow, reportUncertain, store }: DeliveryOptions,
   manualRedirect: boolean,
   attachments: Attachment[] | undefined,
 ): HostOptions | null {
-  if (timeout === undefined && !reportUncertain && !store && !manualRedirect && !attachments?.length) return null;
-  if (timeout !== undefined && !(timeout > 0 && timeout <= Number.MAX_SAFE_INTEGER)) {
-    throw Failure.reject("`timeout` must be a positive number of milliseconds");
+  const hasLimits = timeout !== undefined || attempts !== undefined || retryTime !== undefined;
+  if (!hasLimits && !allow && !reportUncertain && !store && !manualRedirect && !attachments?.length) return null;
+  if (attempts !== undefined && !(Number.isInteger(attempts) && attempts >= 1 && attempts < 2 ** 32)) {
+    throw Failure.reject("`attempts` must be a positive integer");
+  }
+  if (allow && !allow.every((status) => Number.isInteger(status) && status >= 100 && status <= 599)) {
+    throw Failure.reject("`allow` must list statuses from 100 to 599");
   }
   return {
     reportUncertain: Boolean(reportUncertain),
-    timeout: timeout === undefined ? null : BigInt(Math.ceil(timeout)),
+    timeout: toHostMillis(timeout, "timeout"),
     manualRedirect,
     store: Boolean(store),
     attachments: attachments ?? [],
+    attempts: attempts ?? null,
+    retryTime: toHostMillis(retryTime, "retryTime"),
+    allow: allow ?? [],
   };
+}
+
+function toHostMillis(millis: number | undefined, name: string): bigint | null {
+  if (millis === undefined) return null;
+  if (millis > 0 && millis <= Number.MAX_SAFE_INTEGER) return BigInt(Math.ceil(millis));
+  throw Failure.reject(`\`${name}\` must be a positive number of milliseconds`);
 }
 
 /** @internal */

@@ -1,7 +1,7 @@
 // A body as a list of parts, each of which is in memory or in the host's object store.
 
 import { ambient } from "./ambient.js";
-import type { Attachment, HostResponse } from "./steps.js";
+import type { Attachment, HostResponse } from "./contract.js";
 import { encode } from "./text.js";
 
 /**

@@ -1,11 +1,11 @@
-// Finds out which steps a race has left behind.
+// Finds out whether anything depends on a sleep, wait, call or response.
 //
-// A sleep or wait that has lost a race must be withdrawn, or it would wake the run and consume a signal that is meant
-// for a later wait. That is sound only if no code depends on it, so its promise counts its listeners. Neither Node.js
-// nor the language tells what an `async` function is waiting for, so an `await` is a listener that never leaves.
+// A wait that has lost a race must be withdrawn, or it would consume a signal that is meant for a later wait, and no
+// loser may keep the run open. That is sound only if no code depends on it, so its promise counts its listeners.
+// Nothing tells what an `async` function is waiting for, so an `await` is a listener that never leaves.
 
 /**
- * A promise that depends on a sleep or wait, and reports when its last listener leaves and when another one arrives.
+ * A promise that depends on such a step, and reports when its last listener leaves and when another one arrives.
  *
  * A combinator listens to its entrants until it has settled. `then` listens as long as its own result is wanted.
  *
@@ -13,12 +13,15 @@
  */
 export class Watched<T> implements Promise<T> {
   readonly inner: Promise<T>;
+  /** Whether the flow's code runs between the step and this promise. */
+  hasCallback = false;
   readonly #onWanted: (isWanted: boolean) => void;
   #listeners = 0;
-  #isWanted = true;
+  #isWanted: boolean;
 
-  constructor(inner: Promise<T>, onWanted: (isWanted: boolean) => void) {
+  constructor(inner: Promise<T>, onWanted: (isWanted: boolean) => void, initially?: { isWanted: boolean }) {
     this.inner = inner;
+    this.#isWanted = initially?.isWanted ?? true;
     this.#onWanted = onWanted;
   }
 
@@ -50,16 +53,11 @@ export class Watched<T> implements Promise<T> {
 
   #derive<U>(inner: Promise<U>): Watched<U> {
     this.listen(true);
-    return new Watched(inner, (isWanted) => this.listen(isWanted));
+    const derived = new Watched(inner, (isWanted) => this.listen(isWanted));
+    derived.hasCallback = true;
+    return derived;
   }
 }
-
-/**
- * Receives the entrants of a decided race that are still pending, except for {@link Watched} ones.
- *
- * @internal
- */
-export type OnLosers = (losers: Iterable<Promise<unknown>>) => void;
 
 type Combinator = (this: PromiseConstructor, values: Iterable<unknown>) => Promise<unknown>;
 type Combinators = Record<"all" | "allSettled" | "any" | "race", Combinator>;
@@ -69,12 +67,13 @@ type Combinators = Record<"all" | "allSettled" | "any" | "race", Combinator>;
  *
  * @internal
  */
-export function watchedCombinators({ all, allSettled, any, race }: Combinators, onLosers: OnLosers): Combinators {
+export function watchedCombinators({ all, allSettled, any, race }: Combinators): Combinators {
+  const [join, contest] = [{ hasLosers: false }, { hasLosers: true }];
   return {
-    all: watching(all),
-    allSettled: watching(allSettled),
-    any: watching(any, onLosers),
-    race: watching(race, onLosers),
+    all: watching(all, join),
+    allSettled: watching(allSettled, join),
+    any: watching(any, contest),
+    race: watching(race, contest),
   };
 }
 
@@ -91,7 +90,7 @@ function settlingWith(resolve: Settle, reject: Settle): PromiseConstructor {
   return Object.assign(execute.bind(null, resolve, reject), { resolve: (promise: unknown) => promise }) as any;
 }
 
-function watching(combine: Combinator, onLosers?: OnLosers): Combinator {
+function watching(combine: Combinator, { hasLosers }: { hasLosers: boolean }): Combinator {
   return function (values) {
     let entrants: unknown[];
     try {
@@ -100,20 +99,9 @@ function watching(combine: Combinator, onLosers?: OnLosers): Combinator {
       return this.reject(error);
     }
     let watched = entrants.filter(isWatched);
-    if (watched.length === 0 && !onLosers) return combine.call(this, entrants);
+    if (watched.length === 0) return combine.call(this, entrants);
 
-    const pending = new Set<Promise<unknown>>();
-    const promises = entrants.map((entrant) => {
-      if (isWatched(entrant)) return entrant.inner;
-      const promise = this.resolve(entrant);
-      if (onLosers) {
-        const remove = () => pending.delete(promise);
-        pending.add(promise);
-        promise.then(remove, remove);
-      }
-      return promise;
-    });
-
+    const promises = entrants.map((entrant) => (isWatched(entrant) ? entrant.inner : this.resolve(entrant)));
     let isListening = false;
     const listen = (isWanted: boolean) => {
       if (isWanted !== isListening) watched.forEach((entrant) => entrant.listen(isWanted));
@@ -121,9 +109,10 @@ function watching(combine: Combinator, onLosers?: OnLosers): Combinator {
     };
     listen(true);
     const leave = () => {
+      // If one branch of a join fails, the code of the others goes on.
+      if (!hasLosers) watched = watched.filter((entrant) => !entrant.hasCallback);
       listen(false);
       watched = [];
-      onLosers?.(pending);
     };
     // `then` would delay the result by a job, which can change the winner of an enclosing race.
     const result = new this((resolve, reject) => {
@@ -135,6 +124,6 @@ function watching(combine: Combinator, onLosers?: OnLosers): Combinator {
       };
       combine.call(settlingWith(deciding(resolve), deciding(reject)), promises);
     });
-    return watched.length > 0 ? new Watched(result, listen) : result;
+    return new Watched(result, listen);
   };
 }

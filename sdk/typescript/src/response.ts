@@ -3,11 +3,12 @@
 import { ambient } from "./ambient.js";
 import { BodySource } from "./body-source.js";
 import { BODY, Body, toBodySource } from "./body.js";
+import type { HostResponse } from "./contract.js";
+import { STEP } from "./failure.js";
 import { FetchHeaders } from "./headers.js";
 import { REDIRECT_STATUSES } from "./http.js";
 import { partsOf } from "./parts.js";
 import { type RequestState, normalizeUrl } from "./request.js";
-import type { HostResponse } from "./steps.js";
 import { encode, stringifyJson } from "./text.js";
 
 /** The host does not record reason phrases, which HTTP/2 does not have. Clients put them in their error messages. */
@@ -61,9 +62,10 @@ const STATUS_TEXTS: Record<number, string> = {
 
 const forbidsBody = (status: number) => status === 204 || status === 205 || status === 304;
 
-/** A response from the host, and the URL that was requested. */
+/** A response from the host, the URL that was requested, and the handle of the step. */
 interface Fetched extends HostResponse {
   url?: string;
+  handle?: number;
 }
 
 /** In place of the body, makes the constructor take a {@link Fetched}. */
@@ -89,8 +91,9 @@ export class FetchResponse extends Body {
     this[BODY] = body == null ? null : toBodySource(body, this.#headers);
   }
 
-  static fromHost(fetched: Fetched, { url, method }: RequestState): FetchResponse {
+  static fromHost(fetched: Fetched, { url, method }: RequestState, handle?: number): FetchResponse {
     fetched.url = url;
+    fetched.handle = handle;
     const response = new FetchResponse(FETCHED, fetched);
     const hasBody = method !== "HEAD" && !forbidsBody(fetched.status);
     response[BODY] = hasBody ? new BodySource(partsOf(fetched), undefined, response) : null;
@@ -151,6 +154,10 @@ export class FetchResponse extends Body {
     if ("statusText" in this.#head) copy.#headers = new FetchHeaders(this.#headers);
     copy[BODY] = this[BODY]?.clone() ?? null;
     return copy;
+  }
+
+  get [STEP](): number | undefined {
+    return (this.#head as Fetched).handle;
   }
 
   get [Symbol.toStringTag](): string {

@@ -1,85 +1,27 @@
 // Connects a flow's promises to the contract's `steps` interface, and decides when the flow has ended.
+//
+// A flow advances in *turns*: one completion, timer or task, followed by all promise callbacks that it causes. A turn
+// is shielded from a cancellation if the turn was that started its step or timer, and a scope is still open. Outside
+// code that awaits a promise of the scope cannot be told apart, and must not stay shielded for the rest of the run.
+//
+// A flow whose function has settled goes on while a short step is in flight, or a call or response that something
+// listens to. Nothing tells whether a timer or sleep that remains is a backoff or has lost a race, so the flow *skips
+// ahead* to it. If that has no effect, the run ends at no cost. Otherwise its new steps are held back until the skipped
+// time has really passed.
 
-import { type Due, type HostDue, checkDue, toHostDue } from "./duration.js";
-import { Failure, StepError, type StepErrorKind, findCancellation, unwrapFailure } from "./failure.js";
-import type { HttpRequest, HttpResponse } from "./http.js";
+import type { Completion, HostErrorKind, HostResponse, Outcome, Step, StepHost } from "./contract.js";
+import { type Due, type HostDue, checkDue, minutes, toHostDue } from "./duration.js";
+import { Failure, StepError, findCancellation, unwrapFailure } from "./failure.js";
 import { Watched } from "./race.js";
 
-/** @internal */
-export interface HostResponse extends Pick<HttpResponse, "status" | "headers" | "body"> {
-  blob?: { id: string; size: bigint | number } | null;
-  redirectedTo?: string | null;
-}
+/** How long a flow whose function has settled serves its timers and sleeps. */
+const LINGER_MS = minutes(5);
+/** The skips in a row that may have no effect. Beyond that, a timer probably keeps setting itself. */
+const SKIPS_MAX = 1_000;
+const RUN_CANCELLED = "the run was cancelled";
 
 /** @internal */
-export interface Attachment {
-  position: bigint;
-  blob: string;
-  offset: bigint;
-  length: bigint;
-}
-
-/** @internal */
-export interface HostOptions {
-  reportUncertain: boolean;
-  timeout: bigint | null;
-  manualRedirect: boolean;
-  store: boolean;
-  attachments: Attachment[];
-}
-
-/** @internal */
-export interface HostRequest {
-  destination: string | null;
-  request: Pick<HttpRequest, "method" | "path" | "headers" | "body">;
-  options: HostOptions | null;
-}
-
-/** @internal */
-export interface Address {
-  name: string;
-  key: string;
-}
-
-/** @internal */
-export interface Child {
-  flow: string;
-  input: Uint8Array;
-  sourceKey: string | null;
-}
-
-/** @internal */
-export type Step =
-  | { tag: "request"; val: HostRequest }
-  | { tag: "sleep"; val: HostDue }
-  | { tag: "wait"; val: [Address, HostDue | null] }
-  | { tag: "create-callback" }
-  | { tag: "wait-callback"; val: [string, HostDue | null] }
-  | { tag: "start" | "call"; val: Child }
-  | { tag: "signal"; val: [Address, Uint8Array] }
-  | { tag: "respond"; val: HostResponse };
-
-/** @internal */
-export type Outcome =
-  | { tag: "response"; val: HostResponse }
-  | { tag: "error"; val: { kind: Exclude<StepErrorKind, number>; message: string } };
-
-/** @internal */
-export interface Completion {
-  handle: number;
-  outcome: Outcome;
-}
-
-/**
- * The contract's `steps` interface, without `next`, which whoever drives the flow calls.
- *
- * @internal
- */
-export interface StepHost {
-  start(step: Step): number;
-  withdraw(handle: number): void;
-  now(): number;
-}
+export type Task = () => void;
 
 /**
  * The timers of a flow. A pack has their code only if it sets one.
@@ -87,17 +29,16 @@ export interface StepHost {
  * @internal
  */
 export interface TimerQueue {
-  /** The flow starts. */
-  begin(): void;
-  /** Returns the callback of a timer that is due. If there is none, it may start or withdraw a sleep. */
-  poll(): (() => void) | undefined;
-  onCompletion(): void;
-  /** The pending timers may have lost a race. */
-  dismiss(): void;
-  /** Whether a flow that has returned should wait for a timer. */
-  keepsAlive(): boolean;
-  /** The flow has succeeded. */
-  end(): void;
+  /** Returns a task that fires a timer, if one needs no further wait. */
+  poll(): Task | undefined;
+  /** Returns the timer to pass to `next`. If no step is in flight, it starts an alarm instead. */
+  arm(): bigint | null;
+  /** A completion has arrived, and the timer that was passed to `next` has run for this long. */
+  advance(elapsed: bigint): void;
+  /** If any timer would keep Node.js running, returns the time until the first timer, and a task that fires it. */
+  peek(): { delay: number; fire: Task } | undefined;
+  /** Describes the timers that would keep Node.js running. */
+  unfinished(): string[];
 }
 
 /**
@@ -107,28 +48,49 @@ export interface TimerQueue {
 type Reader<T, C> = (outcome: Outcome, handle: number, context: C) => T;
 
 const HANDLE = Symbol("handle");
-const REQUEST = Symbol("request");
+const ROLE = Symbol("role");
+const SHIELDED = Symbol("shielded");
 const READER = Symbol("reader");
 const CONTEXT = Symbol("context");
 const RESOLVERS = Symbol("resolvers");
+const UNLISTEN = Symbol("unlisten");
 
 /** The promise of a step. It is also the step's record, which saves an object. */
 type StepPromise<T = unknown> = Promise<T> & {
-  /** Set if the step was required when it started, until it loses a race. */
+  /** Set once the host has the step. */
   [HANDLE]?: number;
-  /** The handle, if the step is a request. */
-  [REQUEST]?: number;
+  /** Absent for a short step, because a further property would make each request more expensive. */
+  [ROLE]?: "pause" | "detached" | "awaited";
+  [SHIELDED]?: true;
   [READER]: Reader<T, any>;
   [CONTEXT]: unknown;
   /** Until the promise has settled. They refer to it, and only a garbage collection could free such a cycle. */
   [RESOLVERS]?: PromiseWithResolvers<any>;
+  /** Removes the listener from the request's signal. */
+  [UNLISTEN]?: Task;
 };
 
-function takeResolvers(promise: StepPromise): PromiseWithResolvers<unknown> {
-  const resolvers = promise[RESOLVERS]!;
-  promise[RESOLVERS] = undefined;
-  return resolvers;
+/** A sleep or wait. A wait has a step only while the flow wants its result. */
+interface Wait {
+  promise: StepPromise;
+  isSleep: boolean;
+  deadline: number;
+  /** Returns the step with its original deadline. */
+  restart(): Step;
 }
+
+/** The state of a flow that has skipped ahead. */
+interface Skip {
+  count: number;
+  held: Map<StepPromise, Step>;
+  hasEffect: boolean;
+  /** Whether the alarm for the skipped time has started. */
+  isCatchingUp: boolean;
+}
+
+type Result = { value: unknown } | { error: unknown };
+
+const SLEPT: Outcome = { tag: "response", val: { status: 200, headers: [], body: new Uint8Array() } };
 
 /**
  * Copies a step's error without a stack, so that the engine gives it that of the `await` which throws it. Capturing the
@@ -147,179 +109,212 @@ function withoutStack(error: unknown): unknown {
   return error;
 }
 
-/** A wait, which has a step only while the flow wants its result. */
-interface Wait {
-  promise: StepPromise;
-  handle: number | undefined;
-  restart(): Step;
+/**
+ * Returns the response of a step that is not a request, or throws its error.
+ *
+ * @internal
+ */
+export function responseOf(outcome: Outcome, handle: number, label: string): HostResponse {
+  if (outcome.tag === "response") return outcome.val;
+  throw new StepError(outcome.val.kind, `step ${handle} (${label}) failed: ${outcome.val.message}`);
 }
 
 /**
  * The steps of one flow.
  *
- * A flow ends when its promise has settled and no *required* step is in flight. Sleeps, waits and calls are not
- * required, and neither is a response, which the host stores with the output. Other steps are, unless they lose a race.
- *
  * @internal
  */
 export class Steps {
-  readonly #host: StepHost;
+  readonly host: StepHost;
   /** By handle. A `Map` would take linear time, because the engine of packs hashes small integers badly. */
   readonly #inFlight: Record<number, StepPromise> = {};
   inFlightCount = 0;
-  /** The number of requests in flight. */
-  requestCount = 0;
-  /** When those began that timers may overtake, oldest first. It lacks pauses, and requests older than all timers. */
-  #requestTimes?: Map<StepPromise, number>;
-  /** The number of required steps in flight. */
-  #required = 0;
-  #latestRequired = -1;
-  /** No step up to this one is required any more. */
-  #latestDismissed = -1;
-  /** The waits that have gained or lost their listeners since the flow last waited, and whether they are wanted now. */
-  #changed?: Map<Wait, boolean>;
-  /** The handle of the response, while it is in flight. */
-  #response?: number;
-  #result?: { value: unknown } | { error: unknown };
-  /** The number of steps that have ended with `cancelled`. */
-  cancellations = 0;
-  /** Whether one did before the flow's promise had settled. */
-  #wasCancelledInTime = false;
-  /** An error that the flow has yet to receive, and the steps that will bring it instead of being started. */
-  #interruption?: { handle: number; outcome: Outcome & { tag: "error" }; refused: StepPromise[] };
+  /** The steps in flight that end by themselves, such as requests. */
+  shortCount = 0;
+  /** The calls and the response in flight, as far as something listens to them. */
+  #awaitedCount = 0;
+  /** The sleeps and waits whose result the flow wants. */
+  #waits?: Map<StepPromise, Wait>;
+  /** The waits that have gained or lost their listeners since the flow last waited. */
+  #changed?: Set<Wait>;
+  /** The flow's answer to the request that caused it. */
+  #response?: StepPromise;
+  /** The handle of the latest request whose response the flow has received. */
+  latestRequest?: number;
+
   /** Whether the flow's function has been called. */
   hasStarted = false;
+  #result?: Result;
+  /** Set if the flow must end without doing anything else. */
+  #isHalted = false;
+  /** The {@link time} at which a flow whose function has settled stops serving timers. */
+  #lingersUntil = Infinity;
+  /** The same, but infinite while a shielded scope is open. */
+  horizon = Infinity;
+  #skip?: Skip;
+  /** The time to which the flow has skipped ahead. `Date.now` must return at least this. */
+  skippedTo = 0;
+
+  /** Whether the current turn is shielded. */
+  isShielded = false;
+  /** What the host was last told. */
+  #hostShield?: true;
+  openScopes = 0;
+  /** Whether the flow knows that its run has been cancelled. */
+  isCancelled = false;
+  /** Whether a step ended with `cancelled` before the flow's function had settled. */
+  #wasCancelledInTime = false;
+  /** The cancellation, while it has ended only an alarm, which cannot tell the flow's code. */
+  #unreported?: StepError;
+
   timers?: TimerQueue;
+  /** The clock of timers, which stands still while the host holds a request. */
+  time = 0;
+  #tasks?: Task[];
   /** If `mustWait` has set this, the caller must call it instead of waiting for a completion. */
-  task?: () => void;
+  task?: Task;
+  /** Otherwise, this is the argument for `next`. */
+  timer: bigint | null = null;
 
   constructor(host: StepHost) {
-    this.#host = host;
+    this.host = host;
   }
 
   now(): number {
-    return this.#host.now();
+    return Math.max(this.skippedTo, this.host.now());
   }
 
-  /** Starts a request, or a pause in reading its response. Timers wait for both. */
-  request<T, C>(step: Step, read: Reader<T, C>, context: C): Promise<T> {
+  /** Starts a short step. `signal` aborts a request. */
+  start<T, C>(step: Step, read: Reader<T, C>, context: C, signal?: AbortSignal | null): Promise<T> {
     const promise = this.#createPromise(read, context);
-    if (this.#interruption) return this.#refuse(promise);
-    this.#latestRequired = promise[HANDLE] = promise[REQUEST] = this.#begin(step, promise);
-    this.#required++;
-    this.requestCount++;
-    if (this.timers && step.tag === "request") (this.#requestTimes ??= new Map()).set(promise, this.now());
+    this.#begin(step, promise);
+    this.shortCount++;
+    if (signal) this.#listenForAbort(promise, signal);
     return promise;
   }
 
-  /** Whether a request that began before `time` is in flight. A pause continues a request of any age. */
-  hasRequestBefore(time: number): boolean {
-    if (this.requestCount === 0) return false;
-    return this.#requestTimes?.size !== this.requestCount || this.#requestTimes.values().next().value! < time;
-  }
-
-  /** Rejects the promise of a request. The host goes on with the step, but the flow disregards it. */
-  abandon(request: Promise<unknown>, reason: unknown): void {
-    const promise = request as StepPromise;
-    const handle = promise[REQUEST];
-    if (handle === undefined || !(handle in this.#inFlight)) return;
-    this.#end(handle);
-    this.#release(promise);
-    this.#endRequest(promise);
-    takeResolvers(promise).reject(withoutStack(reason));
-  }
-
-  /** Starts the sleep that timers wait for, and returns its handle. */
-  startAlarm<C>(delayMs: number, read: Reader<void, C>, context: C): number {
-    return this.#begin({ tag: "sleep", val: toHostDue(delayMs) }, this.#createPromise(read, context));
-  }
-
-  withdraw(handle: number): void {
-    this.#host.withdraw(handle);
-    this.#end(handle);
-  }
-
-  /** Makes the flow's next steps end like an alarm, as the host does until a flow has received its cancellation. */
-  interrupt(handle: number, outcome: Outcome & { tag: "error" }): void {
-    this.#interruption = { handle, outcome, refused: [] };
-  }
-
-  /** Whether the flow has returned or thrown. */
-  get hasSettled(): boolean {
-    return this.#result !== undefined;
-  }
-
-  get isInterrupted(): boolean {
-    return this.#interruption !== undefined;
-  }
-
-  throwIfInterrupted(): void {
-    if (!this.#interruption) return;
-    const { handle, outcome } = this.#interruption;
-    throw new StepError(outcome.val.kind, `step ${handle} (timer) failed: ${outcome.val.message}`);
-  }
-
-  /** Starts another step that is never withdrawn. */
-  start<T, C>(step: Step, read: Reader<T, C>, context: C): Promise<T> {
+  /** Starts a call or the response, which the host completes even if the run has ended. */
+  startDetached<T, C>(step: Step, read: Reader<T, C>, context: C): Promise<T> {
     const promise = this.#createPromise(read, context);
-    if (this.#interruption) return this.#refuse(promise);
-    const handle = this.#begin(step, promise);
-    if (step.tag === "respond") {
-      this.#response = handle;
-    } else if (step.tag !== "call") {
-      this.#latestRequired = promise[HANDLE] = handle;
-      this.#required++;
-    }
-    return promise;
+    this.#begin(step, promise);
+    promise[ROLE] = "detached";
+    if (step.tag === "respond") this.#response = promise;
+    const onWanted = (isWanted: boolean) => {
+      if (!promise[RESOLVERS]) return;
+      this.#awaitedCount += isWanted ? 1 : -1;
+      promise[ROLE] = isWanted ? "awaited" : "detached";
+    };
+    return new Watched(promise, onWanted, { isWanted: false });
   }
 
-  /**
-   * Starts a sleep or wait. A wait is withdrawn while nothing listens to it after a race, and keeps its deadline.
-   *
-   * A sleep goes on. The flow's clock lags behind the time at which a step is stored, so starting it again with what
-   * seems to remain could end it early.
-   */
+  /** Starts a sleep or wait. A wait is withdrawn while nothing listens to it after a race, and keeps its deadline. */
   wait<T, C>(due: Due | undefined, toStep: (due: HostDue | null) => Step, read: Reader<T, C>, context: C): Promise<T> {
     if (due !== undefined) checkDue(due);
-    const deadline = due === undefined ? null : toHostDue(due instanceof Date ? due : new Date(Date.now() + +due));
+    const deadline = due === undefined ? Infinity : due instanceof Date ? +due : Math.ceil(this.now() + +due);
+    const restart = () => toStep(due === undefined ? null : toHostDue(new Date(deadline)));
+    const step = due === undefined || this.#skip ? restart() : toStep(toHostDue(due));
     const promise = this.#createPromise(read, context);
-    if (this.#interruption) return this.#refuse(promise);
-    const step = toStep(due === undefined ? null : toHostDue(due));
-    const handle = this.#begin(step, promise);
-    if (step.tag === "sleep") return promise;
-    const wait = { promise, handle, restart: () => toStep(deadline) };
-    return new Watched(promise, (isWanted) => (this.#changed ??= new Map()).set(wait, isWanted));
+    promise[ROLE] = "pause";
+    const wait = { promise, isSleep: step.tag === "sleep", deadline, restart };
+    const waits = (this.#waits ??= new Map()).set(promise, wait);
+    this.#begin(step, promise);
+    return new Watched(promise, (isWanted) => {
+      if (!promise[RESOLVERS]) return;
+      if (isWanted) waits.set(promise, wait);
+      else waits.delete(promise);
+      if (!wait.isSleep) (this.#changed ??= new Set()).add(wait);
+    });
   }
 
-  /**
-   * Lets the flow end without the losers of a race. Nothing tells which steps are behind a promise that is not a step's
-   * own, such as that of an `async` function, so it stands for all that are in flight.
-   */
-  dismiss(losers: Iterable<Promise<unknown>>): void {
-    for (const loser of losers) {
-      if (READER in loser) {
-        this.#release(loser as StepPromise);
-      } else {
-        this.#latestDismissed = this.#latestRequired;
-        this.#required = 0;
-        this.timers?.dismiss();
-      }
-    }
+  /** Starts a sleep that only lets time pass. `onEnd` gets the milliseconds, which a cancellation cuts short. */
+  startAlarm(delay: number, onEnd: (elapsed: number) => void): void {
+    const startedAt = this.host.now();
+    const read = (outcome: Outcome, handle: number) => {
+      if (outcome.tag === "response") return onEnd(delay);
+      const error = new StepError(outcome.val.kind, `step ${handle} (timer) failed: ${outcome.val.message}`);
+      if (error.code !== "cancelled") this.#halt(error);
+      else if (this.isCancelled) this.#unreported = error;
+      onEnd(Math.min(delay, this.host.now() - startedAt));
+    };
+    this.isShielded = this.openScopes > 0;
+    // An alarm is the only step that is never held back.
+    const skip = this.#skip;
+    this.#skip = undefined;
+    const promise = this.#createPromise(read, null);
+    promise[ROLE] = "pause";
+    this.#begin({ tag: "sleep", val: toHostDue(delay) }, promise);
+    this.#skip = skip;
   }
 
-  /** Calls the flow's function and observes its result. */
-  follow<C>(flow: (ctx: C) => unknown, ctx: C): void {
+  /** Calls `scope` in a shielded turn, and passes its outcome on in a turn like the current one. */
+  compensate<T>(scope: () => T | PromiseLike<T>): Promise<T> {
+    const { isShielded } = this;
+    const { promise, resolve, reject } = Promise.withResolvers<T>();
+    const leave = (settle: Task) =>
+      this.#defer(isShielded, () => {
+        if (--this.openScopes === 0) {
+          this.horizon = this.#lingersUntil;
+          this.isShielded = false;
+        }
+        settle();
+      });
+    const fail = (error: unknown) => {
+      // The cancellation must not hide that its compensation has failed.
+      this.#unreported = undefined;
+      leave(() => reject(error));
+    };
+    this.openScopes++;
+    this.horizon = Infinity;
+    if (this.#skip) this.#skip.hasEffect = true;
+    this.#defer(true, () => new Promise<T>((run) => run(scope())).then((value) => leave(() => resolve(value)), fail));
+    return promise;
+  }
+
+  /** Notes that the flow changes its output. */
+  touchOutput(): void {
+    if (this.#skip) this.#skip.hasEffect = true;
+  }
+
+  /** Throws if the run has been cancelled, unless the turn is shielded. */
+  refuseIfCancelled(method: string): void {
+    if (!this.isCancelled || this.isShielded) return;
+    throw new StepError("cancelled", `${RUN_CANCELLED}, so \`ctx.${method}\` works only within \`ctx.compensate\``);
+  }
+
+  /** Calls the flow's function and observes its result, which `encode` converts as soon as it is there. */
+  follow<C>(flow: (ctx: C) => unknown, ctx: C, encode: (value: unknown) => unknown): void {
     this.hasStarted = true;
-    this.timers?.begin();
+    const succeed = (value: unknown) => {
+      try {
+        this.#conclude({ value: value === undefined ? null : encode(value) });
+      } catch (error) {
+        this.#fail(error);
+      }
+    };
     try {
-      Promise.resolve(flow(ctx)).then(this.#succeed, this.#fail);
+      Promise.resolve(flow(ctx)).then(succeed, this.#fail);
     } catch (error) {
       this.#fail(error);
     }
   }
 
-  readonly #succeed = (value: unknown) => void (this.#result = { value });
-  readonly #fail = (error: unknown) => void (this.#result = { error: unwrapFailure(error) });
+  readonly #fail = (thrown: unknown) => {
+    const error = unwrapFailure(thrown);
+    // The host can only send a request again if no step has followed it.
+    if (error instanceof Failure && error.kind === "retry-step") return this.#halt(error);
+    this.#conclude({ error });
+  };
+
+  #conclude(result: Result): void {
+    this.#result = result;
+    this.#lingersUntil = this.time + LINGER_MS;
+    if (this.openScopes === 0) this.horizon = this.#lingersUntil;
+  }
+
+  #halt(error: unknown): void {
+    this.#result = { error };
+    this.#isHalted = true;
+  }
 
   /**
    * Returns `true` if the flow needs another completion or has a {@link task}, and `false` if it has ended.
@@ -327,87 +322,142 @@ export class Steps {
    * All promise callbacks must have run before each call.
    */
   mustWait(): boolean {
-    if (this.#result && !this.#outlives(this.#result)) return false;
-    if (this.#changed) this.#updateWaits(this.#changed);
-    if (this.timers) this.task = this.#interruption?.refused.length ? this.#failRefused : this.timers.poll();
-    if (this.inFlightCount === 0 && !this.task) {
-      this.throwIfInterrupted();
-      throw Failure.reject("the flow awaits something other than a step; use `ctx.sleep` or `ctx.waitFor` to wait");
+    if (this.#isHalted) return false;
+    if ((this.task = this.#tasks?.shift() ?? this.timers?.poll())) return true;
+    if (this.#result && this.#isIdle(this.#result)) {
+      if (this.timers || this.#waits) this.task = this.#skipAhead();
+      return this.task !== undefined;
     }
-    return true;
+    if (this.#changed) this.#updateWaits(this.#changed);
+    if (this.#skip) return this.#catchUp(this.#skip);
+    if (this.timers) this.timer = this.timers.arm();
+    if (this.inFlightCount > 0) return true;
+    this.#result ??= {
+      error: this.isCancelled
+        ? new StepError("cancelled", RUN_CANCELLED)
+        : Failure.reject("the flow awaits something other than a step; use `ctx.sleep` or `ctx.waitFor` to wait"),
+    };
+    return false;
   }
 
-  /** Settles the promise of a step. */
-  complete({ handle, outcome }: Completion): void {
+  /** Advances the timers, and settles the promise of a step. */
+  complete({ handle, outcome, elapsed }: Completion): void {
+    this.timers?.advance(elapsed);
+    if (outcome.tag === "timer") return;
     const promise = this.#inFlight[handle];
-    this.timers?.onCompletion();
-    // The request was abandoned.
-    if (!promise) return;
-    this.#end(handle);
-    this.#release(promise);
-    if (promise[REQUEST] !== undefined) this.#endRequest(promise);
-    else if (handle === this.#response) this.#response = undefined;
-    if (outcome.tag === "error" && outcome.val.kind === "cancelled") {
-      this.cancellations++;
-      this.#wasCancelledInTime ||= !this.#result;
+    delete this.#inFlight[handle];
+    this.inFlightCount--;
+    this.#settle(promise, outcome.tag === "error" ? this.#noteError(outcome.val) : outcome, handle);
+  }
+
+  /** Notes a cancellation, and returns the outcome as the flow sees it. */
+  #noteError({ kind, message }: { kind: HostErrorKind | "run-cancelled"; message: string }): Outcome {
+    if (kind === "run-cancelled") {
+      this.isCancelled = true;
+      kind = "cancelled";
     }
-    this.#settle(promise, outcome, handle);
+    if (kind === "cancelled") {
+      this.#wasCancelledInTime ||= !this.#result;
+      this.#unreported = undefined;
+    }
+    return { tag: "error", val: { kind, message } };
   }
 
   /** Returns the value of a flow that has ended, or throws its error or the first of its `unhandled` rejections. */
   finish(unhandled: Iterable<unknown>): unknown {
     const result = this.#result!;
-    this.throwIfInterrupted();
+    // Timers have fired early, so whatever the flow has concluded from them must not be stored.
+    if (this.#unreported) throw this.#unreported;
+    const mayHaveUnfinished = this.timers || this.#waits || this.inFlightCount > 0;
+    if (mayHaveUnfinished && !this.#isHalted && !this.isCancelled) this.#warnOfUnfinished();
     if ("error" in result) throw result.error;
     for (const error of unhandled) {
       // A cancellation fails all pending steps, and the flow has already decided what to do about it.
       if (!this.#wasCancelledInTime || !findCancellation(error)) throw unwrapFailure(error);
     }
-    this.timers?.end();
     return result.value;
   }
 
-  /** Returns `true` if steps keep the flow going although its promise has settled. */
-  #outlives(result: { value: unknown } | { error: unknown }): boolean {
-    if (!("error" in result)) return this.#hasWork();
-    const kind = result.error instanceof Failure && result.error.kind;
-    // The host drops the steps that a failing flow has not waited for. Other branches may still be compensating.
-    return (kind !== "retry-step" && this.#response !== undefined) || (kind === "cancelled" && this.#hasWork());
+  #warnOfUnfinished(): void {
+    const timers = this.timers?.unfinished();
+    const isCall = (step: StepPromise) => step[ROLE] === "detached" && step !== this.#response;
+    const calls = this.inFlightCount > 0 ? Object.values(this.#inFlight).filter(isCall) : undefined;
+    if (!timers?.length && !this.#waits?.size && !calls?.length) return;
+    const names = new Set(timers);
+    for (const promise of this.#waits?.keys() ?? []) names.add(`a ${promise[CONTEXT]}`);
+    for (const promise of calls ?? []) names.add(`a call of \`${promise[CONTEXT]}\``);
+    const list = [...names].slice(0, 10).join(", ") + (names.size > 10 ? " and more" : "");
+    console.warn(`the run has ended without waiting for ${list}: await what must finish, and clear other timers`);
   }
 
-  #hasWork(): boolean {
-    return this.#required > 0 || (this.timers?.keepsAlive() ?? false);
+  /** Whether nothing but timers, sleeps and waits could keep a flow going whose function has settled. */
+  #isIdle(result: Result): boolean {
+    if (this.shortCount > 0 || this.#awaitedCount > 0 || this.openScopes > 0 || this.#skip?.hasEffect) return false;
+    // The host stores a response together with the output, but not with a failure.
+    return !("error" in result && this.#response?.[RESOLVERS]);
   }
 
-  #settle(promise: StepPromise, outcome: Outcome, handle: number): void {
-    const { resolve, reject } = takeResolvers(promise);
-    try {
-      resolve(promise[READER](outcome, handle, promise[CONTEXT]));
-    } catch (error) {
-      reject(withoutStack(error));
+  /** Moves the clocks to the next timer or sleep, and returns a task that fires it. */
+  #skipAhead(): Task | undefined {
+    let next = this.timers?.peek();
+    if (!next && !this.#waits?.size) return undefined;
+    const now = this.now();
+    for (const { promise, isSleep, deadline } of this.#waits?.values() ?? []) {
+      const delay = Math.max(0, deadline - now);
+      if (isSleep && delay < (next?.delay ?? Infinity)) next = { delay, fire: () => this.#endSleep(promise) };
     }
+    if (!next || this.time + next.delay > this.#lingersUntil) return undefined;
+    const skip = (this.#skip ??= { count: 0, held: new Map(), hasEffect: false, isCatchingUp: false });
+    if (++skip.count > SKIPS_MAX) return undefined;
+    this.skippedTo = now + next.delay;
+    this.time += next.delay;
+    return next.fire;
   }
 
-  #refuse<T>(promise: StepPromise<T>): Promise<T> {
-    this.#interruption!.refused.push(promise);
-    return promise;
+  #endSleep(promise: StepPromise): void {
+    this.#withdraw(promise);
+    this.#settle(promise, SLEPT, 0);
   }
 
-  readonly #failRefused = () => {
-    const { handle, outcome, refused } = this.#interruption!;
-    this.#interruption = undefined;
-    for (const promise of refused) this.#settle(promise, outcome, handle);
-  };
+  /** Waits until the time has come that the flow has skipped to, and then starts the steps that were held back. */
+  #catchUp(skip: Skip): true {
+    this.timer = null;
+    if (skip.isCatchingUp) return true;
+    skip.isCatchingUp = skip.hasEffect = true;
+    this.startAlarm(Math.max(0, this.skippedTo - this.host.now()), () => {
+      this.#skip = undefined;
+      for (const [promise, step] of skip.held) this.#begin(step, promise);
+    });
+    return true;
+  }
 
-  #updateWaits(changed: Map<Wait, boolean>): void {
+  #listenForAbort(promise: StepPromise, signal: AbortSignal): void {
+    const abort = () => {
+      if (!promise[RESOLVERS]) return;
+      this.#withdraw(promise);
+      const { reject } = this.#close(promise);
+      const isShielded = promise[SHIELDED] ?? false;
+      if (isShielded === this.isShielded) reject(signal.reason);
+      else this.#defer(isShielded, () => reject(signal.reason));
+    };
+    signal.addEventListener("abort", abort);
+    promise[UNLISTEN] = () => signal.removeEventListener("abort", abort);
+  }
+
+  /** Gives `task` a turn of its own. */
+  #defer(isShielded: boolean, task: Task): void {
+    (this.#tasks ??= []).push(() => {
+      this.isShielded = isShielded && this.openScopes > 0;
+      task();
+    });
+  }
+
+  #updateWaits(changed: Set<Wait>): void {
     this.#changed = undefined;
-    for (const [wait, isWanted] of changed) {
-      if (wait.handle === undefined) {
-        if (isWanted) wait.handle = this.#begin(wait.restart(), wait.promise);
-      } else if (!isWanted && wait.handle in this.#inFlight) {
-        this.withdraw(wait.handle);
-        wait.handle = undefined;
-      }
+    for (const { promise, restart } of changed) {
+      if (!promise[RESOLVERS]) continue;
+      if (!this.#waits!.has(promise)) this.#withdraw(promise);
+      else if (promise[HANDLE] === undefined) this.#begin(restart(), promise);
     }
   }
 
@@ -417,30 +467,52 @@ export class Steps {
     promise[RESOLVERS] = resolvers;
     promise[READER] = read;
     promise[CONTEXT] = context;
+    if (this.isShielded) promise[SHIELDED] = true;
     return promise;
   }
 
-  #begin(step: Step, promise: StepPromise): number {
-    const handle = this.#host.start(step);
-    this.#inFlight[handle] = promise;
+  #begin(step: Step, promise: StepPromise): void {
+    if (this.#skip) {
+      this.#skip.held.set(promise, step);
+      this.#skip.hasEffect ||= !this.#waits?.has(promise);
+      return;
+    }
+    if (promise[SHIELDED] !== this.#hostShield) this.host.shield(!!(this.#hostShield = promise[SHIELDED]));
+    this.#inFlight[(promise[HANDLE] = this.host.start(step))] = promise;
     this.inFlightCount++;
-    return handle;
   }
 
-  #end(handle: number): void {
+  #withdraw(promise: StepPromise): void {
+    const handle = promise[HANDLE];
+    if (handle === undefined) return void this.#skip?.held.delete(promise);
+    this.host.withdraw(handle);
+    promise[HANDLE] = undefined;
     delete this.#inFlight[handle];
     this.inFlightCount--;
   }
 
-  #endRequest(promise: StepPromise): void {
-    this.requestCount--;
-    this.#requestTimes?.delete(promise);
+  #settle(promise: StepPromise, outcome: Outcome, handle: number): void {
+    const resolvers = this.#close(promise);
+    this.isShielded = this.openScopes > 0 && promise[SHIELDED] === true;
+    try {
+      resolvers.resolve(promise[READER](outcome, handle, promise[CONTEXT]));
+    } catch (error) {
+      resolvers.reject(withoutStack(error));
+    }
   }
 
-  /** Stops requiring a step. */
-  #release(promise: StepPromise): void {
-    if ((promise[HANDLE] ?? -1) <= this.#latestDismissed) return;
-    promise[HANDLE] = undefined;
-    this.#required--;
+  /** Forgets a step that has ended, and returns the functions that settle its promise. */
+  #close(promise: StepPromise): PromiseWithResolvers<unknown> {
+    const resolvers = promise[RESOLVERS]!;
+    const role = promise[ROLE];
+    promise[RESOLVERS] = undefined;
+    if (!role) this.shortCount--;
+    else if (role === "awaited") this.#awaitedCount--;
+    else this.#waits?.delete(promise);
+    if (promise[UNLISTEN]) {
+      promise[UNLISTEN]();
+      promise[UNLISTEN] = undefined;
+    }
+    return resolvers;
   }
 }

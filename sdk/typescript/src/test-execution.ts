@@ -1,7 +1,8 @@
 // Lets several flows take turns in one sandbox, which otherwise runs only one.
 
 import { ambient } from "./ambient.js";
-import { type StepHost, Steps } from "./steps.js";
+import type { StepHost } from "./contract.js";
+import { Steps } from "./steps.js";
 import type { World } from "./test-world.js";
 
 type Rejections = Map<Promise<unknown>, unknown>;
@@ -33,14 +34,14 @@ export class Execution {
   readonly unhandled: Rejections = new Map();
 
   constructor(
-    journal: Pick<StepHost, "start" | "withdraw">,
+    journal: Pick<StepHost, "start" | "withdraw" | "shield">,
     readonly world: World,
     /** What `Date.now` returns. */
     public clock: number,
     /** The state of the random numbers. */
     public seed: bigint,
   ) {
-    this.steps = new Steps({ ...journal, now: () => this.clock });
+    this.steps = new Steps({ ...journal, stateLimit: () => world.stateLimit, now: () => this.clock });
   }
 
   /** Calls the flow's code, and returns when all of its promise callbacks have run. */

@@ -1,12 +1,16 @@
-// What the runs of a test host share: the clock, the sources, the signals and the mock destinations.
+// What the runs of a test host share: the clock, the sources, the signals, the records and the mock destinations.
 
 import type { Connector } from "./connector.js";
+import type { Address, HostRequest, Outcome } from "./contract.js";
 import { days } from "./duration.js";
-import { type HttpRequest, Payload } from "./http.js";
+import { type DeliveryOptions, type HttpRequest, Payload } from "./http.js";
 import { type Part, readParts } from "./parts.js";
-import type { Address, HostRequest, Outcome } from "./steps.js";
 import { runner } from "./test-execution.js";
+import { RecordStore } from "./test-records.js";
 import type { TestRun } from "./test-run.js";
+
+/** A request that a flow has made. `to` is the destination, the reader or the origin of a `fetch`. */
+export type TestRequest = HttpRequest & Pick<DeliveryOptions, "allow" | "attempts" | "retryTime"> & { to: string };
 
 /** @internal */
 export const START = 1_700_000_000_000;
@@ -35,6 +39,8 @@ export class Source {
 /** @internal */
 export interface StoredSignal extends Address {
   payload: Payload;
+  /** Its place among everything that has happened. */
+  ordinal: number;
   expiresAt: number;
   isConsumed: boolean;
 }
@@ -64,11 +70,23 @@ export class Mailbox {
 }
 
 /** @internal */
+export interface Answer {
+  outcome: Outcome;
+  heldMs: number;
+  delayMs: number;
+}
+
+/** @internal */
 export class World {
   now = START;
+  /** Counts the signals and the ends of steps. */
+  ordinal = 0;
+  /** The default of `state.max_kib`. */
+  stateLimit: number | null = 64 * 1024;
+  readonly records = new RecordStore();
   readonly runs: TestRun[] = [];
-  readonly requests: (HttpRequest & { to: string })[] = [];
-  readonly responses: { to: string; outcome: Outcome; delayMs: number }[] = [];
+  readonly requests: TestRequest[] = [];
+  readonly responses: (Answer & { to: string })[] = [];
   /** The callback URLs that have not been used. */
   readonly callbacks = new Set<string>();
   /** Ordered by time, and then by the order of scheduling. */
@@ -115,7 +133,8 @@ export class World {
 
   signal(address: Address, payload: Payload): void {
     const mailbox = this.mailbox(address);
-    mailbox.signals.push({ ...address, payload, expiresAt: this.now + SIGNAL_LIFETIME_MS, isConsumed: false });
+    const expiresAt = this.now + SIGNAL_LIFETIME_MS;
+    mailbox.signals.push({ ...address, payload, ordinal: ++this.ordinal, expiresAt, isConsumed: false });
     mailbox.match(this.now);
   }
 
@@ -131,22 +150,29 @@ export class World {
     return blob.slice(offset, offset + length);
   };
 
-  /** Records a request, and takes the response that is queued for it. */
-  send(step: HostRequest): { outcome: Outcome; delayMs: number } | undefined {
-    const { to, path } = targetOf(step);
+  /** Records that a request has reached its destination. */
+  receive(step: HostRequest): void {
     const { method, headers } = step.request;
-    this.requests.push(Object.assign(new Payload(headers, this.#bodyOf(step)), { method, path, to }));
+    const { allow, attempts, retryTime } = step.options ?? {};
+    const retries = { allow, attempts: attempts ?? undefined, retryTime: retryTime ? Number(retryTime) : undefined };
+    this.requests.push(Object.assign(new Payload(headers, this.#bodyOf(step)), { method }, targetOf(step), retries));
+  }
+
+  /** Takes the answer that is queued for a request. */
+  answer(step: HostRequest): Answer | undefined {
+    const { to, path } = targetOf(step);
     const matches = (queued: { to: string }) => (step.destination ? queued.to === to : isBelow(to + path, queued.to));
     const position = this.responses.findIndex(matches);
     if (position < 0) return undefined;
 
-    const [{ outcome, delayMs }] = this.responses.splice(position, 1);
-    if (outcome.tag === "error") return { outcome, delayMs };
+    const [answer] = this.responses.splice(position, 1);
+    const { outcome } = answer;
+    if (outcome.tag === "error") return answer;
     const { status, body } = outcome.val;
-    if (body.length <= RESPONSE_BYTES_MAX && !(step.options?.store && status < 300)) return { outcome, delayMs };
+    if (body.length <= RESPONSE_BYTES_MAX && !(step.options?.store && status < 300)) return answer;
     const blob = { id: `blob_${this.#blobs.size.toString(16).padStart(32, "0")}`, size: body.length };
     this.#blobs.set(blob.id, body);
-    return { outcome: { tag: "response", val: { ...outcome.val, body: new Uint8Array(), blob } }, delayMs };
+    return { ...answer, outcome: { tag: "response", val: { ...outcome.val, body: new Uint8Array(), blob } } };
   }
 
   /** Returns the body with its attachments. */

@@ -6,15 +6,15 @@
 
 import type { Connector } from "./connector.js";
 import type { Event, Key, Output } from "./context.js";
-import type { StepErrorKind } from "./failure.js";
-import { type Content, type HttpRequest, type Payload, toPayload } from "./http.js";
-import type { Outcome } from "./steps.js";
+import type { HostErrorKind, Outcome } from "./contract.js";
+import { type Content, type Payload, toPayload } from "./http.js";
 import { runner } from "./test-execution.js";
 import { TestRun } from "./test-run.js";
-import { START, World, callbackAddress } from "./test-world.js";
-import { decodeJson, toKey } from "./text.js";
+import { START, type TestRequest, World, callbackAddress } from "./test-world.js";
+import { decodeJson, encodeJson, toKey } from "./text.js";
 
 export type { RunStatus, TestRun } from "./test-run.js";
+export type { TestRequest };
 
 /** A body and headers, and the time until they arrive on the mock clock. */
 export type Delayed = Content & { delayMs?: number };
@@ -38,8 +38,8 @@ export function event(content: Content, fields: Partial<Omit<Event, keyof Payloa
 }
 
 /**
- * A mock host with a mock clock. It keeps state, timers and signals between flows, and runs their children. It retries
- * no failed flow, and enforces no limits on size or fuel. Await each call before making the next.
+ * A mock host with a mock clock. It keeps state, records, timers and signals between flows, and runs their children
+ * and successors. It retries no failed flow, and limits only the size of state. Await each call before making the next.
  */
 export class TestHost<State = unknown> {
   readonly #world: World;
@@ -51,8 +51,8 @@ export class TestHost<State = unknown> {
     this.#world = new World(connector, settings);
   }
 
-  /** Every request and batch read so far. `to` is the destination, the reader or the origin of a `fetch`. */
-  get requests(): (HttpRequest & { to: string })[] {
+  /** Every request and batch read so far. */
+  get requests(): TestRequest[] {
     return this.#world.requests;
   }
 
@@ -66,19 +66,37 @@ export class TestHost<State = unknown> {
     return this.#world.availableSignals();
   }
 
+  /** The values of all records, by key. */
+  get records(): Map<string, unknown> {
+    return new Map(this.#world.records.list("", null, Infinity).records.map(({ key, value }) => [key, value]));
+  }
+
+  /** Creates or replaces a record. */
+  putRecord(key: Key, value: unknown): this {
+    this.#world.records.write([{ key: toKey(key), value: encodeJson(value, "record"), version: null }]);
+    return this;
+  }
+
+  /** Sets the pack's `state.max_kib`, which is 64 by default. `null` stands for a pack without `[state]`. */
+  limitState(kib: number | null): this {
+    this.#world.stateLimit = kib && kib * 1024;
+    return this;
+  }
+
   /**
    * Queues a status, or an error such as `uncertain`, for the next request to a destination or reader. For `fetch`,
    * `to` is the URL or a prefix of it, such as `https://api.github.com`.
    *
    * A step completes `delayMs` after its start on the mock clock, so delays choose the order of completions. Steps that
    * end at the same time complete in the order in which they started. A request that finds no response never completes.
+   * `heldMs` is an outage that comes first: the host hides it by retrying, and timers stand still.
    */
-  respond(to: string, status: StepErrorKind, options: Delayed = {}): this {
+  respond(to: string, status: number | HostErrorKind, options: Delayed & { heldMs?: number } = {}): this {
     const outcome: Outcome =
       typeof status === "number"
         ? { tag: "response", val: { ...toPayload(options), status } }
         : { tag: "error", val: { kind: status, message: status } };
-    this.#world.responses.push({ to, outcome, delayMs: options.delayMs ?? 0 });
+    this.#world.responses.push({ to, outcome, heldMs: options.heldMs ?? 0, delayMs: options.delayMs ?? 0 });
     return this;
   }
 
@@ -103,7 +121,7 @@ export class TestHost<State = unknown> {
     return state ? decodeJson(state, "state") : undefined;
   }
 
-  /** Runs a flow to its end, and advances the clock as far as that takes. Rejects if it fails or cannot continue. */
+  /** Runs a flow and its successors to the end, and advances the clock for that. Rejects if one fails or is stuck. */
   flow(event: Event): Promise<Output> {
     return this.#admit(event).finish();
   }

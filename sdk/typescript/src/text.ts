@@ -6,6 +6,8 @@ const JSON_TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
 const INTEGER_KEY = "\0integer";
 /** A pack replaces the global one. */
 const { stringify } = JSON;
+const { getPrototypeOf, prototype: PLAIN } = Object;
+const { isArray } = Array;
 
 /**
  * The functions that a pack replaces with the host's or the engine's. These versions serve Node.js.
@@ -112,8 +114,80 @@ export function stringifyJson(value: unknown, space?: string | number): string |
   }
 }
 
-/** @internal */
-export const encodeJson = (value: unknown): Uint8Array => codec.encode(stringifyJson(value) ?? "null");
+/**
+ * Encodes a value that leaves the flow, or throws if JSON would lose a part of it. `label` begins that part's path.
+ *
+ * @internal
+ */
+export function encodeJson(value: unknown, label = "value"): Uint8Array {
+  let text: string | undefined;
+  isSuspect = false;
+  try {
+    text = stringify(value, screen);
+  } catch (error) {
+    if (!(error instanceof TypeError)) throw error;
+    // The value has a `BigInt`, or else a cycle, on which this throws again.
+    text = stringifyJson(value);
+    isSuspect = true;
+  }
+  const loss = isSuspect && findLoss(value);
+  if (loss) throw Failure.reject(`\`${label}${loss.path}\` is ${loss.found}, which JSON cannot hold: ${loss.remedy}`);
+  return codec.encode(text ?? "null");
+}
+
+/** Whether {@link screen} has seen anything but plain data. */
+let isSuspect = false;
+
+/** A replacer that changes nothing. It takes much less fuel than {@link findLoss}, which few values need. */
+function screen(this: any, key: string, value: any): unknown {
+  if (typeof value === "string" || typeof value === "boolean" || value === undefined) return value;
+  // Only a finite number less itself is 0.
+  if (typeof value === "number") isSuspect ||= value - value !== 0;
+  else isSuspect ||= value !== this[key] || (value !== null && getPrototypeOf(value) !== PLAIN && !isArray(value));
+  return value;
+}
+
+interface Loss {
+  path: string;
+  found: string;
+  remedy: string;
+}
+
+const lost = (found: string, remedy: string): Loss => ({ path: "", found, remedy });
+
+/** Finds a part of `value` that JSON would leave out, or turn into something else. `undefined` counts as absent. */
+function findLoss(value: any): Loss | undefined {
+  if (typeof value !== "object") {
+    if (typeof value === "number") return isFinite(value) ? undefined : lost(`${value}`, "use a string or null");
+    const isCode = typeof value === "function" || typeof value === "symbol";
+    return isCode ? lost(`a ${typeof value}`, "remove it") : undefined;
+  }
+  if (value === null) return undefined;
+  if (typeof value.toJSON === "function") {
+    if (value instanceof Date) return isFinite(value.getTime()) ? undefined : lost("an invalid Date", "use null");
+    if (!ArrayBuffer.isView(value)) return undefined;
+  }
+  const isList = isArray(value);
+  const loss = isList || getPrototypeOf(value) === PLAIN ? undefined : findLossOfInstance(value);
+  if (loss) return loss;
+  const items = isList ? value : Object.values(value);
+  for (let index = 0; index < items.length; index++) {
+    const loss = findLoss(items[index]);
+    if (!loss) continue;
+    return { ...loss, path: (isList ? `[${index}]` : `.${Object.keys(value)[index].slice(0, 40)}`) + loss.path };
+  }
+  return undefined;
+}
+
+function findLossOfInstance(value: any): Loss | undefined {
+  if (value instanceof Map) return lost("a Map", "convert it with `Object.fromEntries`");
+  if (value instanceof Set) return lost("a Set", "convert it with `Array.from`");
+  if (ArrayBuffer.isView(value) || value instanceof ArrayBuffer) return lost("binary", "encode it, as in base64");
+  if (typeof value.then === "function") return lost("a promise", "await it");
+  const name = getPrototypeOf(value)?.constructor?.name ?? "Object";
+  if (name === "Object" || Object.keys(value).length > 0) return undefined;
+  return lost(`an instance of ${name} without public fields`, "copy what you need into an object, or add `toJSON`");
+}
 
 /** @internal */
 export function decodeJson<T>(bytes: Uint8Array, label: string, source?: Labelled): T {
@@ -139,7 +213,7 @@ export function toScalar(value: unknown, label: string): string {
 }
 
 /**
- * A missing or rounded field of the event must not become a key that unrelated runs would share.
+ * A missing, rounded or cut field of the event must not become a key that unrelated runs would share.
  *
  * @internal
  */
@@ -147,7 +221,9 @@ export function toKey(key: unknown): string {
   if (typeof key === "number" && Number.isInteger(key) && !Number.isSafeInteger(key)) {
     throw Failure.reject("a key above 2^53 may have been rounded: pass a string or a BigInt");
   }
-  return toScalar(key, "a key");
+  if (typeof key !== "string") return toScalar(key, "a key");
+  if (key.isWellFormed()) return key;
+  throw Failure.reject("a key has half of a surrogate pair: cut text between characters, or call `toWellFormed`");
 }
 
 /** The number of arguments that every engine accepts in one call. */

@@ -1,24 +1,23 @@
 // `setTimeout` and its relatives.
 //
-// API clients set a timeout around each call. It must not fire while the host retries the request, nor cost a write.
-// So a timer is only an entry in a queue until the requests that began before its due time have ended. Once none is
-// outstanding, one sleep, the *alarm*, waits for the earliest timer. Every decision depends only on the journal, and is
-// therefore the same in a replay.
+// Timers are entries in a queue, and run on the host's timer, which sees a request as one attempt and stores nothing
+// unless it fires. That needs a step in flight. Without one, a sleep serves as the *alarm*. Every decision depends only
+// on the journal, and is therefore the same in a replay.
 
 import { ambient } from "./ambient.js";
-import { minutes, seconds } from "./duration.js";
-import type { Outcome, Steps, TimerQueue } from "./steps.js";
+import { days } from "./duration.js";
+import type { Steps, Task, TimerQueue } from "./steps.js";
 
 /** The timers without a delay that may fire between two completions. Beyond that, the flow is probably polling. */
 const BURST_MAX = 1_000;
-/** The alarms in a row that may serve unreferenced intervals, or a flow that has returned or been cancelled. */
+/** The alarms in a row that may serve unreferenced intervals. */
 const IDLE_ALARMS_MAX = 1_000;
-/** How long after its return a flow waits for timeouts. This covers the backoff of a call that it did not await. */
-const LINGER_MS = minutes(5);
-/** An overdue timer of this age may be the timeout of a request that the host has retried. */
-const SLOW_CALL_MS = seconds(5);
+/** The new timers that may fire after a cancellation, so that a client's retries end and the flow can compensate. */
+const CANCELLED_TIMERS_MAX = 100;
 /** The longest delay of Node.js. A longer one takes several alarms, so that it need not be within the flow's age. */
 const ALARM_MS_MAX = 2 ** 31 - 1;
+/** A timer that never fires, and only measures the time. */
+const NEVER_MS = days(3_650);
 
 type Callback = (...values: any[]) => unknown;
 
@@ -32,9 +31,11 @@ export class Timer {
   sequence = 0;
   due = 0;
   isReferenced = true;
-  /** If this returns `false`, nobody would notice the timer, and it is not worth a step. */
+  /** If this returns `false`, the timer runs none of the flow's code, and is not worth a step. */
   isObserved?: () => boolean;
-  #isClosed = false;
+  isParked = false;
+  readonly isShielded = ambient.steps.isShielded;
+  isClosed = false;
   #id?: number;
   readonly #timers = (ambient.steps.timers ??= new Timers(ambient.steps)) as Timers;
 
@@ -42,7 +43,7 @@ export class Timer {
     readonly callback: Callback,
     readonly values: unknown[],
     readonly delay: number,
-    readonly repeats: boolean,
+    readonly kind: "timeout" | "interval" | "immediate",
   ) {
     if (typeof callback !== "function") throw new TypeError("the callback of a timer must be a function");
     this.#timers.add(this);
@@ -62,14 +63,19 @@ export class Timer {
     return this.isReferenced;
   }
 
+  /** Must be called when `isObserved` may have become `true`. */
+  observe(): void {
+    if (this.isParked) this.#timers.move(this, { isParked: false });
+  }
+
   refresh(): this {
     this.#timers.remove(this);
-    if (!this.#isClosed) this.#timers.add(this);
+    if (!this.isClosed) this.#timers.add(this);
     return this;
   }
 
   close(): this {
-    this.#isClosed = true;
+    this.isClosed = true;
     this.#timers.remove(this);
     if (this.#id) this.#timers.numbered.delete(this.#id);
     return this;
@@ -81,34 +87,21 @@ export class Timer {
   }
 }
 
-interface Alarm {
-  handle: number;
-  due: number;
-  /** The number of alarms that preceded this one without any other completion. */
-  idleAlarms: number;
-  /** The number of steps that had been cancelled when it started. */
-  cancellations: number;
-}
-
 class Timers implements TimerQueue {
   /** The timers whose handles have been converted to numbers. */
   readonly numbered = new Map<number, Timer>();
   latestId = 0;
 
   readonly #steps: Steps;
-  /** The timers without a delay, in the order of their creation. */
-  readonly #ready = new Set<Timer>();
-  /** The other timers, ordered by due time and sequence. */
-  readonly #delayed: Timer[] = [];
+  /** Ordered by due time and sequence. */
+  readonly #queue: Timer[] = [];
+  /** The same for timers that nothing observes. A loop may leave thousands, which no step should have to look at. */
+  readonly #parked: Timer[] = [];
   #sequence = 0;
-  /** Timers up to this one have lost a race. */
-  #latestDismissed = 0;
-  #alarm?: Alarm;
-  /** The due time of the latest alarm. It counts as reached even if the host's clock says otherwise. */
-  #reached = 0;
   #burst = 0;
   #idleAlarms = 0;
-  #lingersUntil?: number;
+  /** How many more timers that are not shielded may fire. It is set when the first one does after a cancellation. */
+  #allowance?: number;
 
   constructor(steps: Steps) {
     this.#steps = steps;
@@ -116,151 +109,142 @@ class Timers implements TimerQueue {
 
   add(timer: Timer): void {
     timer.sequence = ++this.#sequence;
-    timer.due = this.#now() + timer.delay;
-    if (timer.delay === 0) this.#ready.add(timer);
-    else this.#delayed.splice(this.#positionOf(timer), 0, timer);
+    // A timeout of 0 ms is ordered like one of 1 ms, as in Node.js, but nothing waits for it to be due.
+    timer.due = this.#steps.time + (timer.delay || (timer.kind === "immediate" ? 0 : 1));
+    // The timeout around a client's request is usually the only timer, and `splice` is expensive.
+    if (this.#queue.length === 0) this.#queue[0] = timer;
+    else this.#queue.splice(positionOf(timer, this.#queue), 0, timer);
   }
 
   remove(timer: Timer): void {
     if (timer.sequence === 0) return;
-    if (timer.delay === 0) this.#ready.delete(timer);
-    else this.#delayed.splice(this.#positionOf(timer), 1);
+    const list = timer.isParked ? this.#parked : this.#queue;
+    if (list.length === 1) list.length = 0;
+    else list.splice(positionOf(timer, list), 1);
     timer.sequence = 0;
+    timer.isParked = false;
   }
 
-  begin(): void {
-    // Top-level code has set these. They count from the start of each flow.
-    for (const timer of this.#delayed) timer.due = this.#now() + timer.delay;
+  move(timer: Timer, { isParked }: { isParked: boolean }): void {
+    const { sequence } = timer;
+    const list = isParked ? this.#parked : this.#queue;
+    this.remove(timer);
+    timer.sequence = sequence;
+    timer.isParked = isParked;
+    list.splice(positionOf(timer, list), 0, timer);
   }
 
-  dismiss(): void {
-    this.#latestDismissed = this.#sequence;
-  }
-
-  onCompletion(): void {
-    this.#burst = this.#idleAlarms = 0;
-  }
-
-  keepsAlive(): boolean {
-    const end = (this.#lingersUntil ??= this.#now() + LINGER_MS);
-    const holds = (timer: Timer) => this.#isExpected(timer) && !timer.repeats && timer.due <= end;
-    const [ready] = this.#ready;
-    return this.#idleAlarms < IDLE_ALARMS_MAX && ((ready && holds(ready)) || this.#pending().some(holds));
-  }
-
-  end(): void {
-    const count = this.#pending().filter((timer) => this.#isExpected(timer)).length;
-    if (count > 0) console.warn(`the flow has ended with ${count} pending timer(s): await, clear or unref them`);
-  }
-
-  poll(): (() => void) | undefined {
-    const overdue = this.#overdue();
-    const hasReady = this.#ready.size > 0 && this.#burst < BURST_MAX;
-    if (overdue && !(hasReady && this.#mayBeTimeout(overdue))) return this.#fireDelayed;
-    if (hasReady) return this.#fireReady;
-    if (this.#steps.requestCount > 0) return undefined;
-
-    const due = this.#nextWakeup();
-    if (due !== undefined && this.#steps.isInterrupted) return () => this.#skipTo(due);
-    if (this.#alarm?.due === due) return undefined;
-    if (this.#alarm) this.#steps.withdraw(this.#alarm.handle);
-    this.#alarm = due === undefined ? undefined : this.#startAlarm(due);
-    return undefined;
-  }
-
-  #now(): number {
-    return this.#steps.hasStarted ? Math.max(this.#steps.now(), this.#reached) : 0;
-  }
-
-  /** Returns the earliest timer with a delay, if it may fire now. */
-  #overdue(): Timer | undefined {
-    const timer = this.#delayed[0];
-    if (!timer || timer.due > this.#now()) return undefined;
-    // Timers that start requests could otherwise keep a flow going forever after it has returned.
-    return this.#steps.hasRequestBefore(this.#steps.hasSettled ? Infinity : timer.due) ? undefined : timer;
-  }
-
-  /** Such a timer lets those without a delay go first, because a client may yield before it clears its timeout. */
-  #mayBeTimeout({ due, delay }: Timer): boolean {
-    return due > this.#reached && this.#now() - (due - delay) >= SLOW_CALL_MS;
-  }
-
-  #pending(): Timer[] {
-    return [...this.#ready, ...this.#delayed];
-  }
-
-  #isExpected(timer: Timer): boolean {
-    return timer.isReferenced && timer.sequence > this.#latestDismissed;
-  }
-
-  /** Whether the flow has steps in flight besides the alarm. */
-  #hasOtherSteps(): boolean {
-    return this.#steps.inFlightCount > (this.#alarm ? 1 : 0);
-  }
-
-  #positionOf({ due, sequence }: Timer): number {
-    let low = 0;
-    for (let high = this.#delayed.length; low < high; ) {
-      const middle = (low + high) >> 1;
-      const other = this.#delayed[middle];
-      if (other.due < due || (other.due === due && other.sequence < sequence)) low = middle + 1;
-      else high = middle;
-    }
-    return low;
-  }
-
-  /**
-   * An unreferenced interval is usually the housekeeping of a library, and must not wake a run every minute while that
-   * waits for days. But if the flow waits for nothing except timers, it may depend on the interval.
-   */
-  #nextWakeup(): number | undefined {
-    if (this.#ready.size > 0) return this.#now() + 1;
-    const servesAll = !this.#hasOtherSteps() && this.#idleAlarms < IDLE_ALARMS_MAX && !this.#steps.isInterrupted;
-    const wakes = (timer: Timer) => timer.isObserved?.() ?? (servesAll || timer.isReferenced || !timer.repeats);
-    const timer = this.#delayed.find(wakes);
-    return timer && Math.min(timer.due, this.#now() + ALARM_MS_MAX);
-  }
-
-  /** The sleep has a duration instead of a time, because the flow's clock may lag, and a timer must not be early. */
-  #startAlarm(due: number): Alarm {
-    const alarm = { handle: 0, due, idleAlarms: this.#idleAlarms, cancellations: this.#steps.cancellations };
-    alarm.handle = this.#steps.startAlarm(due - this.#now(), this.#onAlarm, alarm);
-    return alarm;
-  }
-
-  readonly #onAlarm = (outcome: Outcome, handle: number, alarm: Alarm): void => {
-    this.#alarm = undefined;
-    this.#idleAlarms = alarm.idleAlarms + 1;
-    if (outcome.tag === "response") {
-      this.#reached = alarm.due;
-      return;
-    }
-    // A timer cannot fail. Unless another step tells the flow about the error, its next step has to.
-    const isReported = this.#hasOtherSteps() || this.#steps.cancellations > alarm.cancellations + 1;
-    if (isReported && outcome.val.kind === "cancelled") return;
-    this.#idleAlarms = 0;
-    this.#steps.interrupt(handle, outcome);
-  };
-
-  /** Lets an interrupted flow get to its next step without waiting. */
-  #skipTo(due: number): void {
-    if (++this.#idleAlarms > IDLE_ALARMS_MAX) this.#steps.throwIfInterrupted();
-    this.#reached = due;
+  advance(elapsed: bigint): void {
+    this.#steps.time += Number(elapsed);
     this.#burst = 0;
+    if (this.#parked.length > 0) this.#fireParked();
   }
 
-  readonly #fireReady = (): void => {
-    this.#burst++;
-    this.#fire(this.#ready.values().next().value!);
-  };
+  poll(): Task | undefined {
+    const steps = this.#steps;
+    for (let index = 0, timer; (timer = this.#queue[index]) && timer.due <= steps.time + 1; index++) {
+      if (!this.#mayFire(timer) || (timer.delay === 0 && this.#burst >= BURST_MAX)) continue;
+      if (timer.delay > 0 && timer.due > steps.time) break;
+      return this.#fire.bind(this, timer);
+    }
+    return steps.isCancelled && steps.inFlightCount === 0 && steps.openScopes === 0 ? this.#hasten() : undefined;
+  }
 
-  readonly #fireDelayed = (): void => this.#fire(this.#delayed[0]);
+  arm(): bigint | null {
+    const steps = this.#steps;
+    if (this.#queue.length === 0 && this.#parked.length === 0) return null;
+    let next: Timer | undefined;
+    for (let index = 0; (next = this.#queue[index]); ) {
+      if (next.isObserved?.() === false) this.move(next, { isParked: true });
+      else if (this.#wakes(next)) break;
+      else index++;
+    }
+    const delay = next ? Math.max(1, next.due - steps.time) : NEVER_MS;
+    if (steps.inFlightCount > 0) {
+      this.#idleAlarms = 0;
+      return BigInt(delay < NEVER_MS ? delay : NEVER_MS);
+    }
+    if (next) this.#startAlarm(next, Math.min(delay, ALARM_MS_MAX));
+    return null;
+  }
+
+  peek(): { delay: number; fire: Task } | undefined {
+    if (!this.#queue.some((timer) => timer.isReferenced && this.#mayFire(timer))) return undefined;
+    const timer = this.#queue.find((timer) => this.#mayFire(timer))!;
+    return { delay: Math.max(0, timer.due - this.#steps.time), fire: () => this.#fire(timer) };
+  }
+
+  unfinished(): string[] {
+    const describe = ({ kind, delay }: Timer) => `${kind === "interval" ? "an interval" : "a timer"} of ${delay} ms`;
+    return this.#queue.filter((timer) => timer.isReferenced).map(describe);
+  }
+
+  #mayFire(timer: Timer): boolean {
+    if (this.#allowance === 0 && !this.#isShielded(timer)) return false;
+    const { horizon } = this.#steps;
+    return horizon === Infinity || (timer.kind !== "interval" && (timer.due <= horizon || !!timer.isObserved));
+  }
+
+  /** Whether a timer is worth waking the run. Any other fires late, when something else has. */
+  #wakes(timer: Timer): boolean {
+    const steps = this.#steps;
+    if (!this.#mayFire(timer)) return false;
+    // The flow polls, probably for the outcome of a step.
+    if (timer.delay === 0) return steps.shortCount === 0;
+    if (timer.isReferenced || timer.kind !== "interval" || steps.shortCount > 0) return true;
+    // This is usually the housekeeping of a library, and must not wake a run every minute while that waits for days.
+    // But if the flow waits for nothing except timers, it may depend on the interval.
+    return steps.inFlightCount === 0 && this.#idleAlarms < IDLE_ALARMS_MAX;
+  }
+
+  #startAlarm(timer: Timer, delay: number): void {
+    this.#idleAlarms = timer.isReferenced ? 0 : this.#idleAlarms + 1;
+    this.#steps.startAlarm(delay, (elapsed) => (this.#steps.time += elapsed));
+  }
+
+  /** Lets a cancelled flow get past its next timer without waiting. */
+  #hasten(): Task | undefined {
+    const next = this.#queue.find((timer) => this.#mayFire(timer) && timer.isObserved?.() !== false);
+    if (!next) return undefined;
+    this.#steps.time += Math.min(Math.max(0, next.due - this.#steps.time), NEVER_MS);
+    return () => this.#fire(next);
+  }
+
+  #isShielded(timer: Timer): boolean {
+    return timer.isShielded && this.#steps.openScopes > 0;
+  }
+
+  /** Nothing wakes the run for these, but the code that runs next may look at their signals. */
+  #fireParked(): void {
+    for (let timer; (timer = this.#parked[0]) && timer.due <= this.#steps.time; ) {
+      this.remove(timer);
+      timer.callback();
+    }
+  }
 
   #fire(timer: Timer): void {
+    this.#fireParked();
+    this.#steps.isShielded = this.#isShielded(timer);
+    if (this.#steps.isCancelled && !this.#steps.isShielded && !timer.isObserved) {
+      this.#allowance = (this.#allowance ?? this.#queue.length + CANCELLED_TIMERS_MAX) - 1;
+    }
+    if (timer.delay === 0) this.#burst++;
     this.remove(timer);
-    if (timer.repeats) this.add(timer);
     timer.callback(...timer.values);
+    if (timer.kind === "interval" && !timer.isClosed && timer.sequence === 0) this.add(timer);
   }
+}
+
+const compare = (left: Timer, right: Timer) => left.due - right.due || left.sequence - right.sequence;
+
+function positionOf(timer: Timer, list: Timer[]): number {
+  let low = 0;
+  for (let high = list.length; low < high; ) {
+    const middle = (low + high) >> 1;
+    if (list[middle] !== timer && compare(list[middle], timer) < 0) low = middle + 1;
+    else high = middle;
+  }
+  return low;
 }
 
 const toDelay = (delay: unknown) => (Number(delay) >= 1 ? Math.trunc(Number(delay)) : 0);
@@ -273,10 +257,10 @@ function clear(handle?: unknown): void {
 /** @internal */
 export const timerFunctions = {
   setTimeout: (callback: Callback, delay?: unknown, ...values: unknown[]) =>
-    new Timer(callback, values, toDelay(delay), false),
+    new Timer(callback, values, toDelay(delay), "timeout"),
   setInterval: (callback: Callback, delay?: unknown, ...values: unknown[]) =>
-    new Timer(callback, values, toDelay(delay) || 1, true),
-  setImmediate: (callback: Callback, ...values: unknown[]) => new Timer(callback, values, 0, false),
+    new Timer(callback, values, toDelay(delay) || 1, "interval"),
+  setImmediate: (callback: Callback, ...values: unknown[]) => new Timer(callback, values, 0, "immediate"),
   clearTimeout: (handle?: unknown) => clear(handle),
   clearInterval: (handle?: unknown) => clear(handle),
   clearImmediate: (handle?: unknown) => clear(handle),

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { StepError, blobFromJson, hours, isCancelled } from "forebay-sdk";
+import { StepError, blobFromJson, hours } from "forebay-sdk";
 import { TestHost, event } from "forebay-sdk/testing";
 
 const API = "https://api.test";
@@ -46,6 +46,12 @@ test("fetch resolves with any status, and drops the headers of the connection", 
   );
 });
 
+test("a long header is checked like a short one", () => {
+  const long = "x".repeat(40);
+  for (const end of ["\na", "\ra", "\0", "€"]) assert.throws(() => new Headers({ a: long + end }), TypeError);
+  assert.deepEqual([...new Headers({ a: ` ${long}\n`, b: `${long}é` }).values()], [long, `${long}é`]);
+});
+
 test("fetch honours its options", async () => {
   const attempt = (init, status) => {
     const run = () => fetch(API, init).then(({ status, body }) => [status, body], (error) => error.name);
@@ -68,46 +74,6 @@ test("a failed step is the cause of a TypeError, and stays permanent when it is 
   const host = new TestHost({ run: () => client("/a") });
   for (let attempt = 0; attempt < 3; attempt++) host.respond(API, "refused");
   await assert.rejects(resultOf(host), (error) => error instanceof StepError && error.kind === "reject");
-});
-
-// GST-7
-test("an abort rejects at once, and the flow does not wait for the request", async () => {
-  const host = new TestHost({
-    async run(ctx) {
-      const controller = new AbortController();
-      const get = (path) => fetch(API + path, { signal: controller.signal }).catch((error) => error.name);
-      const requests = [get("/never"), get("/late")];
-      await ctx.sleep(5);
-      controller.abort();
-      await delay(20);
-      return [await Promise.all(requests), Date.now() - ctx.event.receivedAt];
-    },
-  });
-  host.respond(`${API}/late`, "failed", { delayMs: 10 });
-  assert.deepEqual(await resultOf(host), [["AbortError", "AbortError"], 25]);
-});
-
-// CAN-3, GST-7
-test("a client cannot repeat a cancelled request, and the flow can compensate", async () => {
-  // The run is cancelled while the request is outstanding, or during the client's backoff.
-  for (const status of [undefined, 409]) {
-    const host = new TestHost({
-      async run() {
-        try {
-          await client("/order", "create");
-        } catch (error) {
-          if (isCancelled(error)) await client("/order", "undo");
-          throw error;
-        }
-      },
-    });
-    if (status) host.respond(API, status);
-    const run = await host.begin(event({}));
-    host.respond(API, 200).respond(API, 200);
-    await assert.rejects(run.cancel().finish(), { code: "cancelled" });
-    assert.equal(run.status, "cancelled");
-    assert.deepEqual(host.requests.map((request) => request.text()), ["create", "undo"]);
-  }
 });
 
 // GST-7
@@ -155,7 +121,7 @@ test("a large response is read in chunks, and a streamed request is buffered", a
 test("a flow's limits are renewed while it reads a long stream of events", async () => {
   const host = new TestHost({
     async run(ctx) {
-      const timeout = setTimeout(assert.fail, 1);
+      const timeout = setTimeout(assert.fail, 10);
       const sizes = [];
       for await (const chunk of (await fetch(API)).body) sizes.push(chunk.length);
       clearTimeout(timeout);

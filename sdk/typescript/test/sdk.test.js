@@ -6,18 +6,6 @@ import { TestHost, event } from "forebay-sdk/testing";
 
 const paths = (host) => host.requests.map((request) => request.path);
 
-test("concurrent chains advance separately, and a retry repeats only its step", async () => {
-  const chain = async (api, n) => {
-    const response = await api.get("/first", { query: { n } });
-    if (response.text() === "busy") throw response.retryAfter(5, "busy");
-    await api.get("/second", { query: { q: response.text() } });
-  };
-  const host = new TestHost({ run: (ctx) => Promise.all([0, 1].map((n) => chain(ctx.destination("api"), n))) });
-  for (const body of ["a&b", "busy", "", "c", ""]) host.respond("api", 200, { body });
-  await host.flow(event({}));
-  assert.deepEqual(paths(host), ["/first?n=0", "/first?n=1", "/second?q=a%26b", "/first?n=1", "/second?q=c"]);
-});
-
 test("a pool starts a request whenever one completes", async () => {
   const host = new TestHost({
     async run(ctx) {
@@ -31,30 +19,6 @@ test("a pool starts a request whenever one completes", async () => {
   });
   for (const delayMs of [25, 10, 10, 10]) host.respond("api", 200, { delayMs });
   assert.equal((await host.flow(event({}))).note, "b,c,a,d after 30");
-});
-
-test("a flow does not wait for the losers of a race, and ignores their failures", async () => {
-  for (const combinator of ["race", "any"]) {
-    const host = new TestHost({
-      async run(ctx) {
-        const api = ctx.destination("api");
-        const winner = await Promise[combinator]([api.get("/fails"), api.get("/wins"), ctx.destination("mute").get("")]);
-        api.get("/unawaited").then(() => ctx.note(winner.text()));
-      },
-    });
-    host.respond("api", 404, { delayMs: 2 }).respond("api", 200, { body: "won", delayMs: 1 });
-    host.respond("api", 200, { delayMs: 5 });
-    assert.equal((await host.flow(event({}))).note, "won");
-    assert.deepEqual(paths(host), ["/fails", "/wins", "", "/unawaited"]);
-  }
-});
-
-test("a flow waits for requests that it did not await", async () => {
-  const host = new TestHost({
-    run: (ctx) => ["/a"].forEach(async (path) => ctx.note((await ctx.destination("api").get(path)).text())),
-  });
-  assert.equal((await host.respond("api", 200, { body: "late" }).flow(event({}))).note, "late");
-  await assert.rejects(host.flow(event({})), /no response is queued for GET \/a to api/);
 });
 
 test("a failed step commits nothing", async () => {
@@ -88,7 +52,7 @@ test("batch reads reach the flow", async () => {
     prepare: () => ({ names: ["7", "8"] }),
     encodeRead: (_, id) => ({ method: "GET", path: "/names", query: { id } }),
     decodeRead: (_, __, response) => Object.entries(response.json()),
-    run: (ctx) => ctx.note(`${ctx.record("names", "7")} ${ctx.record("names", "8")}`),
+    run: (ctx) => ctx.note(`${ctx.reading("names", "7")} ${ctx.reading("names", "8")}`),
   });
   const output = await host.respond("names", 200, { json: { 7: "Ada" } }).flow(event({}));
   assert.deepEqual([output.note, ...paths(host)], ["Ada undefined", "/names?id=7&id=8"]);

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { days, hours, minutes } from "forebay-sdk";
+import { days, hours, minutes, seconds } from "forebay-sdk";
 import { TestHost, event } from "forebay-sdk/testing";
 
 const API = "https://api.test";
@@ -37,11 +37,11 @@ test("timers fire in order, and only delays take a step", async () => {
     await delay(100);
     return seen.join(" ");
   };
-  assert.deepEqual(await measure(flow), ["zero@0 immediate@0 job@10 second@10 tick@15 late@20 tick@30", 5]);
+  assert.deepEqual(await measure(flow), ["immediate@0 zero@0 job@10 second@10 tick@15 late@20 tick@30", 5]);
 });
 
 // SLP-2
-test("a timeout around a request neither fires nor takes a step", async () => {
+test("a timeout neither sees an outage nor takes a step", async () => {
   const flow = async (ctx) => {
     const controller = new AbortController();
     const timer = setTimeout(() => controller.abort(), 80);
@@ -52,47 +52,69 @@ test("a timeout around a request neither fires nor takes a step", async () => {
     await ctx.sleep(days(1));
     return [status, controller.signal.aborted];
   };
-  assert.deepEqual(await measure(flow, (host) => host.respond(API, 200, { delayMs: hours(1) })), [[200, false], 2]);
+  const prepare = (host) => host.respond(API, 200, { heldMs: hours(1), delayMs: 50 });
+  assert.deepEqual(await measure(flow, prepare), [[200, false], 2]);
 });
 
 // SLP-2
-test("requests in a row do not starve timers", async () => {
-  const flow = async () => {
+test("a timeout ends a slow call on time", async () => {
+  const abortAfter = (ms, controller = new AbortController()) => {
+    setTimeout(() => controller.abort(), ms);
+    return controller.signal;
+  };
+  const calls = [
+    ["TimeoutError", () => fetch(API, { signal: AbortSignal.timeout(500) })],
+    ["TimeoutError", (ctx) => ctx.destination("api").get("", { signal: AbortSignal.timeout(500) })],
+    ["AbortError", () => fetch(API, { signal: abortAfter(500) })],
+  ];
+  const slow = { delayMs: seconds(5) };
+  for (const [name, call] of calls) {
+    const flow = (ctx) => call(ctx).catch((error) => [error.name, elapsed(ctx)]);
+    const prepare = (host) => host.respond(API, 200, slow).respond("api", 200, slow);
+    assert.deepEqual(await measure(flow, prepare), [[name, 500], 2]);
+  }
+});
+
+// SLP-2
+test("a fallback that starts after a delay beats a slow call", async () => {
+  const get = async (path) => (await fetch(API + path)).text();
+  const races = [
+    () => Promise.race([get("/slow"), delay(500).then(() => get("/fallback"))]),
+    () => Promise.any([get("/slow"), delay(200).then(() => delay(300)).then(() => get("/fallback"))]),
+    () => new Promise((resolve) => get("/slow").then(resolve, setTimeout(() => get("/fallback").then(resolve), 500))),
+  ];
+  for (const race of races) {
+    const host = new TestHost({ run: async (ctx) => [await race(), elapsed(ctx)] });
+    host.respond(`${API}/slow`, 200, { delayMs: seconds(5) });
+    host.respond(`${API}/fallback`, 200, { body: "fallback", delayMs: 10 });
+    assert.deepEqual((await host.flow(event({}))).result, ["fallback", 510]);
+  }
+});
+
+// SLP-2
+test("the time of requests in a row adds up, also for a signal that nothing listens to", async () => {
+  const flow = (hasInterval) => async () => {
     const signal = AbortSignal.timeout(500);
-    let [requests, ticks] = [0, 0];
-    const interval = setInterval(() => ticks++, 100);
-    for (; !signal.aborted && requests < 8; requests++) await fetch(API);
+    let requests = 0;
+    let ticks = 0;
+    const interval = hasInterval && setInterval(() => ticks++, 140);
+    for (; !signal.aborted; requests++) await fetch(API);
     clearInterval(interval);
     return [requests, ticks];
   };
-  assert.deepEqual(await measure(flow, respondSlowly), [[3, 2], 3]);
+  assert.deepEqual(await measure(flow(false), respondSlowly), [[2, 0], 2]);
+  assert.deepEqual(await measure(flow(true), respondSlowly), [[2, 4], 6]);
 });
 
 // SLP-2
-test("an overdue timer goes before one without a delay, unless it may be the timeout of a slow call", async () => {
-  const flow = async () => {
-    const seen = [];
-    setTimeout(() => seen.push("overdue"), 100);
+test("a timeout that is listened to again keeps its time", async () => {
+  const flow = async (ctx) => {
+    const signal = AbortSignal.any([AbortSignal.timeout(700)]);
+    await fetch(API, { signal });
     await fetch(API);
-    setTimeout(() => seen.push("zero"), 0);
-    await delay(0);
-    await delay(1);
-    return seen.join();
+    return fetch(API, { signal }).catch(() => elapsed(ctx));
   };
-  const order = async (delayMs) => (await measure(flow, (host) => host.respond(API, 200, { delayMs })))[0];
-  assert.deepEqual([await order(500), await order(hours(1))], ["overdue,zero", "zero,overdue"]);
-});
-
-// SLP-2
-test("an interval that makes requests does not keep a flow from ending", async () => {
-  let ticks = 0;
-  const poll = () => ++ticks < 20 && fetch(API).then(() => fetch(API));
-  const run = () => {
-    setInterval(poll, 100);
-    poll();
-  };
-  await respondSlowly(new TestHost({ run })).flow(event({}));
-  assert.equal(ticks, 1);
+  assert.deepEqual(await measure(flow, respondSlowly), [700, 4]);
 });
 
 // SLP-2
@@ -121,40 +143,4 @@ test("polling without a delay lets responses arrive and time pass", async () => 
     return elapsed(ctx);
   };
   assert.deepEqual(await measure(flow, (host) => host.respond(API, 200, { delayMs: 7 })), [8, 2]);
-});
-
-// SLP-2
-test("a flow that has returned waits for near timeouts, and reports the others", async (context) => {
-  const warn = context.mock.method(console, "warn", () => {});
-  const finish = async (run) => {
-    const host = new TestHost({ run }).respond(API, 200);
-    warn.mock.resetCalls();
-    await host.flow(event({}));
-    return [host.requests.length, warn.mock.callCount()];
-  };
-  const later = (ms) => setTimeout(() => fetch(API), ms);
-  const again = () => void setTimeout(again, minutes(1));
-  assert.deepEqual(await finish(() => void later(minutes(1))), [1, 0]);
-  assert.deepEqual(await finish(() => void later(hours(1))), [0, 1]);
-  assert.deepEqual(await finish(() => void later(1).unref()), [0, 0]);
-  assert.deepEqual(await finish(() => Promise.race([1, new Promise(() => later(1))])), [0, 0]);
-  assert.deepEqual(await finish(() => void setInterval(() => fetch(API), 1)), [0, 1]);
-  assert.deepEqual(await finish(again), [0, 1]);
-  await assert.rejects(finish(() => void setTimeout(() => assert.fail("thrown"), 1)), /thrown/);
-});
-
-// CAN-3, SLP-2
-test("a run that is cancelled while it waits for a timer commits nothing", async () => {
-  const flows = [
-    (ctx) => delay(hours(1)).then(() => ctx.setState(1)),
-    (ctx) => Promise.all([delay(hours(1)), ctx.waitFor("never", "")]),
-    () => new Promise(() => setInterval(() => {}, hours(1))),
-  ];
-  for (const flow of flows) {
-    const host = new TestHost({ run: flow });
-    const run = await host.begin(event({}));
-    run.cancel();
-    await host.advance(0);
-    assert.deepEqual([run.status, host.state()], ["cancelled", undefined]);
-  }
 });

@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { Failure, days, hours, isCancelled, minutes } from "forebay-sdk";
+import { Failure, days, hours, minutes } from "forebay-sdk";
 import { TestHost, event } from "forebay-sdk/testing";
 
 const paths = (host) => host.requests.map((request) => request.path);
@@ -112,30 +112,74 @@ test("a wait that loses with a signal in hand gives it back", async () => {
   assert.deepEqual(host.signals.map((signal) => signal.key), ["2"]);
 });
 
-test("sleeps, waits, calls and losers do not hold a run open", async () => {
-  const host = new TestHost({
-    async run(ctx) {
-      const mute = ctx.destination("mute");
-      void [ctx.sleep(days(1)), ctx.waitFor("x", "k"), ctx.call("slow")];
-      await Promise.race([mute.get(""), ctx.sleep(1)]);
-      await Promise.race([(async () => mute.get(""))(), ctx.sleep(1)]);
-    },
-    flows: { slow: (ctx) => ctx.sleep(days(1)) },
-  });
-  await host.flow(event({}));
-  assert.deepEqual(host.runs.map((run) => run.status), ["done", "waiting"]);
+// SIG-1
+test("signals of different names come in the order of their arrival", async () => {
+  const order = async (names, early, prepare = () => {}) => {
+    const host = new TestHost({
+      async run(ctx) {
+        const seen = [];
+        await ctx.sleep(5);
+        while (seen.length < 4) seen.push((await Promise.race(names.map((name) => ctx.waitFor(name, "")))).text());
+        return seen.join(" ");
+      },
+    });
+    for (const body of early) host.signal(body[0], "", { body });
+    prepare(host);
+    return resultOf(host);
+  };
+  assert.equal(await order(["a", "b"], ["b1", "a1", "a2", "b2"]), "b1 a1 a2 b2");
+  assert.equal(await order(["a", "b", "c"], ["c1", "b1", "c2", "a1"]), "c1 b1 c2 a1");
+  const late = (host) => host.signal("a", "", { body: "a2", delayMs: 9 });
+  assert.equal(await order(["a", "b"], ["b1", "b2", "a1"], late), "b1 b2 a1 a2");
 });
 
-test("a race of steps does not cut other chains short", async () => {
+// GST-5
+test("a run that has queued sees the real time", async () => {
+  const waits = [
+    (ctx, at) => ctx.sleep(at - Date.now()),
+    (ctx, at) => new Promise((resolve) => setTimeout(resolve, at - Date.now())),
+    async (ctx, at) => {
+      const wait = ctx.waitFor("never", "", { timeout: at - Date.now() });
+      await Promise.race([wait, ctx.sleep(1)]);
+      await ctx.sleep(1);
+      await wait;
+    },
+  ];
+  for (const wait of waits) {
+    const second = async (ctx) => (await wait(ctx, ctx.event.receivedAt + hours(3)), elapsedHours(ctx));
+    const host = new TestHost({ run: (ctx) => (ctx.event.json() ? second(ctx) : ctx.sleep(hours(1))) });
+    await host.begin(event({ json: false }, { sourceKey: "k" }));
+    assert.equal((await host.flow(event({ json: true }, { sourceKey: "k" }))).result, 3);
+  }
+});
+
+// CHD-4
+test("a flow continues as a new run any number of times, and its caller gets the last result", async () => {
+  const page = (ctx) => (ctx.event.json() < 25 ? ctx.continueAs("page", ctx.event.json() + 1) : "last");
+  const host = new TestHost({ run: (ctx) => ctx.call("page", 1), flows: { page } });
+  assert.deepEqual([await resultOf(host), host.runs.length], ["last", 26]);
+  assert.equal((await host.flow(event({ json: 1 }, { trigger: "start", route: "page" }))).result, "last");
+});
+
+// CHD-4
+test("a successor keeps its turn and gets the state, and a cancellation follows it", async () => {
+  const seen = [];
   const host = new TestHost({
     async run(ctx) {
-      const api = ctx.destination("api");
-      api.get("/first").then(() => api.get("/second"));
-      await Promise.race([ctx.destination("mute").get("/loser"), ctx.waitFor("x", "k"), ctx.sleep(1)]);
+      seen.push(ctx.event.json());
+      if (ctx.event.json() === "second") return;
+      await ctx.sleep(1);
+      ctx.setState("state");
+      return ctx.continueAs("next");
     },
+    flows: { next: (ctx) => (seen.push(ctx.state()), ctx.sleep(days(1))) },
   });
-  await withResponses(host, 10, 10).flow(event({}));
-  assert.deepEqual(paths(host), ["/first", "/loser", "/second"]);
+  const first = await host.begin(event({ json: "first" }, { sourceKey: "k" }));
+  await host.begin(event({ json: "second" }, { sourceKey: "k" }));
+  await host.advance(5);
+  await assert.rejects(first.cancel().finish(), { code: "cancelled" });
+  await host.advance(0);
+  assert.deepEqual(seen, ["first", "state", "second"]);
 });
 
 // SIG-4
@@ -201,45 +245,6 @@ test("a response need not be awaited, even by a flow that fails", async () => {
     const run = await host.begin(event({}));
     assert.deepEqual([run.status, run.response.status, run.response.json()], [status, 400, "no"]);
   }
-});
-
-// CAN-1, CAN-3
-test("a cancelled run and its child compensate", async () => {
-  const book = async (ctx, path) => {
-    try {
-      await ctx.destination("api").post(path);
-      await ctx.sleep(days(1));
-    } finally {
-      if (ctx.cancelled) await ctx.destination("api").post(`${path}/undo`);
-    }
-  };
-  const host = new TestHost({
-    run: (ctx) => Promise.all([book(ctx, "/a"), book(ctx, "/b"), ctx.call("child")]),
-    flows: { child: (ctx) => book(ctx, "/c") },
-  });
-  // `/b` is in flight when the run is cancelled, and is the last to be undone.
-  const run = await withResponses(host, 0, 10, 0, 0, 0, 10).begin(event({}));
-  await assert.rejects(run.cancel().finish(), isCancelled);
-  assert.deepEqual(paths(host), ["/a", "/b", "/c", "/c/undo", "/a/undo", "/b/undo"]);
-  assert.deepEqual(host.runs.map((run) => run.status), ["cancelled", "cancelled"]);
-});
-
-// CAN-1, CAN-2
-test("a cancellation ends a run as its flow decides", async () => {
-  const end = async (run, options) => {
-    const host = new TestHost({ run });
-    (await host.begin(event({}))).cancel(options);
-    await host.advance(0);
-    return host.runs[0].status;
-  };
-  const handles = (ctx) => {
-    void [ctx.sleep(5), ctx.destination("mute").get("")];
-    return ctx.waitFor("x", "k").catch(isCancelled);
-  };
-  assert.equal(await end(handles), "done");
-  assert.equal(await end(handles, { force: true }), "cancelled");
-  assert.equal(await end((ctx) => void ctx.destination("mute").get("")), "cancelled");
-  assert.equal(await end((ctx) => Promise.any([ctx.sleep(5), ctx.sleep(6)])), "cancelled");
 });
 
 test("a rejection fails the flow unless it is handled by the end", async () => {

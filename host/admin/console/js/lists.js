@@ -49,9 +49,9 @@ export function emptyText(noun, query, page, hint) {
 
 /**
  * Renders a filter form. Each field is `{ name, label, type, options, suggestions, placeholder, more }`. Fields with
- * `more` are collapsed unless one of them has a value.
+ * `more` are collapsed unless one of them has a value. The parameters `fixed` stay as they are.
  */
-export function filters(path, query, allFields) {
+export function filters(path, query, allFields, fixed = {}) {
   const fields = allFields.filter(({ name }) => name !== "tenant" || !ownTenant());
   if (fields.length === 0) return null;
   const submit = (event) => {
@@ -60,7 +60,7 @@ export function filters(path, query, allFields) {
       name,
       value && type === "datetime-local" ? `${value}Z` : value.trim(),
     ]);
-    location.hash = withQuery(path, Object.fromEntries(entries));
+    location.hash = withQuery(path, { ...fixed, ...Object.fromEntries(entries) });
   };
   const isSet = ({ name }) => query.get(name);
   const render = (field) => h("label", null, h("span", null, field.label), control(field, query.get(field.name) ?? ""));
@@ -71,7 +71,7 @@ export function filters(path, query, allFields) {
     { class: "filters", onsubmit: submit, role: "search", "data-path": path, "data-key": `filters ${query}` },
     fields.filter((field) => !field.more).map(render),
     h("button", { type: "submit" }, "Filter"),
-    fields.some(isSet) ? h("a", { href: `#${path}`, class: "button" }, "Clear") : null,
+    fields.some(isSet) ? h("a", { href: `#${withQuery(path, fixed)}`, class: "button" }, "Clear") : null,
     more.length
       ? [
           h("details", { open: more.some(isSet) }, h("summary", null, "More filters")),

@@ -30,7 +30,7 @@ export const NAVIGATION = {
   ],
 };
 
-/** Returns the section that `path` belongs to. Runs, sources and search results belong to the events. */
+/** Returns the section that `path` belongs to. Runs, records and search results belong to the events. */
 export function sectionOf(path) {
   const root = `/${path.split("/")[1]}`;
   return (

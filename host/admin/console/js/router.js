@@ -12,12 +12,12 @@ import { overview } from "./views/overview.js";
 import { packs } from "./views/packs.js";
 import { queue } from "./views/queue.js";
 import { parked, parkedEvents } from "./views/parked.js";
+import { record, records } from "./views/records.js";
 import { rejections } from "./views/rejections.js";
 import { routes } from "./views/routes.js";
 import { run } from "./views/run.js";
 import { search } from "./views/search.js";
 import { shards } from "./views/shards.js";
-import { source, sources } from "./views/sources.js";
 import { tenant, tenants } from "./views/tenants.js";
 
 /** Views by path. `:id` matches one path segment. */
@@ -35,6 +35,8 @@ const VIEWS = {
   "/packs": packs,
   "/queue": queue,
   "/queue/:id": queue,
+  "/record": record,
+  "/records": records,
   "/rejections": rejections,
   "/parked": parked,
   "/parked/events": parkedEvents,
@@ -42,8 +44,6 @@ const VIEWS = {
   "/runs/:id": run,
   "/search": search,
   "/shards": shards,
-  "/source": source,
-  "/sources": sources,
   "/tenants": tenants,
   "/tenants/:id": tenant,
   "/tokens": tokens,

@@ -29,7 +29,7 @@ type Document = Map<String, Value>;
 static SCHEMA: LazyLock<Value> = LazyLock::new(forebay_settings::schema::generate::<RawDestination>);
 
 const AUDITED_KEYS: &[&str] =
-    &["preset", "subscribe", "allow_shared_credential", "rate_limit", "ordering", "uncertain"];
+    &["preset", "subscribe", "allow_shared_credential", "rate_limit", "ordering", "uncertain", "pack_retries"];
 const CHANGE_ERRORS: &[Code] = &[codes::CONFIGURED, codes::MESSAGES_PENDING, codes::VERSION_CONFLICT];
 
 pub(super) fn operations() -> Vec<Operation> {

@@ -18,6 +18,7 @@ mod lanes;
 mod messages;
 mod packs;
 mod parked;
+mod records;
 mod routes;
 mod runs;
 mod secrets;
@@ -25,7 +26,6 @@ pub(crate) mod send;
 mod settings;
 mod shards;
 mod start;
-mod states;
 mod stats;
 mod tenants;
 mod tokens;
@@ -57,7 +57,7 @@ pub(crate) fn operations() -> Arc<[Arc<Operation>]> {
         settings::operations(),
         shards::operations(),
         start::operations(),
-        states::operations(),
+        records::operations(),
         stats::operations(),
         tenants::operations(),
         tokens::operations(),

@@ -7,7 +7,7 @@ use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::step;
 use forebay_store::{Replay, ReplayOutcome, RowId};
-use forebay_supervisor::{ReplayForecast, repeated_from_start};
+use forebay_supervisor::{ReplayForecast, repeated_anew};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -28,14 +28,15 @@ pub(super) fn operations() -> Vec<Operation> {
             .admits_starters()
             .waits()
             .large()
-            .summary("Returns a run, and optionally waits for its end"),
+            .summary("Returns a run, and optionally waits for its end")
+            .description("With a wait, a run that has continued as a new one stands for the last of those."),
         post("/api/v1/runs/{id}/skip", "skip_run", skip)
             .requires(Role::Operate, Scope::Run)
             .summary("Skips a dead run to unblock its lane")
             .errors(&[codes::NOT_SKIPPABLE]),
         post("/api/v1/runs/replay", "replay_runs", replay)
             .requires(Role::Operate, Scope::Handler)
-            .audit_values(&["ids", "generation", "from_start", "allow_repeats", "dry_run"])
+            .audit_values(&["ids", "generation", "from_start", "from_step", "allow_repeats", "dry_run"])
             .timeout(PACK_TIMEOUT)
             .summary("Replays finished runs as new runs, in the given order and each at most once")
             .description(
@@ -79,7 +80,8 @@ async fn show(
         caller.check(Some(Role::Read), Scope::Run)?;
     }
     let has_waited = wait.duration()?.is_some();
-    let detail = detail(&deps, &caller, id, &options).await?;
+    let run = if has_waited { find_last(&deps, id).await? } else { find(&deps, id).await? };
+    let detail = detail(&deps, &caller, run, &options).await?;
     // The run may have ended just after the wait.
     if has_waited && detail.run.status.is_terminal() {
         deps.store.wait_durable().await?;
@@ -87,20 +89,24 @@ async fn show(
     Ok(Json(detail))
 }
 
-/// Returns what `GET /api/v1/runs/{id}` does without parameters.
+/// Returns the resource of the last run that `id` has continued as, or else its own.
 pub(super) async fn resource(deps: AdminDeps, caller: Caller, id: WorkItemId) -> Result<api::RunDetail, ApiError> {
-    detail(&deps, &caller, id, &ShowOptions::default()).await
+    detail(&deps, &caller, find_last(&deps, id).await?, &ShowOptions::default()).await
 }
 
 /// Returns the run resource as `caller` may see it (RUN-3).
 async fn detail(
     deps: &AdminDeps,
     caller: &Caller,
-    id: WorkItemId,
+    mut run: api::Run,
     options: &ShowOptions,
 ) -> Result<api::RunDetail, ApiError> {
     let store = &deps.store;
-    let mut run = find(deps, id).await?;
+    let id = run.id;
+    let mut last_successor = None;
+    if has_continued(&run) {
+        last_successor = Some(store.last_successor(id).await?).filter(|last| *last != id);
+    }
     // Read after the run, so that one that has ended is never shown without its last lines.
     let logs = store.logs(id).await?;
     if let Some(start) = options.from_step {
@@ -124,7 +130,7 @@ async fn detail(
         let steps = store.step_page(id, options.from_step.unwrap_or(0)).await?;
         journal = Some(api::Journal::new(store.journal_head(id).await?.input, steps, run.step_count));
     }
-    let mut detail = api::RunDetail { run, response, children, next_child, logs, journal };
+    let mut detail = api::RunDetail { run, last_successor, response, children, next_child, logs, journal };
     redact::run_detail(deps, caller, &mut detail);
     Ok(detail)
 }
@@ -147,6 +153,8 @@ struct ReplayOptions {
     /// Send every step again instead of reusing those that a dead run completed.
     #[serde(default)]
     from_start: bool,
+    /// Take over only the steps before the one with this number, even from a run that has succeeded.
+    from_step: Option<u32>,
     /// Let the replays repeat writes that have succeeded. `from_start` does not imply this.
     #[serde(default)]
     allow_repeats: bool,
@@ -161,7 +169,8 @@ async fn replay(
     Query(options): Query<ReplayOptions>,
     JsonBody(ids): JsonBody<Ids<WorkItemId>>,
 ) -> Reply<api::Replays> {
-    let ReplayOptions { generation, from_start, allow_repeats: allows_repeats, dry_run } = options;
+    let ReplayOptions { generation, from_start, from_step, allow_repeats: allows_repeats, dry_run } = options;
+    let from_step = if from_start { Some(0) } else { from_step };
     if generation.is_some() {
         caller.require_host("choose the generation")?;
     }
@@ -169,7 +178,7 @@ async fn replay(
     let now = deps.env.now();
     let requests = Vec::from_iter(batch.ids.iter().map(|&parent| {
         let child = WorkItemId::new(now, deps.env.id_entropy());
-        Replay { parent, child, generation, from_start, allows_repeats, now }
+        Replay { parent, child, generation, from_step, allows_repeats, now }
     }));
     let outcomes = match dry_run {
         true => deps.services()?.supervisor.dry_runner().forecast_replays(requests).await?,
@@ -179,7 +188,7 @@ async fn replay(
     if !outcomes.is_empty() && outcomes.iter().all(|outcome| *outcome == over_quota) {
         return Err(ApiError::QuotaExceeded);
     }
-    let conflicts = conflicts(&deps, &batch.ids, &outcomes).await?;
+    let conflicts = conflicts(&deps, &batch.ids, &outcomes, from_step.unwrap_or(0)).await?;
     let unchecked = outcomes.iter().filter(|outcome| **outcome == ReplayForecast::Unknown).count();
     let mut replays = Vec::new();
     let result = batch.summarize(outcomes, |id, outcome| {
@@ -213,6 +222,7 @@ async fn conflicts(
     deps: &AdminDeps,
     ids: &[WorkItemId],
     outcomes: &[ReplayForecast],
+    from_step: u32,
 ) -> Result<Vec<api::StepConflict>, ApiError> {
     let mut conflicts = Vec::new();
     for (&id, outcome) in ids.iter().zip(outcomes) {
@@ -220,7 +230,7 @@ async fn conflicts(
             _ if conflicts.len() == api::REPORTED_CONFLICTS_MAX => break,
             ReplayForecast::Stops(conflict) => conflicts.push(api::StepConflict::clone(conflict)),
             ReplayForecast::Decided(ReplayOutcome::WouldRepeat(step)) => {
-                conflicts.push(repeated_from_start(&deps.store, id, *step).await?);
+                conflicts.push(repeated_anew(&deps.store, id, *step, from_step).await?);
             }
             ReplayForecast::Clear | ReplayForecast::Unknown | ReplayForecast::Decided(_) => {}
         }
@@ -241,4 +251,22 @@ async fn submit_replays(deps: &AdminDeps, requests: Vec<Replay>) -> Result<Vec<R
 
 pub(super) async fn find(deps: &AdminDeps, id: WorkItemId) -> Result<api::Run, ApiError> {
     deps.store.work_item(id).await?.ok_or_else(|| deps.not_found(RowId::WorkItem(id)))
+}
+
+/// Finds the last run that `id` has continued as, or else `id` itself (CHD-4).
+async fn find_last(deps: &AdminDeps, id: WorkItemId) -> Result<api::Run, ApiError> {
+    let mut run = find(deps, id).await?;
+    // A successor may continue between the two reads.
+    while has_continued(&run) {
+        let last = deps.store.last_successor(run.id).await?;
+        if last == run.id {
+            break;
+        }
+        run = find(deps, last).await?;
+    }
+    Ok(run)
+}
+
+fn has_continued(run: &api::Run) -> bool {
+    run.steps.last().is_some_and(|step| step.kind == step::StepKind::Continue)
 }

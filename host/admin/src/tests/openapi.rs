@@ -94,7 +94,11 @@ async fn documented_parameters_are_accepted_and_bounded() {
             for variant in reference.unwrap_or(&parameter["schema"])["enum"].as_array().into_iter().flatten() {
                 let response = send(variant.as_str().unwrap()).await;
                 // While the host is starting, only requests that need nothing but the store succeed.
-                let expected = if method == "GET" && path != "/api/v1/tenants" { 200 } else { 503 };
+                let expected = match (method.as_str(), path.as_str()) {
+                    (_, "/api/v1/record" | "/api/v1/records") => 404,
+                    ("GET", path) if path != "/api/v1/tenants" => 200,
+                    _ => 503,
+                };
                 assert_eq!(
                     response.status,
                     expected,

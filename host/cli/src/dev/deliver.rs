@@ -137,7 +137,7 @@ fn needs_simulation(file: &FixtureFile, manifest: &Manifest) -> anyhow::Result<b
         || manifest.state.is_some()
         || fixture::webhook(entry, manifest)?.is_some_and(|webhook| webhook.route.app.is_some())
         || matches!(EntryKind::of(entry)?, EntryKind::Flow(flow) if is_connection_flow(manifest, flow))
-        || entry.records.is_some()
+        || entry.readings.is_some()
         || entry.responses.is_some()
         || !matches!(EntryKind::of(entry)?, EntryKind::Webhook | EntryKind::Flow(_) | EntryKind::Signal(_)))
 }

@@ -21,6 +21,7 @@ use super::print_line;
 use crate::client::Client;
 use crate::exit::CliError;
 use crate::output::{display_or, format_generation, sanitize};
+use crate::run::{format_ending, format_refusals};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of events that are followed at a time, and that are picked up in one poll.
@@ -231,8 +232,8 @@ fn format_step(step: &api::Step) -> Option<String> {
         StepKind::Wait => format!("wait for {target} {path}"),
         kind => format!("{kind} {target} {path}"),
     };
-    let result = match (step.status, &step.error, &step.waiting) {
-        (_, Some(error), _) => error.message.clone(),
+    let result = match (step.status, format_ending(step), &step.waiting) {
+        (_, Some(ending), _) => ending,
         (Some(status), ..) => status.to_string(),
         (.., Some(waiting)) if step.kind == StepKind::Request => waiting.last_error.clone()?,
         (.., Some(_)) if step.kind == StepKind::Call => "waiting".to_owned(),
@@ -249,6 +250,7 @@ fn format_status(run: &api::Run) -> Option<String> {
     let failure = run.failure.as_ref().map(ToString::to_string).unwrap_or_default();
     Some(match run.status {
         RunStatus::Succeeded => match (&run.result, run.result_bytes) {
+            _ if run.continued_as.is_some() => format!("continued as a new run{note}"),
             (Some(result), _) => format!("done{note}\nresult: {}", format_body(result.to_string().as_bytes())),
             (None, 0) => format!("done{note}"),
             (None, bytes) => format!("done{note}\nresult: {bytes} bytes; see `forebay run show {}`", run.id),
@@ -256,7 +258,10 @@ fn format_status(run: &api::Run) -> Option<String> {
         RunStatus::Ignored => format!("ignored{note}"),
         RunStatus::Failed => format!("dead: {failure}"),
         RunStatus::Retrying => format!("failed, will retry: {failure}"),
-        RunStatus::Cancelling | RunStatus::Cancelled => run.status.to_string(),
+        RunStatus::Cancelling => run.status.to_string(),
+        RunStatus::Cancelled => {
+            format_refusals(run).map_or("cancelled".to_owned(), |text| format!("cancelled; {text}"))
+        }
         RunStatus::Queued if run.state == WorkState::Blocked => "queued behind an earlier run of its source".to_owned(),
         RunStatus::Queued | RunStatus::Running | RunStatus::Waiting => return None,
     })

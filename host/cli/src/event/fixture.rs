@@ -2,14 +2,14 @@
 
 use clap::Args;
 use forebay_api::fixture::Scenario;
-use forebay_core::model::ids::{EventId, WorkItemId};
 
+use super::EventOrRun;
 use crate::client::{Client, HostArguments, Query};
 use crate::exit::CliError;
 use crate::output::print;
 
 pub(super) const HELP: &str = "\
-The fixture repeats the run with the same state, settings, records, responses, signals, results of children, clock and \
+The fixture repeats the run with the same state, settings, readings, responses, signals, results of children, clock and \
 random numbers. It contains real data: review it before you commit it.
 
 Examples:
@@ -18,17 +18,22 @@ Examples:
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
-    /// Event ID
-    id: EventId,
-    /// Export this run, such as a timer's, instead of the event's latest
-    #[arg(long, value_name = "ID")]
-    run: Option<WorkItemId>,
+    /// ID of the run, or of the event whose latest run to export
+    id: EventOrRun,
     #[command(flatten)]
     host: HostArguments,
 }
 
-pub(super) async fn export(Arguments { id, run, host }: Arguments) -> Result<(), CliError> {
-    let query = Query::new(format!("/api/v1/events/{id}/fixture")).param("run", run);
-    let scenario: Scenario = Client::new(&host)?.get(query.as_str()).await?.json()?;
+pub(super) async fn export(Arguments { id, host }: Arguments) -> Result<(), CliError> {
+    let client = Client::new(&host)?;
+    let (event, run) = match id {
+        EventOrRun::Event(event) => (event, None),
+        EventOrRun::Run(run) => {
+            let forebay_api::Run { event_id, .. } = client.get(&format!("/api/v1/runs/{run}")).await?.json()?;
+            (event_id, Some(run))
+        }
+    };
+    let query = Query::new(format!("/api/v1/events/{event}/fixture")).param("run", run);
+    let scenario: Scenario = client.get(query.as_str()).await?.json()?;
     Ok(print(&format!("{}\n", serde_json::to_string_pretty(&scenario).map_err(anyhow::Error::from)?))?)
 }

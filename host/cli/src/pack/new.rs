@@ -103,7 +103,7 @@ const RUST_TEMPLATE: [(&str, &str); 9] = embed_files! {
 };
 
 /// Files copied verbatim: the SDK, the WIT contract and the examples' lockfile.
-const VENDORED_FILES: [(&str, &str); 26] = embed_files! {
+const VENDORED_FILES: [(&str, &str); 31] = embed_files! {
     "Cargo.lock" <- "guest-examples/Cargo.lock"
     "forebay/sdk/wit/forebay-connector.wit" <- "wit/forebay-connector.wit"
     "forebay/sdk/src/lib.rs" <- "sdk/rust/src/lib.rs"
@@ -113,6 +113,7 @@ const VENDORED_FILES: [(&str, &str); 26] = embed_files! {
     "forebay/sdk/src/combinators.rs" <- "sdk/rust/src/combinators.rs"
     "forebay/sdk/src/context.rs" <- "sdk/rust/src/context.rs"
     "forebay/sdk/src/decode.rs" <- "sdk/rust/src/decode.rs"
+    "forebay/sdk/src/encode.rs" <- "sdk/rust/src/encode.rs"
     "forebay/sdk/src/event.rs" <- "sdk/rust/src/event.rs"
     "forebay/sdk/src/export.rs" <- "sdk/rust/src/export.rs"
     "forebay/sdk/src/failure.rs" <- "sdk/rust/src/failure.rs"
@@ -121,13 +122,17 @@ const VENDORED_FILES: [(&str, &str); 26] = embed_files! {
     "forebay/sdk/src/multipart.rs" <- "sdk/rust/src/multipart.rs"
     "forebay/sdk/src/output.rs" <- "sdk/rust/src/output.rs"
     "forebay/sdk/src/reads.rs" <- "sdk/rust/src/reads.rs"
+    "forebay/sdk/src/records.rs" <- "sdk/rust/src/records.rs"
     "forebay/sdk/src/request.rs" <- "sdk/rust/src/request.rs"
     "forebay/sdk/src/respond.rs" <- "sdk/rust/src/respond.rs"
     "forebay/sdk/src/response.rs" <- "sdk/rust/src/response.rs"
+    "forebay/sdk/src/scope.rs" <- "sdk/rust/src/scope.rs"
     "forebay/sdk/src/step.rs" <- "sdk/rust/src/step.rs"
     "forebay/sdk/src/testing.rs" <- "sdk/rust/src/testing.rs"
     "forebay/sdk/src/testing/journal.rs" <- "sdk/rust/src/testing/journal.rs"
+    "forebay/sdk/src/testing/records.rs" <- "sdk/rust/src/testing/records.rs"
     "forebay/sdk/src/tests.rs" <- "sdk/rust/src/tests.rs"
+    "forebay/sdk/src/tests/rules.rs" <- "sdk/rust/src/tests/rules.rs"
     "forebay/sdk/src/time.rs" <- "sdk/rust/src/time.rs"
     "forebay/sdk/src/wait.rs" <- "sdk/rust/src/wait.rs"
 };

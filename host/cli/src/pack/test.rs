@@ -113,7 +113,8 @@ async fn run_all(args: &Arguments) -> anyhow::Result<Report> {
     };
     let tests = build_unit_tests(build, &mut |line| eprintln!("{line}"))?;
     let fixture_dir = args.dir.join(fixture::DIR);
-    let names = if tests.is_some() && !fixture_dir.exists() { Vec::new() } else { fixture::names(&fixture_dir)? };
+    let has_fixtures = fs::read_dir(&fixture_dir).is_ok_and(|mut entries| entries.next().is_some());
+    let names = if tests.is_some() && !has_fixtures { Vec::new() } else { fixture::names(&fixture_dir)? };
     let built = build_pack(build, &mut |line| eprintln!("{line}"))?;
     let tests = match tests {
         Some(tests) => unit_tests::run(tests, &build.cache_dir()).await?,

@@ -21,7 +21,7 @@ use crate::time::parse_delay_ms;
 /// Time for which one request waits. Proxies commonly give up after a minute.
 const POLL: Duration = Duration::from_secs(25);
 
-pub(super) const START_HELP: &str = r#"The flow must be one of the `flows` in the pack's manifest. With --wait, the command prints the flow's result as JSON. The run goes on if the command is interrupted or times out.
+pub(super) const START_HELP: &str = r#"The flow must be one of the `flows` in the pack's manifest. With --wait, the command prints the flow's result as JSON, which is that of its last run if it continues as new ones. The run goes on if the command is interrupted or times out.
 
 Examples:
   forebay run start reports export --input '{"month":"2030-01"}'
@@ -39,8 +39,8 @@ Examples:
 Exit code 4: the idempotency key was already used for a different signal."#;
 
 pub(super) const CANCEL_HELP: &str = "\
-The pending steps of a cancelled run fail, and its flow runs again so that it can compensate. Its children are cancelled \
-too. With filters, the unfinished runs of all matching events are cancelled.
+The pending and later steps of a cancelled run fail, except those with which its flow compensates. Its children are \
+cancelled too. With filters, the unfinished runs of all matching events are cancelled.
 
 Examples:
   forebay run cancel run_019a…
@@ -140,12 +140,12 @@ pub(super) async fn start(args: StartArguments) -> Result<(), CliError> {
     check_outcome(&run)
 }
 
-/// Returns the run once it has ended, or `timeout` has passed.
+/// Returns the run or its last successor once that has ended, or `timeout` has passed.
 async fn wait_for_end(client: &Client, id: WorkItemId, timeout: Duration) -> Result<(ApiResponse, api::Run), CliError> {
     let clock = Env::system().clock;
     let deadline = clock.monotonic().saturating_add(timeout);
     loop {
-        let wait_ms = deadline.saturating_sub(clock.monotonic()).min(POLL).as_millis();
+        let wait_ms = deadline.saturating_sub(clock.monotonic()).min(POLL).as_millis().max(1);
         let response = client.get(&format!("/api/v1/runs/{id}?wait_ms={wait_ms}")).await?;
         let run: api::Run = response.json()?;
         if run.status.is_terminal() || clock.monotonic() >= deadline {

@@ -15,8 +15,11 @@ use crate::output::{
 
 /// Formats everything that `GET /api/v1/runs/{id}` returns.
 pub(crate) fn format_detail(detail: &api::RunDetail) -> String {
-    let api::RunDetail { run, response, children, next_child, logs, .. } = detail;
+    let api::RunDetail { run, last_successor, response, children, next_child, logs, .. } = detail;
     let mut text = format_run(run);
+    if let Some(last) = last_successor.filter(|last| Some(*last) != run.continued_as) {
+        let _ = writeln!(text, "\nthe last run that it has continued as is {last}");
+    }
     if let Some(response) = response {
         let _ = write!(text, "\nresponse: HTTP {}", response.status);
         text += &format_headers_and_body(&response.headers, &response.body);
@@ -40,6 +43,8 @@ pub(crate) fn format_run(run: &api::Run) -> String {
     let fields = format_fields(&[
         ("run", Some(&run.id)),
         ("status", Some(&run.status)),
+        ("warning", optional(&format_refusals(run))),
+        ("continued as", optional(&run.continued_as)),
         ("waiting for", optional(&format_waits(run))),
         ("next attempt", optional(&(run.status == RunStatus::Retrying).then_some(run.run_after))),
         ("result", optional(&run.result)),
@@ -72,6 +77,26 @@ pub(crate) fn format_run(run: &api::Run) -> String {
     ]);
     let separator = if run.steps.is_empty() { "" } else { "\n" };
     fields + separator + &run.steps.iter().map(format_step).collect::<String>() + &format_omitted_steps(run)
+}
+
+/// Formats a warning about the steps that a cancellation has refused, if there are any.
+pub(crate) fn format_refusals(run: &api::Run) -> Option<String> {
+    let steps = plural(run.refused_step_count, "step");
+    (run.refused_step_count > 0).then(|| format!("the cancellation refused {steps}: a clean-up needs `compensate`"))
+}
+
+/// Formats how a step has ended, unless that is with a status or it is pending.
+pub(crate) fn format_ending(step: &api::Step) -> Option<String> {
+    Some(match (step.kind, step.state, &step.error) {
+        _ if step.refused => "refused, because the run was cancelled".to_owned(),
+        (_, StepState::Withdrawn, Some(error)) => error.message.clone(),
+        (.., Some(error)) => format!("{}: {}", error.kind, error.message),
+        (StepKind::Timer, ..) => "fired".to_owned(),
+        (StepKind::Records, ..) if step.status.is_some() => "conflict, so nothing was written".to_owned(),
+        (_, StepState::Pending, _) => return None,
+        (_, StepState::Completed, _) if step.status.is_some() => return None,
+        (_, state, _) => state.as_str().replace('_', " "),
+    })
 }
 
 fn format_memory(usage: GuestUsage) -> String {
@@ -143,23 +168,21 @@ fn format_step(step: &api::Step) -> String {
 }
 
 fn format_outcome(step: &api::Step) -> String {
-    let mut parts = vec![match (step.state, step.status, &step.error, &step.waiting) {
-        (StepState::Completed, Some(status), ..) => format!("HTTP {status}"),
-        (_, _, Some(error), _) => format!("{}: {}", error.kind, error.message),
-        (.., Some(waiting)) => format_pending(step, waiting),
-        (state, ..) => state.as_str().replace('_', " "),
-    }];
+    let mut parts = vec![format_ending(step).unwrap_or_else(|| match (&step.waiting, step.status) {
+        (Some(waiting), _) => format_pending(step, waiting),
+        (None, Some(status)) => format!("HTTP {status}"),
+        (None, None) => step.state.to_string(),
+    })];
     parts.extend(step.redirected_to.as_ref().map(|target| format!("redirected to {target}")));
     parts.extend(step.blob.map(|blob| format!("body in {} ({} bytes)", blob.id, blob.size)));
-    if let Some(finished_at) = step.finished_at {
-        parts.push(format!(
-            "started {}, took {}",
-            step.started_at,
-            format_duration(finished_at.since(step.started_at))
-        ));
-    }
+    let is_instant = step.refused || matches!(step.kind, StepKind::Timer | StepKind::Records | StepKind::Continue);
+    parts.extend(step.finished_at.map(|at| match is_instant {
+        true => format!("at {at}"),
+        false => format!("started {}, took {}", step.started_at, format_duration(at.since(step.started_at))),
+    }));
     parts.extend(step.attempts.filter(|attempts| *attempts > 1).map(|attempts| plural(attempts, "attempt")));
-    parts.extend(step.child.as_ref().map(|child| format!("child {} ({})", child.id, child.status)));
+    let relation = if step.kind == StepKind::Continue { "as" } else { "child" };
+    parts.extend(step.child.as_ref().map(|child| format!("{relation} {} ({})", child.id, child.status)));
     parts.extend(step.signal_id.map(|event| format!("signal {event}")));
     parts.join("; ")
 }
@@ -187,10 +210,10 @@ fn format_duration(duration: Duration) -> String {
     }
 }
 
-/// Formats the records that a run read, with their sizes.
+/// Formats the results of a run's batch reads, with their sizes.
 fn format_reads(reads: &api::Reads) -> String {
     if !reads.recorded {
-        return format!("{} records, too large to store or hidden from this token", reads.count);
+        return format!("{} readings, too large to store or hidden from this token", reads.count);
     }
     let record = |record: &api::ReadRecord| match &record.value {
         Some(value) => format!("{} {} ({} bytes)", record.reader, record.key, value.bytes),

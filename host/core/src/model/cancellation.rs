@@ -1,11 +1,5 @@
 //! The progress of a run's cancellation (CAN-1).
 //!
-//! ```text
-//!  None ──cancel──▶ Requested ──the flow receives `cancelled`──▶ Delivered
-//!    │                  │                                            │
-//!    └──────────────────┴───────────────▶ Completed ◀────────────────┘
-//! ```
-//!
 //! A run that has not started, or is cancelled by force, goes straight to `Completed`. One that finishes its work before it
 //! notices the request stays `Requested`, and has succeeded.
 
@@ -20,10 +14,8 @@ pub enum Cancellation {
     /// The run was not cancelled.
     #[default]
     None,
-    /// The flow does not know yet. Each step that it starts ends as cancelled, without an effect.
+    /// Each step that the flow starts ends as cancelled, without an effect, unless it is shielded.
     Requested,
-    /// The flow knows, and its steps are carried out again, so that it can compensate.
-    Delivered,
     /// The run has ended because it was cancelled.
     Completed,
 }

@@ -176,6 +176,8 @@ pub struct Destination {
     pub uncertain: UncertainPolicy,
     /// HTTP statuses that make a message dead at once. All other failures are retried.
     pub permanent_statuses: Vec<u16>,
+    /// Whether a pack's own limits on the retries of its steps apply.
+    pub pack_retries: bool,
     /// What responses from below the base URL mean. The first rule that matches decides.
     pub response_rules: Vec<ResponseRule>,
     /// Headers for the requests below the base URL that do not set them.
@@ -276,6 +278,7 @@ impl Destination {
             retry,
             uncertain,
             permanent_statuses,
+            pack_retries: true,
             response_rules: Vec::new(),
             headers: Vec::new(),
             idempotency_header: http::HeaderName::from_static(DEFAULT_IDEMPOTENCY_HEADER),

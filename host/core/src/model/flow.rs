@@ -8,9 +8,11 @@ use utoipa::ToSchema;
 use super::cancellation::Cancellation;
 use super::event::Event;
 use super::ids::MessageId;
-use super::journal::{JournalUpdate, RecordedInput};
-use super::names::{PackName, RouteName, TenantName};
+use super::journal::{Effect, JournalUpdate, RecordedInput};
+use super::names::RouteName;
+use super::record::{Record, RecordId};
 use super::run_log::RunLog;
+use super::step::Relation;
 use super::time::Timestamp;
 
 /// Everything that a run commits besides its messages.
@@ -18,10 +20,12 @@ use super::time::Timestamp;
 pub struct FlowChanges {
     /// The run's input, unless an earlier run of the WorkItem recorded it.
     pub input: Option<RecordedInput>,
+    /// The guest's clock in its first segment.
+    pub began_at: Option<Timestamp>,
     /// Changes to the journal.
     pub journal: Option<JournalUpdate>,
     /// The source's new state. `None` as the value deletes it.
-    pub state: Option<(SourceId, Option<SourceState>)>,
+    pub state: Option<(RecordId, Option<Record>)>,
     /// The action that each timer now stands for. `None` cancels the timer.
     pub timers: Vec<(TimerKey, Option<MessageId>)>,
     /// The result of a run that is done, as JSON.
@@ -67,6 +71,12 @@ impl FlowChanges {
         (self != Self::default()).then(|| Box::new(self))
     }
 
+    /// Returns `true` if the run continues as a new one, which takes its place in its lanes.
+    pub fn has_successor(&self) -> bool {
+        let mut effects = self.journal.iter().flat_map(|update| &update.effects);
+        effects.any(|effect| matches!(effect, Effect::Child { child, .. } if child.relation == Relation::Successor))
+    }
+
     /// Returns the approximate number of bytes to write.
     pub fn bytes(&self) -> usize {
         let steps = self.journal.iter().flat_map(|update| &update.steps).map(|step| step.operation.body().len());
@@ -75,36 +85,6 @@ impl FlowChanges {
         steps.chain(old_state).chain(new_state).chain(self.result.as_ref().map(Bytes::len)).sum::<usize>()
             + self.log.bytes()
     }
-}
-
-/// Identifies a source, and thereby its lane and its state.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct SourceId {
-    /// Owning tenant.
-    pub tenant: TenantName,
-    /// Owning pack.
-    pub pack: PackName,
-    /// The source key.
-    pub key: String,
-}
-
-impl SourceId {
-    /// Returns the source of `event`, or `None` if it has no source key.
-    pub fn of(event: &Event) -> Option<Self> {
-        let key = event.source_key.clone()?;
-        Some(Self { tenant: event.tenant.clone(), pack: event.pack.clone(), key })
-    }
-}
-
-/// The state document of one source.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SourceState {
-    /// Pack-defined content.
-    pub value: Bytes,
-    /// Time of the last write.
-    pub updated_at: Timestamp,
-    /// Time from which the state counts as deleted.
-    pub expire_at: Option<Timestamp>,
 }
 
 /// Identifies a timer: a digest of its source and name.

@@ -1,12 +1,13 @@
 //! The stored journal of a WorkItem: the steps that its flow started, their outcomes and the order of their completions.
 //!
 //! Steps are *numbered* in the order in which the flow starts them. An outcome can be recorded at any time and by any
-//! host. It gets its *position* only when an execution hands it to the flow, and that position is stored with the first
-//! thing that can depend on it: a later step, or the result of the run. [`Cursor`] makes these decisions.
+//! host. It gets its *position* and its clocks only when an execution hands it to the flow, and these are stored with the
+//! first thing that can depend on it: a later step, or the result of the run. [`Cursor`] makes these decisions.
 
 mod cursor;
 #[cfg(test)]
 mod tests;
+mod timer;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,6 +17,7 @@ use bytes::Bytes;
 use sha2::{Digest, Sha256};
 
 pub use self::cursor::{Cursor, Next, Origin, StartError};
+pub use self::timer::HELD;
 use super::header::Header;
 use super::ids::{MessageId, WorkItemId};
 use super::keys::RunKeys;
@@ -26,7 +28,8 @@ use super::pack::{DeclaredDestination, GuestLimits};
 use super::reading::Reading;
 use super::signal::{CallbackToken, SignalAddress};
 use super::step::{
-    ChildRun, Operation, StepCall, StepError, StepErrorKind, StepKind, StepRequest, StepResponse, StepTag,
+    ChildRun, Operation, Relation, Retries, StepCall, StepError, StepErrorKind, StepKind, StepRequest, StepResponse,
+    StepTag,
 };
 use super::time::{Due, Timestamp};
 use super::trace::TraceContext;
@@ -50,6 +53,8 @@ pub type StepOutcome = Result<StepResponse, StepError>;
 pub struct JournalHead {
     /// Recorded when the flow first suspends, or when it ends after seeing state or settings.
     pub input: Option<RecordedInput>,
+    /// The guest's clock in its first segment. A replay inherits it together with the steps.
+    pub began_at: Option<Timestamp>,
     /// Recorded batch reads.
     pub readings: Vec<Reading>,
     /// The number of completions that preceded the last successful step. Only known while `input` is `None`.
@@ -71,6 +76,17 @@ pub struct RecordedInput {
     pub settings: Option<Arc<BTreeMap<String, String>>>,
 }
 
+/// How a flow has received an outcome, and what its clocks showed in the segment that followed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Reception {
+    /// Order in which the flow received the outcome, from 0.
+    pub position: u32,
+    /// Time at which the segment first ran.
+    pub at: Timestamp,
+    /// How long the flow's timer had run since the previous segment.
+    pub elapsed: Duration,
+}
+
 /// An operation of a flow and, once it has finished, its outcome.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
@@ -78,8 +94,8 @@ pub struct Step {
     pub number: u32,
     /// Number of completions that the flow had received when it started the step.
     pub started_after: u32,
-    /// Order in which the flow received the outcome, from 0. `None` until something that depends on it is stored.
-    pub position: Option<u32>,
+    /// `None` until something that depends on the outcome is stored.
+    pub reception: Option<Reception>,
     /// The message that carries the request or is the timer, if the step has one. A retry that the flow requests is a new
     /// message.
     pub message: MessageId,
@@ -90,10 +106,14 @@ pub struct Step {
     pub retries: u32,
     /// Whether the step was copied from the WorkItem that this one replays.
     pub inherited: bool,
+    /// Whether the step is carried out even if its run is cancelled.
+    pub is_shielded: bool,
     /// What the step does.
     pub operation: Operation,
     /// Time at which the step was stored.
     pub started_at: Timestamp,
+    /// See [`Finished::sent_at`].
+    pub sent_at: Option<Timestamp>,
     /// The outcome and the time at which it arrived.
     pub finished: Option<(StepOutcome, Timestamp)>,
 }
@@ -103,8 +123,8 @@ pub struct Step {
 pub struct StepEntry {
     /// See [`Step::number`].
     pub number: u32,
-    /// See [`Step::position`].
-    pub position: Option<u32>,
+    /// See [`Step::reception`].
+    pub reception: Option<Reception>,
     /// See [`Step::message`].
     pub message: MessageId,
     /// See [`Step::idempotency_key`].
@@ -113,6 +133,8 @@ pub struct StepEntry {
     pub kind: StepKind,
     /// See [`Operation::is_write`].
     pub is_write: bool,
+    /// See [`Step::is_shielded`].
+    pub is_shielded: bool,
     /// See [`Operation::digest`].
     pub digest: [u8; 32],
     /// `None` while the step is outstanding.
@@ -124,6 +146,10 @@ pub struct StepEntry {
 pub struct Finished {
     /// Time at which the outcome arrived.
     pub at: Timestamp,
+    /// Time at which the last attempt of a request began. Until then, the host has held it.
+    pub sent_at: Option<Timestamp>,
+    /// The time at which the signal of a wait arrived, and its place among the signals of that millisecond.
+    pub signal: Option<(Timestamp, i64)>,
     /// Status of the response, if there is one.
     pub status: Option<u16>,
     /// See [`outcome_bytes`].
@@ -137,10 +163,12 @@ pub struct Finished {
 pub struct Completion {
     /// Number of the step.
     pub number: u32,
-    /// Its result.
-    pub outcome: StepOutcome,
-    /// Time at which the outcome arrived. The guest's clock advances to it.
+    /// Its result, or `None` if the flow's timer has fired.
+    pub outcome: Option<StepOutcome>,
+    /// The time to which the guest's clock advances.
     pub at: Timestamp,
+    /// See [`Reception::elapsed`].
+    pub elapsed: Duration,
 }
 
 /// Changes to a journal.
@@ -150,16 +178,16 @@ pub struct JournalUpdate {
     pub truncate: Option<u32>,
     /// Steps to insert or replace.
     pub steps: Vec<Step>,
-    /// New positions of other steps, by number.
-    pub positions: Vec<(u32, Option<u32>)>,
+    /// New receptions of other steps, by number.
+    pub receptions: Vec<(u32, Option<Reception>)>,
     /// What the new steps do besides sending messages, followed by the withdrawals.
     pub effects: Vec<Effect>,
-    /// Whether this stores the position at which the flow learned that its run is cancelled.
-    pub delivers_cancellation: bool,
     /// Change of the journal's size, which includes its batch reads.
     pub bytes: i64,
     /// Whether a suspending flow can continue without another outcome.
     pub can_continue: bool,
+    /// Time after which a suspending flow must be woken, because its timer may have run out.
+    pub wake_after: Option<Duration>,
 }
 
 /// Something that the store does for a step, in the transaction that changes its journal.
@@ -171,6 +199,8 @@ pub enum Effect {
         number: u32,
         /// Where the signal arrives.
         address: SignalAddress,
+        /// Time from which the step takes no signal, even if its timer is late.
+        timeout: Option<Due>,
         /// A signal with a larger body ends the step with an error.
         bytes_max: u64,
     },
@@ -205,6 +235,19 @@ pub enum Effect {
     Respond(u32),
     /// Ends the step with this number as [withdrawn](StepErrorKind::Withdrawn), and gives back its signal.
     Withdraw(u32),
+    /// Prevents further attempts of the request with this number, and drops one that is in flight.
+    Abort(u32),
+    /// Reads or writes records, and ends the step.
+    Records {
+        /// Number of the step.
+        number: u32,
+        /// The step's message ID, from which the version of a write derives.
+        id: MessageId,
+        /// A [`RecordCall`](super::record::RecordCall), as JSON.
+        call: Bytes,
+        /// Maximum size of the response.
+        bytes_max: u64,
+    },
 }
 
 /// The WorkItem whose steps are being stored, and its limits.
@@ -222,6 +265,8 @@ pub struct StepContext<'a> {
     pub destinations: &'a [DeclaredDestination],
     /// The tenant's base URLs for them. Only needed if [`Cursor::needs_base_urls`].
     pub base_urls: &'a BaseUrls,
+    /// The destinations for which the operator overrides the pack's limits on retries.
+    pub overridden: &'a [DestinationName],
     /// Time at which the flow reaches its maximum age.
     pub expire_at: Timestamp,
     /// The URL under which providers reach this host, if it is configured.
@@ -252,13 +297,18 @@ impl JournalUpdate {
                 None => steps.push(step.clone()),
             }
         }
-        for &(number, position) in &self.positions {
-            steps[number as usize].position = position;
+        for &(number, reception) in &self.receptions {
+            steps[number as usize].reception = reception;
         }
     }
 }
 
 impl Step {
+    /// Returns the position at which the flow received the outcome, if that is stored.
+    pub fn position(&self) -> Option<u32> {
+        self.reception.map(|reception| reception.position)
+    }
+
     /// Returns the response, if there is one.
     pub fn response(&self) -> Option<&StepResponse> {
         self.finished.as_ref()?.0.as_ref().ok()
@@ -273,21 +323,30 @@ impl Step {
     pub fn entry(&self) -> StepEntry {
         StepEntry {
             number: self.number,
-            position: self.position,
+            reception: self.reception,
             message: self.message,
             idempotency_key: self.idempotency_key,
             kind: self.operation.kind(),
             is_write: self.operation.is_write(),
+            is_shielded: self.is_shielded,
             digest: self.operation.digest(),
-            finished: self.finished.clone().map(|(outcome, at)| Finished::new(outcome, at)),
+            finished: self
+                .finished
+                .clone()
+                .map(|(outcome, at)| Finished { sent_at: self.sent_at, ..Finished::new(outcome, at) }),
         }
     }
 }
 
 impl StepEntry {
+    /// See [`Step::position`].
+    pub fn position(&self) -> Option<u32> {
+        self.reception.map(|reception| reception.position)
+    }
+
     /// Returns `true` if the step is a write that has taken effect. A child may have, even if it has failed.
     pub fn has_written(&self) -> bool {
-        if self.kind.is_child() {
+        if matches!(self.kind, StepKind::Start | StepKind::Call) {
             return self.error_kind() != Some(StepErrorKind::Refused);
         }
         self.is_write && self.finished.as_ref().is_some_and(Finished::succeeded)
@@ -307,7 +366,7 @@ impl Finished {
     /// Describes an outcome that arrived at `at`.
     pub fn new(outcome: StepOutcome, at: Timestamp) -> Self {
         let status = outcome.as_ref().ok().map(|response| response.status);
-        Self { at, status, bytes: outcome_bytes(&outcome), outcome: Some(outcome) }
+        Self { at, sent_at: None, signal: None, status, bytes: outcome_bytes(&outcome), outcome: Some(outcome) }
     }
 
     fn succeeded(&self) -> bool {
@@ -347,16 +406,26 @@ impl StepContext<'_> {
                     message: "a callback URL needs the host's address: set `intake.public_url`".to_owned(),
                 }),
             }),
-            Operation::Signal { .. } | Operation::Respond(_) => Some(Ok(StepResponse::ok(Bytes::new()))),
-            Operation::Request(_) | Operation::Sleep(_) | Operation::Wait { .. } | Operation::Child(_) => None,
+            Operation::Signal { .. }
+            | Operation::Respond(_)
+            | Operation::Child(ChildRun { relation: Relation::Successor, .. }) => {
+                Some(Ok(StepResponse::ok(Bytes::new())))
+            }
+            Operation::Timer(_) => Some(timer_outcome(StepKind::Timer)),
+            Operation::Request(_)
+            | Operation::Sleep(_)
+            | Operation::Wait { .. }
+            | Operation::Child(_)
+            | Operation::Records { .. } => None,
         }
     }
 
     fn effect(self, step: &Step) -> Option<Effect> {
         let number = step.number;
         Some(match &step.operation {
-            Operation::Wait { address, .. } => {
-                Effect::Wait { number, address: address.clone(), bytes_max: self.limits.response_bytes }
+            Operation::Wait { address, timeout } => {
+                let bytes_max = self.limits.response_bytes;
+                Effect::Wait { number, address: address.clone(), timeout: *timeout, bytes_max }
             }
             Operation::Child(child) => Effect::Child {
                 number,
@@ -370,7 +439,10 @@ impl StepContext<'_> {
                 Effect::Signal { id: step.idempotency_key, address: address.clone(), body: body.clone(), trace: None }
             }
             Operation::Respond(_) => Effect::Respond(number),
-            Operation::Request(_) | Operation::Sleep(_) | Operation::Callback => return None,
+            Operation::Records { body, .. } => {
+                Effect::Records { number, id: step.message, call: body.clone(), bytes_max: self.limits.response_bytes }
+            }
+            Operation::Request(_) | Operation::Sleep(_) | Operation::Callback | Operation::Timer(_) => return None,
         })
     }
 
@@ -393,8 +465,13 @@ impl StepContext<'_> {
         let destination = destination.expect("a request without a destination is refused");
         if let Some(declared) = self.destinations.iter().find(|declared| declared.name == destination) {
             options.timeout = options.timeout.or(declared.timeout);
+            options.retries = options.retries.or(&declared.retries);
             options.hosts.clone_from(&declared.hosts);
         }
+        if self.overridden.contains(&destination) {
+            options.retries = Retries::default();
+        }
+        let expire_at = options.retries.time.map_or(self.expire_at, |time| self.expire_at.min(self.now + delay + time));
         let response_bytes_max = self.limits.response_bytes;
         let blob_bytes_max = self.limits.blob_bytes;
         let tag = StepTag { number: step.number, report_uncertain, throttles_lane, is_timer: false };
@@ -408,7 +485,7 @@ impl StepContext<'_> {
             idempotency_key: Some(step.idempotency_key.to_string()),
             due_at: self.now + delay,
             due_after: Some(delay),
-            expire_at: Some(self.expire_at),
+            expire_at: Some(expire_at),
             action: None,
             step: Some(StepCall { tag, method, path, response_bytes_max, blob_bytes_max, options }),
             trace: None,
@@ -427,25 +504,13 @@ impl StepContext<'_> {
     }
 }
 
-/// Returns what a step's `outcome` becomes if its run is cancelled, and does not know yet (CAN-1).
-///
-/// Any failure sends a flow into its error handling, whose steps must be carried out. So the failure has to be the one that
-/// tells it of the cancellation.
-pub fn outcome_while_cancelling(outcome: StepOutcome) -> StepOutcome {
-    let detail = match outcome {
-        Ok(StepResponse { status: status @ 400.., .. }) => format!("the response had the status {status}"),
-        Err(StepError { kind, message }) if kind != StepErrorKind::Cancelled => message,
-        unchanged => return unchanged,
-    };
-    let StepError { kind, message } = StepError::run_cancelled();
-    Err(StepError { kind, message: format!("{message}; {detail}") })
-}
-
 /// Returns the outcome of a step of this kind whose timer has fired.
 pub fn timer_outcome(kind: StepKind) -> StepOutcome {
     let error = |kind, message: &str| Err(StepError { kind, message: message.to_owned() });
     match kind {
         StepKind::Wait => error(StepErrorKind::TimedOut, "no signal arrived in time"),
+        // A timer is no success, so the replay of a run that has failed because of it waits anew.
+        StepKind::Timer => error(StepErrorKind::TimedOut, "the timer fired"),
         StepKind::Call => error(StepErrorKind::Expired, "the flow reached its maximum age before its child ended"),
         _ => Ok(StepResponse::ok(Bytes::new())),
     }
@@ -472,15 +537,22 @@ fn header_bytes(headers: &[Header]) -> usize {
 
 /// Returns the error for a step whose message became terminal without a response.
 ///
-/// Uncertainty takes precedence, because a flow may take any other error to mean that no response was lost.
+/// Uncertainty takes precedence, because a flow may take any other error to mean that no response was lost. The
+/// exception is a message that was cancelled after an uncertain attempt, which only its run's end or cancellation can
+/// do. The flow must learn of that, or it would not compensate.
 pub fn step_error(message: &Lifecycle, last_error: Option<&str>) -> StepError {
     let (kind, text) = match message.state {
         MessageState::Published => {
             (StepErrorKind::Uncertain, "an operator confirmed delivery, but the response is lost")
         }
+        MessageState::Cancelled if message.uncertain_attempts > 0 => {
+            (StepErrorKind::Cancelled, "the run was cancelled, but the request may have taken effect")
+        }
         _ if message.uncertain_attempts > 0 => (StepErrorKind::Uncertain, "the request may have taken effect"),
         MessageState::Cancelled => (StepErrorKind::Cancelled, "an operator cancelled the step or its run"),
-        MessageState::Expired => (StepErrorKind::Expired, "the flow reached its maximum age"),
+        MessageState::Expired => {
+            (StepErrorKind::Expired, "the request's time for retries or the flow's maximum age has passed")
+        }
         _ => (StepErrorKind::Failed, "the request failed"),
     };
     StepError { kind, message: last_error.map_or(text.to_owned(), |error| format!("{text}; last error: {error}")) }

@@ -4,7 +4,7 @@ use sha2::{Digest, Sha256};
 
 use super::ids::WorkItemId;
 use super::pack::GuestLimits;
-use super::step::{ChildRun, StepError, StepErrorKind};
+use super::step::{ChildRun, Relation, StepError, StepErrorKind};
 
 /// What a run needs to know about its ancestors.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,7 +65,7 @@ impl Lineage {
             ));
         }
         let mut blocked_sources = Vec::new();
-        if child.is_awaited {
+        if child.relation == Relation::Awaited {
             blocked_sources.extend(self.blocked_sources.iter().copied().chain(source_key.map(digest)));
         }
         if child.source_key.as_deref().is_some_and(|key| blocked_sources.contains(&digest(key))) {
@@ -76,6 +76,11 @@ impl Lineage {
             );
         }
         Ok(Self { root: self.root, depth: self.depth + 1, blocked_sources })
+    }
+
+    /// Returns the lineage of the run that this one continues as. It has the same ancestors, but counts its own children.
+    pub fn successor(&self, run: WorkItemId) -> Self {
+        Self { root: run, ..self.clone() }
     }
 
     /// Returns the form that [`Self::decode`] reads.
@@ -116,12 +121,12 @@ mod tests {
             flow: "job".parse().unwrap(),
             input: "null".into(),
             source_key: Some(key.to_owned()),
-            is_awaited: true,
+            relation: Relation::Awaited,
         }
     }
 
     fn detached(key: &str) -> ChildRun {
-        ChildRun { is_awaited: false, ..awaited(key) }
+        ChildRun { relation: Relation::Detached, ..awaited(key) }
     }
 
     // CHD-3

@@ -34,6 +34,7 @@ pub mod query;
 pub mod queue;
 pub mod rate_limit;
 pub mod reading;
+pub mod record;
 pub mod redact;
 pub mod redraw;
 pub mod retention;

@@ -12,6 +12,7 @@ use super::names::{
     CredentialName, DestinationName, PackName, ReaderName, RouteName, SignalName, TenantName, TypePattern,
 };
 use super::queue::{QueueClass, QueueClasses};
+use super::step::Retries;
 use super::step::StepResponse;
 use super::url::HostPattern;
 use super::verification::{SignedPart, Verification};
@@ -80,13 +81,15 @@ pub struct DeclaredDestination {
     pub url: Option<Uri>,
     /// Other hosts that requests and redirects may go to. They get no credential.
     pub hosts: Vec<HostPattern>,
-    /// Time that one attempt of a step may take, instead of the destination's deadline.
+    /// Time that an attempt of a step may wait for its response or for more of it, instead of the destination's deadline.
     pub timeout: Option<Duration>,
+    /// When the host stops retrying a step.
+    pub retries: Retries,
 }
 
 impl From<DestinationName> for DeclaredDestination {
     fn from(name: DestinationName) -> Self {
-        Self { name, url: None, hosts: Vec::new(), timeout: None }
+        Self { name, url: None, hosts: Vec::new(), timeout: None, retries: Retries::default() }
     }
 }
 

@@ -35,7 +35,7 @@ impl Redraw {
 
     /// Excludes the values of any other step. This must follow all calls of [`Self::include`].
     pub fn exclude(&mut self, segment: u32, operation: &Operation) {
-        if operation.kind() != StepKind::Sleep {
+        if !matches!(operation.kind(), StepKind::Sleep | StepKind::Timer) {
             self.segments.remove(&segment);
         }
         for mark in marks(operation) {

@@ -43,6 +43,15 @@ pub enum Operation {
     },
     /// Answers the request that caused the run's Event.
     Respond(StepResponse),
+    /// Reads or writes records.
+    Records {
+        /// Which of these it does.
+        verb: RecordVerb,
+        /// A [`RecordCall`](super::record::RecordCall), as JSON.
+        body: Bytes,
+    },
+    /// A timer that has fired after running for this long. It becomes a step only then (SLP-2).
+    Timer(Duration),
 }
 
 /// A run that another run starts.
@@ -54,8 +63,19 @@ pub struct ChildRun {
     pub input: Bytes,
     /// Its source, if it is ordered.
     pub source_key: Option<String>,
-    /// Whether the step ends with the child's result, rather than at once with its ID.
-    pub is_awaited: bool,
+    /// What it is to the run that starts it.
+    pub relation: Relation,
+}
+
+/// What a [`ChildRun`] is to the run that starts it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Relation {
+    /// The step ends at once, with the child's ID.
+    Detached,
+    /// The step ends with the child's result.
+    Awaited,
+    /// The step is the run's last, and the child takes the run's place (CHD-4).
+    Successor,
 }
 
 /// What a step does.
@@ -77,18 +97,23 @@ pub enum StepKind {
     Signal,
     /// Answers the request that caused the run.
     Respond,
+    /// Reads or writes records.
+    Records,
+    /// A timer of the flow's code has fired while other steps were outstanding.
+    Timer,
+    /// Continues as a new run.
+    Continue,
 }
 
 impl StepKind {
-    /// Returns `true` if the step's message is a timer, which ends it unless something else does so first. Such a step
-    /// can be withdrawn.
+    /// Returns `true` if the step's message is a timer, which ends it unless something else does so first.
     pub const fn has_timer(self) -> bool {
         matches!(self, Self::Sleep | Self::Wait | Self::Call)
     }
 
     /// Returns `true` if the step starts a run.
     pub const fn is_child(self) -> bool {
-        matches!(self, Self::Start | Self::Call)
+        matches!(self, Self::Start | Self::Call | Self::Continue)
     }
 }
 
@@ -100,8 +125,11 @@ impl Operation {
             Self::Sleep(_) => StepKind::Sleep,
             Self::Wait { .. } => StepKind::Wait,
             Self::Callback => StepKind::Callback,
-            Self::Child(ChildRun { is_awaited: false, .. }) => StepKind::Start,
-            Self::Child(ChildRun { is_awaited: true, .. }) => StepKind::Call,
+            Self::Child(ChildRun { relation: Relation::Detached, .. }) => StepKind::Start,
+            Self::Child(ChildRun { relation: Relation::Awaited, .. }) => StepKind::Call,
+            Self::Child(ChildRun { relation: Relation::Successor, .. }) => StepKind::Continue,
+            Self::Records { .. } => StepKind::Records,
+            Self::Timer(_) => StepKind::Timer,
             Self::Signal { .. } => StepKind::Signal,
             Self::Respond(_) => StepKind::Respond,
         }
@@ -117,22 +145,24 @@ impl Operation {
         self.request().map(|request| request.path.as_str()).filter(|path| url::is_absolute(path))
     }
 
-    /// Returns the end of a sleep, or the timeout of a wait.
+    /// Returns the end of a sleep or timer, or the timeout of a wait.
     pub fn due(&self) -> Option<Due> {
         match self {
             Self::Sleep(due) => Some(*due),
             Self::Wait { timeout, .. } => *timeout,
-            Self::Request(_) | Self::Callback | Self::Child(_) | Self::Signal { .. } | Self::Respond(_) => None,
+            Self::Timer(delay) => Some(Due::After(*delay)),
+            _ => None,
         }
     }
 
-    /// Returns the name of the destination, signal or flow. It is empty if the operation has none.
+    /// Returns the name of the destination, signal or flow, or the verb for records. It is empty if the operation has none.
     pub fn target(&self) -> &str {
         match self {
             Self::Request(request) => request.destination.as_ref().map_or("", DestinationName::as_str),
             Self::Wait { address, .. } | Self::Signal { address, .. } => address.name.as_str(),
             Self::Child(child) => child.flow.as_str(),
-            Self::Sleep(_) | Self::Callback | Self::Respond(_) => "",
+            Self::Records { verb, .. } => verb.as_str(),
+            Self::Sleep(_) | Self::Callback | Self::Respond(_) | Self::Timer(_) => "",
         }
     }
 
@@ -142,7 +172,7 @@ impl Operation {
             Self::Request(request) => Some(&request.path),
             Self::Wait { address, .. } | Self::Signal { address, .. } => Some(&address.key),
             Self::Child(child) => child.source_key.as_deref(),
-            Self::Sleep(_) | Self::Callback | Self::Respond(_) => None,
+            Self::Sleep(_) | Self::Callback | Self::Respond(_) | Self::Records { .. } | Self::Timer(_) => None,
         }
     }
 
@@ -150,7 +180,7 @@ impl Operation {
     pub fn headers(&self) -> &[Header] {
         match self {
             Self::Request(StepRequest { headers, .. }) | Self::Respond(StepResponse { headers, .. }) => headers,
-            Self::Sleep(_) | Self::Wait { .. } | Self::Callback | Self::Child(_) | Self::Signal { .. } => &[],
+            _ => &[],
         }
     }
 
@@ -160,8 +190,9 @@ impl Operation {
             Self::Request(StepRequest { body, .. })
             | Self::Respond(StepResponse { body, .. })
             | Self::Child(ChildRun { input: body, .. })
-            | Self::Signal { body, .. } => body,
-            Self::Sleep(_) | Self::Wait { .. } | Self::Callback => &[],
+            | Self::Signal { body, .. }
+            | Self::Records { body, .. } => body,
+            Self::Sleep(_) | Self::Wait { .. } | Self::Callback | Self::Timer(_) => &[],
         }
     }
 
@@ -171,7 +202,8 @@ impl Operation {
         match self {
             Self::Request(request) => !matches!(request.method, Method::GET | Method::HEAD),
             Self::Wait { .. } | Self::Callback | Self::Child(_) | Self::Signal { .. } => true,
-            Self::Sleep(_) | Self::Respond(_) => false,
+            Self::Records { verb, .. } => *verb == RecordVerb::Write,
+            Self::Sleep(_) | Self::Respond(_) | Self::Timer(_) => false,
         }
     }
 
@@ -189,7 +221,7 @@ impl Operation {
         if let Self::Request(StepRequest { method, content_type, report_uncertain, options, .. }) = self {
             add(method.as_str().as_bytes());
             add(content_type.as_bytes());
-            // The timeout is left out, so that a replay can raise it.
+            // The timeout and the retries are left out, so that a replay can change them.
             add(&[*report_uncertain, options.manual_redirect, options.store].map(u8::from));
             for Attachment { position, blob, offset, length } in &options.attachments {
                 add(blob.as_bytes());
@@ -245,8 +277,10 @@ pub const TIMEOUT_MAX: Duration = Duration::from_secs(15 * 60);
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RequestOptions {
-    /// Time that one attempt may take, instead of the destination's deadline.
+    /// Time that an attempt may wait for its response or for more of it, instead of the destination's deadline.
     pub timeout: Option<Duration>,
+    /// When the host stops retrying.
+    pub retries: Retries,
     /// Whether a redirect is the step's response, instead of being followed.
     pub manual_redirect: bool,
     /// Whether the body of a 2xx response becomes a blob whatever its size.
@@ -256,6 +290,26 @@ pub struct RequestOptions {
     /// Hosts outside the base URL that the request may go to, without a credential. They come from the manifest, so
     /// only a [`StepCall`] has them.
     pub hosts: Vec<HostPattern>,
+}
+
+/// The limits that a pack puts on the retries of a request (STP-5). Those of the destination apply too.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Retries {
+    /// Maximum number of attempts, including throttled ones.
+    pub attempts: Option<u32>,
+    /// Time from the start of the step after which no attempt begins.
+    pub time: Option<Duration>,
+    /// Statuses that go to the flow at once.
+    pub allow: Vec<u16>,
+}
+
+impl Retries {
+    /// Completes a request's own limits with those that the manifest `declares` for its destination.
+    pub fn or(self, declared: &Self) -> Self {
+        let allow = [&self.allow[..], &declared.allow].concat();
+        Self { attempts: self.attempts.or(declared.attempts), time: self.time.or(declared.time), allow }
+    }
 }
 
 impl RequestOptions {
@@ -347,13 +401,43 @@ pub struct StepError {
 impl StepError {
     /// Returns the error of a step whose run was cancelled.
     pub fn run_cancelled() -> Self {
-        Self { kind: StepErrorKind::Cancelled, message: "the run was cancelled".to_owned() }
+        Self { kind: StepErrorKind::RunCancelled, message: "the run was cancelled".to_owned() }
+    }
+
+    /// Returns the error of a step that was started after its run was cancelled.
+    pub fn after_cancellation() -> Self {
+        let message = "the run was cancelled, so the step was refused; use `compensate` for steps that must still run";
+        Self { kind: StepErrorKind::RunCancelled, message: message.to_owned() }
+    }
+
+    /// Adapts an error to a run that has been cancelled, which is then the reason for any step's cancellation.
+    pub fn within_cancelled_run(&mut self) {
+        if self.kind == StepErrorKind::Cancelled {
+            self.kind = StepErrorKind::RunCancelled;
+        }
+    }
+
+    /// Returns the error that marks an aborted request, given the number of its attempts with an unknown outcome.
+    pub fn aborted(uncertain_attempts: u32) -> Self {
+        let effect = if uncertain_attempts > 0 { ", which may have taken effect" } else { "" };
+        Self { kind: StepErrorKind::Withdrawn, message: format!("the flow aborted the request{effect}") }
     }
 
     /// Returns the error that marks a withdrawn step.
     pub fn withdrawn() -> Self {
         Self { kind: StepErrorKind::Withdrawn, message: "the flow stopped waiting".to_owned() }
     }
+}
+
+/// The kind of a call on records.
+#[apply(named_enum!)]
+pub enum RecordVerb {
+    /// Reads records by their keys.
+    Get,
+    /// Reads a page of records.
+    List,
+    /// Sets and deletes records.
+    Write,
 }
 
 /// Classification of a [`StepError`].
@@ -363,16 +447,18 @@ pub enum StepErrorKind {
     Uncertain,
     /// The attempts are exhausted, the request cannot be sent, or the child has failed.
     Failed,
-    /// The flow reached its maximum age.
+    /// The flow reached its maximum age, or a request its time for retries.
     Expired,
-    /// An operator cancelled the run, the step or the child.
+    /// An operator cancelled the step or the child.
     Cancelled,
-    /// The response or signal exceeds the pack's limit.
+    /// The run has been cancelled. A flow that has received this error knows that.
+    RunCancelled,
+    /// The response, signal or records exceed the pack's limit.
     TooLarge,
-    /// No signal arrived in time.
+    /// No signal arrived in time, or the step is a timer.
     TimedOut,
     /// The host does not allow the step, which had no effect.
     Refused,
-    /// The flow stopped waiting for the step. It never receives this error.
+    /// The flow stopped waiting for the step, or aborted its request. It never receives this error.
     Withdrawn,
 }

@@ -89,6 +89,9 @@ section! {
         /// HTTP statuses that make a message `dead` at once, such as `["400", "422"]`. Accepts 300 to 599. All other
         /// failures are retried.
         permanent_statuses: Vec<String> = Vec::new(),
+        /// Whether a pack may end the retries of its steps early, with `attempts`, `retry_time_ms` and `allow`. If not,
+        /// only this destination's settings count.
+        pack_retries: bool = true,
         /// Rules that recognize an expired token, a rate limit or a failure in a response whose status does not show
         /// it, such as `[{ statuses = [200], pointer = "/error", equals = ["expired"], means = "unauthorized" }]`. The
         /// first one that matches decides.
@@ -208,6 +211,7 @@ impl RawDestination {
             retry: RetryPolicy { failures_max: self.attempts_max.unwrap_or(retry.failures_max), ..retry },
             uncertain: self.uncertain,
             permanent_statuses: permanent_statuses.ok()?,
+            pack_retries: self.pack_retries,
             response_rules: self.response_rules,
             headers,
             idempotency_header: idempotency_header?,

@@ -4,18 +4,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_core::http::{Hop, Redirects, Verdict};
+use forebay_core::http::{Hop, PREFIX_BYTES_MAX, Redirects, Verdict};
 use forebay_core::model::destination::Destination;
 use forebay_core::model::message::UncertainPolicy;
 use forebay_core::model::query::{QUERY_HEADER, forwarded};
 use forebay_core::model::step::StepCall;
 use forebay_platform::env::{self, Env};
 use forebay_platform::offload;
+use forebay_platform::outbound::BodyError;
 use forebay_store::{AttemptTrace, Payload};
-use forebay_tenants::{Access, Exchange, Reply, SignedBody};
+use forebay_tenants::{Access, Exchange, Reply, ReplyBody, SignedBody};
 use http::header::LOCATION;
-use http::{HeaderMap, Method, Uri};
+use http::{HeaderMap, Method, StatusCode, Uri};
 use sha2::{Digest, Sha256};
+use tokio::time::error::Elapsed;
 use tokio::time::timeout_at;
 
 use super::attempt_result::{AttemptReport, AttemptResult};
@@ -143,7 +145,7 @@ impl Attempt<'_> {
             None => reply.body.try_reserve().then_some(()).ok_or(Unavailable::Busy),
         };
         let report = match window {
-            Ok(()) => match self.timer.limit(reply.read_prefix()).await {
+            Ok(()) => match self.fill(&mut reply.body, PREFIX_BYTES_MAX as u64).await {
                 Ok(Err(error)) if call.is_none() => unreadable(error.to_string()),
                 // A step meets the error again when it reads the rest.
                 Ok(_) => return Ok(()),
@@ -193,6 +195,34 @@ impl Attempt<'_> {
             is_unrelated: hop.is_outside || matches!(cause, Interruption::Storage(_)),
             ..AttemptResult::Unknown { status, error }.into()
         })
+    }
+
+    /// Returns `true` if the flow has asked for responses with this status.
+    pub(super) fn allows(&self, status: StatusCode) -> bool {
+        self.payload.step.as_ref().is_some_and(|call| call.options.retries.allow.contains(&status.as_u16()))
+    }
+
+    /// Returns `true` if the host has authenticated `hop`, so that an operator can correct a refusal.
+    pub(super) fn has_authenticated(&self, hop: &Hop) -> bool {
+        !hop.is_outside && (self.access.has_credential() || !self.identity.secrets.is_empty())
+    }
+
+    /// Like [`ReplyBody::fill`], within the timeout. The response to a step may take longer as long as it keeps arriving.
+    pub(super) async fn fill(
+        &self,
+        body: &mut ReplyBody<'_>,
+        bytes_max: u64,
+    ) -> Result<Result<bool, BodyError>, Elapsed> {
+        loop {
+            let buffered = body.buffered_bytes();
+            let filled = self.timer.limit(body.fill(buffered.min(bytes_max))).await?;
+            if self.payload.step.is_some() && body.buffered_bytes() > buffered {
+                self.timer.receive(body.buffered_bytes() - buffered);
+            }
+            if filled != Ok(false) || body.buffered_bytes() > bytes_max {
+                return Ok(filled);
+            }
+        }
     }
 
     /// Returns `true` if a request that may have taken effect is sent again.

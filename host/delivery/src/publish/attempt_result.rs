@@ -87,6 +87,12 @@ impl AttemptReport {
         Some(failure::truncate_message(format!("{error}; the response matches {rule}")))
     }
 
+    /// Returns `true` if the attempt is one of those that a flow can limit. A throttled one is, but not one that has
+    /// failed because of the host.
+    pub(super) fn counts_for_flow(&self) -> bool {
+        self.result.consumes_attempt() || self.step_outcome.is_some()
+    }
+
     /// Attributes a failure to `hop`.
     pub(super) fn at(self, hop: &Hop) -> Self {
         let report = Self { is_unrelated: hop.is_outside, ..self };
@@ -133,15 +139,20 @@ impl AttemptReport {
         let failures = if is_unpaced { failed_attempts + 1 } else { attempt };
         let outcome = self.result.outcome();
         let reports_doubt = outcome == Outcome::Unknown && policy.uncertain == UncertainPolicy::End;
-        match after_attempt(message.id, failures, message.expire_at, &outcome, &retry, policy.uncertain, now) {
+        let mut after = after_attempt(message.id, failures, message.expire_at, &outcome, &retry, policy.uncertain, now);
+        if let (AfterAttempt::RetryAt(at), Some(delay)) = (after, self.delay) {
+            let at = at.max(now + delay.min(retry.max));
+            let is_too_late = message.expire_at.is_some_and(|expire_at| expire_at <= at);
+            after = if is_too_late { AfterAttempt::Expired } else { AfterAttempt::RetryAt(at) };
+        }
+        match after {
             AfterAttempt::Published => AfterAttempt::Published,
-            AfterAttempt::Dead if self.step_outcome.is_some() && !reports_doubt => AfterAttempt::HandedOff,
+            AfterAttempt::Dead | AfterAttempt::Expired if self.step_outcome.is_some() && !reports_doubt => {
+                AfterAttempt::HandedOff
+            }
             after => {
                 self.step_outcome = None;
-                let (AfterAttempt::RetryAt(at), Some(delay)) = (after, self.delay) else { return after };
-                let at = at.max(now + delay.min(retry.max));
-                let is_too_late = message.expire_at.is_some_and(|expire_at| expire_at <= at);
-                if is_too_late { AfterAttempt::Expired } else { AfterAttempt::RetryAt(at) }
+                after
             }
         }
     }

@@ -35,6 +35,7 @@ use futures_util::future::{join, join_all};
 use metrics::{Counter, Histogram};
 use tokio::runtime::Handle;
 
+use super::aborts::Aborts;
 use super::admission::{AdmissionBatch, AdmissionQueue, SizeClass};
 use super::answer::{self, Recipient};
 use super::attempt_result::{AttemptReport, AttemptResult};
@@ -49,6 +50,7 @@ use super::store_retry::StoreRetry;
 pub(super) struct Engine {
     pub(super) store: Store,
     pub(super) env: Env,
+    pub(super) aborts: Arc<Aborts>,
     pub(super) outcomes: OutcomeRecorder,
     /// Indexed by [`SizeClass`].
     pub(super) admission_queues: [AdmissionQueue; 2],
@@ -294,10 +296,22 @@ impl Engine {
         if payload.as_ref().is_some_and(Payload::reports_uncertain) {
             policy.uncertain = UncertainPolicy::End;
         }
+        let attempts_max = payload.as_ref().and_then(|payload| payload.step.as_ref()?.options.retries.attempts);
         let ClaimedMessage { id, tenant, destination, .. } = &claim.message;
         let sending = tracing::trace_span!("attempt", message_id = %id, attempt, %tenant, %destination);
+        let mut is_aborted = false;
         let mut report = match send_deadline.remaining() {
-            Ok(_) => claim.route.adapter.attempt(&claim.message, &claim.access, payload, &send_deadline).await,
+            Ok(_) => tokio::select! {
+                biased;
+                report = claim.route.adapter.attempt(&claim.message, &claim.access, payload, &send_deadline) => report,
+                () = self.aborts.wait_for(*id), if step.is_some() => {
+                    tracing::trace!("an aborted request was dropped in flight");
+                    is_aborted = true;
+                    policy.uncertain = UncertainPolicy::End;
+                    let result = AttemptResult::no_response("the flow aborted the request");
+                    AttemptReport { is_unrelated: true, ..result.into() }
+                }
+            },
             // The lease or the message expired during admission or payload loading. In the latter case a retry would be
             // too late as well, so `after_attempt` expires the message.
             Err(reason) => AttemptResult::deadline_exceeded(reason).into(),
@@ -311,6 +325,7 @@ impl Engine {
         if gone {
             self.pause(lease, message).await;
         }
+        report.is_last |= attempts_max.is_some_and(|max| failed_attempts + 1 >= max) && report.counts_for_flow();
         let after = report.decide(message, attempt, failed_attempts, &policy, finished_at);
         let backoff_until = report.lane_delay(&policy.retry).map(|delay| finished_at + delay);
         let claim_result = ClaimResult::Outcome { after, backoff_until, health: report.health(attempt), gone };
@@ -331,6 +346,7 @@ impl Engine {
             ended_at: finished_at,
         };
         if let Some(error) = &record.error
+            && !is_aborted
             && self.failure_log.should_log(started_at + elapsed)
         {
             tracing::warn!(%tenant, %destination, message_id = %id, attempt, %error, "delivery attempt failed");

@@ -9,11 +9,7 @@ use forebay_tenants::{Reply, ReplyBody};
 use futures_util::stream;
 
 use super::attempt::Attempt;
-use super::timer::Timer;
 use crate::blobs::{NewBlob, Unavailable, WriteError};
-
-/// A body is buffered in stages of this size, each of which counts as progress.
-const STAGE_BYTES: u64 = 64 * 1024;
 
 /// The reason why a flow does not get a body.
 pub(super) enum ReadError {
@@ -33,24 +29,14 @@ pub(super) async fn read_body(
 ) -> Result<Option<Blob>, ReadError> {
     let is_forced = call.options.store && reply.status.is_success();
     let is_large = reply.body.remaining_bytes().is_some_and(|bytes| bytes > call.response_bytes_max);
-    if !is_forced && !is_large && buffer(&mut reply.body, call.response_bytes_max, &attempt.timer).await? {
-        return Ok(None);
+    if !is_forced && !is_large {
+        let filled = attempt.fill(&mut reply.body, call.response_bytes_max).await;
+        if filled.map_err(|_| ReadError::TimedOut)?.map_err(ReadError::Body)? {
+            return Ok(None);
+        }
     }
     // Boxed, so that other attempts do not carry its state.
     Box::pin(store(attempt, call, &mut reply.body)).await.map(Some)
-}
-
-/// Buffers a body, and returns `true` if it fits into `bytes_max`.
-async fn buffer(body: &mut ReplyBody<'_>, bytes_max: u64, timer: &Timer) -> Result<bool, ReadError> {
-    let mut stage = 0;
-    loop {
-        stage = bytes_max.min(stage + STAGE_BYTES);
-        let fits = timer.limit(body.fill(stage)).await.map_err(|_| ReadError::TimedOut)?.map_err(ReadError::Body)?;
-        if fits || stage == bytes_max {
-            return Ok(fits);
-        }
-        timer.advance(STAGE_BYTES);
-    }
 }
 
 async fn store(attempt: &Attempt<'_>, call: &StepCall, body: &mut ReplyBody<'_>) -> Result<Blob, ReadError> {
@@ -74,9 +60,9 @@ async fn store(attempt: &Attempt<'_>, call: &StepCall, body: &mut ReplyBody<'_>)
     // The timer runs only while the writer waits for a chunk.
     let chunks = stream::try_unfold((body, timer.pause()), |(body, pause)| async move {
         drop(pause);
-        let chunk: Option<Bytes> =
-            timer.limit(body.chunk()).await.map_err(|_| ReadError::TimedOut)?.map_err(ReadError::Body)?;
-        timer.advance(chunk.as_ref().map_or(0, |chunk| chunk.len() as u64));
+        let filled = attempt.fill(body, body.lookahead_bytes()).await;
+        filled.map_err(|_| ReadError::TimedOut)?.map_err(ReadError::Body)?;
+        let chunk: Option<Bytes> = body.chunk().await.map_err(ReadError::Body)?;
         Ok(chunk.map(|chunk| (chunk, (body, timer.pause()))))
     });
     blobs.write(new, chunks).await.map_err(|error| match error {

@@ -139,6 +139,9 @@ impl HttpAdapter {
                 Err(ExchangeError::Send(report)) => return *report,
             };
         let _unfinished_body = attempt.upload.take().map(Upload::finish);
+        if call.is_some() {
+            attempt.timer.receive(0);
+        }
         if reply.needs_prefix()
             && let Err(report) = Box::pin(attempt.read_prefix(&mut reply)).await
         {
@@ -146,7 +149,7 @@ impl HttpAdapter {
         }
         let Judgement { verdict, rule, renews_token } = reply.judge(self.env.now());
         // An outdated token is not the message's fault. Refunding only once keeps the attempts bounded.
-        if renews_token && payload.failed_attempts == 0 && !reply.hop.is_retrieval {
+        if renews_token && payload.failed_attempts == 0 && !reply.hop.is_retrieval && !attempt.allows(reply.status) {
             let result = AttemptResult::Busy { status: reply.status.as_u16(), retry_after: Some(Duration::ZERO) };
             return AttemptReport { rule, ..result.into() };
         }

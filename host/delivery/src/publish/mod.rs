@@ -9,6 +9,7 @@
 //! Scheduling, fairness and lane limits belong to the timeline, which acquires a permit for each message before handing
 //! it over. The publisher reports failures and rate limit waits to the timeline, which suspends the lanes.
 
+mod aborts;
 mod adapter;
 mod admission;
 mod answer;
@@ -42,6 +43,7 @@ mod tests;
 
 use std::sync::{Arc, OnceLock};
 
+use aborts::Aborts;
 pub use adapter::check_secret;
 use adapter::{Adapter, HttpDestination};
 use admission::{AdmissionQueue, CLAIM_WAIT_MAX, SizeClass};
@@ -166,6 +168,7 @@ impl Publisher {
         let admission_wait = metrics::admission_wait();
         Ok(Self {
             engine: Arc::new(Engine {
+                aborts: Aborts::new(store.clone()),
                 store,
                 env,
                 outcomes,

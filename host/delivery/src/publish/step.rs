@@ -28,10 +28,12 @@ pub(super) async fn conclude(
     // A server may fail after doing the work.
     let has_failed = status.is_server_error() || status.is_success() && matches!(verdict, Verdict::Transient(_));
     let is_doubtful = call.tag.report_uncertain && has_failed;
-    // The host has no credential for another host, so there is none that an operator could correct.
-    let is_retried = verdict.is_retried() && !(reply.hop.is_outside && matches!(verdict, Verdict::Unauthorized(_)));
-    let is_permanent = attempt.destination.permanent_statuses.contains(&status.as_u16());
-    if is_permanent || !(is_retried || is_doubtful || reply.unfollowed.is_some()) {
+    let is_retried = match verdict {
+        Verdict::Unauthorized(_) => attempt.has_authenticated(&reply.hop),
+        verdict => verdict.is_retried(),
+    };
+    let is_final = attempt.allows(status) || attempt.destination.permanent_statuses.contains(&status.as_u16());
+    if is_final || !(is_retried || is_doubtful || reply.unfollowed.is_some()) {
         return read(attempt, call, reply).await;
     }
     let body = attempt.timer.limit(reply.body.fill(call.response_bytes_max)).await;
@@ -42,7 +44,7 @@ pub(super) async fn conclude(
     if is_doubtful && !matches!(report.result, AttemptResult::Busy { .. }) {
         report.result = report.result.into_unknown();
     } else if is_retried && body == Ok(Ok(true)) {
-        report.step_outcome = Some(Ok(into_response(reply, None).await));
+        report.step_outcome = Some(Ok(into_response(attempt, reply, None).await));
     }
     report
 }
@@ -57,7 +59,7 @@ async fn read(attempt: &Attempt<'_>, call: &StepCall, mut reply: Reply<'_>) -> A
     // If the flow fails because of this response, its author needs the explanation.
     let response = if status >= 400 { attempt.excerpt(&reply) } else { Bytes::new() };
     let outcome: StepOutcome = match body {
-        Ok(blob) => Ok(into_response(reply, blob).await),
+        Ok(blob) => Ok(into_response(attempt, reply, blob).await),
         Err(ReadError::TooLarge(limit)) => Err(StepError {
             kind: StepErrorKind::TooLarge,
             message: format!("the body of the HTTP {status} response exceeds {limit}"),
@@ -82,9 +84,10 @@ async fn read(attempt: &Attempt<'_>, call: &StepCall, mut reply: Reply<'_>) -> A
 }
 
 /// Converts a reply whose whole body has been buffered, or is in `blob`.
-async fn into_response(reply: Reply<'_>, blob: Option<Blob>) -> StepResponse {
-    // A session cookie is as good as the credential that obtained it.
-    let visible = reply.headers.iter().filter(|(name, _)| **name != SET_COOKIE);
+async fn into_response(attempt: &Attempt<'_>, reply: Reply<'_>, blob: Option<Blob>) -> StepResponse {
+    // A session cookie is as good as the credential that obtained it, also at the end of a redirect.
+    let hides_cookies = attempt.access.has_credential() && (!reply.hop.is_outside || reply.hop.redirects > 0);
+    let visible = reply.headers.iter().filter(|(name, _)| !hides_cookies || **name != SET_COOKIE);
     let headers = visible
         .map(|(name, value)| Header { name: name.to_string(), value: Bytes::copy_from_slice(value.as_bytes()) })
         .collect();

@@ -29,6 +29,7 @@ use super::*;
 
 mod outcomes;
 mod send_deadline;
+mod steps;
 
 const RETRY: RetryPolicy =
     RetryPolicy { initial: Duration::from_secs(1), max: Duration::from_secs(60), failures_max: 3 };

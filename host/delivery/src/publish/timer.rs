@@ -3,10 +3,14 @@
 //! An attempt starts with its timeout as credit, and ends when that is used up. Each byte that a step transfers earns the
 //! time that it would take at [`BYTES_PER_SECOND_MIN`], but the credit never exceeds the timeout. So a stall ends the
 //! attempt after one timeout, and a trickle ends it a little later.
+//!
+//! A stream of events can be much slower than that. For its first [`TIMEOUT_MAX`], any part of a step's response
+//! therefore restores all of the credit.
 
 use std::pin::pin;
 use std::time::Duration;
 
+use forebay_core::model::step::TIMEOUT_MAX;
 use forebay_platform::env;
 use parking_lot::Mutex;
 use tokio::time::error::Elapsed;
@@ -19,6 +23,8 @@ const PAUSE_RECHECK: Duration = Duration::from_millis(100);
 
 pub(super) struct Timer {
     pub(super) timeout: Duration,
+    /// Time until which a response may arrive at any rate.
+    patient_until: Instant,
     /// `None` while the timer is paused.
     deadline: Mutex<Option<Instant>>,
 }
@@ -31,7 +37,12 @@ pub(super) struct Pause<'a> {
 
 impl Timer {
     pub(super) fn start(timeout: Duration) -> Self {
-        Self { timeout, deadline: Mutex::new(Some(env::deadline(timeout))) }
+        Self { timeout, patient_until: env::deadline(TIMEOUT_MAX), deadline: Mutex::new(Some(env::deadline(timeout))) }
+    }
+
+    /// Credits the arrival of `bytes` of a step's response.
+    pub(super) fn receive(&self, bytes: u64) {
+        self.advance(if env::has_passed(self.patient_until) { bytes } else { u64::MAX });
     }
 
     /// Credits the transfer of `bytes`.

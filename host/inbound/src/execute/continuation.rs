@@ -10,8 +10,7 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 
-use forebay_core::model::cancellation::Cancellation;
-use forebay_core::model::journal::JournalUpdate;
+use forebay_core::model::journal::{Finished, JournalUpdate};
 use forebay_core::model::pack::Coalescing;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
@@ -90,7 +89,7 @@ impl LiveRun {
         let item = &self.item;
         let cursor = self.execution.cursor_mut();
         let is_same_attempt = (item.generation, item.attempt) == (claim.generation, claim.attempt);
-        if !is_same_attempt || cursor.stored_cancellation() != claim.cancellation {
+        if !is_same_attempt || cursor.cancellation() != claim.cancellation {
             return false;
         }
         // Every claim advances the epoch, so no other execution has changed what this one has stored or received.
@@ -111,11 +110,7 @@ pub(super) fn journal_update(disposition: &Disposition) -> Option<JournalUpdate>
 pub(super) async fn run(runner: &FlowRunner, recorder: &Recorder, resident: Arc<Resident<LiveRun>>) {
     let mut guard = resident.lock().await;
     let mut answers = resident.take_answers();
-    // The store decides what a cancelled run receives.
-    let can_go_on = |run: &&mut LiveRun| {
-        !run.is_ahead && run.execution.run().cursor.stored_cancellation() != Cancellation::Requested
-    };
-    let Some(run) = guard.run.as_mut().filter(can_go_on) else { return };
+    let Some(run) = guard.run.as_mut().filter(|run| !run.is_ahead) else { return };
     let cursor = run.execution.cursor_mut();
     answers.retain(|answer| cursor.awaits(answer.number, answer.outcome.record.id));
     let journal = StoredJournal::new(recorder.store.clone(), run.item.id);
@@ -126,9 +121,12 @@ pub(super) async fn run(runner: &FlowRunner, recorder: &Recorder, resident: Arc<
         return tracing::trace!("an answered run has no free slot");
     };
     for Answer { number, outcome, .. } in &answers {
-        let at = outcome.record.ended_at;
-        if let Some(outcome) = outcome.record.response().cloned() {
-            cursor.finish(*number, outcome, at);
+        let record = &outcome.record;
+        if let Some(outcome) = record.response().cloned() {
+            cursor.finish(
+                *number,
+                Finished { sent_at: Some(record.sent_at()), ..Finished::new(outcome, record.ended_at) },
+            );
         }
     }
     let Some(LiveRun { item, mut input, execution, .. }) = guard.run.take() else { return };

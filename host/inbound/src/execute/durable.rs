@@ -9,7 +9,7 @@ use std::time::Duration;
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
-use forebay_core::model::flow::{FlowChanges, SourceId, SourceState};
+use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::journal::{
     Cursor, JournalHead, JournalUpdate, Origin, PAGE_STEPS, RecordedInput, StepContext,
 };
@@ -17,6 +17,7 @@ use forebay_core::model::keys::RunKeys;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::pack::{GuestLimits, Manifest};
 use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead, RunRecord};
+use forebay_core::model::record::{Record, RecordId};
 use forebay_core::model::step::{Operation, StepKind};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::url_mapping;
@@ -45,6 +46,7 @@ pub(super) struct Start {
     pub(super) flow: Arc<dyn Flow>,
     seed: RandomSeed,
     seen: RecordedInput,
+    began_at: Timestamp,
     is_resumed: bool,
     cursor: Cursor,
     log: LogBuffer,
@@ -58,6 +60,8 @@ pub(super) struct Execution {
     manifest: Arc<Manifest>,
     keys: RunKeys,
     seen: RecordedInput,
+    /// The guest's clock in its first segment.
+    pub(super) began_at: Timestamp,
     /// The results of the batch reads, until a suspension has recorded them along with `seen`.
     unrecorded: Option<Vec<Reading>>,
     /// Set once the flow has asked for a step to be sent again. Only a replay can give it the new response.
@@ -120,8 +124,9 @@ impl Start {
             Origin::Inherited { handled, last_write, bytes: item.journal_bytes }
         };
         let seen = seen_input(input, flow.manifest(), settings, now);
-        let cursor = Cursor::new(origin, page).with_cancellation(item.cancellation);
-        Ok(Self { flow, seed, seen, is_resumed, cursor, log: LogBuffer::default() })
+        let began_at = input.journal.began_at.unwrap_or(now);
+        let cursor = Cursor::new(origin, page, began_at).with_cancellation(item.cancellation);
+        Ok(Self { flow, seed, seen, began_at, is_resumed, cursor, log: LogBuffer::default() })
     }
 
     /// Makes the execution collect its log lines in `log`.
@@ -132,6 +137,7 @@ impl Start {
     /// Returns the arguments for the guest.
     pub(super) fn invocation<'a>(&'a self, item: &ClaimedWorkItem, input: &'a Input) -> Invocation<'a> {
         Invocation {
+            began_at: self.began_at,
             class: item.class,
             seed: Some(&self.seed),
             timer: input.action.as_ref(),
@@ -176,6 +182,7 @@ impl Start {
             manifest: Arc::clone(self.flow.manifest()),
             keys: self.seed.keys(),
             seen: self.seen,
+            began_at: self.began_at,
             unrecorded: (!self.is_resumed).then_some(readings),
             needs_replay: false,
             failure: None,
@@ -193,8 +200,18 @@ impl Execution {
     }
 
     /// See [`Run::advance`].
-    pub(super) async fn advance(&mut self, _: &OccupiedSlot, journal: &dyn JournalSource) {
-        self.run.advance(journal).await;
+    pub(super) async fn advance(
+        &mut self,
+        _: &OccupiedSlot,
+        journal: &dyn JournalSource,
+        now: &(dyn Fn() -> Timestamp + Sync),
+    ) {
+        self.run.advance(journal, now).await;
+    }
+
+    /// See [`Run::fire_timer`].
+    pub(super) async fn fire_timer(&mut self, _: &OccupiedSlot, at: Timestamp) {
+        self.run.fire_timer(at).await;
     }
 
     /// See [`Run::park`].
@@ -219,6 +236,8 @@ impl Execution {
         } else {
             Vec::new()
         };
+        let overridden = manifest.destination_names().filter(|name| !host.transport.has_pack_retries(name));
+        let overridden = Vec::from_iter(overridden.cloned());
         let mut context = StepContext {
             work_item: item.id,
             keys: self.keys,
@@ -226,6 +245,7 @@ impl Execution {
             limits: &limits,
             destinations: &manifest.destinations,
             base_urls: &base_urls,
+            overridden: &overridden,
             expire_at: self.seen.started_at + limits.flow_age,
             public_url: host.public_url,
             entropy: [0; 32],
@@ -242,6 +262,9 @@ impl Execution {
         // A failure waits for the outstanding requests. Otherwise the next event of its source could overtake them, and
         // a replay would repeat them. One that ends a replay early has not come across all of them.
         let cursor = &self.run.cursor;
+        if cursor.has_new_aborts() && cursor.check_age(context).is_ok() {
+            return Ok(self.suspend(context));
+        }
         let is_recorded = self.unrecorded.is_none();
         let has_outstanding = cursor.outstanding().any(|kind| kind == StepKind::Request);
         let unseen = cursor.started();
@@ -251,10 +274,10 @@ impl Execution {
             return Ok(ExecutionOutcome::Suspended { messages, reads: RecordedReads::NONE, changes });
         }
         // Once the flow knows of its cancellation, any other failure is one of its compensation, and must be seen.
-        let is_cancelled = match self.run.cursor.cancellation() {
-            Cancellation::None => false,
-            Cancellation::Requested | Cancellation::Completed => true,
-            Cancellation::Delivered => matches!(self.run.outcome(), Some(Ok(RunOutcome::Cancelled { .. }))),
+        let is_cancelled = if cursor.knows_cancellation() {
+            matches!(self.run.outcome(), Some(Ok(RunOutcome::Cancelled { .. })))
+        } else {
+            cursor.cancellation() == Cancellation::Requested
         };
         if !is_cancelled {
             return Err(failure);
@@ -350,7 +373,7 @@ impl Execution {
         now: Timestamp,
     ) -> Result<ExecutionOutcome, Failure> {
         // A flow that has finished without learning of its cancellation has succeeded.
-        let is_cancelled = self.run.cursor.cancellation() == Cancellation::Delivered;
+        let is_cancelled = self.run.cursor.knows_cancellation();
         let mut changes = FlowChanges {
             input: self.unrecorded.as_ref().and_then(|_| final_input(&self.seen)),
             journal: (update != JournalUpdate::default()).then_some(update),
@@ -427,16 +450,16 @@ fn state_change(
     event: &Event,
     manifest: &Manifest,
     now: Timestamp,
-) -> Result<Option<(SourceId, Option<SourceState>)>, Failure> {
+) -> Result<Option<(RecordId, Option<Record>)>, Failure> {
     match change {
         StateChange::Keep => Ok(None),
-        StateChange::Delete => Ok(SourceId::of(event).map(|source| (source, None))),
+        StateChange::Delete => Ok(RecordId::state_of(event).map(|source| (source, None))),
         StateChange::Set(value) => {
-            let source = SourceId::of(event).ok_or_else(|| {
+            let source = RecordId::state_of(event).ok_or_else(|| {
                 Failure::new(FailureClass::InvalidInput, "cannot store state: the event has no source key")
             })?;
             let expire_at = manifest.state.as_ref().and_then(|policy| policy.ttl).map(|ttl| now + ttl);
-            Ok(Some((source, Some(SourceState { value, updated_at: now, expire_at }))))
+            Ok(Some((source, Some(Record { value, version: 0, updated_at: now, expire_at }))))
         }
     }
 }

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use forebay_core::model::event::Event;
-use forebay_core::model::flow::SourceId;
 use forebay_core::model::journal::{JournalHead, RecordedInput};
 use forebay_core::model::message::DueAction;
+use forebay_core::model::record::RecordId;
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_store::LoadedFlows;
 
@@ -31,7 +31,7 @@ impl Input {
         let journal = journals.remove(&item.id).unwrap_or_default();
         let is_obsolete =
             journal.input.is_none() && action.as_ref().is_some_and(|action| !current_timers.contains(&action.id));
-        let source = if states.is_empty() { None } else { SourceId::of(&event) };
+        let source = if states.is_empty() { None } else { RecordId::state_of(&event) };
         let state = source.and_then(|source| states.get(&source)).map(|state| state.value.clone());
         Self { event, action, is_obsolete, state, journal }
     }

@@ -3,6 +3,7 @@
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::journal::{Cursor, PAGE_STEPS, Step, StepEntry};
+use forebay_core::model::time::Timestamp;
 use forebay_store::Store;
 use forebay_wasm::JournalSource;
 use futures_util::future::BoxFuture;
@@ -13,12 +14,19 @@ use super::loader::{LoadError, query_with_retry};
 pub struct StoredJournal {
     store: Store,
     id: WorkItemId,
+    /// Pages end before the step with this number.
+    end: u32,
 }
 
 impl StoredJournal {
     /// Creates a source for the steps of the WorkItem `id`.
     pub fn new(store: Store, id: WorkItemId) -> Self {
-        Self { store, id }
+        Self { store, id, end: u32::MAX }
+    }
+
+    /// Leaves out the steps from number `end` on, as a replay from that step does.
+    pub fn before(self, end: u32) -> Self {
+        Self { end, ..self }
     }
 
     /// Adds the outcomes that have arrived to the cursor of a resident run, which nobody else has executed in the
@@ -53,11 +61,19 @@ impl StoredJournal {
 
 impl JournalSource for StoredJournal {
     fn page(&self, start: u32) -> BoxFuture<'_, Result<Vec<StepEntry>, Failure>> {
-        Box::pin(async move { Ok(query_with_retry(|| self.store.journal_entries(self.id, &[], start)).await?.1) })
+        Box::pin(async move {
+            let (_, mut page) = query_with_retry(|| self.store.journal_entries(self.id, &[], start)).await?;
+            page.retain(|entry| entry.number < self.end);
+            Ok(page)
+        })
     }
 
     fn step(&self, number: u32) -> BoxFuture<'_, Result<Option<Step>, Failure>> {
         Box::pin(async move { Ok(query_with_retry(|| self.store.steps(self.id, number..number + 1)).await?.pop()) })
+    }
+
+    fn sent_at(&self, numbers: Vec<u32>) -> BoxFuture<'_, Result<Timestamp, Failure>> {
+        Box::pin(async move { Ok(query_with_retry(|| self.store.sent_at(self.id, &numbers)).await?) })
     }
 }
 

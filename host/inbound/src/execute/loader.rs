@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::model::event::Event;
-use forebay_core::model::flow::SourceId;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::Manifest;
+use forebay_core::model::record::RecordId;
 use forebay_core::model::retry::Backoff;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_platform::env::{self, Env};
@@ -109,7 +109,7 @@ impl InputLoader {
         for item in items {
             let Some(event) = events.get(&item.event_id) else { continue };
             if self.manifest_allows(item, |manifest| manifest.state.is_some()) {
-                query.sources.extend(SourceId::of(event));
+                query.sources.extend(RecordId::state_of(event));
             }
             if item.journal_bytes > 0 {
                 query.journals.push(item.id);

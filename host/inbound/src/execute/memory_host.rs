@@ -9,19 +9,21 @@
 mod effects;
 mod run;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::event::Event;
-use forebay_core::model::flow::{FlowChanges, SourceState, TimerKey};
+use forebay_core::model::flow::{FlowChanges, TimerKey};
 use forebay_core::model::ids::MessageId;
-use forebay_core::model::journal::StepOutcome;
+use forebay_core::model::journal::{Finished, Reception, StepOutcome};
 use forebay_core::model::message::{DueAction, NewMessage};
 use forebay_core::model::names::RouteName;
 use forebay_core::model::pack::{GenerationNumber, Ordering};
 use forebay_core::model::reading::RecordedReads;
+use forebay_core::model::record::Record;
 use forebay_core::model::step::Operation;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
@@ -38,6 +40,12 @@ pub type RunIndex = usize;
 /// A run and the number of one of its steps.
 type StepKey = (RunIndex, u32);
 
+/// The position of an outcome that was not recorded.
+const UNPLACED: u32 = u32::MAX;
+
+/// Stands for a run's timer in a [`StepKey`].
+const TIMER: u32 = u32::MAX;
+
 /// The end of a step that lies ahead.
 #[derive(Debug, Clone)]
 pub struct Answer {
@@ -45,20 +53,20 @@ pub struct Answer {
     pub outcome: StepOutcome,
     /// Time at which it arrives.
     pub at: Timestamp,
-    /// The order in which a real run received it, which can differ from the order of the times.
-    pub position: Option<u32>,
+    /// How a real run received it. The order of the positions can differ from that of the times.
+    pub reception: Option<Reception>,
 }
 
 /// Takes the place of what a step does.
-#[derive(Debug, Clone)]
-pub enum Stub {
-    /// The step ends like this.
-    Ends(Answer),
-    /// The step never ends.
-    Pending,
+#[derive(Debug, Clone, Default)]
+pub struct Stub {
+    /// The times at which the attempts of a request begin, except for the first.
+    pub retries: Vec<Timestamp>,
+    /// `None` if the step never ends.
+    pub answer: Option<Answer>,
 }
 
-/// Takes a step and the time at which it begins. Without a stub, a request stays pending, and any other step is simulated.
+/// Takes a step and the time at which it begins. Without a stub, a request is held, and any other step is simulated.
 pub type StepResponder = Box<dyn Fn(&Operation, Timestamp) -> Option<Stub> + Send + Sync>;
 
 /// What happened when the clock moved.
@@ -89,31 +97,41 @@ enum Lane {
     Route(RouteName),
 }
 
-struct Scheduled {
-    outcome: StepOutcome,
-    /// Whether the step has no time limit other than the flow's maximum age.
-    is_expiry: bool,
+/// An entry of the agenda.
+enum Scheduled {
+    /// The step ends. A request has the time at which its last attempt began.
+    End { outcome: StepOutcome, sent_at: Option<Timestamp>, reception: Option<Reception> },
+    /// The step ends because the flow has reached its maximum age.
+    Expiry(StepOutcome),
+    /// Another attempt of the request begins.
+    Retry,
+    /// The run's timer may have run out.
+    Wake,
+    /// The run's timer fires, as it did in a real run.
+    Fire,
 }
 
 /// The runs, signals, state, timers and clock of one scenario.
 pub struct MemoryHost {
     /// The simulated time.
     pub now: Timestamp,
-    /// Records that runs created from now on use instead of calling the readers.
+    /// Readings that runs created from now on use instead of calling the readers.
     pub reads: Option<RecordedReads>,
     flow: Arc<LoadedGeneration>,
     settings: Option<Arc<Settings>>,
     transport: Arc<dyn ReadTransport>,
     respond: StepResponder,
     /// State by source key.
-    states: BTreeMap<String, SourceState>,
+    states: BTreeMap<String, Record>,
+    /// The other records, by key.
+    pub records: BTreeMap<String, Record>,
     /// Pending timers, in firing order.
     timers: Vec<(Timestamp, TimerKey, RunInput)>,
     /// Timers that have fired, and whose runs have not begun. They can still be cancelled.
     fired: BTreeMap<TimerKey, RunIndex>,
     runs: Vec<HostedRun>,
-    /// The unfinished runs of each lane.
-    lanes: BTreeMap<Lane, BTreeSet<RunIndex>>,
+    /// The unfinished runs of each lane, in order.
+    lanes: BTreeMap<Lane, VecDeque<RunIndex>>,
     /// Runs that can begin.
     startable: BTreeSet<RunIndex>,
     /// Runs that have begun, and may be able to continue.
@@ -123,11 +141,15 @@ pub struct MemoryHost {
     /// The ends of steps, by recorded position and time. A step that has ended otherwise keeps its entry.
     agenda: BTreeMap<(u32, Timestamp, StepKey), Scheduled>,
     signals: Signals,
+    /// Number of times that runs have asked to continue as new ones.
+    continuations: u32,
 }
 
 impl MemoryHost {
     /// Number of waiting guests that stay in memory. Other runs are resumed by a replay.
     pub const PARKED_MAX: u32 = 16;
+    /// Number of successors after which no further one starts.
+    pub const SUCCESSORS_MAX: u32 = 1_000;
 
     /// Creates a host with the given setting overrides and initial states.
     pub fn new(
@@ -139,7 +161,8 @@ impl MemoryHost {
         respond: StepResponder,
     ) -> Self {
         let expire_at = flow.manifest().state.as_ref().and_then(|policy| policy.ttl).map(|ttl| now + ttl);
-        let states = states.into_iter().map(|(key, value)| (key, SourceState { value, updated_at: now, expire_at }));
+        let states =
+            states.into_iter().map(|(key, value)| (key, Record { value, version: 0, updated_at: now, expire_at }));
         Self {
             now,
             reads: None,
@@ -148,6 +171,7 @@ impl MemoryHost {
             transport,
             respond,
             states: states.collect(),
+            records: BTreeMap::new(),
             timers: Vec::new(),
             fired: BTreeMap::new(),
             runs: Vec::new(),
@@ -157,6 +181,7 @@ impl MemoryHost {
             parked: BTreeSet::new(),
             agenda: BTreeMap::new(),
             signals: Signals::default(),
+            continuations: 0,
         }
     }
 
@@ -168,6 +193,21 @@ impl MemoryHost {
     /// Returns `true` if every run has ended.
     pub fn is_idle(&self) -> bool {
         self.runs.iter().all(HostedRun::has_ended)
+    }
+
+    /// Returns `true` if runs have asked for more than [`Self::SUCCESSORS_MAX`] successors.
+    pub fn is_endless(&self) -> bool {
+        self.continuations > Self::SUCCESSORS_MAX
+    }
+
+    /// Returns a request that is outstanding for lack of a stub, if there is one.
+    pub fn unstubbed_request(&self) -> Option<&Operation> {
+        self.runs.iter().find_map(|run| Some(&run.journal[*run.unstubbed.first()? as usize].operation))
+    }
+
+    /// Makes the timer of the next run that is created fire at this position and time. That run must be a playback.
+    pub fn record_timer(&mut self, position: u32, at: Timestamp) {
+        self.agenda.insert((position, at, (self.runs.len(), TIMER)), Scheduled::Fire);
     }
 
     /// Creates a run for each input. They share one batch of reads, unless one might depend on another's state.
@@ -210,14 +250,11 @@ impl MemoryHost {
 
     /// Lets time pass until every run has ended or would wait forever. Named timers do not fire.
     pub async fn run_out(&mut self) {
-        loop {
-            while let Some(entry) = self.agenda.first_entry().filter(|entry| entry.get().is_expiry) {
-                entry.remove();
+        while let Some(((_, at, step), scheduled)) = self.agenda.pop_first() {
+            if !matches!(scheduled, Scheduled::Expiry(_)) {
+                self.carry_out(step, scheduled, at);
+                self.settle().await;
             }
-            let Some((key, Scheduled { outcome, .. })) = self.agenda.pop_first() else { return };
-            let (_, at, step) = key;
-            self.end_step_at(step, outcome, at);
-            self.settle().await;
         }
     }
 
@@ -226,29 +263,50 @@ impl MemoryHost {
         self.runs.into_iter().map(HostedRun::into_report).collect()
     }
 
-    /// Ends the step that is next on the agenda, if it is due by `until`.
+    /// Carries out what is next on the agenda, if it is due by `until` and its run has begun.
     fn end_next_step(&mut self, until: Timestamp) -> bool {
-        let Some(entry) = self.agenda.first_entry().filter(|entry| entry.key().1 <= until) else { return false };
-        let ((_, at, step), Scheduled { outcome, .. }) = entry.remove_entry();
-        self.end_step_at(step, outcome, at);
+        let is_due = |&(_, at, (run, _)): &(u32, Timestamp, StepKey)| at <= until && self.runs[run].has_begun;
+        let Some(entry) = self.agenda.first_entry().filter(|entry| is_due(entry.key())) else { return false };
+        let ((_, at, step), scheduled) = entry.remove_entry();
+        self.carry_out(step, scheduled, at);
         true
     }
 
-    fn end_step_at(&mut self, (run, number): StepKey, outcome: StepOutcome, at: Timestamp) {
-        if self.runs[run].finish(number, outcome, at) {
+    fn carry_out(&mut self, (index, number): StepKey, scheduled: Scheduled, at: Timestamp) {
+        let run = &mut self.runs[index];
+        let wakes = match scheduled {
+            Scheduled::End { outcome, sent_at, reception } => {
+                run.finish(number, Finished { sent_at, ..Finished::new(outcome, at) }, reception)
+            }
+            Scheduled::Expiry(outcome) => run.finish(number, Finished::new(outcome, at), None),
+            Scheduled::Retry => {
+                run.journal[number as usize].sent_at = Some(at);
+                false
+            }
+            Scheduled::Wake => run.wake_at == Some(at) && !run.has_ended(),
+            Scheduled::Fire => {
+                run.fired_at = Some(at);
+                run.has_begun && !run.has_ended()
+            }
+        };
+        if wakes {
             self.now = self.now.max(at);
-            self.woken.insert(run);
+            self.woken.insert(index);
         }
     }
 
     /// Ends a step now, unless it has ended.
-    fn end_step(&mut self, step: StepKey, outcome: StepOutcome) {
-        self.end_step_at(step, outcome, self.now);
+    fn end_step(&mut self, step: StepKey, mut outcome: StepOutcome) {
+        if let Err(error) = &mut outcome
+            && self.runs[step.0].rerun.cancellation != Cancellation::None
+        {
+            error.within_cancelled_run();
+        }
+        self.carry_out(step, Scheduled::End { outcome, sent_at: None, reception: None }, self.now);
     }
 
     /// Adds a run to the end of its lanes.
-    fn create(&mut self, mut input: RunInput) -> RunIndex {
-        let index = self.runs.len();
+    fn create(&mut self, input: RunInput) -> RunIndex {
         let event = &input.event;
         let route = self.flow.manifest().routes.iter().find(|route| route.path == event.route);
         let ordering = route.filter(|_| input.timer.is_none()).map_or(Ordering::Source, |route| route.ordering);
@@ -256,8 +314,14 @@ impl MemoryHost {
         let route = (ordering == Ordering::Route).then(|| Lane::Route(event.route.clone()));
         let lanes = Vec::from_iter(source.into_iter().chain(route));
         for lane in &lanes {
-            self.lanes.entry(lane.clone()).or_default().insert(index);
+            self.lanes.entry(lane.clone()).or_default().push_back(self.runs.len());
         }
+        self.add_run(input, lanes)
+    }
+
+    /// Adds a run that already has its place in `lanes`.
+    fn add_run(&mut self, mut input: RunInput, lanes: Vec<Lane>) -> RunIndex {
+        let index = self.runs.len();
         input.settings.clone_from(&self.settings);
         input.reads = self.reads.clone().unwrap_or(RecordedReads::NONE);
         let mut rerun = Rerun::new(Arc::clone(&self.flow), input, Arc::clone(&self.transport), Duration::MAX);
@@ -270,7 +334,7 @@ impl MemoryHost {
     /// Lets a run begin if it is the first in all of its lanes.
     fn promote(&mut self, index: RunIndex) {
         let run = &self.runs[index];
-        if !run.has_begun && run.lanes.iter().all(|lane| self.lanes[lane].first() == Some(&index)) {
+        if !run.has_begun && run.lanes.iter().all(|lane| self.lanes[lane].front() == Some(&index)) {
             self.startable.insert(index);
         }
     }
@@ -279,8 +343,8 @@ impl MemoryHost {
         self.startable.remove(&index);
         for lane in std::mem::take(&mut self.runs[index].lanes) {
             let members = self.lanes.entry(lane).or_default();
-            members.remove(&index);
-            if let Some(&successor) = members.first() {
+            members.retain(|member| *member != index);
+            if let Some(&successor) = members.front() {
                 self.promote(successor);
             }
         }

@@ -71,7 +71,7 @@ pub use metrics::DrainProgress;
 pub use reads::{
     CallOutcome, DestinationTransport, ReadCallError, ReadTransport, ReaderCall, SuspectedCause, read_all,
 };
-pub use report::{FlowTrace, StepResult, TracedStep, step_result};
+pub use report::{FlowTrace, StepResult, TracedStep, result_to_json};
 pub use rerun::{Commit, Ending, PUBLIC_URL, Rerun, RunInput};
 pub use residents::ResidencyOptions;
 pub use row::ClaimTimes;

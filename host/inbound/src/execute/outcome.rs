@@ -31,7 +31,7 @@ pub(super) enum ExecutionOutcome {
         messages: Vec<EmittedMessage>,
         timers: Vec<TimerChange>,
         keys: OutputKeys,
-        /// Steps that it started and did not wait for.
+        /// The timers of steps that it started and did not wait for.
         steps: Vec<NewMessage>,
         record: Box<RunRecord>,
         changes: FlowChanges,

@@ -7,16 +7,42 @@ use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::header::Header;
 use forebay_core::model::journal::{Step, StepOutcome};
 use forebay_core::model::signal::CALLBACK_SIGNAL;
-use forebay_core::model::step::{Operation, StepErrorKind};
+use forebay_core::model::step::{Operation, StepError, StepErrorKind};
 use forebay_core::model::time::{Due, Timestamp};
 use forebay_wasm::{EmittedMessage, Outcome, RunOutcome, StateChange, TimerChange};
 
-/// The status of a step's response, or the kind of its error.
-pub type StepResult = Result<u16, StepErrorKind>;
+/// How a step has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StepResult {
+    /// With a response that has this status.
+    Status(u16),
+    /// With this kind of error.
+    Error(StepErrorKind),
+    /// It was started after its run had been cancelled.
+    RefusedByCancellation,
+}
 
-/// Summarizes the outcome of a step.
-pub fn step_result(outcome: &StepOutcome) -> StepResult {
-    outcome.as_ref().map(|response| response.status).map_err(|error| error.kind)
+impl From<&StepOutcome> for StepResult {
+    fn from(outcome: &StepOutcome) -> Self {
+        match outcome {
+            Ok(response) => Self::Status(response.status),
+            Err(error) if *error == StepError::after_cancellation() => Self::RefusedByCancellation,
+            Err(error) => Self::Error(error.kind),
+        }
+    }
+}
+
+impl StepResult {
+    fn describe(self, operation: &Operation) -> String {
+        match (self, operation) {
+            (Self::Status(status), Operation::Request(_)) => status.to_string(),
+            (Self::Status(409), Operation::Records { .. }) => "conflict".to_owned(),
+            (Self::Status(_), _) | (_, Operation::Timer(_)) => "ok".to_owned(),
+            (Self::Error(StepErrorKind::Withdrawn), Operation::Request(_)) => "aborted".to_owned(),
+            (Self::Error(kind), _) => kind.to_string(),
+            (Self::RefusedByCancellation, _) => "refused_by_cancellation".to_owned(),
+        }
+    }
 }
 
 /// The steps that a flow started, and how it ended.
@@ -63,7 +89,7 @@ impl TracedStep {
 
 impl From<Step> for TracedStep {
     fn from(Step { operation, finished, .. }: Step) -> Self {
-        let result = finished.map(|(outcome, _)| step_result(&outcome));
+        let result = finished.map(|(outcome, _)| StepResult::from(&outcome));
         Self::new(operation, result)
     }
 }
@@ -90,11 +116,7 @@ impl From<&TracedStep> for api::RequestedStep {
         let mut step = Self {
             headers: operation.headers().iter().map(format_header).collect(),
             body: Some(operation.body()).filter(|body| !body.is_empty()).map(body_to_json),
-            result: result.map(|result| match result {
-                Ok(status) if operation.request().is_some() => status.to_string(),
-                Ok(_) => "ok".to_owned(),
-                Err(kind) => kind.to_string(),
-            }),
+            result: result.map(|result| result.describe(operation)),
             received: received.as_deref().map(result_to_json),
             started_at: *started_at,
             finished_at: *finished_at,
@@ -187,8 +209,8 @@ fn format_header(header: &Header) -> String {
     format!("{name}: {}", value.unwrap_or_default())
 }
 
-/// Results and signals are usually JSON, so a string or a number is not quoted again.
-fn result_to_json(bytes: &[u8]) -> serde_json::Value {
+/// Formats a result, a signal or a record. These are usually JSON, so a string or a number is not quoted again.
+pub fn result_to_json(bytes: &[u8]) -> serde_json::Value {
     let value = (bytes.len() <= BODY_DISPLAY_BYTES_MAX).then(|| serde_json::from_slice(&well_formed(bytes)).ok());
     value.flatten().unwrap_or_else(|| body_to_json(bytes))
 }

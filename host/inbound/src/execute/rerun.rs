@@ -9,6 +9,9 @@
 //! | Verification, rehearsal | The stored journal, and nothing beyond it |
 //! | Preview | The outcomes of similar steps of a past run |
 //! | Fixture | Stubs, and the other runs of a `memory_host` |
+//!
+//! A preview and an exported fixture are *playbacks*. They dictate the clocks of a past run with each outcome and each
+//! timer that fired, so the times at which the host held its requests do not matter.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,11 +22,12 @@ use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::{LeaseToken, WorkItemId};
-use forebay_core::model::journal::{Cursor, JournalHead, JournalUpdate, Step, StepOutcome};
+use forebay_core::model::journal::{Cursor, Finished, JournalHead, JournalUpdate, Reception, Step};
 use forebay_core::model::message::{DueAction, NewMessage};
 use forebay_core::model::pack::{FailedHeadPolicy, GuestLimits};
 use forebay_core::model::queue::{QueueClass, QueueClasses};
 use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead};
+use forebay_core::model::step::{StepErrorKind, StepKind};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
 use forebay_platform::env::Entropy;
@@ -64,6 +68,8 @@ pub struct RunInput {
     pub reads: RecordedReads,
     /// Whether this repeats a run that ended as cancelled. Its answers say which steps failed for that reason.
     pub was_cancelled: bool,
+    /// For a playback, the clock of the past run in its first segment.
+    pub began_at: Option<Timestamp>,
 }
 
 impl RunInput {
@@ -79,6 +85,7 @@ impl RunInput {
             settings: None,
             reads: RecordedReads::NONE,
             was_cancelled: false,
+            began_at: None,
         }
     }
 }
@@ -144,42 +151,56 @@ impl Rerun {
         let limits = flow.manifest().limits;
         Self {
             readings: None,
-            cancellation: if input.was_cancelled { Cancellation::Delivered } else { Cancellation::None },
+            cancellation: if input.was_cancelled { Cancellation::Completed } else { Cancellation::None },
             log: LogBuffer::muted(),
+            head: JournalHead { began_at: input.began_at, ..JournalHead::default() },
             input,
             flow,
             limits: GuestLimits { deadline: limits.deadline.min(deadline_max), ..limits },
             transport,
-            head: JournalHead::default(),
             execution: None,
             prepare_fuel: 0,
         }
     }
 
     /// Gives the run a journal. If that has a recorded input, the run resumes with it and with the recorded reads.
-    /// Otherwise it is a replay, which inherits the steps.
+    /// Otherwise it is a replay, which inherits the steps. Neither is a playback.
     pub fn with_journal(self, mut head: JournalHead) -> Self {
         let readings = head.input.is_some().then(|| Ok(std::mem::take(&mut head.readings)));
-        Self { readings, head, ..self }
+        Self { readings, head, input: RunInput { began_at: None, ..self.input }, ..self }
     }
 
     /// Executes the guest as far as `journal` and the outcomes passed to [`Self::finish`] allow. A guest that is not in
     /// memory starts from the beginning.
     pub async fn advance(&mut self, journal: &dyn JournalSource, now: Timestamp) {
-        // The slot is nobody else's, so only the limits of the guest engine apply.
-        let slot = Occupancy::new(&ExecuteOptions::default()).occupy(&self.item(), QueueClasses::NONE).await;
+        let slot = self.occupy().await;
         if self.execution.is_none() {
             self.execution = Some(self.start(&slot, journal, now).await);
+            self.hold_timer(true);
         }
         if let Some(Ok(execution)) = &mut self.execution {
-            execution.advance(&slot, journal).await;
+            execution.advance(&slot, journal, &|| now).await;
         }
+    }
+
+    /// Fires the timer of a guest that is in memory, if it waits with one.
+    pub async fn fire_timer(&mut self, at: Timestamp) {
+        let slot = self.occupy().await;
+        if let Some(Ok(execution)) = &mut self.execution {
+            execution.fire_timer(&slot, at).await;
+        }
+    }
+
+    /// The slot is nobody else's, so only the limits of the guest engine apply.
+    fn occupy(&self) -> impl Future<Output = OccupiedSlot> + use<> {
+        let item = self.item();
+        async move { Occupancy::new(&ExecuteOptions::default()).occupy(&item, QueueClasses::NONE).await }
     }
 
     /// Returns what the executor would store after [`Self::advance`], and goes on as if it were stored.
     ///
     /// `answers` is called with each new step and the messages. If it returns `true`, the step stays outstanding until it
-    /// is [finished](Self::finish), even if a host would have ended it at once.
+    /// is [finished](Self::finish), even if a host would have ended it at once. A timer has fired already.
     pub async fn commit(
         &mut self,
         journal: &dyn JournalSource,
@@ -207,16 +228,14 @@ impl Rerun {
             };
         let mut update = changes.journal.take();
         for step in update.iter_mut().flat_map(|update| &mut update.steps) {
-            if answers(step, &messages) {
+            if answers(step, &messages) && step.operation.kind() != StepKind::Timer {
                 step.finished = None;
             }
         }
         self.head.input = Some(execution.seen().clone());
+        self.head.began_at = Some(execution.began_at);
         execution.confirm(update.as_ref());
         let update = update.unwrap_or_default();
-        if update.delivers_cancellation {
-            self.cancellation = Cancellation::Delivered;
-        }
         let ending = is_done.then(|| match changes.cancellation {
             Some(Cancellation::Completed) => Ending::Cancelled,
             _ => Ending::Done(changes.result.take()),
@@ -224,10 +243,22 @@ impl Rerun {
         Commit { update, messages, changes, ending }
     }
 
-    /// Gives an outcome to a guest that is in memory. Any other must find it in its journal.
-    pub fn finish(&mut self, number: u32, outcome: StepOutcome, at: Timestamp) {
+    /// Gives an outcome to a guest that is in memory, with its `reception` in a playback. Any other guest must find both
+    /// in its journal.
+    pub fn finish(&mut self, number: u32, finished: Finished, reception: Option<Reception>) {
+        // A run that has failed has stored neither its last receptions nor the timer that may have preceded them.
+        let is_aborted = matches!(&finished.outcome, Some(Err(error)) if error.kind == StepErrorKind::Withdrawn);
+        self.hold_timer(reception.is_some() || is_aborted);
         if let Some(Ok(execution)) = &mut self.execution {
-            execution.cursor_mut().finish(number, outcome, at);
+            execution.cursor_mut().place(number, reception);
+            execution.cursor_mut().finish(number, finished);
+        }
+    }
+
+    /// Sets whether the timer of a playback fires only through [`Self::fire_timer`].
+    fn hold_timer(&mut self, is_held: bool) {
+        if let (Some(Ok(execution)), Some(_)) = (&mut self.execution, self.input.began_at) {
+            execution.cursor_mut().hold_timer(is_held);
         }
     }
 
@@ -253,7 +284,8 @@ impl Rerun {
 
     /// Calls `prepare`, and returns the keys to read.
     pub(super) async fn prepare(&mut self, now: Timestamp, deadline: Deadline) -> Result<Vec<RequestedRead>, Failure> {
-        let (start, item, input) = self.begin(JournalHead::default(), now)?;
+        let (start, item, input) =
+            self.begin(JournalHead { began_at: self.head.began_at, ..JournalHead::default() }, now)?;
         let (reads, fuel) = self.flow.metered_prepare(start.invocation(&item, &input), deadline).await;
         self.prepare_fuel = fuel;
         reads
@@ -276,9 +308,10 @@ impl Rerun {
         let execution = self.execution.take()?.ok()?;
         let original = execution.run().outcome()?.clone();
         // A flow that has failed has stored neither its input nor the order of its last completions.
-        let JournalUpdate { positions, .. } = execution.run().cursor.abandonment();
-        JournalUpdate { positions, ..JournalUpdate::default() }.apply(&mut journal);
+        let JournalUpdate { receptions, .. } = execution.run().cursor.abandonment();
+        JournalUpdate { receptions, ..JournalUpdate::default() }.apply(&mut journal);
         self.head.input = Some(execution.seen().clone());
+        self.head.began_at = Some(execution.began_at);
         drop(execution);
         self.log = LogBuffer::muted();
         self.advance(&journal, now).await;

@@ -110,7 +110,7 @@ impl FlowRunner {
             *changes = self.unrecorded_input(item, input);
         }
         let usage = execution.as_ref().map(|execution| execution.run().usage).filter(|usage| usage.fuel > 0);
-        disposition.set_diagnostics(log.lines(), usage);
+        disposition.set_diagnostics(execution.as_ref().map(|execution| execution.began_at), log.lines(), usage);
         span::conclude(&mut span, &mut disposition);
         Some(Executed { disposition, policy, times, span, execution })
     }
@@ -240,7 +240,7 @@ impl FlowRunner {
         };
         let run_start = self.monotonic();
         let journal = StoredJournal::new(self.deps.service.repository.clone(), item.id);
-        execution.advance(&slot, &journal).await;
+        execution.advance(&slot, &journal, &|| self.deps.env.now()).await;
         times.run += self.monotonic().saturating_sub(run_start);
         // A retry reads the stored outcome.
         if !has_claim && matches!(execution.run().outcome(), Some(Ok(RunOutcome::RetryStep { .. }))) {

@@ -69,7 +69,7 @@ fn adopt(span: &Span, messages: &mut [NewMessage], update: Option<&mut JournalUp
         match effect {
             Effect::Child { number, trace, .. } => *trace = by_number.get(number).copied().flatten(),
             Effect::Signal { id, trace, .. } => *trace = by_key.get(id).copied().flatten(),
-            Effect::Wait { .. } | Effect::Respond(_) | Effect::Withdraw(_) => {}
+            _ => {}
         }
     }
 }

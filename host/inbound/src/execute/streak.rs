@@ -57,7 +57,7 @@ impl Streak {
         self.output_bytes += previous.changes().map_or(0, FlowChanges::bytes);
         self.output_bytes += previous.messages().iter().map(|message| message.body.len()).sum::<usize>();
         if let Some(changes) = previous.changes() {
-            if !changes.timers.is_empty() {
+            if !changes.timers.is_empty() || changes.has_successor() {
                 return None;
             }
             // The followers loaded their state before this item changed it.

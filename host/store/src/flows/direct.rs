@@ -150,7 +150,8 @@ impl DirectAttempt {
     /// Returns the end of the step, if `record` has its response.
     pub(crate) fn finished_by(self, record: &OutcomeRecord) -> Option<FinishedStep> {
         let outcome = record.response()?.clone();
-        Some(FinishedStep { work_item: self.run, number: self.number, message: self.id, outcome, at: record.ended_at })
+        let Self { run: work_item, number, id: message } = self;
+        Some(FinishedStep { work_item, number, message, outcome, sent_at: Some(record.sent_at()), at: record.ended_at })
     }
 }
 

@@ -14,14 +14,15 @@ use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::{
-    Finished, JournalHead, JournalUpdate, PAGE_OUTCOME_BYTES_MAX, PAGE_STEPS, RecordedInput, Step, StepEntry,
-    StepOutcome, outcome_bytes,
+    Finished, HELD, JournalHead, JournalUpdate, PAGE_OUTCOME_BYTES_MAX, PAGE_STEPS, Reception, RecordedInput, Step,
+    StepEntry, StepOutcome, outcome_bytes,
 };
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::reading::RecordedReads;
+use forebay_core::model::retention::SIGNAL_LIFETIME;
 use forebay_core::model::signal::SignalAddress;
-use forebay_core::model::step::{ChildRun, Operation, StepError, StepKind, StepRequest, StepResponse};
+use forebay_core::model::step::{ChildRun, Operation, Relation, StepError, StepKind, StepRequest, StepResponse};
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::{Due, Timestamp};
 use forebay_sql::{Query, ReadBatch, ReadHandle, ReadResults, Row, SqlError, columns, corrupt, from_row, query};
@@ -31,18 +32,28 @@ use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
 const STEPS: &str = "
-    SELECT number, retries, inherited, started_after, completion, message_id, idempotency_key, kind, started_at, target,
+    SELECT number, retries, inherited, started_after, completion, received_at, elapsed_ms, message_id, idempotency_key,
+        kind, is_shielded, started_at, sent_at, target,
         method, path, delay_ms, due_at, answer_status, content_type, request_headers, request_body, report_uncertain,
         request_options, finished_at, error_kind, error, status, blob_id, blob_bytes, redirected_to, response_headers,
         response_body
     FROM step WHERE work_item_id = :id AND number >= :start AND number < :end ORDER BY number";
 
 pub(crate) const ENTRIES: &str = "
-    SELECT work_item_id, number, completion, message_id, idempotency_key, kind, is_write, digest, finished_at,
-        outcome_bytes, error_kind, error, status, blob_id, blob_bytes, redirected_to,
+    SELECT work_item_id, number, completion, received_at, elapsed_ms, message_id, idempotency_key, kind, is_write,
+        is_shielded, digest, finished_at, sent_at, outcome_bytes, error_kind, error, status, blob_id, blob_bytes,
+        redirected_to, signal_event.expire_at AS signal_expire_at, signal_event.ordinal AS signal_ordinal,
         CASE WHEN outcome_bytes <= :bytes_max THEN response_headers END AS response_headers,
         CASE WHEN outcome_bytes <= :bytes_max THEN response_body END AS response_body
-    FROM step WHERE work_item_id = :id AND number >= :start AND number < :end {union_all}";
+    FROM step LEFT JOIN signal_event ON signal_event.event_id = step.signal_id
+    WHERE work_item_id = :id AND number >= :start AND number < :end {union_all}";
+
+/// Selects the start of each request's attempt, if one is in flight.
+const ATTEMPTS: &str = "
+    SELECT CASE WHEN step.shard IS NOT NULL THEN step.started_at
+        WHEN message.state = {message_publishing} THEN message.admitted_at END AS sent_at
+    FROM {batch} {join} step {index:PRIMARY} ON step.work_item_id = :id AND step.number = :number
+    LEFT JOIN message ON message.id = step.message_id";
 
 const OUTSTANDING: &str = "
     SELECT number FROM step WHERE work_item_id = :id AND number >= :start AND finished_at IS NULL ORDER BY number";
@@ -51,7 +62,7 @@ const WAITING: &str = "SELECT id FROM work_item WHERE id = :id AND state = {wait
 
 /// `last_write` follows [`StepEntry::has_written`].
 pub(crate) const HEADS: &str = "
-    SELECT work_item.id, flow_input.started_at, flow_input.document, flow_input.settings, work_item_read.total,
+    SELECT work_item.id, work_item.began_at, flow_input.started_at, flow_input.document, flow_input.settings, work_item_read.total,
         work_item_read.bytes, work_item_read.records,
         CASE WHEN flow_input.started_at IS NULL THEN (
             SELECT max(started_after) FROM step WHERE step.work_item_id = work_item.id AND step.status < 400)
@@ -66,8 +77,10 @@ pub(crate) const HEADS: &str = "
 /// The subqueries for `handled` and `last_write` are those of [`HEADS`].
 const REPLAY_BASIS: &str = "
     SELECT cancellation,
-        (SELECT max(started_after) FROM step WHERE step.work_item_id = work_item.id AND step.status < 400) AS handled,
-        (SELECT max(number) FROM step WHERE step.work_item_id = work_item.id AND {has_written}) AS last_write,
+        (SELECT max(started_after) FROM step
+            WHERE step.work_item_id = work_item.id AND number < :end AND step.status < 400) AS handled,
+        (SELECT max(number) FROM step
+            WHERE step.work_item_id = work_item.id AND number < :end AND {has_written}) AS last_write,
         EXISTS (
             SELECT 1 FROM step
             WHERE step.work_item_id = work_item.id AND kind = {step_request} AND step.finished_at IS NULL AND inherited = 0
@@ -75,8 +88,8 @@ const REPLAY_BASIS: &str = "
     FROM work_item WHERE id = :id";
 
 const INSERT_STEP: &str = "
-    INSERT INTO step (work_item_id, number, retries, inherited, started_after, completion, digest, message_id,
-        idempotency_key, kind, is_write, started_at, target, method, path, delay_ms, due_at, answer_status, content_type,
+    INSERT INTO step (work_item_id, number, retries, inherited, started_after, completion, received_at, elapsed_ms,
+        digest, message_id, idempotency_key, kind, is_write, is_shielded, started_at, sent_at, target, method, path, delay_ms, due_at, answer_status, content_type,
         request_headers, request_body, report_uncertain, request_options, finished_at, outcome_bytes, error_kind, error,
         status, blob_id, blob_bytes, redirected_to, response_headers, response_body, is_direct, shard, expire_at,
         response_max, blob_max, call_options, traceparent)
@@ -84,7 +97,8 @@ const INSERT_STEP: &str = "
 
 pub(crate) const RECORD: &str = "
     UPDATE step {index:PRIMARY}
-    SET finished_at = :finished_at, completion = :completion, outcome_bytes = :outcome_bytes, error_kind = :error_kind,
+    SET finished_at = :finished_at, sent_at = :sent_at, completion = :completion, received_at = :received_at,
+        elapsed_ms = :elapsed_ms, outcome_bytes = :outcome_bytes, error_kind = :error_kind,
         error = :error, status = :status, blob_id = :blob_id, blob_bytes = :blob_bytes, redirected_to = :redirected_to,
         response_headers = :response_headers, response_body = :response_body, shard = NULL, expire_at = NULL,
         response_max = NULL, blob_max = NULL, call_options = NULL, traceparent = NULL
@@ -94,27 +108,28 @@ const DELETE_STEP: &str = "DELETE FROM step WHERE work_item_id = :id AND number 
 
 /// A position without an outcome would make every replay diverge, so the transaction fails instead.
 pub(crate) const SET_POSITION: &str = "
-    UPDATE step {index:PRIMARY} SET completion = :completion FROM {batch}
-    WHERE (work_item_id = :id AND number = :number) AND finished_at IS NOT NULL";
+    UPDATE step {index:PRIMARY} SET completion = :completion, received_at = :received_at, elapsed_ms = :elapsed_ms
+    FROM {batch} WHERE (work_item_id = :id AND number = :number) AND finished_at IS NOT NULL";
 
 const INSERT_INPUT: &str = "INSERT INTO flow_input (work_item_id, started_at, document, settings) VALUES {batch}";
 
 const SET_INHERITED: &str = "
-    UPDATE work_item {index:work_item_id} SET journal_bytes = :bytes, has_timers = :has_timers, has_inherited = 1
+    UPDATE work_item {index:work_item_id}
+    SET journal_bytes = :bytes, has_timers = :has_timers, inherited_steps = :steps, began_at = :began_at
     FROM {batch} WHERE id = :id";
 
 const TRUNCATE: &str = "DELETE FROM step WHERE work_item_id = :id AND number >= :length";
 
 const INHERIT: &str = "
-    INSERT INTO step (work_item_id, number, retries, inherited, started_after, completion, digest, message_id,
-        idempotency_key, kind, is_write, started_at, target, method, path, delay_ms, due_at, answer_status, content_type,
+    INSERT INTO step (work_item_id, number, retries, inherited, started_after, completion, received_at, elapsed_ms,
+        digest, message_id, idempotency_key, kind, is_write, is_shielded, started_at, sent_at, target, method, path, delay_ms, due_at, answer_status, content_type,
         request_headers, request_body, report_uncertain, request_options, finished_at, outcome_bytes, error_kind, error,
         status, blob_id, blob_bytes, redirected_to, response_headers, response_body, signal_id, is_direct)
-    SELECT :child, number, 0, 1, started_after, completion, digest, message_id,
-        idempotency_key, kind, is_write, started_at, target, method, path, delay_ms, due_at, answer_status, content_type,
+    SELECT :child, number, 0, 1, started_after, completion, received_at, elapsed_ms,
+        digest, message_id, idempotency_key, kind, is_write, is_shielded, started_at, sent_at, target, method, path, delay_ms, due_at, answer_status, content_type,
         request_headers, request_body, report_uncertain, request_options, finished_at, outcome_bytes, error_kind, error,
         status, blob_id, blob_bytes, redirected_to, response_headers, response_body, signal_id, is_direct
-    FROM step AS parent WHERE parent.work_item_id = :parent";
+    FROM step AS parent WHERE parent.work_item_id = :parent AND parent.number < :steps";
 
 /// The new steps that are attempted directly, each with its shard and the message that it does not need.
 pub(crate) type Admissions = HashMap<MessageId, (ShardId, NewMessage)>;
@@ -137,9 +152,9 @@ from_row!(|row| ReplayBasis {
 });
 
 impl Store {
-    /// Returns what a WorkItem would pass on to a replay, or `None` if it does not exist.
-    pub async fn replay_basis(&self, id: WorkItemId) -> Result<Option<ReplayBasis>, StoreError> {
-        self.query_optional(query!(REPLAY_BASIS, id)).await
+    /// Returns what a WorkItem would pass on to a replay of its steps before `end`, or `None` if it does not exist.
+    pub async fn replay_basis(&self, id: WorkItemId, end: u32) -> Result<Option<ReplayBasis>, StoreError> {
+        self.query_optional(query!(REPLAY_BASIS, id, end)).await
     }
 
     /// Returns the head of a WorkItem's journal, which is empty if the item recorded nothing or does not exist.
@@ -176,6 +191,16 @@ impl Store {
     /// Returns the numbers of the steps from `start` on that have no outcome, in order.
     pub async fn outstanding_steps(&self, id: WorkItemId, start: u32) -> Result<Vec<u32>, StoreError> {
         self.query_all(query!(OUTSTANDING, id, start)).await
+    }
+
+    /// Returns the latest start of the attempts of a run's requests `numbers`, or [`HELD`] if any is not in flight.
+    ///
+    /// An attempt that is older than this process has probably died with the previous one, and is not in flight.
+    pub async fn sent_at(&self, id: WorkItemId, numbers: &[u32]) -> Result<Timestamp, StoreError> {
+        let lookups = Vec::from_iter(numbers.iter().map(|&number| query!(ATTEMPTS, id, number)));
+        let attempts: Vec<Option<Timestamp>> = self.query_all(lookups).await?;
+        let in_flight = attempts.into_iter().map(|sent_at| sent_at.filter(|sent_at| *sent_at >= self.opened_at));
+        Ok(in_flight.map(|sent_at| sent_at.unwrap_or(HELD)).max().unwrap_or(HELD))
     }
 
     /// Returns `true` if a WorkItem is `waiting`, so that no outcome has been recorded since it last suspended.
@@ -226,24 +251,25 @@ pub(super) fn write(
     mut admissions: Admissions,
 ) {
     let mut steps = Vec::new();
-    let mut positions = BTreeMap::new();
+    let mut receptions = BTreeMap::new();
     for (id, update) in updates {
         tx.connection.buffer(update.truncate.map(|length| query!(TRUNCATE, id, length)));
         // Only a retry, or a step that takes the place of an inherited one, can have a row already.
         let replacing = update.steps.iter().filter(|step| step.retries > 0 || update.truncate.is_some());
         tx.connection.buffer(replacing.map(|step| query!(DELETE_STEP, id, number = step.number)));
         steps.extend(update.steps.into_iter().map(|step| insert_step(id, admissions.remove(&step.message), step)));
-        positions.extend(update.positions.into_iter().map(|(number, position)| ((id, number), position)));
+        receptions.extend(update.receptions.into_iter().map(|(number, reception)| ((id, number), reception)));
     }
     assert!(admissions.is_empty(), "every admitted step is part of its journal's update");
     tx.connection.buffer(inputs.into_iter().map(|(id, input)| insert_input(id, input)));
     tx.connection.buffer(finished.into_iter().map(|step| {
-        let position = positions.remove(&(step.work_item, step.number)).flatten();
-        step.record(position)
+        let reception = receptions.remove(&(step.work_item, step.number)).flatten();
+        step.record(reception)
     }));
-    tx.connection.buffer_exact(
-        positions.into_iter().map(|((id, number), completion)| query!(SET_POSITION, id, number, completion)),
-    );
+    tx.connection.buffer_exact(receptions.into_iter().map(|((id, number), reception)| {
+        let ReceptionColumns { completion, received_at, elapsed_ms } = reception.into();
+        query!(SET_POSITION, id, number, completion, received_at, elapsed_ms)
+    }));
     tx.connection.buffer(steps);
 }
 
@@ -252,19 +278,22 @@ pub(crate) struct Inheritance {
     pub(crate) tenant: TenantName,
     pub(crate) parent: WorkItemId,
     pub(crate) child: WorkItemId,
+    /// It takes over the steps below this number.
+    pub(crate) steps: u32,
+    /// The size of the parent's whole journal. The replay's first suspension corrects it.
     pub(crate) bytes: u64,
     pub(crate) has_timers: bool,
+    pub(crate) began_at: Option<Timestamp>,
 }
 
 /// Copies the steps of parents to their children, which must already be inserted.
 pub(crate) fn inherit(tx: &mut Transaction<'_>, replays: Vec<Inheritance>) {
     replays.iter().for_each(|replay| tx.usage.add(&replay.tenant, Usage::bytes(replay.bytes)));
-    tx.connection.buffer(replays.iter().map(|replay| query!(INHERIT, parent = replay.parent, child = replay.child)));
-    tx.connection.buffer(
-        replays
-            .iter()
-            .map(|&Inheritance { child, bytes, has_timers, .. }| query!(SET_INHERITED, id = child, bytes, has_timers)),
-    );
+    tx.connection
+        .buffer(replays.iter().map(|&Inheritance { parent, child, steps, .. }| query!(INHERIT, parent, child, steps)));
+    tx.connection.buffer(replays.iter().map(|&Inheritance { child, steps, bytes, has_timers, began_at, .. }| {
+        query!(SET_INHERITED, id = child, steps, bytes, has_timers, began_at)
+    }));
 }
 
 /// Returns the size of the state and settings that a flow saw.
@@ -298,10 +327,9 @@ fn decode_head(row: &Row) -> Result<(WorkItemId, JournalHead), SqlError> {
         RecordedReads::TooLarge { .. } => Vec::new(),
     };
     let handled = row.get::<Option<u32>>("handled")?.unwrap_or(0);
-    Ok((
-        row.get("id")?,
-        JournalHead { input, readings, handled, last_write: row.get("last_write")?, steps: Vec::new() },
-    ))
+    let began_at = row.get("began_at")?;
+    let last_write = row.get("last_write")?;
+    Ok((row.get("id")?, JournalHead { input, began_at, readings, handled, last_write, steps: Vec::new() }))
 }
 
 fn insert_step(work_item_id: WorkItemId, admission: Option<(ShardId, NewMessage)>, step: Step) -> Query {
@@ -313,6 +341,7 @@ fn insert_step(work_item_id: WorkItemId, admission: Option<(ShardId, NewMessage)
     let answer_status = if let Operation::Respond(response) = operation { Some(response.status) } else { None };
     let (outcome, finished_at) = step.finished.unzip();
     let outcome = outcome.map(OutcomeColumns::from).unwrap_or_default();
+    let ReceptionColumns { completion, received_at, elapsed_ms } = step.reception.into();
     query!(
         INSERT_STEP,
         work_item_id,
@@ -320,13 +349,17 @@ fn insert_step(work_item_id: WorkItemId, admission: Option<(ShardId, NewMessage)
         retries = step.retries,
         inherited = step.inherited,
         started_after = step.started_after,
-        completion = step.position,
+        completion,
+        received_at,
+        elapsed_ms,
         digest = operation.digest(),
         message_id = step.message,
         idempotency_key = step.idempotency_key,
         kind = operation.kind(),
         is_write = operation.is_write(),
+        is_shielded = step.is_shielded,
         started_at = step.started_at,
+        sent_at = step.sent_at,
         target = operation.target(),
         method = request.map(|request| request.method.as_str()),
         path = operation.key(),
@@ -365,13 +398,16 @@ pub(crate) struct FinishedStep {
     pub(crate) number: u32,
     pub(crate) message: MessageId,
     pub(crate) outcome: StepOutcome,
+    /// See [`Finished::sent_at`].
+    pub(crate) sent_at: Option<Timestamp>,
     pub(crate) at: Timestamp,
 }
 
 impl FinishedStep {
-    /// Returns the write of the outcome, and of its position if the flow has received it.
-    pub(crate) fn record(self, completion: Option<u32>) -> Query {
-        let Self { work_item, number, message, outcome, at } = self;
+    /// Returns the write of the outcome, and of its reception if the flow has received it.
+    pub(crate) fn record(self, reception: Option<Reception>) -> Query {
+        let Self { work_item, number, message, outcome, sent_at, at } = self;
+        let ReceptionColumns { completion, received_at, elapsed_ms } = reception.into();
         let OutcomeColumns { bytes, error_kind, error, status, blob, redirected_to, response_headers, response_body } =
             outcome.into();
         query!(
@@ -380,7 +416,10 @@ impl FinishedStep {
             number,
             message,
             finished_at = at,
+            sent_at,
             completion,
+            received_at,
+            elapsed_ms,
             outcome_bytes = bytes,
             error_kind,
             error,
@@ -392,6 +431,29 @@ impl FinishedStep {
             response_body,
         )
     }
+}
+
+/// The stored form of an optional [`Reception`].
+struct ReceptionColumns {
+    completion: Option<u32>,
+    received_at: Option<Timestamp>,
+    elapsed_ms: Option<u64>,
+}
+
+impl From<Option<Reception>> for ReceptionColumns {
+    fn from(reception: Option<Reception>) -> Self {
+        Self {
+            completion: reception.map(|reception| reception.position),
+            received_at: reception.map(|reception| reception.at),
+            elapsed_ms: reception.map(|reception| reception.elapsed.as_millis() as u64),
+        }
+    }
+}
+
+fn decode_reception(row: &Row) -> Result<Option<Reception>, SqlError> {
+    let Some(position) = row.get("completion")? else { return Ok(None) };
+    let elapsed = Duration::from_millis(row.get("elapsed_ms")?);
+    Ok(Some(Reception { position, at: row.get("received_at")?, elapsed }))
 }
 
 /// The stored form of a [`StepOutcome`]. The default is that of an outstanding step.
@@ -458,17 +520,21 @@ fn decode_operation(row: &Row) -> Result<Operation, SqlError> {
     let delay = row.get::<Option<u64>>("delay_ms")?.map(Duration::from_millis);
     let due = delay.map(Due::After).or(row.get::<Option<Timestamp>>("due_at")?.map(Due::At));
     let address = || Ok::<_, SqlError>(SignalAddress { name: row.get("target")?, key: row.get("path")? });
+    let child = |relation| {
+        let flow = row.get("target")?;
+        let input = row.get("request_body")?;
+        Ok::<_, SqlError>(Operation::Child(ChildRun { flow, input, source_key: row.get("path")?, relation }))
+    };
     Ok(match row.get("kind")? {
         StepKind::Request => Operation::Request(row.read()?),
         StepKind::Sleep => Operation::Sleep(due.ok_or_else(|| corrupt("sleep", "no due time"))?),
         StepKind::Wait => Operation::Wait { address: address()?, timeout: due },
         StepKind::Callback => Operation::Callback,
-        kind @ (StepKind::Start | StepKind::Call) => Operation::Child(ChildRun {
-            flow: row.get("target")?,
-            input: row.get("request_body")?,
-            source_key: row.get("path")?,
-            is_awaited: kind == StepKind::Call,
-        }),
+        StepKind::Start => child(Relation::Detached)?,
+        StepKind::Call => child(Relation::Awaited)?,
+        StepKind::Continue => child(Relation::Successor)?,
+        StepKind::Records => Operation::Records { verb: row.get("target")?, body: row.get("request_body")? },
+        StepKind::Timer => Operation::Timer(delay.ok_or_else(|| corrupt("timer", "no delay"))?),
         StepKind::Signal => Operation::Signal { address: address()?, body: row.get("request_body")? },
         StepKind::Respond => Operation::Respond(StepResponse::new(
             row.get("answer_status")?,
@@ -492,23 +558,26 @@ from_row!(|row| StepRequest {
 from_row!(|row| Step {
     number,
     started_after,
-    position: row.get("completion")?,
+    reception: decode_reception(row)?,
     message: row.get("message_id")?,
     idempotency_key,
     retries,
     inherited,
+    is_shielded,
     operation: decode_operation(row)?,
     started_at,
+    sent_at,
     finished: decode_outcome(row)?,
 });
 
 from_row!(|row| StepEntry {
     number,
-    position: row.get("completion")?,
+    reception: decode_reception(row)?,
     message: row.get("message_id")?,
     idempotency_key,
     kind,
     is_write,
+    is_shielded,
     digest,
     finished: decode_finished(row)?,
 });
@@ -520,5 +589,8 @@ fn decode_finished(row: &Row) -> Result<Option<Finished>, SqlError> {
         None if row.get::<Option<Bytes>>("response_headers")?.is_some() => Some(Ok(row.read()?)),
         None => None,
     };
-    Ok(Some(Finished { at, status: row.get("status")?, bytes: row.get("outcome_bytes")?, outcome }))
+    let arrived_at = row.get::<Option<Timestamp>>("signal_expire_at")?.map(|expire_at| expire_at - SIGNAL_LIFETIME);
+    let signal = arrived_at.zip(row.get("signal_ordinal")?);
+    let sent_at = row.get("sent_at")?;
+    Ok(Some(Finished { at, sent_at, signal, status: row.get("status")?, bytes: row.get("outcome_bytes")?, outcome }))
 }

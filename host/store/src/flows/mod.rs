@@ -1,4 +1,4 @@
-//! Storage for durable flows: journals, source state, timers and schedule cursors.
+//! Storage for durable flows: journals, records, timers and schedule cursors.
 //!
 //! A run's [`FlowChanges`] are written by the transaction that finishes or suspends its WorkItem, so the lease fences
 //! them too. A run without changes causes no statement here.
@@ -7,24 +7,25 @@ pub(crate) mod direct;
 pub(crate) mod disposal;
 pub(crate) mod journal;
 pub(crate) mod logs;
+pub(crate) mod records;
 mod redraws;
 pub(crate) mod resume;
 mod schedules;
-pub(crate) mod state;
 pub(crate) mod summary;
 pub(crate) mod timers;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use forebay_core::model::flow::{FlowChanges, SourceId, SourceState};
+use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::JournalHead;
+use forebay_core::model::record::{Record, RecordId};
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{ReadBatch, SqlError, columns, query};
 
 use self::journal::{Admissions, FinishedStep, HeadReads};
+use self::records::LockedRecords;
 pub use self::schedules::{RecordedTick, ScheduleId, ScheduleStatus};
-use self::state::LockedStates;
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
@@ -34,7 +35,7 @@ pub struct FlowQuery {
     /// WorkItems whose journals' heads to load.
     pub journals: Vec<WorkItemId>,
     /// Distinct sources whose state to load.
-    pub sources: Vec<SourceId>,
+    pub sources: Vec<RecordId>,
     /// Actions of timers that have fired.
     pub timers: Vec<MessageId>,
 }
@@ -45,7 +46,7 @@ pub struct LoadedFlows {
     /// The heads of the journals that exist.
     pub journals: HashMap<WorkItemId, JournalHead>,
     /// The states that exist and have not expired.
-    pub states: HashMap<SourceId, SourceState>,
+    pub states: HashMap<RecordId, Record>,
     /// The timers that were neither replaced nor cancelled.
     pub current_timers: HashSet<MessageId>,
 }
@@ -60,15 +61,10 @@ impl Store {
         let mut connection = pooled.connection();
         let mut reads = ReadBatch::default();
         let journals = HeadReads::push(&mut reads, query.journals);
-        let states = reads.add(
-            query
-                .sources
-                .into_iter()
-                .map(|source| query!(state::SELECT, tenant = &source.tenant, pack = &source.pack, key = source.key)),
-        );
+        let states = reads.add(query.sources.iter().map(records::select));
         let timers = reads.add(query.timers.into_iter().map(|message_id| query!(timers::CURRENT, message_id)));
         let results = reads.fetch(&mut connection).await?;
-        let mut states: Vec<(SourceId, SourceState)> = results.read_with(states, columns!(source, state))?;
+        let mut states: Vec<(RecordId, Record)> = results.read_with(states, columns!(source, state))?;
         states.retain(|(_, state)| state.expire_at.is_none_or(|expire_at| now < expire_at));
         Ok(LoadedFlows {
             journals: journals.decode(&results)?,
@@ -92,7 +88,7 @@ pub(crate) async fn write(
     runs: Vec<RunChanges>,
     finished: Vec<FinishedStep>,
     admissions: Admissions,
-    locked: &LockedStates,
+    locked: &LockedRecords,
 ) -> Result<(), SqlError> {
     let Some(now) = runs.last().map(|run| run.now).or(finished.last().map(|step| step.at)) else { return Ok(()) };
     let mut inputs = Vec::new();

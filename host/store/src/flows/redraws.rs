@@ -13,10 +13,10 @@ use crate::{Store, StoreError};
 
 const PREDECESSOR: &str = "
     SELECT replay_of AS id, created_at AS replayed_at,
-        CASE WHEN has_inherited = 1 THEN (
+        CASE WHEN inherited_steps > 0 THEN (
             SELECT max(started_after) FROM step
             WHERE step.work_item_id = work_item.replay_of AND step.status < 400
-                AND step.finished_at <= work_item.created_at)
+                AND step.number < work_item.inherited_steps AND step.finished_at <= work_item.created_at)
         END AS handled
     FROM work_item WHERE id = :id AND replay_of IS NOT NULL";
 

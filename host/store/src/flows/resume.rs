@@ -3,25 +3,29 @@
 //! No outcome may go unnoticed. A waiting run becomes ready. A run that is executing may have read its journal already,
 //! so it is marked as `woken`, which makes it ready again if it suspends. In any other state it has yet to read it.
 //!
+//! A run that waits with a timer has a `wake_at`, and is woken in the same way. It finds out itself whether the timer fires.
+//!
 //! Only its attempt or its message can end a request. Several things can end any other step, and the first to lock its WorkItem wins.
 //!
 //! The WorkItem is locked after the message, against the usual order. This cannot deadlock, because a transaction that
 //! holds a WorkItem skips locked messages.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::Duration;
 
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::ids::{MessageId, WorkItemId};
-use forebay_core::model::journal::{StepOutcome, outcome_bytes, outcome_while_cancelling, timer_outcome};
+use forebay_core::model::journal::{StepOutcome, outcome_bytes, timer_outcome};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::step::StepKind;
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
-use forebay_sql::{ReadBatch, SqlError, columns, query, row_struct};
+use forebay_sql::{ReadBatch, SqlError, columns, database_now, query, row_struct};
 
 use super::journal::FinishedStep;
 use crate::transaction::{Scope, Transaction};
+use crate::{Store, StoreError};
 
 /// A run and the number of one of its steps.
 pub(crate) type StepKey = (WorkItemId, u32);
@@ -47,6 +51,17 @@ pub(crate) const WAKE: &str = "
     SET state = :state, attempt = attempt - :refund, woken = :woken, journal_bytes = journal_bytes + :bytes
     FROM {batch} WHERE id = :id AND state = :old_state";
 
+pub(crate) const NEXT_WAKE: &str = "SELECT wake_at FROM work_item WHERE wake_at IS NOT NULL ORDER BY wake_at LIMIT 1";
+
+pub(crate) const LOCK_DUE: &str = "
+    SELECT id FROM work_item {index:work_item_wake}
+    WHERE wake_at <= :now ORDER BY wake_at LIMIT :limit FOR UPDATE SKIP LOCKED";
+
+const CLEAR_WAKE: &str = "UPDATE work_item {index:work_item_id} SET wake_at = NULL FROM {batch} WHERE id = :id";
+
+/// Number of runs that one transaction wakes for their timers.
+const WAKE_PAGE_RUNS: usize = 256;
+
 const DELETE_WAIT: &str = "DELETE FROM signal_wait WHERE work_item_id = :run AND number = :number";
 
 row_struct! {
@@ -71,6 +86,37 @@ pub(crate) struct OpenSteps {
     steps: HashMap<StepKey, OpenStep>,
 }
 
+impl Store {
+    /// Every host must call [`Self::wake_runs`] at least this often.
+    pub const WAKE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+    /// Wakes a page of the runs whose timers may have run out. Returns the time until that is due again, if any waits.
+    pub async fn wake_runs(&self, now: Timestamp) -> Result<Option<Duration>, StoreError> {
+        let Some(wake_at) = self.query_optional::<Timestamp, _>(query!(NEXT_WAKE)).await? else { return Ok(None) };
+        let mut pooled = self.read_connection().await?;
+        let delay = wake_at.since(database_now(&mut pooled.connection(), self.lease_clock).await?.unwrap_or(now));
+        drop(pooled);
+        if delay.is_zero() {
+            self.write_rows("wake_runs", WAKE_PAGE_RUNS, move |tx| Box::pin(wake_due(tx, now))).await?;
+        }
+        Ok(Some(delay))
+    }
+
+    /// Waits until this host has suspended a run whose timer cannot wait for the next call of [`Self::wake_runs`].
+    pub async fn short_timer_set(&self) {
+        self.short_timers.notified().await;
+    }
+}
+
+async fn wake_due(tx: &mut Transaction<'_>, now: Timestamp) -> Result<(), SqlError> {
+    let due = query!(LOCK_DUE, now = tx.time(now), limit = WAKE_PAGE_RUNS);
+    let due: Vec<WorkItemId> = tx.connection.query_all(due).await?;
+    tx.connection.buffer(due.iter().map(|&id| query!(CLEAR_WAKE, id)));
+    let runs = OpenSteps::lock_with(tx, due.iter().copied().collect(), Vec::new()).await?;
+    runs.wake(tx, due.into_iter().map(|id| (id, 0)).collect());
+    Ok(())
+}
+
 /// Ends the steps whose messages have become terminal, and wakes their runs.
 pub(crate) async fn finish_messages(
     tx: &mut Transaction<'_>,
@@ -93,6 +139,15 @@ pub(crate) async fn finish_messages(
     delete_waits(tx, waits);
     open.record(tx, finished);
     Ok(())
+}
+
+/// Ends those of the steps that are outstanding, and wakes their runs. None of them may be a request.
+pub(crate) async fn finish_steps(
+    tx: &mut Transaction<'_>,
+    outcomes: Vec<(StepKey, StepOutcome)>,
+    now: Timestamp,
+) -> Result<(), SqlError> {
+    OpenSteps::lock(tx, outcomes.iter().map(|(step, _)| *step).collect()).await?.finish(tx, outcomes, now).await
 }
 
 impl OpenSteps {
@@ -138,7 +193,7 @@ impl OpenSteps {
             let Some(OpenStep { kind, message_id }) = self.steps.remove(&key) else { continue };
             waits.extend((kind == StepKind::Wait).then_some(key));
             timers.extend(kind.has_timer().then_some(message_id));
-            finished.push(FinishedStep { work_item, number, message: message_id, outcome, at: now });
+            finished.push(FinishedStep { work_item, number, message: message_id, outcome, sent_at: None, at: now });
         }
         delete_waits(tx, waits);
         self.record(tx, finished);
@@ -146,18 +201,24 @@ impl OpenSteps {
     }
 
     /// Adds the outcomes to their journals, and wakes their runs.
-    pub(super) fn record(mut self, tx: &mut Transaction<'_>, mut steps: Vec<FinishedStep>) {
-        for step in &mut steps {
-            if self.runs.get(&step.work_item).is_some_and(|run| run.cancellation == Cancellation::Requested) {
-                step.outcome = outcome_while_cancelling(step.outcome.clone());
-            }
-        }
+    pub(super) fn record(self, tx: &mut Transaction<'_>, mut steps: Vec<FinishedStep>) {
         let mut totals: BTreeMap<WorkItemId, u64> = BTreeMap::new();
-        for step in &steps {
+        for step in &mut steps {
+            if let Err(error) = &mut step.outcome
+                && self.runs.get(&step.work_item).is_some_and(|run| run.cancellation != Cancellation::None)
+            {
+                error.within_cancelled_run();
+            }
             *totals.entry(step.work_item).or_default() += outcome_bytes(&step.outcome);
         }
+        tx.connection.buffer(steps.into_iter().map(|step| step.record(None)));
+        self.wake(tx, totals);
+    }
+
+    /// Wakes runs, each of which is given with the growth of its journal.
+    fn wake(mut self, tx: &mut Transaction<'_>, runs: BTreeMap<WorkItemId, u64>) {
         let mut wakes = Vec::new();
-        for (id, bytes) in totals {
+        for (id, bytes) in runs {
             let Some(LockedRun { tenant, scope, state: old_state, .. }) = self.runs.remove(&id) else { continue };
             let is_waiting = old_state == WorkState::Waiting;
             tx.usage.add(&tenant, Usage::bytes(bytes));
@@ -169,7 +230,6 @@ impl OpenSteps {
             let woken = old_state == WorkState::Processing;
             wakes.push(query!(WAKE, id, old_state, state, refund = u32::from(is_waiting), woken, bytes));
         }
-        tx.connection.buffer(steps.into_iter().map(|step| step.record(None)));
         tx.connection.buffer_exact(wakes);
     }
 }

@@ -8,7 +8,7 @@ use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::journal;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::names::DestinationName;
-use forebay_core::model::step::{StepErrorKind, StepKind};
+use forebay_core::model::step::{StepError, StepErrorKind, StepKind};
 use forebay_core::model::url::elide_query;
 use forebay_sql::{Connection, Query, ReadBatch, Row, SqlError, columns, from_row, query, row_struct};
 
@@ -48,7 +48,8 @@ const TOTALS: &str = "
         count(*) AS steps, count(finished_at) AS finished,
         count(CASE WHEN kind IN ({step_start}, {step_call}) AND coalesce(error_kind, '') <> 'refused' THEN 1 END)
             AS children,
-        count(CASE WHEN kind = {step_call} AND error_kind = 'failed' THEN 1 END) AS failed_children
+        count(CASE WHEN kind = {step_call} AND error_kind = 'failed' THEN 1 END) AS failed_children,
+        count(CASE WHEN error_kind = 'run_cancelled' AND error = :refusal THEN 1 END) AS refused
     FROM step WHERE work_item_id = :id GROUP BY work_item_id, destination {union_all}";
 
 const LAST_STEP: &str = "
@@ -102,6 +103,7 @@ row_struct! {
         finished: u32,
         children: u32,
         failed_children: u32,
+        refused: u32,
     }
 }
 
@@ -194,12 +196,14 @@ impl StepRow {
 /// Fills in what `runs` say about their steps. The listed ones show where a long run is: its last steps, and the first
 /// that it still waits for.
 pub(crate) async fn attach(connection: &mut Connection<'_>, runs: &mut [Run]) -> Result<(), SqlError> {
-    let totals = Vec::from_iter(runs.iter().map(|run| query!(TOTALS, id = run.id)));
+    let refusal = StepError::after_cancellation().message;
+    let totals = Vec::from_iter(runs.iter().map(|run| query!(TOTALS, id = run.id, refusal = refusal.as_str())));
     let mut runs: HashMap<WorkItemId, &mut Run> = runs.iter_mut().map(|run| (run.id, run)).collect();
     for totals in connection.query_all::<Totals, _>(totals).await? {
         let Some(run) = runs.get_mut(&totals.work_item_id) else { continue };
         run.step_count += totals.steps;
         run.pending_step_count += totals.steps - totals.finished;
+        run.refused_step_count += totals.refused;
         run.child_count += totals.children;
         run.failed_child_count += totals.failed_children;
         run.step_destinations.extend(totals.destination);
@@ -217,6 +221,9 @@ pub(crate) async fn attach(connection: &mut Connection<'_>, runs: &mut [Run]) ->
         let Some(run) = runs.get_mut(&id) else { continue };
         if !run.state.is_terminal() && run.waiting_for.len() < WAITS_MAX {
             run.waiting_for.extend(Wait::of(&step));
+        }
+        if step.kind == StepKind::Continue {
+            run.continued_as = step.child.as_ref().map(|successor| successor.id);
         }
         run.steps.push(step);
     }
@@ -275,12 +282,13 @@ from_row!(|row| Step {
     attempts: attempts(row)?,
     failed_attempts: Vec::new(),
     retries,
-    status: if is_request(row)? { row.get("status")? } else { row.get("answer_status")? },
+    status: status(row)?,
     response_bytes: row.get("outcome_bytes")?,
     excerpt: row.get::<Option<Bytes>>("excerpt")?.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()),
     blob: decode_blob(row)?,
     redirected_to: row.get::<Option<String>>("redirected_to")?.map(elide_query),
-    error: if matches!(state(row)?, StepState::Failed | StepState::Cancelled) { decode_error(row)? } else { None },
+    error: if has_error(row)? { decode_error(row)? } else { None },
+    refused: decode_error(row)? == Some(StepError::after_cancellation()),
     started_at,
     finished_at,
     waiting: waiting(row)?,
@@ -292,6 +300,19 @@ fn is_request(row: &Row) -> Result<bool, SqlError> {
     Ok(row.get::<StepKind>("kind")? == StepKind::Request)
 }
 
+fn status(row: &Row) -> Result<Option<u16>, SqlError> {
+    match row.get("kind")? {
+        StepKind::Request => row.get("status"),
+        StepKind::Records => Ok(row.get::<Option<u16>>("status")?.filter(|status| *status != 200)),
+        _ => row.get("answer_status"),
+    }
+}
+
+/// The error of an aborted request says whether it may have taken effect.
+fn has_error(row: &Row) -> Result<bool, SqlError> {
+    Ok(is_request(row)? || matches!(state(row)?, StepState::Failed | StepState::Cancelled))
+}
+
 fn sent_key(row: &Row) -> Result<Option<String>, SqlError> {
     let (true, Some(tenant)) = (is_request(row)?, row.get("tenant")?) else { return Ok(None) };
     Ok(Some(outbox::scoped_key(&tenant, row.get::<MessageId>("idempotency_key")?)))
@@ -301,9 +322,10 @@ fn state(row: &Row) -> Result<StepState, SqlError> {
     Ok(match row.get("error_kind")? {
         None if row.get::<Option<i64>>("finished_at")?.is_none() => StepState::Pending,
         None => StepState::Completed,
+        Some(_) if row.get::<StepKind>("kind")? == StepKind::Timer => StepState::Completed,
         Some(StepErrorKind::TimedOut) => StepState::TimedOut,
         Some(StepErrorKind::Withdrawn) => StepState::Withdrawn,
-        Some(StepErrorKind::Cancelled) => StepState::Cancelled,
+        Some(StepErrorKind::Cancelled | StepErrorKind::RunCancelled) => StepState::Cancelled,
         Some(_) => StepState::Failed,
     })
 }

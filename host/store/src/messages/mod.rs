@@ -136,6 +136,11 @@ impl OutcomeRecord {
         self.step_outcome.as_ref().filter(|_| self.after == AfterAttempt::Published)
     }
 
+    /// Returns the time at which the attempt began.
+    pub fn sent_at(&self) -> Timestamp {
+        self.ended_at - std::time::Duration::from_millis(self.trace.as_ref().map_or(0, |trace| trace.duration_ms))
+    }
+
     /// Returns the size of the response to record in a journal.
     pub fn journal_bytes(&self) -> usize {
         self.step_outcome.iter().flatten().map(|response| response.body.len()).sum()

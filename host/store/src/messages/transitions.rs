@@ -12,7 +12,7 @@
 //! | `scheduled`, `retry_wait` | `expired` | expiry, from the current owner |
 //! | `scheduled`, `retry_wait` with no uncertain attempt | `cancelled`, or `scheduled` in a new generation | cancel, reschedule |
 //! | any that is not terminal | `cancelled` | erasure of the tenant |
-//! | `scheduled`, `retry_wait`, `uncertain` | `cancelled` | a step whose run is cancelled or dead-lettered |
+//! | `scheduled`, `retry_wait`, `uncertain` | `cancelled` | a step that is aborted, or whose run is cancelled or dead-lettered |
 //! | `dead` | `scheduled` in a new generation | redrive |
 //! | `uncertain`; `scheduled`, `retry_wait` after an uncertain attempt | `retry_wait`, `published`, `dead` | operator resolution |
 //!
@@ -27,7 +27,7 @@ use forebay_core::model::message::{
 };
 use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::GenerationNumber;
-use forebay_core::model::step::StepTag;
+use forebay_core::model::step::{StepError, StepTag};
 use forebay_core::model::storage::{QuotaLevel, Usage};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
@@ -58,7 +58,11 @@ const LOAD: &str = "
     SELECT id, ordinal, shard, state, generation, attempt, due_at, eligible_at, expire_at, admitted_at, status, error,
         coalesce(lane_seq, seq) AS lane_seq, action_generation, uncertain_attempts, failed_attempts, step,
         CASE WHEN step IS NOT NULL THEN work_item_id END AS work_item_id,
-        logged_attempts, queued_at, tenant, event_id IS NULL AS is_sent
+        logged_attempts, queued_at, tenant, event_id IS NULL AS is_sent,
+        CASE WHEN step IS NOT NULL THEN (
+            SELECT own.is_aborted FROM step AS own
+            WHERE own.work_item_id = message.work_item_id AND own.number = (message.step >> 3))
+        END AS is_aborted
     FROM {batch} {join} message {index:message_id} ON id = :id FOR UPDATE OF message";
 
 const UPDATE: &str = "
@@ -111,8 +115,10 @@ struct Entry {
     drained_to: Option<GenerationNumber>,
     /// For a step, its place in the journal of a WorkItem.
     step: Option<(StepTag, WorkItemId)>,
-    /// For a step, the response that this transaction records.
-    step_outcome: Option<(StepOutcome, Timestamp)>,
+    /// Whether it is a step that its flow has aborted.
+    is_aborted: bool,
+    /// For a step, the response that this transaction records, with the start and the end of its attempt.
+    step_outcome: Option<(StepOutcome, Timestamp, Timestamp)>,
     /// Whether the outcome has been taken for the journal.
     is_journaled: bool,
     tenant: TenantName,
@@ -145,12 +151,16 @@ impl Entry {
         if std::mem::replace(&mut self.is_journaled, true) {
             return None;
         }
-        let (outcome, at) =
-            self.step_outcome.take().unwrap_or_else(|| (Err(step_error(&self.lifecycle, self.error.as_deref())), at));
+        let (outcome, sent_at, at) = match self.step_outcome.take() {
+            Some(response) => response,
+            None if self.is_aborted => (Err(StepError::aborted(self.lifecycle.uncertain_attempts)), at, at),
+            None => (Err(step_error(&self.lifecycle, self.error.as_deref())), at, at),
+        };
+        let sent_at = (!tag.is_timer).then_some(sent_at);
         if self.lifecycle.state == MessageState::Dead {
             self.lifecycle.state = MessageState::HandedOff;
         }
-        Some(FinishedStep { work_item, number: tag.number, message, outcome, at })
+        Some(FinishedStep { work_item, number: tag.number, message, outcome, sent_at, at })
     }
 
     /// Returns the incident, if an attempt in this transaction left the message to an operator.
@@ -215,6 +225,7 @@ impl FromRow<Self> for Entry {
             action_generation: row.get("action_generation")?,
             drained_to: None,
             step: Option::zip(row.get("step")?, row.get("work_item_id")?),
+            is_aborted: row.get::<Option<bool>>("is_aborted")?.unwrap_or(false),
             step_outcome: None,
             is_journaled: false,
             tenant: row.get("tenant")?,
@@ -348,6 +359,11 @@ impl<'s> MessageSet<'s> {
                 return refusal;
             }
             let Some(entry) = self.get_owned(item.id, &lease) else { return Admission::Stale };
+            // The transaction that aborted the step could not cancel a message that was locked or in flight.
+            if entry.is_aborted {
+                self.abandon(item.id, now);
+                return Admission::Stale;
+            }
             if entry.lifecycle.state.is_pending()
                 && entry.lifecycle.generation == item.generation
                 && database_now.is_some_and(|now| now < entry.lifecycle.due_at)
@@ -366,6 +382,7 @@ impl<'s> MessageSet<'s> {
         let tenants = self.tenants.clone();
         let record = |outcome: OutcomeRecord| {
             let Some(entry) = self.get_owned(outcome.id, &lease) else { return false };
+            let sent_at = outcome.sent_at();
             let OutcomeRecord { generation, attempt, after, uncertain, refunded, status, error, trace, .. } = outcome;
             if !entry
                 .lifecycle
@@ -379,7 +396,7 @@ impl<'s> MessageSet<'s> {
             entry.error = error.clone();
             if matches!(entry.lifecycle.state, MessageState::Published | MessageState::HandedOff) {
                 entry.success = trace;
-                entry.step_outcome = outcome.step_outcome.map(|step| (step, outcome.ended_at));
+                entry.step_outcome = outcome.step_outcome.map(|step| (step, sent_at, outcome.ended_at));
             } else {
                 entry.failed_attempts += 1;
                 // The log can be a hundred times as large as its message (QUO-4).

@@ -281,6 +281,8 @@ from_row!(|row| Run {
     pending_step_count: 0,
     child_count: 0,
     failed_child_count: 0,
+    refused_step_count: 0,
+    continued_as: None,
     step_destinations: Vec::new(),
     steps: Vec::new(),
 });

@@ -18,17 +18,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use forebay_api::Erasure;
-use forebay_core::model::flow::SourceId;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::names::TenantName;
+use forebay_core::model::record::RecordId;
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_sql::{Connection, Lock, SqlError, columns, database_now, from_row, query, row_struct};
 
 use super::{events, messages};
-use crate::flows::state;
+use crate::flows::records;
 use crate::shards::gates;
 use crate::transaction::Transaction;
 use crate::{Store, StoreError, blobs, parked, resources};
@@ -62,8 +62,8 @@ const MESSAGES: &str = "
 const MESSAGE_OWNERS: &str = "SELECT tenant, ordinal FROM {batch} {join} message ON ordinal = :ordinal";
 
 const LANES: &str = "SELECT tenant, id FROM lane WHERE tenant = :tenant LIMIT :limit {union_all}";
-const STATES: &str =
-    "SELECT tenant, pack, source_key FROM source_state WHERE tenant = :tenant LIMIT :limit {union_all}";
+const RECORDS: &str =
+    "SELECT tenant, pack, kind, record_key FROM pack_record WHERE tenant = :tenant LIMIT :limit {union_all}";
 
 from_row!(|row| Erasure {
     started_at: row.get("deleted_at")?,
@@ -298,12 +298,12 @@ async fn delete_page(tx: &mut Transaction<'_>, deletions: Deletions, stage: Stag
             let lanes: Vec<(TenantName, i64)> = lanes.all(columns!(tenant, id))?;
             let (mut owners, lanes): (Vec<_>, Vec<_>) = lanes.into_iter().unzip();
             owners.iter().for_each(|tenant| tx.usage.add(tenant, -Usage::rows(1)));
-            let states = deletions.keys().map(|tenant| query!(STATES, tenant, limit));
-            let states: Vec<SourceId> = tx.connection.query_all(states).await?;
+            let ids = deletions.keys().map(|tenant| query!(RECORDS, tenant, limit));
+            let ids: Vec<RecordId> = tx.connection.query_all(ids).await?;
             owners.extend(with_parked_events);
-            owners.extend(states.iter().map(|id| id.tenant.clone()));
+            owners.extend(ids.iter().map(|id| id.tenant.clone()));
             tx.connection.buffer(lanes.into_iter().map(|id| query!("DELETE FROM lane WHERE id IN {batch}", id)));
-            state::delete(tx, states, |_| true).await?;
+            records::delete(tx, ids, |_| true).await?;
             owners.extend(blobs::erase(tx, deletions.keys().cloned().collect(), limit).await?);
             record_progress(tx, &deletions, &[], &[]);
             owners

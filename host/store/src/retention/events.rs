@@ -34,7 +34,7 @@ const HAVE_MESSAGES: &str = "SELECT :id AS id FROM {batch} WHERE EXISTS (SELECT 
 /// Locking variant of [`HAVE_MESSAGES`]. Rarely returns rows, because the candidates were just checked.
 const LOCK_MESSAGES: &str = "SELECT event_id FROM {batch} {join} message ON event_id = :id FOR SHARE OF message";
 
-/// The loser of a race can still be in flight when its run has ended. The index has only the attempts in flight.
+/// A request can still be in flight when its run has been ended by force. The index has only the attempts in flight.
 const WITH_DIRECT_ATTEMPTS: &str = "SELECT work_item_id FROM step {index:step_attempt} WHERE shard >= 0";
 
 /// Selects the receipts that still have an Event.

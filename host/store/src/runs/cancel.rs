@@ -7,10 +7,13 @@ use std::collections::HashMap;
 
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::journal::Effect;
+use forebay_core::model::step::Relation;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 use forebay_sql::{ReadBatch, SqlError, query, row_struct};
 
+use super::children::follow_successors;
 use crate::compat::ownership;
 use crate::transaction::effects::{Ending, WindDown};
 use crate::transaction::milestone::Milestone;
@@ -89,14 +92,37 @@ row_struct! {
 
 impl Store {
     /// Cancels up to a few hundred runs, and begins to end their steps and to cancel their children.
-    /// [`Store::wind_down`] does the rest. The results are in the order of `ids`.
+    /// [`Store::wind_down`] does the rest. The results are in the order of `ids`. A run that has continued as another
+    /// stands for that one.
     pub async fn cancel_runs(
         &self,
         ids: Vec<WorkItemId>,
         mode: CancelMode,
         now: Timestamp,
     ) -> Result<Vec<CancelRunOutcome>, StoreError> {
-        self.write_rows("cancel_runs", WindDown::PAGE_STEPS, move |tx| Box::pin(apply(tx, ids, mode, now))).await
+        self.write_rows("cancel_runs", WindDown::PAGE_STEPS, move |tx| Box::pin(apply_to_last(tx, ids, mode, now)))
+            .await
+    }
+}
+
+/// Successors are looked up after their predecessors are locked, so that a run cannot escape by continuing meanwhile.
+pub(crate) async fn apply_to_last(
+    tx: &mut Transaction<'_>,
+    mut ids: Vec<WorkItemId>,
+    mode: CancelMode,
+    now: Timestamp,
+) -> Result<Vec<CancelRunOutcome>, SqlError> {
+    loop {
+        let outcomes = apply(tx, ids.clone(), mode, now).await?;
+        // The successor of a run that has continued in this very transaction does not exist yet.
+        let continues =
+            |effect: &Effect| matches!(effect, Effect::Child { child, .. } if child.relation == Relation::Successor);
+        if tx.effects.steps.iter().any(|(run, effect)| continues(effect) && ids.contains(run)) {
+            super::apply(tx).await?;
+        }
+        if !follow_successors(tx, &mut ids).await? {
+            return Ok(outcomes);
+        }
     }
 }
 
@@ -129,7 +155,7 @@ pub(super) async fn apply(
             _ if !verdicts.grants(run.ordinal) => (CancelRunOutcome::Fenced, None),
             _ if !can_compensate => (CancelRunOutcome::Cancelled, Some(&mut ended)),
             Cancellation::None => (CancelRunOutcome::Cancelling, Some(&mut requested)),
-            Cancellation::Requested | Cancellation::Delivered => (CancelRunOutcome::Cancelling, None),
+            Cancellation::Requested => (CancelRunOutcome::Cancelling, None),
         };
         outcomes.insert(run.id, outcome);
         if let Some(list) = list {

@@ -11,17 +11,18 @@ use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::journal::StepOutcome;
 use forebay_core::model::lineage::{FamilyLimits, Lineage};
-use forebay_core::model::step::{ChildRun, StepError, StepErrorKind, StepResponse};
+use forebay_core::model::step::{ChildRun, Relation, StepError, StepErrorKind, StepResponse};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
 use forebay_core::model::work_item::WorkState;
 use forebay_sql::{Query, SqlError, columns, query, row_struct};
 
 use super::{RunEvent, Source, store_events};
-use crate::flows::resume::{OpenSteps, StepKey};
+use crate::flows::resume::{StepKey, finish_steps};
 use crate::transaction::Transaction;
+use crate::work::lane::LaneIds;
 use crate::work::replay;
-use crate::{Replay, ReplayOutcome, WebhookKind};
+use crate::{Replay, ReplayOutcome, Store, StoreError, WebhookKind};
 
 /// A child's first run has the ID of its Event, and names the family. Any other Event is the origin of its own.
 const LINEAGES: &str = "
@@ -42,7 +43,34 @@ const ADOPT: &str = "
 
 const PARENT: &str = "SELECT parent_id, parent_step, lineage, family_id FROM work_item WHERE id = :id";
 
-const REPLAYS: &str = "SELECT replay_of, id FROM {batch} {join} work_item ON replay_of = :id";
+/// The family is that of [`LINEAGES`].
+const PREDECESSOR: &str = "
+    SELECT work_item.ordinal, work_item.route_lane_id, work_item.source_lane_id, work_item.lane_ordinal,
+        coalesce(work_item.origin_id, work_item.id) AS origin_id, work_item.parent_id, work_item.parent_step,
+        work_item.lineage, coalesce(original.family_id, work_item.event_id) AS family_id
+    FROM work_item LEFT JOIN work_item AS original ON original.id = work_item.event_id WHERE work_item.id = :id";
+
+const GIVE_WAY: &str = "UPDATE work_item SET is_continued = 1, parent_step = NULL WHERE ordinal = :ordinal";
+
+const TAKE_OVER: &str = "
+    UPDATE work_item
+    SET route_lane_id = :route_lane, source_lane_id = :source_lane, lane_ordinal = :lane_ordinal,
+        sort_key = :lane_ordinal, origin_id = :origin_id, parent_id = :parent_id, parent_step = :parent_step,
+        lineage = :lineage, family_id = :family_id
+    WHERE id = :id";
+
+const SET_SOURCE: &str = "UPDATE event SET source_key = :source_key WHERE id = :id";
+
+const SET_HEAD: &str =
+    "UPDATE lane SET head = (SELECT ordinal FROM work_item WHERE work_item.id = :id) WHERE id = :lane";
+
+/// Selects the last of the runs that a run has continued as, even if retention has deleted that run or those in between.
+const LAST_SUCCESSOR: &str = "
+    SELECT :id AS run, successor.id FROM {batch} {join} work_item AS successor {index:work_item_successor}
+        ON successor.origin_id = coalesce((SELECT own.origin_id FROM work_item AS own WHERE own.id = :id), :id)
+        AND successor.is_continued = 0 AND successor.id <> :id";
+
+const REPLAYS: &str = "SELECT replay_of AS run, id FROM {batch} {join} work_item ON replay_of = :id";
 
 const ENDS: &str = "
     SELECT id, state, cancellation, result, failure_class, failure_message, parent_id, parent_step
@@ -57,6 +85,31 @@ pub(super) struct NewChild<'a> {
     pub(super) limits: FamilyLimits,
     pub(super) trace: Option<TraceContext>,
     pub(super) source: &'a Source,
+}
+
+impl<'a> NewChild<'a> {
+    fn is_awaited(&self) -> bool {
+        self.child.relation == Relation::Awaited
+    }
+
+    /// A source key would put a successor at the end of that source's lane, so it gets its key afterwards.
+    fn event(&self) -> RunEvent<'a> {
+        let Self { id, trace, source, .. } = *self;
+        let ChildRun { flow: route, input: body, source_key, relation } = self.child.clone();
+        let source_key = source_key.filter(|_| relation != Relation::Successor);
+        RunEvent { id: *id.as_bytes(), kind: WebhookKind::Start, route, source_key, body, trace, source }
+    }
+}
+
+row_struct! {
+    /// What a run passes on to its successor.
+    struct Predecessor {
+        ordinal: i64,
+        lanes: LaneIds,
+        lane_ordinal: i64,
+        origin_id: WorkItemId,
+        parent: Parent,
+    }
 }
 
 row_struct! {
@@ -105,23 +158,21 @@ pub(super) async fn start(
         let earlier = if new.id == new.replay_id { None } else { resume(tx, &new, now).await? };
         let (id, end) = earlier.clone().unwrap_or((new.id, None));
         adoptions.push(adopt(id, &new, &lineage, families.lineages[&new.step.0].1));
-        let outcome = if new.child.is_awaited { end } else { Some(Ok(StepResponse::ok(id.to_string()))) };
+        let outcome = if new.is_awaited() { end } else { Some(Ok(StepResponse::ok(id.to_string()))) };
         outcomes.extend(outcome.map(|outcome| (new.step, outcome)));
         if earlier.is_none() {
-            let NewChild { child: ChildRun { flow, input, source_key, .. }, trace, source, .. } = new;
-            let kind = WebhookKind::Start;
-            events.push(RunEvent { id: *id.as_bytes(), kind, route: flow, source_key, body: input, trace, source });
+            events.push(new.event());
         }
     }
     families.save(tx);
     store_events(tx, events, now).await?;
     tx.connection.buffer(adoptions);
-    finish(tx, outcomes, now).await
+    finish_steps(tx, outcomes, now).await
 }
 
 fn adopt(id: WorkItemId, new: &NewChild<'_>, lineage: &Lineage, family_id: EventId) -> Query {
     let (parent_id, number) = new.step;
-    let parent_step = new.child.is_awaited.then_some(number);
+    let parent_step = new.is_awaited().then_some(number);
     query!(ADOPT, id, parent_id, parent_step, lineage = lineage.encode(), family_id)
 }
 
@@ -144,7 +195,7 @@ async fn resume(
     new: &NewChild<'_>,
     now: Timestamp,
 ) -> Result<Option<(WorkItemId, Option<StepOutcome>)>, SqlError> {
-    let id = latest_replays(tx, vec![new.id]).await?[0];
+    let id = latest_runs(tx, vec![new.id]).await?[0];
     let Some(child) = tx.connection.query_optional::<Child, _>(query!(ENDS, id)).await? else { return Ok(None) };
     if child.state == WorkState::Dead {
         let generation = Some(new.source.scope.generation);
@@ -152,7 +203,7 @@ async fn resume(
             parent: id,
             child: new.replay_id,
             generation,
-            from_start: false,
+            from_step: None,
             allows_repeats: new.source.allows_repeats,
             now,
         };
@@ -166,34 +217,80 @@ async fn resume(
     Ok(Some((id, child.outcome())))
 }
 
-/// Replaces each run with the last of its replays, if it has any.
-pub(super) async fn latest_replays(
+/// Starts the successors of runs that have just ended, and whose lanes are locked (CHD-4).
+pub(super) async fn succeed(
+    tx: &mut Transaction<'_>,
+    successors: Vec<NewChild<'_>>,
+    now: Timestamp,
+) -> Result<(), SqlError> {
+    store_events(tx, successors.iter().map(NewChild::event).collect(), now).await?;
+    for NewChild { step: (run, _), id, child, .. } in successors {
+        let Predecessor { ordinal, lanes, lane_ordinal, origin_id, parent } =
+            tx.connection.query_one(query!(PREDECESSOR, id = run)).await?;
+        let Parent { parent_id, parent_step, lineage, family_id } = parent;
+        let lineage = lineage.map(|lineage| lineage.successor(id).encode());
+        let LaneIds { route: route_lane, source: source_lane } = lanes;
+        tx.connection.buffer(child.source_key.map(|source_key| query!(SET_SOURCE, id, source_key)));
+        tx.connection.buffer(query!(GIVE_WAY, ordinal));
+        tx.connection.buffer(query!(
+            TAKE_OVER,
+            id,
+            route_lane,
+            source_lane,
+            lane_ordinal,
+            origin_id,
+            parent_id,
+            parent_step,
+            lineage,
+            family_id
+        ));
+        tx.connection.buffer(lanes.ids().map(|lane| query!(SET_HEAD, id, lane)));
+    }
+    Ok(())
+}
+
+impl Store {
+    /// Returns the last of the runs that `run` has continued as, or `run` itself if it has not.
+    pub async fn last_successor(&self, run: WorkItemId) -> Result<WorkItemId, StoreError> {
+        let found = self.query(query!(LAST_SUCCESSOR, id = run)).await?.optional(|row| row.get("id"))?;
+        Ok(found.unwrap_or(run))
+    }
+}
+
+/// Replaces each run with the last of those that it has continued as. Returns `false` if none has.
+pub(super) async fn follow_successors(tx: &mut Transaction<'_>, runs: &mut [WorkItemId]) -> Result<bool, SqlError> {
+    follow(tx, runs, |id| query!(LAST_SUCCESSOR, id)).await
+}
+
+/// Replaces each run with the last of its replays and successors, if it has any.
+pub(super) async fn latest_runs(
     tx: &mut Transaction<'_>,
     mut runs: Vec<WorkItemId>,
 ) -> Result<Vec<WorkItemId>, SqlError> {
-    let mut unchecked = runs.clone();
-    while !unchecked.is_empty() {
-        let rows = tx.connection.query(unchecked.into_iter().map(|id| query!(REPLAYS, id))).await?;
-        let replays = HashMap::<WorkItemId, WorkItemId>::from_iter(rows.all(columns!(replay_of, id))?);
-        runs.iter_mut().for_each(|run| *run = replays.get(run).copied().unwrap_or(*run));
-        unchecked = replays.into_values().collect();
+    follow_successors(tx, &mut runs).await?;
+    while follow(tx, &mut runs, |id| query!(REPLAYS, id)).await? {
+        follow_successors(tx, &mut runs).await?;
     }
     Ok(runs)
+}
+
+/// Replaces each run with the `id` that `lookup` selects for it. Returns `false` if it selects none.
+async fn follow(
+    tx: &mut Transaction<'_>,
+    runs: &mut [WorkItemId],
+    lookup: fn(WorkItemId) -> Query,
+) -> Result<bool, SqlError> {
+    let rows = tx.connection.query(Vec::from_iter(runs.iter().copied().map(lookup))).await?;
+    let next = HashMap::<WorkItemId, WorkItemId>::from_iter(rows.all(columns!(run, id))?);
+    runs.iter_mut().for_each(|run| *run = next.get(run).copied().unwrap_or(*run));
+    Ok(!next.is_empty())
 }
 
 /// Ends the steps that wait for these runs, which have just ended.
 pub(super) async fn report(tx: &mut Transaction<'_>, runs: Vec<WorkItemId>, now: Timestamp) -> Result<(), SqlError> {
     let children: Vec<Child> = tx.connection.query_all(runs.into_iter().map(|id| query!(ENDS, id))).await?;
     let outcome = |child: Child| Some((child.parent_id.zip(child.parent_step)?, child.outcome()?));
-    finish(tx, children.into_iter().filter_map(outcome).collect(), now).await
-}
-
-async fn finish(
-    tx: &mut Transaction<'_>,
-    outcomes: Vec<(StepKey, StepOutcome)>,
-    now: Timestamp,
-) -> Result<(), SqlError> {
-    OpenSteps::lock(tx, outcomes.iter().map(|(step, _)| *step).collect()).await?.finish(tx, outcomes, now).await
+    finish_steps(tx, children.into_iter().filter_map(outcome).collect(), now).await
 }
 
 impl Child {

@@ -15,6 +15,8 @@ const ORIGINAL_RUN: &str = "
     SELECT work_item.id FROM event {join} work_item {index:PRIMARY} ON work_item.ordinal = {original_item}
     WHERE event.id = :event";
 
+const ORIGIN: &str = "SELECT origin_id FROM work_item WHERE id = :run AND origin_id IS NOT NULL";
+
 const DEDUP_KEY: &str = "
     SELECT dedup_key FROM work_item {join} event ON event.id = work_item.event_id WHERE work_item.id = :run";
 
@@ -52,6 +54,11 @@ impl Store {
     /// Returns the run that was created together with an Event, as opposed to its replays and timers.
     pub async fn original_run(&self, event: EventId) -> Result<Option<WorkItemId>, StoreError> {
         self.query_optional(query!(ORIGINAL_RUN, event)).await
+    }
+
+    /// Returns the first of the runs that have continued as `run`, or `run` itself if it is no successor.
+    pub async fn first_predecessor(&self, run: WorkItemId) -> Result<WorkItemId, StoreError> {
+        Ok(self.query_optional(query!(ORIGIN, run)).await?.unwrap_or(run))
     }
 
     /// Returns `true` if the run exists, and its Event came from the API.

@@ -1,4 +1,4 @@
-//! What runs do to each other: signals, children and cancellation.
+//! What runs do to each other: signals, records, children and cancellation.
 //!
 //! A request only records such work in [`Effects`](crate::transaction::effects::Effects). It is carried out here, once per
 //! transaction and after the requests, so a signal can meet a wait of the same group, and a child its parent. A transaction
@@ -21,9 +21,11 @@ use std::mem::take;
 
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::journal::Effect;
+use forebay_core::model::keys::digest_parts;
 use forebay_core::model::names::{RouteName, TenantName};
 use forebay_core::model::pack::{Coalescing, Ordering, ReusedKey};
 use forebay_core::model::queue::QueueClass;
+use forebay_core::model::step::Relation;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
 use forebay_sql::{SqlError, columns, query, row_struct};
@@ -31,6 +33,8 @@ use sha2::{Digest, Sha256};
 
 use self::children::NewChild;
 use self::signals::{NewWait, Rendezvous};
+use crate::flows::records::StepOnRecords;
+use crate::flows::resume::{self, StepKey};
 use crate::transaction::effects::WindDown;
 use crate::transaction::milestone::Milestone;
 use crate::transaction::{Scope, Transaction};
@@ -91,7 +95,7 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
 
 async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now: Timestamp) -> Result<(), SqlError> {
     let effects = take(&mut tx.effects.steps);
-    let needs_source = |effect: &Effect| !matches!(effect, Effect::Respond(_) | Effect::Withdraw(_));
+    let needs_source = |effect: &Effect| !matches!(effect, Effect::Respond(_) | Effect::Withdraw(_) | Effect::Abort(_));
     let mut runs = Vec::from_iter(effects.iter().filter(|(_, effect)| needs_source(effect)).map(|(run, _)| *run));
     runs.dedup();
     let sources = tx.connection.query(runs.into_iter().map(|id| query!(SOURCES, id))).await?;
@@ -102,11 +106,19 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
     let mut events = Vec::new();
     let mut responses = Vec::new();
     let mut withdrawn = Vec::new();
+    let mut aborted = Vec::new();
+    let mut record_steps = Vec::new();
     for (run, effect) in effects {
         match effect {
-            Effect::Wait { number, address, bytes_max } => {
+            Effect::Wait { number, address, timeout, bytes_max } => {
                 let Source { tenant, scope, .. } = &sources[&run];
-                waits.push(NewWait { step: (run, number), address: address.digest(tenant, &scope.pack), bytes_max });
+                let due_at = timeout.map_or(Timestamp::MAX, |timeout| timeout.at(now).max(now));
+                waits.push(NewWait {
+                    step: (run, number),
+                    address: address.digest(tenant, &scope.pack),
+                    due_at,
+                    bytes_max,
+                });
             }
             Effect::Child { number, id, replay_id, child, limits, trace } => {
                 children.push(NewChild {
@@ -133,13 +145,37 @@ async fn apply_steps(tx: &mut Transaction<'_>, rendezvous: &mut Rendezvous, now:
                 tx.milestones.push((run, Milestone::Responded));
             }
             Effect::Withdraw(number) => withdrawn.push((run, number)),
+            Effect::Abort(number) => aborted.push((run, number)),
+            Effect::Records { number, id: message, call, bytes_max } => {
+                let Source { tenant, scope: Scope { pack, .. }, .. } = &sources[&run];
+                record_steps.push(((run, number), StepOnRecords { tenant, pack, message, call, bytes_max }));
+            }
         }
     }
     tx.connection.buffer(responses);
     rendezvous.add_waits(tx, waits, now);
     store_events(tx, events, now).await?;
+    let (successors, children) = children.into_iter().partition(|new| new.child.relation == Relation::Successor);
     children::start(tx, children, now).await?;
+    children::succeed(tx, successors, now).await?;
+    use_records(tx, record_steps, now).await?;
+    wind_down::abort(tx, aborted);
     rendezvous.withdraw(tx, withdrawn, now).await
+}
+
+/// Carries out steps on records one by one, and ends them. The stripes of signals also serve as their locks.
+async fn use_records(
+    tx: &mut Transaction<'_>,
+    steps: Vec<(StepKey, StepOnRecords<'_>)>,
+    now: Timestamp,
+) -> Result<(), SqlError> {
+    let owner = |step: &StepOnRecords<'_>| digest_parts([step.tenant.as_str(), step.pack.as_str()].map(str::as_bytes));
+    signals::lock(tx, steps.iter().map(|(_, step)| owner(step)));
+    let mut outcomes = Vec::new();
+    for (key, step) in &steps {
+        outcomes.push((*key, step.carry_out(tx, now).await?));
+    }
+    resume::finish_steps(tx, outcomes, now).await
 }
 
 /// Tells the parents of the runs that have ended, and prepares to end their outstanding steps.

@@ -38,7 +38,7 @@ const INSERT_SIGNAL: &str = "
     INSERT INTO signal_event (event_id, ordinal, name, address, expire_at, is_consumed) VALUES {batch}";
 
 const INSERT_WAIT: &str =
-    "INSERT INTO signal_wait (work_item_id, number, address, started_at, bytes_max) VALUES {batch}";
+    "INSERT INTO signal_wait (work_item_id, number, address, started_at, due_at, bytes_max) VALUES {batch}";
 
 pub(crate) const FIRST_SIGNALS: &str = "
     SELECT address, expire_at, ordinal, event_id FROM signal_event {index:signal_event_queue}
@@ -46,7 +46,7 @@ pub(crate) const FIRST_SIGNALS: &str = "
     ORDER BY expire_at, ordinal LIMIT :limit {union_all}";
 
 pub(crate) const FIRST_WAITS: &str = "
-    SELECT address, started_at, work_item_id, number, bytes_max FROM signal_wait {index:signal_wait_queue}
+    SELECT address, started_at, work_item_id, number, due_at, bytes_max FROM signal_wait {index:signal_wait_queue}
     WHERE address = :address ORDER BY started_at, work_item_id, number LIMIT :limit {union_all}";
 
 const CONSUME: &str = "
@@ -74,6 +74,8 @@ const WITHDRAW: &str = "
 pub(super) struct NewWait {
     pub(super) step: StepKey,
     pub(super) address: Address,
+    /// Its timeout. From then on it is left to its timer.
+    pub(super) due_at: Timestamp,
     pub(super) bytes_max: u64,
 }
 
@@ -92,6 +94,7 @@ row_struct! {
         started_at: Timestamp,
         work_item_id: WorkItemId,
         number: u32,
+        due_at: Timestamp,
         bytes_max: u64,
     }
 }
@@ -118,10 +121,12 @@ impl Rendezvous {
     }
 
     pub(super) fn add_waits(&mut self, tx: &mut Transaction<'_>, waits: Vec<NewWait>, now: Timestamp) {
-        tx.connection.buffer(waits.into_iter().map(|NewWait { step: (work_item_id, number), address, bytes_max }| {
-            self.add(address);
-            query!(INSERT_WAIT, work_item_id, number, address, started_at = now, bytes_max)
-        }));
+        tx.connection.buffer(waits.into_iter().map(
+            |NewWait { step: (work_item_id, number), address, due_at, bytes_max }| {
+                self.add(address);
+                query!(INSERT_WAIT, work_item_id, number, address, started_at = now, due_at, bytes_max)
+            },
+        ));
     }
 
     /// Queues the signals whose Events the transaction has inserted.
@@ -170,7 +175,8 @@ impl Rendezvous {
             let mut dead = Vec::new();
             let mut unfinished = BTreeMap::new();
             for (address, (signals, waits)) in queues {
-                let (live, ended): (Vec<_>, Vec<_>) = waits.into_iter().partition(|wait| open.is_awaited(wait.step()));
+                let is_live = |wait: &QueuedWait| open.is_awaited(wait.step()) && now <= wait.due_at;
+                let (live, ended): (Vec<_>, Vec<_>) = waits.into_iter().partition(is_live);
                 if !ended.is_empty() && live.len() < signals.len() {
                     unfinished.insert(address, self.0[&address].max(DEAD_WAITS_PAGE));
                 }
@@ -217,7 +223,7 @@ impl QueuedWait {
 }
 
 /// Locks the stripes of `addresses` with the transaction's next request. SQLite's only writer needs no lock.
-fn lock(tx: &mut Transaction<'_>, addresses: impl Iterator<Item = Address>) {
+pub(super) fn lock(tx: &mut Transaction<'_>, addresses: impl Iterator<Item = Address>) {
     if tx.connection.engine().is_server() {
         let stripes = BTreeSet::from_iter(addresses.map(|[high, low, ..]| u16::from_be_bytes([high, low])));
         tx.connection.buffer(stripes.into_iter().map(|stripe| query!(LOCK_STRIPE, stripe, uses = 1_u32)));

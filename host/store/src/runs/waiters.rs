@@ -117,9 +117,16 @@ impl Store {
         self.wait_for(run, Milestone::Responded).await
     }
 
-    /// Like [`Store::wait_for_response`], but waits until the run is done or dead, unless it does not exist.
-    pub async fn wait_for_end(&self, run: WorkItemId) -> Result<(), StoreError> {
-        self.wait_for(run, Milestone::Ended).await.map(drop)
+    /// Like [`Store::wait_for_response`], but waits until the run is done or dead, unless it does not exist. If it has
+    /// continued as another run, this waits for that one.
+    pub async fn wait_for_end(&self, mut run: WorkItemId) -> Result<(), StoreError> {
+        loop {
+            self.wait_for(run, Milestone::Ended).await?;
+            let last = self.last_successor(run).await?;
+            if std::mem::replace(&mut run, last) == last {
+                return Ok(());
+            }
+        }
     }
 
     /// Waits until every commit that an earlier read may have seen is durable.

@@ -2,10 +2,12 @@
 //!
 //! | step | [`Ending::Finished`] | `DeadLettered` | `Cancelled` | `Forced` |
 //! |---|---|---|---|---|
-//! | request | sent | cancelled | cancelled | cancelled |
+//! | request | has ended | cancelled | cancelled | cancelled |
 //! | sleep, wait | withdrawn | withdrawn | fails as cancelled | withdrawn |
 //! | call | withdrawn | withdrawn | ends with its child | withdrawn |
 //! | child | goes on | goes on | cancelled | cancelled by force |
+//!
+//! `Cancelled` spares shielded steps. `Aborted` cancels a single request, and makes the publisher drop its attempt.
 //!
 //! A run can have 100,000 steps and as many descendants, so this works in pages. The transaction that ends a run does the
 //! first, which is usually all. The rest is recorded in the table `wind_down`, from which any host continues. So is a request
@@ -44,12 +46,13 @@ const LOCK_RUN: &str = "
 
 /// The message of an inherited request belongs to the run that was replayed.
 pub(crate) const STEPS: &str = "
-    SELECT work_item_id, number, kind, message_id, idempotency_key, finished_at IS NULL AS is_outstanding,
+    SELECT work_item_id, number, kind, message_id, idempotency_key, is_shielded, finished_at IS NULL AS is_outstanding,
         signal_id IS NOT NULL AND completion IS NULL AS holds_signal,
         CASE WHEN step.shard IS NULL THEN (SELECT message.state FROM message WHERE message.id = step.message_id)
         ELSE {message_publishing} END AS message_state
     FROM step WHERE work_item_id = :id AND number >= :start AND number < :end
-        AND (kind IN ({step_sleep}, {step_wait}, {step_start}, {step_call}) OR finished_at IS NULL AND inherited = 0)
+        AND (kind IN ({step_sleep}, {step_wait}, {step_start}, {step_call}, {step_continue})
+            OR finished_at IS NULL AND inherited = 0)
     {union_all}";
 
 const TRY_LOCK_MESSAGE: &str = "
@@ -61,11 +64,20 @@ pub(crate) const LOCK_DUE: &str = "
     SELECT work_item_id, cause, next_step, end_step, has_skipped FROM wind_down {index:wind_down_due}
     WHERE due_at <= :now ORDER BY due_at LIMIT :limit FOR UPDATE SKIP LOCKED";
 
-const DELETE: &str = "DELETE FROM wind_down WHERE work_item_id = :run AND cause = :cause";
+const DELETE: &str = "DELETE FROM wind_down WHERE work_item_id = :run AND cause = :cause AND end_step = :end_step";
 
 const INSERT: &str = "
     INSERT INTO wind_down (work_item_id, cause, next_step, end_step, has_skipped, due_at) VALUES {batch}
-    ON CONFLICT (work_item_id, cause) DO NOTHING";
+    ON CONFLICT (work_item_id, cause, end_step) DO NOTHING";
+
+const ABORT: &str = "
+    UPDATE step {index:PRIMARY} SET is_aborted = 1
+    FROM {batch} WHERE (work_item_id = :run AND number = :number) AND finished_at IS NULL";
+
+const ABORTED: &str = "
+    SELECT step.message_id FROM wind_down
+    {join} step {index:PRIMARY} ON step.work_item_id = wind_down.work_item_id AND step.number = wind_down.end_step - 1
+    WHERE cause = :cause";
 
 from_row!(|row| WindDown { run: row.get("work_item_id")?, cause, next_step, end_step, has_skipped });
 
@@ -76,6 +88,7 @@ row_struct! {
         kind: StepKind,
         message_id: MessageId,
         idempotency_key: MessageId,
+        is_shielded: bool,
         is_outstanding: bool,
         /// Whether it has consumed a signal that the flow is not known to have received.
         holds_signal: bool,
@@ -104,12 +117,29 @@ impl Store {
         }
         self.write_rows("wind_down", WindDown::PAGE_STEPS, move |tx| Box::pin(take_due(tx, now))).await
     }
+
+    /// Returns the messages of the aborted requests that have not ended, which includes all that are in flight.
+    pub async fn aborted_requests(&self) -> Result<Vec<MessageId>, StoreError> {
+        self.query_all(query!(ABORTED, cause = Ending::Aborted)).await
+    }
+}
+
+/// Marks requests of locked runs as aborted, which prevents their admission, and begins to end them (STP-15).
+pub(super) fn abort(tx: &mut Transaction<'_>, steps: Vec<StepKey>) {
+    tx.connection.buffer(steps.iter().map(|&(run, number)| query!(ABORT, run, number)));
+    tx.effects.wind_downs.extend(steps.into_iter().map(|(run, number)| WindDown {
+        run,
+        cause: Ending::Aborted,
+        next_step: number,
+        end_step: number + 1,
+        has_skipped: false,
+    }));
 }
 
 async fn take_due(tx: &mut Transaction<'_>, now: Timestamp) -> Result<bool, SqlError> {
     let due = query!(LOCK_DUE, now = tx.time(now), limit = PAGE_RUNS);
     let due: Vec<WindDown> = tx.connection.query_all(due).await?;
-    tx.connection.buffer(due.iter().map(|&WindDown { run, cause, .. }| query!(DELETE, run, cause)));
+    tx.connection.buffer(due.iter().map(|&WindDown { run, cause, end_step, .. }| query!(DELETE, run, cause, end_step)));
     tx.effects.wind_downs.extend(&due);
     tx.effects.touch(now);
     Ok(!due.is_empty())
@@ -160,8 +190,9 @@ pub(super) async fn advance(
 pub(super) fn postpone(tx: &mut Transaction<'_>, now: Timestamp) {
     tx.connection.buffer(take(&mut tx.effects.wind_downs).into_iter().map(|wind_down| {
         let WindDown { run: work_item_id, cause, next_step, end_step, has_skipped } = wind_down;
+        let first_step = if cause == Ending::Aborted { end_step - 1 } else { 0 };
         let (next_step, has_skipped, due_at) =
-            if next_step < end_step { (next_step, has_skipped, now) } else { (0, false, now + REVISIT_AFTER) };
+            if next_step < end_step { (next_step, has_skipped, now) } else { (first_step, false, now + REVISIT_AFTER) };
         query!(INSERT, work_item_id, cause, next_step, end_step, has_skipped, due_at)
     }));
 }
@@ -169,6 +200,9 @@ pub(super) fn postpone(tx: &mut Transaction<'_>, now: Timestamp) {
 impl Plan {
     /// `state` is that of the step's run, unless it has been deleted.
     fn add(&mut self, step: &VisitedStep, cause: Ending, state: Option<WorkState>) {
+        if step.is_shielded && cause == Ending::Cancelled {
+            return;
+        }
         let key = (step.work_item_id, step.number);
         if step.kind.is_child() && cause >= Ending::Cancelled {
             let children =
@@ -180,7 +214,7 @@ impl Plan {
         }
         match (step.kind, cause) {
             _ if !step.is_outstanding => {}
-            (StepKind::Request, Ending::Finished) | (StepKind::Call, Ending::Cancelled) => return,
+            (StepKind::Call, Ending::Cancelled) => return,
             (StepKind::Request, _) => {}
             (_, Ending::Cancelled) => self.failed.push(key),
             _ => _ = self.withdrawn.insert(key),
@@ -223,7 +257,7 @@ impl Plan {
     }
 }
 
-/// The children of some runs, or their latest replays.
+/// The children of some runs, or the last of their replays and successors.
 struct Children {
     /// These are locked.
     unfinished: Vec<WorkItemId>,
@@ -237,7 +271,7 @@ async fn try_lock_children(
     families: Vec<(WorkItemId, WorkItemId)>,
 ) -> Result<Children, SqlError> {
     let (parents, children): (Vec<_>, Vec<_>) = families.into_iter().unzip();
-    let children = children::latest_replays(tx, children).await?;
+    let children = children::latest_runs(tx, children).await?;
     let mut reads = ReadBatch::default();
     let [locked, all] = [Lock::SkipLocked, Lock::None]
         .map(|lock| reads.add(children.iter().map(|&id| query!(LOCK_RUN, id).with_lock(lock))));

@@ -31,7 +31,9 @@ impl Fixture {
         let step = Step {
             number: 0,
             started_after: 0,
-            position: None,
+            reception: None,
+            is_shielded: false,
+            sent_at: None,
             message,
             idempotency_key: message,
             retries: 0,

@@ -95,7 +95,7 @@ impl Fixture {
             child: WorkItemId::new(self.now(), self.entropy()),
             generation: None,
             now: self.now(),
-            from_start: false,
+            from_step: None,
             allows_repeats: false,
         }
     }

@@ -156,7 +156,9 @@ async fn journal_statements_use_keys() {
         (
             "entries",
             journal::ENTRIES,
-            expect!["SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=? AND number>? AND number<?)"],
+            expect![[r#"
+            SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=? AND number>? AND number<?)
+            SEARCH signal_event USING PRIMARY KEY (event_id=?) LEFT-JOIN"#]],
         ),
         (
             "heads",
@@ -195,6 +197,20 @@ async fn signals_and_wind_downs_read_index_ranges() {
         ("steps to end", wind_down::STEPS, expect![[r#"
             SEARCH step USING INDEX sqlite_autoindex_step_1 (work_item_id=? AND number>? AND number<?)
             SEARCH message USING INDEX sqlite_autoindex_message_1 (id=?)"#]]),
+    ])
+    .await;
+}
+
+// SLP-2
+#[tokio::test]
+async fn timers_read_index_ranges() {
+    assert_plans([
+        (
+            "next wake-up",
+            resume::NEXT_WAKE,
+            expect!["SEARCH work_item USING COVERING INDEX work_item_wake (wake_at>?)"],
+        ),
+        ("due runs", resume::LOCK_DUE, expect!["SEARCH work_item USING INDEX work_item_wake (wake_at<?)"]),
     ])
     .await;
 }

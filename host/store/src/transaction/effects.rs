@@ -41,11 +41,13 @@ pub(crate) struct NewSignal {
 /// Why a run no longer needs its outstanding steps. The order of the variants is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, FromRepr)]
 pub(crate) enum Ending {
-    /// Its flow has returned or failed. Its requests are still sent, and its children go on.
+    /// Its flow has aborted the request before [`WindDown::end_step`], which is the only step that this concerns.
+    Aborted,
+    /// Its flow has returned or failed, so it has no outstanding request. Its children go on.
     Finished,
     /// An operator has marked it dead. Its requests are cancelled.
     DeadLettered,
-    /// It is being cancelled, and goes on to compensate. So do its children.
+    /// It is being cancelled, and goes on with its shielded steps. So do its children.
     Cancelled,
     /// It was cancelled by force. So are its children.
     Forced,
@@ -58,7 +60,7 @@ pub(crate) struct WindDown {
     pub(crate) cause: Ending,
     /// The first step that has not been visited.
     pub(crate) next_step: u32,
-    /// The number of steps that the run had. Later ones are its compensation.
+    /// The number of steps that the run had. Later ones are refused or shielded.
     pub(crate) end_step: u32,
     /// Whether a visited step could not be ended yet.
     pub(crate) has_skipped: bool,

@@ -13,9 +13,8 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::failure::Failure;
-use forebay_core::model::flow::GuestUsage;
+use forebay_core::model::flow::{FlowChanges, GuestUsage};
 use forebay_core::model::ids::{EventId, LeaseToken, MessageId, WorkItemId};
 use forebay_core::model::journal::{JournalUpdate, outcome_bytes};
 use forebay_core::model::message::NewMessage;
@@ -33,11 +32,11 @@ use super::finish::{AttemptOutcome, Continuation, Disposition, Finish, FinishOut
 use super::handoff::{self, Handoff};
 use super::lane::LaneIds;
 use super::promotion::{Departure, LockedLanes};
-use super::records;
+use super::readings;
 use crate::flows::direct::InFlight;
 use crate::flows::journal::{Admissions, FinishedStep};
 use crate::flows::logs::StoredLogs;
-use crate::flows::state::LockedStates;
+use crate::flows::records::LockedRecords;
 use crate::flows::{self, RunChanges, journal};
 use crate::messages::transitions::{MessageSet, OwnerRequest};
 use crate::shards::ShardSet;
@@ -50,7 +49,7 @@ use crate::transaction::{Results, Scope, Transaction};
 pub(crate) const LOAD: &str = "
     SELECT ordinal, id, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id,
         lane_ordinal, run_after, lease_token AS lease, epoch, attempt, failures, queue_class, coalesces, journal_bytes,
-        woken AS is_woken, has_timers, CASE WHEN parent_step IS NOT NULL THEN parent_id END AS awaited_by,
+        woken AS is_woken, wake_at, has_timers, CASE WHEN parent_step IS NOT NULL THEN parent_id END AS awaited_by,
         coalesce((SELECT kind FROM lane WHERE lane.id = source_lane_id), 0) = {projection_lane} AS is_projected
     FROM {batch} {join} work_item {index:work_item_id} ON id = :id FOR UPDATE OF work_item";
 
@@ -66,13 +65,14 @@ pub(crate) const FINALIZE: &str = "
         failure_class = coalesce(:failure_class, failure_class),
         failure_message = coalesce(:failure_message, failure_message),
         journal_bytes = :journal_bytes, input_bytes = input_bytes + :input_bytes,
-        guest_usage = coalesce(:guest_usage, guest_usage), lease_token = NULL, blockers = 0,
+        guest_usage = coalesce(:guest_usage, guest_usage), began_at = coalesce(:began_at, began_at), wake_at = :wake_at,
+        lease_token = NULL, blockers = 0,
         epoch = CASE WHEN :old_state = {blocked} THEN :epoch + 1 ELSE :epoch END,
         projection_active_key = CASE WHEN :state = {done} OR :source_lane IS NULL THEN NULL ELSE projection_active_key END
     FROM {batch} WHERE ordinal = :ordinal AND state = :old_state AND epoch = :epoch
         AND (:old_state <> {processing} OR lease_token = :lease)";
 
-/// For a locked item that goes on waiting. Unlike [`FINALIZE`], this touches no index.
+/// For a locked item that goes on waiting until the same `wake_at`. Unlike [`FINALIZE`], this touches no index.
 pub(crate) const RESIZE_JOURNAL: &str = "
     UPDATE work_item {index:PRIMARY}
     SET journal_bytes = :journal_bytes, input_bytes = input_bytes + :input_bytes,
@@ -114,6 +114,7 @@ row_struct! {
         journal_bytes: u64,
         /// Whether a step has finished that the execution may not have seen.
         is_woken: bool,
+        wake_at: Option<Timestamp>,
         /// Whether it has ever started a step that has a timer.
         has_timers: bool,
         /// Its parent, if that waits for it.
@@ -138,6 +139,8 @@ struct ItemUpdate {
     failure: Option<Failure>,
     output_digest: Option<[u8; 32]>,
     guest_usage: Option<[u8; 32]>,
+    began_at: Option<Timestamp>,
+    wake_at: Option<Timestamp>,
     journal_bytes: u64,
     /// The size of the input and reads that this execution records outside the journal.
     input_bytes: usize,
@@ -184,7 +187,7 @@ pub(crate) async fn finish(
         let direct = InFlight::read(reads, outcomes().filter_map(|outcome| outcome.direct));
         let states = finishes().flat_map(Finish::changes).filter_map(|changes| Some(&changes.state.as_ref()?.0));
         let logs = StoredLogs::read(reads, finishes().flat_map(Finish::logging_items).collect());
-        (messages, rows, direct, LockedStates::lock(reads, states), logs)
+        (messages, rows, direct, LockedRecords::lock(reads, states), logs)
     };
     let needs_shards = |finish: &Finish| finish.continuation.is_some() || !finish.admissions.is_empty();
     let (locked, (messages, rows, direct, states, logs)) = if finishes().any(needs_shards) {
@@ -195,7 +198,7 @@ pub(crate) async fn finish(
         (reads.fetch(&mut tx.connection).await?, handles)
     };
     let messages = MessageSet::receive(tx, shards, &locked, messages)?;
-    let states = LockedStates::receive(&locked, states)?;
+    let states = LockedRecords::receive(&locked, states)?;
     let logs = StoredLogs::receive(&locked, logs)?;
     let rows: HashMap<_, _> = locked.read::<LockedItem, _>(rows)?.into_iter().map(|row| (row.id, row)).collect();
     let leaving = finishes().filter(|finish| may_leave_lanes(&finish.disposition));
@@ -406,7 +409,8 @@ impl Plan<'_> {
         if let (Disposition::Retry { run_after, .. }, Some(database_now)) = (&mut disposition, self.database_now) {
             *run_after = database_now + run_after.since(now);
         }
-        let (update, messages) = ItemUpdate::new(row, disposition, now);
+        let (mut update, messages) = ItemUpdate::new(row, disposition, now);
+        update.set_wake_at(self.database_now.unwrap_or(now));
         self.emitted.extend(messages.into_iter().map(|message| EmittedMessage {
             event_id: Some(update.row.event_id),
             work_item_id: Some(update.row.id),
@@ -440,7 +444,7 @@ async fn write(
     finished: Vec<FinishedStep>,
     admissions: Admissions,
     mut lanes: LockedLanes,
-    states: LockedStates,
+    states: LockedRecords,
     handoffs: Vec<Handoff>,
 ) -> Result<Vec<(usize, ClaimedWorkItem)>, SqlError> {
     for update in &updates {
@@ -460,8 +464,7 @@ async fn write(
     let changes = updates.iter_mut().filter_map(|update| update.changes.take()).collect();
     flows::write(tx, changes, finished, admissions, &states).await?;
     let records: Vec<_> = updates.iter_mut().filter_map(ItemUpdate::take_reads).collect();
-    let (waiting, updates): (Vec<_>, Vec<_>) =
-        updates.into_iter().partition(|update| [update.row.state, update.state] == [WorkState::Waiting; 2]);
+    let (waiting, updates): (Vec<_>, Vec<_>) = updates.into_iter().partition(ItemUpdate::goes_on_waiting);
     tx.connection.buffer_exact(waiting.iter().map(|update| {
         query!(
             RESIZE_JOURNAL,
@@ -472,7 +475,7 @@ async fn write(
         )
     }));
     tx.connection.buffer_exact(updates.into_iter().map(ItemUpdate::into_query));
-    tx.connection.buffer(records.into_iter().map(|(ordinal, reads)| records::insert(ordinal, reads)));
+    tx.connection.buffer(records.into_iter().map(|(ordinal, reads)| readings::insert(ordinal, reads)));
     let successors = handoff::supersede(tx, &mut lanes, handoffs).await?;
     lanes.save(tx);
     handoff::claim(tx, successors).await
@@ -493,7 +496,8 @@ impl LockedItem {
 
     /// Returns a handoff if the item succeeded, coalesces, and the caller asked for a successor.
     fn handoff(&self, index: usize, finish: &Finish) -> Option<Handoff> {
-        let succeeded = matches!(finish.disposition, Disposition::Done { .. });
+        let succeeded = matches!(finish.disposition, Disposition::Done { .. })
+            && !finish.disposition.changes().is_some_and(FlowChanges::has_successor);
         Some(Handoff {
             finish_index: index,
             lanes: (succeeded && self.lanes.source.is_some()).then_some(self.lanes)?,
@@ -524,6 +528,8 @@ impl ItemUpdate {
             failure: None,
             output_digest: None,
             guest_usage: disposition.changes().and_then(|changes| changes.usage).map(GuestUsage::to_bytes),
+            began_at: disposition.changes().and_then(|changes| changes.began_at),
+            wake_at: None,
             journal_bytes: row.journal_bytes.saturating_add_signed(journal.map_or(0, |journal| journal.bytes)),
             input_bytes: disposition
                 .changes()
@@ -537,7 +543,7 @@ impl ItemUpdate {
         match disposition {
             Disposition::Done { note, ignored, messages, record, changes } => {
                 update.output_digest = (record != RunRecord::empty()).then_some(record.output_digest);
-                update.input_bytes += records::bytes(&record.reads);
+                update.input_bytes += readings::bytes(&record.reads);
                 update.input_bytes += changes.iter().flat_map(|changes| &changes.result).map(Bytes::len).sum::<usize>();
                 update.reads = record.reads;
                 update.changes = changes.map(|changes| RunChanges { work_item: update.row.id, changes, now });
@@ -583,6 +589,19 @@ impl ItemUpdate {
         self.changes.as_ref()?.changes.journal.as_ref()
     }
 
+    /// A wakeup that is too early does no harm. So a run that sets a long timer at every step rarely changes the index.
+    fn set_wake_at(&mut self, now: Timestamp) {
+        let wake_after = self.journal().and_then(|journal| journal.wake_after);
+        self.wake_at = wake_after.filter(|_| self.state == WorkState::Waiting).map(|delay| {
+            let is_close = |stored: &Timestamp| (now + delay / 2..=now + delay).contains(stored);
+            self.row.wake_at.filter(is_close).unwrap_or(now + delay)
+        });
+    }
+
+    fn goes_on_waiting(&self) -> bool {
+        [self.row.state, self.state] == [WorkState::Waiting; 2] && self.wake_at == self.row.wake_at
+    }
+
     fn has_timers(&self) -> bool {
         let mut steps = self.journal().into_iter().flat_map(|journal| &journal.steps);
         self.row.has_timers || steps.any(|step| step.operation.kind().has_timer())
@@ -590,9 +609,8 @@ impl ItemUpdate {
 
     fn set_rare_columns(&self) -> Option<Query> {
         let changes = &self.changes.as_ref()?.changes;
-        let delivered = self.journal().filter(|journal| journal.delivers_cancellation).map(|_| Cancellation::Delivered);
         let has_timers = self.has_timers();
-        let cancellation = changes.cancellation.or(delivered);
+        let cancellation = changes.cancellation;
         (has_timers != self.row.has_timers || cancellation.is_some() || changes.result.is_some()).then(|| {
             query!(
                 SET_RARE_COLUMNS,
@@ -616,9 +634,10 @@ impl ItemUpdate {
         (reads != RecordedReads::NONE).then_some((self.row.ordinal, reads))
     }
 
-    /// Returns `true` if the item's successors become the heads of its lanes.
+    /// Returns `true` if the items behind this one become the heads of its lanes.
     fn advances_lanes(&self) -> bool {
-        self.state.releases_lanes(self.leaves_lanes)
+        let is_replaced = self.changes.as_ref().is_some_and(|run| run.changes.has_successor());
+        self.state.releases_lanes(self.leaves_lanes) && !is_replaced
     }
 
     fn into_query(self) -> Query {
@@ -642,6 +661,8 @@ impl ItemUpdate {
             note = self.note,
             output_digest = self.output_digest,
             guest_usage = self.guest_usage,
+            began_at = self.began_at,
+            wake_at = self.wake_at,
             journal_bytes = self.journal_bytes,
             input_bytes = (self.input_bytes as u64).cast_signed() + self.log_bytes,
             failure_class,

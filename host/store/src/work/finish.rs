@@ -151,16 +151,17 @@ impl Disposition {
         }
     }
 
-    /// Adds what the flow has logged and needed. An item that is released stores nothing.
-    pub fn set_diagnostics(&mut self, log: RunLog, usage: Option<GuestUsage>) {
+    /// Adds when the flow began, and what it has logged and needed. An item that is released stores nothing.
+    pub fn set_diagnostics(&mut self, began_at: Option<Timestamp>, log: RunLog, usage: Option<GuestUsage>) {
         let changes = match self {
-            _ if log.is_empty() && usage.is_none() => return,
+            _ if began_at.is_none() && log.is_empty() && usage.is_none() => return,
             Disposition::Done { changes, .. }
             | Disposition::Retry { changes, .. }
             | Disposition::Dead { changes, .. } => changes.get_or_insert_default(),
             Disposition::Wait { changes, .. } => changes,
             Disposition::Release => return,
         };
+        changes.began_at = began_at;
         changes.log = log;
         changes.usage = usage;
     }

@@ -20,7 +20,7 @@ pub(super) mod shares;
 
 pub(super) mod finalize;
 pub(super) mod finish;
-pub(super) mod records;
+pub(super) mod readings;
 
 pub(super) mod contention;
 pub(super) mod handoff;

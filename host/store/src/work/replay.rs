@@ -8,7 +8,7 @@
 //!
 //! Lock order: Event, WorkItem, lane.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{PackName, RouteName, TenantName};
@@ -44,7 +44,7 @@ pub enum ReplayOutcome {
     NoGeneration,
     /// The tenant has reached its quota.
     OverQuota,
-    /// The replay would start over, and so repeat the write that the step with this number has made (RPL-6).
+    /// The replay would start over or at a chosen step, and so repeat the write that the step with this number has made (RPL-6).
     WouldRepeat(u32),
     /// The Event is a signal, which has no flow to run.
     Signal,
@@ -72,8 +72,9 @@ pub struct Replay {
     pub child: WorkItemId,
     /// Generation that runs the child. Defaults to the pack's active generation (RPL-3).
     pub generation: Option<GenerationNumber>,
-    /// Whether to discard the steps of a dead parent. A parent that is done always runs from the start (STP-7).
-    pub from_start: bool,
+    /// The first step that the child must not take over. By default, it takes all steps of a dead parent, and none of one
+    /// that is done (STP-7).
+    pub from_step: Option<u32>,
     /// Whether the child may repeat writes that have succeeded (RPL-6).
     pub allows_repeats: bool,
     /// Current time.
@@ -93,7 +94,7 @@ const COPY_BYTES_MAX: u64 = 8 << 20;
 
 const JOURNAL_SIZES: &str = "
     SELECT id, journal_bytes, (SELECT {max}(number) FROM step WHERE work_item_id = work_item.id) AS last_step
-    FROM {batch} {join} work_item ON id = :id AND state = {dead}";
+    FROM {batch} {join} work_item ON id = :id";
 
 /// Selects each WorkItem's Event, and whether the Event's original WorkItem is a projection generation, in which case
 /// replays join the projection lane. Both are immutable, so no lock is needed.
@@ -112,11 +113,13 @@ const LOCK_EVENTS: &str = "
 
 const LOCK_PARENTS: &str = "
     SELECT id, ordinal, event_id, tenant, pack, work_type, generation, state, route_lane_id, source_lane_id,
-        queue_class, action, journal_bytes, has_timers
+        queue_class, action, journal_bytes, has_timers, began_at,
+        coalesce((SELECT {max}(number) FROM step WHERE work_item_id = work_item.id) + 1, 0) AS step_count
     FROM {batch} {join} work_item ON id = :id FOR UPDATE OF work_item";
 
 const FIRST_WRITES: &str = "
-    SELECT work_item_id, number FROM step WHERE work_item_id = :id AND {has_written} ORDER BY number LIMIT 1 {union_all}";
+    SELECT work_item_id, number FROM step WHERE work_item_id = :id AND number >= :start AND {has_written}
+    ORDER BY number LIMIT 1 {union_all}";
 
 const PREDECESSORS: &str = "
     SELECT id, replay_of FROM {batch} {join} work_item {index:work_item_id} ON id = :id AND replay_of IS NOT NULL";
@@ -162,6 +165,8 @@ row_struct! {
         action: Option<i64>,
         journal_bytes: u64,
         has_timers: bool,
+        began_at: Option<Timestamp>,
+        step_count: u32,
     }
 }
 
@@ -210,7 +215,7 @@ impl Store {
 
     /// Splits `batch` into parts that end once they copy [`COPY_STEPS_MAX`] steps or [`COPY_BYTES_MAX`] bytes.
     async fn split_by_journals(&self, batch: Vec<Replay>) -> Result<Vec<Vec<Replay>>, StoreError> {
-        let inheriting = batch.iter().filter(|request| !request.from_start);
+        let inheriting = batch.iter().filter(|request| request.from_step != Some(0));
         let lookups = Vec::from_iter(inheriting.map(|request| query!(JOURNAL_SIZES, id = request.parent)));
         let rows = self.read_connection().await?.connection().query(lookups).await?;
         let sizes: Vec<(WorkItemId, Option<u64>, u64)> = rows.all(columns!(id, last_step, journal_bytes))?;
@@ -234,7 +239,7 @@ impl Store {
 }
 
 pub(crate) async fn apply(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Result<Vec<ReplayOutcome>, SqlError> {
-    let mut locked = LockedRows::load(tx, batch.iter().map(|request| request.parent).collect()).await?;
+    let mut locked = LockedRows::load(tx, &batch).await?;
     locked.resolve_generations(tx, &batch).await?;
     let mut plan = Plan::default();
     let outcomes = batch.iter().map(|request| locked.decide(tx, &mut plan, request)).collect();
@@ -243,9 +248,12 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Resul
 }
 
 async fn check(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Result<Vec<ReplayCheck>, SqlError> {
-    let mut locked = LockedRows::load(tx, batch.iter().map(|request| request.parent).collect()).await?;
+    let mut locked = LockedRows::load(tx, &batch).await?;
     locked.resolve_generations(tx, &batch).await?;
-    let is_guarded = |request: &Replay| !request.allows_repeats && locked.first_writes.contains_key(&request.parent);
+    // For a replay from a step, `first_writes` leaves out the steps that it takes over.
+    let is_guarded = |request: &Replay| {
+        !request.allows_repeats && (request.from_step > Some(0) || locked.first_writes.contains_key(&request.parent))
+    };
     let check = |request| match locked.admit(tx, request) {
         Ok(generation) if is_guarded(request) => ReplayCheck::Guarded(generation),
         Ok(_) => ReplayCheck::Unguarded,
@@ -254,18 +262,18 @@ async fn check(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Result<Vec<Repla
     Ok(batch.iter().map(check).collect())
 }
 
-/// Returns the number of the first step that has written, for each of `runs` that has one. A replay that has ended before
+/// Returns the number of the first step that has written, for each of `runs` that has one from the given number on. A replay that has ended before
 /// it came to such a step no longer has it, so the runs that it replays count too.
 async fn first_writes(
     connection: &mut Connection<'_>,
-    runs: Vec<WorkItemId>,
+    runs: BTreeMap<WorkItemId, u32>,
 ) -> Result<HashMap<WorkItemId, u32>, SqlError> {
     let mut found = HashMap::new();
     // Pairs of a run, and the one of its predecessors that is looked at next.
-    let mut pending = Vec::from_iter(runs.into_iter().map(|run| (run, run)));
+    let mut pending = Vec::from_iter(runs.keys().map(|&run| (run, run)));
     while !pending.is_empty() {
         let mut reads = ReadBatch::default();
-        let writes = reads.add(pending.iter().map(|&(_, id)| query!(FIRST_WRITES, id)));
+        let writes = reads.add(pending.iter().map(|&(run, id)| query!(FIRST_WRITES, id, start = runs[&run])));
         let predecessors = reads.add(pending.iter().map(|&(_, id)| query!(PREDECESSORS, id)));
         let results = reads.fetch(connection).await?;
         let writes = HashMap::<WorkItemId, u32>::from_iter(results.read_with(writes, columns!(work_item_id, number))?);
@@ -279,9 +287,8 @@ async fn first_writes(
 }
 
 impl LockedRows {
-    async fn load(tx: &mut Transaction<'_>, mut parents: Vec<WorkItemId>) -> Result<Self, SqlError> {
-        parents.sort_unstable();
-        parents.dedup();
+    async fn load(tx: &mut Transaction<'_>, batch: &[Replay]) -> Result<Self, SqlError> {
+        let parents = BTreeSet::from_iter(batch.iter().map(|request| request.parent));
         let connection = &mut tx.connection;
         let events = connection.query(parents.iter().map(|&id| query!(SELECT_EVENTS, id))).await?;
         let events: BTreeMap<EventId, bool> = BTreeMap::from_iter(events.all(columns!(id, is_projected))?);
@@ -291,8 +298,12 @@ impl LockedRows {
         let locked = reads.add(parents.iter().map(|&id| query!(LOCK_PARENTS, id)));
         let children = reads.add(parents.iter().map(|&id| query!(CHILDREN, id)));
         let results = reads.fetch(connection).await?;
-        let first_writes = first_writes(connection, parents).await?;
         let parents: HashMap<WorkItemId, Parent> = HashMap::from_iter(results.read_with(locked, columns!(id, parent))?);
+        // The child repeats what its parent does not have, which may include the writes of earlier replays.
+        let start = |request: &Replay| {
+            Some((request.parent, request.from_step.unwrap_or(0).min(parents.get(&request.parent)?.step_count)))
+        };
+        let first_writes = first_writes(connection, batch.iter().filter_map(start).collect()).await?;
         let tenants: Vec<_> = parents.values().map(|parent| &parent.tenant).collect();
         Ok(Self {
             usage: UsageByTenant::load(connection, tenants.into_iter()).await?,
@@ -345,7 +356,8 @@ impl LockedRows {
         if event.is_signal {
             return Err(ReplayOutcome::Signal);
         }
-        let is_guarded = !request.allows_repeats && !parent.passes_on_steps(request);
+        // A replay that takes over all steps finds out itself whether it would repeat one.
+        let is_guarded = !request.allows_repeats && parent.steps_passed_on(request) < u32::MAX;
         if let Some(&step) = self.first_writes.get(&request.parent).filter(|_| is_guarded) {
             return Err(ReplayOutcome::WouldRepeat(step));
         }
@@ -359,8 +371,10 @@ impl LockedRows {
 }
 
 impl Parent {
-    fn passes_on_steps(&self, request: &Replay) -> bool {
-        self.state == WorkState::Dead && self.journal_bytes > 0 && !request.from_start
+    /// Returns the number below which the child takes over the steps.
+    fn steps_passed_on(&self, request: &Replay) -> u32 {
+        let default = if self.state == WorkState::Dead { u32::MAX } else { 0 };
+        if self.journal_bytes > 0 { request.from_step.unwrap_or(default) } else { 0 }
     }
 }
 
@@ -375,13 +389,15 @@ impl Plan {
     ) {
         self.reserved.push((parent.ordinal, request.now));
         self.unguarded.extend(request.allows_repeats.then_some(request.child));
-        if parent.passes_on_steps(request) {
+        if let steps @ 1.. = parent.steps_passed_on(request) {
             self.inherited.push(Inheritance {
                 tenant: parent.tenant.clone(),
                 parent: request.parent,
                 child: request.child,
+                steps,
                 bytes: parent.journal_bytes,
                 has_timers: parent.has_timers,
+                began_at: parent.began_at,
             });
         }
         self.children.push(PlannedWorkItem {

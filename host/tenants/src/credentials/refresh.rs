@@ -2,7 +2,8 @@
 //!
 //! Providers that rotate refresh tokens revoke the whole grant if one is used twice. A host therefore first marks the
 //! credential [`Phase::Refreshing`] by compare-and-swap on the version that it read the token from. No lock is held
-//! during the call. If that host dies, another takes over after watching the mark for [`LEASE`] on its own clock.
+//! during the call, but a slow one renews the mark. If that host dies, another takes over after watching the mark for
+//! [`LEASE`] on its own clock.
 //!
 //! Invariants:
 //! - A new access token is used only after its refresh token is durable.
@@ -10,6 +11,7 @@
 //! - No failure is final. A grant that the provider calls revoked is still probed, less and less often.
 //! - A result is dropped if the operator replaced the grant during the call.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -19,6 +21,7 @@ use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::time::Timestamp;
 use forebay_core::watchdog::CLOCK_TOLERANCE;
 use forebay_platform::env;
+use forebay_store::ResourceKey;
 use http::{HeaderName, HeaderValue, Uri};
 use metrics::counter;
 use parking_lot::RwLock;
@@ -32,10 +35,12 @@ use super::{CredentialId, Credentials, Document};
 use crate::resources::{CREDENTIAL_KIND, Entry, STORE_RETRY_INTERVAL};
 use crate::{Access, Hold, HoldReason, TenantError, random_token};
 
-/// Time allowed for a token request, counted from before the credential is marked.
-pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time after which a refresh is presumed abandoned.
+/// Time allowed for a token request. It is generous, because giving up loses the grant if the provider still rotates it.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
+/// Time after which a refresh whose mark has not changed is presumed abandoned.
 const LEASE: Duration = Duration::from_secs(45);
+/// Age at which the mark of a refresh is renewed.
+const MARK_AGE_MAX: Duration = Duration::from_secs(10);
 /// Time after which a request that waits for a token asks again.
 const REFRESH_WAIT: Duration = Duration::from_millis(100);
 /// A token is replaced in the last quarter of its lifetime, but at most this early.
@@ -334,8 +339,18 @@ impl Credentials {
             self.remove_expired_links().await;
             stop.run_until_cancelled(env::sleep(IDLE_SCAN_INTERVAL)).await;
         }
-        self.stopped.cancel();
+        self.stop_refreshing();
         self.drain().await;
+    }
+
+    /// Starts no further refresh. A shutdown does this first, so that those in flight have all of its time.
+    pub fn stop_refreshing(&self) {
+        self.stopped.cancel();
+    }
+
+    /// Waits until the token requests in flight have ended and their tokens are saved, unless the store keeps failing.
+    pub async fn finish_requests(&self) {
+        _ = tokio::time::timeout_at(env::deadline(REQUEST_TIMEOUT + MARK_AGE_MAX), self.drain()).await;
     }
 
     pub(crate) async fn drain(&self) {
@@ -392,12 +407,16 @@ impl Credentials {
         let mut marked = active.document.clone();
         (marked.session.phase, marked.session.access_token) = (Phase::Refreshing, active.access_token().cloned());
         let is_won = self.resources.compare_and_swap(key, entry.resource.version, self.seal(key, &marked)?).await?;
-        // After a stall, the call could outlast the lease, or time out with the refresh token spent.
-        if !is_won || self.env.clock.monotonic() > started_at + REQUEST_TIMEOUT / 2 {
+        // After a stall, another host could take over before the mark is renewed.
+        if !is_won || self.env.clock.monotonic() > started_at + MARK_AGE_MAX {
             return Ok(self.resources.sync().await?);
         }
         let requested_at = self.env.now();
-        let mut result = oauth::exchange(caller, spec, grant).await;
+        let mut result = tokio::select! {
+            biased;
+            result = oauth::exchange(caller, spec, grant) => result,
+            never = self.keep_marked(key, &session.id, started_at) => match never {},
+        };
         if let Err(error) = &mut result {
             if !spec.needs_grant() {
                 // There is no grant that a user could give again.
@@ -426,6 +445,23 @@ impl Credentials {
             env::sleep(STORE_RETRY_INTERVAL).await;
         }
         self.modify(key, &save).await
+    }
+
+    /// Keeps renewing the mark on a session, which was set at the monotonic time `marked_at`.
+    async fn keep_marked(&self, key: &ResourceKey, session_id: &str, mut marked_at: Duration) -> Infallible {
+        let renew = |entry: Option<&Entry>| {
+            let document = entry.map(|entry| self.keyring.open::<Document>(entry)).transpose()?;
+            let is_marked =
+                |Document { session, .. }: &Document| session.id == session_id && session.phase == Phase::Refreshing;
+            document.filter(is_marked).map(|document| self.seal(key, &document)).transpose()
+        };
+        loop {
+            env::sleep(STORE_RETRY_INTERVAL).await;
+            let now = self.env.clock.monotonic();
+            if now >= marked_at + MARK_AGE_MAX && self.resources.update(key, renew).await.is_ok() {
+                marked_at = now;
+            }
+        }
     }
 
     /// Applies the result of a token request to a session.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::pack::DeclaredDestination;
+use forebay_core::model::step::Retries;
 use forebay_core::model::url::{self, HostPattern};
 use http::Uri;
 use schemars::JsonSchema;
@@ -28,9 +29,19 @@ pub(super) struct RawDestination {
     #[serde(default)]
     #[schemars(length(max = 32))]
     hosts: Vec<Parsed<HostPattern>>,
-    /// Time that one attempt of a step may take, instead of the destination's deadline.
+    /// Time that an attempt of a step may wait for its response or for more of it, instead of the destination's deadline.
     #[schemars(range(min = 1, max = 900_000))]
     timeout_ms: Option<u64>,
+    /// Number of attempts after which the host stops retrying a step. By default, it retries for at least 72 hours.
+    #[schemars(range(min = 1, max = 1_000_000))]
+    attempts: Option<u32>,
+    /// Time from the start of a step after which no attempt begins.
+    #[schemars(range(min = 1, max = 2_592_000_000_u64))]
+    retry_time_ms: Option<u64>,
+    /// Statuses that the host does not retry, but passes to the flow at once.
+    #[serde(default)]
+    #[schemars(length(max = 32), inner(range(min = 100, max = 599)))]
+    allow: Vec<u16>,
 }
 
 impl DestinationEntry {
@@ -42,7 +53,7 @@ impl DestinationEntry {
 
     /// `urls` holds the URLs of the entries before this one, and receives its own.
     pub(super) fn check(self, urls: &mut Vec<(DestinationName, String)>) -> Result<DeclaredDestination, Invalid> {
-        let RawDestination { name: Parsed(name), url, hosts, timeout_ms } = match self {
+        let RawDestination { name: Parsed(name), url, hosts, timeout_ms, attempts, retry_time_ms, allow } = match self {
             Self::Name(name) => return Ok(name.0.into()),
             Self::Table(table) => table,
         };
@@ -56,7 +67,8 @@ impl DestinationEntry {
             urls.push((name.clone(), text));
         }
         let hosts = unique("hosts", hosts.into_iter().map(|pattern| pattern.0))?;
-        Ok(DeclaredDestination { name, url, hosts, timeout: timeout_ms.map(Duration::from_millis) })
+        let retries = Retries { attempts, time: retry_time_ms.map(Duration::from_millis), allow };
+        Ok(DeclaredDestination { name, url, hosts, timeout: timeout_ms.map(Duration::from_millis), retries })
     }
 }
 

@@ -72,7 +72,13 @@ pub(super) fn check_route(mut route: Route) -> Result<Route, Invalid> {
 
 /// Checks that a destination has no keys that apply only to steps.
 pub(super) fn check_destination(destination: DeclaredDestination) -> Result<DeclaredDestination, Invalid> {
-    let step_keys = [("hosts", !destination.hosts.is_empty()), ("timeout_ms", destination.timeout.is_some())];
+    let step_keys = [
+        ("hosts", !destination.hosts.is_empty()),
+        ("timeout_ms", destination.timeout.is_some()),
+        ("attempts", destination.retries.attempts.is_some()),
+        ("retry_time_ms", destination.retries.time.is_some()),
+        ("allow", !destination.retries.allow.is_empty()),
+    ];
     match step_keys.into_iter().find(|(_, is_set)| *is_set) {
         Some((key, _)) => invalid(key, "has no effect with `[forward]`, which takes no steps: remove it"),
         None => Ok(destination),

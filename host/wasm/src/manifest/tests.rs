@@ -8,6 +8,8 @@ use forebay_core::model::verification::{
 };
 use http::HeaderName;
 
+use forebay_core::model::step::Retries;
+
 use super::*;
 
 const MINIMAL: &str = r#"
@@ -682,12 +684,14 @@ fn signals_and_responses_are_validated() {
 // URL-1
 #[test]
 fn destination_is_a_name_or_a_table() {
-    let keys = "name = 'b'\nurl = 'HTTPS://Bücher.example:443/v1'\nhosts = ['*.cdn.example']\ntimeout_ms = 900000";
+    let keys = "name = 'b'\nurl = 'HTTPS://Bücher.example:443/v1'\nhosts = ['*.cdn.example']\ntimeout_ms = 900000\n\
+                attempts = 3\nretry_time_ms = 5000\nallow = [401, 503]";
     let expected = DeclaredDestination {
         name: "b".parse().unwrap(),
         url: Some("https://xn--bcher-kva.example/v1".parse().unwrap()),
         hosts: vec!["*.cdn.example".parse().unwrap()],
         timeout: Some(forebay_core::model::step::TIMEOUT_MAX),
+        retries: Retries { attempts: Some(3), time: Some(Duration::from_secs(5)), allow: vec![401, 503] },
     };
     let inline = format!("destinations = ['a', {{ {} }}]", keys.replace('\n', ", "));
     for text in [inline, format!("[[destinations]]\nname = 'a'\n[[destinations]]\n{keys}")] {
@@ -708,6 +712,11 @@ fn invalid_destination_is_reported_with_its_line() {
         ("hosts = ['b.example', 'B.example']", "`destinations[1].hosts` contains `b.example` twice"),
         ("timeout_ms = 900001", "`destinations[1].timeout_ms` must be an integer from 1 to 900000"),
         ("host = 'b.example'", "`destinations[1].host` is not a known key; did you mean `destinations[1].hosts`?"),
+        ("attempts = 0", "`destinations[1].attempts` must be an integer from 1 to 1000000"),
+        ("retry_time_ms = 0", "`destinations[1].retry_time_ms` must be an integer from 1 to 2592000000"),
+        ("allow = [600]", "`destinations[1].allow[0]` must be an integer from 100 to 599"),
+        ("attempts = 1\n[forward]", "`destinations[1].attempts` has no effect with `[forward]`"),
+        ("allow = [503]\n[forward]", "`destinations[1].allow` has no effect with `[forward]`"),
         ("timeout_ms = 1\n[forward]", "`destinations[1].timeout_ms` has no effect with `[forward]`"),
     ] {
         let first = "[[destinations]]\nname = 'a'\nurl = 'https://a.example/v1'";

@@ -227,13 +227,14 @@ async fn timers_run_under_call_limits() {
             body: body.clone(),
             due_at: Timestamp::from_millis(1_800_000_000_000),
         };
-        let invocation = Invocation { timer: Some(&action), ..Invocation::new(&event, 3) };
+        let began_at = action.due_at + Duration::from_secs(12);
+        let invocation = Invocation { timer: Some(&action), began_at, ..Invocation::new(&event, 3) };
         run_without_journal(&generation, invocation, &[], Deadline::after(LONG_TIMEOUT)).await.map(completed)
     };
     let output = apply(json!({ "do": "until", "attempt": 3 })).await.unwrap();
     assert_eq!(output.note.as_deref(), Some("attempt 3"));
     let first = apply(json!({ "do": "random" })).await.unwrap();
-    assert!(first.note.as_ref().unwrap().starts_with("1800000000000 "), "the clock should return the due time");
+    assert!(first.note.as_ref().unwrap().starts_with("1800000012000 "), "the clock should show when the run began");
     assert_eq!(apply(json!({ "do": "random" })).await.unwrap(), first, "randomness should be deterministic");
     let failure = apply(json!({ "do": "loop" })).await.unwrap_err();
     assert_eq!(failure.class, FailureClass::OutOfFuel);

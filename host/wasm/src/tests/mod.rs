@@ -5,6 +5,7 @@ mod caching;
 mod calls;
 mod examples;
 pub(crate) mod hostile;
+mod operations;
 mod oracle;
 mod packages;
 mod segments;
@@ -122,9 +123,10 @@ async fn run_without_journal(
     readings: &[Reading],
     deadline: Deadline,
 ) -> Outcome {
+    let now = invocation.began_at;
     let first = generation.run(invocation, readings, deadline).await;
-    let mut run = Run::new(Cursor::new(Origin::Own, Vec::new()), first, generation.manifest().limits);
-    run.advance(&Vec::new()).await;
+    let mut run = Run::new(Cursor::new(Origin::Own, Vec::new(), now), first, generation.manifest().limits);
+    run.advance(&Vec::new(), &|| now).await;
     outcome(&run)
 }
 

@@ -1,7 +1,7 @@
 //! Tests of the limits between two awaits, with hand-written guests that call `steps` directly.
 
 use expect_test::expect;
-use forebay_core::model::journal::Completion;
+use forebay_core::model::journal::{Completion, StepOutcome};
 use forebay_core::model::pack::GuestLimits;
 use forebay_core::model::step::StepResponse;
 
@@ -14,14 +14,14 @@ const GUEST: WatGuest = WatGuest {
     imports: r#"
         (import "forebay:connector/steps@0.1.0" "start" (func $start (param i32) (result i32)))
         (import "forebay:connector/steps@0.1.0" "withdraw" (func $withdraw (param i32)))
-        (import "forebay:connector/steps@0.1.0" "next" (func $next (param i32)))
+        (import "forebay:connector/steps@0.1.0" "next" (func $next (param i32 i64 i32)))
         (import "forebay:connector/log@0.1.0" "write" (func $write (param i32 i32 i32)))"#,
     extra: r#"
         (data (i32.const 16) "sinkGET" "<a line>")
         ;; A `step` at 256: a request with the destination at 16 and the method at 20. Its other fields are empty.
         (data (i32.const 264) "\01\00\00\00" "\10\00\00\00\04\00\00\00" "\14\00\00\00\03\00\00\00")
         (func $get (drop (call $start (i32.const 256))))
-        (func $wait (call $next (i32.const 512)))
+        (func $wait (call $next (i32.const 0) (i64.const 0) (i32.const 512)))
         (func $log (call $write (i32.const 2) (i32.const 23) (i32.const 8)))
         (func $work (param $rounds i32)
             (loop $again (br_if $again (local.tee $rounds (i32.sub (local.get $rounds) (i32.const 1))))))"#,
@@ -41,9 +41,13 @@ async fn start(generation: &LoadedGeneration) -> Segment {
 }
 
 async fn resume(segment: Segment, timeout: Duration) -> Segment {
+    resume_with(segment, Some(Ok(StepResponse::ok(""))), timeout).await
+}
+
+async fn resume_with(segment: Segment, outcome: Option<StepOutcome>, timeout: Duration) -> Segment {
     let SegmentEnd::Awaits(instance) = segment.end else { panic!("{:?}", ended(segment)) };
-    let outcome = Ok(StepResponse::new(200, Vec::new(), Bytes::new()));
-    instance.resume(Completion { number: 0, outcome, at: Timestamp::default() }, false, Deadline::after(timeout)).await
+    let completion = Completion { number: 0, outcome, at: Timestamp::default(), elapsed: Duration::ZERO };
+    instance.resume(completion, false, Deadline::after(timeout)).await
 }
 
 fn ended(segment: Segment) -> Outcome {
@@ -150,6 +154,19 @@ async fn withdrawals_are_checked_and_bounded() {
     WatGuest { run: "(call $get) (loop $again (call $withdraw (i32.const 0)) (br $again)) unreachable", ..GUEST }
         .assert_fails(FailureClass::BadOutput, expect!["the 4096 steps started or withdrawn since the last await total 262147 bytes, which exceeds 262144: start fewer at once, or raise `limits.output_kib`"])
         .await;
+}
+
+// SLP-2
+#[tokio::test]
+async fn timer_takes_a_handle_only_if_it_fires() {
+    let run = "(call $get) (call $next (i32.const 1) (i64.const -1) (i32.const 512))
+        (call $withdraw (call $start (i32.const 256))) (call $wait) unreachable";
+    let generation = load(run, |_| {}).await;
+    for (outcome, handle) in [(Some(Ok(StepResponse::ok(""))), 1), (None, 2)] {
+        let first = start(&generation).await;
+        assert_eq!(first.commands[1..], [Command::SetTimer(crate::output::FUTURE_MAX)]);
+        assert_eq!(resume_with(first, outcome, LONG_TIMEOUT).await.commands[1..], [Command::Withdraw(handle)]);
+    }
 }
 
 // GST-4

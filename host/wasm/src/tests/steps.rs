@@ -1,7 +1,7 @@
 //! Tests of steps, state and timers with the `scripted` example pack.
 
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::journal::{Effect, Step, StepContext};
+use forebay_core::model::journal::{Effect, Finished, Step, StepContext};
 use forebay_core::model::keys::RunKeys;
 use forebay_core::model::step::StepResponse;
 use serde_json::{Value, json};
@@ -29,11 +29,11 @@ impl<'a> TestFlow<'a> {
 
     /// Executes the flow in a new instance, as far as its journal allows.
     pub(super) async fn replay(&self) -> Run {
-        let cursor = Cursor::new(self.origin, self.journal.page(0).await.unwrap());
+        let cursor = Cursor::new(self.origin, self.journal.page(0).await.unwrap(), self.event.received_at);
         let invocation = Invocation { is_replay: cursor.replaying().is_some(), ..Invocation::new(&self.event, 1) };
         let first = self.generation.run(invocation, &[], Deadline::after(LONG_TIMEOUT)).await;
         let mut run = Run::new(cursor, first, self.generation.manifest().limits);
-        run.advance(&self.journal).await;
+        run.advance(&self.journal, &|| self.now).await;
         run
     }
 
@@ -53,8 +53,8 @@ impl<'a> TestFlow<'a> {
     pub(super) async fn complete(&mut self, run: &mut Run, number: u32, body: &'static str) -> Outcome {
         self.respond(number, body);
         let (response, at) = self.journal[number as usize].finished.clone().unwrap();
-        run.cursor.finish(number, response, at);
-        run.advance(&self.journal).await;
+        run.cursor.finish(number, Finished::new(response, at));
+        run.advance(&self.journal, &|| self.now).await;
         self.store(run);
         outcome(run)
     }
@@ -95,6 +95,7 @@ impl<'a> TestFlow<'a> {
             limits: &self.generation.manifest().limits,
             destinations: &[],
             base_urls: &[],
+            overridden: &[],
             expire_at: Timestamp::MAX,
             public_url: None,
             entropy: [0; 32],
@@ -104,10 +105,8 @@ impl<'a> TestFlow<'a> {
 
     fn store(&mut self, run: &mut Run) {
         let context = self.context();
-        let (update, _) = match run.outcome() {
-            Some(_) => run.cursor.completion(context).unwrap(),
-            None => run.cursor.suspension(context),
-        };
+        let completion = run.outcome().and_then(|_| run.cursor.completion(context));
+        let (update, _) = completion.unwrap_or_else(|| run.cursor.suspension(context));
         update.apply(&mut self.journal);
         run.cursor.confirm(&update);
         run.park();
@@ -284,7 +283,7 @@ async fn steps_and_state_are_validated() {
     endless.assert_fails("more than 20 steps: raise `limits.steps`").await;
 
     let stateless = TestEngine::start().load("scripted", |manifest| manifest.state = None).await;
-    TestFlow::scripted(&stateless, json!(["increment"])).assert_fails("add a `[state]` table").await;
+    TestFlow::scripted(&stateless, json!(["increment"])).assert_fails("needs `[state]` in pack.toml").await;
 }
 
 // URL-2

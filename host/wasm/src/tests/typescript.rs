@@ -16,7 +16,7 @@ const MANIFEST: &str = r#"
     destinations = [{ name = "sink", url = "https://sink.test/v1" }]
     flows = ["child"]
     build = { kind = "typescript", path = "pack.ts" }
-    limits = { fuel = 50_000_000, memory_mib = 16 }
+    limits = { fuel = 70_000_000, memory_mib = 16 }
     settings = { value = "set" }
     state = {}
     schedules = [{ name = "tick", every_seconds = 1 }]
@@ -73,7 +73,7 @@ async fn typescript_pack_has_the_whole_guest_interface() {
         ("throwsWithoutPrototype", "", "exception: {}"),
         ("unawaited", "", "rejected: lost"),
         ("stuck", "", "use `ctx.sleep`"),
-        ("loop", "", "try `limits.fuel = 200000000`\n  at loop (pack.ts:92:"),
+        ("loop", "", "try `limits.fuel = 280000000`\n  at loop (pack.ts:92:"),
         ("allocate", "", "(try `limits.memory_mib = 256`)\n  at pack.ts:95:"),
         ("exhaust", "", "memory: needs more than 16 MiB"),
     ] {
@@ -117,7 +117,7 @@ async fn check_steps(generation: &LoadedGeneration) {
     assert!(matches!(flow.run().await, Ok(RunOutcome::RetryStep { index: 0, delay: Some(_), .. })));
     let mut flow = case(generation, "steps", b"");
     flow.answer("next").await;
-    assert_eq!(flow.answer("done").await, ["/next/1700000001000", "/next/1700000002000"]);
+    assert_eq!(flow.answer("done").await, ["/next/1700000002000", "/next/1700000002000"]);
     assert_eq!(note(&flow).await, "done,done");
     flow.journal[3].finished.as_mut().unwrap().0.as_mut().unwrap().status = 404;
     flow.assert_fails(
@@ -141,6 +141,7 @@ async fn check_completion_order(generation: &LoadedGeneration) {
         drop(flow.complete(&mut run, 1, "").await);
         assert_eq!(run.outcome(), None, "the flow waits for the step that it started after the race");
         drop(flow.complete(&mut run, 3, "late").await);
+        drop(flow.complete(&mut run, 0, "slow").await);
         flow.journal[1].finished.as_mut().unwrap().0.as_mut().unwrap().status = 404;
         let output = completed(flow.run().await.unwrap());
         assert_eq!((output.note.as_deref(), output.state), (Some("fast"), StateChange::Set(r#""late""#.into())));

@@ -13,7 +13,7 @@ const cases: Record<string, (ctx: Context) => unknown> = {
     const api = ctx.destination("sink");
     async function* pages(name: string) {
       const first = await api.get(`/${name}`);
-      if (first.text() === "busy") throw first.retryAfter(5, "busy");
+      if (first.text() === "busy") throw Failure.retryRequest("busy", { response: first, delayMs: 5 });
       yield (await api.post(`/${first.text()}/${Date.now()}`, { json: Math.random() })).text();
     }
     return Promise.all(new Set(["a", "b"].map((name) => Array.fromAsync(pages(name)))));
@@ -28,7 +28,7 @@ const cases: Record<string, (ctx: Context) => unknown> = {
     return [built, now.toISOString(), now.getHours(), config.get("value"), shout(ctx.event.text())];
   },
   effects(ctx) {
-    ctx.setState([ctx.state(), ctx.timer, ctx.record("records", "a")]);
+    ctx.setState([ctx.state(), ctx.timer, ctx.reading("records", "a")]);
     ctx.setTimer("a", new Date(5), "é");
     ctx.cancelTimer("b");
     ctx.send("sink", { form: { a: "b c" }, due: 7 });
@@ -76,7 +76,7 @@ const cases: Record<string, (ctx: Context) => unknown> = {
   async fetch(ctx) {
     const { id } = ctx.event.json<{ id: bigint }>();
     const controller = new AbortController();
-    const timeout = setTimeout(() => controller.abort(), 5);
+    const timeout = setTimeout(() => controller.abort(), 5_000);
     const init = { method: "POST", body: stringifyJson(id), signal: controller.signal };
     const response = await fetch(`https://SINK.test/v1/${id}`, init);
     clearTimeout(timeout);

@@ -28,6 +28,7 @@ function settingFields(isOwned) {
     { name: "retry_initial_ms", label: "First backoff (ms)", type: "number" },
     { name: "retry_max_ms", label: "Longest backoff (ms)", type: "number" },
     { name: "attempts_max", label: "Attempts", type: "number" },
+    { name: "pack_retries", label: "Packs may limit retries", options: choices(true, false) },
     { name: "permanent_statuses", label: "Permanent statuses", type: "list", placeholder: "400, 422" },
     { name: "uncertain", label: "Unknown outcomes", options: choices("retry", "hold", "end") },
     { name: "in_flight_messages", label: "In flight per lane", type: "number" },

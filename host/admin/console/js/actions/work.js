@@ -82,7 +82,7 @@ export function cancelRun(item) {
         label: "Compensation",
         value: item.status === "cancelling" ? "true" : "",
         options: [
-          ["", "Let the flow compensate: its pending steps fail"],
+          ["", "Let the flow compensate: its other steps fail"],
           ["true", "Force: end the run at once"],
         ],
       },
@@ -138,13 +138,11 @@ export function replayRun(item) {
     ],
     fields: [
       {
-        name: "from_start",
-        label: "Steps that succeeded",
-        options: [
-          ["", "Reuse their responses"],
-          ["true", "Send them again, from the start"],
-        ],
-        when: () => item.state === "dead" && item.steps.length > 0,
+        name: "from_step",
+        label: "Send again from step",
+        type: "number",
+        hint: `Earlier steps are reused. Leave empty to ${item.state === "dead" ? "reuse all successes" : "start over"}.`,
+        when: () => item.step_count > 0,
       },
       {
         name: "allow_repeats",
@@ -161,17 +159,17 @@ export function replayRun(item) {
         hint: `Leave empty for the active generation. This run used ${item.pack}@${item.generation}.`,
       },
     ],
-    command: ({ generation, from_start, allow_repeats }) =>
+    command: ({ generation, from_step, allow_repeats }) =>
       [
         `forebay event replay ${item.id}`,
         generation && `--generation ${generation}`,
-        from_start && "--from-start",
+        from_step && `--from-step ${from_step}`,
         allow_repeats && "--allow-repeats",
       ]
         .filter(Boolean)
         .join(" "),
-    run: async ({ generation, from_start, allow_repeats }) => {
-      const result = await post("/api/v1/runs/replay", { generation, from_start, allow_repeats }, { ids: [item.id] });
+    run: async ({ generation, from_step, allow_repeats }) => {
+      const result = await post("/api/v1/runs/replay", { generation, from_step, allow_repeats }, { ids: [item.id] });
       wouldRepeat ||= result.skipped[0]?.error.code === "would_repeat";
       if (result.conflicts.length > 0) throw conflictError(result.skipped[0].error.message, result.conflicts[0]);
       checkApplied(result);
@@ -201,16 +199,17 @@ function conflictError(message, { reason, recorded, requested }) {
   return Object.assign(new ApiError(0, "would_repeat", message), { details });
 }
 
-/** Returns the button that deletes the state of a source. */
-export function deleteState({ tenant, pack, key }) {
+/** Returns the button that deletes a record or the state of a source. @param {Schema<"RecordDetail">} record */
+export function deleteRecord({ tenant, pack, kind, key }) {
+  const isState = kind === "state";
   return actionButton("Delete…", "danger", {
-    operation: "delete_state",
-    title: `Delete the state of ${key}`,
-    paragraphs: ["The next flow of this source starts without state. Timers are unaffected. This cannot be undone."],
-    command: `forebay state delete ${pack} ${shellQuote(key)} --tenant ${tenant}`,
+    operation: "delete_record",
+    title: `Delete the ${isState ? "state of" : "record"} ${key}`,
+    paragraphs: ["A flow that has already read it may write it again. This cannot be undone."],
+    command: `forebay record delete ${pack} ${shellQuote(key)}${isState ? " --state" : ""} --tenant ${tenant}`,
     run: async () => {
-      await send("DELETE", "/api/v1/state", { tenant, pack, key });
-      return "The state is deleted.";
+      await send("DELETE", "/api/v1/record", { tenant, pack, kind, key });
+      return `The ${isState ? "state" : "record"} is deleted.`;
     },
   });
 }

@@ -124,6 +124,7 @@ function settingList(item) {
     ["Total rate limit", settings.total_rate_limit],
     ["Timeout", duration(settings.deadline_ms)],
     ["Attempts", count(settings.attempts_max)],
+    ["Packs may limit retries", settings.pack_retries ? "yes" : "no"],
     ["Backoff", `${duration(settings.retry_initial_ms)} to ${duration(settings.retry_max_ms)}`],
     ["Permanent statuses", settings.permanent_statuses.join(", ")],
     ["Response rules", settings.response_rules?.length],

@@ -21,7 +21,7 @@ import {
   time,
 } from "../components.js";
 import { h } from "../dom.js";
-import { absolute, bytes, count, duration, generation, now, relative } from "../format.js";
+import { absolute, bytes, count, duration, generation, now, plural, relative } from "../format.js";
 import { ENDED_STATUSES } from "../states.js";
 import { CALLBACK, stepSection } from "./steps.js";
 
@@ -52,6 +52,7 @@ export async function run({ id, query, get }) {
       propertyList([
         ["Event", idLink(item.event_id)],
         ["Parent", idLink(item.parent_id)],
+        ["Last successor", item.last_successor === item.continued_as ? null : idLink(item.last_successor)],
         ["Pack", link(generation(item), `/queue/${item.pack}`)],
         ["Tenant", item.tenant],
         ["Source", sourceLink(item)],
@@ -87,7 +88,7 @@ export function runActions(item) {
   return [item.replayed_at ? null : replayRun(item), item.status === "failed" ? skipRun(item) : null];
 }
 
-/** Renders why a run has not ended, and its failure. @param {Schema<"Run">} item */
+/** Renders why a run has not ended, or what is notable about its end. @param {Schema<"Run">} item */
 export function statusNotices(item) {
   const description = {
     queued: item.state === "blocked" ? "Queued behind an earlier run in the same lane." : "Waiting for an executor.",
@@ -96,9 +97,20 @@ export function statusNotices(item) {
   }[item.status];
   return [
     description ? h("p", { class: "lead" }, description) : null,
+    item.continued_as ? notice("info", "The run has continued as ", idLink(item.continued_as), ".") : null,
     item.waiting_for.length > 0 ? waitNotice(item) : null,
+    item.refused_step_count > 0 ? refusalNotice(item) : null,
     item.failure && item.state !== "done" ? failureNotice(item) : null,
   ];
+}
+
+/** @param {Schema<"Run">} item */
+function refusalNotice({ refused_step_count: total }) {
+  return notice(
+    "warn",
+    h("strong", null, `The cancellation refused ${plural(total, "step", "steps")}`),
+    h("p", null, "A clean-up runs only inside ", h("code", null, "compensate"), "."),
+  );
 }
 
 /** @param {Schema<"Run">} item */
@@ -192,7 +204,7 @@ function logSection({ lines, truncated, withheld }) {
 
 /** Renders a link to the state and events of a source. @param {Schema<"Run"> | Schema<"EventDetail">} item */
 export function sourceLink({ tenant, pack, source_key: key }) {
-  return key && link(key, "/source", { tenant, pack, key });
+  return key && link(key, "/record", { tenant, pack, kind: "state", key });
 }
 
 /** Renders the last failure of a run. @param {Schema<"Run">} item */

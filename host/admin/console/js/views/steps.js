@@ -98,7 +98,7 @@ function fold(steps) {
 function likeness(step) {
   const [label, tone] = outcome(step);
   if (step.attempts > 1) return `${label} after retries`;
-  return tone === "good" || step.state === "withdrawn" ? "uneventful" : `${label} ${step.kind}`;
+  return tone === "good" || label === "withdrawn" ? "uneventful" : `${label} ${step.kind}`;
 }
 
 /** Returns when a step started and when it ended, which is now if it has not. @param {Schema<"Step">} step */
@@ -221,14 +221,21 @@ function stepTitle({ kind, method, path, target }) {
     call: `Call ${target}`,
     signal: `Send ${target}`,
     respond: "Respond",
+    records: { get: "Get records", list: "List records", write: "Write records" }[target],
+    timer: "Timer",
+    continue: `Continue as ${target}`,
   }[kind];
 }
 
 /** Returns the label and the tone of a step. @param {Schema<"Step">} step */
-function outcome({ kind, state, status, error, waiting }) {
+function outcome({ kind, state, status, error, refused, waiting }) {
+  if (refused) return ["refused", "warn"];
+  if (kind === "request" && state === "withdrawn") return ["aborted", "muted"];
+  if (kind === "records" && status !== null) return ["conflict", "warn"];
   if (state === "failed") return [error.kind, "bad"];
   if (state === "completed" && status !== null) return [String(status), status < 400 ? "good" : "warn"];
-  if (state === "completed") return [{ wait: "received", start: "started", signal: "sent" }[kind] ?? "done", "good"];
+  const done = { wait: "received", start: "started", signal: "sent", timer: "fired" }[kind] ?? "done";
+  if (state === "completed") return [done, "good"];
   if (state !== "pending") return [state, "muted"];
   if (kind !== "request" || !waiting) return [kind === "sleep" ? "sleeping" : "waiting", "info"];
   const label = { scheduled: "queued", publishing: "in flight", retry_wait: "retrying" }[waiting.state];
@@ -239,7 +246,7 @@ function outcome({ kind, state, status, error, waiting }) {
 function stepDetails(item, step) {
   const { kind, waiting, child } = step;
   const due = { request: "Next attempt", sleep: "Wakes up" }[kind] ?? "Times out";
-  const hasContent = kind !== "sleep" && (kind !== "wait" || step.state === "completed");
+  const hasContent = kind !== "sleep" && kind !== "timer" && (kind !== "wait" || step.state === "completed");
   const failures =
     step.attempts - step.retries - (step.state === "completed" || waiting?.state === "publishing" ? 1 : 0);
   const unlisted = failures - step.failed_attempts.length;
@@ -256,7 +263,7 @@ function stepDetails(item, step) {
       ["Idempotency key", step.idempotency_key && h("code", null, step.idempotency_key)],
       ["Message", idLink(step.message_id)],
       ["Signal", idLink(step.signal_id)],
-      ["Child", child && [idLink(child.id), " ", badge(child.status)]],
+      [kind === "continue" ? "Successor" : "Child", child && [idLink(child.id), " ", badge(child.status)]],
       ["Retries requested by the flow", step.retries || null],
       ["Reused", step.reused ? "from the replayed run" : null],
     ]),
@@ -306,6 +313,8 @@ async function exchange(item, { number }) {
     call: ["Input", "Result"],
     signal: ["Signal", null],
     respond: ["Response", null],
+    records: ["Call", "Result"],
+    continue: ["Input", null],
   }[step.kind];
   return [
     sent && part(sent, step, step.content_type),

@@ -144,7 +144,8 @@ function packTable(tenant, packs) {
   /** @type {Column<string>[]} */
   const columns = [
     ["Pack", (pack) => pack, "wide primary"],
-    ["State", (pack) => link("Sources", "/sources", { tenant, pack }), "fit"],
+    ["Records", (pack) => link("Records", "/records", { tenant, pack }), "fit"],
+    ["State", (pack) => link("Sources", "/records", { tenant, pack, kind: "state" }), "fit"],
     [
       "Timers",
       (pack) => link("Pending timers", "/messages", { tenant, destination: `timer:${pack}`, state: "scheduled" }),

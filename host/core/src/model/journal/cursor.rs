@@ -5,16 +5,17 @@
 //! whether it has stayed in memory.
 //!
 //! Invariants:
-//! - The stored positions are `0..n` without gaps. They include every completion that preceded a stored step or
-//!   withdrawal.
+//! - The stored positions are `0..n` without gaps. They include every completion that preceded a stored step,
+//!   withdrawal or timer.
 //! - A completed step leaves nothing in memory but a count for each distinct request, from which keys derive.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use super::timer::{HELD, Timer};
 use super::{
-    Completion, Effect, Finished, JournalUpdate, PAGE_STEPS, Pacing, Step, StepContext, StepEntry, StepOutcome,
-    operation_bytes, outcome_bytes,
+    Completion, Effect, Finished, JournalUpdate, PAGE_STEPS, Pacing, Reception, Step, StepContext, StepEntry,
+    StepOutcome, operation_bytes, outcome_bytes,
 };
 use crate::model::cancellation::Cancellation;
 use crate::model::failure::{Failure, FailureClass};
@@ -37,6 +38,10 @@ const STEP_BYTES_MAX: u64 = 5 << 20;
 pub(super) const COMMIT_STEPS_MAX: usize = 1_024;
 /// The same for the size of their requests.
 const COMMIT_BYTES_MAX: u64 = 4 << 20;
+/// The same for steps on records, each of which has its own statements and can read a whole response.
+const COMMIT_RECORD_CALLS_MAX: usize = 16;
+/// Number of outstanding requests that a timer looks at. They are the newest, which are the last to be sent.
+const CHECKED_REQUESTS_MAX: usize = 64;
 /// Total size of the outcomes that are kept until the guest asks for them. Others are read again.
 const HELD_BYTES_MAX: u64 = 4 << 20;
 /// Allowance for the bookkeeping of one step.
@@ -76,6 +81,8 @@ pub enum Next {
     Completion(Completion),
     /// The outcome of this step must be read and passed to [`Cursor::load`] first.
     Load(u32),
+    /// The latest start of the attempts of these requests must be passed to [`Cursor::set_sent_at`] first.
+    CheckAttempts(Vec<u32>),
     /// The run must suspend.
     Suspend,
     /// An earlier execution started the step with this number before it waited.
@@ -96,8 +103,18 @@ pub struct Cursor {
     started: u32,
     /// Number of completions that it has received.
     received: u32,
-    /// The value of `received` when it last started a step, or made a withdrawal that is stored.
+    /// The value of `received` when it last started a step, waited with a timer, or made a withdrawal that is stored.
     settled: u32,
+    /// The guest's clock.
+    clock: Timestamp,
+    /// Whether it has ever waited with a timer.
+    has_timers: bool,
+    /// The timer with which it has suspended.
+    timer: Option<Timer>,
+    /// The latest [`Finished::sent_at`] so far.
+    finished_sent_at: Timestamp,
+    /// The same for its outstanding requests, if that has been read since it last suspended.
+    outstanding_sent_at: Option<Timestamp>,
     /// Stored steps that it has started and not received.
     open: BTreeMap<u32, StepEntry>,
     /// The finished ones among them, in the order in which it will receive them.
@@ -106,6 +123,10 @@ pub struct Cursor {
     held_bytes: u64,
     /// The latest completions, whose positions may not be stored.
     recent: VecDeque<Received>,
+    /// The completions from the first response on after which nothing but sleeps has been stored.
+    reversible: Vec<Reversible>,
+    /// What a [retry](Self::retry) takes back: the steps from a number on, and the receptions of others.
+    reversal: Option<(u32, Vec<u32>)>,
     /// Steps that it has started, and that are not stored.
     unsent: VecDeque<Unsent>,
     unsent_bytes: u64,
@@ -113,18 +134,24 @@ pub struct Cursor {
     occurrences: Occurrences,
     /// Size of the requests that it has started and of the outcomes that it has received.
     total_bytes: u64,
+    /// The requests' part of that.
+    started_bytes: u64,
     /// The change of the stored size that is not due to `unsent`.
     size_change: i64,
     /// Steps that it has withdrawn, and that are not stored as such, each with the value of `received` at the time.
-    withdrawn: BTreeMap<u32, u32>,
+    withdrawn: BTreeMap<u32, (u32, Effect)>,
+    /// The outstanding requests in `open` that it has withdrawn. The run cannot end before they have.
+    aborted: BTreeSet<u32>,
+    /// Whether the steps that it starts are shielded.
+    is_shielded: bool,
     /// Whether it has started its response.
     has_responded: bool,
     /// The first inherited write in whose place it has started something else.
     replaced_write: Option<u32>,
     /// As the store has it.
     cancellation: Cancellation,
-    /// The position at which the guest has learned of the cancellation, until that is stored.
-    cancelled_at: Option<u32>,
+    /// Whether it has received an error that the cancellation has caused.
+    knows_cancellation: bool,
 }
 
 /// A stored position comes first. Other outcomes follow in the order of their arrival, but cancellations last.
@@ -132,9 +159,15 @@ pub struct Cursor {
 struct CompletionOrder {
     position: u32,
     is_cancelled: bool,
+    /// For a wait, this is the arrival of its signal, which may precede the step.
     at: Timestamp,
+    signal: Option<i64>,
     number: u32,
 }
+
+/// A step that ends as it is stored takes the time until the guest resumes, or a loop of them would never time out.
+/// Beyond this, the host is just slow.
+const IMMEDIATE_STEP_MAX: Duration = Duration::from_millis(100);
 
 /// The position of an outcome that has no stored one.
 const UNPLACED: u32 = u32::MAX;
@@ -142,9 +175,18 @@ const UNPLACED: u32 = u32::MAX;
 #[derive(Debug, Clone)]
 struct Received {
     number: u32,
-    position: u32,
-    stored_position: Option<u32>,
+    reception: Reception,
+    stored: Option<Reception>,
     arrival: Arrival,
+}
+
+/// A completion, and how far the guest had come when it received it.
+#[derive(Debug, Clone, Copy)]
+struct Reversible {
+    number: u32,
+    position: u32,
+    started: u32,
+    started_bytes: u64,
 }
 
 /// Tells an outcome from another one of the same step: its message, time, status and size.
@@ -158,8 +200,11 @@ struct Unsent {
     key: Key,
     retries: u32,
     pacing: Pacing,
+    is_shielded: bool,
     /// Set if the step ends without being sent.
     error: Option<StepError>,
+    /// Set for a timer, which the guest receives as it becomes a step.
+    reception: Option<Reception>,
 }
 
 /// The idempotency key of a step that is not stored.
@@ -171,6 +216,16 @@ enum Key {
 }
 
 impl Unsent {
+    /// Returns `true` if this is a request that will be sent.
+    fn is_sent(&self) -> bool {
+        self.operation.kind() == StepKind::Request && self.error.is_none()
+    }
+
+    /// Returns `true` if the guest will not receive the step, because it has done so already or has aborted it.
+    fn is_closed(&self) -> bool {
+        self.reception.is_some() || self.error.as_ref().is_some_and(|error| error.kind == StepErrorKind::Withdrawn)
+    }
+
     /// Returns the ID of the step's message, and its idempotency key.
     fn ids(&self, context: StepContext<'_>) -> (MessageId, MessageId) {
         let message = context.message_id(self.number, self.retries);
@@ -187,8 +242,8 @@ impl Unsent {
 }
 
 impl Cursor {
-    /// Creates a cursor at the beginning of a journal, given its first page.
-    pub fn new(origin: Origin, page: Vec<StepEntry>) -> Self {
+    /// Creates a cursor at the beginning of a journal, given its first page and the guest's clock.
+    pub fn new(origin: Origin, page: Vec<StepEntry>, clock: Timestamp) -> Self {
         let mut cursor = Self {
             origin,
             ahead: VecDeque::new(),
@@ -196,23 +251,33 @@ impl Cursor {
             started: 0,
             received: 0,
             settled: 0,
+            clock,
+            timer: None,
+            finished_sent_at: clock,
+            outstanding_sent_at: None,
             open: BTreeMap::new(),
             available: BTreeSet::new(),
             held_bytes: 0,
             recent: VecDeque::new(),
+            reversible: Vec::new(),
+            reversal: None,
             unsent: VecDeque::new(),
             unsent_bytes: 0,
             occurrences: Occurrences::default(),
             total_bytes: 0,
+            started_bytes: 0,
             size_change: match origin {
                 Origin::Own => 0,
                 Origin::Inherited { bytes, .. } => -bytes.cast_signed(),
             },
             withdrawn: BTreeMap::new(),
+            aborted: BTreeSet::new(),
+            is_shielded: false,
             has_responded: false,
             replaced_write: None,
             cancellation: Cancellation::None,
-            cancelled_at: None,
+            knows_cancellation: false,
+            has_timers: false,
         };
         cursor.add_page(page);
         cursor
@@ -224,13 +289,13 @@ impl Cursor {
     }
 
     /// Returns the stored progress of the cancellation. A cursor is outdated if a claim reports another.
-    pub fn stored_cancellation(&self) -> Cancellation {
+    pub fn cancellation(&self) -> Cancellation {
         self.cancellation
     }
 
-    /// Returns the progress of the cancellation as far as the guest has come.
-    pub fn cancellation(&self) -> Cancellation {
-        if self.cancelled_at.is_some() { Cancellation::Delivered } else { self.cancellation }
+    /// Returns `true` if the run's cancellation has made a difference to what the guest has done so far.
+    pub fn knows_cancellation(&self) -> bool {
+        self.knows_cancellation || self.cancellation == Cancellation::Completed
     }
 
     /// Returns the first step of a page that must be passed to [`Self::add_page`] before the guest goes on.
@@ -267,7 +332,13 @@ impl Cursor {
     /// Returns the memory in use, in bytes.
     pub fn memory_bytes(&self) -> u64 {
         let steps = self.open.len() + self.recent.len() + self.unsent.len();
-        self.held_bytes + self.unsent_bytes + self.occurrences.memory_bytes() + steps as u64 * STEP_OVERHEAD_BYTES
+        let bookkeeping = steps as u64 * STEP_OVERHEAD_BYTES + size_of_val(&self.reversible[..]) as u64;
+        self.held_bytes + self.unsent_bytes + self.occurrences.memory_bytes() + bookkeeping
+    }
+
+    /// Sets whether the steps that the guest starts from now on are carried out even if the run is cancelled.
+    pub fn shield(&mut self, is_shielded: bool) {
+        self.is_shielded = is_shielded;
     }
 
     /// Records that the guest has started a step.
@@ -275,6 +346,7 @@ impl Cursor {
         let number = self.started;
         let bytes = operation_bytes(operation);
         self.total_bytes += bytes;
+        self.started_bytes += bytes;
         self.check_step(operation, limits).map_err(StartError::Limit)?;
         self.has_responded |= operation.kind() == StepKind::Respond;
         let digest = operation.digest();
@@ -284,7 +356,7 @@ impl Cursor {
             (Origin::Own, Some((true, entry))) => Some(entry),
             (Origin::Own, Some((false, _))) => return Err(StartError::Diverged(number)),
             (Origin::Inherited { handled, .. }, Some((true, entry))) => match &entry.finished {
-                Some(end) if end.succeeded() || entry.position.is_some_and(|position| position < handled) => {
+                Some(end) if end.succeeded() || entry.position().is_some_and(|position| position < handled) => {
                     self.size_change += (bytes + end.bytes).cast_signed();
                     Some(entry)
                 }
@@ -303,8 +375,16 @@ impl Cursor {
             (_, None) => None,
         };
         match reused {
-            Some(entry) => self.insert(entry),
+            Some(entry) => {
+                self.forget_reversible(number, entry.kind);
+                self.insert(entry);
+            }
             None => {
+                let is_refused = self.cancellation == Cancellation::Requested
+                    && operation.kind() != StepKind::Timer
+                    && !self.is_shielded;
+                // The guest has ended, so it will not receive the refusal of its successor.
+                self.knows_cancellation |= is_refused && operation.kind() == StepKind::Continue;
                 self.unsent_bytes += bytes;
                 self.unsent.push_back(Unsent {
                     number,
@@ -313,14 +393,22 @@ impl Cursor {
                     key,
                     retries: 0,
                     pacing: Pacing::default(),
-                    error: (self.cancellation() == Cancellation::Requested).then(StepError::run_cancelled),
+                    is_shielded: self.is_shielded,
+                    error: is_refused.then(StepError::after_cancellation),
+                    reception: None,
                 });
             }
         }
         self.started += 1;
-        self.settled = self.received;
-        self.forget_settled();
+        self.settle();
         Ok(())
+    }
+
+    /// Records that a step is stored. Unless it only lets time pass, it may depend on what was received before it.
+    fn forget_reversible(&mut self, number: u32, kind: StepKind) {
+        if !matches!(kind, StepKind::Sleep | StepKind::Timer) {
+            self.reversible.drain(..self.reversible.partition_point(|completion| completion.started <= number));
+        }
     }
 
     /// Records that the guest no longer waits for a step. Returns `false` and does nothing if the step has completed, or
@@ -328,23 +416,52 @@ impl Cursor {
     pub fn withdraw(&mut self, number: u32) -> bool {
         let unsent = self.unsent.binary_search_by_key(&number, |unsent| unsent.number).ok();
         let unsent_kind = unsent.map(|index| self.unsent[index].operation.kind());
-        if !self.open.get(&number).map(|entry| entry.kind).or(unsent_kind).is_some_and(StepKind::has_timer) {
-            return false;
-        }
-        if self.remove(number).is_some_and(|entry| entry.error_kind() == Some(StepErrorKind::Withdrawn)) {
-            self.settled = self.received;
-            self.forget_settled();
-        } else {
-            self.withdrawn.entry(number).or_insert(self.received);
+        match self.open.get(&number).map(|entry| entry.kind).or(unsent_kind) {
+            Some(StepKind::Request) => self.abort(number, unsent),
+            Some(kind) if kind.has_timer() => {
+                if self.remove(number).is_some_and(|entry| entry.error_kind() == Some(StepErrorKind::Withdrawn)) {
+                    self.settle();
+                    self.reversible.clear();
+                } else {
+                    self.withdrawn.entry(number).or_insert((self.received, Effect::Withdraw(number)));
+                }
+            }
+            _ => return false,
         }
         true
     }
 
-    /// Drops the completions whose positions are stored and cannot change.
-    fn forget_settled(&mut self) {
-        while self.recent.front().is_some_and(|received| received.is_stored() && received.position < self.settled) {
-            self.recent.pop_front();
+    /// Withdraws a request, which is either open or has the index `unsent`.
+    fn abort(&mut self, number: u32, unsent: Option<usize>) {
+        self.outstanding_sent_at = None;
+        if let Some(index) = unsent {
+            self.unsent[index].error = Some(StepError::aborted(0));
+            self.settle();
+        } else if self.open[&number].finished.is_some() {
+            self.remove(number);
+        } else if self.aborted.insert(number) {
+            self.withdrawn.insert(number, (self.received, Effect::Abort(number)));
         }
+    }
+
+    /// Returns `true` if the guest has aborted a request, and the store does not know yet.
+    pub fn has_new_aborts(&self) -> bool {
+        self.withdrawn.keys().any(|number| self.aborted.contains(number))
+    }
+
+    /// Makes the next update store all receptions so far.
+    fn settle(&mut self) {
+        self.settled = self.received;
+        self.forget_settled();
+    }
+
+    /// Drops the completions whose receptions are stored and cannot change.
+    fn forget_settled(&mut self) {
+        let is_final = |received: &Received| {
+            received.stored == Some(received.reception) && received.reception.position < self.settled
+        };
+        let count = self.recent.iter().take_while(|received| is_final(received)).count();
+        self.recent.drain(..count);
     }
 
     fn check_step(&self, operation: &Operation, limits: &GuestLimits) -> Result<(), Failure> {
@@ -373,25 +490,43 @@ impl Cursor {
         Err(limit(format!("the steps total {bytes} bytes, which exceeds {bytes_max}: raise `limits.journal_kib`")))
     }
 
-    /// Chooses the completion for a guest that waits.
-    pub fn next(&mut self, limits: &GuestLimits) -> Next {
+    /// Chooses the completion for a guest that waits at the time `now`, with a timer of `delay` or without one.
+    pub fn next(&mut self, limits: &GuestLimits, delay: Option<Duration>, now: Timestamp) -> Next {
+        self.timer = None;
+        self.has_timers |= delay.is_some();
+        if let Some((delay, reception)) = delay.zip(self.recorded_timer()) {
+            return self.fire(delay, reception.at, limits);
+        }
         let first = self.available.first().copied();
         if let Some(number) = self.replaying()
             && first.is_none_or(|first| first.position != self.received)
         {
             return Next::Diverged(number);
         }
-        // The flow learns of its cancellation only after the real outcomes of everything that was under way. What it starts
-        // from then on is therefore its compensation.
-        let reveals_cancellation = self.cancellation() == Cancellation::Requested
-            && first.is_some_and(|first| first.is_cancelled && first.position == UNPLACED);
-        let must_wait = reveals_cancellation && self.open.len() > self.available.len();
-        let Some(CompletionOrder { at, number, .. }) =
-            first.filter(|_| !must_wait && self.commit_len() == self.unsent.len())
-        else {
-            if self.open.is_empty() && self.unsent.iter().all(|unsent| self.withdrawn.contains_key(&unsent.number)) {
-                return Next::Failed(Failure::new(FailureClass::BadOutput, "the flow waits, but has started no step"));
+        let is_closed = |unsent: &Unsent| unsent.is_closed() || self.withdrawn.contains_key(&unsent.number);
+        if self.open.len() == self.aborted.len() && self.unsent.iter().all(is_closed) {
+            return Next::Failed(Failure::new(FailureClass::BadOutput, "the flow waits, but has started no step"));
+        }
+        let first = first.filter(|first| first.position == self.received || self.can_receive(first));
+        let is_recorded = first.is_some_and(|first| first.position != UNPLACED);
+        let timer = match delay.filter(|_| !is_recorded).map(|delay| self.start_timer(delay)).transpose() {
+            Ok(timer) => timer,
+            Err(unchecked) => return Next::CheckAttempts(unchecked),
+        };
+        // A timer that has fired is stored before the next one can, so a short interval cannot keep the slot.
+        if let Some(timer) = timer
+            && timer.has_run_out(first.map_or(now, |first| first.at))
+            && self.unsent.is_empty()
+        {
+            return self.fire(timer.delay, now, limits);
+        }
+        let Some(CompletionOrder { at, number, is_cancelled, .. }) = first else {
+            // The timer counts from the guest's clock, which a replay must therefore find.
+            if timer.is_some() {
+                self.settle();
             }
+            self.timer = timer;
+            self.outstanding_sent_at = None;
             return Next::Suspend;
         };
         if self.open[&number].finished.as_ref().is_some_and(|finished| finished.outcome.is_none()) {
@@ -404,10 +539,100 @@ impl Cursor {
         if let Err(failure) = self.check_size(limits) {
             return Next::Failed(failure);
         }
-        self.recent.push_back(Received { number, position: self.received, stored_position: entry.position, arrival });
-        self.cancelled_at = self.cancelled_at.or(reveals_cancellation.then_some(self.received));
+        let reception = match entry.reception {
+            Some(stored) => self.receive(stored.at, stored.elapsed.min(delay.unwrap_or_default())),
+            None => {
+                let is_immediate = entry.kind != StepKind::Request && !entry.kind.has_timer();
+                let end = if is_immediate { now.clamp(at, at + IMMEDIATE_STEP_MAX) } else { at };
+                self.receive(now.max(at), timer.map_or(Duration::ZERO, |timer| timer.elapsed(end)))
+            }
+        };
+        if entry.kind == StepKind::Request || !self.reversible.is_empty() {
+            let Self { started, started_bytes, .. } = *self;
+            self.reversible.push(Reversible { number, position: reception.position, started, started_bytes });
+        }
+        self.recent.push_back(Received { number, reception, stored: entry.reception, arrival });
+        self.knows_cancellation |= is_cancelled && self.cancellation != Cancellation::None;
+        Next::Completion(Completion { number, outcome: Some(outcome), at: reception.at, elapsed: reception.elapsed })
+    }
+
+    /// Returns `true` unless an available outcome has to wait for the store.
+    fn can_receive(&self, first: &CompletionOrder) -> bool {
+        // The flow learns of its cancellation only after the real outcomes of what was under way, so that it knows what to
+        // compensate.
+        let is_under_way =
+            |entry: &StepEntry| entry.finished.is_none() && !entry.is_shielded && !self.aborted.contains(&entry.number);
+        let reveals_cancellation =
+            first.is_cancelled && self.cancellation == Cancellation::Requested && !self.knows_cancellation;
+        // A new wait may find a signal that has arrived earlier.
+        let may_be_overtaken =
+            first.signal.is_some() && self.unsent().any(|(_, operation)| operation.kind() == StepKind::Wait);
+        let must_wait = may_be_overtaken || reveals_cancellation && self.open.values().any(is_under_way);
+        !must_wait && self.commit_len() == self.unsent.len()
+    }
+
+    /// Returns the reception of a stored timer that is the guest's next completion.
+    fn recorded_timer(&self) -> Option<Reception> {
+        let reception = self.ahead.front().filter(|entry| entry.kind == StepKind::Timer)?.reception?;
+        let is_kept = match self.origin {
+            Origin::Own => true,
+            Origin::Inherited { handled, .. } => reception.position < handled,
+        };
+        (is_kept && reception.position == self.received).then_some(reception)
+    }
+
+    /// Returns the guest's timer, or else the requests whose attempts must be checked first.
+    fn start_timer(&self, delay: Duration) -> Result<Timer, Vec<u32>> {
+        let timer =
+            |sent_at: Timestamp| Timer { delay, set_at: self.clock, sent_at: sent_at.max(self.finished_sent_at) };
+        if let Some(sent_at) = self.unsent.iter().any(Unsent::is_sent).then_some(HELD).or(self.outstanding_sent_at) {
+            return Ok(timer(sent_at));
+        }
+        let outstanding = self.open.values().rev().filter(|entry| entry.finished.is_none());
+        let requests = outstanding.filter(|entry| entry.kind == StepKind::Request).map(|entry| entry.number);
+        let awaited =
+            Vec::from_iter(requests.filter(|number| !self.aborted.contains(number)).take(CHECKED_REQUESTS_MAX));
+        if awaited.is_empty() { Ok(timer(self.clock)) } else { Err(awaited) }
+    }
+
+    /// Supplies what [`Next::CheckAttempts`] asked for. It is [`HELD`] if any of the requests is not in flight.
+    pub fn set_sent_at(&mut self, sent_at: Timestamp) {
+        self.outstanding_sent_at = Some(sent_at);
+    }
+
+    /// Sets whether the guest's timer stands still. This is for a playback, in which it [fires](Self::fire) as recorded.
+    pub fn hold_timer(&mut self, is_held: bool) {
+        self.finished_sent_at = if is_held { HELD } else { self.clock };
+    }
+
+    /// Gives an outstanding step the reception that it had in a past run. This is for a playback.
+    pub fn place(&mut self, number: u32, reception: Option<Reception>) {
+        if let Some(entry) = self.open.get_mut(&number).filter(|entry| entry.finished.is_none()) {
+            entry.reception = reception;
+        }
+    }
+
+    /// Makes a step of the guest's timer, and returns its completion.
+    pub fn fire(&mut self, delay: Duration, at: Timestamp, limits: &GuestLimits) -> Next {
+        let number = self.started;
+        match self.start(&Operation::Timer(delay), limits) {
+            Ok(()) => {}
+            Err(StartError::Diverged(number)) => return Next::Diverged(number),
+            Err(StartError::Limit(failure)) => return Next::Failed(failure),
+        }
+        let reception = self.receive(at, delay);
+        if self.remove(number).is_none() {
+            self.unsent.back_mut().expect("a step that is not reused is unsent").reception = Some(reception);
+        }
+        self.timer = None;
+        Next::Completion(Completion { number, outcome: None, at: reception.at, elapsed: delay })
+    }
+
+    /// Gives a completion the next position, and advances the guest's clock to `at`.
+    fn receive(&mut self, at: Timestamp, elapsed: Duration) -> Reception {
+        self.clock = self.clock.max(at);
         self.received += 1;
-        Next::Completion(Completion { number, outcome, at })
+        Reception { position: self.received - 1, at: self.clock, elapsed }
     }
 
     /// Supplies the outcome that [`Next::Load`] asked for.
@@ -425,9 +650,10 @@ impl Cursor {
     }
 
     /// Adds the outcome of a step that the cursor [awaits](Self::awaits). It need not be stored yet.
-    pub fn finish(&mut self, number: u32, outcome: StepOutcome, at: Timestamp) {
-        if let Some(entry) = self.remove(number) {
-            self.insert(StepEntry { finished: Some(Finished::new(outcome.clone(), at)), ..entry });
+    pub fn finish(&mut self, number: u32, finished: Finished) {
+        let outcome = finished.outcome.clone();
+        if let Some((entry, outcome)) = self.remove(number).zip(outcome) {
+            self.insert(StepEntry { finished: Some(finished), ..entry });
             self.load(number, outcome);
         }
     }
@@ -460,13 +686,13 @@ impl Cursor {
         for received in &mut self.recent {
             let Some(entry) = entries.remove(&received.number) else { return false };
             let is_same_outcome = arrival(&entry) == Some(received.arrival);
-            if !is_same_outcome || entry.position.is_some_and(|position| position != received.position) {
+            if !is_same_outcome || entry.reception.is_some_and(|stored| stored != received.reception) {
                 return false;
             }
-            received.stored_position = entry.position;
+            received.stored = entry.reception;
         }
         for (number, entry) in entries {
-            if self.remove(number).is_none() || entry.position.is_some_and(|position| position < self.received) {
+            if self.remove(number).is_none() || entry.position().is_some_and(|position| position < self.received) {
                 return false;
             }
             self.insert(entry);
@@ -476,23 +702,28 @@ impl Cursor {
         // Another execution may have stored the steps that this one has started in the meantime.
         let count = self.unsent.len().min(self.ahead.len());
         let pairs: Vec<_> = self.unsent.drain(..count).zip(self.ahead.drain(..count)).collect();
-        for (Unsent { operation, .. }, entry) in pairs {
-            if entry.digest != operation.digest() || entry.position.is_some_and(|position| position < self.received) {
+        for (unsent, entry) in pairs {
+            let is_same = !unsent.is_closed() && entry.digest == unsent.operation.digest();
+            if !is_same || entry.position().is_some_and(|position| position < self.received) {
                 return false;
             }
-            self.unsent_bytes -= operation_bytes(&operation);
+            self.unsent_bytes -= operation_bytes(&unsent.operation);
+            self.forget_reversible(entry.number, entry.kind);
             self.insert(entry);
         }
         self.unsent.is_empty() || !self.has_more
     }
 
-    /// Returns `true` if the flow may have this step sent again, because no other step depends on its outcome.
+    /// Returns `true` if the flow may have this step sent again, because only finished sleeps and steps that are not
+    /// stored depend on its outcome.
     pub fn can_retry(&self, number: u32) -> bool {
-        self.recent.iter().any(|received| received.number == number && received.position >= self.settled)
+        let response = self.reversible.iter().find(|completion| completion.number == number);
+        response.is_some_and(|response| self.open.range(response.started..).next().is_none())
     }
 
-    /// Sends a stored step again because the flow found its response retryable. A `delay` throttles the whole lane. If
-    /// the retries are exhausted, the step fails instead. Withdrawals that followed the response are undone.
+    /// Sends a step that it [can retry](Self::can_retry) again, because the flow found its response retryable. A `delay`
+    /// throttles the whole lane. If the retries are exhausted, the step fails instead. Whatever followed the response is
+    /// undone.
     ///
     /// The guest has ended, so the cursor can only [suspend](Self::suspension) afterwards.
     pub fn retry(&mut self, step: Step, delay: Option<Duration>, reason: &str) {
@@ -504,15 +735,12 @@ impl Cursor {
             kind: StepErrorKind::Failed,
             message: format!("the flow found {retries} responses retryable: {reason}"),
         });
-        // The next execution receives this step again, so it does not know of a cancellation that is not stored.
-        let error = (self.cancellation == Cancellation::Requested).then(StepError::run_cancelled).or(exhausted);
+        let is_refused = self.cancellation == Cancellation::Requested && !step.is_shielded;
+        let error = is_refused.then(StepError::after_cancellation).or(exhausted);
         let bytes = operation_bytes(&step.operation);
         let outcome = step.finished.as_ref().map_or(0, |(outcome, _)| outcome_bytes(outcome));
         self.size_change -= (bytes + outcome).cast_signed();
-        if let Some(retried) = self.recent.iter().find(|received| received.number == step.number) {
-            self.withdrawn.retain(|_, received| *received <= retried.position);
-        }
-        self.recent.retain(|received| received.number != step.number);
+        self.reverse(step.number);
         self.unsent_bytes += bytes;
         self.unsent.push_front(Unsent {
             number: step.number,
@@ -521,8 +749,24 @@ impl Cursor {
             key: Key::Kept(step.idempotency_key),
             retries,
             pacing: Pacing { delay, throttles_lane: throttle.is_some() },
+            is_shielded: step.is_shielded,
             error,
+            reception: None,
         });
+    }
+
+    /// Goes back to the point before the guest received the step `number`.
+    fn reverse(&mut self, number: u32) {
+        let mut undone = std::mem::take(&mut self.reversible).into_iter().skip_while(|later| later.number != number);
+        let Reversible { position, started, started_bytes, .. } = undone.next().expect("the step can be retried");
+        let unsent = self.unsent.split_off(self.unsent.partition_point(|unsent| unsent.number < started));
+        let unsent_bytes: u64 = unsent.iter().map(|unsent| operation_bytes(&unsent.operation)).sum();
+        self.unsent_bytes -= unsent_bytes;
+        self.size_change -= (self.started_bytes - started_bytes - unsent_bytes).cast_signed();
+        self.withdrawn.retain(|_, (received, _)| *received <= position);
+        self.recent.retain(|received| received.reception.position < position);
+        self.reversal = Some((started, undone.map(|later| later.number).filter(|later| *later < started).collect()));
+        self.settled = self.settled.min(position);
     }
 
     /// Returns the steps that the guest has started and that are not stored, with their numbers.
@@ -542,7 +786,7 @@ impl Cursor {
 
     /// Fails if a new step would begin or end after the flow's maximum age.
     pub fn check_age(&self, context: StepContext<'_>) -> Result<(), Failure> {
-        let mut effective = self.unsent.iter().filter(|unsent| unsent.error.is_none());
+        let mut effective = self.unsent.iter().filter(|unsent| unsent.error.is_none() && !unsent.is_closed());
         let is_late = |unsent: &&Unsent| {
             let end = unsent.operation.due().map(|due| due.at(context.now));
             context.now >= context.expire_at || end.is_some_and(|end| end > context.expire_at)
@@ -564,48 +808,67 @@ impl Cursor {
 
     /// Returns what to store when the run suspends, and the messages to send. Call [`Self::confirm`] once it is stored.
     pub fn suspension(&self, context: StepContext<'_>) -> (JournalUpdate, Vec<NewMessage>) {
-        let count = self.commit_len();
-        let is_partial = count < self.unsent.len();
+        // A successor is stored only with the completion.
+        let has_successor = self.unsent.back().is_some_and(|last| last.operation.kind() == StepKind::Continue);
+        let storable = self.unsent.len() - usize::from(has_successor);
+        let count = self.commit_len().min(storable);
+        let is_partial = count < storable;
         let settled = if is_partial {
             self.unsent[count - 1].started_after
         } else {
-            self.withdrawn.values().copied().fold(self.settled, u32::max)
+            self.withdrawn.values().map(|(received, _)| *received).fold(self.settled, u32::max)
         };
         let (mut update, messages) = self.update(context, count, settled);
         if !is_partial {
-            update.effects.extend(self.withdrawn.keys().copied().map(Effect::Withdraw));
+            update.effects.extend(self.withdrawn.values().map(|(_, effect)| effect.clone()));
         }
-        update.can_continue = is_partial || update.steps.iter().any(|step| step.finished.is_some());
+        let is_available = |(step, unsent): (&Step, &Unsent)| step.finished.is_some() && !unsent.is_closed();
+        update.can_continue = is_partial || update.steps.iter().zip(&self.unsent).any(is_available);
+        // A signal that was kept back for new waits can follow as soon as they are stored.
+        update.can_continue |= count > 0 && self.available.first().is_some_and(|first| first.signal.is_some());
+        // A guest that has ended to ask for a retry must be replayed at once, so that its timer sees the new attempt.
+        update.can_continue |= self.reversal.is_some() && self.has_timers;
+        let wake_after = self.timer.map(|timer| timer.wake_after(context.now));
+        update.wake_after = wake_after.filter(|delay| *delay < context.expire_at.since(context.now));
         (update, messages)
     }
 
-    /// Returns what to store when the run completes, or `None` if it must first suspend to store some of its steps.
+    /// Returns what to store when the run completes, or `None` if it must first suspend: to store some of its steps, or
+    /// until its requests have ended, which a later run of its source must not overtake (STP-12).
     ///
-    /// The end of the run withdraws the steps that it has not received.
+    /// The end of the run withdraws the other steps that it has not received.
     pub fn completion(&self, context: StepContext<'_>) -> Option<(JournalUpdate, Vec<NewMessage>)> {
-        (self.commit_len() == self.unsent.len()).then(|| self.update(context, self.unsent.len(), self.received))
+        let has_requests =
+            self.unsent.iter().any(Unsent::is_sent) || self.outstanding().any(|kind| kind == StepKind::Request);
+        let can_complete = !has_requests && self.commit_len() == self.unsent.len();
+        can_complete.then(|| self.update(context, self.unsent.len(), self.received))
     }
 
     /// Returns what to store when a cancelled run ends with an error. Its unsent steps are dropped.
     pub fn abandonment(&self) -> JournalUpdate {
-        self.placement(self.received)
+        let dropped_timer = self.unsent.iter().find_map(|unsent| unsent.reception);
+        self.placement(dropped_timer.map_or(self.received, |reception| reception.position))
     }
 
-    /// Builds the update that stores the positions of the first `settled` completions.
+    /// Builds the update that stores the receptions of the first `settled` completions.
     fn placement(&self, settled: u32) -> JournalUpdate {
-        let delivers_cancellation = self.cancelled_at.is_some_and(|position| position < settled);
-        let mut update = JournalUpdate { bytes: self.size_change, delivers_cancellation, ..JournalUpdate::default() };
-        // Only inherited steps can have a stored position that is not settled. A large join has many such completions.
-        for received in
-            self.recent.iter().take_while(|received| received.position < settled || self.origin != Origin::Own)
-        {
-            let position = Some(received.position).filter(|position| *position < settled);
-            update.positions.extend((position != received.stored_position).then_some((received.number, position)));
+        let mut update = JournalUpdate { bytes: self.size_change, ..JournalUpdate::default() };
+        // Only inherited steps can have a stored reception that is not settled. A large join has many such completions.
+        let may_change = |received: &&Received| received.reception.position < settled || self.origin != Origin::Own;
+        for received in self.recent.iter().take_while(may_change) {
+            let reception = Some(received.reception).filter(|reception| reception.position < settled);
+            update.receptions.extend((reception != received.stored).then_some((received.number, reception)));
         }
         if self.origin != Origin::Own {
             update.truncate = Some(self.started);
-            let stale = self.open.values().filter(|entry| entry.position.is_some());
-            update.positions.extend(stale.map(|entry| (entry.number, None)));
+            let stale = self.open.values().filter(|entry| entry.reception.is_some());
+            update.receptions.extend(stale.map(|entry| (entry.number, None)));
+        }
+        if let Some((length, unreceived)) = &self.reversal {
+            if *length < self.started {
+                update.truncate = Some(*length);
+            }
+            update.receptions.extend(unreceived.iter().map(|number| (*number, None)));
         }
         update
     }
@@ -625,13 +888,15 @@ impl Cursor {
             let step = Step {
                 number: unsent.number,
                 started_after: unsent.started_after,
-                position: None,
+                reception: unsent.reception,
                 message,
                 idempotency_key,
                 retries: unsent.retries,
                 inherited: false,
+                is_shielded: unsent.is_shielded,
                 operation,
                 started_at: context.now,
+                sent_at: None,
                 finished: outcome.map(|outcome| (outcome, context.now)),
             };
             if takes_effect {
@@ -646,25 +911,26 @@ impl Cursor {
     /// Records that the result of [`Self::suspension`] has been stored.
     pub fn confirm(&mut self, update: &JournalUpdate) {
         for step in &update.steps {
-            self.unsent.pop_front();
+            let is_closed = self.unsent.pop_front().is_some_and(|unsent| unsent.is_closed());
             self.unsent_bytes -= operation_bytes(&step.operation);
-            if !self.withdrawn.contains_key(&step.number) {
+            self.forget_reversible(step.number, step.operation.kind());
+            if !is_closed && !self.withdrawn.contains_key(&step.number) {
                 self.insert(step.entry());
             }
         }
         for effect in &update.effects {
-            if let Effect::Withdraw(number) = effect {
-                self.settled = self.settled.max(self.withdrawn.remove(number).unwrap_or(0));
+            if let Effect::Withdraw(number) | Effect::Abort(number) = effect
+                && let Some((received, _)) = self.withdrawn.remove(number)
+            {
+                self.settled = self.settled.max(received);
+                self.reversible.retain(|completion| completion.position >= received);
             }
         }
-        if update.delivers_cancellation {
-            (self.cancellation, self.cancelled_at) = (Cancellation::Delivered, None);
-        }
-        // The positions are in the order of `recent`.
+        // The receptions are in the order of `recent`.
         let mut recent = self.recent.iter_mut();
-        for &(number, position) in &update.positions {
+        for &(number, reception) in &update.receptions {
             if let Some(received) = recent.find(|received| received.number == number) {
-                received.stored_position = position;
+                received.stored = reception;
             }
         }
         self.forget_settled();
@@ -675,21 +941,29 @@ impl Cursor {
     /// Returns the number of unsent steps that fit in one transaction. The one that ends an inheritance takes them
     /// all, because it deletes the steps that follow its last.
     fn commit_len(&self) -> usize {
-        let fits = self.unsent.len() <= COMMIT_STEPS_MAX && self.unsent_bytes <= COMMIT_BYTES_MAX;
-        if fits || self.origin != Origin::Own {
+        if self.origin != Origin::Own {
             return self.unsent.len();
         }
         let mut bytes = 0;
+        let mut record_calls = 0;
         let has_room = |unsent: &&Unsent| {
-            let before = bytes;
+            let has_room = bytes < COMMIT_BYTES_MAX && record_calls < COMMIT_RECORD_CALLS_MAX;
             bytes += operation_bytes(&unsent.operation);
-            before < COMMIT_BYTES_MAX
+            record_calls += usize::from(unsent.operation.kind() == StepKind::Records);
+            has_room
         };
         self.unsent.iter().take(COMMIT_STEPS_MAX).take_while(has_room).count()
     }
 
     fn insert(&mut self, mut entry: StepEntry) {
+        if entry.finished.is_some() && self.aborted.remove(&entry.number) {
+            self.open.remove(&entry.number);
+            return;
+        }
         self.available.extend(completion_order(&entry));
+        if let Some(sent_at) = entry.finished.as_ref().and_then(|finished| finished.sent_at) {
+            self.finished_sent_at = self.finished_sent_at.max(sent_at);
+        }
         if let Some(finished) = entry.finished.as_mut().filter(|finished| finished.outcome.is_some()) {
             // An error always stays, because its kind determines its place in `available`.
             if finished.status.is_some() && self.held_bytes + finished.bytes > HELD_BYTES_MAX {
@@ -712,17 +986,13 @@ impl Cursor {
     }
 }
 
-impl Received {
-    fn is_stored(&self) -> bool {
-        self.stored_position == Some(self.position)
-    }
-}
-
 fn completion_order(entry: &StepEntry) -> Option<CompletionOrder> {
+    let Finished { at, signal, .. } = entry.finished.as_ref()?;
     Some(CompletionOrder {
-        position: entry.position.unwrap_or(UNPLACED),
-        is_cancelled: entry.error_kind() == Some(StepErrorKind::Cancelled),
-        at: entry.finished.as_ref()?.at,
+        position: entry.position().unwrap_or(UNPLACED),
+        is_cancelled: entry.error_kind() == Some(StepErrorKind::RunCancelled),
+        at: signal.map_or(*at, |(arrived_at, _)| arrived_at),
+        signal: signal.map(|(_, ordinal)| ordinal),
         number: entry.number,
     })
 }

@@ -1,6 +1,7 @@
 mod interleavings;
 mod model;
 mod operations;
+mod timers;
 
 use std::sync::LazyLock;
 
@@ -25,6 +26,7 @@ fn context(item: u8) -> StepContext<'static> {
         limits: &LIMITS,
         destinations: &[],
         base_urls: &[],
+        overridden: &[],
         expire_at: NOW + LIMITS.flow_age,
         public_url: Some("https://hooks.example"),
         entropy: [item; 32],
@@ -72,7 +74,15 @@ fn inheritance(steps: &[Step]) -> Origin {
 }
 
 fn open(origin: Origin, steps: &[Step]) -> Cursor {
-    Cursor::new(origin, steps.iter().map(Step::entry).collect())
+    Cursor::new(origin, steps.iter().map(Step::entry).collect(), NOW)
+}
+
+fn received_as(position: u32) -> Option<Reception> {
+    Some(Reception { position, at: NOW, elapsed: Duration::ZERO })
+}
+
+fn positions(update: &JournalUpdate) -> Vec<(u32, Option<u32>)> {
+    update.receptions.iter().map(|(number, reception)| (*number, reception.map(|own| own.position))).collect()
 }
 
 fn has_unsent(cursor: &Cursor) -> bool {
@@ -85,7 +95,9 @@ fn start(cursor: &mut Cursor, count: usize) {
 
 /// Returns the numbers of the steps that complete before the run suspends, or has received all of them.
 fn receive(cursor: &mut Cursor) -> Vec<u32> {
-    let next = || if let Next::Completion(completion) = cursor.next(&LIMITS) { Some(completion.number) } else { None };
+    let next = || {
+        if let Next::Completion(completion) = cursor.next(&LIMITS, None, NOW) { Some(completion.number) } else { None }
+    };
     std::iter::from_fn(next).collect()
 }
 
@@ -105,7 +117,7 @@ fn journal(joins: &[&[u16]]) -> Vec<Step> {
         suspend(&mut cursor, &mut steps);
         for (number, &status) in (first..).zip(*statuses) {
             steps[number as usize].finished = Some((outcome(status), NOW));
-            cursor.finish(number, outcome(status), NOW);
+            cursor.finish(number, Finished::new(outcome(status), NOW));
         }
         receive(&mut cursor);
     }
@@ -146,7 +158,7 @@ fn replay_resends_only_the_failures_of_a_join() {
     assert_eq!(uncertain.idempotency_key, steps[0].idempotency_key);
     assert_ne!(uncertain.message, steps[0].message);
     assert_ne!(rejected.idempotency_key, steps[2].idempotency_key);
-    assert_eq!((update.truncate, update.bytes, update.positions), (Some(3), -6, vec![(1, None)]));
+    assert_eq!((update.truncate, update.bytes, positions(&update)), (Some(3), -6, vec![(1, None)]));
 }
 
 // STP-14
@@ -191,10 +203,11 @@ fn requested_retries_keep_their_key_and_are_bounded() {
 #[test]
 fn replay_follows_the_stored_order_and_detects_divergence() {
     let mut steps = journal(&[&[200, 200], &[200]]);
-    (steps[0].position, steps[1].position) = (Some(1), Some(0));
+    steps[0].reception = received_as(1);
+    steps[1].reception = received_as(0);
     let mut cursor = open(Origin::Own, &steps);
     start(&mut cursor, 2);
-    assert_eq!((receive(&mut cursor), cursor.next(&LIMITS)), (vec![1, 0], Next::Diverged(2)));
+    assert_eq!((receive(&mut cursor), cursor.next(&LIMITS, None, NOW)), (vec![1, 0], Next::Diverged(2)));
     assert_eq!(cursor.start(&request("other"), &LIMITS), Err(StartError::Diverged(2)));
 }
 
@@ -205,7 +218,7 @@ fn refresh_rejects_an_outcome_that_was_not_stored() {
         let (mut cursor, mut steps) = (open(Origin::Own, &[]), Vec::new());
         start(&mut cursor, 1);
         suspend(&mut cursor, &mut steps);
-        cursor.finish(0, outcome(200), NOW);
+        cursor.finish(0, Finished::new(outcome(200), NOW));
         receive(&mut cursor);
         steps[0].finished = stored.map(|status| (outcome(status), NOW));
         assert_eq!(cursor.refresh(vec![steps[0].entry()], Vec::new()), is_same, "{stored:?}");

@@ -19,6 +19,7 @@ use super::*;
 use crate::publish::attempt::mask_url;
 
 mod rules;
+mod steps;
 
 /// Long enough to send a request on a loaded machine.
 const DEADLINE: Duration = Duration::from_secs(2);

@@ -32,7 +32,9 @@ fn step_of(message: &NewMessage) -> Step {
     Step {
         number: tag.number,
         started_after: 0,
-        position: None,
+        reception: None,
+        is_shielded: false,
+        sent_at: None,
         message: id,
         idempotency_key: id,
         retries: 0,

@@ -8,23 +8,21 @@ use forebay_core::model::event::Event;
 use forebay_core::model::failure::Failure;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, MessageId, ReceiptId, WorkItemId};
-use forebay_core::model::journal::{Effect, JournalUpdate, Step, timer_outcome};
+use forebay_core::model::journal::{Effect, JournalUpdate, Step, StepOutcome, timer_outcome};
 use forebay_core::model::lineage::FamilyLimits;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::SignalName;
+use forebay_core::model::record::{RecordCall, decide_writes, read_response};
 use forebay_core::model::retention::SIGNAL_LIFETIME;
 use forebay_core::model::signal::{CallbackToken, SignalAddress};
-use forebay_core::model::step::{ChildRun, Operation, StepError, StepErrorKind, StepKind, StepResponse};
+use forebay_core::model::step::{ChildRun, Operation, Relation, StepError, StepErrorKind, StepKind, StepResponse};
 use forebay_core::model::time::Timestamp;
 use forebay_store::CancelMode;
 use forebay_wasm::{Outcome, RunOutcome};
 use sha2::{Digest, Sha256};
 
-use super::{Answer, Lane, MemoryHost, RunIndex, Scheduled, StepKey, StepResponder, Stub};
+use super::{Answer, Lane, MemoryHost, RunIndex, Scheduled, StepKey, StepResponder, Stub, TIMER, UNPLACED};
 use crate::execute::{Ending, RunInput};
-
-/// The position of an outcome that was not recorded.
-const UNPLACED: u32 = u32::MAX;
 
 /// The signals and waits of a host.
 #[derive(Default)]
@@ -84,6 +82,7 @@ impl MemoryHost {
 
     /// Cancels a run and its children. Returns `false` if it has already ended.
     pub fn cancel(&mut self, index: RunIndex, mode: CancelMode) -> bool {
+        let index = std::iter::successors(Some(index), |run| self.runs[*run].family.successor).last().unwrap_or(index);
         let run = &mut self.runs[index];
         if run.has_ended() {
             return false;
@@ -96,8 +95,11 @@ impl MemoryHost {
         self.evict(index);
         // A request that has a response ahead is in flight. The others have not been sent, or are being retried.
         let in_flight = BTreeSet::from_iter(self.agenda.keys().map(|(.., step)| *step).filter(|step| step.0 == index));
-        let children = self.runs[index].family.children.clone();
+        let is_spared = |step: &Step| step.is_shielded && mode == CancelMode::Compensate;
+        let mut children = self.runs[index].family.children.clone();
+        children.retain(|number, _| !is_spared(&self.runs[index].journal[*number as usize]));
         let fails = |step: &&Step| match step.operation.kind() {
+            _ if is_spared(step) => false,
             StepKind::Request => !in_flight.contains(&(index, step.number)),
             _ => can_compensate && !children.contains_key(&step.number),
         };
@@ -129,36 +131,62 @@ impl MemoryHost {
         for step in &update.steps {
             let key = (run, step.number);
             let kind = step.operation.kind();
-            match (stubs.get(&step.number).cloned(), due_times.get(&step.message)) {
-                (Some(Stub::Ends(Answer { outcome, at, position })), _) => {
-                    self.agenda
-                        .insert((position.unwrap_or(UNPLACED), at, key), Scheduled { outcome, is_expiry: false });
-                }
-                (None, Some(&at)) if kind.has_timer() => {
-                    let scheduled =
-                        Scheduled { outcome: timer_outcome(kind), is_expiry: step.operation.due().is_none() };
+            let due_at = due_times.get(&step.message).copied();
+            match (stubs.get(&step.number), due_at) {
+                (Some(stub), _) => self.schedule(key, stub.clone(), due_at.filter(|_| kind == StepKind::Request)),
+                (None, Some(_)) if kind == StepKind::Request => _ = self.runs[run].unstubbed.insert(step.number),
+                (None, Some(at)) => {
+                    let outcome = timer_outcome(kind);
+                    let scheduled = match step.operation.due() {
+                        Some(_) => Scheduled::End { outcome, sent_at: None, reception: None },
+                        None => Scheduled::Expiry(outcome),
+                    };
                     self.agenda.insert((UNPLACED, at.max(self.now), key), scheduled);
                 }
-                (Some(Stub::Pending) | None, _) => {}
+                (None, None) => {}
             }
             stubbed_signals.extend(stubs.contains_key(&step.number).then_some(step.idempotency_key));
             self.signals.callbacks.extend(callback_address(step));
         }
+        // The timer stands still while a request is held, and that of a playback fires only as recorded.
+        let hosted = &mut self.runs[run];
+        let has_timer = hosted.unstubbed.is_empty() && hosted.rerun.input.began_at.is_none();
+        hosted.wake_at = update.wake_after.filter(|_| has_timer).map(|delay| self.now + delay);
+        self.agenda.extend(hosted.wake_at.map(|at| ((UNPLACED, at, (run, TIMER)), Scheduled::Wake)));
         for effect in update.effects {
             match effect {
-                Effect::Wait { number, address, .. } if !stubs.contains_key(&number) => {
+                Effect::Child { number, .. } | Effect::Records { number, .. } | Effect::Wait { number, .. }
+                    if stubs.contains_key(&number) => {}
+                Effect::Child { id, child, .. } if child.relation == Relation::Successor => {
+                    self.start_successor(run, id, child);
+                }
+                Effect::Records { number, id, call, bytes_max } => {
+                    let outcome = self.use_records(id, &call, bytes_max);
+                    self.end_step((run, number), outcome);
+                }
+                Effect::Abort(number) => self.end_step((run, number), Err(StepError::aborted(1))),
+                Effect::Wait { number, address, .. } => {
                     self.signals.queue(&address).waits.push_back((run, number));
                     self.pair(&address);
                 }
-                Effect::Child { number, id, child, limits, .. } if !stubs.contains_key(&number) => {
-                    self.start_child((run, number), id, child, limits);
-                }
+                Effect::Child { number, id, child, limits, .. } => self.start_child((run, number), id, child, limits),
                 Effect::Signal { id, address, body, .. } if !stubbed_signals.contains(&id) => {
                     self.signal(&address, Vec::new(), "application/json", body);
                 }
                 Effect::Withdraw(number) => self.withdraw((run, number)),
-                Effect::Wait { .. } | Effect::Child { .. } | Effect::Signal { .. } | Effect::Respond(_) => {}
+                _ => {}
             }
+        }
+    }
+
+    /// Puts the attempts and the end of a stubbed step on the agenda. A request is first sent at `sent_at`.
+    fn schedule(&mut self, key @ (run, number): StepKey, Stub { retries, answer }: Stub, sent_at: Option<Timestamp>) {
+        self.runs[run].journal[number as usize].sent_at = sent_at;
+        self.agenda.extend(retries.iter().map(|at| ((UNPLACED, *at, key), Scheduled::Retry)));
+        if let Some(Answer { outcome, at, reception }) = answer {
+            let position = reception.map_or(UNPLACED, |reception| reception.position);
+            let sent_at = retries.last().copied().or(sent_at);
+            self.agenda.insert((position, at, key), Scheduled::End { outcome, sent_at, reception });
         }
     }
 
@@ -171,7 +199,7 @@ impl MemoryHost {
         // A dead run keeps its signals for its replay.
         let gives_back = |step: &Step| {
             let holds_signal = self.signals.consumed.contains_key(&(index, step.number));
-            holds_signal && step.position.is_none() && !matches!(ending, Ending::Dead(_))
+            holds_signal && step.reception.is_none() && !matches!(ending, Ending::Dead(_))
         };
         let is_open = |step: &Step| step.finished.is_none() && step.operation.kind().has_timer();
         let withdrawn = run.journal.iter().filter(|step| is_open(step) || gives_back(step));
@@ -249,7 +277,38 @@ impl MemoryHost {
             Ok(lineage) => lineage,
             Err(refusal) => return self.end_step(step, Err(refusal)),
         };
-        let event = Event {
+        let is_awaited = child.relation == Relation::Awaited;
+        let event = self.child_event(step.0, id, child);
+        let index = self.create(RunInput::new(event, None));
+        self.runs[root].family.size += 1;
+        self.runs[step.0].family.children.insert(step.1, index);
+        let family = &mut self.runs[index].family;
+        (family.lineage, family.root, family.caller) = (lineage, root, is_awaited.then_some(step));
+        if !is_awaited {
+            self.end_step(step, Ok(StepResponse::ok(id.to_string())));
+        }
+    }
+
+    /// Starts a run in the place of one that is ending.
+    fn start_successor(&mut self, run: RunIndex, id: WorkItemId, child: ChildRun) {
+        self.continuations += 1;
+        if self.is_endless() {
+            return;
+        }
+        let lanes = std::mem::take(&mut self.runs[run].lanes);
+        for lane in &lanes {
+            self.lanes.entry(lane.clone()).or_default()[0] = self.runs.len();
+        }
+        let index = self.add_run(RunInput::new(self.child_event(run, id, child), None), lanes);
+        let predecessor = &mut self.runs[run].family;
+        predecessor.successor = Some(index);
+        let lineage = predecessor.lineage.successor(id);
+        self.runs[index].family.caller = predecessor.caller.take();
+        self.runs[index].family.lineage = lineage;
+    }
+
+    fn child_event(&self, parent: RunIndex, id: WorkItemId, child: ChildRun) -> Event {
+        Event {
             id: EventId::from_bytes(*id.as_bytes()),
             receipt_id: ReceiptId::from_bytes(*id.as_bytes()),
             route: child.flow,
@@ -261,29 +320,57 @@ impl MemoryHost {
             headers: Vec::new(),
             body: child.input,
             received_at: self.now,
-            ..parent.rerun.input.event.clone()
-        };
-        let index = self.create(RunInput::new(event, None));
-        self.runs[root].family.size += 1;
-        self.runs[step.0].family.children.insert(step.1, index);
-        let family = &mut self.runs[index].family;
-        (family.lineage, family.root, family.caller) = (lineage, root, child.is_awaited.then_some(step));
-        if !child.is_awaited {
-            self.end_step(step, Ok(StepResponse::ok(id.to_string())));
+            ..self.runs[parent].rerun.input.event.clone()
         }
+    }
+
+    /// Returns the outcome of the step on records that has this message ID.
+    fn use_records(&mut self, id: MessageId, call: &[u8], bytes_max: u64) -> StepOutcome {
+        let call: RecordCall = serde_json::from_slice(call).expect("the host has written the call");
+        let found: Vec<_> = match &call {
+            RecordCall::Get(keys) => {
+                BTreeSet::from_iter(keys).into_iter().filter_map(|key| self.records.get_key_value(key)).collect()
+            }
+            RecordCall::List { prefix, after, limit } => {
+                let range = self.records.range(after.as_ref().unwrap_or(prefix).max(prefix).clone()..);
+                let range = range.filter(|(key, _)| Some(*key) != after.as_ref());
+                range.take_while(|(key, _)| key.starts_with(prefix)).take(*limit as usize + 1).collect()
+            }
+            RecordCall::Write(writes) => {
+                let version_of = |key: &str| Some(self.records.get(key)?.version);
+                let (response, changes) = decide_writes(writes.clone(), version_of, id, self.now);
+                for (key, record) in changes {
+                    self.records.remove(&key);
+                    self.records.extend(record.map(|record| (key, record)));
+                }
+                return Ok(response);
+            }
+        };
+        let sizes = Vec::from_iter(found.iter().map(|&(key, record)| (key.clone(), record.value.len() as u64)));
+        let count = call.count_returned(&sizes, bytes_max)?;
+        let records = Vec::from_iter(found[..count].iter().map(|&(key, record)| (key.clone(), record.clone())));
+        Ok(read_response(&records, (count < found.len()).then(|| found[count - 1].0.as_str())))
     }
 }
 
 /// Returns the stub for a new step, whose message is among `messages`.
-pub(super) fn find_stub(respond: &StepResponder, step: &Step, messages: &[NewMessage], now: Timestamp) -> Option<Stub> {
-    // A step that has already failed has no effect.
-    if matches!(step.finished, Some((Err(_), _))) {
-        return None;
+pub(super) fn find_stub(
+    respond: &StepResponder,
+    is_playback: bool,
+    step: &Step,
+    messages: &[NewMessage],
+    now: Timestamp,
+) -> Option<Stub> {
+    // A step that has already failed has no effect. A playback has a stub even for that, which keeps its clocks.
+    if let Some((Err(error), _)) = &step.finished {
+        let is_same = |answer: &Answer| answer.outcome.as_ref().is_err_and(|recorded| recorded.kind == error.kind);
+        let stub = is_playback.then(|| respond(&step.operation, now)).flatten();
+        return stub.filter(|stub| stub.answer.as_ref().is_some_and(is_same));
     }
     // Only a request that is sent again has a delay.
     let retry = (step.retries > 0).then(|| messages.iter().find(|message| message.id == step.message)).flatten();
     let mut stub = respond(&step.operation, retry.map_or(now, |message| message.due_at))?;
-    if let (Stub::Ends(Answer { outcome: Ok(response), .. }), Some(child)) = (&mut stub, step.child())
+    if let (Some(Answer { outcome: Ok(response), .. }), Some(child)) = (&mut stub.answer, step.child())
         && step.operation.kind() == StepKind::Start
         && response.body.is_empty()
     {

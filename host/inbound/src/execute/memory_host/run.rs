@@ -1,10 +1,10 @@
 //! Executes one run of a [`MemoryHost`], and keeps its journal.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::failure::FailureClass;
-use forebay_core::model::journal::{JournalUpdate, Step, StepOutcome};
+use forebay_core::model::journal::{Finished, JournalUpdate, Reception, Step};
 use forebay_core::model::lineage::Lineage;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::signal::CALLBACK_SIGNAL;
@@ -32,6 +32,12 @@ pub(super) struct HostedRun {
     sent: Vec<u32>,
     /// The steps that such retries have replaced in the journal.
     retried: BTreeMap<u32, VecDeque<Step>>,
+    /// Time at which its timer may have run out.
+    pub(super) wake_at: Option<Timestamp>,
+    /// Time at which a recorded timer has fired, until the guest has received that.
+    pub(super) fired_at: Option<Timestamp>,
+    /// Its outstanding requests that have no stub.
+    pub(super) unstubbed: BTreeSet<u32>,
     /// Set once it has ended.
     pub(super) outcome: Option<Outcome>,
     replay_difference: Option<String>,
@@ -46,6 +52,8 @@ pub(super) struct Family {
     pub(super) size: u32,
     /// The step that waits for this run.
     pub(super) caller: Option<StepKey>,
+    /// The run that this one has continued as.
+    pub(super) successor: Option<RunIndex>,
     /// The children by the number of their step. A stubbed step has none.
     pub(super) children: BTreeMap<u32, RunIndex>,
 }
@@ -60,10 +68,13 @@ impl HostedRun {
             is_obsolete: false,
             has_begun: false,
             journal: Vec::new(),
-            family: Family { lineage, root: index, size: 0, caller: None, children: BTreeMap::new() },
+            family: Family { lineage, root: index, size: 0, caller: None, successor: None, children: BTreeMap::new() },
             created_at: now,
             sent: Vec::new(),
             retried: BTreeMap::new(),
+            wake_at: None,
+            fired_at: None,
+            unstubbed: BTreeSet::new(),
             outcome: None,
             replay_difference: None,
         }
@@ -73,18 +84,24 @@ impl HostedRun {
         self.outcome.is_some()
     }
 
-    /// Records the outcome of a step. Returns `false` if it already has one.
-    pub(super) fn finish(&mut self, number: u32, outcome: StepOutcome, at: Timestamp) -> bool {
-        let step = &mut self.journal[number as usize];
-        if step.finished.is_some() {
+    /// Records the end of a step. Returns `false` if it has already ended.
+    pub(super) fn finish(&mut self, number: u32, finished: Finished, reception: Option<Reception>) -> bool {
+        // A retry may have undone the step.
+        let Some(step) = self.journal.get_mut(number as usize).filter(|step| step.finished.is_none()) else {
             return false;
-        }
-        step.finished = Some((outcome.clone(), at));
-        self.rerun.finish(number, outcome, at);
+        };
+        step.finished = finished.outcome.clone().map(|outcome| (outcome, finished.at));
+        step.sent_at = finished.sent_at;
+        step.reception = reception;
+        self.unstubbed.remove(&number);
+        self.rerun.finish(number, finished, reception);
         true
     }
 
     pub(super) fn apply(&mut self, update: &JournalUpdate) {
+        for undone in self.journal.iter().skip(update.truncate.unwrap_or(u32::MAX) as usize) {
+            self.retried.entry(undone.number).or_default().push_back(undone.clone());
+        }
         for Step { number, .. } in &update.steps {
             self.sent.push(*number);
             if let Some(replaced) = self.journal.get(*number as usize) {
@@ -158,6 +175,7 @@ impl MemoryHost {
         let run = &mut self.runs[index];
         run.has_begun = true;
         run.rerun.input.state = state;
+        self.now = self.now.max(run.rerun.input.began_at.unwrap_or(self.now));
         if run.is_obsolete {
             let reason = "the timer was cancelled or replaced".to_owned();
             return self.end(index, Ok(RunOutcome::Ignored { reason }), Ending::Done(None));
@@ -170,12 +188,18 @@ impl MemoryHost {
 
     /// Executes a run until it ends or suspends, and applies what it commits.
     pub(super) async fn execute(&mut self, index: RunIndex) {
-        let HostedRun { rerun, journal, outcome: None, .. } = &mut self.runs[index] else { return };
+        let HostedRun { rerun, journal, fired_at, outcome: None, .. } = &mut self.runs[index] else { return };
         self.parked.remove(&index);
         rerun.advance(&*journal, self.now).await;
+        if let Some(at) = fired_at.take() {
+            rerun.fire_timer(at).await;
+            rerun.advance(&*journal, self.now).await;
+        }
+        let is_playback = rerun.input.began_at.is_some();
         let mut stubs = BTreeMap::new();
         let answers = |step: &Step, messages: &[NewMessage]| {
-            stubs.extend(find_stub(&self.respond, step, messages, self.now).map(|stub| (step.number, stub)));
+            let stub = find_stub(&self.respond, is_playback, step, messages, self.now);
+            stubs.extend(stub.map(|stub| (step.number, stub)));
             stubs.contains_key(&step.number)
         };
         let Commit { update, messages, changes, ending } = rerun.commit(&*journal, self.now, answers).await;

@@ -140,6 +140,10 @@ impl ReadTransport for DestinationTransport {
         let destination = self.destinations.borrow().get(destination)?.clone();
         self.tenants.base_url(tenant, &destination)
     }
+
+    fn has_pack_retries(&self, destination: &DestinationName) -> bool {
+        self.destinations.borrow().get(destination).is_none_or(|destination| destination.pack_retries)
+    }
 }
 
 fn classify(failure: CallFailure, reader: &Reader) -> ReadCallError {

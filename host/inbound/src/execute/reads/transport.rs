@@ -30,6 +30,11 @@ pub trait ReadTransport: Send + Sync {
     fn base_url(&self, _tenant: &TenantName, _destination: &DestinationName) -> Option<Uri> {
         None
     }
+
+    /// Returns `false` if the operator has turned off `pack_retries` for a destination.
+    fn has_pack_retries(&self, _destination: &DestinationName) -> bool {
+        true
+    }
 }
 
 impl dyn ReadTransport {

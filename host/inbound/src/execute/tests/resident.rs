@@ -63,7 +63,7 @@ impl Flow for Probe {
 impl Instance for ProbeInstance {
     fn resume(self: Box<Self>, completion: Completion, _: bool, _: Deadline) -> BoxFuture<'static, Segment> {
         Box::pin(async move {
-            let body = String::from_utf8(completion.outcome.unwrap().body.to_vec()).unwrap();
+            let body = String::from_utf8(completion.outcome.unwrap().unwrap().body.to_vec()).unwrap();
             match body.as_str() {
                 "done" => return Ok(RunOutcome::Completed(FlowOutput::EMPTY)).into(),
                 "fail" => return Err(Failure::new(FailureClass::Rejected, "no")).into(),

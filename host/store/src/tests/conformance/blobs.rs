@@ -8,7 +8,7 @@ use forebay_core::model::step::StepResponse;
 use forebay_core::model::storage::StorageQuota;
 use forebay_core::model::tenant::TenantState;
 
-use super::execution::{Execution, children, run_with, spawn, start_with_shard};
+use super::execution::{Execution, children, run_with, spawn, start_with_shard, successor};
 use super::flows::{answer, request};
 use super::publishing::{admit, outcome};
 use super::quotas::{set_tenant, usage};
@@ -173,4 +173,25 @@ async fn blob_is_kept_until_its_whole_family_is_deleted() {
     ids.sort_unstable();
     assert_eq!(purge(&fixture).await, ids);
     assert_eq!(usage(&fixture).await.blob_bytes, 0);
+}
+
+// BLB-5, CHD-4
+#[apply(all_engines)]
+#[tokio::test]
+async fn blob_is_kept_for_the_successors_of_its_run() {
+    let (fixture, lease) = start_with_shard().await;
+    let first = run_with(&fixture, [request().into()]).await;
+    let origin = origin(&fixture, first).await;
+    admit(&fixture, lease, origin.message, 1).await;
+    let blob = store_blob(&fixture, origin, 10).await;
+    record(&fixture, lease, origin.message, blob).await;
+    let mut run = first;
+    for _ in 0..2 {
+        let ended = Execution::resume(&fixture, run).await.start([successor(None)]).complete("null").await;
+        run = children(&fixture, ended).await[0];
+        assert_eq!(purge(&fixture).await, []);
+        assert_eq!(fixture.store.pack_of_run(ended).await.unwrap(), None);
+    }
+    Execution::claim(&fixture, run).await.complete("1").await;
+    assert_eq!(purge(&fixture).await, [blob.id]);
 }

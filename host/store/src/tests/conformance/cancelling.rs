@@ -4,10 +4,12 @@ use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::retention::DAY;
 use forebay_core::model::step::Operation;
+use futures_util::future::join_all;
 
 use super::execution::*;
 use super::flows::{answer, request, respond};
 use super::publishing::{admit, record};
+use super::records::set;
 use super::*;
 use crate::work::finalize;
 
@@ -80,7 +82,7 @@ async fn run_with_steps_is_cancelled_in_any_state() {
                 let attempt = 1 + u32::from(state == WorkState::Delayed);
                 assert_eq!((run.item.cancellation, run.item.attempt), (Cancellation::Requested, attempt), "{state:?}");
                 run.receive();
-                assert_eq!(run.receive(), Some((1, "cancelled".to_owned())));
+                assert_eq!(run.receive(), Some((1, "run_cancelled".to_owned())));
                 run.complete("null").await;
                 assert_eq!(cancel(&fixture, id, mode).await, CancelRunOutcome::Cancelled);
             }
@@ -103,7 +105,7 @@ async fn requests_in_flight_end_first_and_the_compensation_is_sent() {
     }
     record(&fixture, lease, uncertain, 1, AfterAttempt::Uncertain).await;
     cancel(&fixture, id, CancelMode::Compensate).await;
-    assert_eq!(outcomes(&fixture, id).await, ["cancelled", "cancelled", OPEN, OPEN]);
+    assert_eq!(outcomes(&fixture, id).await, ["run_cancelled", "run_cancelled", OPEN, OPEN]);
     let error = steps(&fixture, id).await.remove(1).finished.unwrap().0.unwrap_err();
     assert!(error.message.contains("may have taken effect"), "{error:?}");
     let mut run = Execution::resume(&fixture, id).await;
@@ -114,15 +116,73 @@ async fn requests_in_flight_end_first_and_the_compensation_is_sent() {
     record(&fixture, lease, refused, 1, AfterAttempt::RetryAt(START + DAY)).await;
     assert_eq!(wind_down(&fixture).await, 0, "a request in flight must not keep the store busy");
     wind_down_later(&fixture).await;
-    assert_eq!(outcomes(&fixture, id).await, ["cancelled", "cancelled", "response", "cancelled"]);
+    assert_eq!(outcomes(&fixture, id).await, ["run_cancelled", "run_cancelled", "response", "run_cancelled"]);
     let mut run = Execution::resume(&fixture, id).await;
     assert_eq!([(); 3].map(|()| run.receive().unwrap().0), [2, 0, 1]);
-    run.start([request().into()]).suspend().await;
+    run.start_shielded([request().into()]).suspend().await;
 
     assert_eq!(cancel(&fixture, id, CancelMode::Compensate).await, CancelRunOutcome::Cancelling);
     wind_down_later(&fixture).await;
     assert!(respond(&fixture, lease, steps(&fixture, id).await[4].message).await);
-    assert_eq!(Execution::claim(&fixture, id).await.item.cancellation, Cancellation::Delivered);
+    assert_eq!(Execution::claim(&fixture, id).await.item.cancellation, Cancellation::Requested);
+    assert_settled(&fixture).await;
+}
+
+// CAN-1, CAN-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn only_force_ends_shielded_steps_and_children() {
+    let (fixture, lease) = start_with_shard().await;
+    let operations = || [request().into(), SLEEP, wait_for("a"), call(None), spawn(None)];
+    for is_forced in [true, false] {
+        let run = Execution::begin(&fixture, None).await.start_shielded(operations());
+        let id = run.start(operations()).suspend().await;
+        let family = children(&fixture, id).await;
+        let states = async || join_all(family.iter().map(|child| fixture.state(*child))).await;
+        cancel(&fixture, id, CancelMode::Compensate).await;
+        wind_down_later(&fixture).await;
+        let ends = outcomes(&fixture, id).await;
+        assert_eq!(ends[..4], [OPEN; 4]);
+        assert_eq!(ends[5..9], ["run_cancelled"; 4]);
+        assert_eq!(states().await, [WorkState::Ready, WorkState::Ready, WorkState::Done, WorkState::Done]);
+        let mut run = Execution::resume(&fixture, id).await;
+        assert_eq!([(); 3].map(|()| run.receive().unwrap().0), [4, 9, 5], "a shielded step does not delay the news");
+        run.suspend().await;
+
+        if is_forced {
+            cancel(&fixture, id, CancelMode::Force).await;
+            wind_down(&fixture).await;
+            assert_eq!(outcomes(&fixture, id).await[..4], ["run_cancelled", "withdrawn", "withdrawn", "withdrawn"]);
+            assert_eq!(states().await, [WorkState::Done; 4]);
+        } else {
+            respond(&fixture, lease, steps(&fixture, id).await[0].message).await;
+            fire(&fixture, lease, id, 1).await;
+            send_signal(&fixture, "a", "yes").await;
+            Execution::claim(&fixture, family[0]).await.complete("1").await;
+            assert_eq!(outcomes(&fixture, id).await[..4], ["response", "", "yes", "1"]);
+            assert_eq!(fixture.drain().await.len(), 2);
+        }
+        assert_settled(&fixture).await;
+    }
+}
+
+// CAN-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn later_steps_have_no_effect_even_after_the_run_has_noticed() {
+    let fixture = start().await;
+    let id = run_with(&fixture, [SLEEP]).await;
+    cancel(&fixture, id, CancelMode::Compensate).await;
+    let mut run = Execution::resume(&fixture, id).await;
+    assert_eq!(run.receive(), Some((0, "run_cancelled".to_owned())));
+    let later = [request().into(), SLEEP, wait_for("a"), call(None), set("refused", "1")];
+    run.start(later).start_shielded([set("kept", "1")]).start([successor(None)]).complete("1").await;
+    let mut ends = outcomes(&fixture, id).await;
+    assert!(ends.remove(6).contains("version"));
+    assert_eq!(ends, ["run_cancelled"; 7]);
+    assert_eq!(RawConnection::open(&fixture).await.count("SELECT count(*) FROM pack_record").await, 1);
+    assert_eq!(cancel(&fixture, id, CancelMode::Force).await, CancelRunOutcome::Cancelled);
+    assert_eq!(fixture.drain().await, []);
     assert_settled(&fixture).await;
 }
 
@@ -138,7 +198,7 @@ async fn run_that_finishes_before_it_notices_has_succeeded() {
     run.receive();
     run.start([spawn(None)]).complete("1").await;
     assert_eq!(cancel(&fixture, id, CancelMode::Force).await, CancelRunOutcome::TooLate(WorkState::Done));
-    assert_eq!((outcomes(&fixture, id).await.remove(1), fixture.drain().await), ("cancelled".to_owned(), vec![]));
+    assert_eq!((outcomes(&fixture, id).await.remove(1), fixture.drain().await), ("run_cancelled".to_owned(), vec![]));
 }
 
 // CAN-2, CAN-3
@@ -155,13 +215,13 @@ async fn descendants_are_cancelled_in_the_same_way() {
     wind_down(&fixture).await;
     assert_eq!(fixture.state(grandchild).await, WorkState::Done);
     for id in [called, detached] {
-        assert_eq!(outcomes(&fixture, id).await, ["cancelled"]);
+        assert_eq!(outcomes(&fixture, id).await, ["run_cancelled"]);
     }
     assert_eq!(outcomes(&fixture, root).await[0], OPEN, "the parent waits for its child's compensation");
 
     let mut child = Execution::resume(&fixture, called).await;
     child.receive();
-    child.start([call(None)]).suspend().await;
+    child.start_shielded([call(None)]).suspend().await;
     wind_down_later(&fixture).await;
     assert_eq!(fixture.state(children(&fixture, called).await[1]).await, WorkState::Ready);
     cancel(&fixture, root, CancelMode::Force).await;
@@ -184,7 +244,7 @@ async fn children_of_a_replay_that_has_not_run_can_compensate() {
     assert_eq!(cancel(&fixture, replay, CancelMode::Compensate).await, CancelRunOutcome::Cancelled);
     wind_down(&fixture).await;
     for child in children(&fixture, dead).await {
-        assert_eq!(Execution::resume(&fixture, child).await.receive(), Some((0, "cancelled".to_owned())));
+        assert_eq!(Execution::resume(&fixture, child).await.receive(), Some((0, "run_cancelled".to_owned())));
     }
     assert_settled(&fixture).await;
 }
@@ -204,10 +264,10 @@ async fn locked_child_is_cancelled_later() {
     connection.begin();
     connection.query(query!(finalize::LOAD, id = locked)).await.unwrap();
     cancel(&fixture, id, CancelMode::Compensate).await;
-    assert_eq!(outcomes(&fixture, id).await, [OPEN, "cancelled"]);
+    assert_eq!(outcomes(&fixture, id).await, [OPEN, "run_cancelled"]);
     connection.rollback().await.unwrap();
     wind_down_later(&fixture).await;
-    assert_eq!(outcomes(&fixture, id).await, ["cancelled", "cancelled"]);
+    assert_eq!(outcomes(&fixture, id).await, ["run_cancelled", "run_cancelled"]);
     assert_settled(&fixture).await;
 }
 

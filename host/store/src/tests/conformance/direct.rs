@@ -1,13 +1,16 @@
 //! Direct attempts, and the finishes that record their outcomes and admit the next ones.
 
+use std::collections::BTreeSet;
+
 use forebay_core::model::flow::FlowChanges;
-use forebay_core::model::journal::{Cursor, JournalUpdate, Next, Origin};
+use forebay_core::model::journal::{Cursor, Finished, JournalUpdate, Next, Origin};
 use forebay_core::model::message::{AfterAttempt, NewMessage, Resolution};
 use forebay_core::model::step::StepErrorKind;
 use forebay_core::model::storage::StorageQuota;
 use forebay_core::model::tenant::{Tenant, TenantDirectory, TenantState};
 use forebay_core::model::trace::TraceContext;
 
+use super::execution::{assert_settled, cancel, commit_group, wind_down_later};
 use super::flows::{LIMITS, answer, context, done_with, errors, input, purge_everything, request, response, wait};
 use super::publishing::{acquire, admit, outcome, record};
 use super::*;
@@ -22,6 +25,8 @@ pub(super) struct Resident {
     cursor: Cursor,
     /// What the latest finish stores.
     update: JournalUpdate,
+    /// The timer with which the flow waits.
+    timer: Option<Duration>,
 }
 
 impl Resident {
@@ -31,8 +36,8 @@ impl Resident {
         fixture.deliver("second", Some("s")).await;
         let item = fixture.claim(1).await.remove(0);
         let lease = acquire(fixture, fixture.store.shard_of(&tenant(), &request().destination.unwrap()).0).await;
-        let cursor = Cursor::new(Origin::Own, Vec::new());
-        Self { item, lease, steps: Vec::new(), cursor, update: JournalUpdate::default() }
+        let cursor = Cursor::new(Origin::Own, Vec::new(), START);
+        Self { item, lease, steps: Vec::new(), cursor, update: JournalUpdate::default(), timer: None }
     }
 
     /// Starts a run that waits for `count` admitted steps.
@@ -46,8 +51,8 @@ impl Resident {
     /// Hands responses to the flow, and returns the finish that records them.
     fn continuation(&mut self, fixture: &Fixture, answered: &[u32]) -> Finish {
         for &number in answered {
-            self.cursor.finish(number, Ok(response()), START);
-            assert!(matches!(self.cursor.next(&LIMITS), Next::Completion(_)));
+            self.cursor.finish(number, Finished::new(Ok(response()), START));
+            assert!(matches!(self.cursor.next(&LIMITS, None, fixture.now()), Next::Completion(_)));
         }
         let outcome = |&number: &u32| {
             let attempt = self.attempt(number);
@@ -83,6 +88,9 @@ impl Resident {
     pub(super) fn suspension(&mut self, fixture: &Fixture, answered: &[u32], count: usize) -> Finish {
         let mut finish = self.continuation(fixture, answered);
         (0..count).for_each(|_| self.cursor.start(&request().into(), &LIMITS).unwrap());
+        if self.timer.is_some() {
+            assert!(matches!(self.cursor.next(&LIMITS, self.timer, fixture.now()), Next::Suspend));
+        }
         let (update, messages) = self.cursor.suspension(context(fixture, self.item.id));
         finish.admissions = messages.iter().map(|message| (message.id, self.lease)).collect();
         finish.disposition = wait(self.steps.is_empty().then(input), update.clone(), messages);
@@ -108,7 +116,7 @@ impl Resident {
 
     /// Returns the stored position of each step.
     async fn positions(&self, fixture: &Fixture) -> Vec<Option<u32>> {
-        fixture.store.journal_head(self.item.id).await.unwrap().steps.iter().map(|step| step.position).collect()
+        fixture.store.journal_head(self.item.id).await.unwrap().steps.iter().map(|step| step.position()).collect()
     }
 
     async fn feed(&self, fixture: &Fixture) -> Vec<(MessageId, MessageState)> {
@@ -163,7 +171,27 @@ async fn direct_attempts_are_pending_for_their_destination() {
     }
 }
 
-// STP-10
+/// No timer, one whose wake-up can stay from one step to the next, and one whose wake-up moves at each.
+const TIMERS: [Option<Duration>; 4] = [None, Some(LEASE), Some(LEASE), Some(Duration::from_secs(1))];
+
+// SLP-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn timer_that_does_not_fire_adds_no_statement() {
+    let fixture = start().await;
+    let mut run = Resident::waiting(&fixture, 1).await;
+    let mut counts = Vec::new();
+    for (number, timer) in (0..).zip(TIMERS) {
+        run.timer = timer;
+        let finish = run.suspension(&fixture, &[number], 1);
+        counts.push(commit_group(&fixture, vec![finish], Vec::new()).await.len());
+        run.cursor.confirm(&run.update);
+        assert_eq!(fixture.store.wake_runs(START).await.unwrap(), timer);
+    }
+    assert_eq!(counts, [counts[0]; TIMERS.len()]);
+}
+
+// STP-10, SLP-2
 #[tokio::test]
 async fn sequential_step_writes_three_rows() {
     /// The tenant's usage and the store's witness are written once for a whole group of commits.
@@ -176,7 +204,8 @@ async fn sequential_step_writes_three_rows() {
         read.await.unwrap()
     };
     let mut run = Resident::waiting(&fixture, 1).await;
-    for number in 0..3 {
+    for (number, timer) in (0..).zip(TIMERS) {
+        run.timer = timer;
         let before = rows_written().await;
         let finish = run.suspension(&fixture, &[number], 1);
         run.commit(&fixture, finish).await;
@@ -306,7 +335,7 @@ async fn outcome_that_a_run_has_not_seen_keeps_it_ready() {
     let (numbers, start) = run.cursor.unsettled();
     let (entries, page) = fixture.store.journal_entries(run.item.id, &numbers, start).await.unwrap();
     assert!(run.cursor.refresh(entries, page));
-    assert!(matches!(run.cursor.next(&LIMITS), Next::Completion(completion) if completion.number == 0));
+    assert!(matches!(run.cursor.next(&LIMITS, None, START), Next::Completion(completion) if completion.number == 0));
     run.respond(&fixture, 1).await;
     let finish = run.suspension(&fixture, &[], 1);
     run.commit(&fixture, finish).await;
@@ -405,20 +434,50 @@ async fn continuation_records_the_responses_to_direct_and_queued_steps() {
     fixture.assert_counters_match().await;
 }
 
-// STP-8, STP-12, RET-2
+// STP-15, SLP-2
 #[apply(all_engines)]
 #[tokio::test]
-async fn loser_of_a_race_outlasts_its_run() {
+async fn aborted_direct_attempt_ends_with_its_outcome() {
     let fixture = start().await;
-    let mut run = Resident::waiting(&fixture, 2).await;
-    let finish = run.completion(&fixture, &[1]);
+    let mut run = Resident::waiting(&fixture, 5).await;
+    assert_eq!(fixture.store.sent_at(run.item.id, &[0, 4]).await.unwrap(), START);
+    assert!((0..4).all(|number| run.cursor.withdraw(number)));
+    let finish = run.suspension(&fixture, &[4], 0);
     assert_eq!(run.commit(&fixture, finish).await, FinishOutcome::Applied);
+    wind_down_later(&fixture).await;
+    let aborted = fixture.store.aborted_requests().await.unwrap();
+    assert_eq!(BTreeSet::from_iter(&aborted), BTreeSet::from_iter(&run.steps[..4]));
+    assert_eq!((fixture.state(run.item.id).await, run.in_flight(&fixture).await.len()), (WorkState::Waiting, 4));
+
+    let retry = AfterAttempt::RetryAt(START);
+    for (number, after) in (0..).zip([AfterAttempt::Dead, retry, retry]) {
+        run.record(&fixture, number, Some(outcome(run.steps[number as usize], 1, 1, after))).await;
+    }
+    run.respond(&fixture, 3).await;
+    assert_eq!(admit(&fixture, run.lease, run.steps[1], 1).await, Admission::Stale);
+    wind_down_later(&fixture).await;
+    let withdrawn = Some(StepErrorKind::Withdrawn);
+    assert_eq!(errors(&fixture, run.item.id).await, [withdrawn, withdrawn, withdrawn, None, None]);
+    assert_eq!(fixture.state(run.item.id).await, WorkState::Ready);
+    wind_down_later(&fixture).await;
+    assert_settled(&fixture).await;
+}
+
+// STP-8, CAN-2, RET-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn attempt_outlasts_a_run_that_is_cancelled_by_force() {
+    let fixture = start().await;
+    let mut run = Resident::waiting(&fixture, 1).await;
+    let finish = run.suspension(&fixture, &[0], 1);
+    run.commit(&fixture, finish).await;
+    cancel(&fixture, run.item.id, CancelMode::Force).await;
     fixture.drain().await;
     purge_everything(&fixture).await;
-    run.respond(&fixture, 0).await;
+    run.respond(&fixture, 1).await;
     assert_eq!(
         (fixture.state(run.item.id).await, run.positions(&fixture).await),
-        (WorkState::Done, vec![None, Some(0)])
+        (WorkState::Done, vec![Some(0), None])
     );
     fixture.assert_counters_match().await;
     purge_everything(&fixture).await;

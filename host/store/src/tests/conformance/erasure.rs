@@ -2,11 +2,12 @@
 
 use forebay_api::ServiceWindow;
 use forebay_core::model::destination_lane::Gate;
-use forebay_core::model::flow::{FlowChanges, SourceId, SourceState, TimerKey};
+use forebay_core::model::flow::{FlowChanges, TimerKey};
 use forebay_core::model::journal::RecordedInput;
 use forebay_core::model::message::{AfterAttempt, NewMessage};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::reading::RunRecord;
+use forebay_core::model::record::{Record, RecordId, RecordKind};
 use forebay_core::model::retention::DAY;
 
 use super::blobs::{delete_discarded, origin, store_blob};
@@ -107,10 +108,10 @@ async fn populate(fixture: &Fixture, tenant: &TenantName, lease: ShardLease) -> 
     let large = NewMessage { body: vec![0; (1 << 20) + 1].into(), ..fixture.message("api", now) };
     let messages = vec![fixture.action("timer", now), fixture.message("api", now), large];
     let ids: Vec<_> = messages.iter().map(|message| message.id).collect();
-    let source = SourceId { tenant: tenant.clone(), pack: pack(), key: "a".to_owned() };
+    let source = RecordId { tenant: tenant.clone(), pack: pack(), kind: RecordKind::State, key: "a".to_owned() };
     let changes = FlowChanges {
         input: Some(RecordedInput { started_at: now, state: None, settings: None }),
-        state: Some((source, Some(SourceState { value: "1".into(), updated_at: now, expire_at: None }))),
+        state: Some((source, Some(Record { value: "1".into(), version: 0, updated_at: now, expire_at: None }))),
         timers: vec![(TimerKey(digest(tenant.as_str().as_bytes())), Some(ids[0]))],
         ..FlowChanges::default()
     };

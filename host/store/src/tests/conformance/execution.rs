@@ -2,11 +2,12 @@
 
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::flow::FlowChanges;
-use forebay_core::model::journal::{Cursor, Next, Origin, Step, StepContext, StepOutcome};
+use forebay_core::model::journal::{Completion, Cursor, Next, Origin, Step, StepContext, StepOutcome};
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::pack::GuestLimits;
+use forebay_core::model::run_log::RunLog;
 use forebay_core::model::signal::SignalAddress;
-use forebay_core::model::step::{ChildRun, Operation};
+use forebay_core::model::step::{ChildRun, Operation, Relation};
 use forebay_core::model::time::Due;
 
 use super::flows::{self, LIMITS, context, done_with, input};
@@ -28,6 +29,7 @@ pub(super) struct Execution<'f> {
     pub(super) cursor: Cursor,
     pub(super) limits: GuestLimits,
     has_input: bool,
+    began_at: Timestamp,
 }
 
 impl<'f> Execution<'f> {
@@ -50,8 +52,9 @@ impl<'f> Execution<'f> {
         } else {
             Origin::Inherited { handled: head.handled, last_write: head.last_write, bytes: item.journal_bytes }
         };
-        let cursor = Cursor::new(origin, head.steps).with_cancellation(item.cancellation);
-        Some(Self { fixture, item, cursor, limits: LIMITS, has_input: head.input.is_some() })
+        let began_at = head.began_at.unwrap_or(fixture.now());
+        let cursor = Cursor::new(origin, head.steps, began_at).with_cancellation(item.cancellation);
+        Some(Self { fixture, item, cursor, limits: LIMITS, has_input: head.input.is_some(), began_at })
     }
 
     /// Claims a run, and starts the steps that it has stored. They must all have preceded its first completion.
@@ -64,10 +67,32 @@ impl<'f> Execution<'f> {
         self
     }
 
+    /// Starts steps that are carried out even if the run is cancelled.
+    pub(super) fn start_shielded(mut self, operations: impl IntoIterator<Item = Operation>) -> Self {
+        self.cursor.shield(true);
+        self = self.start(operations);
+        self.cursor.shield(false);
+        self
+    }
+
+    /// Waits with a timer. Returns the next completion, or `None` if the run must suspend.
+    pub(super) async fn receive_within(&mut self, delay: Duration) -> Option<Completion> {
+        loop {
+            match self.cursor.next(&self.limits, Some(delay), self.fixture.now()) {
+                Next::CheckAttempts(numbers) => {
+                    self.cursor.set_sent_at(self.fixture.store.sent_at(self.item.id, &numbers).await.unwrap());
+                }
+                Next::Completion(completion) => return Some(completion),
+                Next::Suspend => return None,
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+
     /// Returns the next completion, or `None` if the run must suspend.
     pub(super) fn receive(&mut self) -> Option<(u32, String)> {
-        match self.cursor.next(&self.limits) {
-            Next::Completion(completion) => Some((completion.number, describe(completion.outcome))),
+        match self.cursor.next(&self.limits, None, self.fixture.now()) {
+            Next::Completion(completion) => Some((completion.number, describe(completion.outcome.unwrap()))),
             Next::Suspend => None,
             other => panic!("{other:?}"),
         }
@@ -77,17 +102,22 @@ impl<'f> Execution<'f> {
         StepContext { limits: &self.limits, ..context(self.fixture, self.item.id) }
     }
 
+    fn finish(&self, mut disposition: Disposition) -> Finish {
+        disposition.set_diagnostics(Some(self.began_at), RunLog::default(), None);
+        self.fixture.finish_request(&self.item, disposition)
+    }
+
     pub(super) fn suspension(&self) -> Finish {
         let (update, messages) = self.cursor.suspension(self.context());
-        self.fixture.finish_request(&self.item, flows::wait((!self.has_input).then(input), update, messages))
+        self.finish(flows::wait((!self.has_input).then(input), update, messages))
     }
 
     pub(super) fn completion(&self, result: &str) -> Finish {
         let (update, messages) = self.cursor.completion(self.context()).unwrap();
-        let cancellation = (self.cursor.cancellation() == Cancellation::Delivered).then_some(Cancellation::Completed);
+        let cancellation = self.cursor.knows_cancellation().then_some(Cancellation::Completed);
         let result = Some(result.to_owned().into());
         let changes = FlowChanges { journal: Some(update), result, cancellation, ..FlowChanges::default() };
-        self.fixture.finish_request(&self.item, done_with(messages, changes))
+        self.finish(done_with(messages, changes))
     }
 
     pub(super) async fn suspend(self) -> WorkItemId {
@@ -100,7 +130,7 @@ impl<'f> Execution<'f> {
 
     pub(super) async fn fail(self) -> WorkItemId {
         let dead = Disposition::Dead { failure: failure(), leaves_lane: true, changes: None };
-        self.commit(self.fixture.finish_request(&self.item, dead)).await
+        self.commit(self.finish(dead)).await
     }
 
     async fn commit(&self, finish: Finish) -> WorkItemId {
@@ -126,20 +156,24 @@ pub(super) fn address(key: &str) -> SignalAddress {
 }
 
 pub(super) fn wait_for(key: &str) -> Operation {
-    Operation::Wait { address: address(key), timeout: Some(Due::Now) }
+    Operation::Wait { address: address(key), timeout: Some(Due::After(LEASE)) }
 }
 
-fn child_run(source_key: Option<&str>, is_awaited: bool) -> Operation {
+fn child_run(source_key: Option<&str>, relation: Relation) -> Operation {
     let (flow, source_key) = ("job".parse().unwrap(), source_key.map(str::to_owned));
-    Operation::Child(ChildRun { flow, input: "[1]".into(), source_key, is_awaited })
+    Operation::Child(ChildRun { flow, input: "[1]".into(), source_key, relation })
 }
 
 pub(super) fn call(source_key: Option<&str>) -> Operation {
-    child_run(source_key, true)
+    child_run(source_key, Relation::Awaited)
 }
 
 pub(super) fn spawn(source_key: Option<&str>) -> Operation {
-    child_run(source_key, false)
+    child_run(source_key, Relation::Detached)
+}
+
+pub(super) fn successor(source_key: Option<&str>) -> Operation {
+    child_run(source_key, Relation::Successor)
 }
 
 /// Builds a signal for [`wait_for`].
@@ -155,6 +189,10 @@ pub(super) async fn send_signal(fixture: &Fixture, key: &str, body: &str) {
 
 pub(super) async fn steps(fixture: &Fixture, id: WorkItemId) -> Vec<Step> {
     fixture.store.steps(id, 0..u32::MAX).await.unwrap()
+}
+
+pub(super) async fn error_message(fixture: &Fixture, id: WorkItemId, number: usize) -> String {
+    steps(fixture, id).await.remove(number).finished.unwrap().0.unwrap_err().message
 }
 
 pub(super) async fn children(fixture: &Fixture, id: WorkItemId) -> Vec<WorkItemId> {

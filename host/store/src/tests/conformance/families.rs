@@ -10,10 +10,6 @@ use crate::testing::GENERATION;
 use crate::work::contention::{Attempt, Attempted};
 use crate::work::finalize;
 
-async fn error_message(fixture: &Fixture, id: WorkItemId, number: usize) -> String {
-    steps(fixture, id).await.remove(number).finished.unwrap().0.unwrap_err().message
-}
-
 // CHD-1
 #[apply(all_engines)]
 #[tokio::test]
@@ -225,7 +221,7 @@ async fn replay_does_not_start_over_after_a_write_unless_allowed() {
 
         for (allows_repeats, last_write) in [(false, Some(1)), (true, None)] {
             let dead = answered(write.clone()).await.fail().await;
-            let from_start = Replay { from_start: true, ..fixture.replay_request(dead) };
+            let from_start = Replay { from_step: Some(0), ..fixture.replay_request(dead) };
             assert_eq!(replay(from_start).await, ReplayOutcome::WouldRepeat(1));
             let request = Replay { allows_repeats, ..fixture.replay_request(dead) };
             assert_eq!(replay(request.clone()).await, ReplayOutcome::Replayed(request.child));
@@ -248,7 +244,10 @@ async fn consumed_signal_guards_every_later_replay() {
 
     // The replay ends without coming to the step, and so no longer has it.
     Execution::claim(&fixture, replay).await.complete("1").await;
-    assert_eq!(fixture.replay(replay).await, ReplayOutcome::WouldRepeat(0));
+    for from_step in [None, Some(0), Some(1)] {
+        let request = Replay { from_step, ..fixture.replay_request(replay) };
+        assert_eq!(fixture.store.replay(vec![request]).await.unwrap(), [ReplayOutcome::WouldRepeat(0)]);
+    }
 }
 
 // RPL-6
@@ -267,4 +266,42 @@ async fn permission_to_repeat_writes_extends_to_replayed_children() {
     Execution::claim(&fixture, request.child).await.start([call(None)]).suspend().await;
     let ReplayOutcome::AlreadyReplayed(replay) = fixture.replay(child).await else { panic!("expected a replay") };
     assert_eq!(fixture.store.journal_head(replay).await.unwrap().last_write, None);
+}
+
+// STP-7, RPL-6, GST-5
+#[apply(all_engines)]
+#[tokio::test]
+async fn replay_from_a_step_keeps_the_earlier_ones_and_their_clock() {
+    let (fixture, lease) = start_with_shard().await;
+    let get = Operation::from(StepRequest { method: http::Method::GET, ..request() });
+    let operations = [get.clone(), request().into(), get];
+    for is_done in [false, true] {
+        for from_step in 0..5 {
+            let began_at = fixture.now();
+            let id = run_with(&fixture, operations.clone()).await;
+            for step in steps(&fixture, id).await {
+                respond(&fixture, lease, step.message).await;
+            }
+            fixture.advance(Duration::from_millis(1));
+            let run = Execution::resume(&fixture, id).await;
+            let id = if is_done { run.complete("1").await } else { run.fail().await };
+
+            let repeats = from_step <= 1;
+            let guarded = Replay { from_step: Some(from_step), ..fixture.replay_request(id) };
+            if repeats {
+                assert_eq!(fixture.store.replay(vec![guarded.clone()]).await.unwrap(), [ReplayOutcome::WouldRepeat(1)]);
+            }
+            let replay = guarded.child;
+            let outcome = fixture.store.replay(vec![Replay { allows_repeats: repeats, ..guarded }]).await.unwrap();
+            assert_eq!(outcome, [ReplayOutcome::Replayed(replay)]);
+            let head = fixture.store.journal_head(replay).await.unwrap();
+            assert_eq!(head.began_at, (from_step > 0).then_some(began_at));
+
+            Execution::claim(&fixture, replay).await.start(operations.clone()).suspend().await;
+            let expected = [0, 1, 2].map(|number| if number < from_step { "response" } else { OPEN });
+            assert_eq!(outcomes(&fixture, replay).await, expected, "from step {from_step}");
+            cancel(&fixture, replay, CancelMode::Force).await;
+        }
+    }
+    assert_settled(&fixture).await;
 }

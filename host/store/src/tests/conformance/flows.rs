@@ -3,13 +3,14 @@
 use std::sync::LazyLock;
 
 use forebay_api::DrainOutcome;
-use forebay_core::model::flow::{FlowChanges, SourceId, SourceState, TimerKey};
+use forebay_core::model::flow::{FlowChanges, TimerKey};
 use forebay_core::model::journal::{Cursor, JournalHead, JournalUpdate, Next, Origin, RecordedInput, StepContext};
 use forebay_core::model::keys::{RunKeys, digest_parts};
 use forebay_core::model::message::{AfterAttempt, NewMessage};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GuestLimits;
 use forebay_core::model::reading::{RecordedReads, RunRecord};
+use forebay_core::model::record::{Record, RecordId, RecordKind};
 use forebay_core::model::retention::{DAY, RetentionPeriods};
 use forebay_core::model::step::{StepErrorKind, StepRequest, StepResponse};
 
@@ -50,8 +51,8 @@ pub(super) fn response() -> StepResponse {
     StepResponse::new(201, Vec::new(), "response")
 }
 
-fn source() -> SourceId {
-    SourceId { tenant: tenant(), pack: pack(), key: "s".to_owned() }
+fn source() -> RecordId {
+    RecordId { tenant: tenant(), pack: pack(), kind: RecordKind::State, key: "s".to_owned() }
 }
 
 pub(super) fn done_with(messages: Vec<NewMessage>, changes: FlowChanges) -> Disposition {
@@ -60,13 +61,13 @@ pub(super) fn done_with(messages: Vec<NewMessage>, changes: FlowChanges) -> Disp
 
 /// Returns a disposition that suspends `item` on one more step, and that step's message.
 pub(super) async fn next_step(fixture: &Fixture, item: &ClaimedWorkItem) -> (Disposition, MessageId) {
-    let mut cursor = Cursor::new(Origin::Own, fixture.store.journal_head(item.id).await.unwrap().steps);
+    let mut cursor = Cursor::new(Origin::Own, fixture.store.journal_head(item.id).await.unwrap().steps, START);
     loop {
         cursor.start(&request().into(), &LIMITS).unwrap();
         if cursor.unsent().next().is_some() {
             break;
         }
-        assert!(matches!(cursor.next(&LIMITS), Next::Completion(_)));
+        assert!(matches!(cursor.next(&LIMITS, None, fixture.now()), Next::Completion(_)));
     }
     let (update, messages) = cursor.suspension(context(fixture, item.id));
     let id = messages[0].id;
@@ -82,6 +83,7 @@ pub(super) fn context(fixture: &Fixture, work_item: WorkItemId) -> StepContext<'
         limits: &LIMITS,
         destinations: &[],
         base_urls: &[],
+        overridden: &[],
         expire_at: fixture.now() + LEASE * 4,
         public_url: None,
         entropy: [0; 32],
@@ -99,7 +101,7 @@ async fn suspend(fixture: &Fixture, count: usize) -> WaitingFlow {
     let (_, successor) = fixture.deliver("second", Some("s")).await;
     let item = fixture.claim(1).await.remove(0);
     let context = StepContext { expire_at: START + FLOW_AGE, ..context(fixture, item.id) };
-    let mut cursor = Cursor::new(Origin::Own, Vec::new());
+    let mut cursor = Cursor::new(Origin::Own, Vec::new(), START);
     (0..count).for_each(|_| cursor.start(&request().into(), &LIMITS).unwrap());
     let (update, messages) = cursor.suspension(context);
     let (steps, call) = (messages.iter().map(|message| message.id).collect::<Vec<_>>(), messages[0].step.clone());
@@ -243,21 +245,25 @@ async fn journal_is_retained_as_long_as_its_work_item() {
 async fn state_is_fenced_and_expires() {
     let fixture = start().await;
     let store = &fixture.store;
-    let state =
-        |value: &'static str| SourceState { value: value.into(), updated_at: START, expire_at: Some(START + DAY) };
+    let state = |value: &'static str| Record {
+        value: value.into(),
+        version: 0,
+        updated_at: START,
+        expire_at: Some(START + DAY),
+    };
     let set =
         |value| done_with(vec![], FlowChanges { state: Some((source(), Some(state(value)))), ..Default::default() });
     for value in ["one", "two"] {
         fixture.deliver(value, Some("s")).await;
         let item = fixture.finish_next(set(value)).await;
         assert_eq!(fixture.finish(&item, set("stale")).await, FinishOutcome::LeaseLost);
-        assert_eq!(store.state(source(), START).await.unwrap(), Some(state(value)));
+        assert_eq!(store.record(&source(), START).await.unwrap(), Some(state(value)));
     }
-    let listed = store.list_states(&tenant(), &pack(), PageRequest { after: None, limit: 1 }, START).await.unwrap();
+    let listed = store.list_records(&source(), PageRequest { after: None, limit: 1 }, START).await.unwrap();
     assert_eq!((listed.items[0].bytes, listed.next.as_deref()), (3, Some("s")));
-    assert_eq!(store.state(source(), START + DAY).await.unwrap(), None);
+    assert_eq!(store.record(&source(), START + DAY).await.unwrap(), None);
     assert_eq!((store.purge_states(START).await.unwrap(), store.purge_states(START + DAY).await.unwrap()), (0, 1));
-    assert_eq!(store.state(source(), START).await.unwrap(), None);
+    assert_eq!(store.record(&source(), START).await.unwrap(), None);
 }
 
 // TMR-1, TMR-2

@@ -1,8 +1,9 @@
 //! Keys are compared and sorted as bytes, whatever the server's collations do (SQL-8).
 
-use forebay_core::model::flow::{FlowChanges, SourceId, SourceState};
+use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::reading::RunRecord;
+use forebay_core::model::record::{Record, RecordId, RecordKind};
 
 use super::*;
 
@@ -24,8 +25,8 @@ async fn keys_are_compared_and_sorted_as_bytes() {
     assert_eq!(items.len(), KEYS.len(), "each key has an Event and a lane of its own");
     for (item, key) in items.iter().zip(KEYS) {
         let message = NewMessage { ordering_key: Some(key.to_owned()), ..fixture.message("sink", START) };
-        let source = SourceId { tenant: tenant(), pack: pack(), key: key.to_owned() };
-        let state = SourceState { value: "state".into(), updated_at: START, expire_at: None };
+        let source = RecordId { tenant: tenant(), pack: pack(), kind: RecordKind::State, key: key.to_owned() };
+        let state = Record { value: "state".into(), version: 0, updated_at: START, expire_at: None };
         let changes = FlowChanges { state: Some((source, Some(state))), ..FlowChanges::default() }.boxed();
         let (messages, record) = (vec![message], RunRecord::empty());
         fixture.finish(item, Disposition::Done { note: None, ignored: false, messages, record, changes }).await;
@@ -33,7 +34,8 @@ async fn keys_are_compared_and_sorted_as_bytes() {
 
     let (store, mut after) = (&fixture.store, None);
     for key in KEYS {
-        let page = store.list_states(&tenant(), &pack(), PageRequest { after, limit: 1 }, START).await.unwrap();
+        let all = RecordId { tenant: tenant(), pack: pack(), kind: RecordKind::State, key: String::new() };
+        let page = store.list_records(&all, PageRequest { after, limit: 1 }, START).await.unwrap();
         assert_eq!(page.items[0].key, key);
         after = page.next;
         for (key, event_type) in [(Some(key.to_owned()), None), (None, Some(key.to_owned()))] {

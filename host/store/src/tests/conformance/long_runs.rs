@@ -1,6 +1,6 @@
 //! Journals that span several pages and transactions.
 
-use forebay_core::model::journal::{JournalUpdate, PAGE_OUTCOME_BYTES_MAX, PAGE_STEPS, Step};
+use forebay_core::model::journal::{JournalUpdate, PAGE_OUTCOME_BYTES_MAX, PAGE_STEPS, Reception, Step};
 use forebay_core::model::step::StepResponse;
 
 use super::direct::Resident;
@@ -18,7 +18,9 @@ fn finished_step(fixture: &Fixture, number: u32, body_bytes: u64) -> Step {
     Step {
         number,
         started_after: number,
-        position: Some(number),
+        reception: Some(Reception { position: number, at: START, elapsed: Duration::from_millis(number.into()) }),
+        is_shielded: false,
+        sent_at: Some(START),
         message,
         idempotency_key: message,
         retries: 0,

@@ -4,6 +4,7 @@
 
 use super::*;
 
+mod aborting;
 mod access;
 mod actions;
 mod blobs;
@@ -24,6 +25,7 @@ mod execution;
 mod fairness;
 mod families;
 mod finishing;
+mod flow_timers;
 mod flows;
 mod generations;
 mod history;
@@ -40,6 +42,7 @@ mod projections;
 mod publishing;
 mod quotas;
 mod readiness;
+mod records;
 mod replaying;
 mod resizing;
 mod retention;
@@ -48,6 +51,7 @@ mod sending;
 mod sequencing;
 mod stats;
 mod streaks;
+mod successors;
 mod sweeping;
 mod unstorable;
 mod waiters;

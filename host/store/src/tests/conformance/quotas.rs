@@ -1,12 +1,13 @@
 //! Usage counters, refusals over the quota, and held runs.
 
 use forebay_api::AuditEntry;
-use forebay_core::model::flow::{FlowChanges, SourceId, SourceState};
+use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::AuditId;
 use forebay_core::model::journal::RecordedInput;
 use forebay_core::model::message::AfterAttempt;
 use forebay_core::model::pack::ReusedKey;
 use forebay_core::model::reading::{Reading, RecordedReads, RunRecord};
+use forebay_core::model::record::{Record, RecordId, RecordKind};
 use forebay_core::model::retention::{DAY, RetentionPeriods};
 use forebay_core::model::storage::{QuotaLevel, StorageQuota, Usage};
 use forebay_core::model::tenant::{Tenant, TenantDirectory, TenantState};
@@ -72,12 +73,12 @@ fn audit_entry(fixture: &Fixture) -> AuditEntry {
     }
 }
 
-fn source() -> SourceId {
-    SourceId { tenant: tenant(), pack: pack(), key: "s".to_owned() }
+fn source() -> RecordId {
+    RecordId { tenant: tenant(), pack: pack(), kind: RecordKind::State, key: "s".to_owned() }
 }
 
 fn set_state(value: &'static str) -> FlowChanges {
-    let state = SourceState { value: value.into(), updated_at: START, expire_at: Some(START + DAY) };
+    let state = Record { value: value.into(), version: 0, updated_at: START, expire_at: Some(START + DAY) };
     FlowChanges { state: Some((source(), Some(state))), ..FlowChanges::default() }
 }
 
@@ -124,7 +125,7 @@ async fn usage_follows_every_kind_of_write() {
     fixture.store.replay(vec![Replay { allows_repeats: true, ..fixture.replay_request(replay.id) }]).await.unwrap();
     let replay = fixture.finish_next(done_with(set_state("1"), Vec::new())).await;
     assert_change("a replay that shrinks the state", 1, -4, 0).await;
-    store.delete_state(source()).await.unwrap();
+    store.delete_record(source()).await.unwrap();
     assert_change("deleting the state", -1, -1, 0).await;
     fixture.store.replay(vec![Replay { allows_repeats: true, ..fixture.replay_request(replay.id) }]).await.unwrap();
     fixture.finish_next(done_with(set_state("22"), Vec::new())).await;

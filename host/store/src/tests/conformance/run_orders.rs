@@ -55,15 +55,15 @@ fn flow<'f>(run: Execution<'f>, key: &str) -> (Execution<'f>, Option<String>) {
     let mut run = run.start([wait_for(key), SLEEP]);
     let Some((winner, mut verdict)) = run.receive() else { return (run, None) };
     run.cursor.withdraw(1 - winner);
-    if verdict != "cancelled" {
+    if verdict != "run_cancelled" {
         run = run.start([announce(&verdict)]);
         match run.receive() {
             None => return (run, None),
-            Some((_, outcome)) if outcome == "cancelled" => verdict = outcome,
+            Some((_, outcome)) if outcome == "run_cancelled" => verdict = outcome,
             Some(_) => return (run, Some(verdict)),
         }
     }
-    run = run.start([announce("compensation")]);
+    run = run.start_shielded([announce("compensation")]);
     let outcome = run.receive();
     assert!(outcome.as_ref().is_none_or(|(_, outcome)| outcome.is_empty()), "the compensation has failed");
     (run, outcome.map(|_| verdict))
@@ -106,8 +106,8 @@ async fn check(fixture: &Fixture, lease: ShardLease, order: &[Event]) -> Option<
     assert_eq!(fixture.state(id).await, WorkState::Done, "{order:?}");
 
     let (journal, ends) = (steps(fixture, id).await, outcomes(fixture, id).await);
-    let is_received = journal.first().is_some_and(|wait| wait.position.is_some() && wait.response().is_some());
-    assert!(journal.iter().take(2).filter(|step| step.position.is_some()).count() <= 1, "{order:?}: {ends:?}");
+    let is_received = journal.first().is_some_and(|wait| wait.reception.is_some() && wait.response().is_some());
+    assert!(journal.iter().take(2).filter(|step| step.reception.is_some()).count() <= 1, "{order:?}: {ends:?}");
     assert!(ends.iter().all(|outcome| outcome != OPEN), "{order:?}: {ends:?}");
     send_signal(fixture, &key, "next").await;
     let next = outcomes(fixture, run_with(fixture, [wait_for(&key)]).await).await;
@@ -125,7 +125,7 @@ async fn no_order_loses_a_signal_or_leaves_a_run_waiting() {
     for batch in Vec::from_iter(orders().into_iter().step_by(sampling)).chunks(CONCURRENT_ORDERS) {
         ends.extend(join_all(batch.iter().map(|order| check(&fixture, lease, order))).await.into_iter().flatten());
     }
-    assert_eq!(Vec::from_iter(ends), ["cancelled", "timed_out", "withdrawn", "yes"]);
+    assert_eq!(Vec::from_iter(ends), ["run_cancelled", "timed_out", "withdrawn", "yes"]);
     wind_down_later(&fixture).await;
     assert_settled(&fixture).await;
 }

@@ -158,7 +158,7 @@ async fn callback_is_gone_once_a_replay_starts_over() {
     let (store, item) = (&fixture.store, claimed(&fixture, "a").await);
     let token = fixture.suspend_with_callback(&item).await;
     store.drain_generation(&pack(), GenerationNumber(1), DrainTarget::DeadLetter, fixture.now()).await.unwrap();
-    let replay = Replay { from_start: true, allows_repeats: true, ..fixture.replay_request(item.id) };
+    let replay = Replay { from_step: Some(0), allows_repeats: true, ..fixture.replay_request(item.id) };
     store.replay(vec![replay]).await.unwrap();
     assert_eq!(store.callback(&token).await.unwrap().unwrap().state, WorkState::Done);
 }

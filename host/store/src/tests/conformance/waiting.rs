@@ -33,8 +33,9 @@ async fn sleep_is_a_timer_that_can_race_a_request() {
     fire(&fixture, lease, id, 1).await;
     let mut run = Execution::resume(&fixture, id).await;
     assert_eq!((run.item.attempt, run.receive(), run.receive()), (1, Some((1, String::new())), None));
-    run.complete("1").await;
-    assert!(respond(&fixture, lease, stored[2].message).await, "a request outlasts its run");
+    run.suspend().await;
+    assert!(respond(&fixture, lease, stored[2].message).await);
+    Execution::resume(&fixture, id).await.complete("1").await;
     assert_eq!(outcomes(&fixture, id).await, ["withdrawn", "", "response"]);
     assert!(fixture.claim(8).await.is_empty(), "a timer must not be handed off as an action");
     assert_settled(&fixture).await;
@@ -69,6 +70,51 @@ async fn signals_and_waits_are_served_in_order() {
     for (id, expected) in [(first, &["1", "2"][..]), (second, &["3"]), (third, &["4", "5"])] {
         assert_eq!(outcomes(&fixture, id).await, expected);
         assert_eq!(fixture.state(id).await, WorkState::Ready);
+    }
+    assert_settled(&fixture).await;
+}
+
+/// Races waits for `a` and `b` until four signals have arrived. Returns their bodies, or `None` if it has suspended.
+async fn race_signals(mut run: Execution<'_>, withdraws_loser: bool) -> Option<String> {
+    let mut open = BTreeMap::new();
+    let mut bodies = Vec::new();
+    while bodies.len() < 4 {
+        for key in ["a", "b"] {
+            if !open.values().any(|waiting| *waiting == key) {
+                open.insert(run.cursor.started(), key);
+                run = run.start([wait_for(key)]);
+            }
+        }
+        let Some((winner, body)) = run.receive() else {
+            run.suspend().await;
+            return None;
+        };
+        bodies.push(body);
+        open.remove(&winner);
+        open.retain(|loser, _| !(withdraws_loser && run.cursor.withdraw(*loser)));
+    }
+    run.complete("1").await;
+    Some(bodies.join(" "))
+}
+
+// SIG-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn signals_for_different_waits_complete_in_the_order_of_their_arrival() {
+    let fixture = start().await;
+    for (order, gap_ms) in [("b1 a1 a2 b2", 0), ("b1 a1 a2 b2", 1), ("a1 b1 b2 a2", 0), ("b1 b2 a1 a2", 1)] {
+        for withdraws_loser in [false, true] {
+            for body in order.split(' ') {
+                send_signal(&fixture, &body[..1], body).await;
+                fixture.advance(Duration::from_millis(gap_ms));
+            }
+            let (_, id) = fixture.deliver(&format!("{order} {gap_ms} {withdraws_loser}"), None).await;
+            let mut received = None;
+            while received.is_none() {
+                received = race_signals(Execution::claim(&fixture, id).await, withdraws_loser).await;
+            }
+            assert_eq!(received.unwrap(), order);
+        }
     }
     assert_settled(&fixture).await;
 }
@@ -162,6 +208,20 @@ async fn either_the_signal_or_the_timeout_ends_a_wait() {
         assert_eq!([outcomes(&fixture, id).await, outcomes(&fixture, later).await], [[first], [next]]);
         assert_eq!(Execution::claim(&fixture, id).await.item.attempt, 1);
     }
+    assert_settled(&fixture).await;
+}
+
+// SIG-3
+#[apply(all_engines)]
+#[tokio::test]
+async fn signal_after_the_timeout_is_left_to_the_next_wait_even_if_the_timer_is_late() {
+    let (fixture, lease) = start_with_shard().await;
+    let late = run_with(&fixture, [Operation::Wait { address: address("a"), timeout: Some(Due::Now) }]).await;
+    fixture.advance(Duration::from_millis(1));
+    send_signal(&fixture, "a", "yes").await;
+    fire(&fixture, lease, late, 0).await;
+    let next = run_with(&fixture, [wait_for("a")]).await;
+    assert_eq!([outcomes(&fixture, late).await, outcomes(&fixture, next).await], [["timed_out"], ["yes"]]);
     assert_settled(&fixture).await;
 }
 

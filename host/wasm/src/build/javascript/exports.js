@@ -41,12 +41,12 @@ forebayEngine.flow = {
 
   run: guarded((event, state, readings) => {
     const ctx = createContext(event, state, readings);
-    steps.follow(run, ctx);
+    steps.follow(run, ctx, (value) => ctx.encodeResult(value));
     for (runJobs(); steps.mustWait(); runJobs()) {
       if (steps.task) steps.task();
-      else steps.complete(stepHost.next());
+      else steps.complete(stepHost.next(steps.timer));
     }
-    return lowerOutput(ctx.output, ctx.encodeResult(steps.finish(unhandledRejections())));
+    return lowerOutput(ctx.output, steps.finish(unhandledRejections()));
   }),
 };
 
@@ -112,7 +112,7 @@ function lowerFailure({ kind, message, delayMs, step }, location) {
   return { tag: kind, val: { retry, "retry-step": [step, retry] }[kind] ?? reason };
 }
 
-function lowerOutput({ note, messages, timers, state, ignored }, value) {
+function lowerOutput({ note, messages, timers, state, ignored, successor }, value) {
   return {
     note: optional(note, toText),
     value,
@@ -120,6 +120,7 @@ function lowerOutput({ note, messages, timers, state, ignored }, value) {
     timers: timers.size > 0 ? Array.from(timers, lowerTimer) : [],
     state: state ? { tag: "set", val: state } : { tag: state === null ? "delete" : "keep" },
     ignored,
+    successor,
   };
 }
 

@@ -39,7 +39,8 @@ export const FEATURES = {
   "text-streams": ["TextDecoderStream", "TextEncoderStream"],
   compression: ["CompressionStream", "DecompressionStream"],
 
-  // Requests and timers.
+  // Steps and timers.
+  records: [".records"],
   timers: ["setTimeout", "setInterval", "setImmediate", "clearTimeout", "clearInterval", "clearImmediate"],
   abort: ["AbortController", "AbortSignal"],
   blob: ["Blob", "File", "FormData", ".blob"],

@@ -64,16 +64,19 @@ export function finishBuilding() {
 }
 
 /** The steps of the flow. An instance runs only one. */
-export const steps = new Steps({ start: stepHost.start, withdraw: stepHost.withdraw, now });
+export const steps = new Steps({ ...stepHost, now: () => Number(clock.now()) });
 ambient.steps = steps;
 ambient.readBlob = (id, offset, length) => stepHost.readBlob(id, BigInt(offset), length);
 
-Object.assign(Promise, watchedCombinators(Promise, (losers) => ambient.steps.dismiss(losers)));
+Object.assign(Promise, watchedCombinators(Promise));
 
 function now() {
-  if (!building) return Number(clock.now());
-  needClock();
-  return 0;
+  if (building) {
+    needClock();
+    return 0;
+  }
+  const time = Number(clock.now());
+  return time > ambient.steps.skippedTo ? time : ambient.steps.skippedTo;
 }
 
 const buildRandom = virtualRandom();

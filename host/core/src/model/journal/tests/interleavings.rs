@@ -12,12 +12,15 @@ use crate::model::work_item::WorkState;
 
 /// Guard against state explosion, far above the size of any flow.
 const STATES_MAX: usize = 1_000_000;
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Steps that a flow starts together.
 #[derive(Debug, Clone, Copy, Hash)]
 enum Stage {
     /// The first to complete ends the stage, and the others are withdrawn.
     Race(&'static [StepKind]),
+    /// Like a race, in which a timer takes part.
+    Timeout(&'static [StepKind]),
     /// The first to complete ends the stage, and the others go on.
     Any(&'static [StepKind]),
     Join(&'static [StepKind]),
@@ -62,6 +65,8 @@ enum Action {
     Crash,
     Signal,
     Fire(u32),
+    /// The run's timer runs out.
+    Wake,
     Admit(u32),
     Respond(u32),
     /// The resident run receives a response, and commits it along with its next steps.
@@ -93,6 +98,10 @@ struct Rows {
     /// Whether the resident run's epoch is the stored one.
     is_resident_current: bool,
     has_crashed: bool,
+    has_timer: bool,
+    /// How often the timer has run out, which moves the clock.
+    wakeups: u32,
+    aborted: BTreeSet<u32>,
     /// The step that has consumed each signal.
     signals: Vec<Option<u32>>,
     waits: BTreeSet<u32>,
@@ -116,7 +125,7 @@ impl Execution {
         let cursor = open(Origin::Own, &world.steps).with_cancellation(world.rows.cancellation);
         let mut execution = Self { flow: world.flow, cursor, guest: Guest::default() };
         execution.begin(Some(world.flow.stages[0]));
-        execution.advance();
+        execution.advance(world.now());
         execution
     }
 
@@ -124,7 +133,9 @@ impl Execution {
     fn begin(&mut self, stage: Option<Stage>) {
         let Self { cursor, guest, .. } = self;
         (guest.stage, guest.stages_begun, guest.first_of_stage) = (stage, guest.stages_begun + 1, cursor.started());
-        let Some(Stage::Race(kinds) | Stage::Any(kinds) | Stage::Join(kinds)) = stage else { return };
+        let Some(Stage::Race(kinds) | Stage::Timeout(kinds) | Stage::Any(kinds) | Stage::Join(kinds)) = stage else {
+            return;
+        };
         let seen = hash(&guest.received) % 1_000_000;
         let due = Due::After(Duration::from_millis(seen));
         for kind in kinds {
@@ -139,21 +150,28 @@ impl Execution {
         }
     }
 
-    fn advance(&mut self) {
+    fn advance(&mut self, now: Timestamp) {
         while let Some(stage) = self.guest.stage {
-            let Completion { number, outcome, .. } = match self.cursor.next(&LIMITS) {
+            let timer = matches!(stage, Stage::Timeout(_)).then_some(TIMEOUT);
+            let Completion { number, outcome, .. } = match self.cursor.next(&LIMITS, timer, now) {
                 Next::Completion(completion) => completion,
+                Next::CheckAttempts(_) => {
+                    self.cursor.set_sent_at(NOW);
+                    continue;
+                }
                 Next::Suspend => return,
                 other => panic!("{other:?}"),
             };
             let guest = &mut self.guest;
-            assert!(guest.pending.remove(&number), "step {number} completes twice, or after its withdrawal");
-            let outcome = summary(&outcome);
+            let is_pending = guest.pending.remove(&number) || outcome.is_none();
+            assert!(is_pending, "step {number} completes twice, or after its withdrawal");
+            let outcome = outcome.as_ref().map_or(Err(StepErrorKind::TimedOut), summary);
             assert_ne!(outcome, Err(StepErrorKind::Withdrawn));
-            let is_cancelled = outcome == Err(StepErrorKind::Cancelled);
+            let is_cancelled = outcome == Err(StepErrorKind::RunCancelled);
             guest.received.push((number, outcome));
             if is_cancelled && guest.compensation.is_none() {
                 guest.compensation = Some(self.cursor.started());
+                self.cursor.shield(true);
                 self.begin(Some(self.flow.compensation));
             } else if is_cancelled {
                 assert!(Some(number) < guest.compensation, "the compensation is cancelled");
@@ -170,7 +188,7 @@ impl Execution {
         let Self { flow, cursor, guest } = self;
         match stage {
             Stage::Join(_) if guest.pending.last() >= Some(&guest.first_of_stage) => return,
-            Stage::Race(_) => guest.pending.retain(|number| !cursor.withdraw(*number)),
+            Stage::Race(_) | Stage::Timeout(_) => guest.pending.retain(|number| !cursor.withdraw(*number)),
             Stage::Join(_) | Stage::Any(_) => {}
         }
         let next = flow.stages.get(guest.stages_begun).copied().filter(|_| guest.compensation.is_none());
@@ -180,7 +198,7 @@ impl Execution {
     /// The guest's history determines the rest of the cursor.
     fn fingerprint(&self) -> u64 {
         let (cursor, outstanding) = (&self.cursor, Vec::from_iter(self.cursor.outstanding()));
-        hash((&self.guest, outstanding, cursor.unsettled(), cursor.stored_cancellation()))
+        hash((&self.guest, outstanding, cursor.unsettled(), cursor.cancellation()))
     }
 }
 
@@ -194,6 +212,9 @@ impl World {
             cancelled_steps: 0,
             is_resident_current: false,
             has_crashed: false,
+            has_timer: false,
+            wakeups: 0,
+            aborted: BTreeSet::new(),
             signals: Vec::new(),
             waits: BTreeSet::new(),
             queued: BTreeSet::new(),
@@ -205,14 +226,14 @@ impl World {
 
     fn fingerprint(&self) -> u64 {
         let end = |step: &Step| step.finished.as_ref().map(|(outcome, at)| (summary(outcome), at.as_millis()));
-        let steps = Vec::from_iter(self.steps.iter().map(|step| (step.position, end(step))));
+        let steps = Vec::from_iter(self.steps.iter().map(|step| (step.position(), end(step))));
         hash((steps, &self.rows, [&self.claimed, &self.resident].map(|run| run.as_ref().map(Execution::fingerprint))))
     }
 
     /// Outcomes arrive at distinct times.
     fn now(&self) -> Timestamp {
         let times = self.steps.iter().filter_map(|step| Some(step.finished.as_ref()?.1));
-        times.max().unwrap_or(NOW) + Duration::from_millis(1)
+        times.fold(NOW + self.rows.wakeups * 2 * TIMEOUT, Timestamp::max) + Duration::from_millis(1)
     }
 
     fn kind(&self, number: u32) -> StepKind {
@@ -229,7 +250,8 @@ impl World {
             (Action::Signal, rows.signals.len() < self.flow.signals),
             (Action::Cancel, is_live && rows.cancellation == Cancellation::None),
             (Action::Force, is_live),
-            (Action::WindDown, !is_live || rows.cancelled_steps > 0),
+            (Action::Wake, rows.has_timer && rows.state == WorkState::Waiting),
+            (Action::WindDown, !is_live || rows.cancelled_steps > 0 || !rows.aborted.is_empty()),
         ];
         let mut actions = Vec::from_iter(conditions.into_iter().filter(|(_, holds)| *holds).map(|(action, _)| action));
         let send =
@@ -255,6 +277,11 @@ impl World {
             }
             Action::Signal => self.rows.signals.push(None),
             Action::Fire(number) => self.finish(number, timer_outcome(self.kind(number))),
+            Action::Wake => {
+                self.rows.wakeups += 1;
+                self.rows.state = WorkState::Ready;
+            }
+            Action::Admit(number) if self.rows.aborted.contains(&number) => self.wind_down(),
             Action::Admit(number) => {
                 self.rows.queued.remove(&number);
                 self.rows.in_flight.insert(number);
@@ -262,8 +289,8 @@ impl World {
             Action::Respond(number) => self.finish(number, outcome(200)),
             Action::Continue(number) => {
                 let mut execution = self.resident.take().unwrap();
-                execution.cursor.finish(number, outcome(200), self.now());
-                execution.advance();
+                execution.cursor.finish(number, Finished::new(outcome(200), self.now()));
+                execution.advance(self.now());
                 let is_woken = self.rows.state == WorkState::Ready;
                 self.finish(number, outcome(200));
                 self.rows.is_woken = is_woken;
@@ -284,7 +311,7 @@ impl World {
     }
 
     fn claim(&mut self) {
-        let resident = self.resident.take().filter(|run| run.cursor.stored_cancellation() == self.rows.cancellation);
+        let resident = self.resident.take().filter(|run| run.cursor.cancellation() == self.rows.cancellation);
         let resident = resident.and_then(|mut run| {
             let (numbers, start) = run.cursor.unsettled();
             let entries = numbers.iter().map(|number| self.steps[*number as usize].entry()).collect();
@@ -292,19 +319,21 @@ impl World {
             run.cursor.refresh(entries, page).then_some(run)
         });
         let mut execution = resident.unwrap_or_else(|| Execution::replay(self));
-        execution.advance();
+        execution.advance(self.now());
         self.claimed = Some(execution);
         (self.rows.state, self.rows.is_woken, self.rows.is_resident_current) = (WorkState::Processing, false, false);
     }
 
     fn commit(&mut self, mut execution: Execution) {
         let Execution { cursor, guest, .. } = &mut execution;
-        let (context, has_returned) = (StepContext { now: self.now(), ..context(1) }, guest.stage.is_none());
-        let (update, messages) =
-            if has_returned { cursor.completion(context).unwrap() } else { cursor.suspension(context) };
+        let context = StepContext { now: self.now(), ..context(1) };
+        let completion = cursor.completion(context).filter(|_| guest.stage.is_none());
+        let has_returned = completion.is_some();
+        let (update, messages) = completion.unwrap_or_else(|| cursor.suspension(context));
+        self.rows.has_timer = update.wake_after.is_some();
         update.apply(&mut self.steps);
         if self.rows.cancellation != Cancellation::None {
-            for step in &update.steps {
+            for step in update.steps.iter().filter(|step| step.operation.kind() != StepKind::Timer) {
                 let is_cancelled = step.finished.as_ref().is_some_and(|(outcome, _)| outcome.is_err());
                 let is_compensation = guest.compensation.is_some_and(|first| step.number >= first);
                 assert_ne!(is_cancelled, is_compensation, "step {} of a cancelled run", step.number);
@@ -315,13 +344,11 @@ impl World {
             match effect {
                 Effect::Wait { number, .. } => _ = self.rows.waits.insert(*number),
                 Effect::Withdraw(number) => self.withdraw(*number),
+                Effect::Abort(number) => _ = self.rows.aborted.insert(*number),
                 _ => {}
             }
         }
-        if update.delivers_cancellation {
-            self.rows.cancellation = Cancellation::Delivered;
-        }
-        let settled = self.steps.iter().filter(|step| step.position.is_some()).count();
+        let settled = self.steps.iter().filter(|step| step.position().is_some()).count();
         assert!(guest.received.starts_with(&self.rows.history), "the execution contradicts an earlier one");
         self.rows.history = guest.received[..settled].to_vec();
         if has_returned {
@@ -357,7 +384,7 @@ impl World {
     fn withdraw(&mut self, number: u32) {
         let now = self.now();
         let step = &mut self.steps[number as usize];
-        assert_eq!(step.position, None, "step {number} is withdrawn after its completion");
+        assert_eq!(step.position(), None, "step {number} is withdrawn after its completion");
         step.finished = Some((Err(StepError::withdrawn()), now));
         self.rows.signals.iter_mut().for_each(|consumer| _ = consumer.take_if(|consumer| *consumer == number));
         self.rows.waits.remove(&number);
@@ -379,9 +406,11 @@ impl World {
         for number in 0..self.steps.len() as u32 {
             let is_queued = self.rows.queued.contains(&number);
             let holds_signal =
-                self.rows.signals.contains(&Some(number)) && self.steps[number as usize].position.is_none();
+                self.rows.signals.contains(&Some(number)) && self.steps[number as usize].position().is_none();
             if is_done && self.kind(number).has_timer() && (is_queued || holds_signal) {
                 self.withdraw(number);
+            } else if self.rows.aborted.contains(&number) && self.steps[number as usize].finished.is_none() {
+                self.finish(number, Err(StepError::aborted(0)));
             } else if is_queued && (self.rows.is_forced || number < self.rows.cancelled_steps) {
                 self.finish(number, Err(StepError::run_cancelled()));
             }
@@ -396,7 +425,8 @@ impl World {
         assert!(guest.received.starts_with(&self.rows.history), "a replay receives something else");
         match self.rows.state {
             WorkState::Waiting => {
-                assert!(guest.stage.is_some() && !has_unsent(&cursor), "the run waits although it could go on");
+                let has_reason = guest.stage.is_some() || cursor.outstanding().any(|kind| kind == StepKind::Request);
+                assert!(has_reason && !has_unsent(&cursor), "the run waits although it could go on");
             }
             WorkState::Done => assert!(guest.stage.is_none() && guest.received == self.rows.history),
             _ => {}
@@ -471,7 +501,7 @@ fn explore(flow: Flow) {
         (Some(None), Cancellation::Completed),
         (Some(Some(StepErrorKind::TimedOut)), Cancellation::None),
         (Some(Some(StepErrorKind::Withdrawn)), Cancellation::None),
-        (Some(Some(StepErrorKind::Cancelled)), Cancellation::Completed),
+        (Some(Some(StepErrorKind::RunCancelled)), Cancellation::Completed),
     ] {
         assert!(search.ends.contains(&end), "{end:?} is never reached");
     }
@@ -496,4 +526,11 @@ fn wait_races_a_request() {
 fn run_ends_with_a_wait_outstanding() {
     let stages = &[Stage::Any(&[StepKind::Wait, StepKind::Wait]), Stage::Join(&[StepKind::Request])];
     explore(Flow { stages, compensation: Stage::Join(&[StepKind::Sleep]), signals: 2 });
+}
+
+// SLP-2, STP-12, STP-15, CAN-1
+#[test]
+fn timer_races_a_wait_and_a_request() {
+    let stages = &[Stage::Timeout(&[StepKind::Wait, StepKind::Request]), Stage::Join(&[StepKind::Request])];
+    explore(Flow { stages, compensation: Stage::Join(&[StepKind::Signal]), signals: 1 });
 }

@@ -87,7 +87,7 @@ impl World {
     }
 
     fn replay(&self) -> Execution {
-        let cursor = Cursor::new(self.origin, self.page(0));
+        let cursor = Cursor::new(self.origin, self.page(0), NOW);
         let mut run = Execution { cursor, seen: 0, outstanding: 0, unsettled: 0, end: None, epoch: None };
         self.segment(&mut run);
         run
@@ -111,8 +111,9 @@ impl World {
             if run.end.is_some() {
                 return assert_eq!(run.cursor.replaying(), None, "the flow ends before its journal");
             }
-            match run.cursor.next(&LIMITS) {
-                Next::Completion(Completion { number, outcome, at }) => {
+            match run.cursor.next(&LIMITS, None, NOW) {
+                Next::Completion(Completion { number, outcome, at, .. }) => {
+                    let outcome = outcome.expect("the flow has no timer");
                     let (status, mut hasher) =
                         (outcome.map_or(ERROR, |response| response.status), DefaultHasher::new());
                     (run.seen, number, status, at.as_millis()).hash(&mut hasher);
@@ -178,7 +179,7 @@ impl World {
         if !run.cursor.awaits(number, self.steps[number as usize].message) {
             return;
         }
-        run.cursor.finish(number, outcome.clone(), at);
+        run.cursor.finish(number, Finished::new(outcome.clone(), at));
         self.advance(&mut run);
         let fate = self.rng.random_range(0..12);
         if fate > 0 {
@@ -240,8 +241,8 @@ impl World {
         }
         assert_eq!(self.bytes, size(&self.steps).cast_signed());
         assert!((0..).zip(&self.steps).all(|(number, step)| step.number == number));
-        assert!(self.steps.iter().all(|step| step.position.is_none() || step.finished.is_some()));
-        let mut positions = Vec::from_iter(self.steps.iter().filter_map(|step| step.position));
+        assert!(self.steps.iter().all(|step| step.position().is_none() || step.finished.is_some()));
+        let mut positions = Vec::from_iter(self.steps.iter().filter_map(|step| step.position()));
         positions.sort_unstable();
         assert!((0..).zip(&positions).all(|(expected, position)| expected == *position), "{positions:?}");
         assert!(self.steps.iter().all(|step| step.started_after as usize <= positions.len()));

@@ -11,7 +11,12 @@ fn wait() -> Operation {
 }
 
 fn call() -> Operation {
-    Operation::Child(ChildRun { flow: "job".parse().unwrap(), input: "1".into(), source_key: None, is_awaited: true })
+    Operation::Child(ChildRun {
+        flow: "job".parse().unwrap(),
+        input: "1".into(),
+        source_key: None,
+        relation: Relation::Awaited,
+    })
 }
 
 fn start_all(cursor: &mut Cursor, operations: &[Operation]) {
@@ -65,7 +70,7 @@ fn signals_responses_and_callbacks_end_as_they_are_stored() {
     let signal = Operation::Signal { address: address("a"), body: "1".into() };
     let (mut cursor, mut steps) = (open(Origin::Own, &[]), Vec::new());
     start_all(&mut cursor, &[signal, respond.clone(), Operation::Callback, Operation::Callback]);
-    assert!(cursor.needs_entropy() && cursor.next(&LIMITS) == Next::Suspend);
+    assert!(cursor.needs_entropy() && cursor.next(&LIMITS, None, NOW) == Next::Suspend);
     let (refused, messages) = cursor.suspension(StepContext { public_url: None, ..context(1) });
     assert_eq!((error_kinds(&refused)[2], messages), (Some(StepErrorKind::Refused), Vec::new()));
 
@@ -85,16 +90,18 @@ fn signals_responses_and_callbacks_end_as_they_are_stored() {
 fn withdrawal_is_stored_with_the_completions_before_it() {
     let mut steps = stored(&[SLEEP, wait(), request(2)], &[Some(outcome(200)), Some(outcome(200))]);
     let mut cursor = resumed(Origin::Own, &steps, Cancellation::None);
-    assert!(matches!(cursor.next(&LIMITS), Next::Completion(Completion { number: 0, .. })));
-    assert_eq!([0, 1, 2, 3].map(|number| cursor.withdraw(number)), [false, true, false, false]);
-    assert_eq!(cursor.next(&LIMITS), Next::Suspend);
+    assert!(matches!(cursor.next(&LIMITS, None, NOW), Next::Completion(Completion { number: 0, .. })));
+    assert_eq!([0, 1, 3].map(|number| cursor.withdraw(number)), [false, true, false]);
+    assert_eq!(cursor.next(&LIMITS, None, NOW), Next::Suspend);
     let update = suspend(&mut cursor, &mut steps);
-    assert_eq!((update.positions, update.effects), (vec![(0, Some(0))], vec![Effect::Withdraw(1)]));
+    assert_eq!((positions(&update), update.effects), (vec![(0, Some(0))], vec![Effect::Withdraw(1)]));
     assert_eq!(cursor.suspension(context(1)).0, JournalUpdate::default());
 
     steps[1].finished = Some((Err(StepError::withdrawn()), NOW));
     let mut replay = resumed(Origin::Own, &steps, Cancellation::None);
-    assert!(matches!(replay.next(&LIMITS), Next::Completion(Completion { number: 0, .. })) && replay.withdraw(1));
+    assert!(
+        matches!(replay.next(&LIMITS, None, NOW), Next::Completion(Completion { number: 0, .. })) && replay.withdraw(1)
+    );
     assert_eq!(replay.suspension(context(1)).0, JournalUpdate::default());
     assert!(!cursor.can_retry(0) && !replay.can_retry(0));
 }
@@ -103,7 +110,7 @@ fn withdrawal_is_stored_with_the_completions_before_it() {
 fn step_can_be_withdrawn_before_it_is_stored() {
     let mut cursor = open(Origin::Own, &[]);
     start_all(&mut cursor, &[call()]);
-    assert!(cursor.withdraw(0) && matches!(cursor.next(&LIMITS), Next::Failed(_)));
+    assert!(cursor.withdraw(0) && matches!(cursor.next(&LIMITS, None, NOW), Next::Failed(_)));
     let update = suspend(&mut cursor, &mut Vec::new());
     assert!(matches!(update.effects[..], [Effect::Child { .. }, Effect::Withdraw(0)]));
     assert_eq!(cursor.outstanding().count(), 0);
@@ -117,7 +124,7 @@ fn retry_undoes_the_withdrawals_that_followed_the_response() {
     assert!(cursor.withdraw(2) && receive(&mut cursor) == [0] && cursor.withdraw(1) && cursor.can_retry(0));
     cursor.retry(steps[0].clone(), None, "busy");
     let (update, messages) = cursor.suspension(context(1));
-    assert_eq!((update.positions, update.effects, messages.len()), (vec![], vec![Effect::Withdraw(2)], 1));
+    assert_eq!((positions(&update), update.effects, messages.len()), (vec![], vec![Effect::Withdraw(2)], 1));
 }
 
 // STP-13
@@ -138,42 +145,143 @@ fn cancelled_step_can_be_withdrawn_while_memory_is_full() {
 fn cancellation_follows_the_real_outcomes() {
     let mut steps = stored(&[SLEEP, request(1)], &[cancelled()]);
     let mut cursor = resumed(Origin::Own, &steps, Cancellation::Requested);
-    assert_eq!(cursor.next(&LIMITS), Next::Suspend);
+    assert_eq!(cursor.next(&LIMITS, None, NOW), Next::Suspend);
     steps[1].finished = Some((outcome(201), NOW + HOUR));
-    cursor.finish(1, outcome(201), NOW + HOUR);
-    assert!(matches!(cursor.next(&LIMITS), Next::Completion(Completion { number: 1, .. })));
+    cursor.finish(1, Finished::new(outcome(201), NOW + HOUR));
+    assert!(matches!(cursor.next(&LIMITS, None, NOW), Next::Completion(Completion { number: 1, .. })));
     start_all(&mut cursor, &[request("unaware"), call()]);
-    assert_eq!((receive(&mut cursor), cursor.cancellation()), (vec![0], Cancellation::Delivered));
+    assert!(!cursor.knows_cancellation() && receive(&mut cursor) == [0] && cursor.knows_cancellation());
+    cursor.shield(true);
     start_all(&mut cursor, &[request("compensation")]);
+    cursor.shield(false);
+    start_all(&mut cursor, &[request("next of a loop")]);
 
     let (update, messages) = cursor.suspension(context(1));
-    assert_eq!(error_kinds(&update), [Some(StepErrorKind::Cancelled), Some(StepErrorKind::Cancelled), None]);
-    assert_eq!((update.delivers_cancellation, &update.effects[..], messages.len()), (true, &[][..], 1));
+    let refused = Some(StepErrorKind::RunCancelled);
+    assert_eq!(error_kinds(&update), [refused, refused, None, refused]);
+    assert_eq!((&update.effects[..], messages.len()), (&[][..], 1));
     cursor.confirm(&update);
-    assert_eq!((cursor.stored_cancellation(), receive(&mut cursor)), (Cancellation::Delivered, vec![2, 3]));
+    assert_eq!(receive(&mut cursor), [2, 3, 5]);
 }
 
 // CAN-1
 #[test]
-fn cancellation_is_delivered_only_with_something_that_depends_on_it() {
-    let steps = stored(&[request(0), SLEEP], &[Some(outcome(429)), cancelled()]);
-    let mut cursor = resumed(Origin::Own, &steps, Cancellation::Requested);
-    assert_eq!(receive(&mut cursor), [0, 1]);
-    assert!(!cursor.suspension(context(1)).0.delivers_cancellation);
-    assert!(cursor.abandonment().delivers_cancellation);
-    cursor.retry(steps[0].clone(), None, "busy");
-    let (update, messages) = cursor.suspension(context(1));
-    assert_eq!((error_kinds(&update), messages), (vec![Some(StepErrorKind::Cancelled)], Vec::new()));
+fn shielded_step_does_not_delay_the_cancellation_of_others() {
+    let mut steps = stored(&[SLEEP, request(1)], &[cancelled()]);
+    steps[1].is_shielded = true;
+    assert_eq!(receive(&mut resumed(Origin::Own, &steps, Cancellation::Requested)), [0]);
+}
+
+// CAN-1
+#[test]
+fn cancelled_run_asks_again_only_for_a_shielded_request() {
+    for (is_shielded, error) in [(false, Some(StepErrorKind::RunCancelled)), (true, None)] {
+        let steps = stored(&[request(0)], &[Some(outcome(429))]);
+        let mut cursor = resumed(Origin::Own, &steps, Cancellation::Requested);
+        assert_eq!(receive(&mut cursor), [0]);
+        cursor.retry(Step { is_shielded, ..steps[0].clone() }, None, "busy");
+        let (update, messages) = cursor.suspension(context(1));
+        assert_eq!((error_kinds(&update), messages.len()), (vec![error], usize::from(is_shielded)));
+    }
 }
 
 // CAN-1
 #[test]
 fn cancelled_step_is_not_a_cancelled_run() {
-    let mut steps = stored(&[request(0), request(1)], &[cancelled()]);
-    assert_eq!(receive(&mut resumed(Origin::Own, &steps, Cancellation::None)), [0]);
-    steps[0].position = Some(0);
-    let mut cursor = resumed(Origin::Own, &steps, Cancellation::Requested);
-    assert_eq!((receive(&mut cursor), cursor.cancellation()), (vec![0], Cancellation::Requested));
+    let steps = stored(&[request(0), request(1)], &[cancelled()]);
+    let mut cursor = resumed(Origin::Own, &steps, Cancellation::None);
+    assert!(receive(&mut cursor) == [0] && !cursor.knows_cancellation());
+}
+
+// STP-12, STP-15
+#[test]
+fn run_completes_only_after_its_requests_even_if_it_has_aborted_them() {
+    let mut steps = stored(&[request(0), request(1)], &[]);
+    let mut cursor = resumed(Origin::Own, &steps, Cancellation::None);
+    start_all(&mut cursor, &[request("never sent")]);
+    assert!(cursor.withdraw(1) && cursor.withdraw(2) && cursor.has_new_aborts());
+    assert_eq!(cursor.completion(context(1)), None);
+    let (update, messages) = cursor.suspension(context(1));
+    assert_eq!((error_kinds(&update), messages), (vec![Some(StepErrorKind::Withdrawn)], Vec::new()));
+    assert_eq!((&update.effects[..], update.can_continue), (&[Effect::Abort(1)][..], false));
+    suspend(&mut cursor, &mut steps);
+    for number in [0, 1] {
+        assert!(cursor.completion(context(1)).is_none() && !cursor.has_new_aborts());
+        cursor.finish(number, Finished::new(outcome(200), NOW));
+    }
+    assert!(receive(&mut cursor) == [0] && cursor.completion(context(1)).is_some());
+}
+
+// STP-15
+#[test]
+fn resident_run_completes_once_it_has_read_the_end_of_its_aborted_request() {
+    let mut steps = stored(&[request(0)], &[]);
+    let mut cursor = resumed(Origin::Own, &steps, Cancellation::None);
+    assert!(cursor.withdraw(0));
+    suspend(&mut cursor, &mut steps);
+    steps[0].finished = Some((Err(StepError::aborted(0)), NOW));
+    cursor.add_finished(vec![steps[0].entry()]);
+    assert!(cursor.completion(context(1)).is_some());
+}
+
+// CHD-4
+#[test]
+fn successor_is_stored_only_with_the_completion_of_a_run_that_is_not_cancelled() {
+    let Operation::Child(child) = call() else { unreachable!() };
+    let successor = Operation::Child(ChildRun { relation: Relation::Successor, ..child });
+    for (cancellation, effects) in [(Cancellation::None, 1), (Cancellation::Requested, 0)] {
+        let mut steps = stored(&[request(0)], &[]);
+        let mut cursor = resumed(Origin::Own, &steps, cancellation);
+        cursor.start(&successor, &LIMITS).unwrap();
+        assert_eq!(suspend(&mut cursor, &mut steps), JournalUpdate::default());
+        cursor.finish(0, Finished::new(outcome(200), NOW));
+        let (update, _) = cursor.completion(context(1)).unwrap();
+        assert_eq!((update.steps.len(), update.effects.len(), cursor.knows_cancellation()), (1, effects, effects == 0));
+    }
+}
+
+// STP-4: a guest pauses while it reads a long stream, at whose end it finds an error.
+#[test]
+fn retry_takes_back_the_sleeps_that_followed_the_response() {
+    let mut steps = stored(&[request(0), request(1)], &[Some(outcome(200)), Some(outcome(200))]);
+    let mut cursor = resumed(Origin::Own, &steps, Cancellation::None);
+    assert_eq!(receive(&mut cursor), [0, 1]);
+    start_all(&mut cursor, &[SLEEP]);
+    suspend(&mut cursor, &mut steps);
+    assert!(!cursor.can_retry(0), "the sleep is outstanding");
+    cursor.finish(2, Finished::new(outcome(200), NOW));
+    assert!(receive(&mut cursor) == [2] && cursor.can_retry(0));
+    let mut dependent = cursor.clone();
+    start_all(&mut dependent, &[request("dependent")]);
+    assert!(dependent.can_retry(0), "a step that is not stored can be dropped");
+    let mut dropping = dependent.clone();
+    dropping.retry(steps[0].clone(), None, "a limiter has started its next task");
+    assert_eq!(Vec::from_iter(dropping.unsent().map(|(number, _)| number)), [0]);
+    suspend(&mut dependent, &mut steps.clone());
+    assert!(!dependent.can_retry(0));
+
+    let bytes = size(&steps).cast_signed();
+    cursor.retry(steps[0].clone(), None, "the stream has an error");
+    let (update, messages) = cursor.suspension(context(1));
+    update.apply(&mut steps);
+    assert_eq!((steps.len(), steps[1].reception, messages.len()), (2, None, 1));
+    assert_eq!(bytes + update.bytes, size(&steps).cast_signed());
+}
+
+// SIG-1
+#[test]
+fn signals_complete_in_the_order_of_their_arrival() {
+    let mut steps = stored(&[wait(), wait(), wait()], &[Some(outcome(200)), Some(outcome(200)), Some(outcome(200))]);
+    let mut entries = Vec::from_iter(steps.iter().map(Step::entry));
+    for (entry, arrival) in entries.iter_mut().zip([(NOW - HOUR, 9), (NOW - HOUR, 8), (NOW - 2 * HOUR, 10)]) {
+        entry.finished.as_mut().unwrap().signal = Some(arrival);
+    }
+    let mut cursor = Cursor::new(Origin::Own, entries, NOW);
+    start_all(&mut cursor, &[wait(), wait(), wait()]);
+    assert_eq!(receive(&mut cursor.clone()), [2, 1, 0]);
+    start_all(&mut cursor, &[wait()]);
+    assert!(receive(&mut cursor).is_empty(), "the new wait may find an earlier signal");
+    assert!(suspend(&mut cursor, &mut steps).can_continue);
 }
 
 // RPL-6

@@ -59,7 +59,9 @@ async fn message_with_an_error_in_a_200_is_not_delivered() {
 // HTP-6, STP-5
 #[tokio::test]
 async fn step_is_retried_and_keeps_the_response_for_its_flow() {
-    for (code, outcome) in [("unauthorized", RETRIABLE), ("transient", RETRIABLE), ("refused", Outcome::Published)] {
+    // The host has no credential that could be corrected.
+    let passed_on = Outcome::Published;
+    for (code, outcome) in [("unauthorized", passed_on.clone()), ("transient", RETRIABLE), ("refused", passed_on)] {
         let report = report_for(error(code), Some(step(Method::POST))).await;
         assert_eq!(report.result.outcome(), outcome, "{code}");
         assert_eq!(body_for_flow(report), json!({"error": code}).to_string());
@@ -93,7 +95,7 @@ async fn success_is_uncertain_if_the_rules_cannot_see_its_body() {
 // HTP-1, HTP-6, HTP-7
 #[tokio::test]
 async fn rules_and_headers_apply_only_below_the_base_url() {
-    let mut sink = Sink::start(|_| error("unauthorized")).await;
+    let mut sink = Sink::start(|_| error("transient")).await;
     let mut outside = StepCall { path: format!("http://{}/elsewhere", sink.address), ..step(Method::GET) };
     outside.options.hosts = vec!["127.0.0.1".parse().unwrap()];
     let own = Header { name: "api-version".to_owned(), value: Bytes::from("2") };

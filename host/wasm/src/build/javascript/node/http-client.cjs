@@ -47,6 +47,7 @@ class IncomingMessage extends Readable {
     this.statusCode = response.status;
     this.statusMessage = response.statusText;
     this.headers = Object.fromEntries(response.headers);
+    if (response.headers.has("set-cookie")) this.headers["set-cookie"] = response.headers.getSetCookie();
     this.rawHeaders = [...response.headers].flat();
     this.trailers = {};
   }

@@ -1,0 +1,75 @@
+// The records of packs, and the state of their sources.
+
+import { deleteRecord } from "../actions/work.js";
+import { body, emptyState, heading, link, panel, propertyList, table, time } from "../components.js";
+import { bytes } from "../format.js";
+import { fetchPage, filters, pager } from "../lists.js";
+import { eventTable } from "./events.js";
+
+/** @type {Input<"prefix">[]} */
+const FILTERS = [{ name: "prefix", label: "Key starts with" }];
+
+/** Returns the parameters of a view that select a tenant's records of one pack. @param {URLSearchParams} query */
+function ownerOf(query) {
+  const kind = query.get("kind") === "state" ? /** @type {const} */ ("state") : undefined;
+  return { tenant: query.get("tenant"), pack: query.get("pack"), kind };
+}
+
+/** @param {View} view */
+export async function records({ path, query, get }) {
+  const owner = ownerOf(query);
+  const { tenant, pack, kind } = owner;
+  const { prefix, after } = Object.fromEntries(query);
+  const page = await fetchPage(get, "/api/v1/records", { ...owner, prefix, after });
+  /** @type {Columns<"RecordSummary">} */
+  const columns = [
+    [kind ? "Source" : "Key", ({ key }) => link(key, "/record", { ...owner, key }), "wide primary"],
+    ["Size", (record) => bytes(record.bytes), "number"],
+    ["Updated", (record) => time(record.updated_at), "fit"],
+  ];
+  if (kind) columns.push(["Expires", (record) => time(record.expire_at), "fit"]);
+  const title = kind ? "Sources" : "Records";
+  const description = kind ? `Sources for which ${pack} keeps state` : `Records that ${pack} keeps`;
+  return [
+    heading(title, { description: `${description} in ${tenant}.` }),
+    filters(path, query, FILTERS, owner),
+    table(title, columns, page.items, ({ key }) => key, `No ${title.toLowerCase()} found.`),
+    pager(path, query, page.next),
+  ];
+}
+
+/** @param {View} view */
+export async function record({ query, get }) {
+  const owner = ownerOf(query);
+  const { tenant, pack, kind } = owner;
+  const key = query.get("key");
+  const [found, events] = await Promise.all([
+    get("/api/v1/record", { ...owner, key }).catch((error) => (error.status === 404 ? null : Promise.reject(error))),
+    kind && fetchPage(get, "/api/v1/events", { tenant, pack, key, limit: 10 }),
+  ]);
+  const noun = kind ? "Source" : "Record";
+  return [
+    heading(`${noun} ${key}`, {
+      description: link(`All ${noun.toLowerCase()}s of ${pack} in ${tenant}`, "/records", owner),
+    }),
+    panel(
+      kind ? "State" : "Value",
+      [found && deleteRecord(found)],
+      found
+        ? [
+            propertyList([
+              ["Updated", time(found.updated_at)],
+              kind ? ["Expires", time(found.expire_at) ?? "never"] : ["Version", found.version],
+            ]),
+            body(found.value, null),
+          ]
+        : emptyState(kind ? "This source has no state." : "There is no such record."),
+    ),
+    events &&
+      panel(
+        "Latest events",
+        [link("View all", "/events", { tenant, pack, key })],
+        eventTable(events.items, "No recent events."),
+      ),
+  ];
+}

@@ -1,0 +1,175 @@
+//! Records: the key-value store of a tenant and pack (REC-1). The state of a source is stored in the same way.
+
+use bytes::Bytes;
+use macro_rules_attribute::apply;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::json;
+use serde_json::value::RawValue;
+
+use super::event::Event;
+use super::ids::MessageId;
+use super::names::{PackName, TenantName};
+use super::step::{RecordVerb, StepError, StepErrorKind, StepResponse};
+use super::time::Timestamp;
+use crate::named_enum;
+
+/// Maximum number of records in one call.
+pub const CALL_RECORDS_MAX: usize = 1_000;
+/// Maximum size of a record's value.
+pub const VALUE_BYTES_MAX: u64 = 256 << 10;
+
+/// Upper bound of what a response adds to a record's key and value.
+const RECORD_OVERHEAD_BYTES: u64 = 48;
+
+/// Separates the records that any run of a pack can reach from those that belong to one source.
+#[apply(named_enum!)]
+#[derive(Default)]
+pub enum RecordKind {
+    /// Steps read and write it by its key.
+    #[default]
+    Shared,
+    /// It is the state of the source whose key it has.
+    State,
+}
+
+/// Identifies a record.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RecordId {
+    /// Owning tenant.
+    pub tenant: TenantName,
+    /// Owning pack.
+    pub pack: PackName,
+    /// Who can reach it.
+    pub kind: RecordKind,
+    /// Unique among the tenant's and pack's records of this kind.
+    pub key: String,
+}
+
+impl RecordId {
+    /// Returns the ID of the state of the source of `event`, or `None` if it has no source key.
+    pub fn state_of(event: &Event) -> Option<Self> {
+        let key = event.source_key.clone()?;
+        Some(Self { tenant: event.tenant.clone(), pack: event.pack.clone(), kind: RecordKind::State, key })
+    }
+}
+
+/// The content of a record.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Record {
+    /// JSON, unless the record is a state, whose format is up to the pack.
+    pub value: Bytes,
+    /// Differs after every write. It is 0 for a state, whose writers the source's lane serializes.
+    pub version: u64,
+    /// Time of the last write.
+    pub updated_at: Timestamp,
+    /// Time from which a state counts as deleted.
+    pub expire_at: Option<Timestamp>,
+}
+
+/// What a step does with records. Its JSON is the step's body.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RecordCall {
+    /// Reads the records with these keys.
+    Get(Vec<String>),
+    /// Reads a page of records in the order of their keys.
+    List {
+        /// What the keys start with.
+        prefix: String,
+        /// The last key of the previous page.
+        after: Option<String>,
+        /// Maximum number of records.
+        limit: u32,
+    },
+    /// Makes all of these changes, or none.
+    Write(Vec<RecordWrite>),
+}
+
+/// A change to one record.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RecordWrite {
+    /// Key of the record.
+    pub key: String,
+    /// Its new value, or `None` to delete it.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "deserialize_value")]
+    pub value: Option<Box<RawValue>>,
+    /// The version that it must have, which is 0 if it must not exist.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<u64>,
+}
+
+/// `null` is a value like any other.
+fn deserialize_value<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Box<RawValue>>, D::Error> {
+    Deserialize::deserialize(deserializer).map(Some)
+}
+
+impl RecordCall {
+    /// Returns the call's kind.
+    pub fn verb(&self) -> RecordVerb {
+        match self {
+            Self::Get(_) => RecordVerb::Get,
+            Self::List { .. } => RecordVerb::List,
+            Self::Write(_) => RecordVerb::Write,
+        }
+    }
+
+    /// Chooses the records for the response to a read, and returns their number.
+    ///
+    /// `found` has the keys and sizes of those that match, in order. For a list, it may exceed the limit.
+    pub fn count_returned(&self, found: &[(String, u64)], bytes_max: u64) -> Result<usize, StepError> {
+        let mut total = RECORD_OVERHEAD_BYTES;
+        let fits = |(key, bytes): &&(String, u64)| {
+            let key_bytes = json!(key).to_string().len() as u64;
+            total += key_bytes + bytes + RECORD_OVERHEAD_BYTES;
+            // The last key is repeated as `next`.
+            total + key_bytes <= bytes_max
+        };
+        let fitting = found.iter().take_while(fits).count();
+        match self {
+            Self::List { limit, .. } if fitting > 0 => Ok(fitting.min(*limit as usize)),
+            _ if fitting == found.len() => Ok(fitting),
+            _ => Err(StepError {
+                kind: StepErrorKind::TooLarge,
+                message: format!("the records exceed `limits.response_kib` ({bytes_max} bytes): read fewer at once"),
+            }),
+        }
+    }
+}
+
+/// Returns the response to a read. If it leaves records out, they follow the key `next`.
+pub fn read_response(records: &[(String, Record)], next: Option<&str>) -> StepResponse {
+    let describe = |(key, Record { value, version, .. }): &(String, Record)| {
+        format!(r#"{{"key":{},"version":{version},"value":{}}}"#, json!(key), String::from_utf8_lossy(value))
+    };
+    let list = Vec::from_iter(records.iter().map(describe)).join(",");
+    StepResponse::ok(match next {
+        Some(next) => format!(r#"{{"records":[{list}],"next":{}}}"#, json!(next)),
+        None => format!(r#"{{"records":[{list}]}}"#),
+    })
+}
+
+/// Decides on the `writes` of the step that has this `message` ID, given the current version of each key.
+///
+/// Returns the response, and the new content of each record, which is `None` if it is to be deleted.
+pub fn decide_writes(
+    writes: Vec<RecordWrite>,
+    version_of: impl Fn(&str) -> Option<u64>,
+    message: MessageId,
+    now: Timestamp,
+) -> (StepResponse, Vec<(String, Option<Record>)>) {
+    let conflicts = |write: &&RecordWrite| write.version.is_some_and(|own| own != version_of(&write.key).unwrap_or(0));
+    let conflicts = Vec::from_iter(writes.iter().filter(conflicts).map(|write| &write.key));
+    if !conflicts.is_empty() {
+        return (StepResponse::new(409, Vec::new(), json!({ "conflicts": conflicts }).to_string()), Vec::new());
+    }
+    // A counter would repeat its values once a record has been deleted. JavaScript's numbers hold 48 bits exactly.
+    let version = 1 + (u128::from_be_bytes(*message.as_bytes()) % (1 << 48)) as u64;
+    let record = |value: Box<RawValue>| Record {
+        value: Bytes::copy_from_slice(value.get().as_bytes()),
+        version,
+        updated_at: now,
+        expire_at: None,
+    };
+    let changes = writes.into_iter().map(|write| (write.key, write.value.map(record))).collect();
+    (StepResponse::ok(json!({ "version": version }).to_string()), changes)
+}

@@ -1,0 +1,227 @@
+//! Runs that continue as new ones.
+
+use forebay_core::model::flow::FlowChanges;
+use forebay_core::model::journal::{Cursor, Origin};
+use forebay_core::model::pack::Coalescing;
+use futures_util::future::try_join_all;
+use futures_util::poll;
+
+use super::execution::*;
+use super::flows::{LIMITS, context, done_with, purge_everything};
+use super::*;
+use crate::work::contention::Attempt;
+use crate::work::finalize;
+
+/// Returns the disposition with which the run `id` continues, and the ID of its successor.
+fn continuing(fixture: &Fixture, id: WorkItemId, source: Option<&str>) -> (Disposition, WorkItemId) {
+    let mut cursor = Cursor::new(Origin::Own, Vec::new(), fixture.now());
+    cursor.start(&successor(source), &LIMITS).unwrap();
+    let (update, messages) = cursor.completion(context(fixture, id)).unwrap();
+    let next = update.steps[0].child().unwrap();
+    (done_with(messages, FlowChanges { journal: Some(update), ..FlowChanges::default() }), next)
+}
+
+/// Lets a ready run continue, and returns its successor.
+async fn continue_run(fixture: &Fixture, id: WorkItemId, source: Option<&str>) -> WorkItemId {
+    let (disposition, next) = continuing(fixture, id, source);
+    assert_eq!(fixture.finish(&Execution::claim(fixture, id).await.item, disposition).await, FinishOutcome::Applied);
+    next
+}
+
+/// Stores a parent whose child has continued twice. Returns the parent and the three runs, of which the last is ready.
+async fn family(fixture: &Fixture) -> (WorkItemId, [WorkItemId; 3]) {
+    let parent = run_with(fixture, [call(Some("s"))]).await;
+    let first = children(fixture, parent).await[0];
+    let middle = continue_run(fixture, first, Some("s")).await;
+    let last = continue_run(fixture, middle, Some("s")).await;
+    assert_eq!(outcomes(fixture, parent).await, [OPEN]);
+    (parent, [first, middle, last])
+}
+
+// CHD-4, CLM-3, COA-1, COA-3
+#[apply(all_engines)]
+#[tokio::test]
+async fn successor_takes_the_place_of_its_predecessor_in_every_lane() {
+    let fixture = start().await;
+    for (ordering, coalescing, source) in [
+        (Ordering::Source, Coalescing::None, Some("s")),
+        (Ordering::Route, Coalescing::None, Some("s")),
+        (Ordering::Route, Coalescing::None, None),
+        (Ordering::Source, Coalescing::LatestBySource, Some("s")),
+        (Ordering::None, Coalescing::SourceProjection, Some("s")),
+    ] {
+        let webhook = || {
+            let event = fixture.event(&format!("{:?}", fixture.entropy()), source, "{}");
+            (event.work_item_id, Webhook { ordering, coalescing, ..fixture.webhook(vec![event]) })
+        };
+        let (mut head, first) = webhook();
+        fixture.store.enqueue(first).await.unwrap();
+        let mut queued = Vec::new();
+        for _ in 0..3 {
+            let claimed = fixture.claim(8).await;
+            assert_eq!(ids(&claimed), [head], "{ordering:?} {coalescing:?}");
+            let event = fixture.store.load_events(&[claimed[0].event_id]).await.unwrap().remove(0);
+            assert_eq!(event.source_key.as_deref(), source);
+
+            // Another event arrives in the same commit, and the executor offers to go on with the latest one.
+            let (disposition, next) = continuing(&fixture, head, source);
+            let lease = SuccessorLease { lease: LeaseToken::new(START, fixture.entropy()), lease_duration: LEASE };
+            let finish = Finish { successor: Some(lease), ..fixture.finish_request(&claimed[0], disposition) };
+            let (id, arrival) = webhook();
+            commit_group(&fixture, vec![finish], vec![arrival]).await;
+            queued.push(id);
+            head = next;
+            assert_eq!(fixture.store.sweep_lanes(SweepCursor::default()).await.unwrap().repaired, 0);
+        }
+        let superseded = if coalescing == Coalescing::SourceProjection { 2 } else { 0 };
+        assert_eq!(fixture.drain().await, [&[head], &queued[superseded..]].concat());
+        assert_settled(&fixture).await;
+    }
+    fixture.store.close().await;
+    let findings = inspection(&fixture.options).await;
+    assert!(findings.contains("every event has a run") && findings.contains("ok counters"), "{findings}");
+}
+
+// CHD-4, CLM-11
+#[apply(all_engines)]
+#[tokio::test]
+async fn streak_ends_with_a_run_that_continues() {
+    let fixture = start().await;
+    for position in 0..3 {
+        let mut lane = Vec::new();
+        for number in 0..4 {
+            lane.push(fixture.deliver(&format!("{position} {number}"), Some("s")).await.1);
+        }
+        let mut results = Vec::from_iter(lane.iter().map(|id| (*id, done(Vec::new()))));
+        let (disposition, next) = continuing(&fixture, lane[position], Some("s"));
+        results[position].1 = disposition;
+        let head = fixture.finish_request(&fixture.claim(1).await[0], results.remove(0).1);
+        let outcome = fixture.store.finish(Finish { followers: results, ..head }).await.unwrap();
+        assert_eq!(outcome, FinishOutcome::Truncated(position));
+        assert_eq!(fixture.drain().await, [&[next], &lane[position + 1..]].concat());
+    }
+    assert_settled(&fixture).await;
+}
+
+// CHD-4, CHD-2, RUN-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn parent_and_waiters_get_the_end_of_the_last_run() {
+    let fixture = start().await;
+    for expected in ["42", "failed", "cancelled"] {
+        let (parent, [first, middle, mut last]) = family(&fixture).await;
+        let mut end = std::pin::pin!(fixture.store.wait_for_end(first));
+        for _ in 0..LIMITS.child_depth {
+            assert!(poll!(&mut end).is_pending());
+            last = continue_run(&fixture, last, Some("s")).await;
+        }
+        assert_eq!(
+            try_join_all([first, middle, last].map(|id| fixture.store.last_successor(id))).await.unwrap(),
+            [last; 3]
+        );
+        let run = Execution::claim(&fixture, last).await;
+        match expected {
+            "failed" => _ = run.fail().await,
+            "cancelled" => _ = cancel(&fixture, last, CancelMode::Compensate).await,
+            result => {
+                run.start([spawn(None)]).complete(result).await;
+                assert_eq!(fixture.state(children(&fixture, last).await[0]).await, WorkState::Ready);
+            }
+        }
+        end.await.unwrap();
+        assert_eq!(outcomes(&fixture, parent).await, [expected]);
+    }
+    assert_settled(&fixture).await;
+}
+
+// CHD-4, CAN-1, CAN-2, CAN-3
+#[apply(all_engines)]
+#[tokio::test]
+async fn cancellation_of_any_predecessor_or_the_parent_reaches_the_last_run() {
+    let fixture = start().await;
+    for mode in [CancelMode::Compensate, CancelMode::Force] {
+        for target in 0..4 {
+            let (parent, [first, middle, last]) = family(&fixture).await;
+            Execution::claim(&fixture, last).await.start([SLEEP]).suspend().await;
+            let (_, queued) = fixture.deliver(&format!("{mode:?} {target}"), Some("s")).await;
+            let outcome = cancel(&fixture, [first, middle, last, parent][target], mode).await;
+            wind_down(&fixture).await;
+            if mode == CancelMode::Compensate {
+                assert_eq!(outcome, CancelRunOutcome::Cancelling);
+                Execution::resume(&fixture, last).await.start([successor(Some("s"))]).complete("null").await;
+                let expected = if target == 3 { "run_cancelled" } else { "cancelled" };
+                assert_eq!(outcomes(&fixture, parent).await, [expected]);
+            }
+            assert_eq!(fixture.state(last).await, WorkState::Done);
+            assert_eq!(cancel(&fixture, first, mode).await, CancelRunOutcome::Cancelled);
+            let mut rest = fixture.drain().await;
+            rest.retain(|id| *id != parent);
+            assert_eq!(rest, [queued]);
+        }
+    }
+    assert_settled(&fixture).await;
+}
+
+// CHD-4, CAN-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn cancellation_reaches_a_successor_of_its_own_transaction() {
+    let fixture = start().await;
+    let (_, [first, _, last]) = family(&fixture).await;
+    let (disposition, next) = continuing(&fixture, last, Some("s"));
+    let finish = fixture.finish_request(&Execution::claim(&fixture, last).await.item, disposition);
+    let now = fixture.now();
+    let outcomes = fixture.store.write("group", move |tx| {
+        Box::pin(async move {
+            finalize::finish(tx, &mut ShardSet::default(), vec![Attempt::last(finish)]).await?;
+            crate::runs::cancel::apply_to_last(tx, vec![first], CancelMode::Compensate, now).await
+        })
+    });
+    assert_eq!(outcomes.await.unwrap(), [CancelRunOutcome::Cancelled]);
+    assert_eq!(fixture.state(next).await, WorkState::Done);
+}
+
+// CHD-4, STP-7, RPL-6
+#[apply(all_engines)]
+#[tokio::test]
+async fn replay_of_a_parent_goes_on_from_the_successor_that_has_failed() {
+    let fixture = start().await;
+    for is_child_first in [false, true] {
+        let (parent, [first, _, last]) = family(&fixture).await;
+        assert_eq!(fixture.replay(first).await, ReplayOutcome::WouldRepeat(0));
+        Execution::claim(&fixture, last).await.fail().await;
+        Execution::resume(&fixture, parent).await.fail().await;
+        let mut next = None;
+        if is_child_first {
+            next = Some(continue_run(&fixture, fixture.replay_first(last).await, Some("s")).await);
+        }
+        let parent = Execution::resume(&fixture, fixture.replay_first(parent).await).await.suspend().await;
+        let ReplayOutcome::AlreadyReplayed(replay) = fixture.replay(last).await else { panic!("not replayed") };
+        let (_, queued) = fixture.deliver(&format!("{is_child_first}"), Some("s")).await;
+        let next = continue_run(&fixture, next.unwrap_or(replay), Some("s")).await;
+        assert_eq!(fixture.state(queued).await, WorkState::Blocked);
+        Execution::claim(&fixture, next).await.complete("at last").await;
+        assert_eq!(outcomes(&fixture, parent).await, ["at last"]);
+        assert_eq!(fixture.drain().await.len(), 2, "no run was started twice");
+    }
+    assert_settled(&fixture).await;
+}
+
+// CHD-4, RET-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn last_run_outlasts_its_predecessors() {
+    let fixture = start().await;
+    let (parent, [first, middle, last]) = family(&fixture).await;
+    Execution::claim(&fixture, last).await.start([SLEEP]).suspend().await;
+    let (_, queued) = fixture.deliver("queued", Some("s")).await;
+    purge_everything(&fixture).await;
+    for id in [first, middle] {
+        assert!(fixture.store.work_item(id).await.unwrap().is_none());
+    }
+    assert_eq!(fixture.state(queued).await, WorkState::Blocked);
+    assert_eq!(cancel(&fixture, first, CancelMode::Force).await, CancelRunOutcome::Cancelled);
+    assert_eq!(outcomes(&fixture, parent).await, ["cancelled"]);
+    assert_eq!(fixture.state(queued).await, WorkState::Ready);
+    fixture.assert_counters_match().await;
+}

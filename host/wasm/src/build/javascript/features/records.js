@@ -1,0 +1,4 @@
+import { ambient } from "../sdk/ambient.js";
+import { Records } from "../sdk/records.js";
+
+ambient.Records = Records;

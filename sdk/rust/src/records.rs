@@ -1,0 +1,176 @@
+//! The key-value store of a tenant and pack (REC-1).
+
+use std::future::poll_fn;
+use std::marker::PhantomData;
+use std::pin::Pin;
+use std::task::{self, Poll, ready};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::decode::read_json;
+use crate::export::bindings::forebay::connector::steps::{RecordRange, RecordWrite};
+use crate::step::{Step, StepFuture, StepQueue};
+use crate::{Context, Failure, Response, StepErrorKind};
+
+/// The most that the host returns at a time.
+const PAGE_RECORDS_MAX: u32 = 1_000;
+
+impl Context {
+    /// Returns the key-value store that all runs of this tenant and pack share.
+    ///
+    /// ```
+    /// # use forebay_sdk::{Context, Failure};
+    /// # async fn flow(ctx: &Context) -> Result<(), Failure> {
+    /// let records = ctx.records();
+    /// let (count, version) = records.get::<u64>("count").await?.map_or((0, 0), |it| (it.value, it.version));
+    /// records.put("count", &(count + 1)).if_version(version).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn records(&self) -> Records<'_> {
+        Records(&self.steps)
+    }
+}
+
+/// A client for records. Each call is a step, so a write happens once, and stays even if the flow then fails.
+///
+/// A key has 1 to 512 bytes. A value is JSON of at most 256 KiB, and half of `limits.response_kib`.
+#[derive(Clone, Copy)]
+pub struct Records<'a>(&'a StepQueue);
+
+/// An entry of the [store](Context::records).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record<T> {
+    /// Its key.
+    pub key: String,
+    /// Changes with every write, and is never 0. Pass it to [`WriteRecords::if_version`].
+    pub version: u64,
+    /// Its value.
+    pub value: T,
+}
+
+/// The result of [`Records::list`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecordPage<T> {
+    /// In the order of their keys' bytes.
+    pub records: Vec<Record<T>>,
+    /// Set if there are further records. Pass it to [`ListRecords::after`].
+    pub next: Option<String>,
+}
+
+impl<'a> Records<'a> {
+    /// Returns a record, or `None` if it does not exist.
+    pub async fn get<T: DeserializeOwned>(self, key: impl Into<String>) -> Result<Option<Record<T>>, Failure> {
+        Ok(self.get_many([key]).await?.pop())
+    }
+
+    /// Returns those of up to 1,000 records that exist, ordered by key.
+    pub async fn get_many<T: DeserializeOwned>(
+        self,
+        keys: impl IntoIterator<Item: Into<String>>,
+    ) -> Result<Vec<Record<T>>, Failure> {
+        let mut step = StepFuture::new(self.0, keys.into_iter().map(Into::into).collect());
+        let build = |keys| (Step::GetRecords(keys), "get records".to_owned());
+        let (_, response) = poll_fn(|cx| step.poll(cx, build)).await?;
+        read_json("the records", &response.body).map(|page: RecordPage<T>| page.records)
+    }
+
+    /// Returns a page of the records whose keys start with `prefix`.
+    pub fn list<T: DeserializeOwned>(self, prefix: impl Into<String>) -> ListRecords<'a, T> {
+        let range = RecordRange { prefix: prefix.into(), after: None, limit: PAGE_RECORDS_MAX };
+        ListRecords(StepFuture::new(self.0, range), PhantomData)
+    }
+
+    /// Creates or replaces a record, and returns its new version.
+    pub fn put(self, key: impl Into<String>, value: &impl Serialize) -> WriteRecords<'a> {
+        let mut write = self.delete(key);
+        write.0.draft()[0].value = Some(write.0.serialize(value));
+        write
+    }
+
+    /// Deletes a record, if it exists.
+    pub fn delete(self, key: impl Into<String>) -> WriteRecords<'a> {
+        WriteRecords(StepFuture::new(self.0, vec![RecordWrite { key: key.into(), value: None, version: None }]))
+    }
+
+    /// Makes one step of puts and deletes of up to 1,000 distinct keys. Either all take effect or none does.
+    ///
+    /// ```
+    /// # use forebay_sdk::{Context, Failure};
+    /// # async fn flow(ctx: &Context) -> Result<(), Failure> {
+    /// let records = ctx.records();
+    /// records.write([records.delete("open/7"), records.put("closed/7", &"paid").if_version(0)]).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn write(self, batch: impl IntoIterator<Item = WriteRecords<'a>>) -> WriteRecords<'a> {
+        let mut step = StepFuture::new(self.0, Vec::new());
+        for mut part in batch {
+            let writes = step.or_fail(part.0.take_draft());
+            step.draft().extend(writes);
+        }
+        WriteRecords(step)
+    }
+}
+
+/// The future of [`Records::list`].
+#[must_use = "records are not listed unless this is awaited"]
+pub struct ListRecords<'a, T>(StepFuture<'a, RecordRange>, PhantomData<fn() -> T>);
+
+impl<T> ListRecords<'_, T> {
+    /// Starts after the [`next`](RecordPage::next) of the previous page, or with `None` at the beginning.
+    pub fn after(mut self, next: impl Into<Option<String>>) -> Self {
+        self.0.draft().after = next.into();
+        self
+    }
+
+    /// Returns at most this many records, instead of 1,000. A page also ends at `limits.response_kib`.
+    pub fn limit(mut self, limit: u32) -> Self {
+        self.0.draft().limit = limit;
+        self
+    }
+}
+
+impl<T: DeserializeOwned> Future for ListRecords<'_, T> {
+    type Output = Result<RecordPage<T>, Failure>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Self::Output> {
+        let (_, response) = ready!(self.0.poll(cx, |range| (Step::ListRecords(range), "list records".to_owned())))?;
+        Poll::Ready(read_json("the records", &response.body))
+    }
+}
+
+/// The future of [`Records::put`], [`Records::delete`] and [`Records::write`]. It returns the records' new version.
+#[must_use = "records are not changed unless this is awaited"]
+pub struct WriteRecords<'a>(StepFuture<'a, Vec<RecordWrite>>);
+
+impl WriteRecords<'_> {
+    /// Fails with [`StepErrorKind::Conflict`] unless the record has this version, which is 0 if it does not exist.
+    ///
+    /// The failure's [response](Failure::response) names the keys: `{"conflicts":["a"]}`.
+    pub fn if_version(mut self, version: u64) -> Self {
+        self.0.draft().iter_mut().for_each(|write| write.version = Some(version));
+        self
+    }
+}
+
+impl Future for WriteRecords<'_> {
+    type Output = Result<u64, Failure>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Self::Output> {
+        #[derive(Deserialize)]
+        struct Written {
+            version: u64,
+        }
+
+        let build = |writes| (Step::WriteRecords(writes), "write records".to_owned());
+        let (handle, response) = ready!(self.0.poll(cx, build))?;
+        if response.status == 409 {
+            let reason = self.0.reason(handle, "a record has another version than required");
+            let response = Some(Response::new(handle, response).into());
+            return Poll::Ready(Err(Failure::Step { kind: StepErrorKind::Conflict, reason, response }));
+        }
+        Poll::Ready(read_json("the version", &response.body).map(|Written { version }| version))
+    }
+}

@@ -1,0 +1,88 @@
+// The types of the contract's `steps` interface, as the engine represents them. The package does not export them.
+
+import type { HostDue } from "./duration.js";
+import type { StepErrorKind } from "./failure.js";
+import type { HttpRequest, HttpResponse } from "./http.js";
+
+export type HostErrorKind = Exclude<StepErrorKind, number | "conflict">;
+
+export interface HostResponse extends Pick<HttpResponse, "status" | "headers" | "body"> {
+  blob?: { id: string; size: bigint | number } | null;
+  redirectedTo?: string | null;
+}
+
+export interface Attachment {
+  position: bigint;
+  blob: string;
+  offset: bigint;
+  length: bigint;
+}
+
+export interface HostOptions {
+  reportUncertain: boolean;
+  timeout: bigint | null;
+  manualRedirect: boolean;
+  store: boolean;
+  attachments: Attachment[];
+  attempts: number | null;
+  retryTime: bigint | null;
+  allow: number[];
+}
+
+export interface HostRequest {
+  destination: string | null;
+  request: Pick<HttpRequest, "method" | "path" | "headers" | "body">;
+  options: HostOptions | null;
+}
+
+export interface Address {
+  name: string;
+  key: string;
+}
+
+export interface Child {
+  flow: string;
+  input: Uint8Array;
+  sourceKey: string | null;
+}
+
+export interface HostWrite {
+  key: string;
+  value: Uint8Array | null;
+  version: bigint | null;
+}
+
+export type Step =
+  | { tag: "request"; val: HostRequest }
+  | { tag: "sleep"; val: HostDue }
+  | { tag: "wait"; val: [Address, HostDue | null] }
+  | { tag: "create-callback" }
+  | { tag: "wait-callback"; val: [string, HostDue | null] }
+  | { tag: "start" | "call"; val: Child }
+  | { tag: "signal"; val: [Address, Uint8Array] }
+  | { tag: "respond"; val: HostResponse }
+  | { tag: "get-records"; val: string[] }
+  | { tag: "list-records"; val: { prefix: string; after: string | null; limit: number } }
+  | { tag: "write-records"; val: HostWrite[] };
+
+export type Outcome<Kind = HostErrorKind> =
+  | { tag: "response"; val: HostResponse }
+  | { tag: "error"; val: { kind: Kind; message: string } };
+
+/** An outcome as the host reports it. Flows see `run-cancelled` as `cancelled`. */
+export type HostOutcome = Outcome<HostErrorKind | "run-cancelled">;
+
+export interface Completion {
+  handle: number;
+  outcome: HostOutcome | { tag: "timer" };
+  elapsed: bigint;
+}
+
+/** The contract's `steps` interface, without `next`, which whoever drives the flow calls. */
+export interface StepHost {
+  start(step: Step): number;
+  withdraw(handle: number): void;
+  shield(isShielded: boolean): void;
+  stateLimit(): number | null;
+  now(): number;
+}

@@ -1,0 +1,141 @@
+// The key-value store of a tenant and pack. A pack has this code only if it mentions `records`.
+
+import type { Key } from "./context.js";
+import type { HostWrite, Step } from "./contract.js";
+import { Failure, StepError } from "./failure.js";
+import { type Steps, responseOf } from "./steps.js";
+import { codec, decodeJson, encodeJson, toKey } from "./text.js";
+
+/** The host's limits. */
+const CALL_RECORDS_MAX = 1_000;
+const KEY_BYTES_MAX = 512;
+const VALUE_BYTES_MAX = 256 * 1024;
+
+/** A record and its key. */
+export interface StoredRecord<T = unknown> {
+  key: string;
+  value: T;
+  /** An arbitrary positive number, which every write changes. */
+  version: number;
+}
+
+/** The condition of a write. */
+export interface WriteOptions {
+  /** The version that the record must have. With 0, it must not exist. Otherwise, the write fails as `conflict`. */
+  version?: number;
+}
+
+/** A change to one record. */
+export type RecordWrite = WriteOptions & ({ key: Key; value: unknown } | { key: Key; delete: true });
+
+/** Selects a page of records. */
+export interface ListOptions {
+  /** What the keys start with. */
+  prefix?: string;
+  /** The `next` of the previous page. */
+  after?: string;
+  /** At most 1,000, which is the default. A page also ends before it would exceed `limits.response_kib`. */
+  limit?: number;
+}
+
+/** Records in the order of their keys' bytes. */
+export interface RecordPage<T = unknown> {
+  records: StoredRecord<T>[];
+  /** Set if there are further records. */
+  next: string | undefined;
+}
+
+/**
+ * JSON values by key, which all runs of the tenant and pack share. Each call is a step, so a write takes effect at once
+ * and exactly once. A key has 1 to 512 bytes, and a value at most 256 KiB. `T` is not checked.
+ */
+export class Records {
+  readonly #steps: Steps;
+
+  /** @internal */
+  constructor(steps: Steps) {
+    this.#steps = steps;
+  }
+
+  /** Returns a record, or `undefined` if it does not exist. */
+  async get<T = unknown>(key: Key): Promise<StoredRecord<T> | undefined> {
+    return (await this.#read<T>({ tag: "get-records", val: [toRecordKey(key)] })).records[0];
+  }
+
+  /** Returns those of the records that exist, by key. It takes one step for every 1,000 keys. */
+  async getMany<T = unknown>(keys: Iterable<Key>): Promise<Map<string, StoredRecord<T>>> {
+    if (typeof keys === "string") throw Failure.reject("`getMany` takes a list of keys: use `get` for one");
+    const remaining = [...new Set(Array.from(keys, toRecordKey))];
+    const found = new Map<string, StoredRecord<T>>();
+    while (remaining.length > 0) {
+      const { records } = await this.#read<T>({ tag: "get-records", val: remaining.splice(0, CALL_RECORDS_MAX) });
+      for (const record of records) found.set(record.key, record);
+    }
+    return found;
+  }
+
+  /** Returns a page of records. */
+  async list<T = unknown>({ prefix, after, limit = CALL_RECORDS_MAX }: ListOptions = {}): Promise<RecordPage<T>> {
+    if (!Number.isInteger(limit) || limit < 1 || limit > CALL_RECORDS_MAX) {
+      throw Failure.reject(`\`limit\` must be an integer from 1 to ${CALL_RECORDS_MAX}`);
+    }
+    const val = { prefix: prefix ? toRecordKey(prefix) : "", after: after ? toRecordKey(after) : null, limit };
+    const { records, next } = await this.#read<T>({ tag: "list-records", val });
+    return { records, next };
+  }
+
+  /** Creates or replaces a record, and returns its new version. */
+  put(key: Key, value: unknown, options?: WriteOptions): Promise<number> {
+    return this.write([{ key, value, version: options?.version }]);
+  }
+
+  /** Deletes a record, if it exists. */
+  async delete(key: Key, options?: WriteOptions): Promise<void> {
+    await this.write([{ key, delete: true, version: options?.version }]);
+  }
+
+  /**
+   * Changes up to 1,000 distinct records, all or none, and returns their new version. Without changes, it takes no step
+   * and returns 0.
+   */
+  async write(changes: Iterable<RecordWrite>): Promise<number> {
+    const val = Array.from(changes, toHostWrite);
+    if (val.length === 0) return 0;
+    if (val.length > CALL_RECORDS_MAX) throw Failure.reject(`write at most ${CALL_RECORDS_MAX} records at once`);
+    if (new Set(val.map(({ key }) => key)).size < val.length) throw Failure.reject("a write has the same key twice");
+    const { body } = await this.#steps.start({ tag: "write-records", val }, responseOf, "write of records");
+    const { version, conflicts } = decodeJson<{ version: number; conflicts?: string[] }>(body, "response");
+    if (!conflicts) return version;
+    const reason = `a write of records failed: ${conflicts.length} of them had another version than required`;
+    throw new StepError("conflict", reason, undefined, conflicts);
+  }
+
+  async #read<T>(step: Step): Promise<RecordPage<T>> {
+    return decodeJson((await this.#steps.start(step, responseOf, "read of records")).body, "response");
+  }
+}
+
+function toRecordKey(key: Key): string {
+  const text = toKey(key);
+  // A UTF-16 code unit takes at most three bytes.
+  const isLong = text.length * 3 > KEY_BYTES_MAX && codec.encode(text).length > KEY_BYTES_MAX;
+  if (text === "" || isLong || text.includes("\0")) {
+    throw Failure.reject(`the key of a record must have 1 to ${KEY_BYTES_MAX} bytes, and no U+0000`);
+  }
+  return text;
+}
+
+function toHostWrite(change: RecordWrite): HostWrite {
+  const { key, value, version, delete: isDeletion } = change as RecordWrite & { value?: unknown; delete?: boolean };
+  if (Boolean(isDeletion) === (value !== undefined)) {
+    throw Failure.reject("a change to a record needs either a `value` or `delete: true`");
+  }
+  if (version !== undefined && !(Number.isSafeInteger(version) && version >= 0)) {
+    throw Failure.reject("`version` must be that of a record, or 0 if the record must not exist");
+  }
+  const json = isDeletion ? null : encodeJson(value, "record");
+  if (json && json.length > VALUE_BYTES_MAX) {
+    throw Failure.reject(`a record has ${json.length} bytes, which exceeds ${VALUE_BYTES_MAX}: split it into several`);
+  }
+  return { key: toRecordKey(key), value: json, version: version === undefined ? null : BigInt(version) };
+}
