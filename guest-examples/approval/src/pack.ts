@@ -1,5 +1,5 @@
 // Asks for the approval of an expense in Slack, escalates if nobody decides, and pays it after a delay.
-import { type Context, config, connector, minutes, seconds } from "forebay-sdk";
+import { type Context, Failure, config, connector, minutes, seconds } from "forebay-sdk";
 
 type Expense = { id: string; employee: string; amount: number; currency: string; purpose: string };
 type Decision = { approved: boolean; by: string };
@@ -29,7 +29,7 @@ async function ask(ctx: Context, setting: string, expense: Expense): Promise<Dec
   const response = await ctx.destination("slack").post("/chat.postMessage", { json });
   // Slack reports errors with status 200.
   const { ok, error } = response.json<{ ok: boolean; error: string }>();
-  if (!ok) throw response.retryAfter(minutes(1), `Slack: ${error}`);
+  if (!ok) throw Failure.retryRequest(`Slack: ${error}`, { response, delayMs: minutes(1) });
 
   const timeout = seconds(config.number("decision_seconds", 259_200));
   const signal = await ctx.waitFor("decision", expense.id, { timeout });

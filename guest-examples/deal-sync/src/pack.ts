@@ -1,5 +1,5 @@
 // When a Stripe invoice is paid, marks its HubSpot deals as won and then tells the team in Slack.
-import { type Context, config, connector } from "forebay-sdk";
+import { type Context, Failure, config, connector } from "forebay-sdk";
 
 interface StripeEvent {
   type: string;
@@ -41,5 +41,6 @@ async function announce(ctx: Context, message: string) {
   const response = await ctx.destination("slack").post("/chat.postMessage", { json });
   const { ok, error } = response.json<{ ok: boolean; error: string }>();
   // Other errors, such as `not_in_channel`, need a person. Retrying slowly posts the message once they have acted.
-  if (!ok) throw response.retryAfter(TRANSIENT.includes(error) ? 30_000 : 900_000, `Slack: ${error}`);
+  const delayMs = TRANSIENT.includes(error) ? 30_000 : 900_000;
+  if (!ok) throw Failure.retryRequest(`Slack: ${error}`, { response, delayMs });
 }

@@ -25,7 +25,7 @@ impl Connector for Export {
         let completed = await_completion(ctx, &job).await;
         if completed.as_ref().is_err_and(Failure::is_cancelled) {
             // Salesforce answers 400 if the job has ended in the meantime.
-            salesforce.patch(&job).json(&json!({ "state": "Aborted" })).allow(400).await?;
+            ctx.compensate(salesforce.patch(&job).json(&json!({ "state": "Aborted" })).allow(400)).await?;
         }
         completed?;
 

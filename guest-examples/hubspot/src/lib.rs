@@ -75,7 +75,7 @@ impl Connector for HubSpot {
             return ctx.ignore(format!("`{subscription_type}` changes no properties"));
         };
         let reason = property_name.map_or_else(|| kind.to_owned(), |property| format!("{kind} {property}"));
-        let contact: Option<Contact> = ctx.record(READER, &id)?;
+        let contact: Option<Contact> = ctx.reading(READER, &id)?;
         let (state, properties) = match contact {
             Some(contact) => ("present", contact.properties),
             None => ("gone", BTreeMap::new()),

@@ -68,13 +68,13 @@ async fn post_once(forge: Destination<'_>, repo: &str, pr: &PullRequest, comment
 
 /// Sends a request, waiting out GitHub's rate limits, which can arrive with status 403.
 async fn call(request: Request<'_>) -> Result<Response, Failure> {
-    let response = request.allow(403).await?;
-    let limited = response.header("x-ratelimit-remaining") == Some("0") || response.header("retry-after").is_some();
-    match response.status().as_u16() {
-        403 if limited => Err(response.retry_after(Duration::from_secs(300), "rate limited")),
-        403 => Err(Failure::reject("status 403: the token needs write access to pull requests")),
-        _ => Ok(response),
-    }
+    request.await.map_err(|failure| {
+        let Some(response) = failure.response().filter(|response| response.status() == 403) else { return failure };
+        if response.header("x-ratelimit-remaining") == Some("0") || response.header("retry-after").is_some() {
+            return response.retry_after(Duration::from_secs(300), "rate limited");
+        }
+        Failure::reject("status 403: the token needs write access to pull requests")
+    })
 }
 
 fn summarize(pr: &PullRequest, files: &[File]) -> String {

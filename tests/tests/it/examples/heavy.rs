@@ -15,6 +15,8 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
+use super::sync::ContactSync;
+
 /// A run of an example's flow.
 struct Scenario {
     pack: &'static str,
@@ -164,5 +166,35 @@ async fn csv_of_20_mb_is_imported_across_a_kill() -> anyhow::Result<()> {
     }
     let keys = BTreeSet::from_iter(requests[1..].iter().map(|request| &request.headers["idempotency-key"]));
     assert_eq!((ids.len(), keys.len()), (0, ROWS / 500));
+    Ok(())
+}
+
+// REC-1, CHD-4, GST-2, STP-4
+#[tokio::test(flavor = "multi_thread")]
+async fn sync_of_100_000_contacts_survives_kills() -> anyhow::Result<()> {
+    const CONTACTS: usize = 100_000;
+    const EDITS: usize = 3_000;
+    let Some(mut sync) = ContactSync::start(CONTACTS, |apis| apis.edits_after_round = EDITS).await? else {
+        return Ok(());
+    };
+    // The first round makes about 4,700 requests, and the second one begins with about 50 for the changes.
+    for _ in 0..4 {
+        sync.kill_after(500..1_000).await?;
+    }
+    let first = sync.round(0).await?;
+    assert_eq!((first.writes, first.is_in_sync), (CONTACTS, true));
+    sync.kill_after(1..40).await?;
+    sync.kill_after(100..1_000).await?;
+    let second = sync.round(1).await?;
+    assert!(second.is_in_sync && (EDITS / 2..=EDITS).contains(&second.writes), "{second:?}");
+    sync.assert_idle(2).await?;
+
+    let runs = sync.runs().await?;
+    assert_eq!(runs.iter().find(|run| run["status"] != "succeeded" || run["failures"] != 0), None);
+    let figures = |pointer| runs.iter().filter_map(move |run| run.pointer(pointer)?.as_u64());
+    println!("{} runs with {} steps", runs.len(), figures("/step_count").sum::<u64>());
+    for pointer in ["/usage/fuel", "/usage/fuel_limit", "/usage/memory_bytes", "/usage/memory_limit_bytes"] {
+        println!("{pointer}: at most {}", figures(pointer).max().context(pointer)?);
+    }
     Ok(())
 }
