@@ -68,7 +68,8 @@ impl AdminClient {
         Ok(text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()))
     }
 
-    async fn list_all(&self, path: &str, filter: &str) -> anyhow::Result<Vec<Value>> {
+    /// Lists the items of all pages. Each parameter in `filter` starts with `&`.
+    pub async fn list_all(&self, path: &str, filter: &str) -> anyhow::Result<Vec<Value>> {
         let mut items = Vec::new();
         let mut after = String::new();
         loop {

@@ -267,13 +267,16 @@ pub(crate) struct Operation {
     pub(crate) takes_signals: bool,
     /// The flow's steps. Each stage begins when the previous one has ended.
     pub(crate) stages: Vec<Stage>,
+    /// The timeout of the steps of `Single` and `Join`. Only some faults can make one attempt take as long.
+    pub(crate) timeout_ms: Option<i64>,
     pub(crate) timer: Option<Timer>,
 }
 
 impl Operation {
     pub(crate) fn new(feature: Feature, stream: &str, seq: u64) -> Self {
         let id = OperationId { stream: stream.to_owned(), seq };
-        Self { id, feature, language: None, due: None, takes_signals: false, stages: Vec::new(), timer: None }
+        let stages = Vec::new();
+        Self { id, feature, language: None, due: None, takes_signals: false, stages, timeout_ms: None, timer: None }
     }
 
     /// Returns the stage of each step.
@@ -296,10 +299,19 @@ pub(crate) enum Stage {
     Single,
     /// Two concurrent steps, both of which are awaited.
     Join,
-    /// Two concurrent steps. The flow goes on after the first response, and ignores the other.
+    /// Two concurrent steps. The flow goes on after the first response, and its run ends only after the other.
     Race,
-    /// Two concurrent children, both of which are awaited. Each makes one step, and returns the response.
+    /// Like `Race`, but the second request hangs, and the loser is aborted.
+    Abort,
+    /// One step, which hangs and has a short timeout.
+    Timeout,
+    /// Two concurrent children, both of which are awaited. Each makes one step, and returns the response. One of them
+    /// first continues as a new run twice.
     Children,
+    /// No step. Two concurrent children each increment a counter in a record, on condition of its version.
+    Increments,
+    /// No step. The flow continues as a new run, which takes over the remaining stages and the responses so far.
+    Continue,
     /// No step. The flow waits for the signal `release`, whose key is the stream.
     Hold,
 }
@@ -307,15 +319,15 @@ pub(crate) enum Stage {
 impl Stage {
     fn steps(self) -> usize {
         match self {
-            Self::Hold => 0,
-            Self::Single => 1,
-            Self::Join | Self::Race | Self::Children => 2,
+            Self::Increments | Self::Continue | Self::Hold => 0,
+            Self::Single | Self::Timeout => 1,
+            Self::Join | Self::Race | Self::Abort | Self::Children => 2,
         }
     }
 
     /// Returns the number of steps whose response the flow uses.
     fn answers(self) -> usize {
-        if self == Self::Race { 1 } else { self.steps() }
+        if matches!(self, Self::Race | Self::Abort) { 1 } else { self.steps() }
     }
 }
 
@@ -338,7 +350,8 @@ pub(crate) struct Receipt {
 /// The body of a request from a host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Effect {
-    /// For a timer, the operation that set it. For a tick, the schedule and the tick's time.
+    /// For a timer, the operation that set it. For a tick, the schedule and the tick's time. For an increment, the
+    /// counter and its new value.
     #[serde(flatten)]
     pub(crate) id: OperationId,
     #[serde(default)]
@@ -353,6 +366,11 @@ pub(crate) struct Effect {
 /// The number of a step, and the response to it.
 pub(crate) type Answer = (usize, u64);
 
+/// Takes the place of the response to a step that has timed out.
+pub(crate) const TIMED_OUT: u64 = 0;
+/// Time for which the receiver holds back its response to a request that hangs.
+pub(crate) const HANG_MS: i64 = 2_000;
+
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Cause {
@@ -364,6 +382,7 @@ pub(crate) enum Cause {
     Undo(usize),
     Timer,
     Tick,
+    Increment,
     /// The report of a replay. A run cannot tell that it is one, so only the checker assigns this.
     Replay,
 }

@@ -15,13 +15,15 @@ use rand::rngs::StdRng;
 use serde_json::Value;
 
 use crate::faults::HOSTILE_PREFIX;
-use crate::history::{Cause, Effect, Entry, History, Receipt, Response, now};
+use crate::history::{Cause, Effect, Entry, HANG_MS, History, Receipt, Response, TIMED_OUT, now};
 use crate::soak::{PROBE_PREFIX, provider};
 
 /// Keeps attempts in flight long enough for faults to hit them.
 const RESPONSE_DELAY_MS_MAX: u64 = 60;
 /// Response time of the destination `slow`.
 const SLOW_DELAY_MS: u64 = 2_000;
+/// Requests that hang also fail often, so that many are aborted while they wait for a retry.
+const HANG_FAILURE_RATE: f64 = 0.4;
 /// The destination `flaky` fails every request during the first part of each period.
 const FLAKY_OUTAGE_MS: i64 = 5_000;
 const FLAKY_PERIOD_MS: i64 = 30_000;
@@ -104,15 +106,19 @@ fn respond(request: &ReceivedRequest, failure_rate: f64, rng: &mut StdRng) -> an
         return Ok((Entry::Read { events: serde_json::from_slice(&request.body)? }, reply));
     }
     let effect: Effect = serde_json::from_slice(&request.body)?;
-    let answer = u64::from(rng.random::<u32>());
+    let answer = TIMED_OUT + 1 + u64::from(rng.random::<u32>());
+    let hangs = request.path.ends_with("/hang");
     let (key_header, success) = if effect.cause.is_step() {
         let body = answer.to_string().into();
-        ("idempotency-key", Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body })
+        let reply = Reply::Custom { status: StatusCode::OK, headers: HeaderMap::new(), body };
+        let delay = Duration::from_millis(HANG_MS.cast_unsigned());
+        ("idempotency-key", if hangs { hold_back(reply, delay) } else { reply })
     } else {
         let delay_ms = if request.path == "/slow" { SLOW_DELAY_MS } else { rng.random_range(0..RESPONSE_DELAY_MS_MAX) };
         ("webhook-id", Reply::Delayed(Duration::from_millis(delay_ms)))
     };
     let key = request.headers.get(key_header).context("no idempotency key")?.to_str()?.to_owned();
+    let failure_rate = if hangs { failure_rate.max(HANG_FAILURE_RATE) } else { failure_rate };
     // A retry would add its backoff to the latency that a probe measures.
     let fails = !effect.id.stream.starts_with(PROBE_PREFIX) && rng.random_bool(failure_rate);
     let (response, reply) = match fails {

@@ -26,6 +26,8 @@ pub(crate) const FEATURES: [Feature; 10] = {
 };
 /// Default of the longest time between a client's operations.
 const PAUSE_MS_MAX: u64 = 1_500;
+/// Default of the steps' timeout. It exceeds the deadline of an attempt, and the takeover from a host that has died.
+const TIMEOUT_MS: i64 = 30_000;
 /// Number of operations that some clients submit without a pause, so that they queue in their lane.
 const BURST: u64 = 6;
 /// Delay of messages and timers. Similar to the pause, so that cancellations race with deliveries.
@@ -47,12 +49,20 @@ pub(crate) struct Workload {
     pub(crate) tenants: &'static [&'static str],
     /// Longest time between a client's operations.
     pub(crate) pause_ms_max: u64,
+    /// See [`Operation::timeout_ms`].
+    pub(crate) timeout_ms: i64,
 }
 
 impl Default for Workload {
     fn default() -> Self {
         let clients = FEATURES.map(|feature| (feature, Language::Rust)).into();
-        Self { clients, stream_length: u64::MAX, tenants: &[TENANT], pause_ms_max: PAUSE_MS_MAX }
+        Self {
+            clients,
+            stream_length: u64::MAX,
+            tenants: &[TENANT],
+            pause_ms_max: PAUSE_MS_MAX,
+            timeout_ms: TIMEOUT_MS,
+        }
     }
 }
 
@@ -61,8 +71,8 @@ impl Workload {
     pub(crate) async fn run(&self, driver: &Driver, mut rng: StdRng, stop: &CancellationToken) -> anyhow::Result<()> {
         let clients = self.clients.iter().enumerate().map(|(index, &(feature, language))| {
             let tenant = self.tenants[index % self.tenants.len()];
-            let mut stream =
-                Stream { tenant, pause_ms_max: self.pause_ms_max, ..Stream::new(driver, language, &mut rng) };
+            let Self { pause_ms_max, timeout_ms, .. } = *self;
+            let mut stream = Stream { tenant, pause_ms_max, timeout_ms, ..Stream::new(driver, language, &mut rng) };
             async move {
                 for round in (0_u64..).take_while(|_| !stop.is_cancelled()) {
                     let name = format!("{feature:?}-{index}-{round}").to_lowercase();
@@ -82,13 +92,15 @@ pub(crate) struct Stream<'a> {
     language: Language,
     tenant: &'static str,
     pause_ms_max: u64,
+    timeout_ms: i64,
     rng: StdRng,
 }
 
 impl<'a> Stream<'a> {
     pub(crate) fn new(driver: &'a Driver, language: Language, rng: &mut StdRng) -> Self {
         let client = Client { driver, rng: StdRng::from_rng(rng) };
-        Self { driver, client, language, tenant: TENANT, pause_ms_max: PAUSE_MS_MAX, rng: StdRng::from_rng(rng) }
+        let rng = StdRng::from_rng(rng);
+        Self { driver, client, language, tenant: TENANT, pause_ms_max: PAUSE_MS_MAX, timeout_ms: TIMEOUT_MS, rng }
     }
 
     async fn submit(
@@ -146,13 +158,14 @@ impl<'a> Stream<'a> {
     async fn start_flow(&mut self, route: &str, mut operation: Operation) -> anyhow::Result<()> {
         let seq = operation.id.seq;
         operation.stages = match seq % 5 {
-            0 => vec![Stage::Single; 3],
-            1 => vec![Stage::Join, Stage::Single],
-            // One loser is outstanding during a later step, and one when the run ends.
+            0 => vec![Stage::Single, Stage::Single, Stage::Single, Stage::Abort],
+            1 => vec![Stage::Increments, Stage::Join, Stage::Continue, Stage::Single, Stage::Continue],
+            // One loser is outstanding during a later step, and one when the flow returns.
             2 => vec![Stage::Race, Stage::Single, Stage::Race],
-            3 => vec![Stage::Children, Stage::Single],
+            3 => vec![Stage::Children, Stage::Timeout, Stage::Single],
             _ => Vec::new(),
         };
+        operation.timeout_ms = (seq % 4 != 3).then_some(self.timeout_ms);
         // Some flows sleep, and some compete with other streams for signals.
         operation.due = (seq % 3 == 1).then(|| now() + self.rng.random_range(SLEEP_MS));
         operation.takes_signals = seq % 6 == 4;

@@ -77,7 +77,9 @@ impl Job<'_> {
             (_, Work::Command(_)) => Duration::from_mins(45),
             // This is twice the tests' longest wait, so that a wait that times out can say what it was for.
             (Tier::Test, _) => Duration::from_mins(4),
-            (Tier::Check | Tier::TestAll, _) => Duration::from_mins(10),
+            (Tier::Check, _) => Duration::from_mins(10),
+            // The sync of 100,000 contacts takes a quarter of an hour on a busy machine.
+            (Tier::TestAll, _) => Duration::from_mins(30),
         }
     }
 

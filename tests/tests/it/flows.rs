@@ -209,7 +209,7 @@ async fn steps_return_responses_and_retry_transient_failures() -> anyhow::Result
     let path = format!("/api/v1/runs/{}?journal=true", item["id"].as_str().unwrap());
     let journal = env.harness.admin().get(&path).await?["journal"].take();
     assert_eq!(journal["steps"][1]["response"]["body"]["data"], "b");
-    assert!(!journal.to_string().contains("cookie"));
+    assert!(journal.to_string().contains("session=1"), "the destination has no credential (HTP-8)");
 
     let once = |path: &str| json!({"call": {"path": path, "report_uncertain": true}});
     assert_eq!(env.run("k", json!([once("/once/hangup"), once("/once/500")])).await?, ["error uncertain"; 2]);
@@ -402,14 +402,14 @@ async fn state_is_serialized_private_and_deletable() -> anyhow::Result<()> {
     assert_eq!(env.results(&intruder).await?, [""]);
     let keyless = env.send_to(TENANT, json!({"ops": ["increment"]})).await?;
     assert!(env.finished(&keyless, 0).await?["failure"].to_string().contains("no source key"));
-    assert!(env.forebay("state show scripted --tenant demo").await?.contains("a/b"));
-    let shown = env.forebay("state show scripted a/b --tenant demo").await?;
+    assert!(env.forebay("record show scripted --state --tenant demo").await?.contains("a/b"));
+    let shown = env.forebay("record show scripted a/b --state --tenant demo").await?;
     assert!(shown.contains("\"12\"") && shown.contains("expires"), "{shown}");
 
     env.forebay("lane set sink paused").await?;
     let waiting = env.send("a/b", json!([call("/{state}"), call_sink(), "get_state"])).await?;
     env.waiting_at(&waiting, 1).await?;
-    env.forebay("state delete scripted a/b --tenant demo").await?;
+    env.forebay("record delete scripted a/b --state --tenant demo").await?;
     env.forebay("lane set sink open").await?;
     assert_eq!(env.results(&waiting).await?, ["200 12", "200 ", "12"], "a resumed flow keeps the state that it saw");
     assert_eq!(env.run("a/b", json!(["get_state"])).await?, [""]);

@@ -20,6 +20,7 @@ mod demo;
 mod deploy;
 mod destinations;
 mod dev;
+mod differential;
 mod dist;
 mod examples;
 mod failover;

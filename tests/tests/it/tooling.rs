@@ -117,9 +117,9 @@ async fn verify_and_exported_fixtures_reproduce_a_run() -> anyhow::Result<()> {
     assert_eq!(verification["same"], 2, "{verification}");
 
     let dir = write_sources(&host)?;
-    let timer_run = format!(" --run {}", event["runs"][1]["id"].as_str().context("no ID")?);
-    for (run, flags) in ["", &timer_run].into_iter().enumerate() {
-        let fixture = cli(&host, &format!("event fixture {id}{flags}")).await?;
+    let timer_run = event["runs"][1]["id"].as_str().context("no ID")?;
+    for (run, target) in [id, timer_run].into_iter().enumerate() {
+        let fixture = cli(&host, &format!("event fixture {target}")).await?;
         fs::write(dir.join(format!("fixtures/{run}.request.json")), fixture)?;
     }
     cli(&host, "pack test pack --bless").await?;
@@ -136,27 +136,100 @@ async fn verify_and_exported_fixtures_reproduce_a_run() -> anyhow::Result<()> {
     Ok(())
 }
 
-// STP-7, STP-12
+/// Checks that a preview and exported fixtures show the steps and the end of the first run of each event. One of its
+/// requests must have `{setting}` in its query.
+async fn assert_reproduced(host: &Harness, events: &[Value]) -> anyhow::Result<()> {
+    let dir = write_sources(host)?.join("fixtures");
+    for id in events.iter().map(|event| text(&event["id"])) {
+        fs::write(dir.join(format!("{id}.request.json")), cli(host, &format!("event fixture {id}")).await?)?;
+    }
+    cli(host, "pack test pack --bless").await?;
+    let preview = cli_json(host, "pack preview new.fpk").await?;
+    for event in events {
+        let expected = fs::read(dir.join(format!("{}.expected.json", text(&event["id"]))))?;
+        let runs = serde_json::from_slice::<Value>(&expected)?[0]["events"].take();
+        assert_eq!(runs.as_array().map(Vec::len), Some(1));
+        let mut differences = preview["differences"].as_array().into_iter().flatten();
+        let difference = differences.find(|other| other["event_id"] == event["id"]).context("no difference")?;
+        assert_same_run(&event["runs"][0], &runs[0], &difference["before"]);
+    }
+    Ok(())
+}
+
+fn assert_same_run(real: &Value, fixture: &Value, preview: &Value) {
+    let list = |run: &Value| run["steps"].as_array().cloned().unwrap_or_default();
+    let describe = |step: Value| match (text(&step["kind"]), &step["request"]) {
+        ("request", _) => format!("{} {}", text(&step["method"]), text(&step["path"])).trim_end().to_owned(),
+        ("", request) => text(request).to_owned(),
+        (kind, _) => kind.to_owned(),
+    };
+    let steps = |run: &Value| Vec::from_iter(list(run).into_iter().map(describe));
+    for simulated in [fixture, preview] {
+        let mut simulated_steps = steps(simulated);
+        // A run that has failed has not stored its last timer.
+        simulated_steps.truncate(if real["status"] == "failed" { list(real).len() } else { usize::MAX });
+        assert_eq!(simulated_steps, steps(real), "{simulated}");
+        assert_eq!(simulated["note"], real["note"], "{simulated}");
+        assert_eq!(simulated["cancelled"] == true, real["status"] == "cancelled", "{simulated}");
+        assert_eq!(simulated["failure"].is_string(), real["status"] == "failed", "{simulated}");
+    }
+    // The delay of a timer is what the earlier completions have left of it.
+    let details =
+        |run: &Value| Vec::from_iter(list(run).iter().map(|step| [step["due"].clone(), step["result"].clone()]));
+    assert_eq!(details(fixture), details(preview));
+}
+
+// GST-5, SLP-2, STP-15, STP-12, REC-1, CHD-4, CAN-1
 #[tokio::test]
-async fn tools_reproduce_a_race_whose_loser_never_finished() -> anyhow::Result<()> {
+async fn tools_reproduce_clocks_timers_aborts_records_and_successors() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
-    let race = json!({"race": [{"path": "/hang"}, {"to": "sink", "path": "/winner"}]});
-    let event = run(&host, json!([race, {"call": {"path": "/next?v={setting}"}}]), 1).await?;
-    let (id, real) = (event["id"].as_str().context("no ID")?, &event["runs"][0]);
-    assert_eq!(real["note"], r#"["200 ","201 "]"#);
-    let path = format!("/api/v1/runs/{}?journal=true", real["id"].as_str().context("no ID")?);
-    let journal = host.admin().get(&path).await?["journal"].take();
-    assert_eq!([0, 1, 2].map(|step| journal["steps"][step]["position"].as_u64()), [None, Some(0), Some(1)]);
+    let stamp = call("/{now}?v={setting}");
+    let hang = json!({"call": {"path": "/hang"}});
+    let timeout = |ms: u64, ops: Value| json!({"timeout": {"ms": ms, "ops": ops}});
+    let claim = json!({"write_records": [{"key": "a", "value": 1, "if_unchanged": true}]});
+    let mut events = Vec::new();
+    for ops in [
+        json!([
+            stamp,
+            timeout(300, json!([stamp, {"sleep": 20}, hang])),
+            "now",
+            stamp,
+            timeout(0, json!([hang])),
+            "now"
+        ]),
+        json!([claim, claim, {"get_records": ["a"]}, "now", stamp, {"continue": {"ops": [call("/next")]}}]),
+        json!([{"race": [{"path": "/loser"}, {"sleep": 0}]}, {"call": {"url": "https://a.example/"}}, stamp, "now"]),
+        json!([stamp, {"race": [timeout(20, json!([wait_for("never")])), {"sleep": 500}]}, stamp, {"reject_unless": "x"}]),
+    ] {
+        events.push(run(&host, ops, 1).await?);
+    }
 
-    assert_eq!(cli_json(&host, &format!("event verify {id}")).await?["same"], 1);
-    let difference = cli_json(&host, "pack preview new.fpk").await?["differences"][0].take();
-    assert_eq!([&difference["before"]["note"], &difference["after"]["note"]], [&real["note"]; 2]);
+    // The host holds a request for longer than its timeout.
+    cli(&host, "lane set sink paused").await?;
+    let held = start_waiting(&host, "held", json!([timeout(2_000, json!([stamp])), "now"]), 1).await?;
+    run(&host, json!([{"sleep": 2_100}]), 1).await?;
+    cli(&host, "lane set sink open").await?;
+    events.push(ended(&host, &held).await?);
+    assert_eq!(events[4]["runs"][0]["step_count"], 1);
 
-    let dir = write_sources(&host)?;
-    fs::write(dir.join("fixtures/race.request.json"), cli(&host, &format!("event fixture {id}")).await?)?;
-    cli(&host, "pack test pack --bless").await?;
-    let expected: Value = serde_json::from_slice(&fs::read(dir.join("fixtures/race.expected.json"))?)?;
-    assert_eq!(expected[0]["events"][0]["note"], real["note"]);
+    let ops = json!([wait_for("a"), stamp, {"compensate": [stamp, {"sleep": 1}]}, "now", {"continue": {"ops": []}}]);
+    let cancelled = start_waiting(&host, "k", ops, 1).await?;
+    cli(&host, &format!("run cancel {}", text(&cancelled["id"]))).await?;
+    events.push(ended(&host, &cancelled).await?);
+
+    let verification = cli_json(&host, "event verify --last 100").await?;
+    assert_eq!([&verification["same"], &verification["differing"], &verification["unknown"]], [7, 0, 1]);
+    assert_reproduced(&host, &events).await?;
+
+    // A rehearsal finds the same writes, although their paths have the clock.
+    let pay = write("/pay/{now}");
+    let ops = json!([pay, timeout(20, json!([hang])), pay, claim, {"reject_unless": "2"}]);
+    let dead = run(&host, ops, 1).await?;
+    cli(&host, "pack install new.fpk --activate").await?;
+    let sent = host.sink.received().len();
+    cli(&host, &format!("event replay {}", text(&dead["id"]))).await?;
+    assert_eq!(ended(&host, &dead["runs"][0]).await?["runs"][1]["status"], "succeeded");
+    assert_eq!(host.sink.received().len(), sent);
     Ok(())
 }
 
@@ -165,19 +238,19 @@ async fn tools_reproduce_a_race_whose_loser_never_finished() -> anyhow::Result<(
 #[tokio::test(flavor = "multi_thread")]
 async fn views_of_a_long_run_are_bounded() -> anyhow::Result<()> {
     let (host, _api) = start_with_api(Backend::current(), "").await?;
-    let race = json!({"race": [{"path": "/hang"}, {"path": "/"}]});
+    let race = json!({"race": [{"sleep": 600_000}, {"path": "/"}]});
     let join = json!({"join": vec![json!({"to": "sink"}); 1_200]});
     let event = run(&host, json!([race, join, call("/last?v={setting}"), {"emit": "sink"}]), 1).await?;
     let (id, real) = (event["id"].as_str().context("no ID")?, &event["runs"][0]);
     let run_id = real["id"].as_str().context("no ID")?;
-    assert_eq!(numbers(&real["steps"]), Vec::from_iter([0].into_iter().chain(1_103..1_203)));
+    assert_eq!(numbers(&real["steps"]), Vec::from_iter(1_103..1_203));
     assert_eq!((&real["step_count"], &real["step_destinations"]), (&json!(1_203), &json!(["api", "sink"])));
     // Only the steps that had to wait for the lane have messages.
     let messages = event["message_count"].as_u64().context("no count")?;
     assert!(messages > 1_000 && event["messages"].as_array().is_some_and(|all| all.len() == 1), "{messages}");
     let text = cli(&host, &format!("event show {id}")).await?;
     let omitted = format!("{} of {messages} messages are not", messages - 1);
-    assert!(text.contains("1102 of 1203 steps are not") && text.contains(&omitted), "{text}");
+    assert!(text.contains("1103 of 1203 steps are not") && text.contains(&omitted), "{text}");
     let page = cli_json(&host, &format!("run show {run_id} --from-step 250")).await?;
     assert_eq!(numbers(&page["steps"]), Vec::from_iter(250..350));
     for (start, end, next) in [(0, 100, Some(100)), (1_200, 1_203, None), (u32::MAX.into(), 0, None)] {
@@ -256,7 +329,7 @@ async fn tools_reproduce_waits_children_and_cancellation() -> anyhow::Result<()>
         "return_results",
     ]);
     let finished = run(&host, ops, 1).await?;
-    let compensating = json!([{"try": {"ops": [wait_for("a")], "catch": [call("/undo")]}}]);
+    let compensating = json!([{"try": {"ops": [wait_for("a")], "catch": [{"compensate": [call("/undo")]}]}}]);
     let mut events = vec![finished];
     for (ops, flag) in [(compensating, ""), (json!([{"sleep": 600_000}, call("/late")]), " --force")] {
         let waiting = start_waiting(&host, "k", ops, 1).await?;
@@ -404,6 +477,25 @@ async fn replay_shows_the_write_that_it_would_repeat() -> anyhow::Result<()> {
     cli(&host, &format!("event replay {} --allow-repeats", text(&changed["id"]))).await?;
     assert_eq!(ended(&host, &changed["runs"][0]).await?["runs"][2]["status"], "succeeded");
     assert_eq!(host.sink.received().len(), 3);
+    Ok(())
+}
+
+// RPL-6, STP-7
+#[tokio::test]
+async fn forecast_of_a_replay_from_a_step_guards_the_writes_on_both_sides() -> anyhow::Result<()> {
+    let (host, _api) = start_with_api(Backend::Sqlite, "").await?;
+    let changed = run(&host, json!([write("/pay{setting}"), call("/read")]), 1).await?;
+    let same = run(&host, json!([call("/read"), write("/same"), call("/read"), write("/late{setting}")]), 1).await?;
+    cli(&host, "pack install new.fpk --activate").await?;
+    let replay = async |event: &Value, flags| cli(&host, &format!("event replay {} {flags}", text(&event["id"]))).await;
+
+    let refusal = replay(&changed, "--from-step 1").await.unwrap_err().to_string();
+    assert!(refusal.contains("step 0 has taken effect") && refusal.contains("POST /pay2"), "{refusal}");
+    let refusal = replay(&same, "--from-step 2").await.unwrap_err().to_string();
+    assert!(refusal.contains("step 3 has taken effect, and the replay starts over from step 2"), "{refusal}");
+    replay(&same, "--from-step 2 --allow-repeats").await?;
+    assert_eq!(ended(&host, &same["runs"][0]).await?["runs"][1]["status"], "succeeded");
+    assert_eq!(host.sink.received().len(), 8);
     Ok(())
 }
 

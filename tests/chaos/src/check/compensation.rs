@@ -1,19 +1,25 @@
 //! What a cancelled run owes.
 //!
-//! A cancellable run makes step 0 and awaits a child, which makes step 1 and sleeps for longer than any test. When they are
-//! cancelled, each undoes its own step. A step that has reached the receiver was durable, so its run cannot end without
-//! compensating (CAN-1, CAN-3). A step that has not may be undone too, because its run cannot know that.
+//! A cancellable run makes step 0 and awaits a child, whose successor makes step 1 and sleeps for longer than any test.
+//! When they are cancelled, each undoes its own step. A step that has reached the receiver was durable, so its run
+//! cannot end without compensating (CAN-1, CAN-3). A step that has not may be undone too, because its run cannot know
+//! that.
 
 use super::{Checker, Violation};
 use crate::history::{Cause, Effect, OperationId};
 
 /// The steps of the parent and of the child.
 const STEPS: [usize; 2] = [0, 1];
+/// The step that both keep trying once they know of the cancellation, outside their scope for compensation.
+const REFUSED_STEP: usize = 2;
 
 impl Checker {
     pub(super) fn receive_from_cancellable(&mut self, Effect { id, cause, .. }: &Effect, takes_place: bool, at: i64) {
         match *cause {
             Cause::Step(step) if STEPS.contains(&step) => self.require_compensation(id, at),
+            Cause::Step(REFUSED_STEP) => {
+                self.report(Violation::SentAfterCancel, format!("{id} made a request after its cancellation"));
+            }
             Cause::Undo(step) if STEPS.contains(&step) && self.progress.cancelling_runs.contains(id) => {
                 if takes_place {
                     self.count("compensations");

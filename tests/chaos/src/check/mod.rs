@@ -14,7 +14,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use self::rollback::Window;
-use self::steps::LeaseFaults;
+use self::steps::FaultTimes;
 use crate::history::{
     Answer, Campaign, Cause, Effect, Entry, FaultKind, Feature, Language, Operation, OperationId, Receipt, Record,
     Response, Stage,
@@ -27,12 +27,16 @@ const EXAMPLES_MAX: usize = 5;
 const SILENT_STALL_MS: i64 = 60_000;
 
 /// A run proves nothing about a feature that it did not exercise, so each of these counts must be positive.
-const REQUIRED_COUNTS: [&str; 19] = [
+const REQUIRED_COUNTS: [&str; 23] = [
     "flows",
     "steps",
     "joins",
     "races",
+    "aborts",
+    ENDED_HANGS,
     "children",
+    "successors",
+    "increments",
     "sleeps",
     "timeouts",
     "signals",
@@ -66,8 +70,9 @@ const SOAK_COUNTS: [&str; 9] = [
 const UPGRADE_COUNTS: [&str; 1] = ["runs that waited across a replacement"];
 
 /// The further counts of a simulation, over all of its seeds.
-const SIMULATION_COUNTS: [&str; 8] = [
+const SIMULATION_COUNTS: [&str; 9] = [
     KEPT_KEYS,
+    OUTLASTED_TIMEOUTS,
     "bulk flows",
     "flows without steps",
     "coalesced flows",
@@ -79,19 +84,22 @@ const SIMULATION_COUNTS: [&str; 8] = [
 
 /// The count of requests that a rewind has lost, and that were made again with the same key.
 pub(crate) const KEPT_KEYS: &str = "requests repeated with their key after a rewind";
+const ENDED_HANGS: &str = "hanging requests that a timeout has ended";
+const OUTLASTED_TIMEOUTS: &str = "steps that took longer than their timeout without timing out";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Violation {
-    /// An acknowledged operation or signal, a step, a compensation, a timer or the next tick never took effect.
+    /// An acknowledged operation or signal, a step, a compensation, a timer or the next tick never took effect, or a
+    /// counter skipped a value.
     Lost,
     /// A message, timer or tick arrived before it was due, or a sleep or timeout ended early.
     Early,
-    /// An effect overtook an earlier one of its stream.
+    /// An effect overtook an earlier one of its stream, or a step arrived after a request of a later run.
     OutOfOrder,
-    /// A cancelled message or timer was sent.
+    /// A cancelled message or timer was sent, or a cancelled run made a request outside its compensation.
     SentAfterCancel,
     /// An effect was repeated with another key or body, or two effects shared a key. That includes a signal that was
-    /// consumed twice, and a child or a replay that ran twice.
+    /// consumed twice, a child, successor or replay that ran twice, and a value of a counter that two runs wrote.
     Duplicated,
     /// After a rewind, a run made the same request with another key.
     KeyChanged,
@@ -99,6 +107,8 @@ pub(crate) enum Violation {
     WrongState,
     /// A flow did not see the responses to its own steps.
     WrongAnswer,
+    /// A timeout fired although no attempt took as long, or did not fire on a request that hung.
+    WrongTimeout,
     /// Two requests of a run derive from different responses, or from different orders of them.
     Diverged,
     /// A step was sent again after the run had acted on its response.
@@ -123,15 +133,16 @@ impl Violation {
     /// Returns the clauses of the contract of which at least one is broken.
     fn clauses(self) -> &'static str {
         match self {
-            Self::Lost => "ADM-3, TL-2, TL-6, SIG-3, CAN-1",
+            Self::Lost => "ADM-3, TL-2, TL-6, SIG-3, CAN-1, STP-12, REC-1",
             Self::Early => "TL-3, SLP-1",
-            Self::OutOfOrder => "CLM-3, COA-1, LAN-4",
-            Self::SentAfterCancel => "TL-5, TMR-2",
-            Self::Duplicated => "ADM-5, STP-4, STP-14, TMR-3, SIG-1, CHD-1, RPL-1",
+            Self::OutOfOrder => "CLM-3, COA-1, LAN-4, STP-15, CHD-4",
+            Self::SentAfterCancel => "TL-5, TMR-2, CAN-1",
+            Self::Duplicated => "ADM-5, STP-4, STP-14, TMR-3, SIG-1, CHD-1, CHD-4, RPL-1, REC-1",
             Self::KeyChanged => "STP-14",
             Self::Resent => "STP-4",
             Self::WrongState => "STT-1",
-            Self::WrongAnswer => "STP-3",
+            Self::WrongAnswer => "STP-3, CHD-4",
+            Self::WrongTimeout => "SLP-2",
             Self::Diverged => "STP-10, STP-12",
             Self::Phantom => "ADM-5, CAN-1",
             Self::SilentStall => "RDY-7",
@@ -154,7 +165,7 @@ pub(crate) struct Checker {
     requirements: Option<Requirements>,
     is_finished: bool,
     clock: TrustedClock,
-    lease_faults: LeaseFaults,
+    fault_times: FaultTimes,
     progress: Progress,
     window: Option<Window>,
     rollbacks: usize,
@@ -222,6 +233,8 @@ struct Stream {
     count: u64,
     /// The operation that ran last, if the stream is coalesced.
     latest: Option<u64>,
+    /// The highest operation that has made a request, and when it first did.
+    newest: Option<(u64, i64)>,
     /// The operation that set each pending timer.
     timers: HashMap<String, OperationId>,
 }
@@ -306,7 +319,7 @@ impl Checker {
     }
 
     fn apply(&mut self, Record { at, entry }: &Record) {
-        self.lease_faults.observe(entry, *at);
+        self.fault_times.observe(entry, *at);
         match entry {
             Entry::Started { engine, campaign, .. } => {
                 self.requirements = Some(match *campaign {
@@ -442,13 +455,24 @@ impl Checker {
             }
             return;
         }
+        if *cause == Cause::Increment {
+            // Each value must be reported once. A second report has another key, and a gap stays outstanding.
+            if takes_place {
+                self.count("increments");
+                self.progress.outstanding.remove(&(id.clone(), *cause));
+                if id.seq > 1 {
+                    self.require(&OperationId { seq: id.seq - 1, ..id.clone() }, *cause, at);
+                }
+            }
+            return;
+        }
         let Some(operation) = self.progress.operations.get(id).cloned() else {
             return self.report(Violation::Phantom, format!("{id} was never submitted"));
         };
         if operation.feature == Feature::Cancellable {
             return self.receive_from_cancellable(&receipt.effect, takes_place, at);
         }
-        self.check_attempt(&receipt.effect, &operation);
+        self.check_attempt(&receipt.effect, &operation, at);
         if takes_place {
             self.complete(*cause, operation, at);
         }
@@ -496,12 +520,12 @@ impl Checker {
     }
 
     /// Checks what must hold for every request, even one that the receiver refuses.
-    fn check_attempt(&mut self, effect: &Effect, operation: &Operation) {
+    fn check_attempt(&mut self, effect: &Effect, operation: &Operation, at: i64) {
         let id = &effect.id;
         if matches!(effect.cause, Cause::Timer | Cause::Tick) {
             return self.check_due(effect, operation.timer.as_ref().and_then(|timer| timer.due));
         }
-        self.check_steps(effect, operation);
+        self.check_steps(effect, operation, at);
         self.check_due(effect, operation.due);
         if self.progress.cancelled.contains(id) {
             self.report(Violation::SentAfterCancel, format!("{id} arrived after its cancellation"));
@@ -532,18 +556,17 @@ impl Checker {
 
     /// Applies an effect. A source's flows report in commit order, so this replays the changes to its timers.
     fn complete(&mut self, cause: Cause, operation: Operation, at: i64) {
-        let steps = operation.steps().len();
-        let Operation { id, feature, language, due, takes_signals, stages, timer } = operation;
+        let Operation { id, feature, language, due, takes_signals, stages, timer, .. } = operation;
         let since = self.progress.outstanding.remove(&(id.clone(), cause)).unwrap_or(at);
         if cause == Cause::Request {
-            // The loser of a race is sent even if its run has ended.
-            (0..steps).for_each(|step| self.require(&id, Cause::Step(step), since));
             for stage in stages {
                 match stage {
-                    Stage::Single => {}
+                    Stage::Single | Stage::Timeout | Stage::Increments => {}
                     Stage::Join => self.count("joins"),
                     Stage::Race => self.count("races"),
                     Stage::Children => self.count("children"),
+                    Stage::Abort => self.count("aborts"),
+                    Stage::Continue => self.count("successors"),
                     Stage::Hold => self.count("runs that waited across a replacement"),
                 }
             }

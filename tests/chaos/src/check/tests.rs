@@ -1,7 +1,7 @@
 use super::Violation::*;
 use super::*;
-use crate::history::Stage::{Children, Join, Race, Single};
-use crate::history::{Engine, Fault, Loss, Timer};
+use crate::history::Stage::{Abort, Children, Continue, Join, Race, Single, Timeout};
+use crate::history::{Engine, Fault, HANG_MS, Loss, TIMED_OUT, Timer};
 
 const OK: Response = Response::Accepted(7);
 
@@ -118,6 +118,10 @@ impl Script {
 
     fn cancel_run(self) -> Self {
         self.about(0, Entry::CancellingRun).about(0, Entry::RunCancelled)
+    }
+
+    fn heal(self, kind: FaultKind) -> Self {
+        self.then(Entry::FaultStarted(fault(kind))).then(Entry::FaultEnded { fault: fault(kind), evidence: None })
     }
 
     fn cut(self) -> Self {
@@ -291,12 +295,78 @@ fn cancelled_run_undoes_the_steps_that_arrived() {
     reserved().cut().cancel_run().lose(&[], &[], &[]).assert(&[Lost]);
 }
 
+// CAN-1
 #[test]
-fn run_must_end_and_send_the_loser_of_a_race() {
+fn cancelled_run_sends_nothing_but_its_compensation() {
+    start().cancellable().cancel_run().accept(0, Cause::Step(2)).assert(&[SentAfterCancel]);
+}
+
+// STP-12
+#[test]
+fn run_ends_after_the_loser_of_its_race() {
     let won = || start().stages(&[Race]).step(1, &[], 7);
-    won().end(&[(1, 7)]).step(0, &[], 8).assert(&[]);
-    won().end(&[(1, 7)]).assert(&[Lost]);
+    won().step(0, &[], 8).end(&[(1, 7)]).assert(&[]);
+    won().end(&[(1, 7)]).step(0, &[], 8).assert(&[Lost]);
     won().step(0, &[], 8).assert(&[Lost]);
+}
+
+// SLP-2
+#[test]
+fn timeout_fires_only_if_one_attempt_is_slow() {
+    let timed_out = [(0, TIMED_OUT)];
+    let single = || start().at(1).stages(&[Single]);
+    single().heal(FaultKind::ReceiverOutage).heal(FaultKind::Kill).end(&timed_out).assert(&[WrongTimeout]);
+    single().heal(FaultKind::SlowReceiver).end(&timed_out).assert(&[]);
+    start().heal(FaultKind::SlowReceiver).at(1).stages(&[Single]).end(&timed_out).assert(&[WrongTimeout]);
+
+    let hanging = || start().stages(&[Timeout]).step(0, &[], 7);
+    hanging().end(&timed_out).assert(&[]);
+    hanging().heal(FaultKind::Pause).end(&[(0, 7)]).assert(&[WrongTimeout]);
+    hanging().heal(FaultKind::ClockStep).end(&[(0, 7)]).assert(&[]);
+    let ended_hangs = |at| Checker::default().update(&hanging().at(at).end(&timed_out).records).counts()[ENDED_HANGS];
+    assert_eq!([ended_hangs(HANG_MS - 1), ended_hangs(HANG_MS)], [1, 0]);
+}
+
+// STP-15
+#[test]
+fn aborted_request_does_not_arrive_after_a_request_of_the_next_run() {
+    let aborted = || start().stages(&[Abort]).step(0, &[], 7).end(&[(0, 7)]).flow(1);
+    aborted().receive(1, OK).assert(&[]);
+    aborted().step(1, &[], 8).at(100).receive(1, OK).assert(&[]);
+    aborted().receive(1, OK).at(100).step(1, &[], 8).assert(&[OutOfOrder]);
+    aborted().receive(1, OK).at(100).heal(FaultKind::Kill).step(1, &[], 8).assert(&[OutOfOrder]);
+    aborted().receive(1, OK).at(100).heal(FaultKind::Pause).step(1, &[], 8).assert(&[]);
+}
+
+// CHD-4
+#[test]
+fn successor_runs_once_and_keeps_its_place_in_the_lane() {
+    let next = |operation: &mut Operation| operation.stages = vec![Single];
+    let chain = || start().stages(&[Single, Continue, Single]).submit(Feature::Flow, 1, next).step(0, &[], 1);
+    let finish = |script: Script| {
+        let ended = script.end(&[(0, 1), (1, 2)]);
+        ended.receive_with(1, Cause::Request, |receipt| receipt.effect.answers = vec![(0, 7)])
+    };
+    let continued = || chain().step(1, &[(0, 1)], 2);
+    finish(continued().at(100).accept(1, Cause::Step(0))).assert(&[]);
+    finish(chain().accept(1, Cause::Step(0)).at(100).step(1, &[(0, 1)], 2)).assert(&[OutOfOrder]);
+    let twice = continued().receive_with(0, Cause::Step(1), |receipt| {
+        receipt.effect.answers = vec![(0, 1)];
+        receipt.key = "another successor".to_owned();
+    });
+    finish(twice.accept(1, Cause::Step(0))).assert(&[Duplicated]);
+}
+
+// REC-1
+#[test]
+fn counter_takes_each_value_once_unless_a_failover_lost_it() {
+    let again = |script: Script| script.receive_with(2, Cause::Increment, |receipt| receipt.key = "other".to_owned());
+    let counted = || start().cut().accept(2, Cause::Increment).accept(1, Cause::Increment);
+    counted().accept(2, Cause::Increment).assert(&[]);
+    counted().accept(4, Cause::Increment).assert(&[Lost]);
+    again(counted()).assert(&[Duplicated]);
+    again(counted().lose(&[], &[], &["a/2 Increment"])).assert(&[]);
+    again(counted().lose(&[], &[], &[])).assert(&[Duplicated]);
 }
 
 #[test]
@@ -353,8 +423,7 @@ fn acknowledged_replay_runs_exactly_once() {
 #[test]
 fn recorded_step_arrives_again_only_from_a_host_that_lost_its_lease() {
     let check = |kind, first_attempt, expected: &[Violation]| {
-        let ended = Entry::FaultEnded { fault: fault(kind), evidence: None };
-        let healed = start().stages(&[Single]).then(Entry::FaultStarted(fault(kind))).then(ended);
+        let healed = start().stages(&[Single]).heal(kind);
         healed.at(first_attempt).step(0, &[], 7).end(&[(0, 7)]).step(0, &[], 8).assert(expected);
     };
     check(FaultKind::Kill, 0, &[Resent]);
@@ -470,6 +539,9 @@ fn vacuous_run_does_not_pass() {
     script = script.sleep(1, 0).receive(1, OK);
     script = script.submit(Feature::Flow, 2, |waiter| (waiter.due, waiter.takes_signals) = (Some(0), true));
     script = script.receive(2, OK).stream("g").signal(0).receive(0, OK);
+    let aborts = [(0, TIMED_OUT), (1, 2)];
+    script = script.stream("i").stages(&[Timeout, Continue, Abort]).step(0, &[], 1).step(1, &aborts[..1], 2);
+    script = script.end(&aborts).stream("j").accept(1, Cause::Increment);
     script = script.stream("h").cancellable().about(0, Entry::CancellingRun).accept(0, Cause::Undo(0));
     for (stream, feature) in [("c", Feature::Forward), ("d", Feature::Send), ("e", Feature::Tenant)] {
         script = script.stream(stream).submit(feature, 0, |_| ()).receive(0, OK);

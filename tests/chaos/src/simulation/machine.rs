@@ -18,8 +18,8 @@ use std::time::Duration;
 use forebay_core::model::headroom::Headroom;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Clock, Env, SeededEntropy, Simulator, Work};
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, StreamExt, stream};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -40,6 +40,8 @@ pub(super) const AMPLE: Headroom = Headroom { free: 32 << 30, total: 64 << 30 };
 /// Longest sleep of a task that has lost its core for a moment, and of one that is [stalled](Machine::stalled).
 const PREEMPTION_MS_MAX: u64 = 20;
 const STALL_MS_MAX: u64 = 700;
+/// Most turns of a millisecond that a long computation takes. No epoch tick interrupts a simulated guest.
+const LONG_TURNS_MAX: usize = 100;
 /// Number of polls at one instant from which the host counts as spinning. Time would never advance.
 const POLLS_PER_INSTANT_MAX: u64 = 200_000;
 
@@ -197,6 +199,10 @@ impl Simulator for Machine {
         let millis_max = match work {
             _ if IS_BLOCKED.get() => return async {}.boxed(),
             Work::Guest if current_task().is_some_and(|name| self.is_stalled(&name)) => STALL_MS_MAX,
+            Work::Guest if self.rng.lock().random_bool(self.timing.preemption) => {
+                let turns = stream::iter(0..self.rng.lock().random_range(1..=LONG_TURNS_MAX));
+                return turns.for_each(|_| env::sleep(Duration::from_millis(1))).boxed();
+            }
             Work::Guest => self.timing.guest_ms_max,
             Work::Handoff => self.timing.handoff_ms_max,
         };

@@ -24,6 +24,9 @@ const ROUNDS_MAX: usize = 6;
 /// Maximum number of faults that overlap.
 const ROUND_SIZE_MAX: usize = 5;
 
+/// The timeout of most steps. It is longer than an attempt, and shorter than many outages and backoffs.
+const TIMEOUT_MS: i64 = 400;
+
 /// The clients that only a simulation has.
 const FURTHER_FEATURES: [Feature; 7] = {
     use Feature::*;
@@ -70,7 +73,7 @@ pub(super) struct Timing {
     pub(super) network_ms_max: u64,
     /// The chance that a task which is ready lets the others go first.
     pub(super) reordering: f64,
-    /// The chance that it loses its core for some milliseconds.
+    /// The chance that it loses its core for some milliseconds, and that a guest computes for long.
     pub(super) preemption: f64,
 }
 
@@ -148,7 +151,8 @@ impl Scenario {
 
     pub(super) fn workload(&self) -> Workload {
         let clients = self.clients.iter().map(|feature| (*feature, Language::Rust)).collect();
-        Workload { clients, tenants: self.tenants, pause_ms_max: self.pause_ms_max, ..Workload::default() }
+        let Self { tenants, pause_ms_max, .. } = *self;
+        Workload { clients, tenants, pause_ms_max, timeout_ms: TIMEOUT_MS, ..Workload::default() }
     }
 
     /// Returns the host's configuration file.
@@ -175,7 +179,7 @@ impl Scenario {
         lines.extend(self.settings.iter().cloned());
         let lane = format!("in_flight_messages = {in_flight_per_lane}");
         for (name, ordering) in DESTINATIONS.into_iter().chain([(OPERATIONS, "none")]) {
-            // Steps never time out, because the flow would then get an error (HTP-5) that `ledger` does not handle.
+            // Attempts never time out, because the flow would then get an error (HTP-5) that `ledger` does not handle.
             let deadline_ms = if name == "api" { 300_000 } else { 2_000 };
             let extra = format!("ordering = '{ordering}'\ndeadline_ms = {deadline_ms}\n{lane}\n{RETRIES}");
             lines.push(destination(name, receiver, &extra));

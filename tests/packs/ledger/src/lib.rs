@@ -6,15 +6,20 @@ use std::cell::{Cell, RefCell};
 use std::pin::pin;
 use std::time::Duration;
 
-use forebay_sdk::{Connector, Context, Failure, Message, Timestamp, Trigger, future, try_join};
-use serde::Deserialize;
+use forebay_sdk::{Connector, Context, Failure, Message, Request, Timestamp, Trigger, future, join, try_join};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+
+/// Takes the place of the response to a request that has timed out.
+const TIMED_OUT: u64 = 0;
+/// The timeout of a request that the receiver holds back.
+const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 struct Ledger;
 
 forebay_sdk::export!(Ledger);
 
-/// The body of a webhook or tick, or the payload of a timer.
+/// The body of a webhook or tick, the payload of a timer, or the input of a successor.
 #[derive(Deserialize)]
 struct Input {
     #[serde(alias = "schedule")]
@@ -27,20 +32,28 @@ struct Input {
     takes_signals: bool,
     #[serde(default)]
     stages: Vec<Stage>,
+    timeout_ms: Option<u64>,
     timer: Option<Timer>,
+    /// The number of steps of the run's predecessors, and the responses that they have seen.
+    #[serde(default)]
+    inherited: (u32, Vec<(u32, u64)>),
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Copy, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Stage {
     Single,
     Join,
     Race,
+    Abort,
+    Timeout,
     Children,
+    Increments,
+    Continue,
     Hold,
 }
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct Timer {
     name: String,
     /// Unix time in milliseconds. `None` cancels the timer.
@@ -50,7 +63,11 @@ struct Timer {
 impl Connector for Ledger {
     async fn run(ctx: &Context) -> Result<(), Failure> {
         match ctx.flow() {
-            Some("step") => ctx.handle(post).await,
+            Some("step") => ctx.handle(async |ctx, body| post(ctx, "/step", &body).await?.json::<u64>()).await,
+            Some("relay") => {
+                ctx.handle(async |ctx, (flow, input): (String, Value)| ctx.continue_as(&flow, &input)).await
+            }
+            Some("increment") => increment(ctx).await,
             Some("cancellable") => ctx.handle(await_cancellation).await,
             _ => record(ctx, ctx.event().json()?).await,
         }
@@ -58,7 +75,7 @@ impl Connector for Ledger {
 }
 
 async fn record(ctx: &Context, input: Input) -> Result<(), Failure> {
-    let Input { stream, seq, due, takes_signals, stages, timer } = input;
+    let Input { stream, seq, due, takes_signals, stages, timeout_ms, timer, inherited } = input;
     match due.map(Timestamp::from_millis) {
         Some(due) if takes_signals => {
             while let Some(signal) = ctx.wait_for("entry", "signal").timeout(due).await? {
@@ -69,22 +86,39 @@ async fn record(ctx: &Context, input: Input) -> Result<(), Failure> {
         Some(due) => ctx.sleep_until(due).await?,
         None => {}
     }
-    let (started, answers) = (Cell::new(0), RefCell::new(Vec::<(u32, u64)>::new()));
-    let call = async |stage: &Stage| {
+    let started = Cell::new(inherited.0);
+    let answers = RefCell::new(inherited.1);
+    let call = async |stage: Stage, path: &str| {
         let step = started.replace(started.get() + 1);
-        let request = json!({"stream": stream, "seq": seq, "cause": {"step": step}, "answers": answers});
-        let answer = match stage {
-            Stage::Children => ctx.call("step", &request).await?,
-            _ => post(ctx, request).await?,
+        let body = json!({"stream": stream, "seq": seq, "cause": {"step": step}, "answers": answers});
+        let request = async || post(ctx, path, &body).await?.json();
+        let answer = match (stage, timeout_ms.map(Duration::from_millis)) {
+            (Stage::Children, _) if step.is_multiple_of(2) => ctx.call("step", &body).await,
+            (Stage::Children, _) => ctx.call("relay", &("relay", ("step", &body))).await,
+            (Stage::Race, _) => post(ctx, path, &body).detach()?.await?.json(),
+            (Stage::Timeout, _) => ctx.timeout(SHORT_TIMEOUT, request()).await.unwrap_or(Ok(TIMED_OUT)),
+            (Stage::Single | Stage::Join, Some(limit)) => ctx.timeout(limit, request()).await.unwrap_or(Ok(TIMED_OUT)),
+            _ => request().await,
         };
-        answers.borrow_mut().push((step, answer));
+        answers.borrow_mut().push((step, answer?));
         Ok::<_, Failure>(())
     };
-    for stage in &stages {
+    for (index, &stage) in stages.iter().enumerate() {
+        let quick = || call(stage, "/step");
         match stage {
-            Stage::Single => call(stage).await?,
-            Stage::Join | Stage::Children => _ = try_join(call(stage), call(stage)).await?,
-            Stage::Race => future::select(pin!(call(stage)), pin!(call(stage))).await.factor_first().0?,
+            Stage::Single => quick().await?,
+            Stage::Join | Stage::Children => _ = try_join(quick(), quick()).await?,
+            Stage::Race => future::select(pin!(quick()), pin!(quick())).await.factor_first().0?,
+            Stage::Abort => future::select(pin!(quick()), pin!(call(stage, "/hang"))).await.factor_first().0?,
+            Stage::Timeout => call(stage, "/hang").await?,
+            Stage::Increments => _ = try_join(ctx.call::<()>("increment", &0), ctx.call::<()>("increment", &1)).await?,
+            Stage::Continue => {
+                let rest = json!({
+                    "stream": stream, "seq": seq, "stages": stages[index + 1..], "timeout_ms": timeout_ms,
+                    "timer": timer, "inherited": (&started, &answers),
+                });
+                return ctx.continue_as("resume", &rest);
+            }
             Stage::Hold => _ = ctx.wait_for("release", &stream).await?,
         }
     }
@@ -107,8 +141,24 @@ async fn record(ctx: &Context, input: Input) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn post(ctx: &Context, request: Value) -> Result<u64, Failure> {
-    ctx.destination("api").post("/step").json(&request).await?.json()
+fn post<'a>(ctx: &'a Context, path: &str, body: &Value) -> Request<'a> {
+    ctx.destination("api").post(path).json(body)
+}
+
+/// Increments the tenant's counter, and reports its new value.
+async fn increment(ctx: &Context) -> Result<(), Failure> {
+    let counter = format!("counter-{}", ctx.event().tenant);
+    let value = loop {
+        let (value, version) =
+            ctx.records().get::<u64>(&counter).await?.map_or((1, 0), |it| (it.value + 1, it.version));
+        match ctx.records().put(&counter, &value).if_version(version).await {
+            Err(failure) if failure.is_conflict() => {}
+            written => break written.map(|_| value)?,
+        }
+    };
+    let report = json!({"stream": counter, "seq": value, "cause": "increment"});
+    ctx.send(Message::json("ordered", &report)?.ordering_key(counter));
+    Ok(())
 }
 
 /// The input of a run that waits to be cancelled.
@@ -121,19 +171,22 @@ struct Cancellable {
     step: u32,
 }
 
-/// Makes a step, and undoes it when the run is cancelled.
+/// Makes a step, and undoes it when the run is cancelled. It also keeps trying step 2, which must be refused.
 async fn await_cancellation(ctx: &Context, Cancellable { stream, seq, step }: Cancellable) -> Result<(), Failure> {
-    let request = |cause: &str| json!({"stream": stream, "seq": seq, "cause": {cause: step}});
+    let send = |cause: &str, step| post(ctx, "/step", &json!({"stream": stream, "seq": seq, "cause": {cause: step}}));
     let work = async {
-        post(ctx, request("step")).await?;
+        send("step", step).await?;
         match step {
-            0 => ctx.call("cancellable", &json!({"stream": stream, "seq": seq, "step": 1})).await,
+            0 => ctx.call("relay", &("cancellable", json!({"stream": stream, "seq": seq, "step": 1}))).await,
             _ => ctx.sleep(Duration::from_secs(30 * 86_400)).await,
         }
     };
     let outcome = work.await;
     if outcome.as_ref().is_err_and(Failure::is_cancelled) {
-        post(ctx, request("undo")).await?;
+        _ = send("step", 2).await;
+        // One of these requests is outside the scope while the other is pending within it.
+        join(ctx.compensate(send("undo", step)), send("step", 2)).await.0?;
+        _ = send("step", 2).await;
     }
     outcome
 }

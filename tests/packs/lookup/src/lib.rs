@@ -27,7 +27,7 @@ impl Connector for Lookup {
 
     async fn run(ctx: &Context) -> Result<(), Failure> {
         let event = ctx.event();
-        assert_eq!(ctx.record::<String>(READER, &event.id)?.as_ref(), Some(&event.id));
+        assert_eq!(ctx.reading::<String>(READER, &event.id)?.as_ref(), Some(&event.id));
         let operation: Value = event.json()?;
         ctx.send(Message::json("ordered", &json!({"stream": operation["stream"], "seq": operation["seq"]}))?);
         Ok(())

@@ -15,10 +15,14 @@
 //! | `{"signal": {"name": "n", "key": "k", "body"?: JSON}}` | `sent` |
 //! | `{"start": {"ops"?: [OP, ..], "source_key"?: KEY, "flow"?: "child"}}` | `started RUN_ID` |
 //! | `{"child": ..}`, which is like `start` but waits | `result JSON` |
+//! | `{"get_records": [KEY, ..]}` | `records KEY=JSON ..` |
+//! | `{"list_records": {"prefix"?: "", "after"?: KEY, "limit"?: 1000}}` | The same, and `next KEY` if there are more |
+//! | `{"write_records": [{"key": KEY, "value"?: JSON, "if_unchanged"?: false}, ..]}` | `written` |
 //! | `{"respond": {"status"?: 200, "headers"?: {..}, "body"?: TEXT, "detached"?: false}}` | `responded` |
 //!
 //! With `header`, a wait's result has that header's value in place of the body. A child without `ops` gets its parent's whole
-//! script, and so recurses. A `detached` response is not awaited.
+//! script, and so recurses. A `detached` response is not awaited. A write without a `value` deletes its record. With
+//! `if_unchanged`, it requires the version that the run has last read, or else that the record does not exist.
 //!
 //! A `BRANCH` is an `OP`, or the bare object of a `call`.
 //!
@@ -26,17 +30,21 @@
 //! |---|---|
 //! | `{"seq": [OP, ..]}` | All |
 //! | `{"join": [BRANCH, ..]}` | All, in the order of the branches |
-//! | `{"race": [BRANCH, ..]}` | Those of the first branch to finish. The others are dropped, and so withdrawn |
+//! | `{"race": [BRANCH, ..]}` | Those of the first branch to finish. The others are dropped |
 //! | `{"pool": {"width": N, "calls": [BRANCH, ..]}}` | All, in the order of completion |
 //! | `{"repeat": {"times": N, "width"?: 1, "op": BRANCH}}` | The number of repetitions without an error |
+//! | `{"timeout": {"ms": MS, "ops": [OP, ..]}}` | Those so far, and `elapsed` if the timer drops the rest |
+//! | `{"compensate": [OP, ..]}`, whose steps a cancellation does not affect | All |
 //! | `{"try": {"ops": [OP, ..], "catch"?: [OP, ..], "recover"?: false}}` | See below |
+//!
+//! Dropping a branch withdraws its steps. As in TypeScript, its requests go on, unless they are within a `timeout`.
 //!
 //! `repeat` replaces `{index}` anywhere in its branch. Within `try`, the first step that fails ends `ops` and adds
 //! `error KIND`. Then `catch` runs, and unless `recover` is set, the flow returns the step's failure as `?` would.
 //!
 //! A `call` goes to the destination `to`, which is `api` by default. Its `path` may be an absolute URL. With `url` in place of
-//! `path`, it names no destination. It may have a `method`, `headers`, `timeout_ms`, `manual_redirect`, `store` and
-//! `report_uncertain`, and one of these bodies:
+//! `path`, it names no destination. It may have a `method`, `headers`, `timeout_ms`, `manual_redirect`, `store`,
+//! `report_uncertain`, `attempts`, `retry_time_ms` and `allow`, which lists statuses, and one of these bodies:
 //!
 //! - `"body": TEXT`
 //! - `"blob": RANGE`
@@ -54,9 +62,11 @@
 //! | `{"hash_blob": RANGE}`, which reads 1 MiB at a time and takes about 70 units of fuel per byte | `sha256 HEX` |
 //! | `"blob_id"` | `id ID` |
 //! | `{"secure_bytes": N}` | `bytes HEX` |
+//! | `"now"` | `now UNIX_MS` |
 //!
-//! `{"result": JSON}` sets the run's result, and `"return_results"` sets it to the results so far. [`Op`] describes the
-//! remaining operations, which are not steps or only make requests.
+//! `{"result": JSON}` sets the run's result, and `"return_results"` sets it to the results so far.
+//! `{"continue": {"ops"?: [OP, ..], "flow"?: "child"}}` names the successor that takes over when the script has ended.
+//! [`Op`] describes the remaining operations, which are not steps or only make requests.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -66,7 +76,7 @@ use std::time::Duration;
 use forebay_sdk::future::{self, FutureExt, LocalBoxFuture};
 use forebay_sdk::stream::{self, StreamExt, TryStreamExt};
 use forebay_sdk::{
-    Blob, Body, Callback, Connector, Context, Failure, Header, HttpResponse, Message, Multipart, StepErrorKind,
+    Blob, Body, Callback, Connector, Context, Failure, Header, HttpResponse, Message, Multipart, Record, StepErrorKind,
     Timestamp, Trigger, Wait, clock, config, log, random, try_join_all,
 };
 use serde::Deserialize;
@@ -107,6 +117,11 @@ enum Op {
         #[serde(default)]
         recover: bool,
     },
+    Timeout {
+        ms: u64,
+        ops: Vec<Op>,
+    },
+    Compensate(Vec<Op>),
     Call(Call),
     Sleep(u64),
     SleepUntil(i64),
@@ -129,7 +144,17 @@ enum Op {
     },
     Start(Child),
     Child(Child),
+    Continue(Child),
+    GetRecords(Vec<String>),
+    ListRecords {
+        #[serde(default)]
+        prefix: String,
+        after: Option<String>,
+        limit: Option<u32>,
+    },
+    WriteRecords(Vec<Write>),
     Respond(Answer),
+    Now,
     ReadBlob(Range),
     HashBlob(Range),
     BlobId,
@@ -185,6 +210,14 @@ struct Child {
 
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
+struct Write {
+    key: String,
+    value: Option<Value>,
+    if_unchanged: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
 struct Answer {
     status: Option<u16>,
     headers: BTreeMap<String, String>,
@@ -210,6 +243,9 @@ struct Call {
     multipart: Vec<Part>,
     report_uncertain: bool,
     timeout_ms: Option<u64>,
+    attempts: Option<u32>,
+    retry_time_ms: Option<u64>,
+    allow: Vec<u16>,
     manual_redirect: bool,
     store: bool,
     show: Option<Show>,
@@ -256,8 +292,15 @@ impl Connector for Scripted {
         let callback = RefCell::default();
         let blob = RefCell::new(script.blob);
         let mut results = Vec::new();
-        let scope =
-            Scope { ctx, callback: &callback, blob: &blob, is_failing: &Cell::new(false), is_within_try: false };
+        let scope = Scope {
+            ctx,
+            callback: &callback,
+            blob: &blob,
+            versions: &RefCell::default(),
+            is_failing: &Cell::new(false),
+            is_within_try: false,
+            is_within_timeout: false,
+        };
         scope.sequence(&script.ops, &mut results).await?;
         ctx.note(serde_json::to_string(&results)?);
         Ok(())
@@ -271,9 +314,12 @@ struct Scope<'a, 'ctx> {
     callback: &'a RefCell<Option<Callback<'ctx>>>,
     /// The latest one.
     blob: &'a RefCell<Option<Blob>>,
+    /// Those of the records that the run has read.
+    versions: &'a RefCell<BTreeMap<String, u64>>,
     /// Set while a failure propagates from a `try`.
     is_failing: &'a Cell<bool>,
     is_within_try: bool,
+    is_within_timeout: bool,
 }
 
 impl Scope<'_, '_> {
@@ -355,6 +401,14 @@ impl Scope<'_, '_> {
                     return outcome;
                 }
             }
+            Op::Timeout { ms, ops } => {
+                let scope = Scope { is_within_timeout: true, ..*self };
+                match ctx.timeout(Duration::from_millis(*ms), scope.sequence(ops, results)).await {
+                    Ok(outcome) => outcome?,
+                    Err(_) => results.push("elapsed".to_owned()),
+                }
+            }
+            Op::Compensate(ops) => ctx.compensate(self.sequence(ops, results)).await?,
             Op::Call(call) => results.push(self.send(call, results).await?),
             Op::Sleep(ms) => {
                 ctx.sleep(Duration::from_millis(*ms)).await?;
@@ -391,6 +445,24 @@ impl Scope<'_, '_> {
                 let result = child.source_key.iter().fold(call, |call, key| call.source_key(key)).await?;
                 results.push(format!("result {result}"));
             }
+            Op::Continue(child) => ctx.continue_as(child.flow(), &self.input(child)?)?,
+            Op::GetRecords(keys) => results.push(self.describe_records(ctx.records().get_many(keys).await?)),
+            Op::ListRecords { prefix, after, limit } => {
+                let page = ctx.records().list(prefix).after(after.clone()).limit(limit.unwrap_or(1_000)).await?;
+                results.push(self.describe_records(page.records));
+                results.extend(page.next.map(|next| format!("next {next}")));
+            }
+            Op::WriteRecords(writes) => {
+                let records = ctx.records();
+                let batch = writes.iter().map(|Write { key, value, if_unchanged }| {
+                    let write = value.as_ref().map_or_else(|| records.delete(key), |value| records.put(key, value));
+                    let version = self.versions.borrow().get(key).copied().unwrap_or(0);
+                    if *if_unchanged { write.if_version(version) } else { write }
+                });
+                records.write(batch).await?;
+                results.push("written".to_owned());
+            }
+            Op::Now => results.push(format!("now {}", clock::now().as_millis())),
             Op::Respond(Answer { status, headers, body, detached }) => {
                 let headers = headers.iter().map(|(name, value)| Header::new(name, value)).collect();
                 let body = body.replace("{last}", last_body(results)).into();
@@ -454,6 +526,12 @@ impl Scope<'_, '_> {
         Ok(())
     }
 
+    /// Returns `records KEY=JSON ..`, and remembers their versions.
+    fn describe_records(&self, records: Vec<Record<Value>>) -> String {
+        self.versions.borrow_mut().extend(records.iter().map(|record| (record.key.clone(), record.version)));
+        records.iter().fold("records".to_owned(), |text, Record { key, value, .. }| format!("{text} {key}={value}"))
+    }
+
     /// Returns a range of the latest blob.
     fn range(&self, Range { offset, length }: Range) -> Result<Blob, Failure> {
         let blob = self.blob.borrow();
@@ -498,7 +576,13 @@ impl Scope<'_, '_> {
             Some(_) => ctx.request(method, path),
             None => ctx.destination(call.to.as_deref().unwrap_or("api")).request(method, path),
         };
-        request = (300..600).fold(request, |request, status| request.allow(status));
+        request = call.allow.iter().fold(request, |request, status| request.allow(*status));
+        if let Some(attempts) = call.attempts {
+            request = request.attempts(attempts);
+        }
+        if let Some(ms) = call.retry_time_ms {
+            request = request.retry_time(Duration::from_millis(ms));
+        }
         if let Some(body) = &call.body {
             let body = body.replace("{callback}", self.callback.borrow().as_ref().map_or("", Callback::url));
             request = request.body("text/plain", body);
@@ -522,7 +606,8 @@ impl Scope<'_, '_> {
         if call.report_uncertain {
             request = request.report_uncertain();
         }
-        let response = request.await?;
+        let outcome = if self.is_within_timeout { request.await } else { request.detach()?.await };
+        let response = outcome.or_else(|failure| failure.response().cloned().ok_or(failure))?;
         if let Some(blob) = response.blob() {
             self.blob.replace(Some(blob.clone()));
         }
@@ -621,6 +706,18 @@ mod tests {
     }
 
     #[test]
+    fn script_times_out_keeps_records_and_continues() {
+        let mut host = TestHost::new().respond("api", 200, &1).after(Duration::from_secs(5));
+        let claim =
+            json!({"write_records": [{"key": "a", "value": 1, "if_unchanged": true}, {"key": "b", "value": 2}]});
+        let timeout = json!({"timeout": {"ms": 500, "ops": [{"call": {}}]}});
+        let ops = json!([timeout, "now", claim, {"list_records": {"limit": 1}}, claim, {"get_records": ["b", "c"]}]);
+        let expected =
+            ["elapsed", "now 1700000000500", "error conflict", "records a=1", "next a", "written", "records b=2"];
+        assert_eq!(run(&mut host, json!([claim, {"continue": {"ops": ops}}])), Ok(json!(expected)));
+    }
+
+    #[test]
     fn script_reads_sends_and_passes_on_blobs() {
         let mut host =
             TestHost::new().respond("https://a.test/", 200, &"abc").respond("api", 200, &1).child("child", &2);
@@ -640,10 +737,12 @@ mod tests {
     #[test]
     fn failure_propagates_only_from_try() {
         let sleep = json!({"sleep": 5});
-        assert_eq!(run(&mut TestHost::new().cancel(), json!([sleep, sleep])), Ok(json!(["error cancelled", "slept"])));
+        let ops = json!([sleep, sleep, {"compensate": [sleep]}]);
+        assert_eq!(run(&mut TestHost::new().cancel(), ops), Ok(json!(["error cancelled", "error cancelled", "slept"])));
 
         let mut host = TestHost::new().respond("api", 200, &1).cancel();
-        let failure = run(&mut host, json!([{"try": {"ops": [sleep], "catch": [{"call": {"path": "/undo"}}]}}]));
+        let undo = json!({"compensate": [{"call": {"path": "/undo"}}]});
+        let failure = run(&mut host, json!([{"try": {"ops": [sleep], "catch": [undo]}}]));
         assert!(failure.unwrap_err().is_cancelled());
         assert_eq!(host.requests()[0].path, "/undo");
     }

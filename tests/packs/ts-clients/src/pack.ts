@@ -56,7 +56,7 @@ export default connector({
     },
 
     async timeouts() {
-      const patient = await openai.chat.completions.create(prompt("hello"), { timeout: 1, maxRetries: 0 });
+      const patient = await openai.chat.completions.create(prompt("hello"), { timeout: 60_000, maxRetries: 0 });
       const options = { maxRetries: 0, fetchOptions: { forebay: { timeout: 1_000, reportUncertain: true } } };
       const hung = await failure(openai.chat.completions.create(prompt("hang"), options));
       return [patient.choices.length, hung instanceof OpenAI.APIConnectionError];

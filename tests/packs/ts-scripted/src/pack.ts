@@ -2,7 +2,8 @@
 //
 // `tests/packs/scripted/src/lib.rs` describes the format. There is one difference: a branch that loses a race is
 // withdrawn only if it is a single sleep or wait. Any other goes on, as promises do.
-import { type Callback, type Context, Failure, type Signal, StepError, config, connector } from "forebay-sdk";
+import type { Callback, Context, Signal, StoredRecord } from "forebay-sdk";
+import { Failure, StepError, config, connector } from "forebay-sdk";
 
 interface Call {
   to?: string;
@@ -11,6 +12,10 @@ interface Call {
   headers?: Record<string, string>;
   body?: string;
   report_uncertain?: boolean;
+  timeout_ms?: number;
+  attempts?: number;
+  retry_time_ms?: number;
+  allow?: number[];
   retry_on?: string;
   retry_ms?: number;
 }
@@ -34,6 +39,8 @@ interface Run {
   ctx: Context;
   result?: unknown;
   callback?: Callback;
+  /** Those of the records that the run has read. */
+  versions?: Map<string, number>;
   /** Set while a failure propagates from a `try`. */
   isFailing?: boolean;
 }
@@ -43,9 +50,9 @@ interface Scope {
   ctx: Context;
   results: string[];
   isWithinTry: boolean;
+  /** Set within a `timeout`. */
+  signal?: AbortSignal;
 }
-
-const ALL_STATUSES = Array.from({ length: 300 }, (_, index) => 300 + index);
 
 /** Each operation adds its results to the scope. A step does so with `then`, so that a race can withdraw it. */
 const operations: Record<string, (scope: Scope, argument: any) => unknown> = {
@@ -82,6 +89,15 @@ const operations: Record<string, (scope: Scope, argument: any) => unknown> = {
       throw error;
     }
   },
+  async timeout(scope, { ms, ops }: { ms: number; ops: Op[] }) {
+    const controller = new AbortController();
+    const { signal } = controller;
+    const timer = setTimeout(() => controller.abort(), ms);
+    const elapsed = new Promise((resolve) => (signal.onabort = resolve));
+    await Promise.race([elapsed, sequence({ ...scope, signal }, ops)]).finally(() => clearTimeout(timer));
+    if (signal.aborted) scope.results.push("elapsed");
+  },
+  compensate: (scope, ops: Op[]) => scope.ctx.compensate(() => sequence(scope, ops)),
   call: (scope, call: Call) => send(scope, call).then((result) => scope.results.push(result)),
   sleep: ({ ctx, results }, ms: number) => ctx.sleep(ms).then(() => results.push("slept")),
   sleep_until: ({ ctx, results }, ms: number) => ctx.sleep(new Date(ms)).then(() => results.push("slept")),
@@ -98,6 +114,22 @@ const operations: Record<string, (scope: Scope, argument: any) => unknown> = {
     ctx.start(...childArguments(ctx, child)).then((id) => results.push(`started ${id}`)),
   child: ({ ctx, results }, child: Child) =>
     ctx.call(...childArguments(ctx, child)).then((result = null) => results.push(`result ${JSON.stringify(result)}`)),
+  continue: ({ ctx }, child: Child) => ctx.continueAs(child.flow ?? "child", childArguments(ctx, child)[1]),
+  get_records: (scope, keys: string[]) =>
+    scope.ctx.records.getMany(keys).then((records) => addRecords(scope, [...records.values()])),
+  async list_records(scope, options) {
+    const { records, next } = await scope.ctx.records.list(options);
+    addRecords(scope, records);
+    if (next) scope.results.push(`next ${next}`);
+  },
+  write_records({ ctx, run, results }, writes: { key: string; value?: unknown; if_unchanged?: boolean }[]) {
+    const changes = writes.map(({ key, value, if_unchanged }) => {
+      const version = if_unchanged ? (run.versions?.get(key) ?? 0) : undefined;
+      return value == null ? { key, version, delete: true as const } : { key, version, value };
+    });
+    return ctx.records.write(changes).then(() => results.push("written"));
+  },
+  now: ({ results }) => results.push(`now ${Date.now()}`),
   respond({ ctx, results }, { status, headers, body = "", detached }) {
     const stored = ctx.respond({ status, headers, body: body.replaceAll("{last}", () => lastBody(results)) });
     return detached ? results.push("responded") : stored.then(() => results.push("responded"));
@@ -148,6 +180,7 @@ export default connector({ run: runScript, flows: { child: runScript } });
 async function sequence(scope: Scope, ops: Op[]): Promise<void> {
   // Awaiting an operation that is not a step would let other branches go first, unlike in Rust.
   for (const op of ops) {
+    scope.signal?.throwIfAborted();
     const pending = perform(scope, op);
     if (pending) await pending;
   }
@@ -178,7 +211,7 @@ function pool(width: number, count: number, task: (index: number) => Promise<unk
 }
 
 /** Returns `STATUS BODY`. */
-async function send({ ctx, run, results }: Scope, call: Call): Promise<string> {
+async function send({ ctx, run, results, signal }: Scope, call: Call): Promise<string> {
   const placeholders: Record<string, () => unknown> = {
     attempt: () => ctx.event.attempt,
     random: Math.random,
@@ -188,15 +221,26 @@ async function send({ ctx, run, results }: Scope, call: Call): Promise<string> {
     setting: () => config.get("value") ?? "",
   };
   const path = (call.path ?? "").replace(/\{(\w+)\}/g, (text, name) => `${placeholders[name]?.() ?? text}`);
-  const response = await ctx.destination(call.to ?? "api").request(call.method ?? "GET", path, {
+  const request = ctx.destination(call.to ?? "api").request(call.method ?? "GET", path, {
     headers: call.body === undefined ? call.headers : { ...call.headers, "content-type": "text/plain" },
     body: call.body?.replaceAll("{callback}", run.callback?.url ?? ""),
-    allow: ALL_STATUSES,
     reportUncertain: call.report_uncertain,
+    timeout: call.timeout_ms,
+    attempts: call.attempts,
+    retryTime: call.retry_time_ms,
+    allow: call.allow,
+    signal,
   });
+  let response;
+  try {
+    response = await request;
+  } catch (error) {
+    if (!(error instanceof StepError && error.response)) throw error;
+    response = error.response;
+  }
   const body = response.text();
   if (call.retry_on && body.includes(call.retry_on)) {
-    throw response.retryAfter(call.retry_ms ?? 0, "scripted step retry");
+    throw Failure.retryRequest("scripted step retry", { response, delayMs: call.retry_ms ?? 0 });
   }
   return `${response.status} ${body}`;
 }
@@ -204,6 +248,11 @@ async function send({ ctx, run, results }: Scope, call: Call): Promise<string> {
 function receive({ results }: Scope, wait: Promise<Signal | undefined>, { header }: Wait): Promise<unknown> {
   const describe = (signal: Signal) => `signal ${header ? (signal.header(header) ?? "") : signal.text()}`;
   return wait.then((signal) => results.push(signal ? describe(signal) : "timeout"));
+}
+
+function addRecords({ run, results }: Scope, records: StoredRecord[]): void {
+  for (const { key, version } of records) (run.versions ??= new Map()).set(key, version);
+  results.push(["records", ...records.map(({ key, value }) => `${key}=${JSON.stringify(value)}`)].join(" "));
 }
 
 function childArguments(ctx: Context, { flow = "child", ops, source_key }: Child) {

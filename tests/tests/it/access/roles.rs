@@ -59,8 +59,8 @@ async fn part_needs_the_rights_to_the_whole() -> anyhow::Result<()> {
         ("PATCH packs/scripted/settings/demo".to_owned(), json!({"overrides": {"value": "a"}})),
         (format!("GET runs/{}?journal=true", id(&run)), Value::Null),
         (format!("GET events/{}/fixture", run["event_id"].as_str().unwrap()), Value::Null),
-        ("GET states?pack=scripted".to_owned(), Value::Null),
-        ("DELETE state?pack=scripted&key=k".to_owned(), Value::Null),
+        ("GET records?pack=scripted".to_owned(), Value::Null),
+        ("DELETE record?pack=scripted&key=k".to_owned(), Value::Null),
         ("POST lanes/gate".to_owned(), json!({"destination": "timer:scripted", "gate": "open"})),
         (format!("POST runs/{}/skip", id(&run)), Value::Null),
         (format!("POST runs/{}/cancel?force=true", id(&run)), Value::Null),
@@ -70,6 +70,26 @@ async fn part_needs_the_rights_to_the_whole() -> anyhow::Result<()> {
 
     root.expect(200, "PATCH tenants/demo", json!({"packs": ["scripted"]})).await;
     assert_eq!(admitted(&owner, &requests).await.len(), requests.len());
+    Ok(())
+}
+
+// ACC-15, CHD-4
+#[tokio::test(flavor = "multi_thread")]
+async fn application_reaches_the_successors_of_its_own_runs_only() -> anyhow::Result<()> {
+    let (harness, root) = start(&["scripted"], "").await?;
+    offer(&harness, &root)?;
+    let app = root.create_token("app --role send --tenant demo");
+    let script = json!({"key": "k", "ops": [{"continue": {"ops": [{"sleep": 3_600_000}]}}]});
+    let own = app.expect(202, "POST runs", json!({"pack": "scripted", "flow": "child", "input": script})).await;
+    let response = forebay_testkit::http::post(harness.deployment.host.intake, "/in/demo/ordered", &script).await?;
+    let other = root.get(&format!("events/{}", event_ids(&response)?[0])).await["runs"][0].take();
+    for (run, status) in [(&own, 200), (&other, 403)] {
+        let last =
+            wait_for(&root, &format!("runs/{}?wait_ms=1", id(run)), |run| run["waiting_for"][0].is_object()).await?;
+        app.expect(status, &format!("GET runs/{}", id(&last)), Value::Null).await;
+    }
+    let cancelled = app.expect(200, &format!("POST runs/{}/cancel?force=true", id(&own)), Value::Null).await;
+    assert_eq!(cancelled["status"], "cancelled");
     Ok(())
 }
 

@@ -233,3 +233,17 @@ async fn backlog_waits_until_a_new_grant_is_accepted() -> anyhow::Result<()> {
     assert_eq!(host.revocations(), 1);
     Ok(())
 }
+
+// CHD-4, APP-11
+#[tokio::test(flavor = "multi_thread")]
+async fn flow_of_a_connection_cannot_continue() -> anyhow::Result<()> {
+    let host = Host::start().await?;
+    let script = json!({"ops": [{"continue": {"ops": []}}]});
+    host.0.forebay(&format!("pack settings scripted --tenant {TENANT} subscribe={script}")).await?;
+    host.connect(TENANT).await?;
+    host.status(TENANT, |status| status["state"] == "needs_authorization").await?;
+    let event = host.api("GET", "events?route=subscribe", Value::Null).await?["items"][0].take();
+    let run = host.0.finished(event["id"].as_str().context("no event")?, 0).await?;
+    assert!(run["failure"].to_string().contains("cannot continue as a new run"), "{run}");
+    Ok(())
+}

@@ -197,7 +197,7 @@ async fn replay_draws_anew_only_for_rejected_writes() -> anyhow::Result<()> {
     let verified: Value = serde_json::from_str(&env.forebay(&format!("event verify {event} --json")).await?)?;
     assert!(verified["same"].as_u64() >= Some(1), "{verified}");
     let dir = env.harness.deployment.path().join("pack");
-    let export = format!("event fixture {event} --run {}", replay["id"].as_str().context("no ID")?);
+    let export = format!("event fixture {}", replay["id"].as_str().context("no ID")?);
     fs::write(dir.join("fixtures/run.request.json"), env.forebay(&export).await?)?;
     env.forebay(&format!("pack test {} --bless", dir.display())).await?;
     let expected: Value = serde_json::from_slice(&fs::read(dir.join("fixtures/run.expected.json"))?)?;

@@ -150,6 +150,12 @@ impl Case {
             let is_past = |at: &Value| at.as_str().is_some_and(|at| *at < *Env::system().now().to_string());
             env.item(&event, 0, |run| is_past(&run["steps"][number as usize]["finished_at"])).await?;
         }
+        // The run also waits for the losers of its race, but only the flow in TypeScript is still there to receive them.
+        let losers: &[usize] = if name == "race" { &[0, 2] } else { &[] };
+        if !losers.is_empty() {
+            env.item(&event, 0, |run| run["steps"][3]["finished_at"].is_string()).await?;
+            latches.iter().for_each(Latch::open);
+        }
         let mut runs = vec![env.finished(&event, 0).await?];
         if name == "replay" {
             assert_eq!(runs[0]["state"], "dead");
@@ -168,16 +174,14 @@ impl Case {
             let entries = steps.as_array().context("no steps")?.iter().enumerate().map(|(number, step)| {
                 let (response, summary) = (&step["response"], &run["steps"][number]);
                 let outcome = [&response["status"], &response["body"], &step["error"]];
-                json!([step["position"], step["method"], step["path"], outcome, summary["retries"], summary["reused"]])
+                let position = (!losers.contains(&number)).then_some(&step["position"]);
+                json!([position, step["method"], step["path"], outcome, summary["retries"], summary["reused"]])
             });
             journals.push(entries.collect());
         }
-        // The losers of the race have been held back until now, and are sent although the run has finished.
         let steps = last["step_count"].as_u64().context("no count")?;
-        latches.iter().for_each(Latch::open);
         let retries = if name == "retry" { 2 } else { 0 };
         let prefix = format!("/api/{name}/");
-        env.await_requests(&prefix, usize::try_from(steps)? + retries).await?;
         assert_eq!(env.sent(&prefix), (usize::try_from(steps)? + retries, usize::try_from(steps)?), "{name}");
         Ok(journals)
     }

@@ -125,16 +125,68 @@ async fn check_resource(settings: &str) -> anyhow::Result<()> {
     assert_eq!((&long["child_count"], &long["next_child"]), (&json!(250), &json!(100)));
     let last = env.resource(&long["id"], "?from_child=200").await?;
     assert_eq!((column(&last["children"], "step"), &last["next_child"]), (Value::from_iter(200..250), &Value::Null));
+    check_timers_records_and_successors(&env).await?;
     env.forebay("status --exact").await.map(drop)
 }
 
-// RUN-3, RUN-4, SIG-2
+/// Returns a run that has used records, aborted a request and continued twice, and one with a refused step.
+async fn eventful_runs(env: &TestEnv) -> anyhow::Result<[Value; 2]> {
+    let claim =
+        json!({"write_records": [{"key": "a/1", "value": [1], "if_unchanged": true}, {"key": "b", "value": 2}]});
+    let timeout = json!({"timeout": {"ms": 20, "ops": [call("/hang")]}});
+    let successor = json!({"continue": {"ops": [{"continue": {"ops": [wait_for("last"), {"result": 7}]}}]}});
+    let continued = env.view("e", json!([claim, claim, timeout, successor]), has_ended).await?;
+    let ops = json!([wait_for("f"), call("/forgotten"), {"compensate": [call("/undo")]}]);
+    let cancelled = env.view("f", ops, waits_for_signal).await?;
+    env.forebay(&format!("run cancel {}", cancelled["id"].as_str().context("no ID")?)).await?;
+    let cancelled = wait::until("the run ends", async || env.resource(&cancelled["id"], "").await, has_ended).await?;
+    Ok([continued, cancelled])
+}
+
+async fn check_timers_records_and_successors(env: &TestEnv) -> anyhow::Result<()> {
+    let [continued, cancelled] = eventful_runs(env).await?;
+    assert_eq!(column(&cancelled["steps"], "refused"), json!([false, true, false]));
+    for (run, lines) in [
+        (&continued, &["records write", "conflict, so", "the flow aborted", "fired", "continued as "][..]),
+        (&cancelled, &["the cancellation refused 1 step", "refused, because"]),
+    ] {
+        let text = env.forebay(&format!("run show {}", run["id"].as_str().context("no ID")?)).await?;
+        assert!(lines.iter().all(|line| text.contains(line)), "{text}");
+    }
+
+    // A wait follows the chain, even if it ends before the last run has.
+    let last = wait::until("it waits", async || env.resource(&continued["id"], "?wait_ms=1").await, waits_for_signal);
+    let last = last.await?;
+    assert_ne!(last["id"], continued["continued_as"]);
+    assert_eq!(env.resource(&continued["id"], "").await?["last_successor"], last["id"]);
+    env.forebay("run signal scripted decision last --tenant demo").await?;
+    assert_eq!(env.resource(&continued["id"], "?wait_ms=60000").await?["result"], 7);
+    let input = json!({"ops": [{"continue": {"ops": [{"sleep": 1}, {"result": 8}]}}]});
+    let result = env.forebay(&format!("run start scripted child --tenant demo --wait --input {input}")).await?;
+    assert!(result.lines().any(|line| line == "8"), "{result}");
+
+    let keys = async |query| {
+        let page = env.harness.admin().get(&format!("/api/v1/records?pack=scripted&{query}")).await?;
+        anyhow::Ok(column(&page["items"], "key"))
+    };
+    assert_eq!(
+        [keys("tenant=demo").await?, keys("tenant=demo&prefix=a/").await?],
+        [json!(["a/1", "b"]), json!(["a/1"])]
+    );
+    assert_eq!([keys("tenant=other").await?, keys("tenant=demo&kind=state").await?], [json!([]), json!([])]);
+    assert!(env.forebay("record delete scripted a/1 --state --tenant demo").await.is_err());
+    assert!(env.forebay("record delete scripted a/1 --tenant demo").await?.contains("[1]"));
+    assert!(!env.forebay("record show scripted --prefix a --tenant demo").await?.contains("a/1"));
+    Ok(())
+}
+
+// RUN-3, RUN-4, SIG-2, REC-1, CHD-4, CAN-1
 #[tokio::test(flavor = "multi_thread")]
 async fn resource_shows_a_run_as_its_author_sees_it() -> anyhow::Result<()> {
     check_resource("").await
 }
 
-// RUN-3, RUN-4, SIG-2
+// RUN-3, RUN-4, SIG-2, REC-1, CHD-4, CAN-1
 #[apply(local_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn resource_is_the_same_on_servers() -> anyhow::Result<()> {
@@ -181,5 +233,49 @@ async fn console_folds_a_long_run_and_follows_it_to_its_end() -> anyhow::Result<
     browser.wait_until("cancelled", "return document.querySelector('h1').innerText.includes('cancelled')").await?;
     assert_eq!(column(&env.list("status=cancelled").await?, "id"), json!([waiting["event_id"]]));
     assert_eq!(browser.take_errors().await?, [""; 0]);
+    browser.close().await
+}
+
+// RUN-3, REC-1, CHD-4, CAN-1, STP-7
+#[tokio::test(flavor = "multi_thread")]
+async fn console_shows_refusals_successors_and_records() -> anyhow::Result<()> {
+    let Some(browser) = Browser::start().await? else { return Ok(()) };
+    let env = TestEnv::start("").await?;
+    let [continued, cancelled] = eventful_runs(&env).await?;
+    env.open(&browser, &continued).await?;
+    for text in ["has continued as", "Write records", "conflict", "aborted", "fired", "Continue as child"] {
+        browser.wait_for_text(text).await?;
+    }
+    for (name, value) in [("Fuel", "of 50,000,000,000 between two awaits"), ("Memory", "of 64")] {
+        let row = format!("[...document.querySelectorAll('dt')].find((term) => term.textContent === '{name}')");
+        let text = browser.run(&format!("return {row}.nextElementSibling.innerText")).await?;
+        assert!(text.as_str().is_some_and(|text| text.contains(value)), "{name}: {text}");
+    }
+    browser.screenshot("continued-run").await?;
+
+    env.open(&browser, &cancelled).await?;
+    browser.wait_for_text("The cancellation refused 1 step").await?;
+    browser.screenshot("refused-steps").await?;
+    browser.click_button("Replay…").await?;
+    browser.fill("from_step", "2").await?;
+    browser.wait_for_text("--from-step 2").await?;
+    browser.screenshot("replay-from-step").await?;
+    browser.click_dialog_button("Replay").await?;
+    browser.wait_for_text("Replayed as").await?;
+    browser.click_dialog_button("Close").await?;
+
+    browser.run("location.hash = '#/tenants/demo'").await?;
+    browser.click("//td/a[.='Records']").await?;
+    browser.fill("prefix", "a/").await?;
+    browser.click_button("Filter").await?;
+    browser.wait_until("one row", "return document.querySelectorAll('tbody tr').length === 1").await?;
+    browser.screenshot("records").await?;
+    browser.click("//a[.='a/1']").await?;
+    browser.wait_for_text("Version").await?;
+    browser.screenshot("record").await?;
+    assert_eq!(browser.take_errors().await?, [""; 0]);
+    browser.click_button("Delete…").await?;
+    browser.click_dialog_button("Delete").await?;
+    browser.wait_for_text("The record is deleted").await?;
     browser.close().await
 }

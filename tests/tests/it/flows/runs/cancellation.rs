@@ -15,7 +15,7 @@ impl Host {
 
 /// Performs `ops`, and `undo` if one of them fails.
 fn guarded(ops: &Value, undo: &Value) -> Value {
-    json!([{"try": {"ops": ops, "catch": [undo]}}])
+    json!([{"try": {"ops": ops, "catch": [{"compensate": [undo]}]}}])
 }
 
 // CAN-1, CAN-2, CAN-3, SIG-3

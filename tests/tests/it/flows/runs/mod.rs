@@ -5,6 +5,7 @@
 mod answers;
 mod cancellation;
 mod children;
+mod ordinary_code;
 mod repeats;
 mod signals;
 
@@ -104,6 +105,19 @@ impl Host {
         Self::launch(TestEnv::prepare(&[LIMITS, ROUTES].concat(), "").await?, "scripted").await
     }
 
+    /// Returns `None` if the test must be skipped.
+    async fn start_typescript() -> anyhow::Result<Option<Self>> {
+        let Some(file) = paths::built_pack("ts-scripted") else {
+            skip_test("the TypeScript packs are not built");
+            return Ok(None);
+        };
+        let pack = PackFile::parse(&std::fs::read(file)?)?;
+        let manifest = pack.manifest_text.replace("ts-ordered", "ordered") + ROUTES;
+        let env = TestEnv::prepare("", "").await?;
+        std::fs::write(&env.harness.deployment.host.packs[0], PackFile::encode(&manifest, &pack.component)?)?;
+        Self::launch(env, "ts-scripted").await.map(Some)
+    }
+
     async fn launch(mut env: TestEnv, pack: &'static str) -> anyhow::Result<Self> {
         let host = &mut env.harness.deployment.host;
         host.env.push(("FOREBAY_INTAKE_PUBLIC_URL", format!("http://{}", host.intake)));
@@ -194,7 +208,8 @@ async fn waiting_runs_survive_a_kill() -> anyhow::Result<()> {
         .begin(json!(["callback", {"call": {"path": "/url", "body": "{callback}"}}, {"wait_callback": {}}]))
         .await?;
     let parent = host.begin(json!([child(&json!([call("/child"), wait("child"), {"result": 7}]))])).await?;
-    let compensating = json!([{"try": {"ops": [sleep(NEVER_MS)], "catch": [{"call": {"to": "sink"}}]}}]);
+    let undo = json!({"compensate": [{"call": {"to": "sink"}}]});
+    let compensating = json!([{"try": {"ops": [sleep(NEVER_MS)], "catch": [undo]}}]);
     let cancelled = host.begin(json!([child(&compensating)])).await?;
     let question = json!({"ops": [{"respond": {"body": "once"}}, wait("never")]});
     assert_eq!(host.webhook("answering", &question).await?.body, "once");
@@ -235,15 +250,7 @@ async fn waiting_runs_survive_a_kill() -> anyhow::Result<()> {
 // SLP-1, SIG-1, SIG-3, SIG-4, CHD-1, ANS-1, CAN-1, CAN-3, GST-9
 #[tokio::test(flavor = "multi_thread")]
 async fn typescript_flows_wait_start_answer_and_compensate() -> anyhow::Result<()> {
-    let Some(file) = paths::built_pack("ts-scripted") else {
-        skip_test("the TypeScript packs are not built");
-        return Ok(());
-    };
-    let pack = PackFile::parse(&std::fs::read(file)?)?;
-    let manifest = pack.manifest_text.replace("ts-ordered", "ordered") + ROUTES;
-    let env = TestEnv::prepare("", "").await?;
-    std::fs::write(&env.harness.deployment.host.packs[0], PackFile::encode(&manifest, &pack.component)?)?;
-    let host = Host::launch(env, "ts-scripted").await?;
+    let Some(host) = Host::start_typescript().await? else { return Ok(()) };
     tokio::try_join!(host.check_each_feature(), half_of_a_surrogate_pair_survives(&host)).map(drop)
 }
 
@@ -277,7 +284,8 @@ async fn two_hosts_share_signals_children_and_answers() -> anyhow::Result<()> {
     (second.config, second.packs, second.env) = (first.config.clone(), first.packs.clone(), first.env.clone());
     peer.restart().await?;
     host.peer = Some(peer);
-    host.check_each_feature().await
+    host.check_each_feature().await?;
+    host.check_timers_and_records().await
 }
 
 impl Host {
