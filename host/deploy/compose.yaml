@@ -32,8 +32,8 @@ services:
     depends_on:
       postgres: { condition: service_healthy }
     restart: unless-stopped
-    # Must exceed shutdown.timeout_seconds (25).
-    stop_grace_period: 30s
+    # Must exceed shutdown.timeout_seconds (25) plus the 130 s that a slow refresh of a token may take.
+    stop_grace_period: 160s
     ulimits:
       nofile: 65536
     cap_drop: [ALL]

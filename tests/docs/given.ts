@@ -4,7 +4,7 @@ import type { Connector, Context, Destination } from "forebay-sdk";
 import type OpenAI from "openai";
 import type Stripe from "stripe";
 
-export { connector, days, hours, isCancelled, minutes, seconds } from "forebay-sdk";
+export { Failure, config, connector, days, hours, isCancelled, minutes, seconds } from "forebay-sdk";
 export { TestHost, event } from "forebay-sdk/testing";
 
 export declare const assert: Pick<typeof import("node:assert/strict"), "ok"> & {
@@ -27,14 +27,19 @@ export declare const attachment: { url: string };
 export declare const batch: OpenAI.BatchCreateParams;
 export declare const booking: { id: string; startsAt: string };
 export declare const downloadUrl: string;
+export declare const email: string;
 export declare const expense: Expense;
+export declare const fallback: string;
 export declare const id: string;
+export declare const importPage: (context: typeof ctx, cursor?: string) => Promise<string | undefined>;
 export declare const invoice: { id: string };
 export declare const names: string[];
 export declare const orders: Order[];
+export declare const primary: string;
 export declare const source: string;
 export declare const sendDigest: (context: typeof ctx) => Promise<void>;
 export declare const uploadUrl: string;
+export declare const url: string;
 
 // The shapes of payloads, which complete examples may leave out as well.
 declare global {

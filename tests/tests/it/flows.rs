@@ -209,7 +209,8 @@ async fn steps_return_responses_and_retry_transient_failures() -> anyhow::Result
     let path = format!("/api/v1/runs/{}?journal=true", item["id"].as_str().unwrap());
     let journal = env.harness.admin().get(&path).await?["journal"].take();
     assert_eq!(journal["steps"][1]["response"]["body"]["data"], "b");
-    assert!(journal.to_string().contains("session=1"), "the destination has no credential (HTP-8)");
+    // The flow receives the cookie, because the destination has no credential. The API does not show its value.
+    assert_eq!(["set-cookie", "session=1"].map(|text| journal.to_string().contains(text)), [true, false]);
 
     let once = |path: &str| json!({"call": {"path": path, "report_uncertain": true}});
     assert_eq!(env.run("k", json!([once("/once/hangup"), once("/once/500")])).await?, ["error uncertain"; 2]);

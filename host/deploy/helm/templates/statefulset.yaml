@@ -26,7 +26,8 @@ spec:
       automountServiceAccountToken: false
       # Service links would add FOREBAY_* variables, which the host reads as settings.
       enableServiceLinks: false
-      terminationGracePeriodSeconds: {{ add .Values.shutdownTimeoutSeconds 10 }}
+      # A slow refresh of a token may take 130 s beyond the timeout.
+      terminationGracePeriodSeconds: {{ add .Values.shutdownTimeoutSeconds 135 }}
       securityContext: {{ toJson .Values.podSecurityContext }}
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
       nodeSelector: {{ toJson .Values.nodeSelector }}

@@ -112,7 +112,8 @@ impl Host {
             return Ok(None);
         };
         let pack = PackFile::parse(&std::fs::read(file)?)?;
-        let manifest = pack.manifest_text.replace("ts-ordered", "ordered") + ROUTES;
+        let manifest =
+            pack.manifest_text.replace("ts-ordered", "ordered").replace(r#"["api"]"#, "['api', 'sink']") + ROUTES;
         let env = TestEnv::prepare("", "").await?;
         std::fs::write(&env.harness.deployment.host.packs[0], PackFile::encode(&manifest, &pack.component)?)?;
         Self::launch(env, "ts-scripted").await.map(Some)

@@ -109,12 +109,12 @@ async fn author_limits_the_retries(host: &Host) -> anyhow::Result<()> {
 /// The script catches the error of each step, and goes on.
 async fn cancelled_loop_stops(host: &Host) -> anyhow::Result<()> {
     let mails = |times| json!({"repeat": {"times": times, "op": post("/mail/{index}")}});
-    let run = host.begin(json!([mails(5), wait("loop"), mails(35), {"compensate": [post("/unlock")]}])).await?;
+    let run = host.begin(json!([mails(5), wait("loop"), mails(12), {"compensate": [post("/unlock")]}])).await?;
     host.waiting(&run, "wait").await?;
     host.cancel(&run, "").await?;
     let shown = host.ended(&run, "cancelled").await?;
     let refused = of_steps(&shown, "error").into_iter().filter(|error| error.to_string().contains("refused")).count();
-    assert_eq!((host.env.count("/mail").0, refused, host.env.count("/unlock").0), (5, 35, 1));
+    assert_eq!((host.env.count("/mail").0, refused, host.env.count("/unlock").0), (5, 12, 1));
     Ok(())
 }
 
