@@ -15,13 +15,22 @@ services:
       FOREBAY_CONFIG: /etc/forebay/forebay.toml
       FOREBAY_ADMIN_TOKEN: ${ADMIN_TOKEN:?see the top of compose.yaml}
       FOREBAY_DATABASE_URL: postgres://forebay:${POSTGRES_PASSWORD}@postgres:5432/forebay?sslmode=disable
+      # Every host must use the same object store, so it has a volume of its own. For hosts on several machines, set
+      # these in .env to a bucket (s3://BUCKET) and its key.
+      FOREBAY_OBJECTS_LOCATION: ${FOREBAY_OBJECTS_LOCATION:-/var/lib/forebay-objects}
+      FOREBAY_OBJECTS_ENDPOINT:
+      FOREBAY_OBJECTS_REGION:
+      FOREBAY_OBJECTS_ACCESS_KEY_ID:
+      FOREBAY_OBJECTS_SECRET_ACCESS_KEY:
       # Set this in .env to export traces.
       OTEL_EXPORTER_OTLP_ENDPOINT:
     secrets:
       - { source: credentials-key, target: /run/secrets/credentials.key, uid: "10001", gid: "10001", mode: 0o400 }
     volumes:
       - ./forebay.toml:/etc/forebay/forebay.toml:ro
+      # A further host is a copy of this service with its own data volume and ports.
       - data:/var/lib/forebay
+      - objects:/var/lib/forebay-objects
     ports:
       - "8080:8080"
       - "127.0.0.1:8081:8081"
@@ -59,4 +68,5 @@ secrets:
 
 volumes:
   data:
+  objects:
   postgres:

@@ -59,7 +59,8 @@ CREATE TABLE mark (
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 INSERT INTO mark (name, value)
-VALUES ('coverage', 0), ('gates', 0), ('incident_report', 0), ('parked', 0), ('resources', 0), ('rewinds', 0);
+VALUES ('coverage', 0), ('gates', 0), ('incident_report', 0), ('parked', 0), ('resources', 0), ('rewinds', 0),
+    ('request_ms', 30000);
 
 CREATE TABLE receipt (
     ordinal       BIGINT NOT NULL PRIMARY KEY /*T![clustered_index] NONCLUSTERED */,
@@ -569,9 +570,11 @@ CREATE TABLE message_outbox (
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin /*T![auto_id_cache] AUTO_ID_CACHE = 1 */;
 
 CREATE TABLE shard_layout (
-    id       BIGINT NOT NULL PRIMARY KEY,
-    shards   BIGINT NOT NULL,
-    resizing BIGINT NOT NULL
+    id         BIGINT NOT NULL PRIMARY KEY,
+    shards     BIGINT NOT NULL,
+    resizing   BIGINT NOT NULL,
+    moved_from BINARY(16),
+    mover      BIGINT
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE service_window (
@@ -633,6 +636,8 @@ CREATE TABLE commit_witness (
     writer BIGINT NOT NULL,
     slot   BIGINT NOT NULL,
     latest BIGINT NOT NULL,
+    -- Number of commits that changed more than leases and heartbeats.
+    change_count BIGINT NOT NULL DEFAULT 0,
     PRIMARY KEY (writer, slot)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 

@@ -54,7 +54,8 @@ CREATE TABLE mark (
 ) WITH (fillfactor = 20, vacuum_truncate = off);
 
 INSERT INTO mark (name, value)
-VALUES ('coverage', 0), ('gates', 0), ('incident_report', 0), ('parked', 0), ('resources', 0), ('rewinds', 0);
+VALUES ('coverage', 0), ('gates', 0), ('incident_report', 0), ('parked', 0), ('resources', 0), ('rewinds', 0),
+    ('request_ms', 30000);
 
 CREATE TABLE receipt (
     ordinal       BIGINT PRIMARY KEY,
@@ -583,9 +584,11 @@ CREATE TABLE message_outbox (
 CREATE INDEX message_outbox_shard ON message_outbox (shard, id);
 
 CREATE TABLE shard_layout (
-    id       BIGINT NOT NULL PRIMARY KEY,
-    shards   BIGINT NOT NULL,
-    resizing BIGINT NOT NULL
+    id         BIGINT NOT NULL PRIMARY KEY,
+    shards     BIGINT NOT NULL,
+    resizing   BIGINT NOT NULL,
+    moved_from BYTEA,
+    mover      BIGINT
 );
 
 CREATE TABLE service_window (
@@ -648,6 +651,8 @@ CREATE TABLE commit_witness (
     writer BIGINT NOT NULL,
     slot   BIGINT NOT NULL,
     latest BIGINT NOT NULL,
+    -- Number of commits that changed more than leases and heartbeats.
+    change_count BIGINT NOT NULL DEFAULT 0,
     PRIMARY KEY (writer, slot)
 ) WITH (fillfactor = 20, vacuum_truncate = off);
 

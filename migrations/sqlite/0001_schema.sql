@@ -61,6 +61,7 @@ INSERT INTO sequence (name, last) VALUES ('receipt', 0), ('event', 0), ('lane', 
 -- - gates: counts the changes to gates, so that hosts need not poll all of them.
 -- - incident_report: the time at which any host last reported incidents.
 -- - parked: the ordinal of the latest parked event. Every change to parked events locks it first.
+-- - request_ms: the longest time that any host has allowed a webhook, from its first byte to its response.
 -- - resources: the version of the latest change to a resource.
 -- - rewinds: counts the times that the database is known to have gone back in time.
 CREATE TABLE mark (
@@ -69,7 +70,8 @@ CREATE TABLE mark (
 ) STRICT, WITHOUT ROWID;
 
 INSERT INTO mark (name, value)
-VALUES ('coverage', 0), ('gates', 0), ('incident_report', 0), ('parked', 0), ('resources', 0), ('rewinds', 0);
+VALUES ('coverage', 0), ('gates', 0), ('incident_report', 0), ('parked', 0), ('resources', 0), ('rewinds', 0),
+    ('request_ms', 30000);
 
 -- Request metadata shared by all Events of one webhook.
 CREATE TABLE receipt (
@@ -754,9 +756,13 @@ CREATE INDEX message_outbox_shard ON message_outbox (shard, id);
 
 -- One row with the number of shards. While `resizing` is 1, messages are being moved and no host may run.
 CREATE TABLE shard_layout (
-    id       INTEGER NOT NULL PRIMARY KEY,
-    shards   INTEGER NOT NULL,
-    resizing INTEGER NOT NULL
+    id         INTEGER NOT NULL PRIMARY KEY,
+    shards     INTEGER NOT NULL,
+    resizing   INTEGER NOT NULL,
+    -- On a server, the original id of the SQLite store that was moved here.
+    moved_from BLOB,
+    -- The random number of the move that is copying it, during which no host may run. Then 0, until a host starts.
+    mover      INTEGER
 ) STRICT, WITHOUT ROWID;
 
 -- About a minute of a shard's claims, and the lane that waited longest for one.
@@ -831,6 +837,8 @@ CREATE TABLE commit_witness (
     writer INTEGER NOT NULL,
     slot   INTEGER NOT NULL,
     latest INTEGER NOT NULL,
+    -- Number of commits that changed more than leases and heartbeats.
+    change_count INTEGER NOT NULL DEFAULT 0,
     PRIMARY KEY (writer, slot)
 ) STRICT, WITHOUT ROWID;
 

@@ -14,7 +14,7 @@ use crate::deps::{AdminDeps, Services, Stage};
 
 /// How long the result of a store probe is reused.
 const PROBE_CACHE_TTL: Duration = Duration::from_secs(1);
-/// Timeout for reading the stored destinations.
+/// Timeout for reading the stored destinations, and the rewinds.
 const DESTINATIONS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How much of the result a caller may see.
@@ -65,6 +65,7 @@ impl Checks {
                 findings.extend(supervisor.findings());
                 findings.extend(check_timeline(timeline));
                 findings.extend(services.blobs.check());
+                findings.extend(services.repeated_checks.borrow().values().flatten().cloned());
                 findings.extend(destinations.check_polling());
                 findings.extend(services.resources().check_quotas());
                 findings.extend(intake.apps.findings());
@@ -72,6 +73,9 @@ impl Checks {
                 if disclosure == Disclosure::Findings {
                     findings.extend(intake.table.check_secrets(&intake.secrets, intake.public_url.as_deref()));
                     findings.extend(intake.apps.check_secrets(&intake.secrets, intake.public_url.as_deref()));
+                    if let Ok(Ok(rewinds)) = tokio::time::timeout(DESTINATIONS_TIMEOUT, deps.store.rewinds()).await {
+                        findings.extend(rewinds.findings());
+                    }
                     let check = destinations.findings(supervisor.declared_destinations());
                     // The probe reports a failure of the store.
                     if let Ok(Ok(results)) = tokio::time::timeout(DESTINATIONS_TIMEOUT, check).await {

@@ -107,6 +107,7 @@ const FILES: &[File] = files![
     "js/views/queue.js",
     "js/views/records.js",
     "js/views/rejections.js",
+    "js/views/rewinds.js",
     "js/views/routes.js",
     "js/views/run.js",
     "js/views/search.js",

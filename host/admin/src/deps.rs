@@ -1,7 +1,9 @@
 //! The components of a host that handlers work with.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use forebay_core::health::Finding;
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::retention::DAY;
 use forebay_delivery::blobs::Blobs;
@@ -57,6 +59,8 @@ pub struct Services {
     pub publisher: Publisher,
     /// The blobs, for their health check.
     pub blobs: Arc<Blobs>,
+    /// The latest findings of each check that runs in the background.
+    pub repeated_checks: watch::Receiver<BTreeMap<&'static str, Vec<Finding>>>,
     /// Where webhooks are received.
     pub intake: IntakeRoutes,
     /// Registry of known destinations.

@@ -10,7 +10,7 @@ use strum::VariantArray;
 use utoipa::openapi::ObjectBuilder;
 use utoipa::{PartialSchema, ToSchema};
 
-use crate::{History, Retention};
+use crate::{History, Retention, Rewinds};
 
 /// Response to `GET /api/v1/stats`.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -18,6 +18,8 @@ pub struct StatsReport {
     /// The current counts.
     #[serde(flatten)]
     pub stats: Stats,
+    /// The latest rewinds, and whether work is held.
+    pub rewinds: Rewinds,
     /// Present only with `history=RANGE`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history: Option<History>,

@@ -4,10 +4,12 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use forebay_platform::env::Env;
 use forebay_server::DERIVED_DIRECTORIES;
-use forebay_store::{Backup, CopyProgress, Restored};
+use forebay_store::{AfterRestore, Backup, CopyProgress, Restored};
 use serde_json::json;
 
+use super::doctor::format_table;
 use super::exit::CliError;
 use super::output::print_as;
 use super::store::StoreArguments;
@@ -22,12 +24,30 @@ Examples:
 
 pub(super) const RESTORE_HELP: &str = "\
 The host must be stopped. The backup is verified first, and the old store is kept in a subdirectory. Secrets are not \
-touched. Messages that were pending in the backup are sent again, and tokens revoked since then work again.
+touched. Messages that were pending in the backup are sent again, and tokens revoked since then work again. The \
+interval that is lost is reported until you acknowledge it with `forebay rewind`.
+
+If you restore a database server or a disk with other tools, run this with --hold and without a file, before any host \
+starts.
 
 Examples:
-  forebay restore --data /var/lib/forebay /backup/monday.sqlite";
+  forebay restore --hold --data /var/lib/forebay /backup/monday.sqlite
+  forebay restore --hold --config /etc/forebay.toml";
 
-/// Arguments for `forebay backup` and `forebay restore`.
+/// Arguments for `forebay restore`.
+#[derive(Debug, Args)]
+pub(super) struct RestoreArguments {
+    /// Backup file; omit it if other tools have restored the database
+    #[arg(required_unless_present = "hold")]
+    file: Option<PathBuf>,
+    /// Accept webhooks, but run and send nothing until `forebay rewind --release`
+    #[arg(long)]
+    hold: bool,
+    #[command(flatten)]
+    store: StoreArguments,
+}
+
+/// Arguments for `forebay backup`.
 #[derive(Debug, Args)]
 #[command(mut_arg("database_url", |argument| argument.hide(true)))]
 pub(super) struct Arguments {
@@ -41,7 +61,8 @@ pub(super) async fn backup(Arguments { file, store }: Arguments) -> Result<(), C
     if file == Path::new("-") || file.to_string_lossy().ends_with('/') {
         return Err(CliError::Usage("pass the name of a new file, not `-` or a directory".to_owned()));
     }
-    let Backup { bytes, missing_blobs } = forebay_store::backup(embedded(&store)?, &file, report).await?;
+    let Backup { bytes, missing_blobs } =
+        forebay_store::backup(embedded(&store)?, &file, Env::system().now(), report).await?;
     if missing_blobs > 0 {
         eprintln!(
             "warning: the backup lacks {missing_blobs} of the store's blobs, which are not in the data directory. If \
@@ -61,9 +82,16 @@ pub(super) async fn backup(Arguments { file, store }: Arguments) -> Result<(), C
     )?)
 }
 
-pub(super) async fn restore(Arguments { file, store }: Arguments) -> Result<(), CliError> {
-    let Restored { replaced, missing_blobs } =
-        forebay_store::restore(&file, embedded(&store)?, &DERIVED_DIRECTORIES, report).await?;
+pub(super) async fn restore(RestoreArguments { file, hold, store }: RestoreArguments) -> Result<(), CliError> {
+    let after = if hold { AfterRestore::Hold } else { AfterRestore::Continue };
+    let env = Env::system();
+    let Some(file) = file else {
+        let rewinds = forebay_store::record_restore(&store.data, store.database_url()?.as_ref(), after, &env).await?;
+        let text = format!("recorded the restore; start the hosts\n{}", format_table(&rewinds.findings()));
+        return Ok(print_as(store.json, &json!({ "rewinds": rewinds }), &text)?);
+    };
+    let (Restored { replaced, missing_blobs }, rewinds) =
+        forebay_store::restore(&file, embedded(&store)?, &DERIVED_DIRECTORIES, after, &env, report).await?;
     if missing_blobs > 0 {
         eprintln!(
             "warning: neither {blobs} nor the data directory has {missing_blobs} of the backup's blobs. If \
@@ -77,13 +105,16 @@ pub(super) async fn restore(Arguments { file, store }: Arguments) -> Result<(), 
     if let Some(replaced) = &replaced {
         let _ = writeln!(text, "the old store is in {replaced}; delete it when you no longer need it");
     }
-    Ok(print_as(store.json, &json!({ "replaced": replaced, "missing_blobs": missing_blobs }), &text)?)
+    text.push_str(&format_table(&rewinds.findings()));
+    let result = json!({ "replaced": replaced, "missing_blobs": missing_blobs, "rewinds": rewinds });
+    Ok(print_as(store.json, &result, &text)?)
 }
 
 /// Returns the data directory, unless the host keeps its store elsewhere.
 fn embedded(store: &StoreArguments) -> Result<&Path, CliError> {
     if store.database_url()?.is_some() {
-        let message = "the store is on a database server: use its own tools, such as pg_dump or mysqldump";
+        let message = "the store is on a database server: use its own tools, such as pg_dump or mysqldump, and after a \
+                       restore run `forebay restore --hold` without a file";
         return Err(CliError::Usage(message.to_owned()));
     }
     Ok(&store.data)

@@ -14,8 +14,8 @@ use super::exit::CliError;
 use super::output::{format_fields, print_as};
 
 const HELP: &str = "\
-Checks all startup prerequisites without starting a host. A SQLite database that is in use cannot be inspected; pass \
---admin to check the running host instead.
+Checks that a host can start, decrypt its credentials and find its blobs, and says what a database failover can lose. \
+A SQLite database that is in use is only partly inspected; pass --admin to check the running host too.
 
 Examples:
   forebay doctor --config /etc/forebay.toml --data /var/lib/forebay --pack github.fpk
@@ -59,7 +59,7 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
             *lock = Finding::ok(DATABASE_LOCK_CHECK, format!("{}, so it was not inspected", lock.detail));
         }
         let mut from_host = check_host(admin, args.ca_file.as_deref()).await?;
-        // The host repeats the checks of secrets and destinations.
+        // The host repeats some of the checks.
         from_host.retain(|finding| !findings.contains(finding));
         findings.extend(from_host);
     }
@@ -89,7 +89,7 @@ async fn check_host(admin: &Uri, ca_file: Option<&Path>) -> Result<Vec<Finding>,
 }
 
 /// Formats the findings without truncation, each followed by its remedy.
-fn format_table(findings: &[Finding]) -> String {
+pub(super) fn format_table(findings: &[Finding]) -> String {
     let mut lines = Vec::new();
     for finding in findings {
         let mut detail = finding.detail.lines();

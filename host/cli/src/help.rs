@@ -10,7 +10,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 6] = [
     ("Everyday work", &["serve", "forward", "status", "event", "run", "message"]),
     ("Tenants and access", &["tenant", "destination", "secret", "credential", "token", "audit"]),
     ("Troubleshooting", &["doctor", "routes", "record", "lane"]),
-    ("Maintenance", &["backup", "restore", "migrate", "shard", "cutover"]),
+    ("Maintenance", &["backup", "restore", "rewind", "migrate", "shard", "cutover"]),
     ("Setup", &["config", "completions"]),
 ];
 

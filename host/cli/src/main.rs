@@ -29,6 +29,7 @@ mod migrate;
 mod output;
 mod pack;
 mod record;
+mod rewind;
 mod routes;
 mod run;
 mod search;
@@ -114,15 +115,17 @@ enum Command {
     Audit(audit::Arguments),
     /// Count runs and messages, or report on traffic, shards or retention
     Status(status::Arguments),
-    /// Apply schema migrations and repair missing runs
+    /// Apply schema migrations, or move from SQLite to a database server
     #[command(after_help = migrate::HELP)]
-    Migrate(store::StoreArguments),
+    Migrate(Box<migrate::Arguments>),
     /// Back up the embedded store, even while a host is running
     #[command(after_help = backup::BACKUP_HELP)]
     Backup(backup::Arguments),
-    /// Replace the embedded store with a backup
+    /// Replace the embedded store with a backup, or hold a restored database
     #[command(after_help = backup::RESTORE_HELP)]
-    Restore(backup::Arguments),
+    Restore(backup::RestoreArguments),
+    /// Show what a restore or failover has lost, and release held work
+    Rewind(rewind::Arguments),
     /// Diagnose setup problems and suggest fixes
     Doctor(doctor::Arguments),
     /// Validate a configuration or print the reference
@@ -176,9 +179,10 @@ async fn run(command: Command) -> Result<(), CliError> {
         Command::Token(command) => token::run(command).await,
         Command::Audit(args) => audit::run(args).await,
         Command::Status(args) => status::run(args).await,
-        Command::Migrate(args) => migrate::run(args).await,
+        Command::Migrate(args) => migrate::run(*args).await,
         Command::Backup(args) => backup::backup(args).await,
         Command::Restore(args) => backup::restore(args).await,
+        Command::Rewind(args) => rewind::run(args).await,
         Command::Doctor(args) => doctor::run(args).await,
         Command::Config(args) => config::run(args),
         Command::Completions(args) => completions::run(&args, Cli::command()),

@@ -1,16 +1,24 @@
 //! `forebay migrate`: applies schema migrations, creates missing runs and repairs counters.
 //!
-//! Works on a shared database, or on a data directory that is not in use.
+//! Works on a shared database, or on a data directory that is not in use. With `--to`, it moves the latter to a server.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fmt::Write;
+use std::time::Duration;
 
+use clap::Args;
 use forebay_core::model::names::RouteName;
 use forebay_core::model::pack::QueueClassRule;
 use forebay_platform::env::Env;
-use forebay_store::{self as store, CounterMismatch, MigrationReport, RepairReport, RouteRules};
+use forebay_server::{Sources, import_blobs};
+use forebay_store::{
+    self as store, CounterMismatch, DatabaseUrl, MigrationReport, MoveStage, Moved, RepairReport, RouteRules,
+    StoredBlobs,
+};
 use forebay_wasm::parse_manifest;
 use serde::Serialize;
+use serde_json::json;
 
 use super::exit::CliError;
 use super::output::{plural, print_as};
@@ -20,9 +28,26 @@ pub(super) const HELP: &str = "\
 Applies pending migrations to a shared database, or to a data directory that is not in use, as startup would. Then \
 creates missing runs and repairs counters. Migrations cannot be reverted, so take a backup first.
 
+With --to, copies the stopped deployment in the data directory to an empty database instead, and verifies every row. \
+Its blobs go to `objects.location`, if that is set. The source is not changed. If the move is interrupted, run it \
+again: hosts refuse to start until it has finished.
+
 Examples:
   forebay migrate --data /var/lib/forebay
+  forebay migrate --data /var/lib/forebay --to postgres://forebay:…@db/forebay
   FOREBAY_DATABASE_URL=mysql://forebay:…@db:3306/forebay forebay migrate";
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Arguments for `forebay migrate`.
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    #[command(flatten)]
+    store: StoreArguments,
+    /// Move the deployment from SQLite to this database, by default the configured one
+    #[arg(long, value_name = "URL")]
+    to: Option<Option<DatabaseUrl>>,
+}
 
 #[derive(Serialize)]
 struct Report {
@@ -43,7 +68,10 @@ struct AppliedMigration {
     description: String,
 }
 
-pub(super) async fn run(args: StoreArguments) -> Result<(), CliError> {
+pub(super) async fn run(Arguments { store: args, to }: Arguments) -> Result<(), CliError> {
+    if let Some(target) = to {
+        return move_to(&args, target).await;
+    }
     let url = args.database_url()?;
     let report = store::migrate(&args.data, url.as_ref()).await?;
     let repair = store::repair(&args.data, url.as_ref(), &Env::system(), &route_rules).await?;
@@ -67,6 +95,64 @@ pub(super) async fn run(args: StoreArguments) -> Result<(), CliError> {
             "{remaining} events still have no run: their tenant or pack generation is missing from the store"
         ))),
     }
+}
+
+async fn move_to(args: &StoreArguments, target: Option<DatabaseUrl>) -> Result<(), CliError> {
+    let no_target = || CliError::Usage("pass the database's URL to --to, or set `database.url`".to_owned());
+    let url = target.map_or_else(|| args.database_url()?.ok_or_else(no_target), Ok)?;
+    let config = super::serve::load_config(Sources { file: args.config.as_deref(), ..Sources::from_environment() })?;
+    let location = config.objects.location.as_ref();
+    let env = Env::system();
+    let report_at = Cell::new(env.clock.monotonic() + PROGRESS_INTERVAL);
+    let progress = |stage: MoveStage, done: u64, total: Option<u64>| {
+        if total == Some(done) || env.clock.monotonic() >= report_at.get() {
+            report_at.set(env.clock.monotonic() + PROGRESS_INTERVAL);
+            eprintln!("{stage}: {done}{}", total.map(|total| format!(" of {total}")).unwrap_or_default());
+        }
+    };
+    let copy_blobs = async |blobs: &StoredBlobs| match location {
+        Some(location) => import_blobs(blobs, &args.data, location, &progress).await,
+        None => Ok(0),
+    };
+    let Moved { rows, shards, blobs, missing_blobs, skipped_tables } =
+        store::move_store(&args.data, &url, &env, copy_blobs, &progress).await?;
+
+    let data = args.data.display();
+    let mut steps = vec![
+        format!(
+            "set `database.url`, and start the host with the same secrets directory, which is {data}/secrets by default"
+        ),
+        format!(
+            "never start a host on the SQLite store in {data} again: both deployments would send the same messages"
+        ),
+    ];
+    if location.is_none() {
+        steps.push(format!(
+            "`objects.location` is not set, so blobs stay in {data}/blobs ({blobs} now). If a host will have another \
+             data directory, set it and repeat this command before you start one"
+        ));
+    }
+    if missing_blobs > 0 {
+        steps.push(format!(
+            "{missing_blobs} of {blobs} blobs are neither in {data}/blobs nor in `objects.location`: copy them there, \
+             or cancel the runs that need them"
+        ));
+    }
+    if shards < store::SERVER_SHARDS_DEFAULT {
+        steps.push(format!(
+            "only {} can send messages: before you start more, run `forebay shard resize {}` on the new database",
+            plural(shards, "host"),
+            store::SERVER_SHARDS_DEFAULT
+        ));
+    }
+    if !skipped_tables.is_empty() {
+        steps.push(format!("tables of other programs were not copied: {}", skipped_tables.join(", ")));
+    }
+    let text = format!("copied and verified {rows} rows\n- {}\n", steps.join("\n- "));
+    let report = json!({
+        "rows": rows, "shards": shards, "blobs": blobs, "missing_blobs": missing_blobs, "next_steps": steps,
+    });
+    Ok(print_as(args.json, &report, &text)?)
 }
 
 /// Extracts the route rules from a stored manifest. Returns an empty map if it cannot be parsed.

@@ -48,6 +48,7 @@ impl Scope {
     id = "filter",
     args = [
         "tenant", "since", "until", "pack", "route", "event_type", "key", "status", "state", "failure", "parent", "signal",
+        "active_since",
     ]
 )]
 pub(super) struct EventFilter {
@@ -83,6 +84,9 @@ pub(super) struct EventFilter {
     #[arg(long, help_heading = FILTERS, value_name = "STATE")]
     #[arg(value_parser = PossibleValuesParser::new(SignalState::ALL.map(SignalState::as_str)))]
     signal: Option<String>,
+    /// Select runs that had not ended before this time or age
+    #[arg(long, help_heading = FILTERS, value_name = "TIME", value_parser = parse_time_or_age)]
+    active_since: Option<Timestamp>,
 }
 
 fn failure_classes() -> PossibleValuesParser {
@@ -98,6 +102,7 @@ impl EventFilter {
             .param("status", self.status)
             .param("parent", self.parent)
             .param("signal", self.signal)
+            .param("active_since", self.active_since)
             .param("type", self.event_type)
             .param("key", self.key)
             .param("state", self.state)

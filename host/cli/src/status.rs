@@ -8,6 +8,7 @@ use forebay_api as api;
 use forebay_core::model::names::PackName;
 
 use super::client::{Client, HostArguments, Query};
+use super::doctor::format_table;
 use super::exit::CliError;
 use super::output::{Table, display_or};
 
@@ -61,7 +62,9 @@ pub(super) async fn run(Arguments { report, exact, pack, host }: Arguments) -> R
     match report {
         None => {
             let query = Query::new("/api/v1/stats").param("exact", exact.then_some(true)).param("pack", pack);
-            client.get(query.as_str()).await?.print(&host, |stats| format_stats(&stats))
+            client.get(query.as_str()).await?.print(&host, |report: api::StatsReport| {
+                format_table(&report.rewinds.findings()) + &format_stats(&report.stats)
+            })
         }
         Some(Report::LastHour) => history("hour").await,
         Some(Report::LastDay) => history("day").await,

@@ -19,7 +19,7 @@ pub(super) struct StoreArguments {
     database_url: Option<DatabaseUrl>,
     /// Configuration file from which to read `database.url`
     #[arg(long, value_name = "FILE", env = "FOREBAY_CONFIG")]
-    config: Option<PathBuf>,
+    pub(super) config: Option<PathBuf>,
     /// Print JSON
     #[arg(long)]
     pub(super) json: bool,

@@ -124,6 +124,11 @@ impl<P: PartialEq> Stopwatch<P> {
         self.position = position;
         self.age
     }
+
+    /// Returns `true` if something was overdue in the last round.
+    pub fn is_running(&self) -> bool {
+        self.position.is_some()
+    }
 }
 
 /// Spaces out the repairs of a stall that lasts or keeps returning.

@@ -162,7 +162,7 @@ impl DestinationRegistry {
             tokio::select! {
                 () = stop.cancelled() => {}
                 Ok(()) = changes.changed() => {}
-                () = env::sleep(POLL_INTERVAL) => {}
+                () = self.shared.deps.store.pause(POLL_INTERVAL) => {}
             }
         }
     }

@@ -9,12 +9,24 @@ image:
 #   admin.token      bearer token of the admin API
 #   credentials.key  encrypts stored credentials and secrets
 #   database.url     only with sharedDatabase
+#   objects.access_key_id, objects.secret_access_key  only with objects.location
 #   NAME             any secret that a route or destination refers to
 secretName: forebay
 
 # Use the database server at `database.url` instead of SQLite. Required for more than one replica.
 sharedDatabase: false
 replicas: 1
+
+# Where large response bodies and checkpoints are kept, instead of each pod's own volume. More than one replica needs
+# either a bucket or a claim.
+objects:
+  # s3://BUCKET or s3://BUCKET/PREFIX. The access key is read from the Secret.
+  location: ""
+  # For other stores than Amazon S3, such as https://s3.example.com:9000.
+  endpoint: ""
+  region: ""
+  # An existing ReadWriteMany PersistentVolumeClaim.
+  claimName: ""
 
 # Contents of forebay.toml. The chart sets the listeners, the token, the database and the shutdown timeout.
 config: ""

@@ -174,6 +174,34 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: forebay_rewind_since_timestamp_seconds{job="forebay", instance="a"}
+        values: 0+0x30 1700000000+0x40
+      - series: forebay_rewind_until_timestamp_seconds{job="forebay", instance="a"}
+        values: 0+0x30 1700000100+0x40
+      - series: forebay_held{job="forebay", instance="a"}
+        values: 0+0x30 1+0x40
+    alert_rule_test:
+      - {alertname: ForebayRewound, eval_time: 30m}
+      - {alertname: ForebayHeld, eval_time: 30m}
+      - alertname: ForebayRewound
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: forebay}
+            exp_annotations:
+              summary: The database went back in time, and may have lost acknowledged webhooks
+              description: >-
+                Have everything from 2023-11-14 22:13:20 +0000 UTC to 2023-11-14 22:15:00 +0000 UTC
+                resent. Run `forebay rewind`.
+      - alertname: ForebayHeld
+        eval_time: 59m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: forebay}
+            exp_annotations:
+              summary: Delivery and flows are held
+              description: Run `forebay rewind --release` when they may continue.
+
+  - interval: 1m
+    input_series:
       - series: forebay_oldest_uncertain_seconds{job="forebay", instance="a"}
         values: 0+0x20 0+60x50
     alert_rule_test:

@@ -94,6 +94,25 @@ groups:
           summary: Messages have failed for good
           description: Run `forebay message show --state dead`, fix the cause and redrive them.
 
+      - alert: ForebayRewound
+        expr: max by (job) (forebay_rewind_until_timestamp_seconds) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: The database went back in time, and may have lost acknowledged webhooks
+          description: >-
+            Have everything from
+            {{ range query "max by (job) (forebay_rewind_since_timestamp_seconds)" -}}
+            {{ if eq .Labels.job $labels.job }}{{ humanizeTimestamp .Value }}{{ end }}{{ end }}
+            to {{ humanizeTimestamp $value }} resent. Run `forebay rewind`.
+
+      - alert: ForebayHeld
+        expr: max by (job) (forebay_held) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Delivery and flows are held
+          description: Run `forebay rewind --release` when they may continue.
+
       - alert: ForebayUncertainMessages
         expr: max by (job) (forebay_oldest_uncertain_seconds) > 900
         labels: {severity: warning}

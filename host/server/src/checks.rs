@@ -4,10 +4,12 @@
 //! |---|---|---|
 //! | [`configuration`] | the environment, and the files that the configuration names | `forebay config --check` |
 //! | `startup` | the descriptor limit, and signs of a lost database | [`App::start`](crate::App::start) |
-//! | [`doctor`] | packs, secrets, directories, the bucket and the database | `forebay doctor` |
+//! | [`doctor`] | packs, secrets, directories, the database, its key and the object store | `forebay doctor` |
 //!
 //! Startup meets the doctor's other checks as it loads each thing, through the same functions. The checks of a running
-//! host are listed in the admin crate, which serves them at `/readyz`.
+//! host are listed in the admin crate, which serves them at `/readyz` with the results of `repeated`.
+
+pub(super) mod repeated;
 
 use std::path::PathBuf;
 
@@ -15,6 +17,7 @@ use forebay_config::{Config, ConfigError, RetentionConfig};
 use forebay_core::health::{Finding, SECRETS_CHECK, Severity};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::tenant::TenantDirectory;
+use forebay_delivery::blobs::{self, OBJECTS_CHECK};
 use forebay_delivery::destinations;
 use forebay_delivery::objects::ObjectLocation;
 use forebay_inbound::intake::{ActiveGeneration, RouteTable};
@@ -22,7 +25,7 @@ use forebay_platform::env::Env;
 use forebay_platform::listener::Certificate;
 use forebay_platform::outbound;
 use forebay_platform::secrets::Secrets;
-use forebay_store::{DestinationRow, Inspection};
+use forebay_store::{DestinationRow, Inspection, Reader, StoreError, StoreOptions};
 use forebay_wasm::PackFile;
 
 use super::directories::{self, Directories};
@@ -30,6 +33,9 @@ use super::{LaunchOptions, descriptors, options, packs, telemetry, token};
 
 /// Maximum number of problems with secrets and destinations that the doctor lists.
 const PROBLEMS_LISTED_MAX: usize = 20;
+
+/// Number of the oldest blobs that the doctor looks for, and again of the newest.
+const SAMPLE_BLOBS: u32 = 1_000;
 
 /// Checks the environment, the database URL and the files that the configuration names. Returns only problems.
 pub fn configuration(config: &Config) -> Vec<Finding> {
@@ -68,7 +74,7 @@ pub async fn doctor(config: Result<Config, ConfigError>, launch: &LaunchOptions)
     }
     findings.extend(summarize(&config));
     findings.extend(startup(&config, launch));
-    findings.extend(check_bucket(&config).await);
+    findings.extend(check_bucket(&config, &directories).await);
     findings.extend(directories.check());
     let mut packs = config.forwards.clone();
     for path in &launch.packs {
@@ -86,6 +92,13 @@ pub async fn doctor(config: Result<Config, ConfigError>, launch: &LaunchOptions)
         Ok(_) | Err(_) => Inspection::default(),
     };
     findings.extend(inspection.findings);
+    if inspection.has_store
+        && let Ok(options) = options::store(&config, &directories)
+    {
+        findings.extend(check_stored_data(&config, &directories, &options, &env).await.unwrap_or_else(|error| {
+            vec![Finding::failure("database", format_args!("failed to read the credentials and blobs: {error}"))]
+        }));
+    }
     match check_secrets_directory(&config, launch, &packs, &inspection.destinations, env) {
         Ok(results) => findings.extend(results),
         Err(finding) => findings.push(finding),
@@ -173,12 +186,39 @@ fn check_lost_database(config: &Config, launch: &LaunchOptions) -> Option<Findin
     if config.database_url.is_some() { None } else { directories::check_leftovers(&launch.data) }
 }
 
-async fn check_bucket(config: &Config) -> Option<Finding> {
-    let Some(ObjectLocation::S3(bucket)) = &config.objects.location else { return None };
+async fn check_bucket(config: &Config, directories: &Directories) -> Option<Finding> {
+    let ObjectLocation::S3(bucket) = options::blobs(config, directories).location else { return None };
     Some(match bucket.clone().check().await {
-        Ok(()) => Finding::ok("object store", format_args!("bucket {} is reachable", bucket.bucket)),
-        Err(error) => Finding::failure("object store", error).with_remedy("create the bucket, or correct `[objects]`"),
+        Ok(()) => Finding::ok(OBJECTS_CHECK, format_args!("bucket {} is writable", bucket.bucket)),
+        Err(error) => Finding::failure(OBJECTS_CHECK, error)
+            .with_remedy("create the bucket, let the access key write to it, or correct `objects.location`"),
     })
+}
+
+/// Checks that this host's key file and object store have what the database refers to.
+async fn check_stored_data(
+    config: &Config,
+    directories: &Directories,
+    options: &StoreOptions,
+    env: &Env,
+) -> Result<Vec<Finding>, StoreError> {
+    let reader = Reader::open(options).await?;
+    let mut findings = Vec::new();
+    // A directory that is missing has no key either.
+    if let Ok(secrets) = Secrets::open(&directories.secrets, env.clone()).or_else(|_| Secrets::empty(env.clone())) {
+        findings = forebay_tenants::check_encryption(&secrets, &reader.resources().await?);
+    }
+    let load = || reader.blob_catalog(SAMPLE_BLOBS);
+    let catalog = load().await?;
+    if config.objects.location.is_none() && !directories.data.exists() && !catalog.hosts.is_empty() {
+        let detail = "not checked: other hosts are running, and one that is started here would not see their objects";
+        let remedy = "pass the --config and --data of a host; several hosts need the same `objects.location`";
+        findings.push(Finding::warning(OBJECTS_CHECK, detail).with_remedy(remedy));
+    } else {
+        findings.extend(blobs::inspect(&options::blobs(config, directories).location, catalog, load).await);
+    }
+    reader.close().await;
+    Ok(findings)
 }
 
 /// Restates the settings that are valid whatever their value, but that an operator should know.

@@ -58,6 +58,7 @@ use self::telemetry::TelemetryError;
 use forebay_admin::{self as admin, AdminOptions};
 pub use forebay_config::{Config, ConfigError, FlagOverride, Sources, reference};
 use forebay_delivery::blobs::Blobs;
+pub use forebay_delivery::blobs::import as import_blobs;
 use forebay_delivery::destinations::DestinationRegistry;
 use forebay_supervisor::{self as supervise, RetentionTask, SuperviseError};
 
@@ -227,6 +228,8 @@ async fn start_services(
 ) -> Result<(), StartError> {
     let env = running.env().clone();
     running.store().end_leases_of_previous_host(env.now()).await?;
+    running.store().allow_for_requests(listener::HEADER_READ_TIMEOUT + config.intake.deadline).await?;
+    checks::log(&running.store().rewinds().await?.findings());
     let secrets = Secrets::open(&directories.secrets, env.clone())?;
     let guests = GuestHost::start(options::guest(config, directories), env.clone())?;
     let client = Client::new(&options::outbound(config, running.addresses()))?;
@@ -244,6 +247,7 @@ async fn start_services(
     let blobs = blobs.map_err(|reason| Finding::critical("object store", reason))?;
     guests.set_blobs(Arc::new(blobs::StoredBlobs(Arc::clone(&blobs))));
     running.start_publisher(options::publish(config, running.addresses(), blobs), registry, secrets.clone())?;
+    running.start_checks(host_id).await;
     running.start_timeline(options::timeline(config, &directory, directories), host_id).await?;
     let routes = RouteTable::empty();
     let transport = Arc::new(DestinationTransport { client, destinations, tenants, env: env.clone() });

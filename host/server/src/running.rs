@@ -23,6 +23,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::checks::repeated::RepeatedChecks;
 use super::{Launcher, StartError};
 use forebay_admin::{self as admin, AdminDeps, AdminOptions, Stage};
 use forebay_delivery::destinations::DestinationRegistry;
@@ -49,6 +50,7 @@ pub struct RunningApp {
     rejections: RejectionLog,
     publisher: Option<Publisher>,
     blobs: Option<Arc<Blobs>>,
+    checks: Option<RepeatedChecks>,
     credentials: Option<Service>,
     /// The registry follows changes in the store until the guard is dropped.
     destinations: Option<(DestinationRegistry, DropGuard)>,
@@ -144,6 +146,7 @@ impl RunningApp {
             rejections: RejectionLog::default(),
             publisher: None,
             blobs: None,
+            checks: None,
             credentials: None,
             destinations: None,
             timeline: None,
@@ -215,6 +218,12 @@ impl RunningApp {
         self.publisher = Some(publisher);
         self.destinations = Some((registry, stop.drop_guard()));
         Ok(())
+    }
+
+    pub(super) async fn start_checks(&mut self, host_id: HostId) {
+        let (registry, _) = self.destinations.as_ref().expect("tenants must load before the checks");
+        let blobs = self.blobs.clone().expect("the publisher must start before the checks");
+        self.checks = Some(RepeatedChecks::start(self.store.clone(), registry.tenants().clone(), blobs, host_id).await);
     }
 
     pub(super) async fn start_timeline(&mut self, options: TimelineOptions, host_id: HostId) -> Result<(), StartError> {
@@ -327,7 +336,17 @@ impl RunningApp {
             let publisher = publisher.clone();
             let blobs = Arc::clone(blobs);
             let destinations = destinations.clone();
-            let services = admin::Services { supervisor, timeline, publisher, blobs, intake, destinations, sends };
+            let repeated_checks = self.checks.as_ref().expect("the checks must start before intake").results.clone();
+            let services = admin::Services {
+                supervisor,
+                timeline,
+                publisher,
+                blobs,
+                repeated_checks,
+                intake,
+                destinations,
+                sends,
+            };
             self.stage.send_replace(Stage::Serving(Arc::new(services)));
         }
     }
@@ -373,6 +392,7 @@ impl RunningApp {
         self.stage.send_replace(Stage::Stopping);
         self.operational_events = None;
         self.watchdog = None;
+        self.checks = None;
         if let Some(intake) = self.intake.take() {
             step.send_replace("draining intake requests");
             intake.shutdown().await;

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use forebay_core::model::blob::Blob;
 use forebay_core::model::ids::BlobId;
+use forebay_core::model::time::Timestamp;
 use sqlx::sqlite::SqliteConnection;
 use sqlx::{ConnectOptions, Connection as _};
 use tempfile::{Builder, NamedTempFile};
@@ -43,6 +44,11 @@ const FORK: &str = "
     UPDATE store_identity SET original_id = coalesce(original_id, id), id = randomblob(16);
     DELETE FROM shard_checkpoint";
 
+/// The row of `writer` whose time is that of the backup. No store has a negative ID.
+pub const BACKUP_WRITER: i64 = -1;
+
+const STAMP: &str = "INSERT OR REPLACE INTO writer (id, beat, seen_at) VALUES (?, 0, ?)";
+
 /// State of a backup or restore, reported every few seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CopyProgress {
@@ -71,10 +77,12 @@ pub struct Restored {
 }
 
 /// The complete blobs that a database names.
-struct StoredBlobs {
+#[derive(Debug)]
+pub struct StoredBlobs {
     /// Name of the subdirectory that holds their files.
-    prefix: String,
-    blobs: Vec<Blob>,
+    pub prefix: String,
+    /// The ID and size of each.
+    pub blobs: Vec<Blob>,
 }
 
 /// Writes a snapshot of the store in `data` to the new file `target`.
@@ -84,21 +92,32 @@ struct StoredBlobs {
 /// # Errors
 ///
 /// Fails if `target` exists, or the store is missing or corrupt. No file is left behind.
-pub async fn backup(data: &Path, target: &Path, progress: fn(CopyProgress)) -> Result<Backup, SqlError> {
+pub async fn backup(
+    data: &Path,
+    target: &Path,
+    now: Timestamp,
+    progress: fn(CopyProgress),
+) -> Result<Backup, SqlError> {
     if schema::is_missing(data) {
         return Err(failure(
             data,
             "no store found: pass the host's data directory, or use your database server's tools",
         ));
     }
+    schema::check_not_moved(data)?;
     let blobs = backup_blobs_path(target);
     if let Some(path) = [target, &blobs].into_iter().find(|path| path.exists()) {
         return Err(failure(path, "already exists: choose a new file name"));
     }
     let io_error = |error: io::Error| failure(target, error);
     let directory = target.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    // A directory without a host may itself be an old copy.
+    let is_current = matches!(DataDir::try_lock(data), Ok(None));
     let (file, mut connection) = verified_copy(&data.join(DATABASE_FILE), directory, progress).await?;
-    let stored = StoredBlobs::load(&mut connection).await?;
+    if is_current {
+        sqlx::query(STAMP).bind(BACKUP_WRITER).bind(now.as_millis()).execute(&mut connection).await?;
+    }
+    let stored = StoredBlobs::load(&mut Connection::sqlite(&mut connection)).await?;
     connection.close().await?;
     file.as_file().sync_all().map_err(io_error)?;
     // A blob is complete before a snapshot can name it, so the blobs come second.
@@ -121,17 +140,18 @@ pub fn backup_blobs_path(file: &Path) -> PathBuf {
 /// Replaces the store in `data` with the backup `source`.
 ///
 /// The old database and the `derived` subdirectories move to a new subdirectory. The backup's blobs are added to those
-/// in `data`.
+/// in `data`. `prepare` changes the copy before it takes the place of the store.
 ///
 /// # Errors
 ///
 /// Fails if the store is in use, or if `source` is not an intact backup that this binary can open.
-pub async fn restore(
+pub async fn restore<T>(
     source: &Path,
     data: &Path,
     derived: &[&str],
+    prepare: impl AsyncFnOnce(&mut Connection<'_>) -> Result<T, SqlError>,
     progress: fn(CopyProgress),
-) -> Result<Restored, SqlError> {
+) -> Result<(Restored, T), SqlError> {
     let io_error = |error: io::Error| failure(data, error);
     let dir = DataDir::lock(data)?;
     if data.join(RESTORE_DIRECTORY).exists() {
@@ -148,8 +168,9 @@ pub async fn restore(
     }
     let compatibility = migrations::pending(&mut Connection::sqlite(&mut connection), MIGRATIONS).await;
     compatibility.map_err(|error| failure(source, error))?;
-    let stored = StoredBlobs::load(&mut connection).await?;
+    let stored = StoredBlobs::load(&mut Connection::sqlite(&mut connection)).await?;
     sqlx::raw_sql(FORK).execute(&mut connection).await?;
+    let prepared = prepare(&mut Connection::sqlite(&mut connection)).await?;
     connection.close().await?;
     inherit_owner(file.path(), data);
     file.as_file().sync_all().map_err(io_error)?;
@@ -161,7 +182,7 @@ pub async fn restore(
     let replaced = set_aside(data, derived)?;
     file.persist(dir.database_path()).map_err(|error| io_error(error.error))?;
     sync_directory(data).map_err(io_error)?;
-    Ok(Restored { replaced, missing_blobs })
+    Ok((Restored { replaced, missing_blobs }, prepared))
 }
 
 /// Copies the database `source` to a private temporary file in `directory`, and returns it with a connection to it.
@@ -198,16 +219,17 @@ async fn verified_copy(
 }
 
 impl StoredBlobs {
-    async fn load(connection: &mut SqliteConnection) -> Result<Self, SqlError> {
-        let prefix = sqlx::query_scalar("SELECT lower(hex(coalesce(original_id, id))) FROM store_identity");
-        let prefix = prefix.fetch_one(&mut *connection).await?;
+    /// Lists the blobs of a SQLite store.
+    pub async fn load(connection: &mut Connection<'_>) -> Result<Self, SqlError> {
+        let prefix = query!("SELECT lower(hex(coalesce(original_id, id))) FROM store_identity");
+        let prefix = connection.query_one(prefix).await?;
         let stored = query!("SELECT id, bytes FROM stored_blob WHERE state = {blob_stored}");
-        let rows: Vec<(BlobId, u64)> = Connection::sqlite(connection).query(stored).await?.all(columns!(id, bytes))?;
+        let rows: Vec<(BlobId, u64)> = connection.query(stored).await?.all(columns!(id, bytes))?;
         Ok(Self { prefix, blobs: rows.into_iter().map(|(id, size)| Blob { id, size }).collect() })
     }
 
     /// Copies the blobs that `target` lacks from `source`, and returns the number of those that neither has.
-    fn copy(&self, source: &Path, target: &Path) -> io::Result<usize> {
+    pub fn copy(&self, source: &Path, target: &Path) -> io::Result<usize> {
         if self.blobs.is_empty() {
             return Ok(0);
         }

@@ -37,6 +37,7 @@ pub struct Connection<'c> {
     /// A query to send at the end of the next request, and then its rows.
     appended: Option<Query>,
     appended_rows: Rows,
+    has_sent_change: bool,
     /// If a test sets this, it receives the text of every statement that is sent.
     #[cfg(feature = "test-util")]
     pub sent: Option<Vec<String>>,
@@ -73,6 +74,7 @@ impl<'c> Connection<'c> {
             time: None,
             appended: None,
             appended_rows: Rows::default(),
+            has_sent_change: false,
             #[cfg(feature = "test-util")]
             sent: None,
         }
@@ -163,6 +165,11 @@ impl Connection<'_> {
             (self.buffered, self.time_query) = held;
         }
         Ok(std::mem::take(&mut self.appended_rows))
+    }
+
+    /// Returns `true` if a write other than [upkeep](Query::upkeep) has been sent or buffered.
+    pub fn has_changes(&self) -> bool {
+        self.has_sent_change || self.buffered.iter().any(Command::is_change)
     }
 
     /// Buffers writes whose results are not needed.
@@ -256,6 +263,7 @@ impl Connection<'_> {
             let buffered = all.len();
             let clock = self.time_query.take();
             all.extend(commands);
+            self.has_sent_change = self.has_sent_change || all.iter().any(Command::is_change);
             let requested = all.len();
             all.extend(Command::from_queries(self.appended.take()));
             #[cfg(feature = "test-util")]

@@ -21,7 +21,7 @@ use crate::values::Value;
 /// A connection that blocks its caller.
 pub struct InlineConnection(
     // Never locked. It only makes the type `Sync`, like the other connections.
-    Mutex<rusqlite::Connection>,
+    pub(crate) Mutex<rusqlite::Connection>,
 );
 
 impl InlineConnection {

@@ -78,6 +78,7 @@ pub mod migrations;
 mod quota;
 pub mod read_pool;
 pub mod sequences;
+pub mod transfer;
 pub mod witness;
 
 // SQLite.
@@ -97,6 +98,7 @@ mod node;
 pub mod postgres;
 pub mod primary;
 mod probe;
+pub mod replication;
 pub mod server;
 pub mod session;
 pub mod settings;

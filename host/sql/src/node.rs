@@ -19,7 +19,16 @@ use crate::row::Row;
 const POSTGRES_NODE: &str = "
     SELECT CAST(date_part('epoch', pg_postmaster_start_time()) * 1000000 AS int8) AS started_at,
         coalesce(host(inet_server_addr()) || ':' || inet_server_port(), 'local') AS name,
-        current_setting('transaction_read_only') AS read_only";
+        current_setting('transaction_read_only') AS read_only,
+        pg_backend_pid() AS pid, CAST(date_part('epoch', clock_timestamp()) * 1000000 AS int8) AS seen_at";
+
+/// Matches nothing on another server, or if a later session has the same process ID. A session that is working, or whose
+/// commit waits for a standby, is left alone.
+const POSTGRES_END: &str = "
+    SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+    WHERE pid = :pid AND usename = session_user AND wait_event IN ('ClientRead', 'ClientWrite')
+        AND CAST(date_part('epoch', backend_start) * 1000000 AS int8) <= :seen_at
+        AND CAST(date_part('epoch', pg_postmaster_start_time()) * 1000000 AS int8) = :started_at";
 
 const POSTGRES_GUARD: &str = "
     SELECT 1 / CAST(current_setting('transaction_read_only') = 'off'
@@ -57,6 +66,8 @@ pub(crate) struct Node {
     pub(crate) name: String,
     /// A statement that fails on any other server, and on this one once it is read-only.
     pub(crate) guard: Option<Query>,
+    /// A statement with which another connection can end this one's session, if it leads directly to PostgreSQL.
+    pub(crate) end: Option<Query>,
     /// What is between the connection and the server, if that is PostgreSQL.
     pub(crate) route: Option<Route>,
     /// Set if the server belongs to a cluster in which other nodes may accept writes.
@@ -73,7 +84,8 @@ impl Node {
 
     async fn postgres(driver: &mut Driver) -> Result<Self, SqlError> {
         let rows = driver.query(vec![query!("BEGIN"), query!(POSTGRES_NODE)]).await?;
-        let (started_at, name, read_only): (i64, String, String) = rows.one(columns!(started_at, name, read_only))?;
+        let (started_at, name, read_only, pid, seen_at): (i64, String, String, i64, i64) =
+            rows.one(columns!(started_at, name, read_only, pid, seen_at))?;
         let defect = (read_only != "off").then(|| read_only_defect("transaction_read_only"));
         // A pooler discards the server connection of a client that leaves during a transaction. It would otherwise keep
         // offering its connections to a former primary.
@@ -81,7 +93,9 @@ impl Node {
             driver.modify(vec![query!("ROLLBACK")]).await?;
         }
         let guard = Some(query!(POSTGRES_GUARD, started_at));
-        Ok(Self { id: started_at.to_string(), name, guard, route: driver.route(), member: None, defect })
+        let route = driver.route();
+        let end = (route == Some(Route::Direct)).then(|| query!(POSTGRES_END, pid, seen_at, started_at));
+        Ok(Self { id: started_at.to_string(), name, guard, end, route, member: None, defect })
     }
 
     async fn mysql(driver: &mut Driver) -> Result<Self, SqlError> {
@@ -93,6 +107,7 @@ impl Node {
             id: [&expected, variables.get("server_uid"), variables.get("server_uuid")].join("/"),
             name,
             guard: Some(query!(MYSQL_GUARD, expected)),
+            end: None,
             route: None,
             member: None,
             defect: READ_ONLY_VARIABLES.into_iter().find(|name| variables.is_on(name)).map(read_only_defect),

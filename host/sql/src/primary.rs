@@ -12,6 +12,10 @@
 //!
 //! A store opens a connection every [`CHECK_INTERVAL`] for this purpose alone. In between, the guard in each request
 //! notices a server that has become read-only, or that a pooler has exchanged.
+//!
+//! A firewall or a proxy may stop forwarding on all open connections without closing them. When a transaction fails, each
+//! connection that has been silent for [`SILENCE`] is therefore given up, instead of costing a timeout of its own. The
+//! server does not notice that either, so the next connection ends the sessions that were left behind (SQL-15).
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -19,12 +23,13 @@ use std::time::Duration;
 use forebay_platform::env;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::cluster::{Claim, WRITER_LEASE};
 use crate::driver::{Driver, Request};
 use crate::error::{Class, SqlError};
 use crate::node::Node;
+use crate::query::Query;
 use crate::request::Response;
 use crate::url::{Address, DatabaseUrl};
 
@@ -41,26 +46,43 @@ const SEARCH_PAUSE: Duration = Duration::from_millis(200);
 /// the work of a load balancer.
 const SEARCHES_BEFORE_RETIRING: u32 = 8;
 
+/// No more than the shortest timeout of a transaction's attempt.
+const SILENCE: Duration = Duration::from_secs(2);
+
+/// Time after which a server of the MySQL family ends a session that it has not heard from. Such a session is not used
+/// again after half of that time.
+pub(crate) const MYSQL_IDLE_MAX: Duration = Duration::from_secs(240);
+
+/// Number of abandoned sessions that are remembered until the next connection.
+const ABANDONED_MAX: usize = 256;
+
 /// The primary of one URL, and the connections to it.
 pub struct Primary {
     url: DatabaseUrl,
     state: Mutex<State>,
     /// Counts the servers that have been accepted. Changes only while `state` is locked.
     changes: watch::Sender<u64>,
+    /// Connections that have been silent since before this time are presumed dead.
+    cutoff: watch::Sender<Instant>,
+    abandoned: Abandoned,
 }
+
+/// The [statements that end](Node::end) the sessions that were dropped without a word to the server.
+type Abandoned = Arc<Mutex<Vec<Query>>>;
 
 #[derive(Default)]
 struct State {
     /// The server on which a connection was last accepted.
     node: Option<Arc<Node>>,
-    slots: Vec<Weak<Mutex<Slot>>>,
+    slots: Vec<(Weak<Mutex<Slot>>, Arc<Node>)>,
     /// Why the latest search failed.
     problem: Option<String>,
 }
 
 /// Where a connection is kept, so that it can be closed without the help of its owner, who may be idle.
 enum Slot {
-    Idle(Driver),
+    /// With the time at which the server last answered.
+    Idle(Driver, Instant),
     /// A request is running, or was cancelled.
     InUse,
     Closed,
@@ -72,6 +94,11 @@ pub(crate) struct Link {
     slot: Arc<Mutex<Slot>>,
     /// Changes once another server has been accepted.
     changes: watch::Receiver<u64>,
+    cutoff: watch::Receiver<Instant>,
+    /// When the server last answered.
+    heard_at: Instant,
+    /// `None` once the connection has been closed in order.
+    abandoned: Option<Abandoned>,
 }
 
 /// Why an address yielded no connection.
@@ -86,7 +113,13 @@ enum Failure {
 
 impl Primary {
     pub(crate) fn new(url: &DatabaseUrl) -> Arc<Self> {
-        Arc::new(Self { url: url.clone(), state: Mutex::default(), changes: watch::Sender::new(0) })
+        Arc::new(Self {
+            url: url.clone(),
+            state: Mutex::default(),
+            changes: watch::Sender::new(0),
+            cutoff: watch::Sender::new(env::instant()),
+            abandoned: Arc::default(),
+        })
     }
 
     /// Returns the URL that lists the servers.
@@ -97,6 +130,21 @@ impl Primary {
     /// Closes every connection, at once if it is idle and otherwise after its current request.
     pub fn retire(&self) {
         self.state.lock().retire();
+    }
+
+    /// Gives up the connections that have been silent for a while, because another one has failed. Their reads are
+    /// repeated. Their writes are left to time out, so as not to make an outcome unknown on a server that is only slow.
+    pub fn give_up_silent(&self) {
+        let Some(cutoff) = env::instant().checked_sub(SILENCE) else { return };
+        for (slot, node) in &self.state.lock().slots {
+            let Some(slot) = slot.upgrade() else { continue };
+            let mut slot = slot.lock();
+            if matches!(*slot, Slot::Idle(_, heard_at) if heard_at < cutoff) {
+                *slot = Slot::Closed;
+                remember(&self.abandoned, node);
+            }
+        }
+        self.cutoff.send_replace(cutoff);
     }
 
     /// Returns why no new connection can be opened, if the latest attempt failed.
@@ -181,6 +229,14 @@ impl Primary {
             driver.close().await;
             return Err(failure);
         }
+        let abandoned = std::mem::take(&mut *self.abandoned.lock());
+        // The role may lack the privilege.
+        if !abandoned.is_empty()
+            && let Err(error) = driver.modify(abandoned).await
+            && error.class() == Class::Disconnected
+        {
+            return Err(error.into());
+        }
         let mut state = self.state.lock();
         if !state.is_on(&node) {
             // A slow login on the former primary must not undo what a later one has found.
@@ -198,11 +254,18 @@ impl Primary {
         }
         self.url.prefer(address);
         let node = Arc::new(node);
-        let slot = Arc::new(Mutex::new(Slot::Idle(driver)));
+        let slot = Arc::new(Mutex::new(Slot::Idle(driver, env::instant())));
         state.node = Some(Arc::clone(&node));
-        state.slots.retain(|slot| slot.strong_count() > 0);
-        state.slots.push(Arc::downgrade(&slot));
-        Ok(Link { node, slot, changes: self.changes.subscribe() })
+        state.slots.retain(|(slot, _)| slot.strong_count() > 0);
+        state.slots.push((Arc::downgrade(&slot), Arc::clone(&node)));
+        Ok(Link {
+            node,
+            slot,
+            changes: self.changes.subscribe(),
+            cutoff: self.cutoff.subscribe(),
+            heard_at: env::instant(),
+            abandoned: Some(Arc::clone(&self.abandoned)),
+        })
     }
 }
 
@@ -227,7 +290,7 @@ impl State {
     }
 
     fn retire(&mut self) {
-        self.slots.drain(..).filter_map(|slot| slot.upgrade()).for_each(|slot| *slot.lock() = Slot::Closed);
+        self.slots.drain(..).filter_map(|(slot, _)| slot.upgrade()).for_each(|slot| *slot.lock() = Slot::Closed);
     }
 
     /// Logs only the start of a series of failures, and only if a primary was known: otherwise the caller gives up.
@@ -241,7 +304,21 @@ impl State {
 impl Link {
     /// Returns `true` if the connection can take a request.
     pub(crate) fn is_open(&self) -> bool {
-        matches!(*self.slot.lock(), Slot::Idle(_))
+        // Only a connection to PostgreSQL has a route.
+        let is_expiring = self.node.route.is_none() && self.heard_at.elapsed() > MYSQL_IDLE_MAX / 2;
+        matches!(*self.slot.lock(), Slot::Idle(..)) && !is_expiring
+    }
+
+    /// Returns a future that completes if the connection is presumed dead before the server answers again.
+    pub(crate) fn given_up(&self) -> impl Future<Output = SqlError> + use<> {
+        let mut cutoff = self.cutoff.clone();
+        let heard_at = self.heard_at;
+        async move {
+            if cutoff.wait_for(|cutoff| *cutoff > heard_at).await.is_err() {
+                std::future::pending::<()>().await;
+            }
+            SqlError::new(Class::Disconnected, "the connection is silent, and another one has failed")
+        }
     }
 
     /// Sends one request. An `Err` means that nothing was sent. Cancelling the request closes the connection.
@@ -253,6 +330,7 @@ impl Link {
             Ok(()) = self.changes.changed() => Response::failed(primary_changed()),
         };
         if response.error.as_ref().map(SqlError::class) != Some(Class::Disconnected) {
+            self.heard_at = env::instant();
             self.put_back(driver);
         }
         Ok(response)
@@ -267,6 +345,7 @@ impl Link {
         let payload = tokio::select! {
             payload = driver.notification() => Some(payload?),
             () = interruption => None,
+            error = self.given_up() => return Err(error),
             Ok(()) = self.changes.changed() => return Err(primary_changed()),
         };
         self.put_back(driver);
@@ -294,15 +373,16 @@ impl Link {
         *self.slot.lock() = Slot::Closed;
     }
 
-    pub(crate) async fn close(self) {
+    pub(crate) async fn close(mut self) {
         if let Ok(driver) = self.take() {
+            self.abandoned = None;
             driver.close().await;
         }
     }
 
     fn take(&self) -> Result<Driver, SqlError> {
         let mut slot = self.slot.lock();
-        if let Slot::Idle(driver) = std::mem::replace(&mut *slot, Slot::InUse) {
+        if let Slot::Idle(driver, _) = std::mem::replace(&mut *slot, Slot::InUse) {
             return Ok(driver);
         }
         Err(SqlError::new(Class::Disconnected, "the connection is closed"))
@@ -311,8 +391,23 @@ impl Link {
     fn put_back(&self, driver: Driver) {
         let mut slot = self.slot.lock();
         if matches!(*slot, Slot::InUse) {
-            *slot = Slot::Idle(driver);
+            *slot = Slot::Idle(driver, self.heard_at);
         }
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        if let Some(abandoned) = &self.abandoned {
+            remember(abandoned, &self.node);
+        }
+    }
+}
+
+fn remember(abandoned: &Abandoned, node: &Node) {
+    let mut abandoned = abandoned.lock();
+    if abandoned.len() < ABANDONED_MAX {
+        abandoned.extend(node.end.clone());
     }
 }
 

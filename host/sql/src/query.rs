@@ -62,9 +62,15 @@ impl Sql {
         Self { text: Cow::Borrowed(text), names: Cow::Borrowed(names), translations: OnceLock::new() }
     }
 
+    /// Creates a statement that was built from the schema. Its memory is never freed.
+    pub(crate) fn leak(text: String, names: &[&str]) -> &'static Self {
+        let names = names.iter().map(|name| &*String::from(*name).leak()).collect();
+        Box::leak(Box::new(Self { text: text.into(), names, translations: OnceLock::new() }))
+    }
+
     /// Used by [`query!`].
     pub fn bind(&'static self, values: Vec<Value>) -> Query {
-        Query { sql: SqlRef::Static(self), values, rows: 1, lock: None }
+        Query { sql: SqlRef::Static(self), values, rows: 1, lock: None, is_upkeep: false }
     }
 
     fn translations(&self) -> &Translations {
@@ -123,6 +129,7 @@ pub struct Query {
     /// More than one if queries were merged into a batch.
     rows: usize,
     lock: Option<Lock>,
+    is_upkeep: bool,
 }
 
 impl Query {
@@ -137,9 +144,14 @@ impl Query {
         Self::composed(text.to_owned().into(), Vec::new(), Vec::new())
     }
 
+    /// Returns a query without parameters that was built from the schema.
+    pub(crate) fn built(text: String) -> Self {
+        Self::composed(text.into(), Vec::new(), Vec::new())
+    }
+
     fn composed(text: Cow<'static, str>, names: Vec<&'static str>, values: Vec<Value>) -> Self {
         let sql = Sql { text, names: names.into(), translations: OnceLock::new() };
-        Self { sql: SqlRef::Composed(Arc::new(sql)), values, rows: 1, lock: None }
+        Self { sql: SqlRef::Composed(Arc::new(sql)), values, rows: 1, lock: None, is_upkeep: false }
     }
 
     /// Appends `other`. The result is translated on every execution, so this is only for searches with optional filters.
@@ -163,6 +175,16 @@ impl Query {
     /// Takes `lock` instead of the one in the statement's locking clause.
     pub fn with_lock(self, lock: Lock) -> Self {
         Self { lock: Some(lock), ..self }
+    }
+
+    /// Marks a write that an idle host makes too, and that gives no host anything to do.
+    pub fn upkeep(self) -> Self {
+        Self { is_upkeep: true, ..self }
+    }
+
+    /// Returns `true` if the statement writes, and is not [upkeep](Self::upkeep).
+    pub(crate) fn is_change(&self) -> bool {
+        !self.is_upkeep && !self.text().trim_ascii_start().starts_with("SELECT")
     }
 
     /// Returns the statement as it was written. It contains no data.

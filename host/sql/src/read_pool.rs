@@ -73,8 +73,11 @@ impl SessionPool {
         if self.closed.load(Ordering::Relaxed) {
             return Err(SqlError::closed());
         }
-        let idle =
-            self.idle.lock().pop().filter(|(session, expires_at)| session.is_open() && !env::has_passed(*expires_at));
+        let idle = {
+            let mut idle = self.idle.lock();
+            idle.retain(|(session, expires_at)| session.is_open() && !env::has_passed(*expires_at));
+            idle.pop()
+        };
         let (session, expires_at) = match idle {
             Some(idle) => idle,
             None => (Session::connect(Arc::clone(&self.options)).await?, env::deadline(SESSION_LIFETIME)),
@@ -236,13 +239,6 @@ impl ReadPool {
     pub fn primary(&self) -> Option<&Primary> {
         let Pool::Server(pool) = &self.pool else { return None };
         Some(&pool.options.primary)
-    }
-
-    /// Closes the idle connections to a server.
-    pub fn close_idle(&self) {
-        if let Pool::Server(pool) = &self.pool {
-            pool.idle.lock().clear();
-        }
     }
 
     /// Replaces the pool if the writer has reconnected to a different file.

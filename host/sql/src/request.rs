@@ -71,6 +71,10 @@ impl Command<'_> {
         self.text().len() + if let Self::Query { query, .. } = self { query.encoded_size() } else { 0 }
     }
 
+    pub(crate) fn is_change(&self) -> bool {
+        matches!(self, Self::Query { query, .. } if query.is_change())
+    }
+
     pub(crate) fn is_batched(&self) -> bool {
         matches!(self, Self::Query { query, .. } if query.is_batched())
     }

@@ -57,7 +57,7 @@ impl Row {
         T::from_row(self)
     }
 
-    fn at<T: Column>(&self, index: usize) -> Result<T, SqlError> {
+    pub(crate) fn at<T: Column>(&self, index: usize) -> Result<T, SqlError> {
         self.try_get(index, &mut Vec::new())?.map_or_else(T::from_null, T::from_stored)
     }
 

@@ -20,6 +20,9 @@ pub const DATABASE_FILE: &str = "forebay.sqlite";
 /// The lock uses a separate file, because closing any descriptor of the database file would release SQLite's locks.
 const LOCK_FILE: &str = "forebay.lock";
 
+/// Marks a data directory whose deployment has gone on in a database server.
+const MOVED_FILE: &str = "moved";
+
 /// Permissions of a new data directory: owner only.
 const DIRECTORY_MODE: u32 = 0o700;
 
@@ -59,6 +62,26 @@ pub fn is_missing(data: &Path) -> bool {
     let is_absent = |name: &str| !data.join(name).exists();
     let wal = format!("{DATABASE_FILE}-wal");
     is_absent(DATABASE_FILE) || is_empty(DATABASE_FILE) && (is_absent(&wal) || is_empty(&wal))
+}
+
+/// Records that the database in `data` is out of date, because its deployment has moved to a server.
+pub fn mark_moved(data: &Path) -> Result<(), SqlError> {
+    let path = data.join(MOVED_FILE);
+    File::create(&path).map(drop).map_err(|error| access_error(&path, &error))
+}
+
+/// Fails after [`mark_moved`].
+pub(crate) fn check_not_moved(data: &Path) -> Result<(), SqlError> {
+    let path = data.join(MOVED_FILE);
+    if !path.exists() {
+        return Ok(());
+    }
+    let message = format!(
+        "this deployment has moved to a database server, and its SQLite store is out of date: set `database.url`, or \
+         delete {} to go back and lose all that has happened since",
+        path.display()
+    );
+    Err(SqlError::new(Class::Unusable, message))
 }
 
 /// Returns the path of the WAL of `database`.
@@ -113,6 +136,11 @@ impl FileConnection {
     /// Connects to the existing database at `path`, without checking its schema.
     pub async fn open(path: &Path) -> Result<Self, SqlError> {
         Ok(Self(writer_options(path).create_if_missing(false).connect().await?))
+    }
+
+    /// Connects to the database in the directory `data` in order to read it, even while a host has it open.
+    pub async fn open_unlocked(data: &Path) -> Result<Self, SqlError> {
+        Ok(Self(options(&data.join(DATABASE_FILE)).pragma("query_only", "ON").connect().await?))
     }
 
     /// Borrows the connection to send statements.
@@ -182,6 +210,7 @@ impl DataDir {
     /// Fails early if an existing database file is read-only, which SQLite would only report on a later statement.
     /// Opening the files is safe here because SQLite holds no locks on them yet.
     fn check_writable(&self) -> Result<(), SqlError> {
+        check_not_moved(&self.path)?;
         for suffix in ["", "-wal", "-shm"] {
             let path = self.path.join(format!("{DATABASE_FILE}{suffix}"));
             match File::options().write(true).open(&path) {
@@ -198,7 +227,11 @@ impl DataDir {
 pub async fn open(dir: &DataDir) -> Result<FileConnection, SqlError> {
     let mut connection = dir.connect_or_create().await?;
     run_migrations(&mut connection, &dir.database_path()).await?;
-    release_leases(&mut connection).await?;
+    // We hold the directory lock, so the previous owner has exited.
+    let mut setup = connection.connection();
+    release_leases(&mut setup);
+    setup.flush().await?;
+    drop(setup);
     Ok(connection)
 }
 
@@ -316,7 +349,7 @@ async fn pending_migrations(connection: &mut FileConnection, path: &Path) -> Res
     pending.map_err(|error| migration_error(path, &error))
 }
 
-fn migration_error(path: &Path, error: &MigrationError) -> SqlError {
+pub(crate) fn migration_error(path: &Path, error: &MigrationError) -> SqlError {
     match error {
         MigrationError::Foreign(_) => foreign_error(path),
         MigrationError::Incompatible { .. }
@@ -347,14 +380,11 @@ async fn quick_check(connection: &mut FileConnection, path: &Path) -> Result<(),
     if result == "ok" { Ok(()) } else { Err(corruption_error(path, &result)) }
 }
 
-async fn release_leases(connection: &mut FileConnection) -> Result<(), SqlError> {
-    let mut connection = connection.connection();
-    // We hold the directory lock, so the previous owner has exited. Release its shards immediately.
+/// Releases the shards of a host that has exited, and expires its WorkItem leases, so that the next host need not wait.
+pub fn release_leases(connection: &mut Connection<'_>) {
     connection.buffer(query!("UPDATE shard SET owner = NULL WHERE owner IS NOT NULL"));
-    // Expire its WorkItem leases too. The next claim takes them over with a new epoch.
     connection
         .buffer(query!("UPDATE work_item SET sort_key = 0 WHERE state = {processing} AND state IN ({claimable})"));
-    connection.flush().await
 }
 
 /// SQLite result codes that point to the environment and not to corruption: PERM, BUSY, LOCKED, NOMEM, READONLY,
@@ -369,7 +399,7 @@ pub(crate) fn is_environment_error(error: &SqlError) -> bool {
 }
 
 /// Describes a failure to open the database. Only suggests replacing it if the error indicates corruption.
-fn open_error(path: &Path, error: &SqlError) -> SqlError {
+pub(crate) fn open_error(path: &Path, error: &SqlError) -> SqlError {
     if is_environment_error(error) { access_error(path, error) } else { corruption_error(path, error) }
 }
 

@@ -113,14 +113,15 @@ impl Sequences {
     /// Keeps the ordinals allocated so far from being reused, even if the newest rows are deleted.
     pub fn persist(&self, connection: &mut Connection<'_>) {
         if !connection.engine().is_server() {
-            let ranges = self.0.state.lock().ranges;
-            for (name, range) in NAMES.into_iter().zip(ranges) {
-                connection.buffer(query!(
-                    "UPDATE sequence SET last = :last WHERE name = :name",
-                    name,
-                    last = range.last
-                ));
-            }
+            self.save(connection);
+        }
+    }
+
+    /// Makes the database behind `connection` continue after the ordinals that a SQLite store has allocated.
+    pub fn save(&self, connection: &mut Connection<'_>) {
+        let ranges = self.0.state.lock().ranges;
+        for (name, range) in NAMES.into_iter().zip(ranges) {
+            connection.buffer(query!("UPDATE sequence SET last = :last WHERE name = :name", name, last = range.last));
         }
     }
 

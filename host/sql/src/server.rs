@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::dialect::Engine;
 use crate::error::{Class, SqlError};
 use crate::migrations::{self, MIGRATIONS, MigrationReport};
-use crate::primary::Primary;
+use crate::primary::{MYSQL_IDLE_MAX, Primary};
 use crate::probe;
 use crate::query;
 use crate::row::Row;
@@ -206,12 +206,14 @@ impl Server {
         options.on_connect.push(format!("SET SESSION TRANSACTION ISOLATION LEVEL {level}"));
         options.on_connect.push(format!("SET SESSION innodb_lock_wait_timeout = {lock_wait}"));
         options.on_connect.extend(send.map(|send| format!("SET SESSION net_write_timeout = {send}")));
+        let wait_timeout = format!("SET SESSION wait_timeout = {}", MYSQL_IDLE_MAX.as_secs());
+        options.on_connect.push(wait_timeout.clone());
         match (idle, IDLE_TIMEOUTS.iter().find(|name| self.variables.contains_key(**name))) {
             (Some(idle), Some(name)) => options.on_connect.push(format!("SET SESSION {name} = {idle}")),
             // MySQL only has a timeout for idle connections, so that one is shortened during transactions.
             (Some(idle), None) => {
                 options.on_begin.push(format!("SET SESSION wait_timeout = {idle}"));
-                options.on_end.push("SET SESSION wait_timeout = DEFAULT".to_owned());
+                options.on_end.push(wait_timeout);
             }
             (None, _) => {}
         }

@@ -301,7 +301,12 @@ impl Session {
         let started_at = env::deadline(Duration::ZERO);
         self.options.primary.url().count_round_trip();
         let timed_out = |_| SqlError::new(Class::Unavailable, "the query timed out");
-        let response = timeout(self.options.request_timeout, self.link.send(request)).await.map_err(timed_out)??;
+        let given_up = self.link.given_up();
+        let response = tokio::select! {
+            biased;
+            response = timeout(self.options.request_timeout, self.link.send(request)) => response.map_err(timed_out)??,
+            error = given_up, if self.options.repeatable => return Err(error),
+        };
         self.busy += started_at.elapsed();
         self.refused |= response.error.as_ref().is_some_and(SqlError::is_forbidden);
         Ok(response)

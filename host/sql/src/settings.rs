@@ -172,13 +172,6 @@ const RULES: &[Rule] = &[
         remedy: "set it to 1",
     },
     Rule {
-        names: &["synchronous_commit"],
-        is_violated: |value, settings| value == "local" && settings.values.contains_key("synchronous_standby_names"),
-        severity: Warning,
-        consequence: "commits do not wait for the synchronous standby, so a failover can lose them",
-        remedy: "set it to on",
-    },
-    Rule {
         names: &["autovacuum", "track_counts"],
         is_violated: |value, _| is_off(value),
         severity: Warning,
@@ -327,8 +320,6 @@ mod tests {
 
     #[test]
     fn stricter_durability_is_accepted() {
-        assert!(
-            problems(&[("synchronous_commit", "remote_apply"), ("innodb_flush_log_at_trx_commit", "3")]).is_empty()
-        );
+        assert!(problems(&[("innodb_flush_log_at_trx_commit", "3")]).is_empty());
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::net::IpAddr;
+use std::path::Path;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,53 +10,25 @@ use std::time::Duration;
 
 use metrics::counter;
 use parking_lot::Mutex;
+use percent_encoding::percent_decode_str;
 use sqlx::ConnectOptions as _;
 use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
-use sqlx::postgres::{PgConnectOptions, PgSslMode};
 use url::{Url, form_urlencoded};
 
 use crate::dialect::Engine;
-use crate::error::SqlError;
 use crate::postgres::Login;
+use crate::postgres::parameters::{self, Parameters, environment};
+use crate::postgres::tls::TlsMode;
 
-const MODE_PARAMETERS: [&str; 2] = ["sslmode", "ssl-mode"];
-const CA_PARAMETERS: [&str; 2] = ["sslrootcert", "ssl-ca"];
-const COMMON_PARAMETERS: [&str; 6] = ["sslcert", "ssl-cert", "sslkey", "ssl-key", "connect_timeout", "allow_unsafe"];
-const MYSQL_PARAMETERS: &[&str] = &["socket", "dialect"];
-const POSTGRES_PARAMETERS: &[&str] =
-    &["host", "hostaddr", "port", "user", "password", "dbname", "application_name", "options"];
+/// The names that MySQL's client has for parameters of libpq.
+const ALIASES: [(&str, &str); 4] =
+    [("ssl-mode", "sslmode"), ("ssl-ca", "sslrootcert"), ("ssl-cert", "sslcert"), ("ssl-key", "sslkey")];
 
-/// Parameters of libpq that change nothing here, with the values that describe what Forebay does anyway. An empty list
-/// allows any value. Requests have timeouts of their own, so keepalives are not needed.
-const LIBPQ_INERT: [(&str, &[&str]); 14] = [
-    ("target_session_attrs", &["read-write", "primary", "any"]),
-    ("load_balance_hosts", &["disable", "random"]),
-    ("client_encoding", &["UTF8", "UTF-8"]),
-    ("channel_binding", &["disable", "prefer"]),
-    ("gssencmode", &["disable", "prefer"]),
-    ("sslnegotiation", &["postgres"]),
-    ("sslsni", &["1"]),
-    ("sslcompression", &[]),
-    ("fallback_application_name", &[]),
-    ("keepalives", &[]),
-    ("keepalives_idle", &[]),
-    ("keepalives_interval", &[]),
-    ("keepalives_count", &[]),
-    ("tcp_user_timeout", &[]),
-];
+const MYSQL_PARAMETERS: [&str; 8] =
+    ["sslmode", "sslrootcert", "sslcert", "sslkey", "connect_timeout", "allow_unsafe", "socket", "dialect"];
 
-/// Parameters of libpq that the driver cannot honour, and what to do instead.
-const LIBPQ_UNSUPPORTED: [(&str, &str); 9] = [
-    ("passfile", "set PGPASSFILE instead"),
-    ("service", "put the service's parameters in the URL"),
-    ("sslpassword", "use a key file that is not encrypted"),
-    ("sslcrl", "remove it; revocation lists are not checked"),
-    ("sslcrldir", "remove it; revocation lists are not checked"),
-    ("ssl_min_protocol_version", "remove it; TLS 1.2 is the minimum"),
-    ("ssl_max_protocol_version", "remove it"),
-    ("require_auth", "authenticate the server with sslmode=verify-full"),
-    ("requirepeer", "protect the socket's directory instead"),
-];
+/// Where builds of libpq look for the server's socket if no host is given.
+const SOCKET_DIRECTORIES: [&str; 2] = ["/var/run/postgresql", "/tmp"];
 
 /// Time allowed for each address, unless the URL sets `connect_timeout`.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -104,46 +77,22 @@ pub(crate) enum Options {
     Postgres(Box<Login>),
 }
 
-/// TLS modes, under the names that either server's own client uses.
-#[derive(Clone, Copy, PartialEq, Eq, strum::EnumString)]
-#[strum(ascii_case_insensitive)]
-enum TlsMode {
-    #[strum(serialize = "disable", serialize = "disabled")]
-    Disable,
-    #[strum(serialize = "prefer", serialize = "preferred", serialize = "allow")]
-    Prefer,
-    #[strum(serialize = "require", serialize = "required")]
-    Require,
-    #[strum(serialize = "verify-ca", serialize = "verify_ca")]
-    VerifyCa,
-    #[strum(serialize = "verify-full", serialize = "verify_identity")]
-    VerifyFull,
-}
-
-impl TlsMode {
-    /// Determines the mode. The drivers ignore a CA unless told to verify, so naming one turns verification on.
-    fn resolve(mode: Option<&str>, ca: Option<&str>) -> Result<Option<Self>, String> {
-        let invalid = |_| "invalid sslmode: expected disable, prefer, require, verify-ca or verify-full".to_owned();
-        Ok(match (mode.map(Self::from_str).transpose().map_err(invalid)?, ca) {
-            (None | Some(Self::Prefer), Some(_)) => Some(Self::VerifyFull),
-            // Anybody can get a certificate from a public authority, so only its name proves anything. libpq agrees.
-            (Some(Self::Disable | Self::Require | Self::VerifyCa), Some("system")) => {
-                return Err("sslrootcert=system needs sslmode=verify-full".to_owned());
-            }
-            (Some(Self::Require), Some(_)) => Some(Self::VerifyCa),
-            (mode, _) => mode,
-        })
-    }
-
-    fn for_drivers(self) -> (MySqlSslMode, PgSslMode) {
-        match self {
-            Self::Disable => (MySqlSslMode::Disabled, PgSslMode::Disable),
-            Self::Prefer => (MySqlSslMode::Preferred, PgSslMode::Prefer),
-            Self::Require => (MySqlSslMode::Required, PgSslMode::Require),
-            Self::VerifyCa => (MySqlSslMode::VerifyCa, PgSslMode::VerifyCa),
-            Self::VerifyFull => (MySqlSslMode::VerifyIdentity, PgSslMode::VerifyFull),
+/// Determines the mode. A weaker one would ignore the authority or fall back to clear text, so naming one turns
+/// verification on.
+fn tls_mode(parameters: &Parameters) -> Result<Option<TlsMode>, String> {
+    let invalid = |_| {
+        "invalid sslmode or PGSSLMODE: expected disable, allow, prefer, require, verify-ca or verify-full".to_owned()
+    };
+    let mode = parameters.get("sslmode").map(|mode| mode.parse()).transpose().map_err(invalid)?;
+    Ok(match (mode, parameters.get("sslrootcert").map(String::as_str).filter(|path| !path.is_empty())) {
+        (None | Some(TlsMode::Allow | TlsMode::Prefer), Some(_)) => Some(TlsMode::VerifyFull),
+        // Anybody can get a certificate from a public authority, so only its name proves anything. libpq agrees.
+        (Some(TlsMode::Disable | TlsMode::Require | TlsMode::VerifyCa), Some("system")) => {
+            return Err("sslrootcert=system needs sslmode=verify-full".to_owned());
         }
-    }
+        (Some(TlsMode::Require), Some(_)) => Some(TlsMode::VerifyCa),
+        (mode, _) => mode,
+    })
 }
 
 impl DatabaseUrl {
@@ -230,19 +179,21 @@ impl DatabaseUrl {
         self.0.tidb_dialect
     }
 
-    /// Returns `true` if a server is on another machine and the URL does not say how to protect the connection.
+    /// Returns `true` if a server is on another machine, and the URL either does not say how to protect the connection
+    /// or asks for more than it gets. With `verify-ca`, the MySQL driver also trusts every public authority.
     pub(crate) fn lacks_tls_mode(&self) -> bool {
         let is_local = |Host { name, ip, .. }: &Host| {
             ip.map_or(name == "localhost" || name.starts_with('/'), |ip| ip.is_loopback())
         };
-        self.0.tls.is_none() && !self.0.hosts.iter().all(is_local)
+        let is_weak = |mode| mode == TlsMode::VerifyCa && self.engine() != Engine::Postgres;
+        self.0.tls.is_none_or(is_weak) && !self.0.hosts.iter().all(is_local)
     }
 
     /// Returns the database name.
     pub fn database(&self) -> &str {
         match &self.0.hosts[0].options {
             Options::MySql(options) => options.get_database().unwrap_or_default(),
-            Options::Postgres(login) => login.options.get_database().unwrap_or_default(),
+            Options::Postgres(login) => &login.database,
         }
     }
 }
@@ -266,78 +217,79 @@ impl FromStr for DatabaseUrl {
         // The `url` crate takes neither a list of hosts nor an empty one, and reads `+` as a space, unlike libpq.
         let (credentials, hosts) = authority.split_at(authority.rfind('@').map_or(0, |at| at + 1));
         let rest = rest.replace('+', "%2B");
-        let mut url = Url::parse(&format!("{scheme}://{credentials}localhost{rest}")).map_err(|_| malformed())?;
-        let mut parameters: Vec<(String, String)> = url.query_pairs().into_owned().collect();
-        if url.path().len() <= 1 && !parameters.iter().any(|(name, _)| name == "dbname") {
+        let url = Url::parse(&format!("{scheme}://{credentials}localhost{rest}")).map_err(|_| malformed())?;
+        let parameters = if is_postgres { postgres_parameters(&url, hosts)? } else { mysql_parameters(&url)? };
+        let get = |name: &str| parameters.get(name).map(String::as_str);
+        if url.path().len() <= 1 && get("dbname").is_none() {
             return Err(invalid("missing database name"));
         }
-        if is_postgres {
-            remove_inert(&mut parameters)?;
-        }
-        // The drivers ignore unknown parameters, so a typo would turn verification off.
-        let own_parameters = if is_postgres { POSTGRES_PARAMETERS } else { MYSQL_PARAMETERS };
-        let known = [&MODE_PARAMETERS[..], &CA_PARAMETERS, &COMMON_PARAMETERS, own_parameters].concat();
-        if let Some((name, _)) = parameters.iter().find(|(name, _)| !known.contains(&name.as_str())) {
-            return Err(format!("unknown URL parameter `{name}`: expected one of {}", known.join(", ")));
-        }
-        let mut take = |names: &[&str]| {
-            parameters.extract_if(.., |(name, _)| names.contains(&name.as_str())).last().map(|(_, value)| value)
-        };
-        let mode = take(&MODE_PARAMETERS);
-        let ca = take(&CA_PARAMETERS);
-        let dialect = take(&["dialect"]);
-        if dialect.as_ref().is_some_and(|dialect| dialect != "tidb") {
-            return Err("invalid dialect: expected tidb".to_owned());
-        }
-        let tls = TlsMode::resolve(mode.as_deref(), ca.as_deref())?;
-        let connect_timeout = match take(&["connect_timeout"]).map(|seconds| seconds.trim().parse::<i32>()) {
+        let tls = tls_mode(&parameters)?;
+        let connect_timeout = match get("connect_timeout").map(|seconds| seconds.trim().parse::<i32>()) {
             // libpq waits forever in this case, which would never reach the next host.
             None | Some(Ok(..=0)) => None,
             Some(Ok(seconds)) => Some(Duration::from_secs(seconds.unsigned_abs().into())),
             Some(Err(_)) => return Err("invalid connect_timeout: expected a whole number of seconds".to_owned()),
         };
-        let allowed_unsafe = take(&["allow_unsafe"]).map(|names| split(&names)).unwrap_or_default();
-        let hosts = list_hosts(hosts, take(&["host"]), take(&["port"]), take(&["hostaddr"]))?;
+        let hosts = list_hosts(hosts, get("host"), get("port"), get("hostaddr"))?;
         let connect_timeout =
             connect_timeout.unwrap_or(if hosts.len() > 1 { LISTED_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT });
-        // As in libpq, `system` stands for the public authorities, which are always trusted.
-        let ca = ca.filter(|ca| ca != "system").map(|ca| ("ssl-ca", ca));
-        url.query_pairs_mut().clear().extend_pairs(parameters).extend_pairs(ca);
-        let hosts = hosts.into_iter().map(|host| host.into_host(&url, tls)).collect::<Result<_, _>>();
+        let mode = tls.unwrap_or(TlsMode::Prefer);
+        let complete = |host: ListedHost| {
+            if is_postgres { host.for_postgres(&parameters, mode) } else { host.for_mysql(&url, &parameters, mode) }
+        };
         Ok(Self(Arc::new(Parsed {
-            hosts: hosts.map_err(|_| malformed())?,
+            hosts: hosts.into_iter().map(complete).collect::<Result<_, _>>()?,
             tls,
-            tidb_dialect: dialect.is_some(),
+            tidb_dialect: get("dialect").is_some(),
             connect_timeout,
-            allowed_unsafe,
+            allowed_unsafe: get("allow_unsafe").map(split).unwrap_or_default(),
             preferred: Mutex::default(),
             round_trips: AtomicU64::new(0),
         })))
     }
 }
 
-/// Removes the parameters in [`LIBPQ_INERT`]. Fails if one of libpq's parameters asks for something else.
-fn remove_inert(parameters: &mut Vec<(String, String)>) -> Result<(), String> {
-    let allowed = |name: &str| LIBPQ_INERT.iter().find(|(known, _)| *known == name).map(|(_, values)| *values);
-    for (name, value) in parameters.iter() {
-        if let Some((_, advice)) = LIBPQ_UNSUPPORTED.iter().find(|(known, _)| known == name) {
-            return Err(format!("the URL parameter `{name}` is not supported: {advice}"));
-        }
-        let values = allowed(name).unwrap_or_default();
-        if !values.is_empty() && !values.iter().any(|allowed| allowed.eq_ignore_ascii_case(value)) {
-            let reason = if name == "target_session_attrs" { ", because Forebay only uses the primary" } else { "" };
-            return Err(format!("unsupported value of {name}: expected {}{reason}", values.join(" or ")));
+/// Returns the parameters in the query of `url`, under libpq's names.
+fn query_parameters(url: &Url) -> Parameters {
+    let rename =
+        |name: &str| ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, name)| name).to_owned();
+    url.query_pairs().map(|(name, value)| (rename(&name), value.into_owned())).collect()
+}
+
+/// Returns the parameters from the query of `url`, else from its other parts, and else from the environment.
+fn postgres_parameters(url: &Url, hosts: &str) -> Result<Parameters, String> {
+    let mut parameters = query_parameters(url);
+    let database = url.path().trim_start_matches('/');
+    for (name, value) in [("user", url.username()), ("password", url.password().unwrap_or("")), ("dbname", database)] {
+        if !value.is_empty() {
+            let value = percent_decode_str(value).decode_utf8().map_err(|_| malformed())?;
+            parameters.entry(name.to_owned()).or_insert(value.into_owned());
         }
     }
-    parameters.retain(|(name, _)| allowed(name).is_none());
-    Ok(())
+    if let Some(host) = environment("PGHOST").filter(|_| hosts.is_empty() || hosts.starts_with(':')) {
+        parameters.entry("host".to_owned()).or_insert(host);
+    }
+    parameters::complete(&mut parameters)?;
+    Ok(parameters)
+}
+
+fn mysql_parameters(url: &Url) -> Result<Parameters, String> {
+    let parameters = query_parameters(url);
+    // The driver ignores unknown parameters, so a typo would turn verification off.
+    if let Some(name) = parameters.keys().find(|name| !MYSQL_PARAMETERS.contains(&name.as_str())) {
+        return Err(format!("unknown URL parameter `{name}`: expected one of {}", MYSQL_PARAMETERS.join(", ")));
+    }
+    if parameters.get("dialect").is_some_and(|dialect| dialect != "tidb") {
+        return Err("invalid dialect: expected tidb".to_owned());
+    }
+    Ok(parameters)
 }
 
 fn split(list: &str) -> Vec<String> {
     list.split(',').map(str::to_owned).collect()
 }
 
-/// A host as the URL gives it. The driver has defaults for an empty name and a missing port.
+/// A host as the URL gives it. There are defaults for an empty name and a missing port.
 struct ListedHost {
     name: String,
     port: Option<u16>,
@@ -347,9 +299,9 @@ struct ListedHost {
 /// Combines the hosts in a URL's `authority` with the parameters that override them, by the rules of libpq.
 fn list_hosts(
     authority: &str,
-    names: Option<String>,
-    ports: Option<String>,
-    ips: Option<String>,
+    names: Option<&str>,
+    ports: Option<&str>,
+    ips: Option<&str>,
 ) -> Result<Vec<ListedHost>, String> {
     let parse = |host: &str| {
         let (name, port) = match host.strip_prefix('[').and_then(|host| host.split_once(']')) {
@@ -360,9 +312,9 @@ fn list_hosts(
         (name.into_owned(), port.to_owned())
     };
     let (listed_names, listed_ports): (Vec<_>, Vec<_>) = authority.split(',').map(parse).unzip();
-    let mut names = names.map_or(listed_names, |names| split(&names));
-    let ports = ports.map_or(listed_ports, |ports| split(&ports));
-    let ips = ips.map(|ips| split(&ips)).unwrap_or_default();
+    let mut names = names.map_or(listed_names, split);
+    let ports = ports.map_or(listed_ports, split);
+    let ips = ips.map(split).unwrap_or_default();
     if names == [""] && !ips.is_empty() {
         names.clone_from(&ips);
     }
@@ -381,35 +333,44 @@ fn list_hosts(
 }
 
 impl ListedHost {
-    /// Builds the driver's options from `url`. MySQL's statements contain data, so they must not be logged.
-    fn into_host(self, url: &Url, tls: Option<TlsMode>) -> Result<Host, SqlError> {
+    fn for_postgres(self, parameters: &Parameters, mode: TlsMode) -> Result<Host, String> {
         let Self { mut name, port, ip } = self;
-        let (mysql_mode, postgres_mode) = tls.map(TlsMode::for_drivers).unzip();
-        let (port, options) = if url.scheme().starts_with("postgres") {
-            if name.is_empty() {
-                PgConnectOptions::new_without_pgpass().get_host().clone_into(&mut name);
-            }
-            // The driver needs both while it parses the URL, to find the password in `.pgpass`.
-            let mut url = url.clone();
-            url.query_pairs_mut().append_pair("host", &name).extend_pairs(port.map(|port| ("port", port.to_string())));
-            let options = PgConnectOptions::from_url(&url)?;
-            let mode = postgres_mode.unwrap_or(options.get_ssl_mode());
-            let application = options.get_application_name().unwrap_or("forebay").to_owned();
-            let options = options.ssl_mode(mode).application_name(&application);
-            (options.get_port(), Options::Postgres(Box::new(Login::new(options))))
-        } else {
-            let options = MySqlConnectOptions::from_url(url)?.disable_statement_logging();
-            if name.is_empty() {
-                options.get_host().clone_into(&mut name);
-            }
-            let port = port.unwrap_or(options.get_port());
-            let options = options.host(&name).port(port).ssl_mode(mysql_mode.unwrap_or_default());
-            if let Some(socket) = options.get_socket() {
-                name = std::path::absolute(socket)?.display().to_string();
-            }
-            (port, Options::MySql(Box::new(options.charset("utf8mb4").collation("utf8mb4_bin"))))
+        let port = match (port, environment("PGPORT")) {
+            (None, Some(port)) => port.parse().map_err(|_| "invalid PGPORT: expected one port".to_owned())?,
+            (port, _) => port.unwrap_or(5432),
         };
+        if name.is_empty() {
+            let has_socket = |directory: &&str| Path::new(directory).join(format!(".s.PGSQL.{port}")).exists();
+            SOCKET_DIRECTORIES.into_iter().find(has_socket).unwrap_or("localhost").clone_into(&mut name);
+        }
+        let options = Options::Postgres(Box::new(Login::new(parameters, &name, port, mode)?));
         Ok(Host { ip: ip.or(name.parse().ok()), name, port, options })
+    }
+
+    fn for_mysql(self, url: &Url, parameters: &Parameters, mode: TlsMode) -> Result<Host, String> {
+        let mut url = url.clone();
+        let mut query = url.query_pairs_mut();
+        query.clear();
+        // As in libpq, `system` stands for the public authorities, which the driver always trusts.
+        query.extend_pairs(parameters.get("sslrootcert").filter(|path| *path != "system").map(|path| ("ssl-ca", path)));
+        query.extend_pairs(["sslcert", "sslkey", "socket"].iter().filter_map(|name| parameters.get_key_value(*name)));
+        drop(query);
+        // The statements contain data, so they must not be logged.
+        let options = MySqlConnectOptions::from_url(&url).map_err(|_| malformed())?.disable_statement_logging();
+        let mut name = if self.name.is_empty() { options.get_host().to_owned() } else { self.name };
+        let port = self.port.unwrap_or(options.get_port());
+        let options = options.host(&name).port(port).ssl_mode(match mode {
+            TlsMode::Disable => MySqlSslMode::Disabled,
+            TlsMode::Allow | TlsMode::Prefer => MySqlSslMode::Preferred,
+            TlsMode::Require => MySqlSslMode::Required,
+            TlsMode::VerifyCa => MySqlSslMode::VerifyCa,
+            TlsMode::VerifyFull => MySqlSslMode::VerifyIdentity,
+        });
+        if let Some(socket) = options.get_socket() {
+            name = std::path::absolute(socket).map_err(|_| malformed())?.display().to_string();
+        }
+        let options = Options::MySql(Box::new(options.charset("utf8mb4").collation("utf8mb4_bin")));
+        Ok(Host { ip: name.parse().ok(), name, port, options })
     }
 }
 

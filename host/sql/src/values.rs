@@ -18,7 +18,7 @@ use sqlx::sqlite::SqliteArguments;
 use crate::headers;
 
 /// A bind parameter.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Value {
     /// NULL, in a column of this type.
     Null(Kind),
@@ -31,7 +31,7 @@ pub enum Value {
 }
 
 /// The SQL type of a value. PostgreSQL needs it even for NULL.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Kind {
     /// A 64-bit integer.
     Integer,

@@ -29,7 +29,7 @@ const COMMITS: &str = "SELECT slot, latest FROM commit_witness WHERE writer = :w
 
 /// An abandoned attempt may commit after its successor, and must not move the row back.
 const ADVANCE: &str = "
-    UPDATE commit_witness SET latest = greatest(latest, :number)
+    UPDATE commit_witness SET latest = greatest(latest, :number), change_count = change_count + :changes
     WHERE writer = :writer AND slot = :slot AND latest >= :confirmed";
 
 const CREATE_SLOTS: &str = "
@@ -57,6 +57,10 @@ pub struct Witness {
     pub rewinds: u64,
     /// The database's time at the store's latest beat.
     pub seen_at: Timestamp,
+    /// Start of what the recorded rewinds have lost, or [`Timestamp::MAX`] if there are none.
+    pub lost_since: Timestamp,
+    /// Whether delivery and flows were held.
+    pub is_held: bool,
     /// Number of the latest confirmed commit of each write connection.
     commits: Vec<u64>,
 }
@@ -64,17 +68,23 @@ pub struct Witness {
 impl Witness {
     /// Returns the form that [`Witness::decode`] reads.
     pub fn encode(&self) -> Vec<u8> {
-        let head = [self.writer.to_be_bytes(), self.rewinds.to_be_bytes(), self.seen_at.as_millis().to_be_bytes()];
+        let [seen_at, lost_since] = [self.seen_at, self.lost_since].map(|time| time.as_millis().to_be_bytes());
+        let is_held = u64::from(self.is_held).to_be_bytes();
+        let head = [self.writer.to_be_bytes(), self.rewinds.to_be_bytes(), seen_at, lost_since, is_held];
         head.into_iter().chain(self.commits.iter().map(|number| number.to_be_bytes())).flatten().collect()
     }
 
     /// Returns `None` if `bytes` is malformed.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let ([writer, rewinds, seen_at, commits @ ..], []) = bytes.as_chunks() else { return None };
+        let ([writer, rewinds, seen_at, lost_since, is_held, commits @ ..], []) = bytes.as_chunks() else {
+            return None;
+        };
         Some(Self {
             writer: i64::from_be_bytes(*writer),
             rewinds: u64::from_be_bytes(*rewinds),
             seen_at: Timestamp::from_millis(i64::from_be_bytes(*seen_at)),
+            lost_since: Timestamp::from_millis(i64::from_be_bytes(*lost_since)),
+            is_held: u64::from_be_bytes(*is_held) != 0,
             commits: commits.iter().copied().map(u64::from_be_bytes).collect(),
         })
     }
@@ -117,14 +127,21 @@ pub struct LiveWitness {
 }
 
 impl LiveWitness {
-    /// Creates the rows of a store with the ID `writer` and `slots` write connections.
-    pub async fn create(connection: &mut Connection<'_>, writer: i64, slots: u32) -> Result<Self, SqlError> {
+    /// Creates the rows of a store with the ID `writer` and `slots` write connections. Only SQLite uses `now`.
+    pub async fn create(
+        connection: &mut Connection<'_>,
+        writer: i64,
+        slots: u32,
+        now: Timestamp,
+    ) -> Result<Self, SqlError> {
         connection.begin();
         let (rewinds, seen_at) = connection.query(query!(REWINDS)).await?.one(columns!(rewinds, seen_at))?;
+        let seen_at = if connection.engine().is_server() { seen_at } else { now };
         connection.buffer((0..slots).map(|slot| query!(CREATE_SLOTS, writer, slot, latest = FIRST_COMMIT)));
         connection.buffer(query!(CREATE_WRITER, writer, beat = FIRST_COMMIT, seen_at));
         connection.commit().await?;
-        let witness = Witness { writer, rewinds, seen_at, commits: vec![FIRST_COMMIT; slots as usize] };
+        let commits = vec![FIRST_COMMIT; slots as usize];
+        let witness = Witness { writer, rewinds, seen_at, lost_since: Timestamp::MAX, is_held: false, commits };
         Ok(Self {
             current: watch::Sender::new(witness),
             is_rewound: watch::Sender::new(false),
@@ -191,7 +208,7 @@ impl WitnessSlot {
         let expected = self.witness.get();
         connection.begin();
         // A former primary lacks the latest commits too, although nothing is lost. It refuses this write.
-        connection.buffer(self.advance(0));
+        connection.buffer(self.advance(0, 0));
         let stored = connection.query(expected.query()).await;
         connection.rollback().await?;
         if !expected.is_in(&StoredCommits::decode(stored?)?) && !self.witness.is_rewound.send_replace(true) {
@@ -202,10 +219,10 @@ impl WitnessSlot {
         self.witness.check()
     }
 
-    fn advance(&self, number: u64) -> Query {
+    fn advance(&self, number: u64, changes: u64) -> Query {
         let current = self.witness.current.borrow();
         let slot = self.slot;
-        query!(ADVANCE, number, writer = current.writer, slot, confirmed = current.commits[slot as usize])
+        query!(ADVANCE, number, changes, writer = current.writer, slot, confirmed = current.commits[slot as usize])
     }
 }
 
@@ -221,10 +238,11 @@ impl WitnessCheck {
             return Err(SqlError::new(Class::Unavailable, "the server answered with outdated data"));
         }
         let number = slot.witness.next_number();
+        let advance = slot.advance(number, connection.has_changes().into());
         if connection.engine().is_server() {
-            connection.buffer_exact(slot.advance(number));
+            connection.buffer_exact(advance);
         } else {
-            connection.buffer(slot.advance(number));
+            connection.buffer(advance);
         }
         Ok(PendingCommit { slot, number })
     }
@@ -243,7 +261,8 @@ mod tests {
     use super::*;
 
     fn witness(commits: Vec<u64>) -> Witness {
-        Witness { writer: -7, rewinds: 2, seen_at: Timestamp::from_millis(5), commits }
+        let [seen_at, lost_since] = [5, 4].map(Timestamp::from_millis);
+        Witness { writer: -7, rewinds: 2, seen_at, lost_since, is_held: true, commits }
     }
 
     #[test]

@@ -15,10 +15,10 @@
 //!   [`Store::discard_unused_blobs`] finds out afterwards, so runs without blobs pay nothing.
 
 use forebay_core::model::blob::{Blob, BlobState};
-use forebay_core::model::ids::{BlobId, EventId, MessageId, WorkItemId};
+use forebay_core::model::ids::{BlobId, EventId, HostId, MessageId, WorkItemId};
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::storage::Usage;
-use forebay_sql::{SqlError, columns, query, row_struct};
+use forebay_sql::{Connection, SqlError, columns, query, row_struct};
 
 use crate::transaction::Transaction;
 use crate::transaction::effects::Ending;
@@ -26,6 +26,13 @@ use crate::{Store, StoreError, UsageByTenant};
 
 /// Maximum number of blobs that one statement scans or lists.
 const PAGE_ROWS: usize = 128;
+
+const PREFIX: &str = "SELECT coalesce(original_id, id) AS id FROM store_identity";
+
+const LIVE_HOSTS: &str = "SELECT id FROM host WHERE live_until > {now} ORDER BY id";
+
+const OLDEST: &str = "SELECT id, bytes FROM stored_blob WHERE state = {blob_stored} ORDER BY id LIMIT :limit";
+const NEWEST: &str = "SELECT id, bytes FROM stored_blob WHERE state = {blob_stored} ORDER BY id DESC LIMIT :limit";
 
 /// A child's first run has the ID of its Event, and names the family. Any other Event is the origin of its own.
 const OWNER: &str = "
@@ -84,6 +91,30 @@ const OF_TENANT: &str = "
 
 const ANY_OF_TENANT: &str =
     "SELECT :tenant AS tenant FROM {batch} WHERE EXISTS (SELECT 1 FROM stored_blob WHERE tenant = :tenant)";
+
+/// What the object store must hold, according to the database.
+#[derive(Debug)]
+pub struct BlobCatalog {
+    /// See [`Store::original_identity`].
+    pub prefix: [u8; 16],
+    /// The live hosts on a database server. Empty on SQLite.
+    pub hosts: Vec<HostId>,
+    /// The oldest and the newest stored blobs.
+    pub blobs: Vec<Blob>,
+}
+
+impl BlobCatalog {
+    /// Reads the catalog, with up to `limit` blobs from each end.
+    pub(crate) async fn load(connection: &mut Connection<'_>, limit: u32) -> Result<Self, SqlError> {
+        let prefix = connection.query_one(query!(PREFIX)).await?;
+        let hosts = connection.query_all(connection.engine().is_server().then(|| query!(LIVE_HOSTS))).await?;
+        let rows = connection.query([query!(OLDEST, limit), query!(NEWEST, limit)]).await?;
+        let mut rows: Vec<(BlobId, u64)> = rows.all(columns!(id, bytes))?;
+        rows.sort_unstable();
+        rows.dedup();
+        Ok(Self { prefix, hosts, blobs: rows.into_iter().map(|(id, size)| Blob { id, size }).collect() })
+    }
+}
 
 /// The attempt of a step whose response becomes a blob.
 #[derive(Debug, Clone, Copy)]
@@ -158,7 +189,12 @@ impl BlobRow {
 impl Store {
     /// Returns the ID that this store had before any `restore`. It prefixes the paths of its blobs.
     pub async fn original_identity(&self) -> Result<[u8; 16], StoreError> {
-        self.query_one(query!("SELECT coalesce(original_id, id) AS id FROM store_identity")).await
+        self.query_one(query!(PREFIX)).await
+    }
+
+    /// Returns the catalog, with up to `limit` blobs from each end.
+    pub async fn blob_catalog(&self, limit: u32) -> Result<BlobCatalog, StoreError> {
+        Ok(BlobCatalog::load(&mut self.read_connection().await?.connection(), limit).await?)
     }
 
     /// Records a blob that is about to be written, and reserves room for it. Idempotent.

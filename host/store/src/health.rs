@@ -10,7 +10,7 @@ use std::time::Duration;
 use forebay_core::health::Finding;
 use forebay_platform::env::{self, Env};
 use forebay_sql::primary::{CHECK_INTERVAL, Primary};
-use forebay_sql::{Class, horizon, settings};
+use forebay_sql::{Class, horizon, replication, settings};
 use metrics::{counter, describe_counter, describe_gauge};
 use parking_lot::Mutex;
 
@@ -52,6 +52,11 @@ impl Store {
     /// Reports an old snapshot that keeps SQLite's WAL from shrinking, or PostgreSQL from removing old row versions.
     pub fn check_snapshots(&self) -> Option<Finding> {
         self.writer.wal_alarm.finding().or_else(|| self.writer.horizon.finding())
+    }
+
+    /// Describes what a failover of the database server can lose. Returns `None` on SQLite.
+    pub async fn check_replication(&self) -> Result<Option<Finding>, StoreError> {
+        Ok(replication::check(&mut self.read_connection().await?.connection()).await?)
     }
 
     /// Reports each kind of operation that keeps failing, which [`Store::probe`] may not reveal (RDY-7).

@@ -11,6 +11,7 @@
 //!   lease changes nothing, and the result reports the loss.
 //! - The current time is always passed in as `now`.
 
+mod activity;
 mod body;
 mod error;
 mod health;
@@ -56,7 +57,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use audit::AuditFilter;
-pub use blobs::{BlobOrigin, BlobReservation, BlobRoom, BlobRow};
+pub use blobs::{BlobCatalog, BlobOrigin, BlobReservation, BlobRoom, BlobRow};
 pub use compat::{CutoverStatus, LegacyAction, LegacyClaim, LegacyLease, LegacyOutcome, LegacyScan, SchedulerLease};
 pub use error::StoreError;
 pub use flows::direct::{DirectAttempt, DirectOutcome};
@@ -65,7 +66,7 @@ pub use flows::{FlowQuery, LoadedFlows, RecordedTick, ScheduleId, ScheduleStatus
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 pub use forebay_sql::backup::{
-    BLOB_DIRECTORY, Backup, CopyProgress, RESTORE_DIRECTORY, Restored, backup, backup_blobs_path, restore,
+    BLOB_DIRECTORY, Backup, CopyProgress, RESTORE_DIRECTORY, Restored, StoredBlobs, backup, backup_blobs_path,
 };
 pub use forebay_sql::migrations::MigrationReport;
 pub use forebay_sql::read_pool::PoolWaits;
@@ -75,6 +76,7 @@ use forebay_sql::schema::{self, DataDir};
 pub use forebay_sql::schema::{check_unlocked, is_missing};
 use forebay_sql::server::{Isolation, Server};
 pub use forebay_sql::timeouts::TransactionTimeouts;
+pub use forebay_sql::transfer::{MoveProgress, MoveStage};
 pub use forebay_sql::url::DatabaseUrl;
 pub use forebay_sql::witness::Witness;
 use forebay_sql::{Connection, Engine, FromRow, Query, query};
@@ -85,8 +87,10 @@ pub use incidents::PendingIncidents;
 pub use maintenance::counters::CounterMismatch;
 pub use maintenance::coverage::{CoverageRepair, RouteRules, RouteRulesParser};
 pub use maintenance::doctor::{DATABASE_LOCK_CHECK, Inspection, RepairReport, inspect, repair};
+pub use maintenance::reader::Reader;
 pub use maintenance::readiness::CoverageScan;
 pub use maintenance::resize::resize_shards;
+pub use maintenance::transfer::{Moved, move_store};
 pub use messages::feed::FeedPage;
 pub use messages::send::{SendItem, SendOutcome, SendRequest};
 pub use messages::sequencer::UNSEQUENCED;
@@ -110,6 +114,7 @@ pub use rate_limits::RateReservation;
 pub use request_shares::RequestShares;
 pub use resources::{Resource, ResourceChange, ResourceDelta, ResourceKey, ResourceOp, ResourceOutcome, TENANT_KIND};
 pub use retention::{EXPIRED_COUNT_MAX, PURGE_PAGE_MAX, PurgePage, RetentionCategory, RetentionCursor};
+pub use rewind::restore::{AfterRestore, record_restore, restore};
 pub use runs::cancel::{CancelMode, CancelRunOutcome};
 pub use runs::lookup::Callback;
 pub use runs::waiters::RunResponse;
@@ -118,7 +123,7 @@ pub use shards::checkpoints::CheckpointRow;
 pub use shards::database_time::DatabaseTime;
 pub use shards::destinations::{DESTINATION_KIND, DestinationChange, DestinationRow, PENDING_COUNT_MAX};
 pub use shards::gates::{GateChange, GateOrigin};
-pub use shards::hosts::{HOSTS_MAX, Membership};
+pub use shards::hosts::{HOSTS_MAX, Heartbeat, Membership};
 pub use shards::layout::{SERVER_SHARDS_DEFAULT, SHARDS_MAX};
 pub use shards::{ShardLease, ShardRow};
 use tokio::sync::{Notify, broadcast, watch};
@@ -143,6 +148,7 @@ pub use writer::commit::describe_metrics;
 use self::monitor::Monitor;
 use self::rewind::RewindGuard;
 use self::writer::connection::WriterConnection;
+use self::writer::durability::Notifiers;
 use self::writer::{Writer, WriterDeps};
 
 /// Location and resource limits of a [`Store`].
@@ -210,10 +216,13 @@ impl Store {
     /// the database is corrupt, or `shards` differs from the stored count.
     pub async fn open(options: StoreOptions, env: Env) -> Result<Self, StoreError> {
         let dir = DataDir::lock(&options.data)?;
+        let clock = env.clone();
         let store = match &options.database_url {
             Some(url) => Self::open_server(dir, url, &options, env).await?,
             None => env::threaded(Box::pin(Self::open_file(dir, &options, env))).await?,
         };
+        let Notifiers { activity, peers, .. } = store.writer.notifiers.clone();
+        store.writer.spawn("store-activity", activity.run(peers, clock));
         store.check_saved_witness().await?;
         Ok(store)
     }
@@ -245,6 +254,7 @@ impl Store {
         let server = Server::open(url, options.timeouts).await?;
         let mut session = server.connect(Isolation::ReadCommitted).await?;
         let shards = shards::layout::open(&mut session.connection(), options.shards).await?;
+        maintenance::transfer::retire_source(&mut session.connection(), &options.data).await?;
         let opened_at = env.now();
         let random_key = Arc::new(random_key::open(&mut session.connection(), &env).await?);
         let slots = writer::class::connections_max(options.writers);

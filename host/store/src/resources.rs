@@ -14,7 +14,7 @@ use std::borrow::Cow;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::row::Column;
-use forebay_sql::{SqlError, columns, from_row, query, row_struct};
+use forebay_sql::{Connection, SqlError, columns, from_row, query, row_struct};
 
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
@@ -186,7 +186,15 @@ impl Store {
     }
 
     /// Returns the changes after version `after`. With 0, returns all resources. Any change is read witnessed.
+    ///
+    /// If the hold has begun or ended, this applies it to [`Store::tenants`].
     pub async fn resources_since(&self, after: u64) -> Result<ResourceDelta, StoreError> {
+        let delta = self.read_delta(after).await?;
+        self.follow_rewinds(&delta.changed)?;
+        Ok(delta)
+    }
+
+    async fn read_delta(&self, after: u64) -> Result<ResourceDelta, StoreError> {
         let head = self
             .read_with_timeout("resources_since", async |connection| Ok(connection.query(query!(HEAD)).await?))
             .await?;
@@ -226,6 +234,19 @@ impl Store {
     }
 }
 
+/// Reads all resources. One that changes meanwhile may be returned twice.
+pub(crate) async fn load_all(connection: &mut Connection<'_>) -> Result<Vec<Resource>, SqlError> {
+    let mut all: Vec<Resource> = Vec::new();
+    loop {
+        let after = all.last().map_or(0, |last| last.version);
+        let page: Vec<Resource> = connection.query_all(query!(CHANGED, after, limit = PAGE_ROWS)).await?;
+        if page.is_empty() {
+            return Ok(all);
+        }
+        all.extend(page);
+    }
+}
+
 /// A `tenant` column in which the empty string stands for no tenant.
 pub(crate) struct OptionalTenant(pub(crate) Option<TenantName>);
 
@@ -252,12 +273,17 @@ row_struct! {
     }
 }
 
-async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> Result<ResourceOutcome, SqlError> {
+/// Keeps other transactions from changing any resource, and returns the latest version.
+pub(crate) async fn lock_all(tx: &mut Transaction<'_>) -> Result<u64, SqlError> {
+    tx.connection.query_one(query!(LOCK_HEAD)).await
+}
+
+pub(crate) async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> Result<ResourceOutcome, SqlError> {
     let ResourceChange { key, op, expected, count_max, now } = change;
     let kind = &*key.kind;
     let tenant = key.tenant();
     let name = key.name.as_str();
-    let head: u64 = tx.connection.query_one(query!(LOCK_HEAD)).await?;
+    let head = lock_all(tx).await?;
     let row: Option<LockedResource> = tx.connection.query_optional(query!(LOCK, kind, tenant, name)).await?;
     let current = row.as_ref().filter(|row| !row.removed).map_or(0, |row| row.version);
     if expected.is_some_and(|expected| expected != current) {
@@ -317,7 +343,7 @@ async fn apply(tx: &mut Transaction<'_>, change: ResourceChange) -> Result<Resou
 
 /// Deletes all resources of `tenants`.
 pub(crate) async fn purge_tenants(tx: &mut Transaction<'_>, tenants: &[TenantName]) -> Result<(), SqlError> {
-    let head = tx.connection.query_one(query!(LOCK_HEAD)).await?;
+    let head = lock_all(tx).await?;
     let ids = tx.connection.query_all(tenants.iter().map(|tenant| query!(LOCK_OWNED, tenant))).await?;
     tx.connection.buffer(tenants.iter().map(|tenant| query!(PURGE_OWNED, tenant)));
     log_purges(tx, head, ids);

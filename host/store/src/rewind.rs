@@ -9,12 +9,17 @@
 //! - A host acts only on its own witnesses. One that finds its old state invalid does not disturb the others.
 //! - The first host to notice a rewind records it, together with the incident for its operational event.
 
+pub(crate) mod record;
+pub(crate) mod restore;
+
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use forebay_api::Rewinds;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_platform::rate_limited_log::RateLimitedLog;
@@ -24,8 +29,9 @@ use futures_util::future::BoxFuture;
 use metrics::{counter, describe_counter};
 use tokio::sync::watch;
 
+use self::record::{Record, Tail};
+use crate::activity::ChangeCounts;
 use crate::transaction::Transaction;
-use crate::transaction::incidents::{IncidentKey, IncidentKind};
 use crate::{DatabaseUrl, Store, StoreError, StoreOptions};
 
 const NOTICED: &str = "forebay_store_rewinds_total";
@@ -33,8 +39,11 @@ const NOTICED: &str = "forebay_store_rewinds_total";
 /// The file in the data directory that holds a recent witness, so that a stopped host notices a rewind too.
 const WITNESS_FILE: &str = "witness";
 
-/// Interval at which a store saves its witness and, on a server, commits a beat.
-const BEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which a store saves its witness.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Number of such intervals after which a store on a server commits a beat, unless a heartbeat has included one.
+const BEAT_AFTER_SAVES: u32 = 3;
 
 /// Interval at which a store asks whether a restore has ended, and the timeout for the answer.
 const RESTORE_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -55,8 +64,6 @@ const WRITERS: &str = "SELECT count(*) AS writers, min(seen_at) AS oldest FROM w
 const SURPLUS: &str = "SELECT id FROM writer ORDER BY seen_at DESC, id LIMIT :limit OFFSET :kept";
 const DELETE_SLOTS: &str = "DELETE FROM commit_witness WHERE writer IN {batch}";
 const DELETE_WRITERS: &str = "DELETE FROM writer WHERE id IN {batch}";
-const RECORD: &str = "UPDATE mark SET value = :rewinds WHERE name = 'rewinds' AND value = :recorded";
-const IDENTITY: &str = "SELECT id FROM store_identity";
 
 pub(crate) fn describe() {
     describe_counter!(NOTICED, "Times the database went back in time and this host was the first to notice");
@@ -67,20 +74,32 @@ pub(crate) fn describe() {
 pub(crate) struct RewindGuard {
     pub(crate) witness: Arc<LiveWitness>,
     file: PathBuf,
+    /// The end of a SQLite database before the store wrote to it.
+    tail: Option<Tail>,
     url: Option<DatabaseUrl>,
     env: Env,
+    saves_since_beat: AtomicU32,
+}
+
+/// What a beat has read.
+pub(crate) struct Beat {
+    /// The number of recorded rewinds.
+    rewinds: u64,
+    /// The database's time.
+    seen_at: Timestamp,
+    changes: ChangeCounts,
 }
 
 /// What became of the commits of a witness.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 enum Verdict {
     Present,
     /// The writer's rows are too old to have been kept.
     Forgotten,
     /// They were lost in a rewind that is already recorded.
     Lost,
-    /// They were lost, and this transaction has recorded the rewind with this number.
-    NewlyLost(u64),
+    /// They were lost, and this transaction has added the last of these rewinds.
+    NewlyLost(Rewinds),
 }
 
 /// The code of [`Store::read_witnessed`]. Each attempt of the transaction runs a clone of it.
@@ -103,11 +122,14 @@ impl RewindGuard {
         env: &Env,
     ) -> Result<Arc<Self>, StoreError> {
         let [writer @ .., _, _] = env.id_entropy();
+        let now = env.now();
+        let tail = if connection.engine().is_server() { None } else { Some(Tail::read(connection, now).await?) };
         // Without its sign, the ID can be written as a literal on every engine.
-        let witness = LiveWitness::create(connection, i64::from_be_bytes(writer) & i64::MAX, slots).await?;
+        let witness = LiveWitness::create(connection, i64::from_be_bytes(writer) & i64::MAX, slots, now).await?;
         let file = options.data.join(WITNESS_FILE);
         let url = options.database_url.clone();
-        Ok(Arc::new(Self { witness: Arc::new(witness), file, url, env: env.clone() }))
+        let saves_since_beat = AtomicU32::new(BEAT_AFTER_SAVES);
+        Ok(Arc::new(Self { witness: Arc::new(witness), file, tail, url, env: env.clone(), saves_since_beat }))
     }
 
     /// Writes the witness to the data directory. It is not synced, because only the operational event depends on it.
@@ -142,14 +164,18 @@ impl Store {
             return Ok(own.check().map(|()| true)?);
         }
         let witness = witness.clone();
-        let now = self.guard.env.now();
-        let verdict = self.write_feed("verify_witness", 1, move |tx| Box::pin(judge(tx, witness, now))).await?;
-        if let Verdict::NewlyLost(rewinds) = verdict {
-            own.current.send_modify(|current| current.rewinds = current.rewinds.max(rewinds));
+        let guard = Arc::clone(&self.guard);
+        let verdict = self.write_feed("verify_witness", 1, move |tx| Box::pin(judge(tx, witness, guard))).await?;
+        if let Verdict::NewlyLost(rewinds) = &verdict
+            && let Some(rewind) = rewinds.items.last()
+        {
+            self.remember(rewinds);
             counter!(NOTICED).increment(1);
             tracing::error!(
-                "the database has gone back in time: acknowledged events, messages and changes may be lost, and \
-                 messages may be sent again"
+                since = %rewind.since,
+                until = %rewind.until,
+                "the database has gone back in time: what was accepted in this interval may be lost, and messages may \
+                 be sent again; see `forebay rewind`"
             );
         }
         Ok(verdict == Verdict::Present)
@@ -157,8 +183,7 @@ impl Store {
 
     /// Checks the witness that the previous store left in the data directory.
     pub(crate) async fn check_saved_witness(&self) -> Result<(), StoreError> {
-        let saved = std::fs::read(&self.guard.file).ok().and_then(|bytes| Witness::decode(&bytes));
-        if let Some(saved) = saved
+        if let Some(saved) = record::saved_witness(&self.guard.file)
             && !self.contains(&saved).await?
         {
             tracing::warn!("the database lacks commits that this host has seen; rebuilding what was derived from them");
@@ -209,16 +234,26 @@ impl Store {
             if changes.borrow_and_update().has_changed() {
                 self.save_witness().await;
             }
-            env::sleep(BEAT_INTERVAL).await;
+            env::sleep(SAVE_INTERVAL).await;
             let witness = Arc::clone(own);
             if self.is_shared()
-                && let Ok((rewinds, seen_at)) = self.write_urgent("beat", move |tx| Box::pin(beat(tx, witness))).await
+                && self.guard.saves_since_beat.fetch_add(1, Ordering::Relaxed) >= BEAT_AFTER_SAVES
+                && let Ok(beat) = self.write_urgent("beat", move |tx| Box::pin(beat(tx, witness))).await
             {
-                own.current.send_modify(|current| {
-                    (current.rewinds, current.seen_at) = (current.rewinds.max(rewinds), seen_at);
-                });
+                self.record_beat(beat);
+                // A whole interval has yet to pass, whereas a heartbeat ends in the middle of one.
+                self.guard.saves_since_beat.store(1, Ordering::Relaxed);
             }
         }
+    }
+
+    /// Applies what a committed beat has read.
+    pub(crate) fn record_beat(&self, Beat { rewinds, seen_at, changes }: Beat) {
+        self.guard.saves_since_beat.store(0, Ordering::Relaxed);
+        self.guard.witness.current.send_modify(|current| {
+            (current.rewinds, current.seen_at) = (current.rewinds.max(rewinds), seen_at);
+        });
+        self.writer.notifiers.activity.compare(changes);
     }
 
     /// Deletes the rows of the oldest writers beyond [`WRITERS_MAX`].
@@ -261,7 +296,7 @@ impl Store {
     }
 }
 
-async fn judge(tx: &mut Transaction<'_>, witness: Witness, now: Timestamp) -> Result<Verdict, SqlError> {
+async fn judge(tx: &mut Transaction<'_>, witness: Witness, guard: Arc<RewindGuard>) -> Result<Verdict, SqlError> {
     let stored = StoredCommits::decode(tx.connection.query(witness.query()).await?)?;
     if witness.is_in(&stored) {
         return Ok(Verdict::Present);
@@ -271,25 +306,26 @@ async fn judge(tx: &mut Transaction<'_>, witness: Witness, now: Timestamp) -> Re
     if stored.latest().is_none() && writers >= WRITERS_MAX && oldest >= witness.seen_at {
         return Ok(Verdict::Forgotten);
     }
-    let recorded: u64 = tx.connection.query(query!(REWINDS)).await?.one(|row| row.get("rewinds"))?;
-    if recorded > witness.rewinds {
+    let mut record = Record::lock(tx, guard.env.now()).await?;
+    if record.covers(tx, &witness) {
         return Ok(Verdict::Lost);
     }
-    // The record of an earlier rewind may have been lost too, so the count continues from the witness.
-    let rewinds = witness.rewinds + 1;
-    let identity: [u8; 16] = tx.connection.query_one(query!(IDENTITY)).await?;
-    // Written at once, so that the next witness in this transaction finds the record.
-    tx.connection.buffer_exact(query!(RECORD, rewinds, recorded));
-    let key = IncidentKey::new(IncidentKind::Rewind, "", data_encoding::HEXLOWER.encode(&identity));
-    tx.incidents.count_without_example(key, tx.time(now));
-    Ok(Verdict::NewlyLost(rewinds))
+    // A host that was seen later than the witness has run since the rewind.
+    let complete_at = match guard.tail.filter(|tail| tail.host_seen_at <= witness.seen_at) {
+        Some(tail) => tail.complete_at,
+        None => record::complete_at(&mut tx.connection, &witness, guard.witness.get().writer).await?,
+    };
+    record.add(tx, complete_at, Some(&witness)).await?;
+    Ok(Verdict::NewlyLost(record.rewinds))
 }
 
-/// Records that the store is alive. Returns the number of recorded rewinds and the database's time.
-async fn beat(tx: &mut Transaction<'_>, witness: Arc<LiveWitness>) -> Result<(u64, Timestamp), SqlError> {
+/// Records that the store is alive.
+pub(crate) async fn beat(tx: &mut Transaction<'_>, witness: Arc<LiveWitness>) -> Result<Beat, SqlError> {
+    let writer = witness.get().writer;
     let (rewinds, seen_at) = tx.connection.query(query!(REWINDS)).await?.one(columns!(rewinds, seen_at))?;
-    tx.connection.buffer(query!(BEAT, beat = witness.next_number(), seen_at, writer = witness.get().writer));
-    Ok((rewinds, seen_at))
+    let changes = ChangeCounts::decode(tx.connection.query(ChangeCounts::query(writer)).await?)?;
+    tx.connection.buffer(query!(BEAT, beat = witness.next_number(), seen_at, writer).upkeep());
+    Ok(Beat { rewinds, seen_at, changes })
 }
 
 async fn prune(tx: &mut Transaction<'_>) -> Result<(), SqlError> {

@@ -4,13 +4,16 @@
 //! transaction. The writer calls those modules, so they must not depend on it. Rare writes need no request type. They
 //! live with their subject, and pass a closure to [`Store::write`] or [`Store::command`].
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::model::ids::{HostId, MessageId, WorkItemId};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::ClaimedWorkItem;
+use forebay_platform::env;
 use forebay_sql::Query;
+use tokio::time::timeout_at;
 
 use crate::flows::direct::DirectOutcome;
 use crate::messages::sequencer::Sequence;
@@ -31,6 +34,9 @@ use crate::{
 
 /// Number of rows that [`Store::write`] assumes.
 const PAGE_ROWS: usize = 256;
+
+/// A heartbeat that takes this long may be the first sign of an outage, which readiness must follow.
+const HEARTBEAT_SLOW: Duration = Duration::from_secs(1);
 
 fn downcast<A: 'static>(output: Output) -> A {
     *output.downcast().expect("the writer returns the result of the closure")
@@ -217,31 +223,36 @@ impl Store {
         self.writer.submit(Request::Shard, request).await
     }
 
-    /// Extends a lease. Returns `None` if it has been lost.
-    pub async fn renew_shard(
-        &self,
-        lease: ShardLease,
-        lease_duration: Duration,
-        now: Timestamp,
-    ) -> Result<Option<ShardLease>, StoreError> {
-        let request = ShardRequest::Renew { lease, lease_duration, now };
-        self.writer.submit(Request::Shard, request).await
-    }
-
     /// Releases a shard.
     pub async fn release_shard(&self, lease: ShardLease) -> Result<(), StoreError> {
         self.writer.submit(Request::Shard, ShardRequest::Release { lease }).await?;
         Ok(())
     }
 
-    /// Marks `host` as live for `duration`. Returns the membership, including `host`.
-    pub async fn heartbeat(&self, host: HostId, duration: Duration, now: Timestamp) -> Result<Membership, StoreError> {
-        self.writer.submit(Request::Heartbeat, Heartbeat { host, duration, now }).await
+    /// Extends shard leases, and marks the host as live. Returns the membership, including the host.
+    pub async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<Membership, StoreError> {
+        let is_listed = heartbeat.host.is_some_and(|(_, duration)| !duration.is_zero());
+        let request = (heartbeat, Arc::clone(&self.guard.witness));
+        let mut response = pin!(self.writer.submit(Request::Heartbeat, request));
+        let (membership, beat) = match timeout_at(env::deadline(HEARTBEAT_SLOW), &mut response).await {
+            Ok(result) => result?,
+            Err(_) => {
+                self.wake_pollers();
+                response.await?
+            }
+        };
+        beat.into_iter().for_each(|beat| self.record_beat(beat));
+        let live = &membership.live;
+        self.writer
+            .notifiers
+            .hosts
+            .send_if_modified(|known| is_listed && std::mem::replace(known, live.clone()) != *live);
+        Ok(membership)
     }
 
-    /// Removes `host` from the membership, so that no more shards are placed on it.
-    pub async fn leave(&self, host: HostId, now: Timestamp) -> Result<(), StoreError> {
-        self.writer.submit(Request::Heartbeat, Heartbeat { host, duration: Duration::ZERO, now }).await.map(drop)
+    /// Subscribes to changes of the live hosts, which [`Store::heartbeat`] observes.
+    pub fn subscribe_hosts(&self) -> tokio::sync::watch::Receiver<Vec<HostId>> {
+        self.writer.notifiers.hosts.subscribe()
     }
 
     /// Records a checkpoint and prunes all but the shard's newest `retained_max`.

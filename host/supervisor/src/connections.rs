@@ -131,6 +131,12 @@ impl ConnectionRunner {
         let mut failures = 0;
         while let Some(phase) = self.credentials.pending_phase(&id).transpose() {
             let result = match phase {
+                _ if self.tenants.is_on_hold() => {
+                    // The time of the phase's runs starts again after the hold.
+                    watched = None;
+                    env::sleep(POLL_INTERVAL).await;
+                    Ok(())
+                }
                 Ok(phase) => self.advance(&id, &phase, self.age(&id, &phase, &mut watched)).await,
                 Err(error) => Err(error),
             };

@@ -360,14 +360,29 @@ impl Supervisor {
     }
 
     async fn run(self) {
+        let mut tick_at = env::deadline(Duration::ZERO);
         loop {
-            tokio::select! {
+            let is_requested = tokio::select! {
                 () = self.shared.stop.cancelled() => return,
-                () = env::sleep(self.shared.options.reconcile_interval) => {}
-                () = self.shared.wakeup.notified() => {}
+                () = env::sleep(self.shared.options.reconcile_interval) => false,
+                () = self.shared.wakeup.notified() => true,
+            };
+            if is_requested || env::has_passed(tick_at) || !self.is_settled() {
+                tick_at = env::deadline(Store::QUIET_POLL_INTERVAL);
+                self.tick().await;
+            } else {
+                self.shared.pools.maintain(self.shared.probes.measure(ProbeStatus::Succeeded));
+                self.report_stalls();
+                self.record_guest_metrics();
             }
-            self.tick().await;
         }
+    }
+
+    /// Returns `true` if the store has nothing new to say, and no problem is waiting for its remedy.
+    fn is_settled(&self) -> bool {
+        let Shared { deps, pools, reconciler, state, .. } = &*self.shared;
+        let is_reachable = state.lock().store_error.is_none();
+        is_reachable && deps.store.is_quiet() && pools.preconditions().are_settled() && reconciler.is_settled()
     }
 
     async fn run_schedules(self) {

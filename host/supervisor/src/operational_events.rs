@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_api::CredentialState;
+use forebay_api::{CredentialState, Rewind};
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{NewMessage, type_header};
@@ -78,10 +78,11 @@ impl OperationalEvents {
         if pending.incidents.is_empty() {
             return Ok(());
         }
+        let rewinds = self.store.rewinds().await?.items;
         let now = self.env.now();
         let mut incidents: Vec<_> = pending.incidents.iter().filter(|(key, _)| !self.is_own(key)).collect();
         let messages =
-            incidents.chunk_by_mut(|a, b| a.0.kind == b.0.kind).map(|kind| self.message(kind, now)).collect();
+            incidents.chunk_by_mut(|a, b| a.0.kind == b.0.kind).map(|kind| self.message(kind, &rewinds, now)).collect();
         let items = vec![SendItem { key: None, messages }];
         let request = SendRequest { tenant: self.options.tenant.clone(), items, now };
         self.store.report_incidents(pending, request, self.options.interval).await.map(drop)
@@ -134,17 +135,17 @@ impl OperationalEvents {
             && key.subject == self.options.destination.as_str()
     }
 
-    fn message(&self, incidents: &mut [Incident<'_>], now: Timestamp) -> NewMessage {
+    fn message(&self, incidents: &mut [Incident<'_>], rewinds: &[Rewind], now: Timestamp) -> NewMessage {
         let id = MessageId::new(now, self.env.id_entropy());
         let destination = self.options.destination.clone();
-        let message =
-            NewMessage::new(id, destination, "application/json", body(incidents, now).to_string().into(), now);
+        let body = body(incidents, rewinds, now).to_string();
+        let message = NewMessage::new(id, destination, "application/json", body.into(), now);
         NewMessage { headers: vec![type_header(incidents[0].0.kind.into())], ..message }
     }
 }
 
 /// Describes one or more incidents of the same kind, largest first.
-fn body(incidents: &mut [Incident<'_>], now: Timestamp) -> Value {
+fn body(incidents: &mut [Incident<'_>], rewinds: &[Rewind], now: Timestamp) -> Value {
     incidents.sort_by_key(|(_, occurrences)| Reverse(occurrences.count));
     let IncidentKey { kind, tenant, subject } = incidents[0].0;
     let (title, field, command) = match kind {
@@ -154,7 +155,7 @@ fn body(incidents: &mut [Incident<'_>], now: Timestamp) -> Value {
         IncidentKind::OpenCircuit => ("Open circuits", "destination", "lane show"),
         IncidentKind::BlockedDestination => ("Unknown or gone destinations", "destination", "lane show"),
         IncidentKind::LostAuthorization => ("Credentials to reconnect", "credential", "credential show"),
-        IncidentKind::Rewind => ("Times the database went back in time and lost commits", "store", "doctor"),
+        IncidentKind::Rewind => ("Times the database went back in time and lost commits", "store", "rewind"),
         IncidentKind::Quota => ("Tenants near or over their storage quota", "level", "tenant show"),
     };
     let item = |(key, occurrences): &Incident<'_>| {
@@ -170,11 +171,18 @@ fn body(incidents: &mut [Incident<'_>], now: Timestamp) -> Value {
     let count: i64 = incidents.iter().map(|(_, occurrences)| occurrences.count).sum();
     let owner = if tenant.is_empty() { String::new() } else { format!(" in {tenant}") };
     let others = if incidents.len() > 1 { format!(", and {} more", incidents.len() - 1) } else { String::new() };
+    let mut data = json!({"count": count, "items_omitted": incidents.len() - items.len(), "items": items});
+    let mut text = format!("{title}: {count} ({field} {subject}{owner}{others}).");
+    let reported = rewinds.iter().rev().take(if *kind == IncidentKind::Rewind { count as usize } else { 0 });
+    if let Some((since, until)) = Rewind::span(reported) {
+        data["lost"] = json!({"since": since, "until": until});
+        text = format!("{text} Have everything from {since} to {until} resent.");
+    }
     json!({
         "type": <&str>::from(kind),
         "timestamp": now.to_string(),
-        "text": format!("{title}: {count} ({field} {subject}{owner}{others}). See `forebay {command}`."),
-        "data": {"count": count, "items_omitted": incidents.len() - items.len(), "items": items},
+        "text": format!("{text} See `forebay {command}`."),
+        "data": data,
     })
 }
 
@@ -188,7 +196,7 @@ mod tests {
         let since = Timestamp::default();
         let key = |count| IncidentKey::new(IncidentKind::DeadMessage, format!("t{count}"), "crm");
         let all: Vec<_> = (1..=100).map(|count| (key(count), Occurrences { count, since, example: None })).collect();
-        let body = body(&mut all.iter().map(|(key, occurrences)| (key, occurrences)).collect::<Vec<_>>(), since);
+        let body = body(&mut all.iter().map(|(key, occurrences)| (key, occurrences)).collect::<Vec<_>>(), &[], since);
         assert!(
             body["text"].as_str().unwrap().starts_with("Dead messages: 5050 (destination crm in t100, and 99 more)")
         );

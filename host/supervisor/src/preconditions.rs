@@ -133,6 +133,15 @@ impl Preconditions {
         claims.into_iter().chain(coverage).collect()
     }
 
+    /// Returns `true` if all checks have passed, and no legacy workers write to the database behind the hosts' backs.
+    pub(super) fn are_settled(&self) -> bool {
+        let state = self.state.lock();
+        matches!(state.claims, ClaimCheck::Passed)
+            && state.coverage.is_complete()
+            && state.coverage.gaps().next().is_none()
+            && state.legacy_packs.as_ref().is_some_and(Vec::is_empty)
+    }
+
     /// Returns `true` if the coverage scan is incomplete and can continue immediately.
     pub(super) fn has_pending_scan(&self) -> bool {
         let state = self.state.lock();

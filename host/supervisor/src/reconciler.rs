@@ -113,11 +113,18 @@ impl Reconciler {
         self.generations.insert(pack.clone(), number, flow);
         self.clear_load_error(pack, number);
         self.pools.wake_or_start(pack);
+        self.store.wake_pollers();
     }
 
     /// Forgets a permanent load failure, so that the next reconciliation retries the load.
     pub(super) fn clear_load_error(&self, pack: &PackName, number: GenerationNumber) {
         self.state.lock().unloadable.remove(&(pack.clone(), number));
+    }
+
+    /// Returns `true` if no generation has yet to be loaded or unloaded.
+    pub(super) fn is_settled(&self) -> bool {
+        let state = self.state.lock();
+        state.unreferenced.is_empty() && !state.required.iter().any(|key| self.is_missing(&state, key))
     }
 
     /// Reports each generation that is still loading or failed to load.

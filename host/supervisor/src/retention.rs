@@ -140,6 +140,9 @@ impl RetentionTask {
 
     /// Processes one page if one is due, and returns the time to wait before the next call.
     pub async fn tick(&self) -> Duration {
+        if self.shared.store.tenants().is_on_hold() {
+            return RETRY_DELAY;
+        }
         let monotonic = self.shared.env.clock.monotonic();
         let (category, cursor) = match self.next_page(monotonic) {
             Ok(position) => position,

@@ -90,7 +90,8 @@ impl Tick {
 ///
 /// Like timers, schedules need no input to store more and more, so they wait once it is far over its quota (QUO-4).
 pub(super) fn gets_ticks(tenants: &TenantDirectory, name: &TenantName, pack: &PackName) -> bool {
-    tenants.level(name) < QuotaLevel::Overrun
+    !tenants.is_on_hold()
+        && tenants.level(name) < QuotaLevel::Overrun
         && tenants.get(name).is_some_and(|tenant| tenant.state == TenantState::Active && tenant.uses(pack))
 }
 
@@ -253,6 +254,18 @@ mod tests {
         fixture.advance(100 * HOUR);
         assert_eq!(poll_all(&fixture).await, 4, "missed ticks should collapse");
         assert_eq!(fixture.claim(10).await.len(), 2, "runs of a schedule must not overlap");
+    }
+
+    // REW-8
+    #[test]
+    fn hold_stops_ticks_and_changes_every_tenant() {
+        let name: TenantName = "acme".parse().unwrap();
+        let tenants = TenantDirectory::new([name.clone()]);
+        for is_on_hold in [true, false] {
+            let mut revision = tenants.revision();
+            tenants.set_hold(is_on_hold);
+            assert_eq!((gets_ticks(&tenants, &name, &pack()), tenants.catch_up(&mut revision)), (!is_on_hold, None));
+        }
     }
 
     // TMR-4

@@ -21,7 +21,7 @@ use forebay_platform::env;
 use forebay_store::{LastTick, Overview, QueueEnd, QueueProgress, RunCount, Store, StoreError, WaitingCursor};
 use forebay_wasm::latest_tick;
 use metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::preconditions::Verdict;
 use super::schedules::gets_ticks;
@@ -62,8 +62,10 @@ pub struct Watchdog {
     /// The version that outdated read connections see.
     reads: Stopwatch<u64>,
     backoff: RepairBackoff,
-    /// The store's time in the previous round.
-    previous_time: Option<Timestamp>,
+    /// The store's time and the monotonic time in the previous round.
+    previous_time: Option<(Timestamp, Duration)>,
+    /// When the next round is due if the store stays quiet.
+    round_at: Instant,
     /// The latest trace of a wrong clock, and its monotonic time.
     clock_fault: Option<(Finding, Duration)>,
     /// The stalls of the latest complete round.
@@ -92,6 +94,7 @@ impl Watchdog {
             reads: Stopwatch::default(),
             backoff: RepairBackoff::default(),
             previous_time: None,
+            round_at: env::deadline(Duration::ZERO),
             clock_fault: None,
             stalls: Vec::new(),
         }
@@ -100,11 +103,14 @@ impl Watchdog {
     /// Runs rounds until the task is aborted.
     pub async fn run(mut self) {
         loop {
-            // The store reports its own failures. Ages stand still in the meantime.
-            match timeout(ROUND_TIMEOUT, self.round()).await {
-                Ok(Ok(overdue)) => self.respond(&overdue),
-                Ok(Err(error)) => tracing::debug!(%error, "watchdog round failed"),
-                Err(_) => tracing::warn!("watchdog round timed out"),
+            if !self.store.is_quiet() || env::has_passed(self.round_at) {
+                self.round_at = env::deadline(Duration::ZERO);
+                // The store reports its own failures. Ages stand still in the meantime.
+                match timeout(ROUND_TIMEOUT, self.round()).await {
+                    Ok(Ok(overdue)) => self.respond(&overdue),
+                    Ok(Err(error)) => tracing::debug!(%error, "watchdog round failed"),
+                    Err(_) => tracing::warn!("watchdog round timed out"),
+                }
             }
             let now = self.supervisor.shared.deps.env.clock.monotonic();
             self.clock_fault.take_if(|(_, at)| now > *at + CLOCK_REPORT_TIME);
@@ -141,7 +147,21 @@ impl Watchdog {
         for (stage, age) in [(Stage::Steps, steps), (Stage::Schedules, ticks), (Stage::Reads, reads)] {
             overdue.push(Overdue { stage, subject: "this host".to_owned(), age });
         }
+        self.round_at = env::deadline(self.next_due(&queues, shards.next_due, now).since(now));
         Ok(overdue)
+    }
+
+    /// Returns the earliest time at which work that this round has seen can be overdue without a further commit.
+    fn next_due(&self, queues: &QueueProgress, shards: Option<Timestamp>, now: Timestamp) -> Timestamp {
+        if !self.queues.is_empty() || self.steps.is_running() || self.ticks.is_running() || self.reads.is_running() {
+            return now;
+        }
+        let latest = now + Store::QUIET_POLL_INTERVAL;
+        let active = self.supervisor.shared.routes.scheduled();
+        let schedules = active.iter().flat_map(|generation| &generation.manifest.schedules);
+        let ticks = schedules.filter_map(|schedule| latest_tick(&schedule.cadence, latest));
+        let times = queues.ends.iter().filter_map(QueueEnd::waits_until).chain(ticks).filter(|at| *at > now);
+        times.chain(shards).fold(latest, Timestamp::min)
     }
 
     /// Publishes the ages, and repairs if a stall calls for it.
@@ -240,7 +260,10 @@ impl Watchdog {
         let now = overview.now;
         let skew = local_time.since(now).max(now.since(self.supervisor.shared.deps.env.now()));
         let lead = overview.stored_at.map_or(Duration::ZERO, |at| at.since(now));
-        let step = self.previous_time.replace(now).map_or(Duration::ZERO, |previous| previous.since(now));
+        let monotonic = self.supervisor.shared.deps.env.clock.monotonic();
+        let expected =
+            self.previous_time.replace((now, monotonic)).map(|(time, at)| time + monotonic.saturating_sub(at));
+        let step = expected.map_or(Duration::ZERO, |expected| expected.since(now));
         if step > CLOCK_TOLERANCE {
             self.report_clock(format!("the clock was set back by {} s", step.as_secs()));
             self.shards.restart_sessions();

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use forebay_platform::env::{self, Env};
+use forebay_platform::env::Env;
 use forebay_store::{Store, StoreError};
 
 /// Keeps the task from spinning on a run that another transaction has locked.
@@ -28,7 +28,7 @@ pub(super) async fn run(store: Store, env: Env) {
         tokio::select! {
             biased;
             () = store.short_timer_set() => {}
-            () = env::sleep(result.unwrap_or(Store::WAKE_POLL_INTERVAL)) => {}
+            () = store.pause_between(Store::WAKE_POLL_INTERVAL, result.unwrap_or(Store::WAKE_POLL_INTERVAL)) => {}
         }
     }
 }
@@ -38,5 +38,5 @@ pub(super) async fn run(store: Store, env: Env) {
 async fn advance(store: &Store, env: &Env) -> Result<Duration, StoreError> {
     let has_more = store.wind_down(env.now()).await?;
     let next_wake = store.wake_runs(env.now()).await?.unwrap_or(Duration::MAX);
-    Ok(if has_more { Duration::ZERO } else { next_wake.clamp(PAUSE_MIN, Store::WAKE_POLL_INTERVAL) })
+    Ok(if has_more { Duration::ZERO } else { next_wake.max(PAUSE_MIN) })
 }

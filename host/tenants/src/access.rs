@@ -133,6 +133,9 @@ impl Tenants {
             return Err(Hold::unusable(format!("destination `{}` belongs to another tenant", destination.name)));
         }
         // Held reads would make their flows fail.
+        if traffic == Traffic::Messages && self.resources.tenants().is_on_hold() {
+            return Err(Hold::unusable("delivery is held: run forebay rewind --release".to_owned()));
+        }
         if traffic == Traffic::Messages
             && let Some(state) = self.resources.tenants().get(tenant).map(|tenant| tenant.state)
             && state != TenantState::Active

@@ -62,7 +62,8 @@ impl ResourceCache {
         let is_due = |tenant: &TenantName| {
             self.get(&lifecycle::key(tenant)).is_some_and(|entry| self.unchanged_for(&entry) >= grace)
         };
-        self.tenants().in_state(TenantState::Deleting).into_iter().filter(is_due).collect()
+        let deleted = self.tenants().in_state(TenantState::Deleting).into_iter();
+        deleted.filter(|tenant| !self.tenants().is_on_hold() && is_due(tenant)).collect()
     }
 }
 

@@ -10,14 +10,14 @@ use data_encoding::{BASE64, HEXLOWER};
 use forebay_core::model::names::TenantName;
 use forebay_platform::env::Env;
 use forebay_platform::secrets::{ENCRYPTION_KEY_FILE, RECHECK_AFTER, Secret, Secrets};
-use forebay_store::{ResourceKey, ResourceOp, Store};
+use forebay_store::{Resource, ResourceKey, ResourceOp, Store};
 use parking_lot::Mutex;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::resources::{CREDENTIAL_KIND, Entry, LINK_KIND, ResourceCache, SECRET_KIND};
+use crate::resources::{ENCRYPTED_KINDS, Entry, ResourceCache};
 use crate::{TenantError, random_token};
 
 const KEY_BYTES_MIN: usize = 32;
@@ -30,13 +30,20 @@ struct Sealed {
     data: String,
 }
 
-struct Key {
-    id: String,
+pub(crate) struct Key {
+    pub(crate) id: String,
     cipher: LessSafeKey,
 }
 
-/// The keys, current one first, or the reason why there are none.
-type Keys = Result<Arc<[Key]>, String>;
+/// The keys, current one first, or what is wrong with their file. There are none if it does not exist.
+pub(crate) type Keys = Result<Arc<[Key]>, String>;
+
+/// The reason why a resource cannot be decrypted.
+pub(crate) enum Unreadable {
+    /// It is encrypted with the key that has this ID.
+    UnknownKey(String),
+    Damaged,
+}
 
 pub(crate) struct Keyring {
     secrets: Secrets,
@@ -99,46 +106,59 @@ impl Keyring {
     }
 
     pub(crate) fn open<T: DeserializeOwned>(&self, entry: &Entry) -> Result<T, TenantError> {
-        let Sealed { key_id, data } = entry.parse()?;
-        let keys = self.keys()?;
-        let resource = &entry.resource.key;
-        let key = keys.iter().find(|key| key.id == key_id).ok_or_else(|| {
-            TenantError::Conflict(format!(
-                "{} `{}` is encrypted with key {key_id}, which this host lacks: add the key to {ENCRYPTION_KEY_FILE}",
-                resource.kind, resource.name
-            ))
-        })?;
-        let decrypt = || {
-            let mut data = BASE64.decode(data.as_bytes()).ok()?;
-            let (nonce, data) = data.split_first_chunk_mut::<NONCE_LEN>()?;
-            let plain =
-                key.cipher.open_in_place(Nonce::assume_unique_for_key(*nonce), identity(resource), data).ok()?;
-            serde_json::from_slice(plain).ok()
-        };
-        decrypt().ok_or_else(|| entry.unsupported())
+        let ResourceKey { kind, name, .. } = &entry.resource.key;
+        open(&self.keys()?, &entry.resource).map_err(|cause| match cause {
+            Unreadable::UnknownKey(id) => TenantError::Conflict(format!(
+                "{kind} `{name}` is encrypted with key {id}, which this host lacks: add the key to \
+                 {ENCRYPTION_KEY_FILE}"
+            )),
+            Unreadable::Damaged => entry.unsupported(),
+        })
     }
 
-    fn keys(&self) -> Result<Arc<[Key]>, TenantError> {
+    /// Returns the keys, which are at most [`RECHECK_AFTER`] old.
+    pub(crate) fn current(&self) -> Keys {
         let now = self.env.clock.monotonic();
         let mut cache = self.cache.lock();
         cache.take_if(|(_, read_at)| now >= *read_at + RECHECK_AFTER);
-        cache.get_or_insert_with(|| (self.read(), now)).0.clone().map_err(TenantError::Conflict)
+        cache.get_or_insert_with(|| (read(&self.secrets), now)).0.clone()
     }
 
-    fn read(&self) -> Keys {
-        let lines = self.secrets.encryption_keys().map_err(|error| error.to_string())?.ok_or_else(|| {
-            format!(
+    /// Like [`Keyring::current`], but fails if there are none.
+    fn keys(&self) -> Result<Arc<[Key]>, TenantError> {
+        let keys = self.current().map_err(TenantError::Conflict)?;
+        if keys.is_empty() {
+            return Err(TenantError::Conflict(format!(
                 "the secrets directory has no {ENCRYPTION_KEY_FILE}: restore it. If there never was one, write the \
                  output of `openssl rand -base64 32` to it. All hosts need the same file"
-            )
-        })?;
-        lines.iter().map(derive_key).collect()
+            )));
+        }
+        Ok(keys)
     }
+}
+
+/// Reads the key file.
+pub(crate) fn read(secrets: &Secrets) -> Keys {
+    let lines = secrets.encryption_keys().map_err(|error| error.to_string())?;
+    lines.unwrap_or_default().iter().map(derive_key).collect()
+}
+
+/// Decrypts and parses a resource.
+pub(crate) fn open<T: DeserializeOwned>(keys: &[Key], resource: &Resource) -> Result<T, Unreadable> {
+    let Sealed { key_id, data } = serde_json::from_str(&resource.document).map_err(|_| Unreadable::Damaged)?;
+    let Some(key) = keys.iter().find(|key| key.id == key_id) else { return Err(Unreadable::UnknownKey(key_id)) };
+    let decrypt = || {
+        let mut data = BASE64.decode(data.as_bytes()).ok()?;
+        let (nonce, data) = data.split_first_chunk_mut::<NONCE_LEN>()?;
+        let plain = key.cipher.open_in_place(Nonce::assume_unique_for_key(*nonce), identity(&resource.key), data);
+        serde_json::from_slice(plain.ok()?).ok()
+    };
+    decrypt().ok_or(Unreadable::Damaged)
 }
 
 /// Returns all encrypted resources.
 pub(crate) fn encrypted(resources: &ResourceCache) -> Vec<Arc<Entry>> {
-    [CREDENTIAL_KIND, LINK_KIND, SECRET_KIND].map(|kind| resources.list(kind)).concat()
+    ENCRYPTED_KINDS.map(|kind| resources.list(kind)).concat()
 }
 
 /// Returns the ID of the key that encrypts a resource.

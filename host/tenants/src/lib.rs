@@ -10,6 +10,7 @@ mod access;
 mod bindings;
 mod credentials;
 mod destinations;
+mod encryption_check;
 mod erasure;
 mod exchange;
 mod keyring;
@@ -42,6 +43,7 @@ pub use self::credentials::{
     Author, Change, CredentialId, Credentials, LinkPage, PendingPhase, PhaseKind, PhaseWatch, Removal, SignedBody,
     TokenClients, redirect_uri,
 };
+pub use self::encryption_check::{EncryptionCheck, check_encryption};
 pub use self::exchange::{Exchange, ExchangeError, Judgement, MatchedRule, Reply, ReplyBody};
 use self::keyring::Keyring;
 pub use self::lifecycle::TenantUpdate;

@@ -13,7 +13,6 @@ use forebay_core::health::{Finding, abbreviate};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::storage::{QuotaLevel, StorageQuota};
 use forebay_core::model::tenant::TenantState;
-use forebay_platform::env;
 use forebay_store::StoreError;
 use metrics::gauge;
 use tokio_util::sync::CancellationToken;
@@ -42,6 +41,7 @@ impl ResourceCache {
     pub async fn run_quotas(self: Arc<Self>, stop: CancellationToken) {
         let measure = async {
             let mut cursors = Cursors::default();
+            let mut quiet_cycles = 0_u32;
             loop {
                 if let Err(error) = self.measure(self.next_page(&mut cursors)).await {
                     tracing::warn!(%error, "failed to read the tenants' usage; will retry");
@@ -51,7 +51,11 @@ impl ResourceCache {
                     let count = levels.iter().filter(|(_, other)| *other == level).count();
                     gauge!(LEVELS, "level" => level.as_str()).set(count as f64);
                 }
-                env::sleep(POLL_INTERVAL).await;
+                // Only the second cycle that ends in a quiet store has seen every tenant after the last change.
+                let has_wrapped = cursors.all.is_none();
+                quiet_cycles = if self.store.is_quiet() { quiet_cycles.saturating_add(has_wrapped.into()) } else { 0 };
+                let longest = if quiet_cycles < 2 { POLL_INTERVAL } else { Duration::MAX };
+                self.store.pause_between(POLL_INTERVAL, longest).await;
             }
         };
         let release = async {
@@ -61,7 +65,7 @@ impl ResourceCache {
                     Ok(false) => {}
                     Err(error) => tracing::warn!(%error, "failed to release held runs; will retry"),
                 }
-                env::sleep(POLL_INTERVAL).await;
+                self.store.pause(POLL_INTERVAL).await;
             }
         };
         stop.run_until_cancelled(async { tokio::join!(measure, release) }).await;
@@ -99,6 +103,7 @@ impl ResourceCache {
             let level = tenants.quota(&tenant).level(usage.get(&tenant));
             if tenants.set_level(&tenant, level) {
                 log_level(&tenant, level);
+                self.store.wake_pollers();
             }
         }
         Ok(())

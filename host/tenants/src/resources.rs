@@ -23,10 +23,11 @@ use tokio::sync::{Mutex, Notify};
 
 use crate::TenantError;
 
-/// The kinds of resources that are encrypted.
 pub(crate) const CREDENTIAL_KIND: &str = "credential";
 pub(crate) const LINK_KIND: &str = "link";
 pub(crate) const SECRET_KIND: &str = "secret";
+/// The kinds of resources that are encrypted.
+pub(crate) const ENCRYPTED_KINDS: [&str; 3] = [CREDENTIAL_KIND, LINK_KIND, SECRET_KIND];
 
 /// Number of times that an update is tried while other writers keep winning.
 const UPDATE_ATTEMPTS_MAX: usize = 16;
@@ -56,6 +57,8 @@ struct State {
     by_unique_key: HashMap<String, ResourceKey>,
     destination_changes: ChangeLog<DestinationName>,
     credential_changes: ChangeLog<ResourceKey>,
+    /// Number of changes to encrypted resources.
+    encrypted_revision: u64,
     /// Monotonic time of the last store failure.
     failed_at: Duration,
 }
@@ -174,6 +177,7 @@ impl ResourceCache {
             state.credential_changes.record(key.clone());
             self.credential_changed.notify_one();
         }
+        state.encrypted_revision += u64::from(ENCRYPTED_KINDS.contains(&&*key.kind));
         // The next holder of a unique key may have been applied first.
         if let Some(unique_key) = state.entries.get(&key).and_then(|old| old.resource.unique_key.as_ref())
             && state.by_unique_key.get(unique_key) == Some(&key)
@@ -208,6 +212,11 @@ impl ResourceCache {
     /// Like [`Self::changed_destinations`], for credentials.
     pub(crate) fn changed_credentials(&self, revision: &mut u64) -> Option<Vec<ResourceKey>> {
         self.state.read().credential_changes.catch_up(revision)
+    }
+
+    /// Returns a number that changes whenever an encrypted resource does.
+    pub(crate) fn encrypted_revision(&self) -> u64 {
+        self.state.read().encrypted_revision
     }
 
     /// Returns the monotonic time of the last store failure.

@@ -313,6 +313,45 @@ async fn ciphertext_is_bound_to_its_owner_and_keys_rotate() {
     assert_eq!(cluster.header(), format!("Bearer {TOKEN}"));
 }
 
+// CRD-20
+#[tokio::test]
+async fn encryption_check_follows_keys_and_rows() {
+    let cluster = Cluster::new().await;
+    let host = &cluster.hosts[1];
+    let mut check = EncryptionCheck::default();
+    let mut report = async || Vec::from_iter(check.run(host).await.into_iter().map(|found| found.detail)).concat();
+    assert_eq!(report().await, "nothing is stored encrypted");
+    cluster.set("acme", bearer(TOKEN)).await;
+    let file = cluster.fixture.directory.path().join(ENCRYPTION_KEY_FILE);
+    let old = std::fs::read_to_string(&file).unwrap();
+    let new = "n".repeat(32);
+    let write_keys = |keys: &str| {
+        std::fs::write(&file, keys).unwrap();
+        cluster.fixture.clock.advance(RECHECK_AFTER);
+    };
+    let both = format!("{new}\n{old}");
+    write_keys(&both);
+    cluster.set("globex", bearer(TOKEN)).await;
+    for (keys, expected) in [
+        (new.as_str(), "1 of 2 credentials and secrets cannot be decrypted (credential `api` of tenant `acme`)"),
+        (&old, "(credential `api` of tenant `globex`), because credentials.key lacks their key"),
+        ("short", "each line of credentials.key must have"),
+        ("", "`credentials.key`: is empty"),
+        (&both, "credentials.key decrypts all 2"),
+    ] {
+        write_keys(keys);
+        let report = report().await;
+        assert!(report.contains(expected), "{report}");
+    }
+
+    let stored = cluster.fixture.store.resources_since(0).await.unwrap().changed.remove(0);
+    let corrupt = ResourceOp::Set(stored.document.replace(r#""data":""#, r#""data":"AAAA"#));
+    host.resources.update(&stored.key, |_| Ok(Some(corrupt.clone()))).await.unwrap();
+    assert!(report().await.contains("(credential `api` of tenant `acme`), because they are damaged"));
+    cluster.set("acme", bearer(TOKEN)).await;
+    assert!(report().await.contains("decrypts all 2"));
+}
+
 // CRD-5
 #[tokio::test]
 async fn refresh_is_single_flight_and_never_loses_the_grant() {
@@ -348,13 +387,15 @@ async fn refresh_is_single_flight_and_never_loses_the_grant() {
     assert_eq!(spent_tokens(&mut endpoint), ["r0", "r1", "r1", "r1", "r3", "r4", "r4"]);
 }
 
-// TEN-10
+// TEN-10, REW-8
 #[tokio::test]
-async fn credentials_of_a_disabled_tenant_are_not_refreshed() {
+async fn credentials_of_a_disabled_or_held_tenant_are_not_refreshed() {
     let cluster = Cluster::new().await;
     let mut endpoint = token_endpoint([reply(200, r#"{"access_token":"a1"}"#)]).await;
     cluster.set("acme", oauth(&endpoint)).await;
-    for (state, requests) in [(TenantState::Disabled, 0), (TenantState::Active, 1)] {
+    let cases = [(TenantState::Disabled, false, 0), (TenantState::Active, true, 0), (TenantState::Active, false, 1)];
+    for (state, is_on_hold, requests) in cases {
+        cluster.hosts[0].resources.tenants().set_hold(is_on_hold);
         let update = TenantUpdate { create: true, state: Some(state), ..TenantUpdate::default() };
         cluster.hosts[0].resources.update_tenant(&tenant(), &update).await.unwrap();
         cluster.hosts[0].credentials.refresh_idle().await;

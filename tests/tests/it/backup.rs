@@ -79,7 +79,8 @@ async fn backup_under_load_is_consistent() -> anyhow::Result<()> {
     assert_eq!((report["bytes"].as_u64(), metadata.permissions().mode() & 0o777), (Some(metadata.len()), 0o600));
     assert!(scalar(&backup, COUNT_EVENTS).await? >= 20);
 
-    assert_eq!(forebay("restore", &copy, &backup).await?, json!({"replaced": null, "missing_blobs": 0}));
+    let report = forebay("restore", &copy, &backup).await?;
+    assert_eq!([&report["replaced"], &report["missing_blobs"]], [&Value::Null, &json!(0)]);
     let repairs = run(Command::new(paths::binary()).args(["migrate", "--json", "--data"]).arg(&copy)).await?;
     assert!(repairs.contains(r#""repaired":0,"uncovered":0,"recounted":0"#), "{repairs}");
     Ok(())

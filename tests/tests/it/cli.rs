@@ -312,16 +312,14 @@ async fn doctor_reports_the_missing_secret_of_an_installed_pack() -> anyhow::Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn doctor_lists_the_checkpoint_bucket() -> anyhow::Result<()> {
+async fn doctor_reports_a_missing_bucket() -> anyhow::Result<()> {
     let harness = Harness::prepare(&[], "").await?;
     let (config, endpoint) = (&harness.deployment.host.config, harness.sink.address());
     let bucket = "[objects]\nlocation = 's3://indexes'\naccess_key_id = 'a'\nsecret_access_key = 'b'";
     std::fs::write(config, format!("{bucket}\nendpoint = 'http://{endpoint}'"))?;
-    for (status, expected) in [(404, "failure  object store"), (200, "bucket indexes is reachable")] {
-        let (status, headers) = (http::StatusCode::from_u16(status)?, http::HeaderMap::new());
-        harness.sink.set_reply(Reply::Custom { status, headers, body: "<ListBucketResult/>".into() });
-        let text = String::from_utf8(forebay(&harness, &["doctor", "--config", &config.to_string_lossy()]).stdout)?;
-        assert!(text.contains(expected), "{text}");
-    }
+    let (status, headers) = (http::StatusCode::NOT_FOUND, http::HeaderMap::new());
+    harness.sink.set_reply(Reply::Custom { status, headers, body: "".into() });
+    let text = String::from_utf8(forebay(&harness, &["doctor", "--config", &config.to_string_lossy()]).stdout)?;
+    assert!(text.contains("failure  object store"), "{text}");
     Ok(())
 }

@@ -189,9 +189,14 @@ async fn host_starts_from_the_compose_file() -> anyhow::Result<()> {
 
     let mut sandbox = Sandbox::container()?;
     sandbox.replacements.push(("postgres://forebay:password@postgres:5432/forebay", database));
-    for (name, value) in service["environment"].as_object().context("no environment")? {
+    let environment = service["environment"].as_object().context("no environment")?;
+    for (name, value) in environment.iter().filter(|(_, value)| !value.is_null()) {
         sandbox.set(name, text(value));
     }
+    // BLB-8: copies of the service share this volume.
+    let objects = items(&service["volumes"]).find(|volume| volume["source"] == "objects").context("no volume")?;
+    assert_eq!(objects["target"], environment["FOREBAY_OBJECTS_LOCATION"]);
+    assert!(fs::read_to_string(artifact("Containerfile"))?.contains(text(&objects["target"])), "root would own it");
     for volume in items(&service["volumes"]).filter(|volume| volume["type"] == "bind") {
         sandbox.write(text(&volume["target"]), &fs::read_to_string(text(&volume["source"]))?)?;
     }
@@ -218,7 +223,8 @@ async fn start_pod(helm: &Path, values: &str, database: &str, scheme: &str) -> a
     assert!(text(&container["image"]).ends_with(env!("CARGO_PKG_VERSION")), "update the chart's appVersion");
 
     let secret = [("admin.token", SECRET), ("credentials.key", SECRET), ("github", SECRET), ("database.url", database)];
-    let secret = BTreeMap::from(secret.map(|(key, value)| (key.to_owned(), value.to_owned())));
+    let secret = secret.into_iter().chain([("objects.access_key_id", "id"), ("objects.secret_access_key", SECRET)]);
+    let secret = BTreeMap::from_iter(secret.map(|(key, value)| (key.to_owned(), value.to_owned())));
     let mut sandbox = Sandbox::container()?;
     for variable in items(&container["env"]) {
         let from_secret = || secret[text(&variable["valueFrom"]["secretKeyRef"]["key"])].as_str();
@@ -253,6 +259,30 @@ async fn host_starts_from_the_chart() -> anyhow::Result<()> {
     start_pod(&helm, "ci/minimal-values.yaml", "", "http").await?;
     let Some(database) = postgres_url() else { return Ok(()) };
     start_pod(&helm, "ci/cluster-values.yaml", &database, "https").await?.assert_accepts_webhook_over_tls().await
+}
+
+// BLB-8
+#[tokio::test]
+async fn chart_needs_a_shared_object_store_for_several_hosts() -> anyhow::Result<()> {
+    let Some(helm) = find("helm") else { return Ok(()) };
+    let render = async |values: &str| {
+        let values = format!("image.repository=forebay,sharedDatabase=true,{values}");
+        run(Command::new(&helm).arg("template").arg(artifact("helm")).args(["--set", &values])).await
+    };
+    for (values, reason) in [
+        ("replicas=2", "needs a shared object store"),
+        ("replicas=2,objects=null", "needs a shared object store"),
+        ("replicas=2,objects.location=/var/lib/forebay/objects", "must be s3://BUCKET"),
+        ("objects.location=s3://bucket,objects.claimName=shared", "set only objects.claimName"),
+    ] {
+        let error = render(values).await.unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
+    }
+    assert!(!render("replicas=1").await?.contains("FOREBAY_OBJECTS"));
+    assert!(render("replicas=2,objects.location=s3://bucket").await?.contains("key: objects.secret_access_key"));
+    let with_claim = render("replicas=2,objects.claimName=shared").await?;
+    assert!(with_claim.contains(r#"claimName: "shared""#) && with_claim.contains("FOREBAY_OBJECTS_LOCATION"));
+    Ok(())
 }
 
 #[tokio::test]

@@ -14,6 +14,7 @@ use forebay_tests::harness::{DESTINATION_SETTINGS, Harness};
 use forebay_tests::wait;
 use serde_json::json;
 
+use crate::doctor::assert_replication;
 use crate::outages::{run_on_database, wait_for_readiness};
 use crate::startup::assert_startup_fails;
 
@@ -143,6 +144,10 @@ async fn hosts_share_one_writer_node(topology: Topology) -> anyhow::Result<()> {
     let Some(mut cluster) = Cluster::start_or_skip(topology)? else { return Ok(()) };
     let first = start(&cluster.multi_host_url()).await?;
     send(&first, 0..5).await?;
+
+    // RDY-8
+    let name = if topology == Topology::Galera { "Galera sends each commit to all 3" } else { "Group Replication" };
+    assert_replication(&cluster.node_url(0), "ok", name).await?;
 
     let other_node = cluster.node_url(1);
     let stray = prepare(&first.sink, &other_node)?;

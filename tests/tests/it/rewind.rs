@@ -6,8 +6,11 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use forebay_core::model::time::Timestamp;
+use forebay_platform::env::Env;
 use forebay_testkit::apply;
 use forebay_testkit::database::cluster::{Cluster, Replication, Topology};
 use forebay_testkit::database::{self, Backend, DatabaseServer, Product};
@@ -130,6 +133,19 @@ fn reported(sink: &Sink) -> u64 {
     rewinds.filter_map(|event| event["data"]["count"].as_u64()).sum()
 }
 
+/// Asserts that the API, the log and the operational event report one interval, which encloses `lost` closely.
+async fn assert_interval(host: &Harness, lost: Range<Timestamp>) -> anyhow::Result<()> {
+    let rewinds = host.admin().stats().await?["rewinds"]["items"].take();
+    ensure!(rewinds.as_array().map(Vec::len) == Some(1), "{rewinds}");
+    let since: Timestamp = serde_json::from_value(rewinds[0]["since"].clone())?;
+    let until: Timestamp = serde_json::from_value(rewinds[0]["until"].clone())?;
+    assert!(since <= lost.start && until >= lost.end && since > lost.start - Duration::from_secs(300), "{rewinds:?}");
+    assert!(log(host)?.contains(&since.to_string()));
+    let events = host.sink.received().into_iter().filter_map(|request| serde_json::from_slice(&request.body).ok());
+    assert!(events.into_iter().any(|event: Value| event["data"]["lost"] == json!({"since": since, "until": until})));
+    Ok(())
+}
+
 fn log(host: &Harness) -> anyhow::Result<String> {
     Ok(std::fs::read_to_string(&host.deployment.host.log)?)
 }
@@ -141,7 +157,7 @@ async fn set_crm(host: &Harness, path: &str) -> anyhow::Result<()> {
     wait::until("the destination is set", set, |output| output.status.success()).await.map(drop)
 }
 
-// REW-1, REW-2, REW-4
+// REW-1, REW-2, REW-4, REW-6
 #[apply(replicated_servers)]
 #[tokio::test(flavor = "multi_thread")]
 async fn running_and_frozen_hosts_survive_the_promotion_of_a_lagging_replica() -> anyhow::Result<()> {
@@ -152,17 +168,20 @@ async fn running_and_frozen_hosts_survive_the_promotion_of_a_lagging_replica() -
     store_survivor(&running).await?;
     let frozen = start(&sink, Some(&url)).await?;
     block_in_place(|| cluster.cut_replication())?;
+    let cut_at = Env::system().now();
     set_crm(&frozen, "/lost").await?;
     send_to(&frozen, "crm", 0..1).await?;
     wait_for(&frozen, "/lost", 0).await?;
     deliver_doomed(&running).await?;
     frozen.host()?.signal(Signal::STOP)?;
     block_in_place(|| cluster.fail_over())?;
+    let lost = cut_at..Env::system().now();
 
     // The frozen host returns to a feed that has passed its position, and to a resource version that it has cached.
     send_to(&running, "ordered", LATER).await?;
     set_crm(&running, "/current").await?;
     assert_recovered(&running).await?;
+    assert_interval(&running, lost).await?;
     frozen.host()?.signal(Signal::CONT)?;
     ensure!(running.stop().await?.success());
     send_to(&frozen, "crm", 1..2).await?;
@@ -195,6 +214,42 @@ async fn killed_host_returns_after_another_has_passed_its_position_in_a_restored
     assert_recovered(&old).await?;
     assert!(!log(&new)?.contains("back in time"), "the other host's state was valid");
     Ok(())
+}
+
+// REW-7, REW-8
+#[apply(replicated_servers)]
+#[tokio::test(flavor = "multi_thread")]
+async fn new_hosts_start_held_on_a_restored_server() -> anyhow::Result<()> {
+    let mut server = DatabaseServer::start(Backend::current().product().context("no server")?)?;
+    let sink = Arc::new(Sink::start().await?);
+    let url = server.create_database()?;
+    let restore = async || run(Command::new(paths::binary()).args(["restore", "--hold", "--database-url", &url])).await;
+    assert!(restore().await.unwrap_err().to_string().contains("is empty"));
+    let mut old = start(&sink, Some(&url)).await?;
+    store_survivor(&old).await?;
+    assert!(restore().await.unwrap_err().to_string().contains("a host is running"));
+    let snapshot = block_in_place(|| server.snapshot())?;
+    let backed_up_at = Env::system().now();
+    deliver_doomed(&old).await?;
+    old.kill().await?;
+    let lost = backed_up_at..Env::system().now();
+    block_in_place(|| server.restore(&snapshot))?;
+    restore().await?;
+
+    let first = start(&sink, Some(&url)).await?;
+    let second = start(&sink, Some(&url)).await?;
+    set_gate(&first, "open").await?;
+    set_crm(&first, "/created").await?;
+    send_to(&second, "crm", 0..1).await?;
+    send_to(&second, "ordered", LATER).await?;
+    assert_eq!(received(&sink, "/ordered"), Vec::from_iter((0..1).chain(LOST)));
+    assert_eq!((received(&sink, "/created").len(), reported(&sink)), (0, 0));
+    ensure!(block_in_place(|| cli::forebay(&first, &["rewind", "--release"])).status.success());
+    assert_recovered(&second).await?;
+    wait_for(&second, "/created", 0).await?;
+    // The old host finds that its rewind is already recorded.
+    old.restart().await?;
+    assert_interval(&second, lost).await
 }
 
 // REW-1, REW-2: no connection is closed, and the server keeps its identity.

@@ -87,29 +87,8 @@ async fn diagnose_pending(deps: &AdminDeps, shard: ShardId, detail: &MessageDeta
         let advice = Some(format!("To send it now: forebay message reschedule {} --in 0s", entry.id));
         return Ok(Diagnosis { reason: None, explanation, advice });
     }
-    let tenant = &entry.tenant;
-    if let Ok(services) = deps.services()
-        && let Some(state) = services.resources().tenants().get(tenant).map(|tenant| tenant.state)
-        && state != TenantState::Active
-    {
-        let (explanation, advice) = if state == TenantState::Deleting {
-            ("The tenant is being deleted, so the message will be erased.".to_owned(), None)
-        } else {
-            (
-                format!("The tenant is {state}."),
-                Some(format!("To resume it: forebay tenant set {tenant} --state active")),
-            )
-        };
-        return Ok(Diagnosis { reason: Some(BlockReason::LanePaused), explanation, advice });
-    }
-    if let Ok(services) = deps.services()
-        && services.resources().tenants().holds_timers(tenant, &entry.destination)
-    {
-        return Ok(Diagnosis {
-            explanation: "The tenant no longer uses the pack that set this timer.".to_owned(),
-            advice: Some(format!("Cancel the timer, or list the pack again in: forebay tenant set {tenant} --packs")),
-            ..diagnose_blocked(BlockReason::LanePaused, entry)
-        });
+    if let Some(diagnosis) = diagnose_hold(deps, entry) {
+        return Ok(diagnosis);
     }
     if let Some(diagnosis) = diagnose_gates(deps, entry).await? {
         return Ok(diagnosis);
@@ -158,6 +137,40 @@ async fn diagnose_pending(deps: &AdminDeps, shard: ShardId, detail: &MessageDeta
             advice: Some("See forebay status shards".to_owned()),
         },
     })
+}
+
+/// Diagnoses a hold on all work, on the tenant or on its timers.
+fn diagnose_hold(deps: &AdminDeps, entry: &MessageEntry) -> Option<Diagnosis> {
+    if deps.store.tenants().is_on_hold() {
+        let explanation = "Delivery is held on all hosts.".to_owned();
+        let advice = Some("To resume it: forebay rewind --release".to_owned());
+        return Some(Diagnosis { reason: Some(BlockReason::LanePaused), explanation, advice });
+    }
+    let tenant = &entry.tenant;
+    if let Ok(services) = deps.services()
+        && let Some(state) = services.resources().tenants().get(tenant).map(|tenant| tenant.state)
+        && state != TenantState::Active
+    {
+        let (explanation, advice) = if state == TenantState::Deleting {
+            ("The tenant is being deleted, so the message will be erased.".to_owned(), None)
+        } else {
+            (
+                format!("The tenant is {state}."),
+                Some(format!("To resume it: forebay tenant set {tenant} --state active")),
+            )
+        };
+        return Some(Diagnosis { reason: Some(BlockReason::LanePaused), explanation, advice });
+    }
+    if let Ok(services) = deps.services()
+        && services.resources().tenants().holds_timers(tenant, &entry.destination)
+    {
+        return Some(Diagnosis {
+            explanation: "The tenant no longer uses the pack that set this timer.".to_owned(),
+            advice: Some(format!("Cancel the timer, or list the pack again in: forebay tenant set {tenant} --packs")),
+            ..diagnose_blocked(BlockReason::LanePaused, entry)
+        });
+    }
+    None
 }
 
 /// Diagnoses a gate that is not open. One for the whole destination comes first, since opening the lane would not help.

@@ -7,6 +7,7 @@ use forebay_api as api;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{PackName, RouteName, TenantName};
+use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{WorkState, WorkType};
 use forebay_inbound::claim::ManualClaimResult;
 use forebay_store::{EventDetail, EventFilter, RowId};
@@ -73,19 +74,35 @@ struct Filter {
     parent: Option<WorkItemId>,
     /// Select signals in this state.
     signal: Option<api::SignalState>,
+    /// Select events whose latest run had not ended before this time. With `until`, these were active in between.
+    active_since: Option<Timestamp>,
 }
 
 async fn list(
     State(deps): Deps,
-    Query(Filter { tenant, pack, route, event_type, key, status, state, failure, parent, signal }): Query<Filter>,
+    Query(filter): Query<Filter>,
     Query(period): Query<Period>,
     Query(page): Query<Page<EventId>>,
 ) -> Result<Paged<api::EventSummary>, ApiError> {
+    let Filter { tenant, pack, route, event_type, key, status, state, failure, parent, signal, active_since } = filter;
     let (since, until) = period.bounds()?;
     let now = deps.env.now();
     let signal = signal.map(|state| (state, now));
-    let filter =
-        EventFilter { tenant, pack, route, since, until, event_type, key, state, status, failure, parent, signal };
+    let filter = EventFilter {
+        tenant,
+        pack,
+        route,
+        since,
+        until,
+        active_since,
+        event_type,
+        key,
+        state,
+        status,
+        failure,
+        parent,
+        signal,
+    };
     let mut page = deps.store.list_events(&filter, page.into()).await?;
     page.items.iter_mut().flat_map(|event| &mut event.signal).for_each(|signal| signal.check_expiry(now));
     Ok(Paged(page.into()))
@@ -148,7 +165,7 @@ async fn prioritize(State(deps): Deps, Path(id): Path<EventId>) -> Reply<api::Ru
         return Err(not_claimable(&target));
     }
     if deps.store.tenants().holds_runs(&target.tenant, target.work_type) {
-        let reason = "its tenant is disabled, or far over its storage quota".to_owned();
+        let reason = "all work is on hold, or its tenant is disabled or far over its storage quota".to_owned();
         return Err(ApiError::NotClaimable { state: target.state, reason });
     }
     let result = deps.services()?.supervisor.run_next(&target.pack, target.id, target.queue_class).await;

@@ -25,6 +25,9 @@ const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 const RUNS: &str = "forebay_runs";
 const MESSAGES: &str = "forebay_messages";
 const OLDEST_UNCERTAIN: &str = "forebay_oldest_uncertain_seconds";
+const REWIND_SINCE: &str = "forebay_rewind_since_timestamp_seconds";
+const REWIND_UNTIL: &str = "forebay_rewind_until_timestamp_seconds";
+const HELD: &str = "forebay_held";
 const STATS_FAILURES: &str = "forebay_stats_failures_total";
 
 /// Registers the descriptions of this module's metrics.
@@ -36,6 +39,9 @@ pub(crate) fn describe() {
         metrics::Unit::Seconds,
         "Age of the oldest uncertain message awaiting manual resolution, or 0 if there is none"
     );
+    describe_gauge!(REWIND_SINCE, "Start of what unacknowledged rewinds may have lost, or 0 if there are none");
+    describe_gauge!(REWIND_UNTIL, "End of what unacknowledged rewinds may have lost, or 0 if there are none");
+    describe_gauge!(HELD, "1 while delivery and flows are held on all hosts");
     describe_counter!(DENIED, "API requests refused before they reached their handler, by error code");
     describe_counter!(TOKEN_FAILURES, "Requests with an invalid or expired API token, by reason");
     describe_counter!(STATS_FAILURES, "Failed store queries for statistics during metrics scrapes");
@@ -85,6 +91,15 @@ async fn metrics(State(deps): Deps) -> Response {
         Ok(Ok(since)) => {
             let age = since.map_or(Duration::ZERO, |since| deps.env.now().since(since));
             gauge!(OLDEST_UNCERTAIN).set(age.as_secs_f64());
+        }
+        Ok(Err(_)) | Err(_) => counter!(STATS_FAILURES).increment(1),
+    }
+    match tokio::time::timeout(PROBE_TIMEOUT, deps.store.rewinds()).await {
+        Ok(Ok(rewinds)) => {
+            let (since, until) = api::Rewind::span(rewinds.open()).unwrap_or_default();
+            gauge!(REWIND_SINCE).set(since.as_millis() as f64 / 1e3);
+            gauge!(REWIND_UNTIL).set(until.as_millis() as f64 / 1e3);
+            gauge!(HELD).set(u8::from(rewinds.held));
         }
         Ok(Err(_)) | Err(_) => counter!(STATS_FAILURES).increment(1),
     }

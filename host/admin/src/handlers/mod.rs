@@ -19,6 +19,7 @@ mod messages;
 mod packs;
 mod parked;
 mod records;
+mod rewinds;
 mod routes;
 mod runs;
 mod secrets;
@@ -50,6 +51,7 @@ pub(crate) fn operations() -> Arc<[Arc<Operation>]> {
         messages::operations(),
         packs::operations(),
         parked::operations(),
+        rewinds::operations(),
         routes::operations(),
         runs::operations(),
         secrets::operations(),

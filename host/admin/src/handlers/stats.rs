@@ -21,7 +21,7 @@ pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/stats", "stats", stats)
             .requires(Role::Read, Scope::Host)
-            .summary("Counts runs and messages by state, and reports on traffic and retention")
+            .summary("Counts runs and messages by state, and reports on rewinds, traffic and retention")
             .errors(&[codes::NOT_FOUND]),
     ]
 }
@@ -72,7 +72,8 @@ async fn stats(State(deps): Deps, Query(options): Query<StatsOptions>) -> Reply<
         None => None,
     };
     let retention = if options.retention { Some(deps.retention.status().await?) } else { None };
-    Ok(Json(api::StatsReport { stats, history, retention }))
+    let rewinds = deps.store.rewinds().await?;
+    Ok(Json(api::StatsReport { stats, rewinds, history, retention }))
 }
 
 fn summarize(range: HistoryRange, intervals: &BTreeMap<Timestamp, SeriesCounts>) -> api::History {

@@ -28,6 +28,12 @@ impl<K: Clone + Ord> ChangeLog<K> {
         self.revision += 1;
     }
 
+    /// Records that all keys have changed.
+    pub fn record_all(&mut self) {
+        self.keys.clear();
+        self.revision += 1;
+    }
+
     /// Returns the number of changes so far.
     pub fn revision(&self) -> u64 {
         self.revision

@@ -70,6 +70,7 @@ struct State {
     default_quota: StorageQuota,
     /// The tenants whose last measured level was not [`QuotaLevel::Ok`].
     levels: BTreeMap<TenantName, QuotaLevel>,
+    is_on_hold: bool,
 }
 
 impl TenantDirectory {
@@ -117,9 +118,22 @@ impl TenantDirectory {
         destination.pack().is_some_and(|pack| self.get(tenant).is_some_and(|tenant| !tenant.uses(&pack)))
     }
 
+    /// Returns `true` if an operator holds the work of all tenants, including those that do not exist yet (REW-8).
+    pub fn is_on_hold(&self) -> bool {
+        self.0.read().is_on_hold
+    }
+
+    /// Begins or ends the hold, which counts as a change of every tenant.
+    pub fn set_hold(&self, is_on_hold: bool) {
+        let mut state = self.0.write();
+        if std::mem::replace(&mut state.is_on_hold, is_on_hold) != is_on_hold {
+            state.changes.record_all();
+        }
+    }
+
     /// Returns `true` if the tenant's messages must wait. An unknown tenant may be configured on another host.
     pub fn is_held(&self, tenant: &TenantName) -> bool {
-        self.get(tenant).is_some_and(|tenant| tenant.state != TenantState::Active)
+        self.is_on_hold() || self.get(tenant).is_some_and(|tenant| tenant.state != TenantState::Active)
     }
 
     /// Returns `true` if the tenant is disabled.
@@ -127,14 +141,14 @@ impl TenantDirectory {
         self.0.read().by_state[TenantState::Disabled as usize].contains(tenant)
     }
 
-    /// Returns `true` if the tenant's runs of `work_type` must wait, because it is disabled or far over its quota.
+    /// Returns `true` if the tenant's runs of `work_type` must wait: it is held, disabled or far over its quota.
     pub fn holds_runs(&self, tenant: &TenantName, work_type: WorkType) -> bool {
         let from = match work_type {
             // A timer can set another, without end.
             WorkType::WorkflowActionApply => QuotaLevel::Overrun,
             WorkType::ConnectorEvent => QuotaLevel::Runaway,
         };
-        self.is_disabled(tenant) || self.level(tenant) >= from
+        self.is_on_hold() || self.is_disabled(tenant) || self.level(tenant) >= from
     }
 
     /// Returns the limits that apply to the tenant. A configured tenant is the operator's own, and has no default.

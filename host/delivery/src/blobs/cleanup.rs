@@ -5,9 +5,10 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use forebay_core::model::ids::BlobId;
+use forebay_core::model::ids::{BlobId, HostId};
 use forebay_core::model::retention::DAY;
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env;
@@ -34,14 +35,16 @@ impl Blobs {
     pub async fn run_cleanup(self: Arc<Self>, stop: CancellationToken) {
         let discarded = async {
             loop {
-                env::sleep(POLL_INTERVAL).await;
+                self.store.pause(POLL_INTERVAL).await;
                 self.delete_discarded().await;
             }
         };
         let orphans = async {
             env::sleep(ORPHAN_SEARCH_DELAY).await;
             loop {
-                let _ = self.delete_orphans().await;
+                if !self.store.tenants().is_on_hold() {
+                    let _ = self.delete_orphans().await;
+                }
                 env::sleep(DAY).await;
             }
         };
@@ -50,6 +53,10 @@ impl Blobs {
 
     /// Deletes the objects of discarded blobs, and then their rows. The store reports its own failures.
     pub(super) async fn delete_discarded(&self) {
+        // An object that is not here would count as deleted.
+        if self.is_isolated.load(Ordering::Relaxed) {
+            return;
+        }
         let mut cursor = None;
         while let Ok(page) = self.store.discarded_blobs(cursor).await
             && let Some((last, _)) = page.last()
@@ -76,7 +83,12 @@ impl Blobs {
             };
             let mut ids = Vec::new();
             for object in page {
-                ids.extend(self.id_if_old(&object.map_err(|error| self.fail(Unavailable::Objects, error))?));
+                let object = object.map_err(|error| self.fail(Unavailable::Objects, error))?;
+                ids.extend(self.id_if_old::<BlobId>(&object));
+                // A running host keeps rewriting its marker. One that cannot be deleted is harmless.
+                if self.id_if_old::<HostId>(&object).is_some() {
+                    let _ = timeout_at(env::deadline(OPERATION_TIMEOUT), self.objects.delete(&object.location)).await;
+                }
             }
             let rows = self.store.blobs(&ids).await.map_err(|error| self.database_failed(&error))?;
             let known: HashSet<BlobId> = rows.iter().map(BlobRow::id).collect();
@@ -88,7 +100,7 @@ impl Blobs {
         }
     }
 
-    fn id_if_old(&self, object: &ObjectMeta) -> Option<BlobId> {
+    fn id_if_old<Id: std::str::FromStr>(&self, object: &ObjectMeta) -> Option<Id> {
         let age = self.env.now().since(Timestamp::from_millis(object.last_modified.timestamp_millis()));
         object.location.filename()?.parse().ok().filter(|_| age >= ORPHAN_AGE_MIN)
     }

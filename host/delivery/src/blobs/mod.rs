@@ -2,6 +2,7 @@
 //!
 //! The store's catalog decides which blobs exist and who may use them. This module moves their contents, at
 //! `{location}/{store}/{id}`. `writer` stores a response, `attachments` builds a request's body, and `cleanup` deletes.
+//! `inspection` checks that the hosts share the location.
 //!
 //! Invariants:
 //! - A blob is returned to the publisher only when its object and its row are durable (BLB-2).
@@ -11,6 +12,8 @@
 
 mod attachments;
 mod cleanup;
+mod import;
+mod inspection;
 #[cfg(test)]
 mod tests;
 mod writer;
@@ -19,6 +22,7 @@ use std::fmt::{self, Display};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 pub(crate) use attachments::{AttachError, SplicedBody};
@@ -32,6 +36,8 @@ use forebay_platform::env::{self, Env};
 use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_platform::semaphore::{FairPermit, FairSemaphore};
 use forebay_store::{Store, StoreError};
+pub use import::import;
+pub use inspection::{OBJECTS_CHECK, inspect};
 use metrics::{counter, describe_counter};
 use object_store::aws::AmazonS3;
 use object_store::path::Path as ObjectPath;
@@ -80,6 +86,9 @@ pub enum Unavailable {
     /// A recorded blob has no complete object.
     #[error("this host cannot find a blob in its object store")]
     Missing,
+    /// The other hosts could not read the blob.
+    #[error("this host does not share its object store with the others")]
+    Isolated,
     /// The disk's reserve, or the tenant's share of the rest, would be exceeded.
     #[error("the disk of the host's object store has too little room")]
     Disk,
@@ -103,6 +112,7 @@ impl Unavailable {
             Self::Missing => {
                 "give all hosts the same `objects.location`, or restore its contents; if the blob is lost, cancel the run"
             }
+            Self::Isolated => "give all hosts the same `objects.location`",
             Self::Disk => "free disk space, lower `objects.reserve_mib`, or move `objects.location` to a bucket",
             Self::Busy => "lower the concurrency of destinations that transfer large bodies, or add hosts",
             Self::Objects => "check `[objects]`, and the disk or bucket that it names",
@@ -127,6 +137,8 @@ pub struct Blobs {
     buffers: Arc<FairSemaphore>,
     /// For the responses to writes, which would be lost.
     write_response_buffers: Arc<FairSemaphore>,
+    /// Whether this host cannot see the objects of an older one.
+    is_isolated: AtomicBool,
     /// The monotonic time of the latest failure, and its description.
     last_failure: Mutex<Option<(Duration, Finding)>>,
     failure_log: RateLimitedLog,
@@ -158,6 +170,7 @@ impl Blobs {
             prefix,
             buffers: FairSemaphore::new(BUFFER_BYTES_MAX, store.tenants()),
             write_response_buffers: FairSemaphore::new(BUFFER_BYTES_MAX, store.tenants()),
+            is_isolated: AtomicBool::new(false),
             last_failure: Mutex::default(),
             failure_log: RateLimitedLog::default(),
             store,

@@ -1,7 +1,7 @@
 //! Blobs in a directory and in buckets, with a real SQL store.
 
 use forebay_core::model::blob::Attachment;
-use forebay_core::model::ids::{MessageId, WorkItemId};
+use forebay_core::model::ids::{HostId, MessageId, WorkItemId};
 use forebay_core::model::retention::DAY;
 use forebay_store::testing::{Fixture, pack, tenant};
 use forebay_store::{BlobOrigin, BlobReservation, BlobRoom};
@@ -124,6 +124,26 @@ async fn life_cycle_in_moto() {
     }
 }
 
+// MOV-1
+#[tokio::test(flavor = "multi_thread")]
+async fn blobs_of_a_data_directory_are_imported_into_a_bucket() {
+    let harness = Harness::open(None, 0).await;
+    let Fixture { store, env, directory, .. } = &harness.fixture;
+    let bytes = content(BUCKET_PART_BYTES + 1);
+    let blob = harness.write(&bytes).await.unwrap();
+    let lost = Blob { id: BlobId::from_bytes([1; 16]), size: 1 };
+    let prefix = HEXLOWER.encode(&store.original_identity().await.unwrap());
+    let stored = forebay_store::StoredBlobs { prefix, blobs: vec![blob, lost] };
+    let bucket = ObjectLocation::S3(fake_s3::location(format!("http://{}", fake_s3::start().await)));
+    // The second time, only the bucket has the blob.
+    for data in [directory.path(), &directory.path().join("empty")] {
+        assert_eq!(import(&stored, data, &bucket, &|_, _, _| {}).await, Ok(1));
+    }
+    let options = BlobOptions { location: bucket.join("blobs"), disk_reserve_bytes: 0 };
+    let blobs = Blobs::open(options, store.clone(), env.clone()).await.unwrap();
+    assert!(blobs.read(blob, 0..blob.size).await.unwrap() == bytes);
+}
+
 // BLB-4
 #[tokio::test]
 async fn body_beyond_a_limit_is_not_kept() {
@@ -221,12 +241,56 @@ async fn attachment_must_be_a_range_of_an_intact_blob() {
 async fn object_without_a_row_is_deleted_after_a_week() {
     let harness = Harness::open(None, 0).await;
     let (blobs, _known) = (&harness.blobs, harness.write(&"known".into()).await.unwrap());
-    for path in [blobs.path(BlobId::from_bytes([7; 16])), "foreign".into()] {
+    let marker = HostId::from_bytes([1; 16]).to_string();
+    for path in [blobs.path(BlobId::from_bytes([7; 16])), marker.into(), "foreign".into()] {
         blobs.objects.put(&path, "lost".into()).await.unwrap();
     }
-    for (days, objects) in [(6, 3), (2, 2)] {
+    for (days, objects) in [(6, 4), (2, 2)] {
         harness.fixture.advance(days * DAY);
         blobs.delete_orphans().await.unwrap();
         assert_eq!(harness.remaining().await, (objects, 5));
     }
+}
+
+// BLB-8
+#[tokio::test]
+async fn bucket_that_is_emptied_or_read_only_fails_the_check() {
+    let endpoint = format!("http://{}", fake_s3::start().await);
+    let harness = Harness::open(Some(endpoint.clone()), 0).await;
+    let blobs = &harness.blobs;
+    let host = HostId::from_bytes([1; 16]);
+    let report = async |blobs: &Blobs| blobs.inspect(host).await.unwrap().remove(0).detail;
+    let blob = harness.write(&"content".into()).await.unwrap();
+    assert_eq!(report(blobs).await, "has all 1 blobs that were checked");
+    assert!(blobs.has_marker(host).await);
+
+    for object in blobs.objects.list(None).try_collect::<Vec<_>>().await.unwrap() {
+        blobs.objects.delete(&object.location).await.unwrap();
+    }
+    assert!(!blobs.has_marker(host).await);
+    assert!(report(blobs).await.contains(&format!("are missing or incomplete ({})", blob.id)));
+
+    let mut bucket = fake_s3::location(endpoint);
+    assert_eq!(bucket.clone().check().await, Ok(()));
+    bucket.access_key_id = "read-only-key".to_owned();
+    assert!(bucket.clone().check().await.unwrap_err().starts_with("failed to write"));
+    let options = BlobOptions { location: ObjectLocation::S3(bucket), disk_reserve_bytes: 0 };
+    let read_only = Blobs::open(options, harness.fixture.store.clone(), harness.fixture.env.clone()).await.unwrap();
+    assert!(report(&read_only).await.starts_with("failed to write"));
+}
+
+// BLB-8
+#[tokio::test]
+async fn isolated_host_stores_only_what_cannot_be_fetched_again() {
+    let harness = Harness::open(None, 0).await;
+    let blobs = &harness.blobs;
+    let body = Bytes::from("content");
+    blobs.is_isolated.store(true, std::sync::atomic::Ordering::Relaxed);
+    assert_eq!(harness.write(&body).await, Err(Unavailable::Isolated.into()));
+    let tenant = tenant();
+    let response_to_write = NewBlob { is_repeatable: false, ..harness.new_blob(&tenant, 1) };
+    let blob = blobs.write(response_to_write, chunks(&body)).await.unwrap();
+    harness.fixture.store.discard_blob(blob.id).await.unwrap();
+    blobs.delete_discarded().await;
+    assert_eq!(harness.fixture.store.discarded_blobs(None).await.unwrap().len(), 1, "another host must delete it");
 }

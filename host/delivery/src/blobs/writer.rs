@@ -14,6 +14,7 @@
 use std::io;
 use std::path::Path;
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -101,6 +102,10 @@ impl Blobs {
         new: NewBlob<'_>,
         body: impl Stream<Item = Result<Bytes, E>>,
     ) -> Result<Blob, WriteError<E>> {
+        // The response to a write would be lost, whereas an operator can still copy its object to the right place.
+        if new.is_repeatable && self.is_isolated.load(Ordering::Relaxed) {
+            return Err(self.fail(Unavailable::Isolated, "a download was postponed").into());
+        }
         let id = BlobId::new(self.env.now(), self.env.id_entropy());
         let mut writer =
             Writer { blobs: self, new, id, written: 0, reserved: None, other_bytes: 0, file: None, upload: None };

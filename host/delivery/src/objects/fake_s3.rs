@@ -61,7 +61,8 @@ async fn handle(
     body: Bytes,
 ) -> Response {
     let authorization = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    if !authorization.starts_with("AWS4-HMAC-SHA256 Credential=test-key/") {
+    let has_key = |id: &str| authorization.starts_with(&format!("AWS4-HMAC-SHA256 Credential={id}/"));
+    if !(has_key("test-key") || has_key("read-only-key") && method.is_safe()) {
         return StatusCode::FORBIDDEN.into_response();
     }
     let Some(key) = uri.path().strip_prefix(&format!("/{BUCKET}")) else {

@@ -9,13 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_platform::secrets::Secret;
-use object_store::ObjectStore;
 use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::local::LocalFileSystem;
+use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload};
 
 use self::client::Client;
 
-const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for the requests of a health check.
+pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A place in an object store.
 #[derive(Debug, Clone)]
@@ -46,12 +47,18 @@ pub struct S3Location {
 }
 
 impl S3Location {
-    /// Checks that the bucket can be listed. The error is a message for the operator.
+    /// Checks that objects can be listed, written and deleted. The error is a message for the operator.
     pub async fn check(self) -> Result<(), String> {
         let prefix = self.prefix().into();
+        let probe = format!("{}doctor", self.prefix()).into();
         let objects = self.open()?;
-        match tokio::time::timeout(CHECK_TIMEOUT, objects.list_with_delimiter(Some(&prefix))).await {
-            Ok(result) => result.map(drop).map_err(|error| error.to_string()),
+        let requests = async {
+            objects.list_with_delimiter(Some(&prefix)).await.map_err(|error| format!("failed to list: {error}"))?;
+            objects.put(&probe, PutPayload::new()).await.map_err(|error| format!("failed to write: {error}"))?;
+            objects.delete(&probe).await.map_err(|error| format!("failed to delete: {error}"))
+        };
+        match tokio::time::timeout(CHECK_TIMEOUT, requests).await {
+            Ok(result) => result,
             Err(_) => Err(format!("no response within {} s", CHECK_TIMEOUT.as_secs())),
         }
     }

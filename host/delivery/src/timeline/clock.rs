@@ -18,12 +18,14 @@
 use std::time::Duration;
 
 use forebay_core::model::time::Timestamp;
-use forebay_platform::env::{self, Clock, Env};
+use forebay_platform::env::{Clock, Env};
 use forebay_store::{DatabaseTime, Store};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
+/// The same for the database clock while the store is quiet.
+const QUIET_SAMPLE_INTERVAL: Duration = Duration::from_secs(4);
 /// Age at which a sample becomes stale and gates the clock.
 const SAMPLE_AGE_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of system clock reads when trying to get a narrow enough sample.
@@ -101,16 +103,21 @@ pub(super) async fn watch_database(
         match store.database_time(&*env.clock).await {
             Ok(time) => {
                 failing = false;
-                samples.send_replace(Some(Sample::from_database(time)));
+                let sample = Sample::from_database(time);
+                // Only further samples end the stabilization after a jump, and due times have moved.
+                if samples.send_replace(Some(sample)).is_none_or(|previous| !sample.is_consistent_with(&previous)) {
+                    store.wake_pollers();
+                }
             }
             Err(error) => {
+                store.wake_pollers();
                 if !std::mem::replace(&mut failing, true) {
                     tracing::warn!(%error, "failed to read database clock");
                 }
             }
         }
         tokio::select! {
-            () = env::sleep(SAMPLE_INTERVAL) => {}
+            () = store.pause_between(SAMPLE_INTERVAL, QUIET_SAMPLE_INTERVAL) => {}
             () = stop.cancelled() => {}
         }
     }

@@ -23,6 +23,7 @@ use super::evidence::ServiceEvidence;
 use super::feed;
 use super::gates::{self, Gates};
 use super::placement::Placement;
+use super::renewals::Renewals;
 use super::watchers::spawn_watcher;
 use crate::publish::Publisher;
 
@@ -66,6 +67,7 @@ pub(super) struct ShardContext {
     pub checkpoints: Arc<Checkpoints>,
     pub evidence: Arc<ServiceEvidence>,
     pub placement: Placement,
+    pub renewals: Arc<Renewals>,
     /// Per-shard work class budgets.
     pub work: WorkPlan,
     /// Cancelled on host shutdown.

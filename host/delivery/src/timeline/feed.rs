@@ -130,12 +130,13 @@ impl FeedReader {
     }
 }
 
-/// Polls the feeds of all shards until `stop` is cancelled: at least every `interval`, and whenever `wake` changes.
+/// Polls the feeds of all shards until `stop` is cancelled: every `interval` unless the store is quiet, and whenever
+/// `wake` changes.
 pub(super) async fn poll(store: Store, interval: Duration, mut wake: watch::Receiver<u64>, stop: CancellationToken) {
     let mut delay = interval;
     loop {
         tokio::select! {
-            () = env::sleep(delay) => {}
+            () = store.pause(delay) => {}
             Ok(()) = wake.changed() => {}
             () = stop.cancelled() => return,
         }

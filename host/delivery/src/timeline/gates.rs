@@ -11,7 +11,6 @@ use forebay_api::GateStatus;
 use forebay_core::model::destination_lane::{Gate, LaneName};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::tenant::TenantDirectory;
-use forebay_platform::env;
 use forebay_store::{Store, StoreError};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -73,7 +72,7 @@ pub(super) async fn watch_gates(
         tokio::select! {
             () = stop.cancelled() => {}
             Ok(()) = changes.changed() => {}
-            () = env::sleep(POLL_INTERVAL) => {}
+            () = store.pause(POLL_INTERVAL) => {}
         }
     }
 }

@@ -1,44 +1,23 @@
-//! Acquires and renews shard leases.
-//!
-//! Invariant: the local deadline of a lease is earlier than its expiry in the store. It is measured on the monotonic
-//! clock from before the request was sent. An owner that fails to renew therefore stops before the next owner can
-//! start.
+//! Acquires shard leases, and has the host's heartbeat renew them.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_platform::env;
-use forebay_store::{ShardId, ShardLease, StoreError};
+use forebay_store::{ShardId, ShardLease};
 use tokio::sync::watch;
 
 use super::context::ShardContext;
+use super::renewals::{HeldLease, LeaseState};
 use super::status::ShardStatus;
 
-/// Fraction of the lease duration after which the lease is renewed. The rest is how long a renewal may be delayed.
-const RENEW_FRACTION: f64 = 1.0 / 6.0;
-/// Fraction of the lease duration for which the lease is treated as valid locally.
-const VALID_FRACTION: f64 = 0.75;
-/// Delay between acquire or renew attempts, as a fraction of the lease duration.
+/// A lease is renewed only if its shard's thread has run within this fraction of the lease duration. A shard that hangs
+/// thereby loses it.
+const OFFER_FRACTION: f64 = 1.0 / 2.0;
+/// Delay between attempts to acquire a lease, as a fraction of the lease duration.
 const RETRY_FRACTION: f64 = 1.0 / 20.0;
 
-/// Ownership state of a shard.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum LeaseState {
-    /// This host owns the shard.
-    Held(HeldLease),
-    /// Another host may own the shard.
-    Lost,
-}
-
-/// A lease held by this host.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct HeldLease {
-    pub lease: ShardLease,
-    /// Monotonic time after which the lease must not be used.
-    pub deadline: Duration,
-}
-
-/// Acquires and renews the leases of one shard.
+/// Acquires and keeps the leases of one shard.
 pub(super) struct LeaseManager {
     pub ctx: Arc<ShardContext>,
     /// Notified when the clock may have advanced.
@@ -65,7 +44,7 @@ impl LeaseManager {
             match ctx.store.acquire_shard(shard, ctx.host_id, ctx.options.lease, ctx.env.now()).await {
                 Ok(Some(lease)) => {
                     status.set_remote(false);
-                    return Some(self.with_deadline(lease, requested_at));
+                    return Some(HeldLease::new(lease, ctx.options.lease, requested_at));
                 }
                 Ok(None) => {
                     status.set_remote(true);
@@ -87,44 +66,21 @@ impl LeaseManager {
         }
     }
 
-    /// Renews the lease until it is lost or all receivers are dropped.
-    pub(super) async fn renew_loop(mut self, lease_state: watch::Sender<LeaseState>) {
-        let mut is_failing = false;
+    /// Has the lease renewed until it is lost or all receivers are dropped.
+    pub(super) async fn keep(self, lease_state: watch::Sender<LeaseState>) {
+        let lapse = self.fraction(OFFER_FRACTION);
         loop {
             let LeaseState::Held(HeldLease { lease, deadline }) = *lease_state.borrow() else { return };
-            let now = self.ctx.env.clock.monotonic();
-            let renew_at = deadline.saturating_sub(self.fraction(VALID_FRACTION - RENEW_FRACTION));
-            // Round down to a common grid, so that the renewals of all shards share transactions.
-            let period = self.fraction(RENEW_FRACTION).as_millis().max(1);
-            let renew_at = Duration::from_millis((renew_at.as_millis() / period * period) as u64);
-            let delay = renew_at.saturating_sub(now).max(self.fraction(RETRY_FRACTION));
+            let renewals = &self.ctx.renewals;
+            let is_new = renewals.offer(lease.shard, &lease_state, lapse);
+            if is_new && deadline < self.ctx.env.clock.monotonic() + lapse {
+                renewals.overdue.notify_one();
+            }
             tokio::select! {
-                () = env::sleep(delay) => {}
-                Ok(()) = self.wake.changed() => {}
+                () = env::sleep(lapse / 3) => {}
                 () = lease_state.closed() => return,
             }
-            let requested_at = self.ctx.env.clock.monotonic();
-            if requested_at < renew_at {
-                continue;
-            }
-            let result = self.renew(lease, requested_at).await;
-            let was_failing = std::mem::replace(&mut is_failing, result.is_err());
-            match result {
-                Ok(renewed) => lease_state.send_modify(|lease_state| *lease_state = renewed),
-                Err(_) if was_failing => {}
-                Err(error) => tracing::warn!(shard = lease.shard.0, %error, "failed to renew shard lease; retrying"),
-            }
         }
-    }
-
-    async fn renew(&self, lease: ShardLease, requested_at: Duration) -> Result<LeaseState, StoreError> {
-        let ShardContext { store, env, options, .. } = &*self.ctx;
-        let renewed = store.renew_shard(lease, options.lease, env.now()).await?;
-        Ok(renewed.map_or(LeaseState::Lost, |lease| LeaseState::Held(self.with_deadline(lease, requested_at))))
-    }
-
-    fn with_deadline(&self, lease: ShardLease, requested_at: Duration) -> HeldLease {
-        HeldLease { lease, deadline: requested_at + self.fraction(VALID_FRACTION) }
     }
 
     /// Returns the given fraction of the lease duration.

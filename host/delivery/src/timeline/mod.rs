@@ -42,6 +42,7 @@ mod placement;
 mod quarantine;
 mod reconcile_progress;
 mod recovery;
+mod renewals;
 mod request;
 mod schedule;
 mod session;
@@ -172,14 +173,23 @@ impl Timeline {
             feed_poller: context::poll_feeds(&store, options.poll, wake_rx.clone(), &stop),
             wake: wake_rx.clone(),
         };
-        let heartbeat =
-            HostHeartbeat { store: store.clone(), env: env.clone(), host_id, ttl: options.lease, wake: wake_rx };
+        let heartbeat = HostHeartbeat {
+            store: store.clone(),
+            env: env.clone(),
+            host_id,
+            ttl: options.lease,
+            renewals: Arc::default(),
+            wake: wake_rx,
+        };
         let pressure = subscriptions.pressure.clone();
         if store.is_shared() {
             env::spawn("shard withdrawal", heartbeat.clone().withdraw_while_exhausted(pressure.clone(), stop.clone()));
+            let store = store.clone();
+            env::spawn("peer poller", stop.clone().run_until_cancelled_owned(async move { store.poll_peers().await }));
         }
         let ctx = Arc::new(ShardContext {
             time: context::time_source(&store, &env, &stop),
+            renewals: Arc::clone(&heartbeat.renewals),
             placement: Placement::start(heartbeat, &stop),
             options: options.clone(),
             host_id,

@@ -1,4 +1,4 @@
-//! Determines which shards are assigned to this host.
+//! Writes the heartbeats that renew this host's leases, and determines which shards are assigned to it.
 //!
 //! Hosts that share a database write periodic heartbeats, and each computes the same assignment from the set of live
 //! hosts. A host releases a reassigned shard once its claims have settled. On shutdown it deregisters before draining.
@@ -14,15 +14,18 @@ use std::time::Duration;
 use forebay_core::lanes::{self, PressureLevel, Resource, ResourcePressure};
 use forebay_core::model::ids::HostId;
 use forebay_platform::env::{self, Env};
-use forebay_store::{Membership, ShardId, Store};
-use futures_util::future::try_join_all;
+use forebay_store::{Heartbeat, Membership, ShardId, Store};
+use futures_util::future::{join_all, try_join_all};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
+use crate::timeline::renewals::{HeldLease, LeaseState, Renewals};
 use crate::timeline::watchers::spawn_watcher;
 
 /// Heartbeat interval, as a fraction of the heartbeat TTL.
 const HEARTBEAT_FRACTION: f64 = 1.0 / 6.0;
+/// The same while the store is quiet. A late renewal then interrupts nothing, so it needs less of a margin.
+const QUIET_FRACTION: f64 = 5.0 / 12.0;
 /// Delay after a failed heartbeat, as a fraction of the heartbeat TTL.
 const RETRY_FRACTION: f64 = 1.0 / 20.0;
 /// After a gap of this fraction of the TTL between its own heartbeats, a host waits as long again before it reassigns.
@@ -49,6 +52,7 @@ pub(super) struct HostHeartbeat {
     pub env: Env,
     pub host_id: HostId,
     pub ttl: Duration,
+    pub renewals: Arc<Renewals>,
     /// Notified when the clock may have advanced.
     pub wake: watch::Receiver<u64>,
 }
@@ -57,14 +61,12 @@ impl Placement {
     /// Creates a placement that `heartbeat` keeps up to date until `stop` is cancelled. If the store is not shared,
     /// every shard is assigned to this host for good.
     pub(super) fn start(heartbeat: HostHeartbeat, stop: &CancellationToken) -> Self {
-        if !heartbeat.store.is_shared() {
-            let all = (0..heartbeat.store.shard_count()).map(ShardId).collect();
-            return Self { shards: watch::channel(Some(all)).1, refresh: None };
-        }
+        let is_shared = heartbeat.store.is_shared();
+        let initial = (!is_shared).then(|| (0..heartbeat.store.shard_count()).map(ShardId).collect());
         let refresh = Arc::new(Notify::new());
         let task_refresh = Arc::clone(&refresh);
         let task = move |assignment_tx, stop| heartbeat.clone().run(assignment_tx, Arc::clone(&task_refresh), stop);
-        Self { shards: spawn_watcher("shard placement", None, stop, task), refresh: Some(refresh) }
+        Self { shards: spawn_watcher("shard placement", initial, stop, task), refresh: is_shared.then_some(refresh) }
     }
 
     /// Returns `true` if other hosts can own shards.
@@ -152,46 +154,70 @@ impl HostHeartbeat {
         }
     }
 
+    /// Runs until `stop` is cancelled and the shards have drained.
     async fn run(
         mut self,
         assignment_tx: watch::Sender<AssignedShards>,
         refresh: Arc<Notify>,
         stop: CancellationToken,
     ) {
-        let mut next_heartbeat = Duration::ZERO;
         let mut outage = OutageGrace::default();
-        while !stop.is_cancelled() {
+        let mut is_failing = false;
+        loop {
+            let is_leaving = stop.is_cancelled();
+            let requested_at = self.env.clock.monotonic();
+            let (leases, holders) = self.renewals.wanted();
+            let live_for = if is_leaving { Duration::ZERO } else { self.ttl };
+            let host = self.store.is_shared().then_some((self.host_id, live_for));
+            let result = if host.is_none() && leases.is_empty() {
+                Ok(Membership::default())
+            } else {
+                self.store.heartbeat(Heartbeat { host, leases, lease_duration: self.ttl, now: self.env.now() }).await
+            };
+            let was_failing = std::mem::replace(&mut is_failing, result.is_err());
             let now = self.env.clock.monotonic();
-            if now >= next_heartbeat {
-                let fraction = match self.store.heartbeat(self.host_id, self.ttl, self.env.now()).await {
-                    Ok(hosts) => {
-                        if outage.may_reassign(self.env.clock.monotonic(), self.ttl.mul_f64(OUTAGE_FRACTION)) {
-                            self.update_assignment(&hosts, &assignment_tx);
-                        }
-                        HEARTBEAT_FRACTION
+            let after = |fraction| requested_at + self.ttl.mul_f64(fraction);
+            let (earliest, latest) = match result {
+                Ok(hosts) => {
+                    for (holder, lease) in holders.iter().zip(&hosts.renewed) {
+                        let held = lease.map(|lease| HeldLease::new(lease, self.ttl, requested_at));
+                        holder.send_replace(held.map_or(LeaseState::Lost, LeaseState::Held));
                     }
-                    Err(error) => {
-                        tracing::warn!(%error, "failed to write host heartbeat");
-                        RETRY_FRACTION
+                    if host.is_some() && !is_leaving && outage.may_reassign(now, self.ttl.mul_f64(OUTAGE_FRACTION)) {
+                        self.update_assignment(&hosts, &assignment_tx);
                     }
-                };
-                next_heartbeat = now + self.ttl.mul_f64(fraction);
+                    // The shards of a host that has died are taken over as soon as their leases end.
+                    let expiry = hosts.next_expiry.map_or(Duration::MAX, |left| now + left + Duration::from_millis(1));
+                    let longest = if outage.until.is_some() { HEARTBEAT_FRACTION } else { QUIET_FRACTION };
+                    (after(HEARTBEAT_FRACTION).min(expiry), after(longest).min(expiry))
+                }
+                Err(error) => {
+                    if !was_failing {
+                        tracing::warn!(%error, "failed to write the heartbeat that renews shard leases");
+                    }
+                    (after(RETRY_FRACTION), after(RETRY_FRACTION))
+                }
+            };
+            loop {
+                let now = self.env.clock.monotonic();
+                tokio::select! {
+                    biased;
+                    _ = join_all(holders.iter().map(watch::Sender::closed)), if is_leaving => return,
+                    () = stop.cancelled(), if !is_leaving => break,
+                    () = refresh.notified() => break,
+                    () = self.renewals.overdue.notified() => break,
+                    () = self.store.pause_between(earliest.saturating_sub(now), latest.saturating_sub(now)) => {}
+                    Ok(()) = self.wake.changed() => {}
+                }
+                if self.env.clock.monotonic() >= earliest {
+                    break;
+                }
             }
-            let delay = next_heartbeat.saturating_sub(self.env.clock.monotonic());
-            tokio::select! {
-                () = env::sleep(delay) => {}
-                Ok(()) = self.wake.changed() => {}
-                () = refresh.notified() => next_heartbeat = Duration::ZERO,
-                () = stop.cancelled() => {}
-            }
-        }
-        if let Err(error) = self.store.leave(self.host_id, self.env.now()).await {
-            tracing::warn!(%error, "failed to deregister host; its heartbeat will expire");
         }
     }
 
     fn update_assignment(&self, hosts: &Membership, assignment_tx: &watch::Sender<AssignedShards>) {
-        let Membership { live, withdrawn } = hosts;
+        let Membership { live, withdrawn, .. } = hosts;
         let has_withdrawn = |shard, host_id: &HostId| withdrawn.contains(&(ShardId(shard), *host_id));
         let owners = lanes::assign_shards(self.store.shard_count(), live, has_withdrawn);
         let local = (0..).map(ShardId).zip(owners).filter(|(_, host_id)| *host_id == Some(self.host_id));

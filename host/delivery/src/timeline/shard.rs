@@ -31,9 +31,10 @@ use super::context::{ShardContext, Subscriptions};
 use super::database::{Database, IndexError};
 use super::feed::{FeedReader, Page};
 use super::index::{FeedBounds, Index, Owner, RebuildReason};
-use super::lease::{HeldLease, LeaseManager, LeaseState};
+use super::lease::LeaseManager;
 use super::metrics::ShardMetrics;
 use super::quarantine;
+use super::renewals::{HeldLease, LeaseState};
 use super::session::{Checkpointer, Inbox, LiveConfig, RestoredIndex, Session, SessionDeps, SessionEnd, SessionLease};
 use super::status::{Repair, ShardStatus};
 
@@ -210,7 +211,7 @@ impl Shard {
         self.resources.track_lease(held.lease);
         let (lease_tx, lease_rx) = watch::channel(LeaseState::Held(held));
         // Renewal continues until the session drops its receivers, which covers restore and drain.
-        let renewal = self.resources.tasks.track_future(self.lease_manager().renew_loop(lease_tx));
+        let renewal = self.resources.tasks.track_future(self.lease_manager().keep(lease_tx));
         let renewal_task = env::spawn("shard lease", renewal);
         let stop = self.ctx.stop.child_token();
         let reassigned = self.ctx.placement.clone().reassigned(self.id);

@@ -49,6 +49,8 @@ pub struct ShardRound {
     pub repairs: Vec<Stage>,
     /// Number of messages that were made due, because their wait was computed while the clock was ahead.
     pub corrected: u64,
+    /// The earliest time at which something that this round has seen needs another look.
+    pub next_due: Option<Timestamp>,
 }
 
 /// What is remembered about a shard between rounds.
@@ -141,7 +143,8 @@ impl ShardWatchdog {
         }
         let mut total = ShardRound::default();
         for round in join_all(checks).await {
-            let ShardRound { overdue, repairs, corrected } = round?;
+            let ShardRound { overdue, repairs, corrected, next_due } = round?;
+            total.next_due = total.next_due.into_iter().chain(next_due).min();
             total.overdue.extend(overdue);
             total.repairs.extend(repairs);
             total.corrected += corrected;
@@ -209,6 +212,8 @@ impl Check<'_> {
         let early = rows.iter().filter(|row| waits_for_wrong_clock(row, self.now)).map(|row| row.entry.clone());
         let early: Vec<MessageEntry> = early.collect();
         self.round.corrected = self.store.requeue_messages(early, self.now).await?;
+        let pending = rows.iter().filter(|row| row.entry.state.is_pending()).map(|row| row.entry.eligible_at);
+        self.round.next_due = pending.filter(|due_at| *due_at > self.now).min();
         let mut seen = HashSet::new();
         rows.retain(|row| is_due(&row.entry, self.now) && seen.insert(row.entry.id));
 
@@ -233,6 +238,13 @@ impl Check<'_> {
         }
         if let (true, Some((stage, repair))) = (watch.backoff.should_repair(repair.is_some()), repair) {
             self.repair(watch, stage, repair).await?;
+        }
+        if watch.suspects.is_some()
+            || watch.unowned.is_running()
+            || watch.feed.is_running()
+            || watch.attempt.is_running()
+        {
+            self.round.next_due = Some(self.now);
         }
         let stalls = self.round.overdue.iter().filter(|overdue| overdue.is_stall());
         self.status.set_stall(stalls.max_by_key(|stall| stall.age).cloned());

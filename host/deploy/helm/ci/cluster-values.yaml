@@ -3,6 +3,9 @@ image:
   repository: registry.example.com/forebay
 sharedDatabase: true
 replicas: 3
+objects:
+  location: s3://forebay-objects
+  endpoint: https://s3.invalid
 readiness: readyz
 intake:
   tlsSecretName: hooks-tls

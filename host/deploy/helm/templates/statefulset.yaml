@@ -1,6 +1,13 @@
 {{- if and (gt (int .Values.replicas) 1) (not .Values.sharedDatabase) }}
 {{- fail "more than one replica needs sharedDatabase=true: with SQLite, each pod would have its own events" }}
 {{- end }}
+{{- $objects := .Values.objects | default dict }}
+{{- if and (gt (int .Values.replicas) 1) (not (or $objects.location $objects.claimName)) }}
+{{- fail "more than one replica needs a shared object store, or a pod cannot read the large responses that another has stored: set the value objects.location to s3://BUCKET, or objects.claimName to a ReadWriteMany claim" }}
+{{- end }}
+{{- if and $objects.location (or $objects.claimName (not (hasPrefix "s3://" $objects.location))) }}
+{{- fail "objects.location must be s3://BUCKET: for a shared directory, set only objects.claimName" }}
+{{- end }}
 {{- $repository := required "set image.repository to where you pushed the image" .Values.image.repository }}
 {{- $scheme := empty .Values.admin.tlsSecretName | ternary "HTTP" "HTTPS" }}
 {{- $tls := dict }}
@@ -48,6 +55,20 @@ spec:
               valueFrom:
                 secretKeyRef: { name: {{ quote .Values.secretName }}, key: database.url }
             {{- end }}
+            {{- range $name, $value := omit $objects "claimName" }}
+            {{- with $value }}
+            - { name: FOREBAY_OBJECTS_{{ upper $name }}, value: {{ quote . }} }
+            {{- end }}
+            {{- end }}
+            {{- if $objects.location }}
+            {{- range list "access_key_id" "secret_access_key" }}
+            - name: FOREBAY_OBJECTS_{{ upper . }}
+              valueFrom:
+                secretKeyRef: { name: {{ quote $.Values.secretName }}, key: objects.{{ . }} }
+            {{- end }}
+            {{- else if $objects.claimName }}
+            - { name: FOREBAY_OBJECTS_LOCATION, value: /var/lib/forebay-objects }
+            {{- end }}
             {{- range $name, $_ := $tls }}
             - { name: FOREBAY_{{ upper $name }}_TLS_CERT_FILE, value: /etc/forebay/{{ $name }}-tls/tls.crt }
             - { name: FOREBAY_{{ upper $name }}_TLS_KEY_FILE, value: /etc/forebay/{{ $name }}-tls/tls.key }
@@ -88,6 +109,9 @@ spec:
             capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: data, mountPath: /var/lib/forebay }
+            {{- if $objects.claimName }}
+            - { name: objects, mountPath: /var/lib/forebay-objects }
+            {{- end }}
             - { name: tmp, mountPath: /tmp }
             - { name: config, mountPath: /etc/forebay/config }
             - { name: secrets, mountPath: /etc/forebay/secrets }
@@ -98,6 +122,10 @@ spec:
             - {{ toJson . }}
             {{- end }}
       volumes:
+        {{- with $objects.claimName }}
+        - name: objects
+          persistentVolumeClaim: { claimName: {{ quote . }} }
+        {{- end }}
         - name: tmp
           emptyDir: {}
         - name: config

@@ -42,7 +42,7 @@ pub fn describe() {
 /// Configuration of a pack's claim scheduler.
 #[derive(Debug, Clone)]
 pub struct ClaimOptions {
-    /// Maximum interval between queue polls when there are no notifications.
+    /// Maximum interval between queue polls when there are no notifications, unless the store is quiet.
     pub poll: Duration,
     /// Maximum in-flight rows per pack across all hosts (`inbound.max_processing_rows`).
     ///

@@ -76,7 +76,8 @@ impl QueueWatcher {
                 .query(|store, pack| async move { store.next_claimable_at(&pack, polled_at).await })
                 .await
                 .flatten();
-            env::sleep(next.map_or(self.poll, |next| (next + TIMER_SLACK).since(self.env.now()).min(self.poll))).await;
+            let due_in = next.map_or(Duration::MAX, |next| (next + TIMER_SLACK).since(self.env.now()));
+            self.store.pause_between(self.poll, due_in).await;
         };
         tokio::select! {
             () = timer => self.mark,
@@ -101,7 +102,7 @@ impl QueueWatcher {
         loop {
             match self.query(|store, pack| async move { store.queue_mark(&pack).await }).await {
                 Some(mark) if self.mark != Some(mark) => return mark,
-                Some(_) | None => env::sleep(SHARED_QUEUE_POLL).await,
+                Some(_) | None => self.store.pause(SHARED_QUEUE_POLL).await,
             }
         }
     }

@@ -38,7 +38,7 @@ pub(super) async fn run(apps: Apps, stop: CancellationToken) {
             {
                 tracing::warn!(%error, "failed to read the parked events; will retry");
             }
-            env::sleep(PASS_INTERVAL).await;
+            apps.store.pause(PASS_INTERVAL).await;
         }
     };
     stop.run_until_cancelled(passes).await;

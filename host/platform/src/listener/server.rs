@@ -39,7 +39,7 @@ use crate::rate_limited_log::RateLimitedLog;
 pub const HEAD_BYTES_MAX: usize = 32 * 1024;
 
 /// Timeout for reading a request head. Also acts as the idle timeout.
-const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(20);
+pub const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Age at which a connection is closed gracefully.
 const CONNECTION_AGE_MAX: Duration = Duration::from_secs(600);

@@ -2,14 +2,17 @@
 //!
 //! A request is a `Bind` and an `Execute` for each statement, followed by one `Sync`. The server skips everything
 //! between an error and that `Sync`, and answers with one write. A statement is parsed in the request that first uses
-//! it, so preparing costs no round trip. `postgres-protocol` supplies the messages and the authentication, and sqlx TLS.
+//! it, so preparing costs no round trip. `postgres-protocol` supplies the messages and SCRAM, and rustls TLS.
 //!
 //! A client must be dropped after a cancelled request, or an error of the class [`Class::Disconnected`].
 
 mod login;
+pub(crate) mod parameters;
 mod stream;
+pub(crate) mod tls;
 pub(crate) mod types;
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 
@@ -18,7 +21,7 @@ use postgres_protocol::message::backend::Message;
 use postgres_protocol::message::frontend;
 
 pub(crate) use self::login::Login;
-use self::stream::Stream;
+use self::stream::{Stream, unexpected_message};
 use self::types::{Column, Parameters, PostgresRow};
 use crate::columns;
 use crate::error::{Class, SqlError};
@@ -33,8 +36,13 @@ pub const STATEMENTS_MAX: usize = 256;
 const STATEMENT: u8 = b'S';
 
 /// A pooler invents the process ID that it reports at login, and one that tracks prepared statements renames them.
-const PROBE: &str =
-    "SELECT pg_backend_pid() AS pid, count(*) AS named FROM pg_prepared_statements WHERE name = 'probe'";
+/// Without a pooler, the server is also told to send TCP keepalives, so that it ends the session of a lost host.
+const PROBE: &str = "
+    SELECT count(*) AS named, CASE WHEN pg_backend_pid() = $1::int8 THEN num_nulls(
+        set_config('tcp_keepalives_idle', '5', false),
+        set_config('tcp_keepalives_interval', '5', false),
+        set_config('tcp_keepalives_count', '3', false)) END IS NOT NULL AS is_direct
+    FROM pg_prepared_statements WHERE name = 'probe'";
 
 /// What is between a client and its server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,15 +85,18 @@ impl Client {
 
     async fn find_route(&mut self) -> Result<Route, SqlError> {
         let probe = Arc::new(Statement { name: "probe".to_owned(), ..Statement::default() });
+        let mut parameters = Parameters::default();
+        parameters.push(&mut String::new(), Cow::Owned(i64::from(self.stream.process_id).into()));
         let output = &mut self.stream.output;
         // A basic pooler may lend a session in which an earlier probe was interrupted.
         frontend::close(STATEMENT, &probe.name, output)?;
         probe.parse(PROBE, output)?;
-        Parameters::default().execute(&probe.name, output)?;
+        parameters.execute(&probe.name, output)?;
         frontend::close(STATEMENT, &probe.name, output)?;
         frontend::sync(output);
-        let (pid, named): (i64, i64) = self.response(&[probe]).await.into_rows()?.one(columns!(pid, named))?;
-        Ok(match (pid == i64::from(self.stream.process_id), named) {
+        let rows = self.response(&[probe]).await.into_rows()?;
+        let (is_direct, named): (bool, i64) = rows.one(columns!(is_direct, named))?;
+        Ok(match (is_direct, named) {
             (_, 0) => Route::TrackingPooler,
             (true, _) => Route::Direct,
             (false, _) => Route::BasicPooler,
@@ -209,8 +220,4 @@ impl Statement {
         frontend::parse(&self.name, sql, [], output)?;
         frontend::describe(STATEMENT, &self.name, output)
     }
-}
-
-fn unexpected_message() -> SqlError {
-    SqlError::new(Class::Disconnected, "the server sent an unexpected message")
 }

@@ -3,20 +3,25 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
+use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf as _, BytesMut};
 use fallible_iterator::FallibleIterator as _;
 use postgres_protocol::message::backend::{ErrorResponseBody, Message};
-use sqlx_core::net::Socket;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 
-use super::unexpected_message;
-use crate::error::SqlError;
+use crate::error::{Class, SqlError};
 
 const READ_BYTES: usize = 32 * 1024;
 
 /// Maximum number of notifications that are kept during a request. They are hints, so further ones are dropped.
 const NOTIFICATIONS_MAX: usize = 1_024;
+
+/// A TCP connection with or without TLS, or a Unix socket.
+pub(super) trait Socket: AsyncRead + AsyncWrite + Send + Sync + Unpin + 'static {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin + 'static> Socket for S {}
 
 pub(super) struct Stream {
     socket: Box<dyn Socket>,
@@ -30,9 +35,9 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    pub(super) fn new(socket: Box<dyn Socket>) -> Self {
+    pub(super) fn new(socket: impl Socket) -> Self {
         Self {
-            socket,
+            socket: Box::new(socket),
             output: BytesMut::new(),
             input: BytesMut::new(),
             scratch: vec![0; READ_BYTES].into(),
@@ -84,35 +89,23 @@ impl Stream {
     /// Writes and reads until more input has arrived. Writing everything first could deadlock, because the server stops
     /// reading while it cannot send the results of earlier statements.
     fn poll_transfer(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        loop {
-            self.write_available()?;
-            match self.socket.try_read(&mut &mut self.scratch[..]) {
-                Ok(0) => return Poll::Ready(Err(io::Error::new(ErrorKind::UnexpectedEof, "the server disconnected"))),
-                Ok(read) => {
-                    self.input.extend_from_slice(&self.scratch[..read]);
-                    return Poll::Ready(Ok(()));
-                }
-                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-                Err(error) => return Poll::Ready(Err(error)),
-            }
-            if self.output.is_empty() || self.socket.poll_write_ready(context)?.is_pending() {
-                // With TLS, this also sends the records that are still buffered.
-                ready!(self.socket.poll_read_ready(context))?;
-            }
-        }
-    }
-
-    /// Writes as much of the output as the socket takes without blocking.
-    fn write_available(&mut self) -> io::Result<()> {
+        let mut socket = Pin::new(&mut self.socket);
         while !self.output.is_empty() {
-            match self.socket.try_write(&self.output) {
-                Ok(0) => return Err(ErrorKind::WriteZero.into()),
-                Ok(written) => self.output.advance(written),
-                Err(error) if error.kind() == ErrorKind::WouldBlock => break,
-                Err(error) => return Err(error),
+            match socket.as_mut().poll_write(context, &self.output)? {
+                Poll::Ready(0) => return Poll::Ready(Err(ErrorKind::WriteZero.into())),
+                Poll::Ready(written) => self.output.advance(written),
+                Poll::Pending => break,
             }
         }
-        Ok(())
+        // TLS may still have records to send. If it cannot send them now, the next poll goes on with them.
+        let _ = socket.as_mut().poll_flush(context)?;
+        let mut read = ReadBuf::new(&mut self.scratch);
+        ready!(socket.poll_read(context, &mut read))?;
+        if read.filled().is_empty() {
+            return Poll::Ready(Err(io::Error::new(ErrorKind::UnexpectedEof, "the server disconnected")));
+        }
+        self.input.extend_from_slice(read.filled());
+        Poll::Ready(Ok(()))
     }
 
     /// Frees the buffers that are empty, so that a connection does not keep the memory of its largest request.
@@ -123,10 +116,13 @@ impl Stream {
     }
 
     pub(super) async fn shut_down(mut self) -> io::Result<()> {
-        self.write_available()?;
-        poll_fn(|context| self.socket.poll_flush(context)).await?;
-        poll_fn(|context| self.socket.poll_shutdown(context)).await
+        self.socket.write_all(&self.output).await?;
+        self.socket.shutdown().await
     }
+}
+
+pub(super) fn unexpected_message() -> SqlError {
+    SqlError::new(Class::Disconnected, "the server sent an unexpected message")
 }
 
 /// Converts an error of the server. Its detail and context, which quote rows, are dropped.

@@ -173,6 +173,7 @@ impl Store {
         now: Timestamp,
     ) -> Result<Option<LegacyClaim>, StoreError> {
         let candidates = match only {
+            _ if self.tenants().is_on_hold() => return Ok(None),
             Some(id) => vec![id],
             None => {
                 let next = self.legacy_events(pack, LegacyScan::Peek, CANDIDATES_MAX, now).await?;

@@ -87,7 +87,7 @@ pub(crate) struct OpenSteps {
 }
 
 impl Store {
-    /// Every host must call [`Self::wake_runs`] at least this often.
+    /// Every host must call [`Self::wake_runs`] at least this often, unless the store is quiet.
     pub const WAKE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
     /// Wakes a page of the runs whose timers may have run out. Returns the time until that is due again, if any waits.

@@ -11,6 +11,7 @@ use forebay_core::watchdog::CLOCK_TOLERANCE;
 use forebay_platform::env::Env;
 use forebay_sql::horizon::{self, Holder};
 use forebay_sql::migrations::{self, MIGRATIONS, MigrationReport};
+use forebay_sql::replication;
 use forebay_sql::schema::{self, DataDir};
 use forebay_sql::server::{self, Isolation, Server};
 use forebay_sql::settings::Settings;
@@ -36,6 +37,8 @@ pub struct Inspection {
     pub findings: Vec<Finding>,
     /// The destinations that are managed at run time, which the store cannot validate itself.
     pub destinations: Vec<DestinationRow>,
+    /// Whether the database has a store that a [`Reader`](crate::Reader) can read.
+    pub has_store: bool,
 }
 
 /// Checks the database that a store with these `options` would open. An error ends the inspection, and is its last
@@ -70,6 +73,7 @@ impl Inspection {
                 format!("data directory {} is in use by a running host (forebay.lock)", options.data.display());
             let remedy = "pass --admin URL to check the running host, or stop it to inspect the database";
             self.findings.push(Finding::warning(DATABASE_LOCK_CHECK, detail).with_remedy(remedy));
+            self.has_store = true;
             return Ok(());
         };
         let Some((mut connection, schema)) = schema::inspect(&dir).await? else {
@@ -107,6 +111,7 @@ impl Inspection {
         let engine = if can_probe { Some(server.probe().await?.engine()) } else { None };
         self.findings.push(check_locks(engine));
         self.check_contents(&mut connection, &schema, options, env).await?;
+        self.findings.extend(replication::check(&mut connection).await?);
         drop(connection);
         session.close().await;
         Ok(())
@@ -123,6 +128,8 @@ impl Inspection {
         if schema.from == 0 {
             return Ok(());
         }
+        layout::load(connection).await?;
+        self.has_store = true;
         self.findings.push(match connection.query_one(query!("SELECT count(*) FROM shard")).await? {
             0 => Finding::ok("shards", "created at the first start"),
             shards => layout::check_count(shards, options.shards),
@@ -131,6 +138,7 @@ impl Inspection {
         self.findings.push(counters::finding(&counters::counter_mismatches(connection).await?));
         let stored: Vec<Timestamp> = connection.query_all(watchdog::newest_rows()).await?;
         self.findings.extend(check_stored_times(stored.into_iter().max(), env.now()));
+        self.findings.extend(crate::rewind::record::load(connection).await?.findings());
         self.destinations = destinations::load_all(connection, None).await?;
         Ok(())
     }
@@ -200,6 +208,7 @@ async fn repair_contents(
     env: &Env,
     rules: RouteRulesParser<'_>,
 ) -> Result<RepairReport, StoreError> {
+    layout::load(connection).await?;
     let coverage = coverage::repair(connection, env, rules).await?;
     Ok(RepairReport { coverage, corrected_counters: counters::recount(connection).await? })
 }

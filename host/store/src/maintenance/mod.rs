@@ -5,6 +5,8 @@
 pub(super) mod counters;
 pub(super) mod coverage;
 pub(super) mod doctor;
+pub(super) mod reader;
 pub(super) mod readiness;
 pub(super) mod resize;
 pub(super) mod transaction;
+pub(super) mod transfer;

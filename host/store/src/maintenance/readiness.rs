@@ -178,12 +178,8 @@ impl Store {
             Err(MigrationError::Database(error)) => return classify_error(error),
             Err(error) => return Ok(Some(Finding::critical("schema", error))),
         }
-        for sql in COLUMNS.iter().chain(writes) {
-            if let Err(error) = connection.query(Query::fragment(sql)).await {
-                return classify_error(error);
-            }
-        }
-        Ok(None)
+        let checks = Vec::from_iter(COLUMNS.iter().chain(writes).map(|sql| Query::fragment(sql)));
+        connection.query(checks).await.map_or_else(classify_error, |_| Ok(None))
     }
 
     /// Runs one bounded step of the coverage scan and rechecks known gaps. Returns the updated scan state.

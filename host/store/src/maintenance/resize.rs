@@ -83,7 +83,7 @@ async fn resize(
     shards: u16,
     progress: &mut (dyn FnMut(u64) + Send),
 ) -> Result<u64, StoreError> {
-    if layout::load_or_create(connection, shards).await? == (shards, false) {
+    if layout::load_or_create(connection, shards).await?.settled_count().is_ok_and(|count| count == shards) {
         return Ok(0);
     }
     if connection.engine().is_server()

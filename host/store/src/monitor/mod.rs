@@ -17,6 +17,7 @@ use forebay_sql::side_connection::SideConnection;
 use forebay_sql::{Row, SqlError, query};
 use tokio::time::sleep_until;
 
+use crate::Store;
 use crate::writer::durability::Notifiers;
 
 /// Minimum time between two notifications of one host. Wakeups that arise meanwhile are merged.
@@ -86,10 +87,16 @@ impl Monitor {
         }
         let mut check_at = env::deadline(Duration::ZERO);
         let mut notify_at = check_at;
+        let mut survey_at = check_at;
         let mut has_warned = false;
         loop {
             if env::has_passed(check_at) {
-                if listens {
+                // Hosts announce themselves, and an old snapshot does no harm while nothing changes.
+                let surveys = !self.notifiers.activity.is_quiet() || env::has_passed(survey_at);
+                if surveys {
+                    survey_at = env::deadline(Store::QUIET_POLL_INTERVAL);
+                }
+                if listens && surveys {
                     let has_peers = connection.query(query!(HAS_PEERS)).await?.one(Row::read)?;
                     if !peers.set_present(has_peers) && has_peers {
                         // Tells the others of this host, so that they need not wait for their next check.
@@ -97,7 +104,7 @@ impl Monitor {
                     }
                 }
                 // A role may lack the privileges for this. If the connection has failed, the next statement shows it.
-                if let Err(error) = self.check(&mut connection, &application).await
+                if let Err(error) = self.check(&mut connection, &application, surveys).await
                     && !std::mem::replace(&mut has_warned, true)
                 {
                     tracing::warn!(%error, "failed to check the database for stalled sessions and old snapshots");
@@ -124,14 +131,16 @@ impl Monitor {
         }
     }
 
-    async fn check(&self, connection: &mut SideConnection, application: &str) -> Result<(), SqlError> {
+    async fn check(&self, connection: &mut SideConnection, application: &str, surveys: bool) -> Result<(), SqlError> {
         if let Some(timeout) = self.idle_timeout {
             let ended = connection.query(query!(END_STALLED, application, seconds = timeout.as_secs())).await?;
             for pid in ended.all(Row::read::<i64, _>)? {
                 tracing::warn!(pid, "ended the database session of a host that stopped in the middle of a request");
             }
         }
-        self.horizon.record(connection.query(horizon::holder()).await?.optional(Row::read)?);
+        if surveys {
+            self.horizon.record(connection.query(horizon::holder()).await?.optional(Row::read)?);
+        }
         Ok(())
     }
 }

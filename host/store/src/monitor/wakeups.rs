@@ -18,6 +18,8 @@ pub(crate) const SENT: &str = "forebay_store_notifications_total";
 /// Something that a host may be waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Wakeup {
+    /// Any change. It is sent at most once a second.
+    Change,
     Work,
     Gates,
     Resources,
@@ -27,6 +29,7 @@ pub(crate) enum Wakeup {
 impl fmt::Display for Wakeup {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Change => formatter.write_str("change"),
             Self::Work => formatter.write_str("work"),
             Self::Gates => formatter.write_str("gates"),
             Self::Resources => formatter.write_str("resources"),
@@ -38,6 +41,7 @@ impl fmt::Display for Wakeup {
 /// Returns the wakeups in the payload of a notification. Unknown ones, which a newer host may send, are skipped.
 pub(super) fn parse(payload: &str) -> impl Iterator<Item = Wakeup> {
     payload.split(' ').filter_map(|word| match word {
+        "change" => Some(Wakeup::Change),
         "work" => Some(Wakeup::Work),
         "gates" => Some(Wakeup::Gates),
         "resources" => Some(Wakeup::Resources),

@@ -23,6 +23,8 @@ pub struct EventFilter {
     pub since: Option<Timestamp>,
     /// Matches events received before this time.
     pub until: Option<Timestamp>,
+    /// Matches events whose latest WorkItem had not ended before this time, and no signals.
+    pub active_since: Option<Timestamp>,
     /// Matches events of this type.
     pub event_type: Option<String>,
     /// Matches the dedup key or the source key.

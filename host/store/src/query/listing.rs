@@ -175,8 +175,8 @@ const SIGNAL_STATE: &str = "
 const HAS_PARENT: &str = "AND (original.parent_id = :parent OR work_item.parent_id = :parent)";
 
 fn event_conditions(filter: &EventFilter) -> Vec<Query> {
-    let EventFilter { tenant, pack, route, since, until, event_type, key, state, status, failure, parent, signal } =
-        filter;
+    let EventFilter { tenant, pack, route, event_type, key, state, status, failure, parent, signal, .. } = filter;
+    let EventFilter { since, until, active_since, .. } = filter;
     // The index selects dead events.
     let status = status.filter(|status| *status != RunStatus::Failed);
     let state = state.filter(|state| *state != WorkState::Dead);
@@ -191,7 +191,8 @@ fn event_conditions(filter: &EventFilter) -> Vec<Query> {
         // `coalesce` keeps the join an outer one, which the planner cannot move ahead of the scan.
         state.map(|state| query!("AND coalesce(work_item.state, {blocked}) = :state", state)),
         status.map(|status| query!("AND {run_status} = :status", status = status.as_str())),
-        (status == Some(RunStatus::Succeeded)).then(|| query!(IS_NO_SIGNAL)),
+        active_since.map(|since| query!("AND coalesce(work_item.finished_at, :since) >= :since", since)),
+        (status == Some(RunStatus::Succeeded) || active_since.is_some()).then(|| query!(IS_NO_SIGNAL)),
         parent.map(|parent| query!(HAS_PARENT, parent)),
         signal.map(|(state, now)| query!(SIGNAL_STATE, signal = state.as_str(), now)),
         failure.map(|class| query!("AND coalesce(work_item.failure_class, '') = :class", class)),

@@ -102,9 +102,12 @@ fn decode(row: &Row, loaded: &[GenerationNumber], now: Timestamp) -> Result<(imp
             ("stale", by_time(0), Some(at), claimable("lease expired"))
         }
         WorkState::Processing => ("leased", by_time(3), Some(at), "claimed and leased by a host".to_owned()),
-        WorkState::Delayed if is_held(at.as_millis()) => {
-            ("held", by_time(4), None, "the tenant is disabled, or far over its storage quota".to_owned())
-        }
+        WorkState::Delayed if is_held(at.as_millis()) => (
+            "held",
+            by_time(4),
+            None,
+            "all work is on hold, or the tenant is disabled or far over its quota".to_owned(),
+        ),
         WorkState::Delayed if at <= now => ("due", by_lane, Some(at), claimable("retry delay elapsed")),
         WorkState::Delayed => ("delayed", by_time(2), Some(at), "last attempt failed; waiting to retry".to_owned()),
         WorkState::Ready | WorkState::Blocked | WorkState::Waiting | WorkState::Done | WorkState::Dead => {

@@ -166,6 +166,8 @@ impl Rendezvous {
     /// Pairs the first signals of each address with its first waits, and ends those steps.
     pub(super) async fn complete(mut self, tx: &mut Transaction<'_>, now: Timestamp) -> Result<(), SqlError> {
         lock(tx, self.0.keys().copied());
+        // No wait times out during a hold, so that a signal that was lost can still be resent (REW-8).
+        let is_on_hold = tx.tenants.is_on_hold();
         // A further round is needed only after one that has deleted dead waits.
         while !self.0.is_empty() {
             let queues = self.read_queues(tx, now).await?;
@@ -175,7 +177,7 @@ impl Rendezvous {
             let mut dead = Vec::new();
             let mut unfinished = BTreeMap::new();
             for (address, (signals, waits)) in queues {
-                let is_live = |wait: &QueuedWait| open.is_awaited(wait.step()) && now <= wait.due_at;
+                let is_live = |wait: &QueuedWait| open.is_awaited(wait.step()) && (now <= wait.due_at || is_on_hold);
                 let (live, ended): (Vec<_>, Vec<_>) = waits.into_iter().partition(is_live);
                 if !ended.is_empty() && live.len() < signals.len() {
                     unfinished.insert(address, self.0[&address].max(DEAD_WAITS_PAGE));

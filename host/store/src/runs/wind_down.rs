@@ -115,6 +115,8 @@ impl Store {
         if self.query_optional::<WorkItemId, _>(query!(ANY)).await?.is_none() {
             return Ok(false);
         }
+        // A row may become due without another commit.
+        self.wake_pollers();
         self.write_rows("wind_down", WindDown::PAGE_STEPS, move |tx| Box::pin(take_due(tx, now))).await
     }
 

@@ -1,7 +1,9 @@
 //! The number of shards, which all hosts must agree on. `maintenance::resize` changes it.
+//!
+//! Its row also keeps hosts away from a database that `maintenance::transfer` is filling.
 
 use forebay_core::health::Finding;
-use forebay_sql::{Class, Connection, SqlError, columns, query};
+use forebay_sql::{Class, Connection, SqlError, query, row_struct};
 
 use crate::StoreError;
 use crate::transaction::Transaction;
@@ -12,7 +14,13 @@ pub const SHARDS_MAX: u16 = 64;
 /// Default number of shards on a server, which also limits the number of hosts that send messages. SQLite has one.
 pub const SERVER_SHARDS_DEFAULT: u16 = 16;
 
-const SELECT: &str = "SELECT shards, resizing FROM shard_layout";
+/// The value of `mover` from the end of a move until the database is first used.
+pub(crate) const MOVE_FINISHED: i64 = 0;
+
+const SELECT: &str = "SELECT shards, resizing, mover FROM shard_layout";
+
+/// From then on, no move may overwrite the database.
+const ADOPT: &str = "UPDATE shard_layout SET mover = NULL WHERE mover = :mover";
 
 /// Matches no row, and so locks none, while the layout is the expected one.
 const ASSERT: &str = "UPDATE shard_layout SET shards = shards WHERE shards <> :shards OR resizing = 1";
@@ -23,15 +31,32 @@ const CREATE: &str =
 const CREATE_SHARDS: &str = "
     INSERT INTO shard (id, last_seq, epoch, lease_until) VALUES {batch} ON CONFLICT (id) DO NOTHING";
 
+row_struct! {
+    pub(crate) struct Layout {
+        pub(crate) shards: u16,
+        pub(crate) resizing: bool,
+        mover: Option<i64>,
+    }
+}
+
+impl Layout {
+    /// Returns the number of shards. Fails while it is being changed.
+    pub(crate) fn settled_count(&self) -> Result<u16, StoreError> {
+        let shards = self.shards;
+        if self.resizing {
+            return Err(StoreError::InvalidState(format!(
+                "a change to {shards} shards has not finished: wait for it, or run `forebay shard resize {shards}` \
+                 again"
+            )));
+        }
+        Ok(shards)
+    }
+}
+
 /// Returns the number of shards, creating them in a new database. Fails if it differs from `configured`.
 pub(crate) async fn open(connection: &mut Connection<'_>, configured: Option<u16>) -> Result<u16, StoreError> {
     let initial = check_range(configured.unwrap_or(connection.engine().pick(1, SERVER_SHARDS_DEFAULT)))?;
-    let (shards, resizing) = load_or_create(connection, initial).await?;
-    if resizing {
-        return Err(StoreError::InvalidState(format!(
-            "a change to {shards} shards has not finished: wait for it, or run `forebay shard resize {shards}` again"
-        )));
-    }
+    let shards = load_or_create(connection, initial).await?.settled_count()?;
     let finding = check_count(shards, configured);
     if finding.is_critical() {
         return Err(StoreError::InvalidState(finding.to_string()));
@@ -58,17 +83,26 @@ pub(crate) fn check_range(shards: u16) -> Result<u16, StoreError> {
     Err(StoreError::InvalidState(format!("a store needs at least one shard and at most {SHARDS_MAX}")))
 }
 
-/// Returns the number of shards and whether a change to it is unfinished. If hosts race to create it, one wins.
-pub(crate) async fn load_or_create(connection: &mut Connection<'_>, initial: u16) -> Result<(u16, bool), SqlError> {
-    if let Some(layout) = load(connection).await? {
-        return Ok(layout);
-    }
-    connection.modify(query!(CREATE, shards = initial)).await?;
+/// Returns the layout of a database that is about to be used. If hosts or moves race for it, one wins.
+pub(crate) async fn load_or_create(connection: &mut Connection<'_>, initial: u16) -> Result<Layout, SqlError> {
+    let first_use = match load(connection).await? {
+        None => query!(CREATE, shards = initial),
+        Some(Layout { mover: Some(mover), .. }) => query!(ADOPT, mover),
+        Some(layout) => return Ok(layout),
+    };
+    connection.modify(first_use).await?;
     load(connection).await?.ok_or_else(SqlError::no_row)
 }
 
-async fn load(connection: &mut Connection<'_>) -> Result<Option<(u16, bool)>, SqlError> {
-    connection.query(query!(SELECT)).await?.optional(columns!(shards, resizing))
+/// Returns the layout, if there is one. Fails if the database is the target of an unfinished move.
+pub(crate) async fn load(connection: &mut Connection<'_>) -> Result<Option<Layout>, SqlError> {
+    let layout: Option<Layout> = connection.query_optional(query!(SELECT)).await?;
+    if layout.as_ref().and_then(|layout| layout.mover).is_some_and(|mover| mover != MOVE_FINISHED) {
+        let message = "a move from SQLite to this database has not finished: wait for it, or run `forebay migrate \
+                       --to` again on the old data directory";
+        return Err(SqlError::new(Class::Unusable, message));
+    }
+    Ok(layout)
 }
 
 /// Creates the missing rows of shards `0..shards`.
@@ -81,9 +115,9 @@ pub(crate) async fn create_shards(connection: &mut Connection<'_>, shards: u16) 
 pub(crate) async fn verify(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
     let shards = tx.context.shard_count;
     // The assertion below costs no round trip, but fails as an ordinary conflict. The retry finds out why.
-    if tx.attempt > 0 && load(&mut tx.connection).await? != Some((shards, false)) {
+    if tx.attempt > 0 && !load(&mut tx.connection).await?.is_some_and(|now| now.shards == shards && !now.resizing) {
         return Err(SqlError::new(Class::Other, "the number of shards has changed: restart this host"));
     }
-    tx.connection.buffer_expecting(query!(ASSERT, shards), 0);
+    tx.connection.buffer_expecting(query!(ASSERT, shards).upkeep(), 0);
     Ok(())
 }

@@ -164,6 +164,10 @@ const SET_OWNER: &str = "
     UPDATE shard SET owner = :owner, epoch = :epoch, lease_until = :until
     WHERE id = :shard AND epoch = :old_epoch AND lease_until = :old_until";
 
+const EXTEND: &str = "
+    UPDATE shard SET lease_until = :until FROM {batch}
+    WHERE id = :shard AND epoch = :old_epoch AND lease_until = :old_until";
+
 const ADVANCE: &str = "UPDATE shard SET last_seq = :last_seq WHERE id = :shard AND last_seq = :old_seq";
 
 /// Changes nothing, but orders the commit before any later acquisition.
@@ -253,18 +257,21 @@ impl ShardSet {
 
     /// Buffers the changes and fences, in id order to avoid deadlocks.
     pub(super) fn save(self, tx: &mut Transaction<'_>) {
-        let connection = &mut tx.connection;
+        let mut writes = Vec::new();
         for (shard, StoredShard { loaded, ownership, last_seq, needs_fence }) in self.0 {
-            if ownership != loaded.ownership() {
-                let Ownership { owner, epoch, until } = ownership;
-                let ShardRow { epoch: old_epoch, lease_until: old_until, .. } = loaded;
-                connection.buffer_exact(query!(SET_OWNER, shard, owner, epoch, until, old_epoch, old_until));
-            } else if needs_fence && connection.engine().is_server() {
-                connection.buffer_exact(query!(FENCE, shard, epoch = loaded.epoch));
+            let Ownership { owner, epoch, until } = ownership;
+            let ShardRow { epoch: old_epoch, lease_until: old_until, .. } = loaded;
+            if (owner, epoch) != (loaded.owner, old_epoch) {
+                writes.push(query!(SET_OWNER, shard, owner, epoch, until, old_epoch, old_until));
+            } else if until != old_until {
+                writes.push(query!(EXTEND, shard, until, old_epoch, old_until).upkeep());
+            } else if needs_fence && tx.connection.engine().is_server() {
+                writes.push(query!(FENCE, shard, epoch));
             }
             if last_seq != loaded.last_seq {
-                connection.buffer_exact(query!(ADVANCE, shard, last_seq, old_seq = loaded.last_seq));
+                writes.push(query!(ADVANCE, shard, last_seq, old_seq = loaded.last_seq));
             }
         }
+        tx.connection.buffer_exact(writes);
     }
 }

@@ -31,6 +31,7 @@ use super::{
     NewEvent, PeekRequest, ResourceChange, ResourceKey, ResourceOp, ResourceOutcome, Store, StoreOptions, TENANT_KIND,
     TenantShares, TransactionTimeouts, Webhook,
 };
+use super::{Heartbeat, Membership, ShardLease, StoreError};
 use forebay_sql::read_pool::ReadConnection;
 
 /// Initial time of the manual clock.
@@ -420,4 +421,27 @@ impl Store {
 /// Guard that holds every connection of the read pool.
 pub struct ReadPoolGuard {
     _held: Vec<ReadConnection>,
+}
+
+/// The parts of [`Store::heartbeat`].
+impl Store {
+    /// Marks `host` as live for `duration`.
+    pub async fn list_host(&self, host: HostId, duration: Duration, now: Timestamp) -> Result<Membership, StoreError> {
+        self.heartbeat(Heartbeat { host: Some((host, duration)), leases: vec![], lease_duration: duration, now }).await
+    }
+
+    /// Removes `host` from the membership.
+    pub async fn leave(&self, host: HostId, now: Timestamp) -> Result<(), StoreError> {
+        self.list_host(host, Duration::ZERO, now).await.map(drop)
+    }
+
+    /// Extends a lease. Returns `None` if it has been lost.
+    pub async fn renew_shard(
+        &self,
+        lease: ShardLease,
+        lease_duration: Duration,
+        now: Timestamp,
+    ) -> Result<Option<ShardLease>, StoreError> {
+        Ok(self.heartbeat(Heartbeat { host: None, leases: vec![lease], lease_duration, now }).await?.renewed[0])
+    }
 }

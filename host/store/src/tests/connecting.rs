@@ -79,9 +79,9 @@ fn invalid_url_is_explained_without_its_password() {
         ("postgres://u:secret/forebay", "invalid port"),
         ("postgres://u:secret@::1/forebay", "without brackets"),
         ("postgres://u:secret@/forebay?host=a,b,c&port=1,2", "give one port or 3"),
-        ("postgres://u:secret@a,b/forebay?target_session_attrs=standby", "only uses the primary"),
-        ("postgres://u:secret@db/forebay?channel_binding=require", "expected disable or prefer"),
-        ("postgres://u:secret@db/forebay?passfile=secret", "set PGPASSFILE"),
+        ("postgres://u:secret@a,b/forebay?target_session_attrs=standby", "expected read-write or primary"),
+        ("postgres://u:secret@db/forebay?channel_binding=requier", "expected disable or prefer or require"),
+        ("postgres://u:secret@db/forebay?sslpassword=secret", "not encrypted"),
         ("postgres://u:secret@db/forebay?connect_timeout=2s", "whole number of seconds"),
     ] {
         let error = url.parse::<DatabaseUrl>().unwrap_err();
@@ -163,4 +163,33 @@ async fn reconnect_replaces_every_connection() {
     };
     // A request on a frozen connection would take at least 30 s.
     tokio::time::timeout(Duration::from_secs(25), requests).await.unwrap();
+}
+
+// SQL-15
+#[apply(server_engines)]
+#[tokio::test]
+async fn silent_connections_are_given_up_together() {
+    let direct = create_database_url();
+    let (proxy, url) = Proxy::for_url(&direct).unwrap();
+    let fixture = Fixture::with(|options| {
+        options.database_url = Some(url.parse().unwrap());
+        options.timeouts = TransactionTimeouts::for_lease(Duration::from_secs(6));
+    })
+    .await;
+    fixture.emit(vec![fixture.message("sink", START)]).await;
+    fixture.store.probe().await.unwrap();
+    fixture.store.stats().await.unwrap();
+    proxy.freeze_existing();
+    let sessions = "SELECT pid FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()";
+    let is_direct = Backend::current() == Backend::Postgres;
+    let list = || if is_direct { database::query(&direct, sessions).unwrap() } else { Vec::new() };
+    let frozen = list();
+
+    // Without the failure of the write, the read would fail when it times out.
+    let write = || fixture.store.write_urgent("test", |_| Box::pin(async { Ok(()) }));
+    let (read, written) = tokio::join!(fixture.store.stats(), write());
+    assert!(read.is_ok() && written.is_err());
+    assert_eq!(fixture.emit(vec![fixture.message("sink", START)]).await.len(), 1, "no other write should time out");
+    write().await.unwrap();
+    wait_until(async || !list().iter().any(|pid| frozen.contains(pid))).await;
 }

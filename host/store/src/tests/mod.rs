@@ -2,6 +2,7 @@
 //!
 //! The `conformance` suite runs on every engine. The other modules are helpers or engine-specific tests.
 
+mod activity;
 mod backlog;
 mod cluster;
 mod conformance;
@@ -167,4 +168,13 @@ async fn inspection(options: &StoreOptions) -> String {
         .map(|finding| format!("{} {}: {finding}", finding.severity, finding.name))
         .collect::<Vec<_>>()
         .join("\n")
+}
+
+async fn wait_until(mut condition: impl AsyncFnMut() -> bool) {
+    let wait = async {
+        while !condition().await {
+            forebay_platform::env::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), wait).await.expect("the condition should come true");
 }

@@ -20,15 +20,6 @@ const INSERT: &str = "INSERT INTO tenant (name, created_at) VALUES {batch}";
 const SWAP: &str = "UPDATE tenant SET created_at = :seen + 1 FROM {batch} WHERE name = :name AND created_at = :seen";
 const PREPARED: &str = "SELECT count(*) FROM pg_prepared_statements";
 
-async fn wait_until(mut condition: impl AsyncFnMut() -> bool) {
-    let wait = async {
-        while !condition().await {
-            forebay_platform::env::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), wait).await.expect("the condition should come true");
-}
-
 /// Starts a store on a server of its own. Also returns the URL.
 async fn start_alone(options: ServerOptions) -> (Fixture, String, DatabaseServer) {
     let server = DatabaseServer::start_with(Product::Postgres, options).unwrap();

@@ -1,9 +1,14 @@
 //! Lost commits. Their loss is simulated by moving a witness back, which is all that a store can see of it.
 
+use forebay_api::RewindsUpdate;
 use futures_util::FutureExt as _;
 
 use super::*;
 use crate::rewind::WRITERS_MAX;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+/// What an interval allows for requests in flight and for clocks.
+const MARGIN: Duration = Duration::from_secs(60);
 
 fn witness(fixture: &Fixture) -> Witness {
     fixture.store.subscribe_witness().borrow().clone()
@@ -127,6 +132,7 @@ async fn state_of_a_forgotten_writer_is_discarded_without_an_event() {
     let later = previous.seen_at.as_millis() + 1;
     let rows: Vec<_> = (1..=WRITERS_MAX).map(|id| format!("({id}, 0, {later})")).collect();
     raw.execute(&format!("INSERT INTO writer (id, beat, seen_at) VALUES {}", rows.join(","))).await;
+    fixture.advance(HOUR);
     fixture.reopen().await;
     fixture.store.prune_writers().await.unwrap();
     assert_eq!(raw.count("SELECT count(*) FROM writer").await, i64::from(WRITERS_MAX));
@@ -146,4 +152,123 @@ async fn restore_is_in_progress_until_the_last_table_is_replaced() {
     raw.execute("DELETE FROM writer").await;
     assert!(crate::rewind::is_restored(url, &witness).await.unwrap());
     assert_eq!(raw.count("SELECT count(*) FROM writer").await, 0);
+}
+
+/// Starts a store whose clock is `age` behind that of a server.
+async fn start_ago(age: Duration) -> Fixture {
+    let fixture = start().await;
+    fixture.advance((Env::system().now() - age).since(START));
+    fixture
+}
+
+/// Restarts the store on a database that has lost its commits after `survived_at`.
+async fn rewind_to(fixture: &mut Fixture, survived_at: Timestamp) {
+    fixture.store.close().await;
+    lose_commits(fixture, "slot >= 0").await;
+    if fixture.store.is_shared() {
+        let beat = format!("UPDATE writer SET seen_at = {}", survived_at.as_millis());
+        RawConnection::open(fixture).await.execute(&beat).await;
+    }
+    fixture.reopen().await;
+}
+
+/// Asserts that `since` is `margin` before `survived_at`. A server's clock has run on meanwhile, which adds to that.
+#[track_caller]
+fn assert_starts(since: Timestamp, margin: Duration, survived_at: Timestamp) {
+    assert!((margin..margin + 5 * MARGIN).contains(&survived_at.since(since)), "{since} for {survived_at}");
+}
+
+// REW-6
+#[apply(all_engines)]
+#[tokio::test]
+async fn interval_starts_before_the_last_surviving_commit_and_counts_its_runs() {
+    let mut fixture = start_ago(2 * HOUR).await;
+    fixture.store.allow_for_requests(10 * MARGIN).await.unwrap();
+    fixture.deliver("ended before", None).await;
+    fixture.finish_next(done(vec![])).await;
+    let (unfinished, _) = fixture.deliver("unfinished", None).await;
+    fixture.claim(1).await;
+    fixture.advance(HOUR);
+    let survived_at = fixture.now();
+    let (ended, id) = fixture.deliver("ended within", None).await;
+    let item = fixture.claim(2).await.into_iter().find(|item| item.id == id).unwrap();
+    fixture.finish(&item, done(vec![])).await;
+    fixture.advance(HOUR);
+    rewind_to(&mut fixture, survived_at).await;
+
+    let [rewind] = &fixture.store.rewinds().await.unwrap().items[..] else { panic!("expected one rewind") };
+    assert_starts(rewind.since, 10 * MARGIN + MARGIN / 2, survived_at);
+    assert!(rewind.until > fixture.now() && rewind.runs == 2, "{rewind:?}");
+    let filter = EventFilter { active_since: Some(rewind.since), until: Some(rewind.noticed_at), ..Default::default() };
+    let active = fixture.store.list_events(&filter, PageRequest { after: None, limit: 10 }).await.unwrap().items;
+    assert_eq!(Vec::from_iter(active.iter().map(|event| event.id)), [ended, unfinished]);
+}
+
+// REW-6, REW-8
+#[apply(all_engines)]
+#[tokio::test]
+async fn rewind_that_loses_the_record_of_another_takes_over_its_start_and_its_hold() {
+    let mut fixture = start_ago(HOUR).await;
+    let first = fixture.now();
+    fixture.deliver("survivor", None).await;
+    fixture.advance(HOUR);
+    rewind_to(&mut fixture, first).await;
+    let hold = RewindsUpdate { held: Some(true), acknowledge: None };
+    fixture.store.update_rewinds(hold, fixture.now()).await.unwrap().unwrap();
+    fixture.store.resources_since(0).await.unwrap();
+    assert!(fixture.store.tenants().holds_runs(&"new".parse().unwrap(), WorkType::ConnectorEvent));
+
+    let mut raw = RawConnection::open(&fixture).await;
+    raw.execute("DELETE FROM resource WHERE kind = 'rewinds'").await;
+    raw.execute("UPDATE mark SET value = 0 WHERE name = 'rewinds'").await;
+    let second = fixture.now();
+    rewind_to(&mut fixture, second).await;
+    let rewinds = fixture.store.rewinds().await.unwrap();
+    assert!(rewinds.held && rewinds.items.len() == 1 && rewinds.items[0].number == 2, "{rewinds:?}");
+    assert_starts(rewinds.items[0].since, MARGIN, first);
+
+    // One that keeps the record has an interval, and needs an acknowledgement, of its own.
+    rewind_to(&mut fixture, second).await;
+    let acknowledge = RewindsUpdate { held: None, acknowledge: Some(2) };
+    let rewinds = fixture.store.update_rewinds(acknowledge, fixture.now()).await.unwrap().unwrap();
+    let [open] = Vec::from_iter(rewinds.open())[..] else { panic!("{rewinds:?}") };
+    assert_starts(open.since, MARGIN, second);
+}
+
+// REW-6: the host started after the backup, and returns when another has long been writing to the restored database.
+#[apply(server_engines)]
+#[tokio::test]
+async fn commits_after_the_rewind_do_not_move_the_start() {
+    let mut fixture = start_ago(Duration::ZERO).await;
+    let lost = witness(&fixture);
+    let survived_at = lost.seen_at - HOUR;
+    fixture.store.close().await;
+    let mut raw = RawConnection::open(&fixture).await;
+    raw.execute("DELETE FROM commit_witness").await;
+    raw.execute("DELETE FROM writer").await;
+    // The clock of the new server is behind.
+    for (id, seen_at) in [(1, survived_at - HOUR), (2, survived_at), (3, lost.seen_at - MARGIN / 6)] {
+        raw.execute(&format!("INSERT INTO writer (id, beat, seen_at) VALUES ({id}, 0, {})", seen_at.as_millis())).await;
+    }
+    fixture.reopen().await;
+    assert_starts(fixture.store.rewinds().await.unwrap().items[0].since, MARGIN, survived_at);
+}
+
+// REW-7
+#[tokio::test]
+async fn restore_reports_from_the_time_of_the_backup_if_a_host_was_running() {
+    let fixture = start().await;
+    let directory = TempDir::new().unwrap();
+    fixture.deliver("last", None).await;
+    fixture.advance(HOUR);
+    for (name, complete_at) in [("running", START + HOUR), ("stopped", START)] {
+        let file = directory.path().join(name);
+        backup(&fixture.options.data, &file, fixture.now(), |_| {}).await.unwrap();
+        fixture.store.close().await;
+        fixture.advance(HOUR);
+        let data = directory.path().join("new machine");
+        let (_, rewinds) = restore(&file, &data, &[], AfterRestore::Continue, &fixture.env, |_| {}).await.unwrap();
+        let expected = (complete_at - MARGIN, fixture.now() + MARGIN / 2);
+        assert_eq!((forebay_api::Rewind::span(rewinds.open()), rewinds.held), (Some(expected), false));
+    }
 }

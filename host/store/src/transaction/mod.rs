@@ -85,6 +85,8 @@ pub(crate) struct Transaction<'c> {
     pub(crate) sent_messages: Vec<EmittedMessage>,
     /// Whether a shard's lease or its messages may have changed.
     pub(crate) uses_shards: bool,
+    /// Number of requests that only looked, and whose callers keep nothing of what they saw.
+    pub(crate) inspections: usize,
     /// Whether a gate changed.
     pub(crate) gates_changed: bool,
     /// Whether a resource changed.
@@ -124,6 +126,7 @@ impl<'c> Transaction<'c> {
             effects: Effects::default(),
             sent_messages: Vec::new(),
             uses_shards: false,
+            inspections: 0,
             gates_changed: false,
             resources_changed: false,
             incidents: IncidentDeltas::default(),
@@ -151,11 +154,14 @@ impl<'c> Transaction<'c> {
         Ok(())
     }
 
-    /// Returns `true` if the commit must advance the store's witness.
+    /// Returns `true` if the commit of this many requests must advance the store's witness.
     ///
     /// On SQLite, only indexes can outlive a rewind. Webhooks and claims, from which they derive nothing, are exempt.
-    pub(crate) fn needs_witness(&self) -> bool {
-        self.connection.engine().is_server() || self.uses_shards || self.gates_changed || self.resources_changed
+    pub(crate) fn needs_witness(&self, requests: usize) -> bool {
+        if self.connection.engine().is_server() {
+            return self.inspections < requests || self.connection.has_changes();
+        }
+        self.uses_shards || self.gates_changed || self.resources_changed
     }
 
     /// Records that `rows` WorkItems moved from state `from` (`None` if new) to `to`.

@@ -13,7 +13,7 @@ const SHARD: &str = "
         (SELECT {max}(id) FROM message_outbox {index:message_outbox_shard} WHERE shard = :shard) AS outbox_last,
         (SELECT message_id FROM step {index:step_attempt} WHERE step.shard = :shard ORDER BY message_id LIMIT 1)
             AS oldest_attempt
-    FROM shard WHERE id = :shard";
+    FROM shard WHERE id = :shard {union_all}";
 
 /// `state < {message_published}` is the predicate of the index `message_open`.
 pub(crate) const OPEN: &str = "
@@ -89,7 +89,9 @@ impl Store {
             }]);
         }
         let mut reads = self.read_primary(groups).await?;
-        Ok((reads.take()?, scans.iter().map(|_| reads.take()).collect::<Result<_, _>>()?))
+        let mut shards: Vec<ShardProgress> = reads.take()?;
+        shards.sort_by_key(|shard| shard.row.shard);
+        Ok((shards, scans.iter().map(|_| reads.take()).collect::<Result<_, _>>()?))
     }
 
     /// Reads messages in any state from the primary. Missing ones are omitted.

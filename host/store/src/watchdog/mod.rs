@@ -125,7 +125,8 @@ impl Store {
             return Ok(PrimaryReads::fetch(&mut pooled.connection(), groups).await?);
         }
         self.write("watchdog", move |tx| {
-            tx.connection.buffer(query!(REQUIRE_PRIMARY));
+            tx.inspections += 1;
+            tx.connection.buffer(query!(REQUIRE_PRIMARY).upkeep());
             Box::pin(PrimaryReads::fetch(&mut tx.connection, groups))
         })
         .await

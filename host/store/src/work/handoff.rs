@@ -111,8 +111,10 @@ pub(crate) async fn supersede(
             at: handoff.now,
         });
         supersede::apply(tx, superseded.collect());
-        // An executor only serves its own classes, so leave an item of another class to the scheduler.
-        if candidate.class == handoff.queue_class {
+        // An executor only serves its own classes, so leave an item of another class to the scheduler. So too
+        // one that must be held.
+        if candidate.class == handoff.queue_class && !tx.tenants.holds_runs(&candidate.tenant, handoff.scope.work_type)
+        {
             let SuccessorLease { lease, lease_duration } = handoff.successor;
             let grant = LeaseGrant { lease, lease_duration, now: handoff.now };
             successors.push(PendingClaim { finish_index: handoff.finish_index, candidate, grant });

@@ -1,4 +1,4 @@
-//! Holds the WorkItems of a tenant that is disabled or far over its quota (TEN-10, QUO-4).
+//! Holds the WorkItems of a tenant that is disabled, far over its quota or on hold (TEN-10, QUO-4, REW-8).
 //!
 //! Skipping them would slow down every claim for as long as they wait. Instead, the claim that finds one delays it to a
 //! time that never comes. It keeps its place in its lanes and its attempts, and costs nothing more until it is released.

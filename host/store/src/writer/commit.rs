@@ -224,9 +224,10 @@ impl Task {
         tx.partitions = partitions;
         tx.tenants = tenants;
         let result = pending.group.apply(&mut tx, retry).await.inspect_err(|error| sync_failure.observe(error));
-        let needs_witness = tx.needs_witness();
+        let needs_witness = tx.needs_witness(pending.group.len());
         let mut changes = Changes {
             commit: None,
+            any: tx.connection.has_changes(),
             work: tx.work_changed,
             milestones: std::mem::take(&mut tx.milestones),
             feeds: std::mem::take(&mut tx.feeds),

@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use forebay_core::model::ids::HostId;
 use forebay_core::model::ids::WorkItemId;
 use forebay_platform::env::{Clock, Driver, spawn_thread};
 use forebay_sql::file_identity::FileIdentity;
@@ -32,6 +33,7 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 #[cfg(any(test, feature = "test-util"))]
 use super::faults::FaultInjector;
 use super::group::Group;
+use crate::activity::Activity;
 use crate::error::StoreError;
 use crate::monitor::wakeups::{Peers, Wakeup};
 use crate::runs::waiters::Waiters;
@@ -58,17 +60,23 @@ pub(crate) struct Notifiers {
     pub(crate) gates: watch::Sender<u64>,
     /// Signalled when a resource has changed.
     pub(crate) resources: watch::Sender<u64>,
+    /// The live hosts, as of this host's latest heartbeat.
+    pub(crate) hosts: watch::Sender<Vec<HostId>>,
     /// The callers that wait for runs.
     pub(crate) runs: Arc<Waiters>,
     /// The subscribers on other hosts.
     pub(crate) peers: Arc<Peers>,
+    /// The services that poll.
+    pub(crate) activity: Arc<Activity>,
 }
 
 impl Notifiers {
     pub(crate) fn new(shards: u16, clock: Arc<dyn Clock>) -> Self {
         let feeds = (0..shards).map(|_| broadcast::Sender::new(FEED_UPDATES_MAX)).collect();
         let [work, gates, resources] = std::array::from_fn(|_| watch::Sender::new(0));
-        Self { work, feeds, gates, resources, runs: Arc::new(Waiters::new(clock)), peers: Arc::default() }
+        let hosts = watch::Sender::default();
+        let runs = Arc::new(Waiters::new(clock));
+        Self { work, feeds, gates, resources, hosts, runs, peers: Arc::default(), activity: Arc::default() }
     }
 
     /// Returns `true` if the shard's feed has a subscriber.
@@ -79,6 +87,7 @@ impl Notifiers {
     /// Signals the subscribers on this host.
     pub(crate) fn wake(&self, wakeup: Wakeup) {
         let sender = match wakeup {
+            Wakeup::Change => return self.activity.notice(),
             Wakeup::Work => &self.work,
             Wakeup::Gates => &self.gates,
             Wakeup::Resources => &self.resources,
@@ -91,6 +100,9 @@ impl Notifiers {
     }
 
     fn notify(&self, changes: &Changes) {
+        if changes.any {
+            self.activity.record_change();
+        }
         self.runs.wake(&changes.milestones);
         for (shard, update) in changes.feeds.iter() {
             // Only the owner of a shard subscribes to its feed.
@@ -112,6 +124,8 @@ impl Notifiers {
 pub(crate) struct Changes {
     /// The commit to add to the store's witness.
     pub(crate) commit: Option<PendingCommit>,
+    /// Whether the transaction wrote more than upkeep.
+    pub(crate) any: bool,
     pub(crate) work: bool,
     pub(crate) milestones: Vec<(WorkItemId, Milestone)>,
     pub(crate) feeds: FeedUpdates,
@@ -147,6 +161,9 @@ impl Completion {
             }
             // Notify first, so that the notification is visible to a caller when it wakes up.
             notifiers.notify(changes);
+        } else {
+            // The commit may have taken effect, and readiness must follow an outage.
+            notifiers.activity.record_change();
         }
         self.group.reply(&self.outcome.map(|_| ()));
     }

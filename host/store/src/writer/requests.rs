@@ -1,10 +1,12 @@
 //! The writer's request types, and the order in which a transaction applies them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_sql::SqlError;
+use forebay_sql::witness::LiveWitness;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::class::WriteClass;
@@ -17,6 +19,7 @@ use crate::messages::sequencer::{self, Sequence};
 use crate::messages::transitions::{MessageSet, OwnerRequest};
 use crate::messages::{Admission, AdmissionRequest, OutcomeRecord};
 use crate::rate_limits::{self, RateReservation};
+use crate::rewind::Beat;
 use crate::runs;
 use crate::shards::checkpoints::{self, CheckpointRequest, CheckpointRow};
 use crate::shards::hosts::{self, Heartbeat, Membership};
@@ -165,7 +168,7 @@ macro_rules! requests {
 
 requests! {
     shards: Shard(ShardRequest) => Option<ShardLease>;
-    heartbeats: Heartbeat(Heartbeat) => Membership;
+    heartbeats: Heartbeat((Heartbeat, Arc<LiveWitness>)) => (Membership, Option<Beat>);
     checkpoints: Checkpoint(Box<CheckpointRequest>) => Option<Vec<CheckpointRow>>;
     finishes: Finish(Attempt<Finish>) => Attempted<Finish, FinishOutcome>;
     sends: Send(SendRequest) => SendOutcome;
@@ -260,12 +263,13 @@ impl Batches {
         runs::apply(tx).await?;
         self.apply_to_shards(tx, &mut shards, retry).await?;
         self.apply_to_messages(tx, &mut shards, retry).await?;
-        self.heartbeats.results = hosts::apply(tx, self.heartbeats.requests(retry)).await?;
         self.rates.results = rate_limits::apply(tx, self.rates.requests(retry)).await?;
         self.sends.results = send::apply(tx, self.sends.requests(retry), Sender::Tenant).await?;
         let sent = std::mem::take(&mut tx.sent_messages);
         outbox::emit(tx, &mut shards, sent).await?;
         self.claims.results = claiming::apply(tx, self.claims.requests(retry)).await?;
+        tx.inspections +=
+            self.claims.results.iter().filter(|claimed| claimed.as_ref().is_ok_and(Vec::is_empty)).count();
         tx.uses_shards = shards.is_loaded();
         // No query may follow. It would send these writes ahead of the commit, and a stalled host would hold the rows.
         shards.save(tx);
@@ -289,6 +293,7 @@ impl Batches {
             layout::verify(tx).await?;
         }
         self.shards.decide(retry, |request| shards.apply(tx, request));
+        self.heartbeats.results = hosts::apply(tx, shards, self.heartbeats.requests(retry)).await?;
         let checkpoint_requests = self.checkpoints.requests(retry).into_iter().map(|request| *request);
         self.checkpoints.results = checkpoints::apply(tx, shards, checkpoint_requests).await?;
         Ok(())

@@ -185,9 +185,10 @@ impl Task {
 
     /// Drops a connection that has failed.
     pub(crate) fn disconnect(&mut self) {
-        if self.conn.take().is_some() {
-            // They may be just as broken, and each would cost a read its timeout.
-            self.deps.read_pool.close_idle();
+        if self.conn.take().is_some()
+            && let Some(primary) = self.deps.read_pool.primary()
+        {
+            primary.give_up_silent();
         }
     }
 

@@ -63,6 +63,23 @@ async fn pass_deletes_all_pages_then_idles() {
     fixture.store.assert_counters_match().await;
 }
 
+// REW-8
+#[tokio::test]
+async fn hold_pauses_deletion() {
+    let fixture = Fixture::new().await;
+    finish_events(&fixture, 3).await;
+    let retention_task = retention_task(&fixture);
+    retention_task.tick().await;
+    fixture.store.tenants().set_hold(true);
+    for _ in 0..10 {
+        fixture.advance(31 * DAY);
+        retention_task.tick().await;
+    }
+    fixture.store.tenants().set_hold(false);
+    assert_eq!(retention_task.progress().removed, events(0));
+    assert_eq!(run_pass(&retention_task).await.removed, events(2));
+}
+
 // RET-5: a wrong system date must not cause deletions.
 #[tokio::test]
 async fn clock_jump_pauses_deletion() {

@@ -444,7 +444,8 @@ impl Credentials {
             self.seal(&key, &document).map(Some)
         };
         self.resources.update(&key, apply).await?;
-        if let Some(document) = marked {
+        // After a hold, `resume_revoking` finds the mark.
+        if let Some(document) = marked.filter(|_| !self.resources.tenants().is_on_hold()) {
             self.revoke_and_purge(&key, document).await?;
         }
         Ok(exists)

@@ -377,9 +377,9 @@ impl Credentials {
         let session = &active.document.session;
         let has_grant = active.document.oauth2().is_some_and(|spec| session.grant(spec).is_some());
         let is_allowed = has_grant && self.resources.unchanged_for(entry) >= session.backoff();
-        let is_disabled =
-            entry.resource.key.tenant.as_ref().is_some_and(|name| self.resources.tenants().is_disabled(name));
-        if !is_allowed || is_disabled || active.is_refreshing.swap(true, Ordering::Relaxed) {
+        let tenants = self.resources.tenants();
+        let is_disabled = entry.resource.key.tenant.as_ref().is_some_and(|name| tenants.is_disabled(name));
+        if !is_allowed || is_disabled || tenants.is_on_hold() || active.is_refreshing.swap(true, Ordering::Relaxed) {
             return;
         }
         let this = Arc::clone(self);

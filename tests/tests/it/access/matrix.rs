@@ -34,7 +34,7 @@ const POLICY: &[(&str, bool, &str)] = &[
     ("send", true, "send_messages cancel_message cancel_messages reschedule_message start_run send_signal"),
     ("connect", true, "create_link"),
     ("operate", false, "verify_events prioritize_event checkpoint_shard preview_pack"),
-    ("operate", false, "claim_legacy_event update_legacy_event"),
+    ("operate", false, "claim_legacy_event update_legacy_event update_rewinds"),
     ("operate", true, "skip_run replay_runs delete_record set_gate"),
     ("operate", true, "redrive_messages resolve_message cancel_run cancel_runs"),
     ("admin", true, "set_credential remove_credential patch_credential patch_settings"),

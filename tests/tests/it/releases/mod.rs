@@ -4,6 +4,7 @@ mod commands;
 mod record;
 mod scenario;
 mod site;
+mod transfer;
 
 use std::fs;
 use std::path::Path;

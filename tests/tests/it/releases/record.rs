@@ -54,10 +54,7 @@ async fn record_release() -> anyhow::Result<()> {
     }
     release::write_archive(&directory.join(INTERFACE_ARCHIVE), &interfaces, &[])?;
     fs::write(directory.join(commands::FILE), commands::list().await?)?;
-    for (name, kind) in PACKS.into_iter().zip(["rust", "typescript"]) {
-        let component = PackFile::parse(&fs::read(paths::pack(name))?)?.component;
-        fs::write(pack_file(directory, name), PackFile::encode(&scenario::manifest(name, kind), &component)?)?;
-    }
+    write_packs(directory)?;
     for product in ENGINES {
         let files = record_database(directory, product).await.with_context(|| format!("recording {product:?}"))?;
         release::write_archive(&database_archive(directory, product), &files, &archive_prefix(directory)?)?;
@@ -71,8 +68,17 @@ async fn record_release() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Writes the current test packs to `directory`, with the manifests of the scenario.
+pub(super) fn write_packs(directory: &Path) -> anyhow::Result<()> {
+    for (name, kind) in PACKS.into_iter().zip(["rust", "typescript"]) {
+        let component = PackFile::parse(&fs::read(paths::pack(name))?)?.component;
+        fs::write(pack_file(directory, name), PackFile::encode(&scenario::manifest(name, kind), &component)?)?;
+    }
+    Ok(())
+}
+
 /// Populates a database, kills its host, and returns what another host needs to continue.
-async fn record_database(release: &Path, product: Option<Product>) -> anyhow::Result<Files> {
+pub(super) async fn record_database(release: &Path, product: Option<Product>) -> anyhow::Result<Files> {
     let mut files = Files::from([
         (CONFIGURATION.to_owned(), scenario::configuration().into_bytes()),
         ("secrets/credentials.key".to_owned(), ENCRYPTION_KEY.into()),

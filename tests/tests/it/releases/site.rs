@@ -62,13 +62,18 @@ impl Site {
 
     /// Starts a host on the contents of an archive, after the downtime. It gets its packs from the database.
     pub(super) async fn restore(product: Option<Product>, files: &Files) -> anyhow::Result<Self> {
-        let site = Self::prepare(product, files, RECORDED_AT + DOWNTIME_SECONDS, |_| super::scenario::ok()).await?;
+        let site = Self::after_downtime(product, files).await?;
         if let Some((_, url)) = &site.database {
             // Lines that start with a backslash are meant for `psql`.
             let statements = std::str::from_utf8(&files[DUMP])?.lines().filter(|line| !line.starts_with('\\'));
             database::execute(url, &statements.collect::<Vec<_>>().join("\n")).context("loading the dump")?;
         }
         site.start().await
+    }
+
+    /// Like [`Self::restore`], with an empty database and no host yet.
+    pub(super) async fn after_downtime(product: Option<Product>, files: &Files) -> anyhow::Result<Self> {
+        Self::prepare(product, files, RECORDED_AT + DOWNTIME_SECONDS, |_| super::scenario::ok()).await
     }
 
     async fn prepare(
@@ -114,7 +119,7 @@ impl Site {
         Ok(Self { process: Mutex::default(), deployment, receiver, requests, database, _clock: clock })
     }
 
-    async fn start(self) -> anyhow::Result<Self> {
+    pub(super) async fn start(self) -> anyhow::Result<Self> {
         // Hosts take turns, so that only the first one compiles the packs.
         static STARTING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
         let _turn = STARTING.lock().await;

@@ -22,6 +22,7 @@ const FILTERS = [
   { name: "state", label: "Queue state", options: WORK_STATES, more: true },
   { name: "failure", label: "Failure", placeholder: "panic, rejected, …", more: true },
   ...TIME_FILTERS,
+  { name: "active_since", label: "Active since (UTC)", type: "datetime-local", more: true },
 ];
 
 export const FIRST_EVENT_HINT = "Give your provider one of the URLs under “Routes”.";

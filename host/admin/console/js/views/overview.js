@@ -9,6 +9,7 @@ import { MESSAGE_STATES, WORK_STATES, stateLabel, stateTone } from "../states.js
 import { collectAlerts } from "./alerts.js";
 import { FIRST_EVENT_HINT, eventTable } from "./events.js";
 import { messageTable } from "./messages.js";
+import { rewindBanners } from "./rewinds.js";
 import { RANGES, traffic } from "./traffic.js";
 
 const RECENT_ROWS = 8;
@@ -35,6 +36,7 @@ export async function overview({ get, query, ready }) {
   ]);
   return [
     heading("Overview", part.heading),
+    part.banners,
     alertPanel(collectAlerts({ readiness, lanes, deadEvents, rejections, credentials, ...part.status })),
     part.content,
     panel(
@@ -47,7 +49,7 @@ export async function overview({ get, query, ready }) {
 
 /** @param {Get} get */
 async function hostPart(get, range) {
-  const [{ history, ...stats }, shards, packs] = await Promise.all([
+  const [{ history, rewinds, ...stats }, shards, packs] = await Promise.all([
     get("/api/v1/stats", { history: range }),
     get("/api/v1/shards"),
     fetchPacks(get),
@@ -56,7 +58,9 @@ async function hostPart(get, range) {
     h("a", { href: `#/?range=${name}`, "aria-current": name === range && "page" }, label);
   return {
     heading: { actions: [h("nav", { class: "tabs", "aria-label": "Period" }, Object.entries(RANGES).map(tab))] },
-    status: { stats, shards: shards.items, packs: packs.items },
+    banners: rewindBanners(rewinds),
+    // Held runs count as delayed, although they have not failed.
+    status: { stats: rewinds.held ? { messages: stats.messages } : stats, shards: shards.items, packs: packs.items },
     content: [
       traffic(history, range),
       h(
@@ -81,6 +85,7 @@ async function tenantPart(get) {
     heading: {
       description: `Recent activity of ${ownTenant()}. Only the latest 100 failures of each kind are counted.`,
     },
+    banners: [],
     status: { stats: { messages: { dead, uncertain } }, shards: [], packs: [] },
     content: panel(
       "Latest messages",

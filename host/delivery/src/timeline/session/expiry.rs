@@ -54,6 +54,10 @@ impl<'s> Expirer<'s> {
         lease: ShardLease,
         now: Interval,
     ) -> Result<usize, IndexError> {
+        if self.store.tenants().is_on_hold() {
+            self.schedule_retry(clock.monotonic());
+            return Ok(0);
+        }
         let page = queues.expiring(now.earliest, EXPIRY_BATCH_MAX)?;
         if page.has_more {
             self.timer.wake_now();

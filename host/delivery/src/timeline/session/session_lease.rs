@@ -8,7 +8,8 @@ use tokio::sync::watch;
 
 use super::end::SessionEnd;
 use crate::publish::SendDeadline;
-use crate::timeline::lease::{HeldLease, LeaseState, deadline_fn};
+use crate::timeline::lease::deadline_fn;
+use crate::timeline::renewals::{HeldLease, LeaseState};
 
 /// Handle to the shard lease, which is renewed until the handle is dropped.
 pub(in crate::timeline) struct SessionLease {

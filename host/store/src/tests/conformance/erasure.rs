@@ -24,7 +24,7 @@ const HOST_TABLES: &str = "audit_entry claim_budget commit_witness component_chu
     used_signature wind_down work_item_counter writer";
 
 /// Returns the row count of every table in the schema, except for the host's.
-async fn row_counts(fixture: &Fixture) -> BTreeMap<String, i64> {
+pub(super) async fn row_counts(fixture: &Fixture) -> BTreeMap<String, i64> {
     let (mut raw, mut counts) = (RawConnection::open(fixture).await, BTreeMap::new());
     let list_tables = raw.connection().engine().select(
         "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite%'",
@@ -87,7 +87,7 @@ async fn use_rate_limit(fixture: &Fixture, tenant: &TenantName) {
 }
 
 /// Gives `tenant` rows in every table and in many states. Returns a WorkItem that is still running.
-async fn populate(fixture: &Fixture, tenant: &TenantName, lease: ShardLease) -> ClaimedWorkItem {
+pub(super) async fn populate(fixture: &Fixture, tenant: &TenantName, lease: ShardLease) -> ClaimedWorkItem {
     fixture.advance(Duration::from_secs(1));
     let (store, now) = (&fixture.store, fixture.now());
     store.ensure_tenants(std::slice::from_ref(tenant), now).await.unwrap();

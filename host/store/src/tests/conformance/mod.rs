@@ -53,6 +53,7 @@ mod stats;
 mod streaks;
 mod successors;
 mod sweeping;
+mod transfer;
 mod unstorable;
 mod waiters;
 mod waiting;

@@ -74,7 +74,7 @@ async fn resize_waits_for_live_hosts_and_fences_frozen_ones() {
     let (store, host) = (&fixture.store, fixture.host_id());
     fixture.deliver("d-1", None).await;
     let item = fixture.claim(1).await.pop().unwrap();
-    store.heartbeat(host, 100 * LEASE, START).await.unwrap();
+    store.list_host(host, 100 * LEASE, START).await.unwrap();
     assert!(resize(&fixture, 3, |_| {}).await.unwrap_err().to_string().contains("stop every host"));
     store.leave(host, START).await.unwrap();
     resize(&fixture, 3, |_| {}).await.unwrap();

@@ -419,3 +419,15 @@ async fn retention_deletes_signals_but_not_a_waiting_run() {
         assert_eq!(raw.count(&format!("SELECT count(*) FROM {table}")).await, 0, "{table}");
     }
 }
+
+// REW-8
+#[tokio::test]
+async fn wait_takes_a_signal_after_its_timeout_during_a_hold() {
+    let fixture = start().await;
+    let run = run_with(&fixture, [wait_for("a")]).await;
+    fixture.store.tenants().set_hold(true);
+    fixture.advance(DAY);
+    send_signal(&fixture, "a", "resent").await;
+    assert_eq!(outcomes(&fixture, run).await, ["resent"]);
+    assert!(fixture.claim(1).await.is_empty());
+}

@@ -45,7 +45,7 @@ async fn queries_and_maintenance_cannot_starve_delivery() {
     let _queries = store.hold_read_pool().await;
     let deliver = async {
         let (id, lease) = schedule_message(&fixture).await;
-        store.heartbeat(fixture.host_id(), LEASE, START).await.unwrap();
+        store.list_host(fixture.host_id(), LEASE, START).await.unwrap();
         assert!(store.renew_shard(lease, 2 * LEASE, START).await.unwrap().is_some());
         assert_eq!(store.feed(lease.shard, 0, false, 10).await.unwrap().entries.len(), 1);
         assert_eq!(admit(&fixture, lease, id, 1).await, Admission::Admitted { attempt: 1 });
@@ -133,10 +133,11 @@ async fn mixed_group_locks_no_shard_before_its_commit() {
     let fixture = start().await;
     let (_, lease) = schedule_message(&fixture).await;
     let renewal = ShardRequest::Renew { lease, lease_duration: 4 * LEASE, now: START };
-    let heartbeat = Heartbeat { host: fixture.host_id(), duration: LEASE, now: START };
+    let heartbeat =
+        Heartbeat { host: Some((fixture.host_id(), LEASE)), leases: vec![], lease_duration: LEASE, now: START };
     let mut group = Batches::default();
     group.push(Request::Shard(renewal, Reply::channel(None).0));
-    group.push(Request::Heartbeat(heartbeat, Reply::channel(None).0));
+    group.push(Request::Heartbeat((heartbeat, Arc::clone(&fixture.store.guard.witness)), Reply::channel(None).0));
     let mut frozen = RawConnection::open_read_committed(&fixture).await;
     let context = TxContext { shard_count: fixture.store.shard_count(), stripe: 0, database_clock: false };
     let mut tx = Transaction::new(frozen.connection(), Default::default(), context, 0);

@@ -313,7 +313,7 @@ impl Runner {
                 if *leaves {
                     return format!("{:?}", store.leave(host, now).await);
                 }
-                format!("{:?}", store.heartbeat(host, LEASE, now).await)
+                format!("{:?}", store.list_host(host, LEASE, now).await)
             }
             other => unreachable!("{other:?}"),
         }

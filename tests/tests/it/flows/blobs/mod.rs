@@ -1,6 +1,7 @@
 //! Large bodies by reference: storing, reading and attaching blobs, and deleting them again.
 
 mod file_api;
+mod hosts;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -40,7 +41,10 @@ fn put(behaviour: &str, range: &Value) -> Value {
 /// Returns the files of all blobs.
 fn files(env: &TestEnv) -> anyhow::Result<Vec<PathBuf>> {
     let store = fs::read_dir(env.harness.deployment.host.data.join("blobs"))?.next().context("no store")??;
-    fs::read_dir(store.path())?.map(|entry| Ok(entry?.path())).collect()
+    let blobs = fs::read_dir(store.path())?
+        .flatten()
+        .filter(|entry| entry.file_name().as_encoded_bytes().starts_with(b"blob_"));
+    Ok(blobs.map(|entry| entry.path()).collect())
 }
 
 /// Waits until there are `count` files, and the tenant's blobs have `bytes` in total.

@@ -7,6 +7,7 @@ mod cancellation;
 mod children;
 mod ordinary_code;
 mod repeats;
+mod restores;
 mod signals;
 
 use anyhow::{Context, ensure};

@@ -1,0 +1,53 @@
+// The overview's banners for rewinds and for the hold.
+
+import { actionButton } from "../actions/common.js";
+import { send } from "../api.js";
+import { link, notice } from "../components.js";
+import { h } from "../dom.js";
+import { plural } from "../format.js";
+
+/** @param {Schema<"Rewinds">} rewinds */
+export function rewindBanners({ held, items }) {
+  return [...items.filter((rewind) => !rewind.acknowledged).map(rewindBanner), held ? holdBanner() : null];
+}
+
+/** @param {Schema<"Rewind">} rewind */
+function rewindBanner({ number, since, until, noticed_at, runs }) {
+  const text = ` What it accepted from ${since} to ${until} may be lost. Have that interval resent, and check the `;
+  const active = `${plural(runs, "run that was", "runs that were")} active`;
+  return banner(
+    "The database went back in time.",
+    [text, link(active, "/events", { active_since: since, until: noticed_at }), "."],
+    actionButton("Acknowledge…", "primary", {
+      operation: "update_rewinds",
+      title: `Acknowledge rewind ${number}`,
+      paragraphs: ["The interval is no longer reported. Do this once everything in it has been resent."],
+      command: `forebay rewind --acknowledge ${number}`,
+      run: async () => {
+        await send("PATCH", "/api/v1/rewinds", {}, { acknowledge: number });
+        return "The rewind is acknowledged.";
+      },
+    }),
+  );
+}
+
+function holdBanner() {
+  return banner(
+    "Delivery and flows are held.",
+    [" Webhooks are still accepted. Cancel the runs and ", link("messages", "/messages"), " that must not repeat."],
+    actionButton("Release…", "primary", {
+      operation: "update_rewinds",
+      title: "Release delivery and flows",
+      paragraphs: ["All hosts continue their runs and send their pending messages, including those sent before."],
+      command: "forebay rewind --release",
+      run: async () => {
+        await send("PATCH", "/api/v1/rewinds", {}, { held: false });
+        return "Delivery and flows continue.";
+      },
+    }),
+  );
+}
+
+function banner(title, text, action) {
+  return notice("warn", h("div", { class: "banner" }, h("p", null, h("strong", null, title), text), action));
+}

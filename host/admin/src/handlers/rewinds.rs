@@ -1,0 +1,31 @@
+//! The acknowledgement of rewinds, and the hold. The statistics show both.
+
+use axum::Json;
+use axum::extract::State;
+use forebay_api as api;
+
+use crate::error::ApiError;
+use crate::error_codes as codes;
+use crate::extract::{Deps, JsonBody, Reply};
+use crate::operation::{Operation, patch};
+use crate::scope::{Role, Scope};
+
+pub(super) fn operations() -> Vec<Operation> {
+    vec![
+        patch("/api/v1/rewinds", "update_rewinds", update)
+            .requires(Role::Operate, Scope::Host)
+            .audit_values(&["held", "acknowledge"])
+            .summary("Acknowledges a rewind, or holds or releases delivery and flows on all hosts")
+            .description("`GET /api/v1/stats` lists the rewinds. Other hosts apply a hold within seconds.")
+            .errors(&[codes::NOT_FOUND]),
+    ]
+}
+
+async fn update(State(deps): Deps, JsonBody(request): JsonBody<api::RewindsUpdate>) -> Reply<api::Rewinds> {
+    let rewinds = deps.store.update_rewinds(request, deps.env.now()).await?;
+    let rewinds = rewinds.ok_or_else(|| ApiError::NotFound("rewind".to_owned()))?;
+    if let Ok(services) = deps.services() {
+        services.resources().sync().await?;
+    }
+    Ok(Json(rewinds))
+}

@@ -1,0 +1,85 @@
+//! Rewinds, and the hold that follows a restore.
+
+use forebay_core::health::Finding;
+use forebay_core::model::time::Timestamp;
+use macro_rules_attribute::apply;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// The times that the database has lost its latest commits.
+#[apply(response!)]
+#[derive(Default)]
+pub struct Rewinds {
+    /// Whether delivery and flows are held on all hosts. Webhooks and messages are still accepted.
+    pub held: bool,
+    /// The latest rewinds, oldest first.
+    pub items: Vec<Rewind>,
+}
+
+/// A loss of commits, as when a backup is restored or a lagging replica is promoted.
+#[apply(response!)]
+pub struct Rewind {
+    /// Counts the rewinds of the database.
+    pub number: u64,
+    /// Everything that may be lost was sent at or after this time.
+    pub since: Timestamp,
+    /// Everything that may be lost was sent before this time.
+    pub until: Timestamp,
+    /// When the rewind was recorded.
+    pub noticed_at: Timestamp,
+    /// Number of surviving runs that were active in the interval, counted up to 10,000. `GET /api/v1/events` lists
+    /// them, given `since` as `active_since` and `noticed_at` as `until`.
+    pub runs: u64,
+    /// Whether an operator has dealt with it.
+    pub acknowledged: bool,
+}
+
+/// Request body of `PATCH /api/v1/rewinds`.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RewindsUpdate {
+    /// Holds or releases delivery and flows.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub held: Option<bool>,
+    /// Acknowledges the rewind with this number.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub acknowledge: Option<u64>,
+}
+
+impl Rewinds {
+    /// Returns the rewinds that have not been acknowledged.
+    pub fn open(&self) -> impl Iterator<Item = &Rewind> {
+        self.items.iter().filter(|rewind| !rewind.acknowledged)
+    }
+
+    /// Returns a warning for the hold, and one for each rewind that has not been acknowledged.
+    pub fn findings(&self) -> Vec<Finding> {
+        let hold = self.held.then(|| {
+            Finding::warning("hold", "delivery and flows are held on all hosts, while webhooks are accepted")
+                .with_remedy("cancel the runs and messages that must not be repeated, then `forebay rewind --release`")
+        });
+        self.open().map(Rewind::finding).chain(hold).collect()
+    }
+}
+
+impl Rewind {
+    /// The limit of [`Rewind::runs`].
+    pub const RUNS_MAX: u64 = 10_000;
+
+    /// Returns the interval that covers all of `rewinds`, unless there are none.
+    pub fn span<'a>(rewinds: impl Iterator<Item = &'a Self>) -> Option<(Timestamp, Timestamp)> {
+        rewinds.map(|rewind| (rewind.since, rewind.until)).reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))
+    }
+
+    fn finding(&self) -> Finding {
+        let Self { number, since, until, noticed_at, runs, .. } = self;
+        let more = if *runs < Self::RUNS_MAX { "" } else { " or more" };
+        let detail = format!(
+            "the database may have lost what it accepted from {since} to {until}; runs active then: {runs}{more}"
+        );
+        Finding::warning("rewind", detail).with_remedy(format_args!(
+            "have that interval resent, check `forebay event show --active-since {since} --until {noticed_at}`, then \
+             `forebay rewind --acknowledge {number}`"
+        ))
+    }
+}

@@ -1,0 +1,60 @@
+//! Copies the blobs of a data directory to an object store, when a deployment moves to a database server (MOV-1).
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use forebay_core::model::blob::Blob;
+use forebay_store::{BLOB_DIRECTORY, MoveProgress, MoveStage, StoredBlobs};
+use object_store::buffered::BufWriter;
+use object_store::path::Path as ObjectPath;
+use object_store::{ObjectStore, ObjectStoreExt as _};
+use tokio::io::AsyncWriteExt as _;
+
+use super::BUCKET_PART_BYTES;
+use crate::objects::ObjectLocation;
+
+/// Copies the blobs that the object store at `location` lacks from the data directory `data`.
+///
+/// Returns the number of those that neither has. The error is a message for the operator.
+pub async fn import(
+    stored: &StoredBlobs,
+    data: &Path,
+    location: &ObjectLocation,
+    progress: MoveProgress<'_>,
+) -> Result<usize, String> {
+    let source = data.join(BLOB_DIRECTORY);
+    let location = location.join(BLOB_DIRECTORY);
+    let mut opened = None;
+    let mut missing = 0;
+    for (done, &blob) in (1..).zip(&stored.blobs) {
+        let result = match &location {
+            ObjectLocation::Directory(target) => {
+                StoredBlobs { prefix: stored.prefix.clone(), blobs: vec![blob] }.copy(&source, target)
+            }
+            ObjectLocation::S3(bucket) => {
+                let objects = opened.take().map_or_else(|| location.open(), Ok)?;
+                let name = format!("{}/{}", stored.prefix, blob.id);
+                upload(blob, &source.join(&name), opened.insert(objects), (bucket.prefix() + &name).into()).await
+            }
+        };
+        missing += result.map_err(|error| format!("failed to copy a blob ({error}): check `[objects]`"))?;
+        progress(MoveStage::Blobs, done, Some(stored.blobs.len() as u64));
+    }
+    Ok(missing)
+}
+
+/// Uploads `file` unless the bucket has the blob. Returns 1 if neither has all of it.
+async fn upload(blob: Blob, file: &Path, objects: &Arc<dyn ObjectStore>, path: ObjectPath) -> io::Result<usize> {
+    match objects.head(&path).await {
+        Ok(object) if object.size == blob.size => return Ok(0),
+        Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
+        Err(error) => return Err(error.into()),
+    }
+    if !file.try_exists()? || file.metadata()?.len() != blob.size {
+        return Ok(1);
+    }
+    let mut writer = BufWriter::with_capacity(Arc::clone(objects), path, BUCKET_PART_BYTES);
+    tokio::io::copy(&mut tokio::fs::File::open(file).await?, &mut writer).await?;
+    writer.shutdown().await.map(|()| 0)
+}

@@ -1,0 +1,68 @@
+//! The leases that shards hold, and that they hand to the host's heartbeat for renewal.
+//!
+//! Invariant: the local deadline of a lease is earlier than its expiry in the store. It is measured on the monotonic
+//! clock from before the request was sent. An owner that fails to renew therefore stops before the next owner can
+//! start.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use forebay_platform::env;
+use forebay_store::{ShardId, ShardLease};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+/// Fraction of the lease duration for which the lease is treated as valid locally.
+const VALID_FRACTION: f64 = 0.75;
+
+/// Ownership state of a shard.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum LeaseState {
+    /// This host owns the shard.
+    Held(HeldLease),
+    /// Another host may own the shard.
+    Lost,
+}
+
+/// A lease held by this host.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct HeldLease {
+    pub lease: ShardLease,
+    /// Monotonic time after which the lease must not be used.
+    pub deadline: Duration,
+}
+
+impl HeldLease {
+    /// Returns a lease of `duration` that was requested at the monotonic time `requested_at`.
+    pub(super) fn new(lease: ShardLease, duration: Duration, requested_at: Duration) -> Self {
+        Self { lease, deadline: requested_at + duration.mul_f64(VALID_FRACTION) }
+    }
+}
+
+/// The leases that the shards want renewed, each with the time at which that wish lapses.
+#[derive(Default)]
+pub(super) struct Renewals {
+    offers: Mutex<BTreeMap<ShardId, (watch::Sender<LeaseState>, Instant)>>,
+    /// Notified when a lease has missed a heartbeat.
+    pub overdue: Notify,
+}
+
+impl Renewals {
+    /// Asks for the lease in `state` to be renewed during the next `period`. Returns `true` if it was not wanted before.
+    pub(super) fn offer(&self, shard: ShardId, state: &watch::Sender<LeaseState>, period: Duration) -> bool {
+        let previous = self.offers.lock().insert(shard, (state.clone(), env::deadline(period)));
+        previous.is_none_or(|(state, _)| state.is_closed())
+    }
+
+    /// Returns the leases to renew, each with the channel for the result.
+    pub(super) fn wanted(&self) -> (Vec<ShardLease>, Vec<watch::Sender<LeaseState>>) {
+        let mut offers = self.offers.lock();
+        offers.retain(|_, (state, lapses_at)| !state.is_closed() && !env::has_passed(*lapses_at));
+        let held = |(state, _): &(watch::Sender<LeaseState>, Instant)| match *state.borrow() {
+            LeaseState::Held(held) => Some((held.lease, state.clone())),
+            LeaseState::Lost => None,
+        };
+        offers.values().filter_map(held).unzip()
+    }
+}

@@ -1,0 +1,118 @@
+//! Repeats the doctor's checks of the encryption key, the object store and replication on a running host.
+//!
+//! They are too costly for each request to `/readyz`, which shows their latest results. A healthy host sends about one
+//! statement a minute for them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forebay_core::health::Finding;
+use forebay_core::model::ids::HostId;
+use forebay_delivery::blobs::Blobs;
+use forebay_platform::env;
+use forebay_platform::secrets::RECHECK_AFTER;
+use forebay_store::Store;
+use forebay_tenants::{EncryptionCheck, Tenants};
+use tokio::sync::watch;
+use tokio::time::timeout_at;
+use tokio_util::task::AbortOnDropHandle;
+
+/// How long startup waits for the first results. An unreachable bucket must not keep intake closed.
+const STARTUP_WAIT_MAX: Duration = Duration::from_secs(3);
+
+const REPLICATION_INTERVAL: Duration = Duration::from_secs(180);
+
+/// A healthy host looks for its marker at this interval, and for everything after [`MARKER_ROUNDS`] of them.
+const MARKER_INTERVAL: Duration = Duration::from_secs(15);
+const MARKER_ROUNDS: u32 = 40;
+
+/// A check of the object store that has not passed is repeated after a delay that doubles between these bounds.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
+
+/// The latest findings of each check.
+type Results = BTreeMap<&'static str, Vec<Finding>>;
+
+/// The task that repeats the checks, which stops when this is dropped.
+pub(crate) struct RepeatedChecks {
+    pub(crate) results: watch::Receiver<Results>,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl RepeatedChecks {
+    /// Starts the checks, and waits briefly for their first results. This must precede the host's first heartbeat.
+    pub(crate) async fn start(store: Store, tenants: Tenants, blobs: Arc<Blobs>, host: HostId) -> Self {
+        let (sender, mut results) = watch::channel(Results::new());
+        let task = AbortOnDropHandle::new(env::spawn("checks", async move {
+            tokio::join!(keys(&sender, &tenants), objects(&sender, &store, &blobs, host), replication(&sender, &store));
+        }));
+        let _ = timeout_at(env::deadline(STARTUP_WAIT_MAX), results.wait_for(|results| results.len() == 3)).await;
+        Self { results, _task: task }
+    }
+}
+
+/// Records the findings of a check, and logs them if their severities or remedies have changed.
+fn report(results: &watch::Sender<Results>, check: &'static str, findings: Vec<Finding>) {
+    let problems = |findings: &[Finding]| {
+        let problems = findings.iter().filter(|finding| finding.is_problem());
+        Vec::from_iter(problems.map(|finding| (finding.severity, finding.remedy.clone())))
+    };
+    results.send_modify(|results| {
+        let previous = results.entry(check).or_default();
+        if problems(previous) != problems(&findings) {
+            for finding in findings.iter().filter(|finding| !finding.is_problem()) {
+                tracing::info!(check = finding.name, "{finding}");
+            }
+            super::log(&findings);
+        }
+        *previous = findings;
+    });
+}
+
+async fn keys(results: &watch::Sender<Results>, tenants: &Tenants) {
+    let mut check = EncryptionCheck::default();
+    loop {
+        report(results, "keys", check.run(tenants).await);
+        env::sleep(RECHECK_AFTER).await;
+    }
+}
+
+async fn replication(results: &watch::Sender<Results>, store: &Store) {
+    loop {
+        // The probe of `/readyz` reports an unavailable database.
+        if let Ok(finding) = store.check_replication().await {
+            report(results, "replication", Vec::from_iter(finding));
+        }
+        env::sleep(REPLICATION_INTERVAL).await;
+    }
+}
+
+async fn objects(results: &watch::Sender<Results>, store: &Store, blobs: &Blobs, host: HostId) {
+    let mut hosts = store.subscribe_hosts();
+    let mut retry_delay = RETRY_DELAY_MIN;
+    loop {
+        let findings = blobs.inspect(host).await;
+        let has_passed = findings.as_ref().is_ok_and(|findings| !findings.iter().any(Finding::is_problem));
+        if let Ok(findings) = findings {
+            report(results, "objects", findings);
+        }
+        let pause = async {
+            if !has_passed {
+                return env::sleep(retry_delay).await;
+            }
+            for _ in 0..MARKER_ROUNDS {
+                env::sleep(MARKER_INTERVAL).await;
+                if !blobs.has_marker(host).await {
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            Ok(()) = hosts.changed() => {}
+            () = pause => {}
+        }
+        retry_delay = if has_passed { RETRY_DELAY_MIN } else { RETRY_DELAY_MAX.min(2 * retry_delay) };
+    }
+}

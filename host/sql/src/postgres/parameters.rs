@@ -1,0 +1,127 @@
+//! The connection parameters of libpq, with their environment variables and the password file.
+//!
+//! A parameter that protects the connection is honoured or refused, wherever it is set. None is ignored (SQL-3).
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
+
+use self::Support::{Any, OneOf, Refused};
+
+/// The values of parameters, by name.
+pub(crate) type Parameters = BTreeMap<String, String>;
+
+/// The values of a parameter that are accepted.
+enum Support {
+    Any,
+    OneOf(&'static [&'static str]),
+    /// None, with what to do instead.
+    Refused(&'static str),
+}
+
+/// Each parameter, with the variable that sets it if the URL does not. Those that [`Login`](super::Login) does not read
+/// describe what Forebay does anyway.
+const PARAMETERS: [(&str, &str, Support); 39] = [
+    ("host", "", Any),
+    ("hostaddr", "PGHOSTADDR", Any),
+    ("port", "", Any),
+    ("dbname", "PGDATABASE", Any),
+    ("user", "PGUSER", Any),
+    ("password", "PGPASSWORD", Any),
+    ("passfile", "PGPASSFILE", Any),
+    ("application_name", "PGAPPNAME", Any),
+    ("fallback_application_name", "", Any),
+    ("options", "PGOPTIONS", Any),
+    ("connect_timeout", "PGCONNECT_TIMEOUT", Any),
+    ("client_encoding", "", OneOf(&["UTF8", "UTF-8"])),
+    ("target_session_attrs", "", OneOf(&["read-write", "primary", "any"])),
+    ("load_balance_hosts", "", OneOf(&["disable", "random"])),
+    ("keepalives", "", Any),
+    ("keepalives_idle", "", Any),
+    ("keepalives_interval", "", Any),
+    ("keepalives_count", "", Any),
+    ("tcp_user_timeout", "", Any),
+    ("service", "PGSERVICE", Refused("put the service's parameters in the URL")),
+    ("require_auth", "PGREQUIREAUTH", Any),
+    ("channel_binding", "PGCHANNELBINDING", OneOf(&["disable", "prefer", "require"])),
+    ("requirepeer", "PGREQUIREPEER", Refused("protect the socket's directory instead")),
+    ("gssencmode", "PGGSSENCMODE", OneOf(&["disable", "prefer"])),
+    ("sslmode", "PGSSLMODE", Any),
+    ("requiressl", "PGREQUIRESSL", Refused("use sslmode instead")),
+    ("sslrootcert", "PGSSLROOTCERT", Any),
+    ("sslcert", "PGSSLCERT", Any),
+    ("sslkey", "PGSSLKEY", Any),
+    ("sslcertmode", "PGSSLCERTMODE", OneOf(&["allow"])),
+    ("sslpassword", "", Refused("use a key file that is not encrypted")),
+    ("sslcrl", "PGSSLCRL", Refused("revocation lists are not checked")),
+    ("sslcrldir", "PGSSLCRLDIR", Refused("revocation lists are not checked")),
+    ("sslnegotiation", "PGSSLNEGOTIATION", OneOf(&["postgres"])),
+    ("sslsni", "PGSSLSNI", OneOf(&["0", "1"])),
+    ("sslcompression", "", Any),
+    ("ssl_min_protocol_version", "PGSSLMINPROTOCOLVERSION", OneOf(&["TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3"])),
+    ("ssl_max_protocol_version", "PGSSLMAXPROTOCOLVERSION", OneOf(&["TLSv1.3"])),
+    ("allow_unsafe", "", Any),
+];
+
+/// Adds the parameters that only the environment sets, and checks all of them.
+pub(crate) fn complete(parameters: &mut Parameters) -> Result<(), String> {
+    if let Some(name) = parameters.keys().find(|name| !PARAMETERS.iter().any(|(known, ..)| known == name)) {
+        return Err(format!("unknown URL parameter `{name}`: expected one of libpq's, or allow_unsafe"));
+    }
+    for (name, variable, support) in PARAMETERS {
+        let (value, origin) = match (parameters.remove(name), environment(variable)) {
+            (Some(value), _) => (value, format!("the URL parameter `{name}`")),
+            (None, Some(value)) => (value, format!("the environment variable {variable}")),
+            (None, None) => continue,
+        };
+        let value = match support {
+            Any => value,
+            OneOf(values) => {
+                let known = values.iter().find(|known| known.eq_ignore_ascii_case(&value));
+                let unsupported = || format!("unsupported value of {origin}: expected {}", values.join(" or "));
+                (*known.ok_or_else(unsupported)?).to_owned()
+            }
+            Refused(advice) => return Err(format!("{origin} is not supported: {advice}")),
+        };
+        parameters.insert(name.to_owned(), value);
+    }
+    Ok(())
+}
+
+/// Returns the value of an environment variable, unless it is empty.
+pub(crate) fn environment(variable: &str) -> Option<String> {
+    std::env::var_os(variable).filter(|value| !value.is_empty()).map(|value| value.to_string_lossy().into_owned())
+}
+
+/// Returns the file that the parameter `name` names, or else `default` in the home directory if that exists.
+pub(super) fn file(parameters: &Parameters, name: &str, default: &str) -> Option<PathBuf> {
+    let named = parameters.get(name).filter(|path| !path.is_empty()).map(PathBuf::from);
+    named.or_else(|| Some(std::env::home_dir()?.join(default)).filter(|path| path.exists()))
+}
+
+/// Looks up a host, port, database and user in the password file. As in libpq, only its owner may have access to it.
+pub(super) fn stored_password(parameters: &Parameters, key: [&str; 4]) -> Option<String> {
+    let path = file(parameters, "passfile", ".pgpass")?;
+    if path.metadata().ok()?.permissions().mode() & 0o077 != 0 {
+        tracing::warn!(path = %path.display(), "ignoring the password file, because its mode is not 0600");
+        return None;
+    }
+    let is_match = |fields: &Vec<String>| key.iter().zip(fields).all(|(key, field)| field == key || field == "*");
+    std::fs::read_to_string(path).ok()?.lines().map(split_fields).filter(is_match).find_map(|line| line.get(4).cloned())
+}
+
+/// Splits a line of the password file at its colons. A backslash escapes the next character.
+fn split_fields(line: &str) -> Vec<String> {
+    let mut fields = Vec::new();
+    let mut field = String::new();
+    let mut characters = line.chars();
+    while let Some(character) = characters.next() {
+        match character {
+            ':' => fields.push(std::mem::take(&mut field)),
+            '\\' => field.push(characters.next().unwrap_or('\\')),
+            other => field.push(other),
+        }
+    }
+    fields.push(field);
+    fields
+}

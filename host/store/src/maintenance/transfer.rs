@@ -1,0 +1,130 @@
+//! Moves a stopped deployment from SQLite to a database server (MOV-1 to MOV-4).
+//!
+//! The row in `shard_layout` decides who may use the target. It is the first row that a host creates, so either a host
+//! or a move gets an empty database. A move puts its own number there, which keeps hosts out and fences earlier moves,
+//! and then copies everything afresh. Its last transaction lets hosts in, and the first of them shuts moves out.
+//!
+//! The witnesses are copied like any other rows, so a host that keeps its data directory sees no rewind.
+
+use std::path::Path;
+
+use forebay_platform::env::Env;
+use forebay_sql::backup::StoredBlobs;
+use forebay_sql::sequences::Sequences;
+use forebay_sql::server::{self, Isolation, Server};
+use forebay_sql::transfer::{MoveProgress, Source, require_version};
+use forebay_sql::{Class, Connection, Query, SqlError, query, schema, settings};
+
+use crate::shards::layout;
+use crate::{DatabaseUrl, StoreError};
+
+const CREATE: &str = "
+    INSERT INTO shard_layout (id, shards, resizing, moved_from, mover) VALUES (1, :shards, 0, :origin, :mover)
+    ON CONFLICT (id) DO NOTHING";
+
+const TAKE_OVER: &str =
+    "UPDATE shard_layout SET shards = :shards, mover = :mover WHERE moved_from = :origin AND mover IS NOT NULL";
+
+const SET_MOVER: &str = "UPDATE shard_layout SET mover = :next WHERE mover = :mover";
+
+/// The copy must not share checkpoint paths with its source, which may be started again. Blobs keep their prefix.
+const FORK: &str = "UPDATE store_identity SET original_id = :origin, id = :id";
+
+/// The result of [`move_store`].
+#[derive(Debug)]
+pub struct Moved {
+    /// Number of rows that were copied and verified.
+    pub rows: u64,
+    /// Number of shards, which is that of the source.
+    pub shards: u16,
+    /// Number of blobs that the store names.
+    pub blobs: usize,
+    /// Number of those that `copy_blobs` did not find.
+    pub missing_blobs: usize,
+    /// The tables that another program has created in the source, which were not copied.
+    pub skipped_tables: Vec<String>,
+}
+
+/// Copies the SQLite store in `data` to the database at `url`, and verifies the copy.
+///
+/// `copy_blobs` runs while hosts are kept out, and returns the number of blobs that it has not found.
+///
+/// # Errors
+///
+/// Fails if the source is in use, or if the target holds anything but an unused copy of the same deployment. After any
+/// other error, call it again.
+pub async fn move_store(
+    data: &Path,
+    url: &DatabaseUrl,
+    env: &Env,
+    copy_blobs: impl AsyncFnOnce(&StoredBlobs) -> Result<usize, String>,
+    progress: MoveProgress<'_>,
+) -> Result<Moved, StoreError> {
+    let mut source = Source::open(data).await?;
+    let shards = layout::load(&mut source.connection()).await?.ok_or_else(never_served)?.settled_count()?;
+    let origin: [u8; 16] =
+        source.connection().query_one(query!("SELECT coalesce(original_id, id) AS id FROM store_identity")).await?;
+    let sequences = Sequences::load(&mut source.connection()).await?;
+    let blobs = StoredBlobs::load(&mut source.connection()).await?;
+
+    settings::require_usable(url).await?;
+    require_version(server::migrate(url).await?.to, "the target")?;
+    let mut session = Server::for_repair(url).await?.connect(Isolation::ReadCommitted).await?;
+    let mut target = session.connection();
+    let [mover @ .., _, _] = env.id_entropy();
+    let mover = i64::from_be_bytes(mover) & i64::MAX | 1;
+    claim(&mut target, &origin, mover, shards).await?;
+
+    let missing_blobs = copy_blobs(&blobs).await.map_err(unfinished)?;
+    let rows =
+        source.copy_to(&mut target, &query!(SET_MOVER, mover, next = mover), progress).await.map_err(unfinished)?;
+
+    let mut id = [0; 16];
+    env.entropy.fill(&mut id);
+    target.begin();
+    target.buffer_exact(query!(SET_MOVER, mover, next = layout::MOVE_FINISHED));
+    target.buffer_exact(query!(FORK, origin = &origin[..], id = &id[..]));
+    target.buffer(["DELETE FROM shard_checkpoint", "DELETE FROM host"].map(Query::fragment));
+    schema::release_leases(&mut target);
+    sequences.save(&mut target);
+    target.commit().await.map_err(|error| unfinished(SqlError::from(error)))?;
+    drop(target);
+    session.close().await;
+    Ok(Moved { rows, shards, blobs: blobs.blobs.len(), missing_blobs, skipped_tables: source.foreign_tables })
+}
+
+/// Makes `mover` the only one that may write to the target.
+async fn claim(target: &mut Connection<'_>, origin: &[u8], mover: i64, shards: u16) -> Result<(), SqlError> {
+    target.begin();
+    target.buffer(query!(CREATE, shards, origin, mover));
+    let is_claimed = target.modify(query!(TAKE_OVER, shards, origin, mover)).await? == 1;
+    let is_copy = query!("SELECT count(*) FROM shard_layout WHERE moved_from = :origin", origin);
+    let is_copy: bool = target.query_one(is_copy).await?;
+    target.commit().await?;
+    let reason = match (is_claimed, is_copy) {
+        (true, _) => return Ok(()),
+        (false, true) => "this deployment has been moved there already, and has been used since",
+        (false, false) => "it holds another deployment",
+    };
+    Err(SqlError::new(
+        Class::Unusable,
+        format!("refusing to overwrite the target, because {reason}: use an empty database"),
+    ))
+}
+
+/// Keeps the SQLite store in `data` from being used again, if the database that a host has opened has replaced it.
+pub(crate) async fn retire_source(connection: &mut Connection<'_>, data: &Path) -> Result<(), StoreError> {
+    let is_moved = query!("SELECT count(moved_from) FROM shard_layout");
+    if !schema::is_missing(data) && connection.query_one(is_moved).await? {
+        schema::mark_moved(data)?;
+    }
+    Ok(())
+}
+
+fn never_served() -> StoreError {
+    StoreError::InvalidState("no host has used the source, so there is nothing to move".to_owned())
+}
+
+fn unfinished(error: impl std::fmt::Display) -> StoreError {
+    StoreError::InvalidState(format!("{error}. The move has not finished: remove the cause, and run it again"))
+}

@@ -1,0 +1,126 @@
+//! Checks that everything that is stored encrypted can be decrypted with this host's keys (CRD-20).
+//!
+//! Each version of a resource is decrypted once for each content of the key file, and the database is not read.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use forebay_core::health::{Finding, Severity, abbreviate};
+use forebay_platform::env;
+use forebay_platform::secrets::{ENCRYPTION_KEY_FILE, Secrets};
+use forebay_store::Resource;
+use serde::de::IgnoredAny;
+
+use crate::Tenants;
+use crate::keyring::{self, Keys, Unreadable};
+use crate::resources::{ENCRYPTED_KINDS, LINK_KIND};
+
+const NAME: &str = "encryption key";
+const LISTED_MAX: usize = 3;
+
+/// The check of a running host, with what it has found so far.
+#[derive(Default)]
+pub struct EncryptionCheck {
+    /// The IDs of the keys, and the revision of the encrypted resources, that `findings` are about.
+    checked: Option<(Result<Vec<String>, String>, u64)>,
+    results: Results,
+    findings: Vec<Finding>,
+}
+
+/// The result for each version of a resource.
+type Results = HashMap<u64, Result<(), Unreadable>>;
+
+/// Checks `resources` of any kind against the key file in `secrets`.
+pub fn check_encryption(secrets: &Secrets, resources: &[Resource]) -> Vec<Finding> {
+    let encrypted = resources.iter().filter(|resource| ENCRYPTED_KINDS.contains(&&*resource.key.kind));
+    check(&keyring::read(secrets), encrypted, &mut Results::new())
+}
+
+impl EncryptionCheck {
+    /// Catches up with the key file and the resources of `tenants`, and returns the findings.
+    pub async fn run(&mut self, tenants: &Tenants) -> Vec<Finding> {
+        let keys = tenants.keyring.current();
+        let ids = keys.clone().map(|keys| keys.iter().map(|key| key.id.clone()).collect());
+        let state = (ids, tenants.resources.encrypted_revision());
+        if self.checked.as_ref() != Some(&state) {
+            let mut results = std::mem::take(&mut self.results);
+            if self.checked.take().is_none_or(|(ids, _)| ids != state.0) {
+                results.clear();
+            }
+            let resources = Arc::clone(&tenants.resources);
+            let pass = env::spawn_blocking(move || {
+                let entries = keyring::encrypted(&resources);
+                let findings = check(&keys, entries.iter().map(|entry| &entry.resource), &mut results);
+                (findings, results)
+            });
+            if let Ok(output) = pass.await {
+                (self.findings, self.results) = output;
+                self.checked = Some(state);
+            }
+        }
+        self.findings.clone()
+    }
+}
+
+/// Decrypts the `resources` that have no result yet, and drops the results of all others.
+fn check<'r>(keys: &Keys, resources: impl Iterator<Item = &'r Resource>, results: &mut Results) -> Vec<Finding> {
+    let mut earlier = std::mem::take(results);
+    let mut locked = Vec::new();
+    let mut damaged = Vec::new();
+    let mut lacking = BTreeSet::new();
+    for resource in resources {
+        let open = || keyring::open::<IgnoredAny>(keys.as_deref().unwrap_or_default(), resource).map(drop);
+        let result = earlier.remove(&resource.version).unwrap_or_else(open);
+        match &result {
+            Ok(()) => {}
+            Err(Unreadable::Damaged) => damaged.push(resource),
+            Err(Unreadable::UnknownKey(id)) => {
+                lacking.insert(id.clone());
+                locked.push(resource);
+            }
+        }
+        results.insert(resource.version, result);
+    }
+    let total = results.len();
+    let mut findings = Vec::new();
+    if !locked.is_empty() {
+        let ids = abbreviate(lacking.iter(), LISTED_MAX);
+        let cause = match keys {
+            Ok(keys) if keys.is_empty() => format!("the secrets directory has no {ENCRYPTION_KEY_FILE}"),
+            Ok(_) => format!("{ENCRYPTION_KEY_FILE} lacks their key ({ids})"),
+            Err(reason) => reason.clone(),
+        };
+        findings.push(unreadable(&locked, total, &cause).with_remedy(format_args!(
+            "put the lines of the original {ENCRYPTION_KEY_FILE} into the secrets directory (--secrets) of every host, \
+             which needs no restart; if the key is lost, write a new one and set each of them again"
+        )));
+    } else if let Err(reason) = keys {
+        findings.push(Finding::failure(NAME, reason).with_remedy(format_args!("correct {ENCRYPTION_KEY_FILE}")));
+    }
+    if !damaged.is_empty() {
+        let cause = format!("they are damaged, whichever key is in {ENCRYPTION_KEY_FILE}");
+        findings.push(unreadable(&damaged, total, &cause).with_remedy("remove them, and set them again"));
+    }
+    if findings.is_empty() {
+        findings.push(match total {
+            0 => Finding::ok(NAME, "nothing is stored encrypted"),
+            _ => Finding::ok(NAME, format_args!("{ENCRYPTION_KEY_FILE} decrypts all {total} credentials and secrets")),
+        });
+    }
+    findings
+}
+
+fn unreadable(resources: &[&Resource], total: usize, cause: &str) -> Finding {
+    let names = resources.iter().map(|Resource { key, .. }| match &key.tenant {
+        Some(tenant) => format!("{} `{}` of tenant `{tenant}`", key.kind, key.name),
+        None => format!("shared {} `{}`", key.kind, key.name),
+    });
+    let detail = format!(
+        "{} of {total} credentials and secrets cannot be decrypted ({}), because {cause}",
+        resources.len(),
+        abbreviate(names, LISTED_MAX)
+    );
+    // No work waits for a link, and the next one replaces it.
+    let are_links = resources.iter().all(|resource| resource.key.kind == LINK_KIND);
+    Finding::new(NAME, if are_links { Severity::Warning } else { Severity::Failure }, detail)
+}
