@@ -232,7 +232,8 @@ async fn stats_list_every_state_in_order() {
     let expected = concat!(
         r#"200 {"runs":{"ready":0,"delayed":0,"blocked":0,"processing":0,"waiting":0,"done":1,"dead":0},"#,
         r#""messages":{"scheduled":1,"publishing":0,"retry_wait":0,"uncertain":0,"published":0,"cancelled":0,"#,
-        r#""expired":0,"dead":0,"handed_off":0},"claimable":{"ready":0,"due":0,"stale":0}}"#
+        r#""expired":0,"dead":0,"handed_off":0},"claimable":{"ready":0,"due":0,"stale":0},"#,
+        r#""rewinds":{"held":false,"items":[]}}"#
     );
     assert_eq!(format_response(&server.get("/api/v1/stats").await), expected);
     let metrics = server.get("/metrics").await;
