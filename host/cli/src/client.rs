@@ -23,8 +23,8 @@ use super::output::print;
 const TOKEN_ENV_VAR: &str = "FOREBAY_ADMIN_TOKEN";
 /// Default request timeout.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout for requests that load, compile or run packs.
-const PACK_TIMEOUT: Duration = Duration::from_secs(330);
+/// Timeout for requests that load, compile or run packs. They may first wait five minutes for another such request.
+const PACK_TIMEOUT: Duration = Duration::from_secs(630);
 /// Maximum size of a response body.
 const RESPONSE_BYTES_MAX: usize = 64 * 1_024 * 1_024;
 /// Connection errors that indicate a TLS mismatch, and their remedies.

@@ -16,8 +16,8 @@ pub enum RolloutError {
     /// The operation conflicts with the pack's current state.
     #[error("{0}")]
     Conflict(String),
-    /// No [`UploadPermit`](crate::UploadPermit) is available.
-    #[error("another install, preview or verification is in progress: retry when it has finished")]
+    /// No [`UploadPermit`](crate::UploadPermit) became available in time.
+    #[error("other installs, previews or verifications have taken too long: retry when they have finished")]
     Busy,
     /// A compilation was interrupted, through no fault of the pack.
     #[error("{0}. Try again")]

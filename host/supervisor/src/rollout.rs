@@ -9,6 +9,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use forebay_api::{Activation, Drain, DrainReport};
@@ -28,6 +29,9 @@ use super::routes::Routes;
 
 /// Maximum number of pack files that are read, validated and compiled concurrently.
 const UPLOADS_MAX: usize = 1;
+
+/// Longer than a preview can hold its permit.
+const UPLOAD_WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// Permit that limits concurrent pack uploads, previews and bulk verifications.
 pub struct UploadPermit(#[allow(dead_code, reason = "held only to be released on drop")] OwnedSemaphorePermit);
@@ -61,14 +65,14 @@ impl Rollouts {
         Self { store, env, loader, dry_runner, routes, reconciler, uploads: Arc::new(Semaphore::new(UPLOADS_MAX)) }
     }
 
-    /// Acquires an upload permit. Call this before buffering the pack file.
+    /// Waits for an upload permit, in the order of the calls. Call this before buffering the pack file.
     ///
     /// # Errors
     ///
-    /// [`RolloutError::Busy`] if all permits are in use.
-    pub fn try_acquire_upload(&self) -> Result<UploadPermit, RolloutError> {
-        let permit = Arc::clone(&self.uploads).try_acquire_owned();
-        permit.map(UploadPermit).map_err(|_| RolloutError::Busy)
+    /// [`RolloutError::Busy`] if it is not the caller's turn within five minutes.
+    pub async fn acquire_upload(&self) -> Result<UploadPermit, RolloutError> {
+        let permit = tokio::time::timeout(UPLOAD_WAIT_MAX, Arc::clone(&self.uploads).acquire_owned()).await;
+        permit.ok().and_then(Result::ok).map(UploadPermit).ok_or(RolloutError::Busy)
     }
 
     /// Validates, compiles and test-loads a pack file, then installs it as a staged generation.

@@ -47,7 +47,7 @@ async fn preview_generation(
     let number = request.generation;
     let against = parse_baseline(&request.against)?;
     let supervisor = &deps.services()?.supervisor;
-    let permit = supervisor.rollouts().try_acquire_upload()?;
+    let permit = supervisor.rollouts().acquire_upload().await?;
     Ok(Json(
         supervisor.dry_runner().preview_generation(&pack, number, against, check_last(request.last)?, &permit).await?,
     ))
@@ -73,7 +73,7 @@ async fn preview_file(
 ) -> Reply<api::Preview> {
     let against = parse_baseline(options.against.as_deref().unwrap_or("active"))?;
     let supervisor = &deps.services()?.supervisor;
-    let permit = supervisor.rollouts().try_acquire_upload()?;
+    let permit = supervisor.rollouts().acquire_upload().await?;
     let file = upload.read(&deps, &permit).await?;
     Ok(Json(supervisor.dry_runner().preview_file(file, against, options.last.0, &permit).await?))
 }
@@ -89,7 +89,7 @@ async fn verify(State(deps): Deps, JsonBody(request): JsonBody<api::VerifyReques
                 deps.check_installed(pack).await?;
             }
             // A bulk verification is as expensive as a preview, so they share the same permit.
-            let permit = supervisor.rollouts().try_acquire_upload()?;
+            let permit = supervisor.rollouts().acquire_upload().await?;
             Ok(Json(supervisor.dry_runner().verify_last(pack, check_last(last)?, &permit).await?))
         }
         _ => Err(ApiError::Unprocessable("specify either `event`, or `last` and optionally `pack`".to_owned())),

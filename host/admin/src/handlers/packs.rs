@@ -84,7 +84,7 @@ async fn install(
     upload: PackUpload,
 ) -> Reply<api::InstallResponse> {
     let supervisor = &deps.services()?.supervisor;
-    let permit = supervisor.rollouts().try_acquire_upload()?;
+    let permit = supervisor.rollouts().acquire_upload().await?;
     let file = upload.read(&deps, &permit).await?;
     let InstalledPack { pack, installed, manifest } = supervisor.rollouts().install(file, &permit).await?;
     drop(permit);

@@ -1,5 +1,7 @@
 //! Tests for previewing generations on past events.
 
+use futures_util::FutureExt as _;
+
 use super::rollout::{TestHost, hostile, version, with_manifest};
 use super::*;
 use crate::{PreviewBaseline, RolloutError};
@@ -18,7 +20,7 @@ async fn host_with_events() -> TestHost {
 async fn identical_generation_has_no_differences_or_side_effects() {
     let host = host_with_events().await;
     let before = host.fixture.store.stats().await.unwrap();
-    let permit = host.supervisor.rollouts().try_acquire_upload().unwrap();
+    let permit = host.supervisor.rollouts().acquire_upload().await.unwrap();
     for against in
         [PreviewBaseline::Active, PreviewBaseline::Recorded, PreviewBaseline::Generation(GenerationNumber(1))]
     {
@@ -31,10 +33,7 @@ async fn identical_generation_has_no_differences_or_side_effects() {
     assert_eq!(limited.events, 3);
     assert_eq!(host.fixture.store.stats().await.unwrap(), before);
     assert_eq!(host.fixture.store.list_generations(Some(&hostile())).await.unwrap().len(), 1);
-    assert!(
-        matches!(host.supervisor.rollouts().try_acquire_upload(), Err(RolloutError::Busy)),
-        "only one upload permit exists"
-    );
+    assert!(host.supervisor.rollouts().acquire_upload().now_or_never().is_none(), "only one upload permit exists");
     host.supervisor.drain().await;
 }
 
@@ -43,7 +42,7 @@ async fn identical_generation_has_no_differences_or_side_effects() {
 async fn differences_include_both_outcomes() {
     let host = host_with_events().await;
     let low_fuel = with_manifest(|text| text.replace("fuel = 200_000_000", "fuel = 1_000"));
-    let permit = host.supervisor.rollouts().try_acquire_upload().unwrap();
+    let permit = host.supervisor.rollouts().acquire_upload().await.unwrap();
     let renamed = with_manifest(|text| text.replace("path = \"hostile\"", "path = \"renamed\""));
     for (file, reason) in [(low_fuel, "out_of_fuel"), (renamed, "does not declare the route")] {
         let preview =
@@ -63,7 +62,7 @@ async fn unreadable_recording_fails_the_preview() {
     let host = host_with_events().await;
     let mut database = forebay_store::testing::RawConnection::open(&host.fixture).await;
     database.execute("ALTER TABLE step RENAME TO unreadable").await;
-    let permit = host.supervisor.rollouts().try_acquire_upload().unwrap();
+    let permit = host.supervisor.rollouts().acquire_upload().await.unwrap();
     let result = host.supervisor.dry_runner().preview_file(version(2), PreviewBaseline::Active, 5, &permit).await;
     assert!(matches!(result, Err(RolloutError::Store(_))), "{result:?}");
     host.supervisor.drain().await;

@@ -67,7 +67,7 @@ impl TestHost {
     }
 
     pub(super) async fn install(&self, file: Bytes) -> Result<InstalledPack, RolloutError> {
-        let permit = self.supervisor.rollouts().try_acquire_upload()?;
+        let permit = self.supervisor.rollouts().acquire_upload().await?;
         self.supervisor.rollouts().install(file, &permit).await
     }
 
@@ -311,5 +311,14 @@ async fn startup_file_that_fails_to_load_is_a_warning_until_replaced() {
     assert!(critical(&host.supervisor).is_empty(), "{:?}", host.supervisor.findings());
     host.roll_out(version(3)).await;
     assert!(host.supervisor.findings().is_empty());
+    host.supervisor.drain().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_installs_wait_for_each_other() {
+    let host = TestHost::start(forebay_store::testing::Fixture::new().await).await;
+    let installs = futures_util::future::try_join_all([1, 2, 3].map(|number| host.install(version(number))));
+    let numbers = Vec::from_iter(installs.await.unwrap().iter().map(|pack| pack.installed.number.0));
+    assert_eq!(numbers, [1, 2, 3]);
     host.supervisor.drain().await;
 }

@@ -32,7 +32,7 @@ async fn completed_runs_reproduce_on_original_generation() {
     host.roll_out(version(2)).await;
     host.deliver_until_done(2, "later").await;
     let before = host.fixture.store.stats().await.unwrap();
-    let permit = host.supervisor.rollouts().try_acquire_upload().unwrap();
+    let permit = host.supervisor.rollouts().acquire_upload().await.unwrap();
     let all = host.supervisor.dry_runner().verify_last(Some(hostile()), 100, &permit).await.unwrap();
     assert_eq!((counts(&all), all.runs.len(), all.timed_out), ([4, 0, 0], 0, false));
     let limited = host.supervisor.dry_runner().verify_last(None, 2, &permit).await.unwrap();
