@@ -1,7 +1,8 @@
 // Compiles the TypeScript and Rust blocks of pages, with one run of each compiler.
 //
 // Each block becomes a file in which it keeps its line numbers. A fragment is wrapped in whatever it needs, and may use
-// the names in given.ts or given.rs. A complete connector must import what it uses.
+// the names in given.ts or given.rs. A complete connector must import what it uses. An excerpt is left out, because it
+// is compiled with its file.
 
 import { execFile } from "node:child_process";
 import { copyFileSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSync } from "node:fs";
@@ -123,7 +124,7 @@ function wrapRust(text, variables) {
 
 async function compile(pages, language, run) {
   const found = pages.flatMap(({ path, text }) => parse(text).map((block) => ({ ...block, path })));
-  const blocks = found.filter((block) => block.language === language);
+  const blocks = found.filter((block, index) => block.language === language && found[index - 1]?.marker !== "excerpt");
   blocks.forEach((block, index) => (block.name = `block_${index}`));
   const directory = mkdtempSync(join(tmpdir(), "forebay-docs-"));
   try {

@@ -9,6 +9,7 @@ import { describe, test } from "node:test";
 
 import { RESULT, generate } from "./comparison.js";
 import { checkRust, checkTypeScript } from "./compile.js";
+import { checkExcerpts } from "./excerpts.js";
 import { ROOT, pages, parse } from "./markdown.js";
 import { follow } from "./reader.js";
 
@@ -45,6 +46,21 @@ describe("the documentation", { concurrency: 2 }, () => {
       'crm.get("/users").parameter("a", "b").await?;',
       "async fn run(ctx: &Context) -> Result<(), Failure> {\n    ctx.sleep(1).await\n}",
     ]));
+
+  test("excerpts match their files", () => {
+    assert.deepEqual(pages().flatMap(checkExcerpts), []);
+    for (const { path, text } of pages("docs/recipes")) assert.match(text, /^<!-- excerpt: /m, `${path} has none`);
+
+    const path = "guest-examples/agent/pack.toml";
+    const [first, second, third] = read(path).split("\n");
+    const errors = (lines, file = path) =>
+      checkExcerpts({ path: "planted.md", text: block("toml", lines.join("\n"), `excerpt: ${file}`) });
+    assert.deepEqual(errors([first, "# …", third]), []);
+    for (const lines of [[first.slice(1)], [first, third], [second, "# …", first]]) {
+      assert.match(errors(lines).join(), /^planted.md:1: .* does not continue/);
+    }
+    assert.match(errors([first], "missing.toml").join(), /no file/);
+  });
 
   test("the chart and the pages show the recorded comparison", () => {
     const result = JSON.parse(read(RESULT));
