@@ -9,7 +9,8 @@ use super::exit::CliError;
 
 const HELP: &str = "\
 After a restore, or a failover that lost commits, this shows the interval that providers and applications must resend. \
-It is reported until you acknowledge it. During a hold, all hosts accept input, but run and send nothing.
+It is reported until you acknowledge it. During a hold, all hosts accept input, but run and send nothing. \
+Other hosts can take a few seconds to notice it.
 
 Examples:
   forebay rewind

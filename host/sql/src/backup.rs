@@ -154,6 +154,7 @@ pub async fn restore<T>(
 ) -> Result<(Restored, T), SqlError> {
     let io_error = |error: io::Error| failure(data, error);
     let dir = DataDir::lock(data)?;
+    schema::check_not_moved(data)?;
     if data.join(RESTORE_DIRECTORY).exists() {
         fs::remove_dir_all(data.join(RESTORE_DIRECTORY)).map_err(io_error)?;
     }

@@ -80,10 +80,9 @@ impl Source {
             )));
         }
         let dir = DataDir::lock(data)?;
-        schema::check_not_moved(data)?;
         let path = dir.database_path();
         let opened_with = file_states(&path);
-        let mut sqlite = open_untouched(&path).map_err(|error| schema::open_error(&path, &error.into()))?;
+        let mut sqlite = read_untouched(data)?;
         let version = migrations::pending(&mut Connection::inline(&mut sqlite), MIGRATIONS).await;
         require_version(version.map_err(|error| schema::migration_error(&path, &error))?.from, "the source")?;
         let (tables, foreign_tables) = list_tables(sqlite.0.get_mut())?;
@@ -145,6 +144,13 @@ pub fn require_version(version: i64, side: &str) -> Result<(), SqlError> {
         "{side} has schema version {version}, but this binary has {own}: run `forebay migrate` of the newer release on \
          the source, and move it with that release"
     )))
+}
+
+/// Opens the store in `data`, whose lock the caller holds, without changing any file. Fails if it has been moved.
+pub fn read_untouched(data: &Path) -> Result<InlineConnection, SqlError> {
+    schema::check_not_moved(data)?;
+    let path = data.join(schema::DATABASE_FILE);
+    open_untouched(&path).map_err(|error| schema::open_error(&path, &error.into()))
 }
 
 /// Opens a database without writing to it, or to any file beside it.

@@ -27,7 +27,7 @@ use crate::{Store, StoreError, UsageByTenant};
 /// Maximum number of blobs that one statement scans or lists.
 const PAGE_ROWS: usize = 128;
 
-const PREFIX: &str = "SELECT coalesce(original_id, id) AS id FROM store_identity";
+pub(crate) const ORIGINAL_IDENTITY: &str = "SELECT coalesce(original_id, id) AS id FROM store_identity";
 
 const LIVE_HOSTS: &str = "SELECT id FROM host WHERE live_until > {now} ORDER BY id";
 
@@ -106,7 +106,7 @@ pub struct BlobCatalog {
 impl BlobCatalog {
     /// Reads the catalog, with up to `limit` blobs from each end.
     pub(crate) async fn load(connection: &mut Connection<'_>, limit: u32) -> Result<Self, SqlError> {
-        let prefix = connection.query_one(query!(PREFIX)).await?;
+        let prefix = connection.query_one(query!(ORIGINAL_IDENTITY)).await?;
         let hosts = connection.query_all(connection.engine().is_server().then(|| query!(LIVE_HOSTS))).await?;
         let rows = connection.query([query!(OLDEST, limit), query!(NEWEST, limit)]).await?;
         let mut rows: Vec<(BlobId, u64)> = rows.all(columns!(id, bytes))?;
@@ -189,7 +189,7 @@ impl BlobRow {
 impl Store {
     /// Returns the ID that this store had before any `restore`. It prefixes the paths of its blobs.
     pub async fn original_identity(&self) -> Result<[u8; 16], StoreError> {
-        self.query_one(query!(PREFIX)).await
+        self.query_one(query!(ORIGINAL_IDENTITY)).await
     }
 
     /// Returns the catalog, with up to `limit` blobs from each end.

@@ -253,8 +253,8 @@ impl Store {
         forebay_sql::settings::require_usable(url).await?;
         let server = Server::open(url, options.timeouts).await?;
         let mut session = server.connect(Isolation::ReadCommitted).await?;
-        let shards = shards::layout::open(&mut session.connection(), options.shards).await?;
-        maintenance::transfer::retire_source(&mut session.connection(), &options.data).await?;
+        let shards =
+            maintenance::transfer::open_layout(&mut session.connection(), &options.data, options.shards).await?;
         let opened_at = env.now();
         let random_key = Arc::new(random_key::open(&mut session.connection(), &env).await?);
         let slots = writer::class::connections_max(options.writers);

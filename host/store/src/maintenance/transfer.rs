@@ -12,9 +12,10 @@ use forebay_platform::env::Env;
 use forebay_sql::backup::StoredBlobs;
 use forebay_sql::sequences::Sequences;
 use forebay_sql::server::{self, Isolation, Server};
-use forebay_sql::transfer::{MoveProgress, Source, require_version};
+use forebay_sql::transfer::{MoveProgress, Source, read_untouched, require_version};
 use forebay_sql::{Class, Connection, Query, SqlError, query, schema, settings};
 
+use crate::blobs::ORIGINAL_IDENTITY;
 use crate::shards::layout;
 use crate::{DatabaseUrl, StoreError};
 
@@ -29,6 +30,11 @@ const SET_MOVER: &str = "UPDATE shard_layout SET mover = :next WHERE mover = :mo
 
 /// The copy must not share checkpoint paths with its source, which may be started again. Blobs keep their prefix.
 const FORK: &str = "UPDATE store_identity SET original_id = :origin, id = :id";
+
+const IS_COPY: &str = "SELECT count(*) FROM shard_layout WHERE moved_from = :origin";
+
+/// Each start of a host adds a row.
+const WRITERS: &str = "SELECT id FROM writer ORDER BY id";
 
 /// The result of [`move_store`].
 #[derive(Debug)]
@@ -62,8 +68,7 @@ pub async fn move_store(
 ) -> Result<Moved, StoreError> {
     let mut source = Source::open(data).await?;
     let shards = layout::load(&mut source.connection()).await?.ok_or_else(never_served)?.settled_count()?;
-    let origin: [u8; 16] =
-        source.connection().query_one(query!("SELECT coalesce(original_id, id) AS id FROM store_identity")).await?;
+    let origin: [u8; 16] = source.connection().query_one(query!(ORIGINAL_IDENTITY)).await?;
     let sequences = Sequences::load(&mut source.connection()).await?;
     let blobs = StoredBlobs::load(&mut source.connection()).await?;
 
@@ -98,8 +103,7 @@ async fn claim(target: &mut Connection<'_>, origin: &[u8], mover: i64, shards: u
     target.begin();
     target.buffer(query!(CREATE, shards, origin, mover));
     let is_claimed = target.modify(query!(TAKE_OVER, shards, origin, mover)).await? == 1;
-    let is_copy = query!("SELECT count(*) FROM shard_layout WHERE moved_from = :origin", origin);
-    let is_copy: bool = target.query_one(is_copy).await?;
+    let is_copy: bool = target.query_one(query!(IS_COPY, origin)).await?;
     target.commit().await?;
     let reason = match (is_claimed, is_copy) {
         (true, _) => return Ok(()),
@@ -112,13 +116,45 @@ async fn claim(target: &mut Connection<'_>, origin: &[u8], mover: i64, shards: u
     ))
 }
 
-/// Keeps the SQLite store in `data` from being used again, if the database that a host has opened has replaced it.
-pub(crate) async fn retire_source(connection: &mut Connection<'_>, data: &Path) -> Result<(), StoreError> {
-    let is_moved = query!("SELECT count(moved_from) FROM shard_layout");
-    if !schema::is_missing(data) && connection.query_one(is_moved).await? {
-        schema::mark_moved(data)?;
-    }
-    Ok(())
+/// Opens the layout of a server for a host whose directory `data` may hold a SQLite store, and returns the number of
+/// shards. If the server has replaced that store, the store is kept from being used again.
+///
+/// # Errors
+///
+/// Fails if the host would be the first to use the server, and would thereby leave work behind in the SQLite store.
+pub(crate) async fn open_layout(
+    server: &mut Connection<'_>,
+    data: &Path,
+    configured: Option<u16>,
+) -> Result<u16, StoreError> {
+    // A store that cannot be read cannot be moved either.
+    let Ok((origin, writers)) = identify(data).await else { return layout::open(server, configured).await };
+    // Read before the layout, so that a host which has meanwhile used the server is not taken for a difference.
+    let is_current = server.query_all::<i64, _>(query!(WRITERS)).await? == writers;
+    let is_copy: bool = server.query_one(query!(IS_COPY, origin = &origin[..])).await?;
+    let problem = match layout::load(server).await? {
+        None if !writers.is_empty() => "the database is empty, but the data directory has a SQLite store",
+        Some(layout) if is_copy && layout.is_unused_copy() && !is_current => {
+            "the SQLite store in the data directory has been used since it was copied to the database"
+        }
+        _ => {
+            let shards = layout::open(server, configured).await?;
+            if is_copy {
+                schema::mark_moved(data)?;
+            }
+            return Ok(shards);
+        }
+    };
+    Err(StoreError::InvalidState(format!(
+        "{problem}: run `forebay migrate --to`, or use a new data directory to leave that store's work behind"
+    )))
+}
+
+/// Returns the origin and the writers of the SQLite store in `data`.
+async fn identify(data: &Path) -> Result<([u8; 16], Vec<i64>), SqlError> {
+    let mut sqlite = read_untouched(data)?;
+    let mut connection = Connection::inline(&mut sqlite);
+    Ok((connection.query_one(query!(ORIGINAL_IDENTITY)).await?, connection.query_all(query!(WRITERS)).await?))
 }
 
 fn never_served() -> StoreError {

@@ -16,6 +16,7 @@ use forebay_sql::{Class, Connection, SqlError, query};
 use super::WITNESS_FILE;
 use super::record::{self, Record, Tail};
 use crate::maintenance::transaction::in_transaction;
+use crate::shards::layout;
 use crate::{DatabaseUrl, StoreError};
 
 const LAST_HEARTBEAT: &str = "SELECT live_until FROM host WHERE live_until > {now} ORDER BY live_until DESC LIMIT 1";
@@ -77,6 +78,7 @@ pub async fn record_restore(
     if migrations::pending(&mut connection, MIGRATIONS).await.map_err(SqlError::from)?.from == 0 {
         return Err(empty());
     }
+    layout::load(&mut connection).await?;
     require_no_host(&mut connection).await?;
     let rewinds = add_rewind(&mut connection, data, after, env).await?;
     drop(connection);

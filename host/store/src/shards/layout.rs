@@ -40,6 +40,11 @@ row_struct! {
 }
 
 impl Layout {
+    /// Returns `true` from the end of a move until the database is first used.
+    pub(crate) fn is_unused_copy(&self) -> bool {
+        self.mover == Some(MOVE_FINISHED)
+    }
+
     /// Returns the number of shards. Fails while it is being changed.
     pub(crate) fn settled_count(&self) -> Result<u16, StoreError> {
         let shards = self.shards;

@@ -112,6 +112,8 @@ async fn interrupted_move_keeps_hosts_out_and_is_repeated() {
         assert_fails(Store::open(host.clone(), Env::system()).await, unfinished);
         assert_fails(resize_shards(&host.data, host.database_url.as_ref(), 2, &mut |_| {}).await, unfinished);
         assert_fails(repair(&host.data, host.database_url.as_ref(), &fixture.env, &no_rules).await, unfinished);
+        let restored = record_restore(&host.data, host.database_url.as_ref(), AfterRestore::Hold, &fixture.env).await;
+        assert_fails(restored, unfinished);
         assert!(inspect(&host, &fixture.env).await.findings.iter().any(|found| found.detail.contains(unfinished)));
     }
     assert_fails(move_to(&source().await, &url).await, "another deployment");
@@ -170,4 +172,30 @@ async fn database_of_another_deployment_is_not_touched() {
     other.deliver("a", None).await;
     assert_fails(move_to(&source().await, &url).await, "it holds another deployment");
     assert_eq!(other.claim(2).await.len(), 1);
+}
+
+// MOV-4
+#[apply(server_engines)]
+#[tokio::test]
+async fn host_does_not_leave_its_sqlite_store_behind() {
+    let url = create_database_url();
+    let mut fixture = source().await;
+    let on_server = |fixture: &Fixture| {
+        let options = StoreOptions { database_url: Some(url.parse().unwrap()), ..fixture.options.clone() };
+        Store::open(options, Env::system())
+    };
+    assert_fails(on_server(&fixture).await, "the database is empty");
+    move_to(&fixture, &url).await.unwrap();
+    fixture.reopen().await;
+    fixture.store.close().await;
+    assert_fails(on_server(&fixture).await, "has been used since it was copied");
+    move_to(&fixture, &url).await.unwrap();
+    on_server(&fixture).await.unwrap().close().await;
+
+    let data = &fixture.options.data;
+    let restored = restore(&data.join("forebay.sqlite"), data, &[], AfterRestore::Hold, &fixture.env, |_| {}).await;
+    assert_fails(restored, "has moved");
+    let mut unrelated = source().await;
+    on_server(&unrelated).await.unwrap().close().await;
+    unrelated.reopen().await;
 }
