@@ -196,7 +196,7 @@ CREATE TABLE work_item (
     created_at            BIGINT NOT NULL,
     began_at              BIGINT,
     finished_at           BIGINT,
-    ignored               BIGINT NOT NULL DEFAULT 0,
+    conclusion            BIGINT NOT NULL DEFAULT 0,
     mirror                BIGINT NOT NULL DEFAULT 0,
     note                  VARCHAR(2048),
     failure_class         VARCHAR(63),
@@ -425,9 +425,10 @@ CREATE TABLE work_item_counter (
     work_type  BIGINT NOT NULL,
     generation BIGINT NOT NULL,
     state      BIGINT NOT NULL,
+    conclusion BIGINT NOT NULL DEFAULT 0,
     stripe     BIGINT NOT NULL,
     count      BIGINT NOT NULL,
-    PRIMARY KEY (pack, work_type, generation, state, stripe)
+    PRIMARY KEY (pack, work_type, generation, state, conclusion, stripe)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE claim_budget (
@@ -530,9 +531,10 @@ CREATE TABLE message_key (
 
 CREATE TABLE message_counter (
     state  BIGINT NOT NULL,
+    kind   BIGINT NOT NULL DEFAULT 0,
     stripe BIGINT NOT NULL,
     count  BIGINT NOT NULL,
-    PRIMARY KEY (state, stripe)
+    PRIMARY KEY (state, kind, stripe)
 ) ENGINE = InnoDB COLLATE = utf8mb4_bin;
 
 CREATE TABLE usage_counter (

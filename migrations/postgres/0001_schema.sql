@@ -196,7 +196,7 @@ CREATE TABLE work_item (
     created_at            BIGINT NOT NULL,
     began_at              BIGINT,
     finished_at           BIGINT,
-    ignored               BIGINT NOT NULL DEFAULT 0,
+    conclusion            BIGINT NOT NULL DEFAULT 0,
     mirror                BIGINT NOT NULL DEFAULT 0,
     note                  TEXT,
     failure_class         TEXT COLLATE "C",
@@ -439,9 +439,10 @@ CREATE TABLE work_item_counter (
     work_type  BIGINT NOT NULL,
     generation BIGINT NOT NULL,
     state      BIGINT NOT NULL,
+    conclusion BIGINT NOT NULL DEFAULT 0,
     stripe     BIGINT NOT NULL,
     count      BIGINT NOT NULL,
-    PRIMARY KEY (pack, work_type, generation, state, stripe)
+    PRIMARY KEY (pack, work_type, generation, state, conclusion, stripe)
 ) WITH (fillfactor = 20, vacuum_truncate = off);
 
 CREATE TABLE claim_budget (
@@ -543,9 +544,10 @@ CREATE TABLE message_key (
 
 CREATE TABLE message_counter (
     state  BIGINT NOT NULL,
+    kind   BIGINT NOT NULL DEFAULT 0,
     stripe BIGINT NOT NULL,
     count  BIGINT NOT NULL,
-    PRIMARY KEY (state, stripe)
+    PRIMARY KEY (state, kind, stripe)
 ) WITH (fillfactor = 20, vacuum_truncate = off);
 
 CREATE TABLE usage_counter (

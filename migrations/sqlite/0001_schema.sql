@@ -245,7 +245,8 @@ CREATE TABLE work_item (
     -- The guest's clock in its first segment.
     began_at              INTEGER,
     finished_at           INTEGER,
-    ignored               INTEGER NOT NULL DEFAULT 0,
+    -- Why the item is done: 0 its flow has returned, or it is not done, 1 ignored, 2 cancelled, 3 it is a signal's.
+    conclusion            INTEGER NOT NULL DEFAULT 0,
     -- 1 if the Event has a row in `legacy_event`, which then decides whether this item may run.
     mirror                INTEGER NOT NULL DEFAULT 0,
     note                  TEXT,
@@ -570,9 +571,10 @@ CREATE TABLE work_item_counter (
     work_type  INTEGER NOT NULL,
     generation INTEGER NOT NULL,
     state      INTEGER NOT NULL,
+    conclusion INTEGER NOT NULL DEFAULT 0,
     stripe     INTEGER NOT NULL,
     count      INTEGER NOT NULL,
-    PRIMARY KEY (pack, work_type, generation, state, stripe)
+    PRIMARY KEY (pack, work_type, generation, state, conclusion, stripe)
 ) STRICT, WITHOUT ROWID;
 
 -- Every claim of a pack with `max_processing_rows` updates this row before it counts. Other packs have no row.
@@ -709,9 +711,11 @@ CREATE TABLE message_key (
 -- Like work_item_counter.
 CREATE TABLE message_counter (
     state  INTEGER NOT NULL,
+    -- 0 a message, 1 the request of a step, 2 the timer of a step.
+    kind   INTEGER NOT NULL DEFAULT 0,
     stripe INTEGER NOT NULL,
     count  INTEGER NOT NULL,
-    PRIMARY KEY (state, stripe)
+    PRIMARY KEY (state, kind, stripe)
 ) STRICT, WITHOUT ROWID;
 
 -- What each tenant stores, summed over stripes. `backlog` counts the unfinished messages that no flow emitted.

@@ -88,9 +88,9 @@ pub fn count(stats: &Value, kind: &str, state: &str) -> u64 {
     stats[kind][state].as_u64().unwrap_or_else(|| panic!("no {kind}.{state} in {stats}"))
 }
 
-/// Returns `true` if all work items are terminal and all messages are terminal or scheduled.
+/// Returns `true` if all runs have ended and all messages and requests are terminal or scheduled.
 pub(crate) fn is_idle(stats: &Value) -> bool {
-    let work = ["ready", "delayed", "blocked", "processing", "waiting"].map(|state| count(stats, "runs", state));
-    let messages = ["publishing", "retry_wait", "uncertain"].map(|state| count(stats, "messages", state));
-    work.iter().chain(&messages).all(|count| *count == 0)
+    let work = ["queued", "running", "waiting", "retrying"].map(|status| count(stats, "runs", status));
+    let active = |kind| ["publishing", "retrying", "uncertain"].map(|state| count(stats, kind, state));
+    work.into_iter().chain(active("messages")).chain(active("requests")).all(|count| count == 0)
 }

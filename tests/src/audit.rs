@@ -42,7 +42,7 @@ async fn assert_one_event_per_delivery(harness: &Harness, acknowledged: &[AckedW
     assert_eq!(expected.len(), acknowledged.len(), "two deliveries became one Event");
     assert_eq!(stored, expected, "stored and acknowledged events differ");
     for event in &events {
-        assert_eq!(event["state"], "done", "{event}");
+        assert_eq!(event["status"], "succeeded", "{event}");
     }
     Ok(())
 }

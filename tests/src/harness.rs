@@ -113,7 +113,7 @@ impl Harness {
     /// Like [`Self::settle`], but also waits for messages scheduled in the future.
     pub async fn settle_all(&self) -> anyhow::Result<()> {
         self.settle().await?;
-        let none_scheduled = |stats: &Value| stats["messages"]["scheduled"] == 0;
+        let none_scheduled = |stats: &Value| stats["messages"]["scheduled"] == 0 && stats["requests"]["scheduled"] == 0;
         wait::until("no messages are scheduled", async || self.admin().stats().await, none_scheduled).await?;
         self.settle().await
     }

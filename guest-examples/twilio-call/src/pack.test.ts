@@ -29,5 +29,5 @@ test("a call is logged even if Twilio does not report its end", async () => {
 
 test("an unknown caller gets the route's fallback", async () => {
   const run = await new TestHost(pack).respond("crm", 404).begin(call);
-  assert.deepEqual([run.status, run.response], ["done", undefined]);
+  assert.deepEqual([run.status, run.response], ["succeeded", undefined]);
 });

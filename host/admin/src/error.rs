@@ -2,6 +2,7 @@
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
+use forebay_api::RunStatus;
 use forebay_api::{ErrorBody, ErrorDetail};
 use forebay_core::model::destination::{API_DESTINATIONS_MAX, OWNED_DESTINATIONS_MAX};
 use forebay_core::model::message::{MessageState, TooLate};
@@ -9,7 +10,6 @@ use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::redact::quotable;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::WorkState;
 use forebay_inbound::intake::SendRejection;
 use forebay_store::StoreError;
 use forebay_supervisor::RolloutError;
@@ -78,24 +78,24 @@ pub(crate) enum ApiError {
     /// The message is being published, is terminal, or may have been delivered by an earlier attempt.
     #[error("too late to cancel or reschedule: {}", describe_too_late(.0))]
     TooLate(TooLate),
-    /// Only a dead message can be redriven.
-    #[error("the message is {0}: only a dead message can be redriven")]
-    NotDead(MessageState),
+    /// Only a failed message can be redriven.
+    #[error("only a failed message can be redriven, and this one's state is `{0}`")]
+    NotFailed(MessageState),
     /// The message has expired.
     #[error("the message expired at {0} and cannot be redriven")]
     Expired(Timestamp),
     /// Only an uncertain message can be resolved.
     #[error("the message is {0} and has no uncertain attempt to resolve")]
     NotUncertain(MessageState),
-    /// Only a dead WorkItem at the head of a lane can be skipped.
-    #[error("the run is {0}: only a dead run that blocks its lane can be skipped")]
-    NotSkippable(WorkState),
-    /// Only a finished WorkItem can be replayed.
-    #[error("the run is {0}: only a run that is done or dead can be replayed")]
-    NotFinished(WorkState),
-    /// Only an unfinished WorkItem can be cancelled.
-    #[error("too late to cancel: the run is {0}")]
-    AlreadyEnded(WorkState),
+    /// Only a failed run at the head of a lane can be skipped.
+    #[error("only a failed run that blocks its lane can be skipped, and this one's status is `{0}`")]
+    NotSkippable(RunStatus),
+    /// Only a run that has ended can be replayed.
+    #[error("the run has not ended, so it cannot be replayed")]
+    NotFinished,
+    /// Only a run that has not ended can be cancelled.
+    #[error("too late to cancel: the run has ended")]
+    AlreadyEnded,
     /// A legacy worker owns the WorkItem's Event.
     #[error("a legacy worker holds the run's event, or has finished it: see `forebay cutover`")]
     HeldByLegacy,
@@ -109,10 +109,10 @@ pub(crate) enum ApiError {
     #[error("the event is a signal, which has no flow to replay: send a new one with `forebay run signal`")]
     NotReplayable,
     /// The WorkItem cannot currently be claimed.
-    #[error("the run is {state} and cannot be claimed now: {reason}")]
+    #[error("the run is {status} and cannot be claimed now: {reason}")]
     NotClaimable {
-        /// Current state of the WorkItem.
-        state: WorkState,
+        /// Current status of the run.
+        status: RunStatus,
         /// The condition that prevents the claim.
         reason: String,
     },
@@ -208,15 +208,15 @@ impl ApiError {
             ApiError::MethodNotAllowed => error_codes::METHOD_NOT_ALLOWED,
             ApiError::TooLarge(_) | ApiError::SignalTooLarge(_) => error_codes::TOO_LARGE,
             ApiError::TooLate(_) => error_codes::TOO_LATE,
-            ApiError::NotDead(_) => error_codes::NOT_DEAD,
+            ApiError::NotFailed(_) => error_codes::NOT_FAILED,
             ApiError::Expired(_) => error_codes::EXPIRED,
             ApiError::NotUncertain(_) => error_codes::NOT_UNCERTAIN,
             ApiError::NotSkippable(_) => error_codes::NOT_SKIPPABLE,
-            ApiError::NotFinished(_) => error_codes::NOT_FINISHED,
+            ApiError::NotFinished => error_codes::NOT_FINISHED,
             ApiError::WouldRepeat(_) => error_codes::WOULD_REPEAT,
             ApiError::NotReplayable => error_codes::NOT_REPLAYABLE,
             ApiError::NotClaimable { .. } => error_codes::NOT_CLAIMABLE,
-            ApiError::AlreadyEnded(_) => error_codes::ALREADY_ENDED,
+            ApiError::AlreadyEnded => error_codes::ALREADY_ENDED,
             ApiError::HeldByLegacy => error_codes::CONFLICT,
             ApiError::ClaimUnavailable(_) => error_codes::CLAIM_UNAVAILABLE,
             ApiError::LeaseLost => error_codes::LEASE_LOST,
@@ -276,11 +276,8 @@ impl ApiError {
     fn state(&self) -> Option<&'static str> {
         match self {
             ApiError::TooLate(too_late) => Some(too_late.state().as_str()),
-            ApiError::NotDead(state) | ApiError::NotUncertain(state) => Some(state.as_str()),
-            ApiError::NotSkippable(state) | ApiError::NotFinished(state) | ApiError::NotClaimable { state, .. } => {
-                Some(state.as_str())
-            }
-            ApiError::AlreadyEnded(state) => Some(state.as_str()),
+            ApiError::NotFailed(state) | ApiError::NotUncertain(state) => Some(state.as_str()),
+            ApiError::NotSkippable(status) | ApiError::NotClaimable { status, .. } => Some(status.as_str()),
             _ => None,
         }
     }
@@ -309,12 +306,12 @@ fn without_rejected_value(message: &str) -> String {
 fn describe_too_late(too_late: &TooLate) -> String {
     match too_late {
         TooLate::NotPending(MessageState::Uncertain) => {
-            "the outcome of its last attempt is unknown: check with the receiver, then run `forebay message resolve ID --as retry|published|dead`"
+            "the outcome of its last attempt is unknown: check with the receiver, then run `forebay message resolve ID --as retry|published|failed`"
                 .to_owned()
         }
         TooLate::NotPending(state) => format!("the message is {state}"),
         TooLate::MayHaveArrived(state) => format!(
-            "the message is {state}, and the outcome of an earlier attempt is unknown: check with the receiver, then run `forebay message resolve ID --as retry|published|dead`"
+            "the message is {state}, and the outcome of an earlier attempt is unknown: check with the receiver, then run `forebay message resolve ID --as retry|published|failed`"
         ),
     }
 }

@@ -37,11 +37,11 @@ codes! {
         "An idempotency key was already used for a different message, input or signal. Nothing was stored.";
     TOO_LATE = 409 "too_late":
         "The message is being published, is terminal, or may have been delivered by an earlier attempt. See `state`.";
-    NOT_DEAD = 409 "not_dead": "Only a dead message can be redriven. See `state`.";
+    NOT_FAILED = 409 "not_failed": "Only a failed message can be redriven. See `state`.";
     EXPIRED = 409 "expired": "The message has expired and cannot be redriven.";
     NOT_UNCERTAIN = 409 "not_uncertain": "The message has no uncertain attempt. See `state`.";
-    NOT_SKIPPABLE = 409 "not_skippable": "Only a dead run that blocks its lane can be skipped. See `state`.";
-    NOT_FINISHED = 409 "not_finished": "Only a run that is done or dead can be replayed.";
+    NOT_SKIPPABLE = 409 "not_skippable": "Only a failed run that blocks its lane can be skipped. See `state`.";
+    NOT_FINISHED = 409 "not_finished": "Only a run that has ended can be replayed.";
     ALREADY_ENDED = 409 "already_ended": "The run ended before it could be cancelled. See `state`.";
     WOULD_REPEAT = 409 "would_repeat":
         "The replay could repeat a write that has succeeded. See `conflicts`, and pass `allow_repeats` if that is safe.";

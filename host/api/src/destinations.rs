@@ -85,13 +85,13 @@ pub struct DestinationSettings {
     pub retry_initial_ms: u64,
     /// Maximum backoff between attempts, in milliseconds.
     pub retry_max_ms: u64,
-    /// Number of failed attempts after which a message is dead.
+    /// Number of failed attempts after which a message has failed for good.
     pub attempts_max: u32,
     /// Whether a pack may end the retries of its steps early.
     pub pack_retries: bool,
     /// Policy for attempts with an unknown outcome.
     pub uncertain: UncertainPolicy,
-    /// HTTP statuses that make a message dead at once.
+    /// HTTP statuses that fail a message at once, without a retry.
     pub permanent_statuses: Vec<String>,
     /// Rules that say what a response means when its status does not.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

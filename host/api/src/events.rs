@@ -6,11 +6,10 @@ use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::names::{PackName, RouteName, SignalName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::WorkState;
 use forebay_core::named_enum;
 use macro_rules_attribute::apply;
 
-use crate::{Body, HeaderValue, MessageSummary, Progress, Run, RunStatus};
+use crate::{Body, HeaderValue, MessageSummary, Progress, QueueReason, Run, RunStatus};
 
 /// Summary of an event in a list response.
 #[apply(response!)]
@@ -42,15 +41,19 @@ pub struct EventSummary {
     pub progress: Option<Progress>,
     /// Set if the event is a signal, which starts no flow.
     pub signal: Option<Signal>,
-    /// State of that run in the queue.
-    pub state: WorkState,
+    /// What that run waits for, if it is queued.
+    pub queued_for: Option<QueueReason>,
+    /// When that run was created. For a replay, this is later than `received_at`.
+    pub started_at: Option<Timestamp>,
+    /// When that run ended.
+    pub finished_at: Option<Timestamp>,
     /// Number of times that run has been claimed.
     pub attempt: u32,
     /// When the event was first replayed, if it was.
     pub replayed_at: Option<Timestamp>,
     /// Class of the run's most recent failure.
     pub failure_class: Option<FailureClass>,
-    /// The latest run or, with `state=dead`, all matching dead runs, including those of actions. A signal has none.
+    /// The latest run or, with `status=failed`, all matching failed runs, including those of timers. A signal has none.
     pub run_ids: Vec<WorkItemId>,
     /// Sort key that gives the order in which the events of a source were first queued.
     pub position: u64,
@@ -94,7 +97,7 @@ pub struct EventDetail {
     pub duplicates: u64,
     /// Up to 16 duplicates that differ from the event, oldest first. They are not processed.
     pub variants: Vec<EventVariant>,
-    /// Set if the event is a signal. Its only run is then a placeholder, which is done from the start.
+    /// Set if the event is a signal. Its only run is then a placeholder, which has ended from the start.
     pub signal: Option<Signal>,
     /// The original run and the newest 1,000 others, oldest first.
     pub runs: Vec<Run>,

@@ -23,13 +23,15 @@ pub struct Traffic {
     pub accepted: u64,
     /// Webhook requests that were answered with an error.
     pub rejected: u64,
-    /// Runs that finished successfully.
-    pub processed: u64,
-    /// Executions that failed, whether or not they are retried.
-    pub failed_runs: u64,
-    /// Messages and steps that were delivered.
-    pub delivered: u64,
-    /// Delivery attempts that failed or have an unknown outcome.
+    /// Runs whose flows have returned.
+    pub succeeded: u64,
+    /// Executions of flows that failed, whether or not they are retried.
+    pub failed_executions: u64,
+    /// Messages that were published. The requests of steps do not count.
+    pub published: u64,
+    /// Requests of steps that succeeded.
+    pub requests: u64,
+    /// Attempts of messages and requests that failed or have an unknown outcome.
     pub failed_attempts: u64,
     /// Time to answer a webhook request, or null if there was none.
     pub intake_latency: Option<Latency>,

@@ -2,7 +2,7 @@
 
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::ids::{EventId, MessageId, ShardId, WorkItemId};
-use forebay_core::model::message::{MessageState, Resolution};
+use forebay_core::model::message::{MessageKind, MessageState, Resolution};
 use forebay_core::model::names::{DestinationName, PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
@@ -26,6 +26,8 @@ pub struct MessageSummary {
     pub event_type: Option<String>,
     /// Tenant name.
     pub tenant: TenantName,
+    /// Whether it is a message of its own, or carries a step.
+    pub kind: MessageKind,
     /// Delivery adapter: `http` for a destination, or `timer` for an action of the emitting pack.
     pub adapter: String,
     /// The destination, or `timer:PACK` for an action.
@@ -39,7 +41,7 @@ pub struct MessageSummary {
     pub attempt: u32,
     /// When the message is due.
     pub due_at: Timestamp,
-    /// Earliest time of the next attempt: `due_at`, or later in `retry_wait`.
+    /// Earliest time of the next attempt: `due_at`, or later if it is `retrying`.
     pub eligible_at: Timestamp,
     /// Expiry time, after which the message is not sent.
     pub expire_at: Option<Timestamp>,

@@ -37,8 +37,8 @@ pub struct Generation {
     pub installed_at: Timestamp,
     /// When the generation was last activated.
     pub activated_at: Option<Timestamp>,
-    /// Counts of the generation's unfinished runs by state, plus actions that are not yet due under the key
-    /// `action`. Zero counts are omitted.
+    /// Counts of the generation's unfinished runs by status, plus actions that are not yet due under the key
+    /// `action`. Zero counts are omitted, and held runs count as retrying.
     pub unfinished: BTreeMap<String, u64>,
     /// The destinations that the manifest declares.
     pub destinations: Vec<DeclaredDestination>,
@@ -125,7 +125,7 @@ pub enum ActivationKeyword {
     None,
 }
 
-/// Request body of `POST /api/v1/packs/{pack}/drain`. Exactly one of `to` and `dead_letter` must be set.
+/// Request body of `POST /api/v1/packs/{pack}/drain`. Exactly one of `to` and `fail` must be set.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Drain {
@@ -134,9 +134,9 @@ pub struct Drain {
     /// Generation to move the work to.
     #[serde(default)]
     pub to: Option<GenerationNumber>,
-    /// Whether to mark the work as dead instead of moving it.
+    /// Whether to end the runs as failed instead of moving them.
     #[serde(default)]
-    pub dead_letter: bool,
+    pub fail: bool,
     /// Whether to replay runs on `to` even if they could then repeat writes that have succeeded.
     #[serde(default)]
     pub allow_repeats: bool,
@@ -152,7 +152,7 @@ pub struct Drain {
 #[apply(response!)]
 #[derive(Default)]
 pub struct DrainReport {
-    /// Number of runs and timers that were moved as they are, or dead-lettered.
+    /// Number of runs and timers that were moved as they are, or ended as failed.
     pub rows: u64,
     /// Number of runs that were replayed on the target, because it starts other steps than they have.
     pub replayed: u64,
@@ -172,7 +172,7 @@ pub struct DrainReport {
 #[apply(response!)]
 #[derive(Copy, Default, Eq)]
 pub struct DrainOutcome {
-    /// Number of runs moved or dead-lettered.
+    /// Number of runs that were moved or ended as failed.
     pub rows: u64,
     /// Number of runs still on the generation, because they are running or exceeded the per-request limit.
     pub remaining: u64,

@@ -8,12 +8,14 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkType;
 use macro_rules_attribute::apply;
 
+use crate::RunStatus;
+
 /// Response to `GET /api/v1/packs/{pack}/queue`.
 #[apply(response!)]
 pub struct Queue {
-    /// Lane heads and runs without a lane, in claim order. Ready items are grouped by tenant.
+    /// Lane heads and runs without a lane, in claim order. Queued runs are grouped by tenant.
     pub items: Vec<QueuedRun>,
-    /// Number of runs blocked behind a lane head, including dead heads.
+    /// Number of runs blocked behind a lane head, including failed heads.
     pub blocked: u64,
 }
 
@@ -36,9 +38,11 @@ pub struct QueuedRun {
     pub attempt: u32,
     /// Number of failures counted against the retry budget.
     pub failures: u32,
-    /// Queue status: `stale`, `ready`, `due`, `delayed`, `leased` or `held`.
-    pub status: String,
-    /// When the status began (`stale`, `due`) or when it will end (`delayed`, `leased`).
+    /// `queued`, `running` or `retrying`.
+    pub status: RunStatus,
+    /// Whether a host could claim it now, which includes a run whose lease has expired.
+    pub is_claimable: bool,
+    /// When its lease expires or its retry is due, which may be in the past.
     pub at: Option<Timestamp>,
     /// Human-readable explanation of the status.
     pub explanation: String,

@@ -32,7 +32,7 @@ pub struct RetentionDays {
     pub events: u64,
     /// Period for messages, measured from when they became terminal.
     pub messages: u64,
-    /// Period for dead events and messages. Null retains them until an operator acts.
+    /// Period for failed events and messages. Null retains them until an operator acts.
     pub failed: Option<u64>,
 }
 
@@ -40,14 +40,14 @@ pub struct RetentionDays {
 #[apply(response!)]
 #[derive(Copy, Default, Eq)]
 pub struct RetentionCategories {
-    /// Events whose work is done.
+    /// Events whose runs have succeeded, or were ignored or cancelled.
     pub events: RetentionCategoryStatus,
-    /// Events whose work is dead.
-    pub dead_events: RetentionCategoryStatus,
+    /// Events with a failed run.
+    pub failed_events: RetentionCategoryStatus,
     /// Messages that were published, cancelled, handed off or expired.
     pub messages: RetentionCategoryStatus,
-    /// Dead messages.
-    pub dead_messages: RetentionCategoryStatus,
+    /// Failed messages.
+    pub failed_messages: RetentionCategoryStatus,
 }
 
 /// Retention status of one category.

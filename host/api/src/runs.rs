@@ -8,7 +8,7 @@ use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::run_log::LogLevel;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::{WorkState, WorkType};
+use forebay_core::model::work_item::{Conclusion, WorkState, WorkType};
 use forebay_core::named_enum;
 use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
@@ -26,6 +26,8 @@ pub struct Run {
     pub event_id: EventId,
     /// What the run is doing, or how it has ended.
     pub status: RunStatus,
+    /// What a queued run waits for.
+    pub queued_for: Option<QueueReason>,
     /// The first 10 steps that the run waits for.
     pub waiting_for: Vec<Wait>,
     /// The value that the flow has returned. Within an event, it is null if it exceeds 4 KiB.
@@ -55,7 +57,8 @@ pub struct Run {
     pub queue_class: QueueClass,
     /// Status in a projection, or null if the run is not part of one.
     pub projection: Option<ProjectionStatus>,
-    /// State in the queue, from which `status` is derived.
+    /// State in the queue, for the host's own use. Clients receive `status`, which derives from it.
+    #[serde(skip)]
     pub state: WorkState,
     /// Number of times the run has been claimed.
     pub attempt: u32,
@@ -63,12 +66,10 @@ pub struct Run {
     pub failures: u32,
     /// Earliest time of the next claim.
     pub run_after: Timestamp,
-    /// When the current lease expires. Null unless the state is `processing`.
+    /// When the current lease expires. Null unless a host is executing the run.
     pub lease_until: Option<Timestamp>,
     /// Note returned by the flow.
     pub note: Option<String>,
-    /// Whether `prepare` ignored the event.
-    pub ignored: bool,
     /// Most recent failure.
     pub failure: Option<Failure>,
     /// When the run was created.
@@ -120,13 +121,51 @@ pub enum RunStatus {
     Succeeded,
     /// Its pack has ignored the event, or a later event has superseded it.
     Ignored,
-    /// It has failed permanently. Its state is `dead`.
+    /// It has failed permanently.
     Failed,
     /// It has ended because it was cancelled.
     Cancelled,
 }
 
+/// Why a queued run does not execute.
+#[apply(named_enum!)]
+pub enum QueueReason {
+    /// It is next in its lanes, and waits for a free executor.
+    Executor,
+    /// It is behind an earlier run in one of its lanes.
+    EarlierRun,
+    /// All work is on hold, or its tenant is disabled or far over its quota.
+    Hold,
+}
+
 impl RunStatus {
+    /// The statuses that statistics count. A run that is cancelling is counted by what it is doing.
+    pub const COUNTED: [Self; 8] = [
+        Self::Queued,
+        Self::Running,
+        Self::Waiting,
+        Self::Retrying,
+        Self::Succeeded,
+        Self::Ignored,
+        Self::Failed,
+        Self::Cancelled,
+    ];
+
+    /// Returns the status under which a WorkItem that is not held is counted, or `None` if it stands in for a signal.
+    pub const fn counted(state: WorkState, conclusion: Conclusion) -> Option<Self> {
+        Some(match (state, conclusion) {
+            (WorkState::Ready | WorkState::Blocked, _) => Self::Queued,
+            (WorkState::Processing, _) => Self::Running,
+            (WorkState::Waiting, _) => Self::Waiting,
+            (WorkState::Delayed, _) => Self::Retrying,
+            (WorkState::Dead, _) => Self::Failed,
+            (WorkState::Done, Conclusion::Returned) => Self::Succeeded,
+            (WorkState::Done, Conclusion::Ignored) => Self::Ignored,
+            (WorkState::Done, Conclusion::Cancelled) => Self::Cancelled,
+            (WorkState::Done, Conclusion::Signal) => return None,
+        })
+    }
+
     /// Returns `true` if the run has ended.
     pub const fn is_terminal(self) -> bool {
         matches!(self, Self::Succeeded | Self::Ignored | Self::Failed | Self::Cancelled)

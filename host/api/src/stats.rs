@@ -6,11 +6,10 @@ use forebay_core::model::message::MessageState;
 use forebay_core::model::work_item::WorkState;
 use macro_rules_attribute::apply;
 use serde::{Deserialize, Serialize};
-use strum::VariantArray;
 use utoipa::openapi::ObjectBuilder;
 use utoipa::{PartialSchema, ToSchema};
 
-use crate::{History, Retention, Rewinds};
+use crate::{History, Retention, Rewinds, RunStatus};
 
 /// Response to `GET /api/v1/stats`.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
@@ -28,15 +27,22 @@ pub struct StatsReport {
     pub retention: Option<Retention>,
 }
 
-/// Counts of runs and messages, for every state.
+/// Counts of the runs and messages that are retained.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Stats {
-    /// Runs by state.
-    #[schema(schema_with = counts::<WorkState>)]
-    pub runs: BTreeMap<WorkState, u64>,
+    /// Runs by status.
+    #[schema(schema_with = run_counts)]
+    pub runs: BTreeMap<RunStatus, u64>,
+    /// Number of the queued runs that are behind an earlier run.
+    pub blocked: u64,
+    /// Number of the queued runs that are held. Without `exact=true`, those beyond 10,000 count as retrying.
+    pub held: u64,
     /// Messages by state.
-    #[schema(schema_with = counts::<MessageState>)]
+    #[schema(schema_with = message_counts)]
     pub messages: BTreeMap<MessageState, u64>,
+    /// Unfinished requests of steps by state.
+    #[schema(schema_with = request_counts)]
+    pub requests: BTreeMap<MessageState, u64>,
     /// Work that can be claimed now.
     pub claimable: ClaimableCounts,
     /// Present only with `exact=true`, in which case the other counts also come from scanning rows.
@@ -48,11 +54,11 @@ pub struct Stats {
 #[apply(response!)]
 #[derive(Copy, Default, Eq)]
 pub struct ClaimableCounts {
-    /// Ready lane heads that are waiting for a free executor.
+    /// Queued runs that wait only for a free executor.
     pub ready: u64,
-    /// Delayed runs whose delay has elapsed.
+    /// Retrying runs whose delay has elapsed.
     pub due: u64,
-    /// Runs in `processing` whose lease has expired.
+    /// Running runs whose lease has expired.
     pub stale: u64,
 }
 
@@ -84,9 +90,22 @@ impl ClaimableCounts {
     }
 }
 
-/// Returns the schema of an object that has a count for every state.
-fn counts<State: VariantArray + ToString>() -> ObjectBuilder {
-    let states = State::VARIANTS.iter().map(State::to_string);
-    let object = ObjectBuilder::new().description(Some("A count for every state."));
-    states.fold(object, |object, state| object.property(&state, u64::schema()).required(state))
+fn run_counts() -> ObjectBuilder {
+    counts("Runs by status. One that is cancelling is counted by what it is doing.", RunStatus::COUNTED)
+}
+
+fn message_counts() -> ObjectBuilder {
+    counts("Messages by state, without the requests and timers of steps.", MessageState::ALL)
+}
+
+fn request_counts() -> ObjectBuilder {
+    let unfinished = MessageState::ALL.into_iter().filter(|state| !state.is_terminal());
+    counts("Unfinished requests of steps that had to wait or be retried, by state.", unfinished)
+}
+
+/// Returns the schema of an object that has a count for each of `keys`.
+fn counts(description: &str, keys: impl IntoIterator<Item: ToString>) -> ObjectBuilder {
+    let keys = keys.into_iter().map(|key| key.to_string());
+    let object = ObjectBuilder::new().description(Some(description));
+    keys.fold(object, |object, key| object.property(&key, u64::schema()).required(key))
 }

@@ -9,7 +9,6 @@ use std::io::{self, IsTerminal, Write};
 use clap::Args;
 use forebay_api as api;
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::work_item::WorkState;
 use forebay_store::PAGE_ROWS_MAX;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -28,7 +27,7 @@ pub(super) struct ReplayOptions {
     /// Run on this generation instead of the active one
     #[arg(long, value_name = "N")]
     generation: Option<u32>,
-    /// Send every step again, instead of reusing those that the dead run completed
+    /// Send every step again, instead of reusing those that the failed run completed
     #[arg(long)]
     from_start: bool,
     /// Reuse only the steps before the one with this number, and send the others again
@@ -51,7 +50,7 @@ impl ReplayOptions {
 
     /// Asks the host what would become of the replays.
     ///
-    /// This precedes every replay. The host would accept one that could repeat a write, which would then stop and be dead,
+    /// This precedes every replay. The host would accept one that could repeat a write, which would then fail,
     /// and whose failure cannot show the requests.
     pub(super) async fn forecast(self, client: &Client, ids: Vec<String>) -> Result<api::Replays, CliError> {
         client.post_json(self.query().param("dry_run", Some(true)).as_str(), &api::Batch { ids }).await?.json()
@@ -131,10 +130,9 @@ impl Bulk {
         options: ReplayOptions,
         resume: Option<WorkItemId>,
     ) -> Result<(), CliError> {
-        match &filter.status {
-            Some(status) if status.parse().is_ok_and(api::RunStatus::is_terminal) => {}
-            Some(_) => return Err(CliError::Usage("--status must be that of a run that has ended".to_owned())),
-            None => check_state(filter.state.get_or_insert_with(|| "dead".to_owned()), &["dead", "done"])?,
+        let status = filter.status.get_or_insert_with(|| api::RunStatus::Failed.to_string());
+        if !status.parse().is_ok_and(api::RunStatus::is_terminal) {
+            return Err(CliError::Usage("--status must be that of a run that has ended".to_owned()));
         }
         if options.generation.is_some() && filter.pack.is_none() {
             return Err(CliError::Usage("generations are numbered per pack: add --pack".to_owned()));
@@ -167,9 +165,9 @@ impl Bulk {
         self.submit(options.query().as_str(), &cleared, report, "runs", "replayed").await
     }
 
-    /// Redrives the matching dead messages.
+    /// Redrives the matching failed messages.
     pub(super) async fn redrive(&self, mut filter: MessageFilter) -> Result<(), CliError> {
-        check_state(filter.state.get_or_insert_with(|| "dead".to_owned()), &["dead"])?;
+        check_state(filter.state.get_or_insert_with(|| "failed".to_owned()), &["failed"])?;
         let targets = self.select(filter.into_query(), |message| [message_target(&message)]).await?;
         self.apply("/api/v1/messages/redrive", &targets, "messages", "redriven").await
     }
@@ -177,7 +175,7 @@ impl Bulk {
     /// Cancels the matching unfinished messages. Those in flight or uncertain are reported as skipped.
     pub(super) async fn cancel(&self, filter: MessageFilter) -> Result<(), CliError> {
         if let Some(state) = &filter.state {
-            check_state(state, &["scheduled", "retry_wait"])?;
+            check_state(state, &["scheduled", "retrying"])?;
         }
         // One search per state would miss a message that changes state in between.
         let unfinished =
@@ -188,13 +186,13 @@ impl Bulk {
 
     /// Cancels the unfinished runs of the matching events.
     pub(super) async fn cancel_runs(&self, filter: EventFilter, operation: &Query) -> Result<(), CliError> {
-        if let Some(state) = &filter.state {
-            check_state(state, &["blocked", "ready", "processing", "waiting", "delayed"])?;
+        if filter.status.as_ref().is_some_and(|status| status.parse().is_ok_and(api::RunStatus::is_terminal)) {
+            return Err(CliError::Usage("--status must be that of a run that has not ended".to_owned()));
         }
-        let unfinished = |api::EventSummary { state, position, run_ids, .. }| {
+        let unfinished = |api::EventSummary { queued_for, finished_at, position, run_ids, .. }| {
             // Blocked runs go first. They would otherwise start as soon as the heads of their lanes are cancelled.
-            let position = if state == WorkState::Blocked { 0 } else { position };
-            let runs = run_ids.into_iter().filter(move |_| !state.is_terminal());
+            let position = if queued_for == Some(api::QueueReason::EarlierRun) { 0 } else { position };
+            let runs = run_ids.into_iter().filter(move |_| finished_at.is_none());
             runs.map(move |id| Target { position, id: id.to_string() })
         };
         let targets = self.select(filter.into_query(), unfinished).await?;

@@ -73,12 +73,12 @@ ID shows the same replay.
 A run is skipped if its replay could repeat a write that has succeeded, because it starts over or because the code has \
 changed. The command then shows the difference. Pass --allow-repeats if repeating the write is safe.
 
-With filters, all matching dead events are replayed in source order; use --state done for those that succeeded.
+With filters, all matching failed runs are replayed in source order. Add --status succeeded for those that succeeded.
 
 Examples:
   forebay event replay evt_019a…
   forebay event replay run_019a… --generation 3
-  forebay event replay --state dead --dry-run
+  forebay event replay --status failed --dry-run
   forebay event replay --pack github --failure panic --since 2d
 
 Exit code 4: a run could repeat a write, has not finished or has no generation to run on, or a legacy host \

@@ -22,9 +22,9 @@ use super::time::parse_delay_ms;
 
 pub(super) const HELP: &str = "\
 Examples:
-  forebay message show --state retry_wait     list messages whose last attempt failed
+  forebay message show --state retrying       list messages whose last attempt failed
   forebay message why msg_019a…               explain why a message has not been sent
-  forebay message redrive --state dead        resend all dead messages";
+  forebay message redrive --state failed      resend all failed messages";
 
 /// Subcommands of `forebay message`.
 #[derive(Debug, Subcommand)]
@@ -43,7 +43,7 @@ pub(super) enum Command {
     /// Explain why a message has not been sent, and suggest a fix
     #[command(after_help = why_help())]
     Why(TargetArguments),
-    /// Resend one dead message, or all that match the filters, with the same idempotency keys
+    /// Resend one failed message, or all that match the filters, with the same idempotency keys
     #[command(after_help = REDRIVE_HELP)]
     Redrive(SelectionArguments),
     /// Record the outcome of an uncertain message
@@ -78,14 +78,14 @@ Examples:
   forebay message redrive --tenant acme --destination crm
   forebay message redrive --failure 5xx --since 2d --dry-run
 
-Exit code 4: a message is not dead, or has expired.";
+Exit code 4: a message has not failed, or has expired.";
 
 const RESOLVE_HELP: &str = "\
 For messages that are uncertain or waiting for a retry after an uncertain attempt. Check with the receiver first.
 
 Outcomes:
   published  delivered: mark the message as published
-  dead       not delivered: mark the message as dead
+  failed     not delivered: mark the message as failed
   retry      not delivered: resend it now, with the same idempotency key
 
 Examples:

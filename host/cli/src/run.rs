@@ -49,8 +49,8 @@ pub(super) enum Command {
     /// Cancel one run, or the runs of all events that match the filters
     #[command(after_help = control::CANCEL_HELP)]
     Cancel(control::CancelArguments),
-    /// Skip a dead run to unblock its lane (for routes where `failed_head.dead` is `block`)
-    #[command(after_help = "Examples:\n  forebay run skip run_019a…\n\nExit code 4: the run is not a dead lane head.")]
+    /// Skip a failed run to unblock its lane (for routes where `failed_head.failed` is `block`)
+    #[command(after_help = "Examples:\n  forebay run skip run_019a…\n\nExit code 4: the run is no failed lane head.")]
     Skip {
         /// Run ID
         id: WorkItemId,

@@ -5,10 +5,9 @@ use clap::builder::PossibleValuesParser;
 use forebay_api::{List, RunStatus, SignalState};
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::{EventId, WorkItemId};
-use forebay_core::model::message::MessageState;
+use forebay_core::model::message::{MessageKind, MessageState};
 use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::WorkState;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -47,7 +46,7 @@ impl Scope {
 #[group(
     id = "filter",
     args = [
-        "tenant", "since", "until", "pack", "route", "event_type", "key", "status", "state", "failure", "parent", "signal",
+        "tenant", "since", "until", "pack", "route", "event_type", "key", "status", "failure", "parent", "signal",
         "active_since",
     ]
 )]
@@ -70,10 +69,6 @@ pub(super) struct EventFilter {
     #[arg(long, help_heading = FILTERS, value_name = "STATUS")]
     #[arg(value_parser = PossibleValuesParser::new(RunStatus::ALL.map(RunStatus::as_str)))]
     pub(super) status: Option<String>,
-    /// Filter by that run's state in the queue
-    #[arg(long, help_heading = FILTERS, value_name = "STATE")]
-    #[arg(value_parser = PossibleValuesParser::new(WorkState::ALL.map(WorkState::as_str)))]
-    pub(super) state: Option<String>,
     /// Filter by the class of its most recent failure
     #[arg(long, help_heading = FILTERS, value_name = "CLASS", value_parser = failure_classes())]
     failure: Option<String>,
@@ -105,13 +100,15 @@ impl EventFilter {
             .param("active_since", self.active_since)
             .param("type", self.event_type)
             .param("key", self.key)
-            .param("state", self.state)
             .param("failure", self.failure)
     }
 }
 
 #[derive(Debug, Args)]
-#[group(id = "filter", args = ["tenant", "since", "until", "destination", "event", "event_type", "key", "state", "failure"])]
+#[group(
+    id = "filter",
+    args = ["tenant", "since", "until", "destination", "event", "event_type", "key", "kind", "state", "failure"]
+)]
 pub(super) struct MessageFilter {
     #[command(flatten)]
     scope: Scope,
@@ -127,6 +124,10 @@ pub(super) struct MessageFilter {
     /// Filter by ordering key or idempotency key
     #[arg(long, help_heading = FILTERS, value_name = "KEY")]
     key: Option<String>,
+    /// Filter by kind: messages of their own, or the requests or timers of steps
+    #[arg(long, help_heading = FILTERS, value_name = "KIND")]
+    #[arg(value_parser = PossibleValuesParser::new(MessageKind::ALL.map(MessageKind::as_str)))]
+    kind: Option<String>,
     /// Filter by state
     #[arg(long, help_heading = FILTERS, value_name = "STATE")]
     #[arg(value_parser = PossibleValuesParser::new(MessageState::ALL.map(MessageState::as_str)))]
@@ -144,6 +145,7 @@ impl MessageFilter {
             .param("event", self.event)
             .param("type", self.event_type)
             .param("key", self.key)
+            .param("kind", self.kind)
             .param("state", self.state)
             .param("failure", self.failure)
     }

@@ -84,9 +84,10 @@ fn format_history(history: &api::History) -> String {
         "FROM",
         "ACCEPTED",
         "REJECTED",
-        "PROCESSED",
-        "FAILED RUNS",
-        "DELIVERED",
+        "SUCCEEDED",
+        "FAILED EXECUTIONS",
+        "PUBLISHED",
+        "REQUESTS",
         "FAILED ATTEMPTS",
         "DELIVERY P95",
     ]);
@@ -96,9 +97,10 @@ fn format_history(history: &api::History) -> String {
             &from,
             &traffic.accepted,
             &traffic.rejected,
-            &traffic.processed,
-            &traffic.failed_runs,
-            &traffic.delivered,
+            &traffic.succeeded,
+            &traffic.failed_executions,
+            &traffic.published,
+            &traffic.requests,
             &traffic.failed_attempts,
             &display_or(&traffic.delivery_latency.as_ref().map(|latency| format!("{:.1} ms", latency.p95)), "-"),
         ]);
@@ -107,13 +109,18 @@ fn format_history(history: &api::History) -> String {
 }
 
 fn format_stats(stats: &api::Stats) -> String {
-    let api::Stats { runs, messages, claimable, exact } = stats;
-    let mut table = Table::new(["KIND", "STATE", "COUNT"]);
+    let api::Stats { runs, blocked, held, messages, requests, claimable, exact } = stats;
+    let mut table = Table::new(["KIND", "STATUS", "COUNT"]);
     for (state, count) in runs {
         table.row([&"runs", &state, &count]);
     }
-    for (state, count) in messages {
-        table.row([&"messages", &state, &count]);
+    for (reason, count) in [("earlier_run", blocked), ("hold", held)] {
+        table.row([&"queued for", &reason, &count]);
+    }
+    for (kind, counts) in [("messages", messages), ("requests", requests)] {
+        for (state, count) in counts {
+            table.row([&kind, &state, &count]);
+        }
     }
     for (state, count) in [("ready", claimable.ready), ("due", claimable.due), ("stale", claimable.stale)] {
         table.row([&"claimable", &state, &count]);

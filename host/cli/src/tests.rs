@@ -105,8 +105,8 @@ fn missing_argument_error_lists_alternatives() {
     let both = parse("forebay event verify evt_0192f00000007000800000000000000a --last 3").unwrap_err();
     assert!(both.contains("cannot be used with"), "{both}");
     let missing = parse("forebay pack drain orders@2").unwrap_err();
-    assert!(missing.contains("<--to <M>|--dead-letter>"), "{missing}");
-    assert!(parse("forebay pack drain orders@2 --to 3 --dead-letter").is_err());
+    assert!(missing.contains("<--to <M>|--fail>"), "{missing}");
+    assert!(parse("forebay pack drain orders@2 --to 3 --fail").is_err());
     assert!(parse("forebay event verify evt_0192f00000007000800000000000000a --pack orders").is_err());
 }
 
@@ -118,13 +118,13 @@ fn parses_valid_commands() {
     for line in [
         "forebay serve",
         "forebay serve --config f.toml --data d --intake 127.0.0.1:0 --admin 127.0.0.1:0 --pack a.fpk --pack b.fpk --secrets s",
-        "forebay event show --tenant acme --pack github --route github --state dead --limit 5 --json",
+        "forebay event show --tenant acme --pack github --route github --status failed --limit 5 --json",
         &format!("forebay event show {event} --admin http://127.0.0.1:9"),
         &format!("forebay run show {run}"),
         &format!("forebay run skip {run}"),
         &format!("forebay event replay {run} --json"),
         &format!("forebay event replay {event} --json"),
-        &format!("forebay message show --destination crm --state retry_wait --event {event} --after {id}"),
+        &format!("forebay message show --destination crm --state retrying --event {event} --after {id}"),
         &format!("forebay message show {id} --json"),
         &format!("forebay message cancel {id}"),
         &format!("forebay message reschedule {id} --at 2030-01-31T08:00:00Z"),
@@ -160,7 +160,7 @@ fn rejects_invalid_commands() {
         "forebay",
         "forebay sevre",
         "forebay event show 42",
-        "forebay event show --state finished",
+        "forebay event show --status finished",
         "forebay event show --tenant Acme",
         "forebay event show --limit 0",
         &format!("forebay message reschedule {id}"),

@@ -8,7 +8,7 @@ use forebay_settings::{Report, section};
 use forebay_supervisor::operational_events::OperationalEventOptions;
 
 section! {
-    /// Messages about dead work, open circuits and credentials that need reconnecting.
+    /// Messages about failed work, open circuits and credentials that need reconnecting.
     pub(super) struct RawOperationalEvents {
         /// Name of the shared destination that receives them. If unset, this host sends none.
         #[schemars(length(min = 1))]

@@ -78,7 +78,7 @@ section! {
         /// with executors.
         #[schemars(range(min = 0, max = 1_024))]
         pub workers_per_pack: u32 = 64,
-        /// Maximum `processing` runs per pack, across all hosts that share the database. Setting it makes the
+        /// Maximum `running` runs per pack, across all hosts that share the database. Setting it makes the
         /// hosts take turns when they claim, and on a database server adds a claim to each step. If unset, each host applies a local limit of three times
         /// `inbound.workers_per_pack`: per executor, one running item and two whose outcome is being recorded.
         #[schemars(range(min = 1, max = 65_536))]
@@ -102,7 +102,7 @@ section! {
         #[serde(rename = "retry_max_ms", with = "Millis")]
         #[schemars(range(min = 1, max = 86_400_000))]
         pub retry_max: Duration = Duration::from_secs(600),
-        /// Number of failures after which a run becomes `dead`. Failed reads do not count.
+        /// Number of failures after which a run becomes `failed`. Failed reads do not count.
         #[schemars(range(min = 1, max = 1_000))]
         pub failures_max: u32 = 8,
     }
@@ -208,7 +208,7 @@ section! {
         /// `idempotency_key`.
         #[schemars(range(min = 1, max = 36_525))]
         pub messages_days: u32 = 30,
-        /// Days to retain dead messages and events with dead runs, at least 7. With `0`, they are retained until
+        /// Days to retain failed messages and events with failed runs, at least 7. With `0`, they are kept until
         /// an operator resolves them.
         #[schemars(range(min = 0, max = 36_525))]
         pub failed_days: u32 = 0,

@@ -142,35 +142,35 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: forebay_runs{job="forebay", instance="a", state="dead"}
+      - series: forebay_runs{job="forebay", instance="a", status="failed"}
         values: 7+0x30 8+0x40
-      - series: forebay_runs{job="forebay", instance="b", state="dead"}
+      - series: forebay_runs{job="forebay", instance="b", status="failed"}
         values: 7+0x30 8+0x40
     alert_rule_test:
-      - {alertname: ForebayDeadRuns, eval_time: 30m}
-      - alertname: ForebayDeadRuns
+      - {alertname: ForebayFailedRuns, eval_time: 30m}
+      - alertname: ForebayFailedRuns
         eval_time: 59m
         exp_alerts:
           - exp_labels: {severity: warning, job: forebay}
             exp_annotations:
               summary: Runs have failed for good
-              description: Run `forebay event show --state dead`, fix the cause and replay them.
+              description: Run `forebay event show --status failed`, fix the cause and replay them.
 
   - interval: 1m
     input_series:
-      - series: forebay_messages{job="forebay", instance="a", state="dead"}
+      - series: forebay_messages{job="forebay", instance="a", state="failed"}
         values: 7+0x10 2+0x20 3+0x40
-      - series: forebay_messages{job="forebay", instance="b", state="dead"}
+      - series: forebay_messages{job="forebay", instance="b", state="failed"}
         values: 7+0x10 2+0x20 3+0x40
     alert_rule_test:
-      - {alertname: ForebayDeadMessages, eval_time: 30m}
-      - alertname: ForebayDeadMessages
+      - {alertname: ForebayFailedMessages, eval_time: 30m}
+      - alertname: ForebayFailedMessages
         eval_time: 59m
         exp_alerts:
           - exp_labels: {severity: warning, job: forebay}
             exp_annotations:
               summary: Messages have failed for good
-              description: Run `forebay message show --state dead`, fix the cause and redrive them.
+              description: Run `forebay message show --state failed`, fix the cause and redrive them.
 
   - interval: 1m
     input_series:
@@ -216,9 +216,9 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: forebay_runs{job="forebay", instance="a", state="ready"}
+      - series: forebay_queued_runs{job="forebay", instance="a", queued_for="executor"}
         values: 600+0x30 5000+0x40
-      - series: forebay_runs{job="forebay", instance="b", state="ready"}
+      - series: forebay_queued_runs{job="forebay", instance="b", queued_for="executor"}
         values: 600+0x30 5000+0x40
     alert_rule_test:
       - {alertname: ForebayBacklog, eval_time: 30m}
@@ -246,7 +246,7 @@ tests:
           - exp_labels: {severity: warning, job: forebay, destination: crm}
             exp_annotations:
               summary: More than 25% of the attempts to crm fail
-              description: Run `forebay message show --state retry_wait` and inspect a message.
+              description: Run `forebay message show --state retrying` and inspect a message.
 
   - interval: 1m
     input_series:

@@ -74,25 +74,25 @@ groups:
           summary: More than 5% of the requests to the send API fail
           description: The `result` label of the metric has the error code.
 
-      - alert: ForebayDeadRuns
+      - alert: ForebayFailedRuns
         expr: |
           max by (job) (
-            forebay_runs{state="dead"} - min_over_time(forebay_runs{state="dead"}[30m])
+            forebay_runs{status="failed"} - min_over_time(forebay_runs{status="failed"}[30m])
           ) > 0
         labels: {severity: warning}
         annotations:
           summary: Runs have failed for good
-          description: Run `forebay event show --state dead`, fix the cause and replay them.
+          description: Run `forebay event show --status failed`, fix the cause and replay them.
 
-      - alert: ForebayDeadMessages
+      - alert: ForebayFailedMessages
         expr: |
           max by (job) (
-            forebay_messages{state="dead"} - min_over_time(forebay_messages{state="dead"}[30m])
+            forebay_messages{state="failed"} - min_over_time(forebay_messages{state="failed"}[30m])
           ) > 0
         labels: {severity: warning}
         annotations:
           summary: Messages have failed for good
-          description: Run `forebay message show --state dead`, fix the cause and redrive them.
+          description: Run `forebay message show --state failed`, fix the cause and redrive them.
 
       - alert: ForebayRewound
         expr: max by (job) (forebay_rewind_until_timestamp_seconds) > 0
@@ -128,7 +128,7 @@ groups:
           description: From `reached` on, its new webhooks and sends are refused. Run `forebay tenant show`.
 
       - alert: ForebayBacklog
-        expr: max by (job) (forebay_runs{state="ready"}) > 1000
+        expr: max by (job) (forebay_queued_runs{queued_for="executor"}) > 1000
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -144,7 +144,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: More than 25% of the attempts to {{ $labels.destination }} fail
-          description: Run `forebay message show --state retry_wait` and inspect a message.
+          description: Run `forebay message show --state retrying` and inspect a message.
 
       - alert: ForebayCircuitOpen
         expr: sum by (job) (forebay_timeline_circuits{state=~"open|half_open"}) > 0

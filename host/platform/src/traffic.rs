@@ -30,13 +30,15 @@ pub enum Count {
     Accepted,
     /// Webhooks that were rejected.
     Rejected,
-    /// Runs that succeeded or ignored their event.
-    Processed,
+    /// Runs whose flows have returned.
+    Succeeded,
     /// Executions that failed.
-    FailedRuns,
-    /// Messages that were delivered.
-    Delivered,
-    /// Delivery attempts that did not succeed.
+    FailedExecutions,
+    /// Messages that were published.
+    Published,
+    /// Requests of steps that succeeded.
+    Requests,
+    /// Attempts of both that did not succeed.
     FailedAttempts,
 }
 
@@ -112,13 +114,13 @@ mod tests {
 
     #[test]
     fn counts_are_taken_once_and_quantiles_interpolate_within_buckets() {
-        Count::Delivered.increment();
-        Count::Delivered.increment();
+        Count::Published.increment();
+        Count::Published.increment();
         for seconds in [6, 7, 8, 10, 20, 30, 61, 600] {
             Latency::Queue.record(Duration::from_secs(seconds));
         }
         let counts = take();
-        assert_eq!((Count::Delivered.of(&counts), Count::Accepted.of(&counts)), (2, 0));
+        assert_eq!((Count::Published.of(&counts), Count::Accepted.of(&counts)), (2, 0));
         let quantiles = [0.25, 0.625, 0.99].map(|quantile| Latency::Queue.quantile(&counts, quantile));
         assert_eq!(quantiles, [Some(7.5), Some(20.0), Some(60.0)]);
         assert_eq!(Latency::Intake.quantile(&counts, 0.5), None);

@@ -5,11 +5,11 @@
 use forebay_core::model::blob::BlobState;
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::lane::LaneKind;
-use forebay_core::model::message::MessageState;
+use forebay_core::model::message::{MessageKind, MessageState};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::record::RecordKind;
 use forebay_core::model::step::StepKind;
-use forebay_core::model::work_item::{WorkState, WorkType};
+use forebay_core::model::work_item::{Conclusion, WorkState, WorkType};
 
 use crate::error::{SqlError, corrupt};
 use crate::row::Column;
@@ -70,6 +70,12 @@ codes! {
         Done, "done" = 4;
         Dead, "dead" = 5;
     }
+    Conclusion, "conclusion" {
+        Returned, "conclusion_returned" = 0;
+        Ignored, "conclusion_ignored" = 1;
+        Cancelled, "conclusion_cancelled" = 2;
+        Signal, "conclusion_signal" = 3;
+    }
     WorkType, "work type" {
         ConnectorEvent, "connector_event" = 1;
         WorkflowActionApply, "workflow_action_apply" = 2;
@@ -111,6 +117,11 @@ codes! {
         Route, "route_lane" = 2;
         Projection, "projection_lane" = 3;
     }
+    MessageKind, "message kind" {
+        Message, "kind_message" = 0;
+        Request, "kind_request" = 1;
+        Timer, "kind_timer" = 2;
+    }
     MessageState, "message state" {
         Scheduled, "message_scheduled" = 0;
         Publishing, "message_publishing" = 1;
@@ -132,6 +143,7 @@ pub const CONSTANTS: &[(&str, &str)] = &[
     // States in which a WorkItem is claimable, now or once its delay or lease expires.
     ("claimable", "1, 2, 3"),
     ("any_work_type", "1, 2"),
+    ("held_from", "250000000000000"),
     // The id of a body's first part is its owner's ordinal times this. See `body`.
     ("body_parts", "4096"),
     ("any_class", "0, 1, 2"),
@@ -143,17 +155,23 @@ pub const CONSTANTS: &[(&str, &str)] = &[
         "(is_write = 1 AND (status < 400 \
             OR kind IN ({step_start}, {step_call}) AND coalesce(error_kind, '') <> 'refused'))",
     ),
+    // The `MessageKind` of a row of `message`. See `encodings` for the bits of `step`.
+    (
+        "message_kind",
+        "(CASE WHEN message.step IS NULL THEN {kind_message} WHEN (message.step & 4) = 0 THEN {kind_request} \
+            ELSE {kind_timer} END)",
+    ),
     // The name of the `RunStatus` of a row of `work_item`, which may be missing. A delay that never ends is a hold.
     (
         "run_status",
         "(CASE WHEN work_item.state = {dead} THEN 'failed' \
-            WHEN work_item.state = {done} AND work_item.cancellation = {cancellation_completed} THEN 'cancelled' \
-            WHEN work_item.state = {done} AND work_item.ignored = 1 THEN 'ignored' \
+            WHEN work_item.conclusion = {conclusion_cancelled} THEN 'cancelled' \
+            WHEN work_item.conclusion = {conclusion_ignored} THEN 'ignored' \
             WHEN work_item.state = {done} THEN 'succeeded' \
             WHEN work_item.cancellation <> {cancellation_none} THEN 'cancelling' \
             WHEN work_item.state = {processing} THEN 'running' \
             WHEN work_item.state = {waiting} THEN 'waiting' \
-            WHEN work_item.state = {delayed} AND work_item.sort_key < 250000000000000 THEN 'retrying' \
+            WHEN work_item.state = {delayed} AND work_item.sort_key < {held_from} THEN 'retrying' \
             ELSE 'queued' END)",
     ),
     // The ordinal of an Event's original WorkItem, and the ordinal range across all work types. See `work::ordinal`.

@@ -149,8 +149,8 @@ fn body(incidents: &mut [Incident<'_>], rewinds: &[Rewind], now: Timestamp) -> V
     incidents.sort_by_key(|(_, occurrences)| Reverse(occurrences.count));
     let IncidentKey { kind, tenant, subject } = incidents[0].0;
     let (title, field, command) = match kind {
-        IncidentKind::DeadWorkItem => ("Dead runs", "pack", "event show --state dead"),
-        IncidentKind::DeadMessage => ("Dead messages", "destination", "message show --state dead"),
+        IncidentKind::DeadWorkItem => ("Failed runs", "pack", "event show --status failed"),
+        IncidentKind::DeadMessage => ("Failed messages", "destination", "message show --state failed"),
         IncidentKind::UncertainMessage => ("Uncertain messages", "destination", "message show --state uncertain"),
         IncidentKind::OpenCircuit => ("Open circuits", "destination", "lane show"),
         IncidentKind::BlockedDestination => ("Unknown or gone destinations", "destination", "lane show"),
@@ -198,7 +198,7 @@ mod tests {
         let all: Vec<_> = (1..=100).map(|count| (key(count), Occurrences { count, since, example: None })).collect();
         let body = body(&mut all.iter().map(|(key, occurrences)| (key, occurrences)).collect::<Vec<_>>(), &[], since);
         assert!(
-            body["text"].as_str().unwrap().starts_with("Dead messages: 5050 (destination crm in t100, and 99 more)")
+            body["text"].as_str().unwrap().starts_with("Failed messages: 5050 (destination crm in t100, and 99 more)")
         );
         assert_eq!(body["data"]["items"].as_array().unwrap().len(), ITEMS_MAX);
         assert_eq!(body["data"]["items_omitted"], 50);

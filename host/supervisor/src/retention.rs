@@ -280,9 +280,9 @@ impl RetentionTask {
     async fn record_oldest_ages(&self) {
         let kinds = [
             (RetentionCategory::Messages, "messages"),
-            (RetentionCategory::DeadMessages, "dead_messages"),
+            (RetentionCategory::DeadMessages, "failed_messages"),
             (RetentionCategory::Events, "events"),
-            (RetentionCategory::DeadEvents, "dead_events"),
+            (RetentionCategory::DeadEvents, "failed_events"),
         ];
         for (category, kind) in kinds {
             // On error, leave the gauge for the next pass to update.

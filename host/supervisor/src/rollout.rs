@@ -277,7 +277,7 @@ fn check_drain_target(from: &Generation, to: &Generation) -> Result<(), RolloutE
     }
     Err(RolloutError::Rejected(format!(
         "generation {} of pack `{}` does not declare {}, which generation {} does: drain to a generation that declares \
-         these routes and flows, or use --dead-letter",
+         these routes and flows, or use --fail",
         to.number,
         to.pack,
         missing.join(", "),

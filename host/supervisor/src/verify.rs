@@ -110,7 +110,7 @@ impl DryRunner {
 /// Returns the recorded output digest, or the reason why the run cannot be verified.
 fn recorded_digest(item: &Run, recording: &Recording) -> Result<String, String> {
     if item.state != WorkState::Done {
-        return Err(format!("the run is {}: only successful runs have an output", item.state.as_str()));
+        return Err(format!("the run's status is `{}`: only successful runs have an output", item.status));
     }
     let recorded = item.output_sha256.clone();
     let lacks_output = recorded.as_ref().is_none_or(|digest| *digest == hex(RunRecord::empty().output_digest));

@@ -15,7 +15,7 @@ const FLOW_AGE_MS = days(90);
 const CHILD_DEPTH_MAX = 16;
 
 /** How far a run has come. A `queued` one has not started, for example because its source is busy. */
-export type RunStatus = "queued" | "waiting" | "done" | "failed" | "cancelled";
+export type RunStatus = "queued" | "waiting" | "succeeded" | "failed" | "cancelled";
 
 /** A step in the journal. */
 interface Entry {
@@ -125,7 +125,7 @@ export class TestRun {
     while (!this.hasEnded) {
       if (!(await this.#world.runNext(this.#admittedAt + FLOW_AGE_MS))) this.#end("failed", this.obstacle());
     }
-    if (this.status !== "done") throw this.error;
+    if (this.status !== "succeeded") throw this.error;
     return this.successor ? this.successor.finish() : this.output!;
   }
 
@@ -220,7 +220,7 @@ export class TestRun {
       return this.#end("cancelled", new StepError("cancelled", "the run was cancelled"));
     }
     if (successor) this.#continueAs(successor);
-    this.#end("done");
+    this.#end("succeeded");
     this.#onEnd?.(success(result));
   }
 
@@ -502,7 +502,7 @@ export class TestRun {
     }
   }
 
-  #end(status: "done" | "failed" | "cancelled", error?: unknown): void {
+  #end(status: "succeeded" | "failed" | "cancelled", error?: unknown): void {
     this.status = status;
     this.error = error;
     if (this.#alarm) this.#alarm.isCancelled = true;

@@ -144,7 +144,7 @@ test("a deadline around the whole flow does not cut its compensation short", asy
 test("a scope outlasts a cancellation that arrives meanwhile, and its failure is seen", async () => {
   const transfer = (ctx) => ctx.compensate(() => post("/debit").then(() => delay(100)).then(() => post("/credit")));
   const { host, run } = await cancel(async (ctx) => void (await transfer(ctx)), { afterMs: 50 });
-  assert.deepEqual([run.status, paths(host)], ["done", "/debit /credit"]);
+  assert.deepEqual([run.status, paths(host)], ["succeeded", "/debit /credit"]);
   const failed = await cancel((ctx) => delay(hours(1)).finally(() => ctx.compensate(() => assert.fail("thrown"))));
   assert.deepEqual([failed.run.status, failed.run.error.message], ["failed", "thrown"]);
 });

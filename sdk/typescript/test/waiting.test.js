@@ -235,7 +235,7 @@ test("the result is JSON, without the bodies of responses", async () => {
 
 // ANS-1
 test("a response need not be awaited, even by a flow that fails", async () => {
-  for (const status of ["done", "failed"]) {
+  for (const status of ["succeeded", "failed"]) {
     const host = new TestHost({
       run(ctx) {
         ctx.respond({ status: 400, json: "no" });

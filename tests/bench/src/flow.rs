@@ -310,21 +310,21 @@ fn file_bytes(dir: &Path) -> std::io::Result<u64> {
     std::fs::read_dir(dir)?.map(|entry| entry?.metadata().map(|file| if file.is_file() { file.len() } else { 0 })).sum()
 }
 
-/// Waits until `expected` events are done and, with `delivered`, all of their messages are published.
+/// Waits until `expected` runs have succeeded and, with `delivered`, all of their messages are published.
 async fn wait_until_done(host: &HostCommand, expected: u64, delivered: bool, env: &Env) -> anyhow::Result<()> {
     let mut progress = (0, env.clock.monotonic());
     loop {
         let stats = http::get(host.admin, "/api/v1/stats").await?.json()?;
         let work_items = &stats["runs"];
         let messages = &stats["messages"];
-        let dead = count(work_items, "dead")? + count(messages, "dead")?;
-        if dead > 0 {
-            bail!("{dead} rows are dead: {}", host.log_tail());
+        let failed = count(work_items, "failed")? + count(messages, "failed")?;
+        if failed > 0 {
+            bail!("{failed} runs and messages have failed: {}", host.log_tail());
         }
-        let events = count(work_items, "done")?;
+        let events = count(work_items, "succeeded")?;
         let published = count(messages, "published")?;
         let emitted =
-            published + count(messages, "scheduled")? + count(messages, "publishing")? + count(messages, "retry_wait")?;
+            published + count(messages, "scheduled")? + count(messages, "publishing")? + count(messages, "retrying")?;
         if events >= expected && (!delivered || published == emitted) {
             return Ok(());
         }

@@ -99,7 +99,7 @@ pub(super) async fn run(args: Arguments, env: &Env) -> anyhow::Result<()> {
     let start_runs = async {
         // Each run has its own key, so that none waits behind another.
         Pushes::new("slow", 1, args.runs).send(args.runs, &[intake("slow")]).await?;
-        while run_states(&deployment.host).await?["ready"] != 0 {
+        while run_states(&deployment.host).await?["queued"] != 0 {
             env::sleep(POLL_INTERVAL).await;
         }
         anyhow::Ok(())

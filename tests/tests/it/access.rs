@@ -200,7 +200,7 @@ async fn message_survives_a_shard_owner_that_has_not_seen_its_binding() -> anyho
         root.expect(200, &format!("PUT destinations/sink/bindings/t{number}"), json!({})).await;
         tenant.expect(202, "POST messages", json!({"destination": "sink", "body": 1})).await;
         let newest = async || Ok(root.get("messages").await["items"][0]["state"].clone());
-        let state = wait::until("the message has finished", newest, |state| state == "dead" || state == "published");
+        let state = wait::until("the message has finished", newest, |state| state == "failed" || state == "published");
         assert_eq!(state.await?, "published");
     }
     Ok(())
@@ -247,13 +247,13 @@ async fn unbinding_stops_messages_that_a_tenant_has_already_sent() -> anyhow::Re
     let state = async || {
         let message = async || Ok(root.get(&path).await);
         let finished = wait::until("the message has finished", message, |message| {
-            message["state"] == "dead" || message["state"] == "published"
+            message["state"] == "failed" || message["state"] == "published"
         });
         finished.await.map(|message| message["state"].clone())
     };
     assert_eq!(root.cli("destination bind sink --tenant demo --delete").0, 0);
     tenant.expect(200, &format!("POST {path}/reschedule"), json!({"delay_ms": 0})).await;
-    assert_eq!(state().await?, "dead");
+    assert_eq!(state().await?, "failed");
     assert_eq!(root.cli("destination bind sink --tenant demo").0, 0);
     root.expect(200, "POST messages/redrive", json!({"ids": [root.get(&path).await["id"]]})).await;
     assert_eq!(state().await?, "published");

@@ -45,7 +45,7 @@ async fn action_is_applied_when_due_unless_cancelled() -> anyhow::Result<()> {
     assert_eq!((&message["adapter"], &message["destination"]), (&json!("timer"), &json!("timer:hello")), "{detail}");
     assert_eq!(message["state"], "handed_off", "{detail}");
     let [item] = &action_items(&detail)[..] else { panic!("{detail}") };
-    assert_eq!((&item["state"], &item["note"]), (&json!("done"), &json!("hello again, now")), "{detail}");
+    assert_eq!((&item["status"], &item["note"]), (&json!("succeeded"), &json!("hello again, now")), "{detail}");
     assert_eq!(item["action"], message["id"], "{detail}");
     assert_eq!(cancel(&harness, message).await?, StatusCode::CONFLICT, "too late");
 
@@ -62,7 +62,7 @@ async fn action_is_applied_when_due_unless_cancelled() -> anyhow::Result<()> {
     let message = harness.admin().event(&rescheduled).await?["messages"][0].clone();
     let path = format!("/api/v1/messages/{}/reschedule", message["id"].as_str().unwrap_or_default());
     assert_eq!(harness.admin().post(&path, json!({ "delay_ms": 0 })).await?.status, StatusCode::OK);
-    let is_applied = |detail: &Value| action_items(detail).first().is_some_and(|item| item["state"] == "done");
+    let is_applied = |detail: &Value| action_items(detail).first().is_some_and(|item| item["status"] == "succeeded");
     wait::until("the action is applied", async || harness.admin().event(&rescheduled).await, is_applied).await?;
     harness.settle().await?;
     let detail = harness.admin().event(&cancelled).await?;
@@ -86,7 +86,7 @@ async fn failed_action_is_retried_or_dead_lettered() -> anyhow::Result<()> {
     harness.settle().await?;
     let detail = harness.admin().event(&retried).await?;
     let [item] = &action_items(&detail)[..] else { panic!("{detail}") };
-    assert_eq!((&item["state"], &item["note"]), (&json!("done"), &json!("attempt 3")), "{detail}");
+    assert_eq!((&item["status"], &item["note"]), (&json!("succeeded"), &json!("attempt 3")), "{detail}");
     let detail = harness.admin().event(&emits).await?;
     let states: Vec<_> = detail["messages"].as_array().into_iter().flatten().map(|message| &message["state"]).collect();
     assert_eq!(states, ["handed_off", "published", "published"], "{detail}");
@@ -96,11 +96,11 @@ async fn failed_action_is_retried_or_dead_lettered() -> anyhow::Result<()> {
     }
     assert_eq!(keyed_items, 2, "without a source key, a timer's name is scoped to its event");
 
-    let dead = harness.admin().get("/api/v1/events?state=dead").await?;
+    let dead = harness.admin().get("/api/v1/events?status=failed").await?;
     assert_eq!(dead["items"][0]["id"], json!(rejected), "{dead}");
     let detail = harness.admin().event(&rejected).await?;
     let [item] = &action_items(&detail)[..] else { panic!("{detail}") };
-    assert_eq!((&item["state"], &item["failure"]["class"]), (&json!("dead"), &json!("rejected")), "{detail}");
+    assert_eq!((&item["status"], &item["failure"]["class"]), (&json!("failed"), &json!("rejected")), "{detail}");
     let replayed = harness.admin().post("/api/v1/runs/replay", json!({"ids": [item["id"]]})).await?;
     assert_eq!(replayed.json()?["applied"], 1);
     harness.settle().await?;
@@ -133,8 +133,8 @@ async fn actions_are_applied_once_across_crashes() -> anyhow::Result<()> {
     for event in &events {
         let detail = harness.admin().event(event).await?;
         assert_eq!(detail["messages"][0]["state"], "handed_off", "{detail}");
-        let states: Vec<_> = action_items(&detail).into_iter().map(|item| item["state"].as_str()).collect();
-        assert_eq!(states, [Some("done")], "{detail}");
+        let states: Vec<_> = action_items(&detail).into_iter().map(|item| item["status"].as_str()).collect();
+        assert_eq!(states, [Some("succeeded")], "{detail}");
     }
     assert!(harness.stop().await?.success());
     Ok(())

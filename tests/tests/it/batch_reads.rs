@@ -56,10 +56,10 @@ impl TestEnv {
         event_ids(&response)
     }
 
-    /// Waits until the event's first work item is in `state`, and returns it.
-    async fn wait_for_state(&self, event: &str, state: &str) -> anyhow::Result<Value> {
-        let has_state = |detail: &Value| detail["runs"][0]["state"] == state;
-        let detail = wait::until(state, async || self.harness.admin().event(event).await, has_state).await?;
+    /// Waits until the event's first work item has `status`, and returns it.
+    async fn wait_for_status(&self, event: &str, status: &str) -> anyhow::Result<Value> {
+        let has_status = |detail: &Value| detail["runs"][0]["status"] == status;
+        let detail = wait::until(status, async || self.harness.admin().event(event).await, has_status).await?;
         Ok(detail["runs"][0].clone())
     }
 
@@ -145,11 +145,11 @@ async fn invalid_contact_fails_only_its_own_event() -> anyhow::Result<()> {
     let events = env.deliver(&changes).await?;
     for (index, event) in events.iter().enumerate() {
         if index == 12 {
-            let item = env.wait_for_state(event, "dead").await?;
+            let item = env.wait_for_status(event, "failed").await?;
             assert_eq!(item["failure"]["class"], "read_rejected", "{item}");
             assert!(item["failure"]["message"].to_string().contains("provider returned HTTP 400"), "{item}");
         } else {
-            env.wait_for_state(event, "done").await?;
+            env.wait_for_status(event, "succeeded").await?;
         }
     }
     assert!(env.provider.reads().len() <= 40, "{}", env.provider.reads().len());
@@ -165,17 +165,17 @@ async fn contact_causing_500_is_isolated_and_retried() -> anyhow::Result<()> {
     let events = env.deliver(&changes).await?;
     for (index, event) in events.iter().enumerate() {
         if index == 12 {
-            let item = env.wait_for_state(event, "delayed").await?;
+            let item = env.wait_for_status(event, "retrying").await?;
             assert_eq!(item["failure"]["class"], "read_failed", "{item}");
             assert_eq!(item["failure"]["message"], "reader `contacts`: provider returned HTTP 500");
         } else {
-            let item = env.wait_for_state(event, "done").await?;
+            let item = env.wait_for_status(event, "succeeded").await?;
             assert_eq!(item["attempt"], 1, "{item}");
         }
     }
     // The event succeeds without intervention once the provider recovers.
     env.provider.set_faults(Faults::default());
-    env.wait_for_state(&events[12], "done").await?;
+    env.wait_for_status(&events[12], "succeeded").await?;
     assert!(env.metric("unavailable").await? >= 2.0);
     Ok(())
 }
@@ -185,10 +185,10 @@ async fn throttled_read_is_retried() -> anyhow::Result<()> {
     let env = TestEnv::start().await?;
     env.provider.set_faults(Faults { error_status: Some(429), ..Faults::default() });
     let event = env.deliver(&[contact_change(1, 501, NOW)]).await?.remove(0);
-    let item = env.wait_for_state(&event, "delayed").await?;
+    let item = env.wait_for_status(&event, "retrying").await?;
     assert_eq!(item["failure"]["class"], "read_failed", "{item}");
     env.provider.set_faults(Faults::default());
-    let item = env.wait_for_state(&event, "done").await?;
+    let item = env.wait_for_status(&event, "succeeded").await?;
     assert!(item["attempt"].as_u64().is_some_and(|attempt| attempt >= 2), "{item}");
     assert!(env.metric("throttled").await? >= 1.0);
     Ok(())
@@ -202,15 +202,15 @@ async fn misbehaving_provider_affects_only_its_events() -> anyhow::Result<()> {
     let admin = format!("http://{}/api/v1/packs", env.harness.deployment.host.admin);
     env.provider.set_faults(Faults { redirects_to: Some(admin), ..Faults::default() });
     let redirected = env.deliver(&[contact_change(1, 1, NOW)]).await?.remove(0);
-    let item = env.wait_for_state(&redirected, "delayed").await?;
+    let item = env.wait_for_status(&redirected, "retrying").await?;
     assert!(item["failure"]["message"].to_string().contains("HTTP 302, which was not followed"), "{item}");
 
     env.provider.set_faults(Faults::default());
-    env.wait_for_state(&redirected, "done").await?;
+    env.wait_for_status(&redirected, "succeeded").await?;
 
     env.provider.set_faults(Faults { endless_body: true, ..Faults::default() });
     let flooded = env.deliver(&[contact_change(2, 2, NOW)]).await?.remove(0);
-    let item = env.wait_for_state(&flooded, "dead").await?;
+    let item = env.wait_for_status(&flooded, "failed").await?;
     assert!(
         item["failure"]["message"].as_str().is_some_and(|message| message.contains("exceeds 1048576 bytes")),
         "{item}"
@@ -221,9 +221,9 @@ async fn misbehaving_provider_affects_only_its_events() -> anyhow::Result<()> {
     let stalled = env.deliver(&[contact_change(3, 3, NOW)]).await?.remove(0);
     let note = forebay_tests::harness::signed("note", "note", r#"{"do":"note","text":"meanwhile"}"#);
     let other = event_ids(&env.harness.deliver_to("hostile", &note).await?)?.remove(0);
-    let other = env.wait_for_state(&other, "done").await?;
+    let other = env.wait_for_status(&other, "succeeded").await?;
     assert_eq!(other["note"], "meanwhile");
-    let item = env.wait_for_state(&stalled, "delayed").await?;
+    let item = env.wait_for_status(&stalled, "retrying").await?;
     assert_eq!(item["failure"]["class"], "read_failed", "{item}");
     Ok(())
 }

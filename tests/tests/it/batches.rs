@@ -45,7 +45,7 @@ async fn batched_events_run_in_arrival_order() -> anyhow::Result<()> {
     let mut finish_times = Vec::new();
     for event in &events {
         let item = work_item(&harness, event).await?;
-        assert_eq!(item["state"], "done", "{item}");
+        assert_eq!(item["status"], "succeeded", "{item}");
         finish_times.push(item["finished_at"].as_str().map(str::to_owned));
     }
     // RFC 3339 timestamps in UTC sort lexicographically.
@@ -64,8 +64,8 @@ async fn bad_event_is_isolated_and_odd_batches_are_stored() -> anyhow::Result<()
     let response = harness.deliver_to("batch", &signed("ignored", "batch", body)).await?;
     let ids = event_ids(&response)?;
     harness.settle().await?;
-    for (id, state) in ids.iter().zip(["done", "dead", "done"]) {
-        assert_eq!(work_item(&harness, id).await?["state"], state);
+    for (id, status) in ids.iter().zip(["succeeded", "failed", "succeeded"]) {
+        assert_eq!(work_item(&harness, id).await?["status"], status);
     }
     let too_many: Vec<Value> = (0..51).map(|n| note(&format!("many-{n}"), n)).collect();
     let keyless = batch(&[note("new", 1), json!({ "do": "note", "text": "no id" })]);

@@ -90,7 +90,7 @@ async fn command_output_matches_api() -> anyhow::Result<()> {
     assert_eq!((code, &detail["event_id"]), (Some(0), &Value::from(event.as_str())));
 
     let expectations: [(&[&str], &str); 7] = [
-        (&["status"], "retry_wait"),
+        (&["status"], "retrying"),
         (&["event", "show"], &event),
         (&["event", "show", &event], "github@1"),
         (&["message", "show", &message], "http"),
@@ -130,7 +130,7 @@ async fn replay_runs_once_and_resends_messages() -> anyhow::Result<()> {
     assert_eq!(repeated["run"]["id"], replay["run"]["id"]);
 
     let after = harness.admin().event(&event).await?;
-    assert_eq!(after["runs"][1]["state"], "done", "{after}");
+    assert_eq!(after["runs"][1]["status"], "succeeded", "{after}");
     let emitted = before["messages"].as_array().map_or(0, Vec::len);
     assert_eq!(after["messages"].as_array().map(Vec::len), Some(2 * emitted), "{after}");
     assert_eq!(harness.sink.received().len(), 2, "expected the original and the replayed message");

@@ -28,15 +28,15 @@ async fn work_item(harness: &Harness, event: &str) -> anyhow::Result<Value> {
 
 /// Asserts that `item` ran once and produced the note `text`.
 fn assert_executed(item: &Value, text: &str) {
-    let actual = (item["state"].as_str(), item["ignored"].as_bool(), item["attempt"].as_u64(), item["note"].as_str());
-    assert_eq!(actual, (Some("done"), Some(false), Some(1), Some(text)), "{item}");
+    let actual = (item["status"].as_str(), item["attempt"].as_u64(), item["note"].as_str());
+    assert_eq!(actual, (Some("succeeded"), Some(1), Some(text)), "{item}");
 }
 
 /// Asserts that `item` was superseded without running.
 fn assert_superseded(item: &Value, successor: &Value) {
     let note = format!("superseded by {}", successor["id"].as_str().unwrap_or_default());
-    let actual = (item["state"].as_str(), item["ignored"].as_bool(), item["attempt"].as_u64(), item["note"].as_str());
-    assert_eq!(actual, (Some("done"), Some(true), Some(0), Some(note.as_str())), "{item}");
+    let actual = (item["status"].as_str(), item["attempt"].as_u64(), item["note"].as_str());
+    assert_eq!(actual, (Some("ignored"), Some(0), Some(note.as_str())), "{item}");
 }
 
 /// Sends a burst for two sources. Asserts that only the first and latest event of each source run, and that the latest
@@ -97,7 +97,11 @@ async fn queued_projection_survives_crash() -> anyhow::Result<()> {
     harness.settle().await?;
     let [active, between, last] = [0, 1, 2].map(|n| work_item(&harness, &events[n]));
     let (active, between, last) = (active.await?, between.await?, last.await?);
-    assert_eq!((active["state"].as_str(), active["projection"].as_str()), (Some("dead"), Some("finished")), "{active}");
+    assert_eq!(
+        (active["status"].as_str(), active["projection"].as_str()),
+        (Some("failed"), Some("finished")),
+        "{active}"
+    );
     assert_superseded(&between, &last);
     assert_executed(&last, "last");
     assert!(last["finished_at"].as_str() >= active["finished_at"].as_str(), "{active} {last}");

@@ -109,8 +109,8 @@ fn compilers(host: Pid) -> anyhow::Result<Vec<Pid>> {
 async fn run_event(harness: &Harness, id: &str) -> anyhow::Result<()> {
     let response = harness.deliver(&signed(id.replace(' ', "-"), "push", push_body(0, 1_000))).await?;
     let event = event_ids(&response)?.pop().context("no event")?;
-    let state = async || Ok(harness.admin().event(&event).await?["runs"][0]["state"].clone());
-    wait::until("the run is done", state, |state| state == "done").await.map(drop)
+    let state = async || Ok(harness.admin().event(&event).await?["runs"][0]["status"].clone());
+    wait::until("the run is done", state, |state| state == "succeeded").await.map(drop)
 }
 
 // GST-10

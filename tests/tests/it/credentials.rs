@@ -47,7 +47,8 @@ async fn start_flow(host: &Harness, key: usize, requests: &[Value]) -> anyhow::R
 /// Waits for a flow to finish, and returns the results of its requests.
 async fn results(host: &Harness, event: &str) -> anyhow::Result<Vec<String>> {
     let item = async || Ok(host.admin().event(event).await?["runs"][0].take());
-    let item = wait::until("the flow ends", item, |item| item["state"] == "done" || item["state"] == "dead").await?;
+    let item =
+        wait::until("the flow ends", item, |item| item["status"] == "succeeded" || item["status"] == "failed").await?;
     Ok(serde_json::from_str(item["note"].as_str().with_context(|| item.to_string())?)?)
 }
 

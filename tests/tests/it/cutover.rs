@@ -125,11 +125,14 @@ impl Cluster {
     /// Asserts that both kinds of statistics count each Event once, and that all are finished.
     async fn assert_counted_once(&self, events: u64) -> anyhow::Result<()> {
         let dead = self.count("SELECT count(*) FROM ledger WHERE outcome = 'dead'").await?;
+        let skipped = self.count("SELECT count(*) FROM ledger WHERE outcome = 'skipped'").await?;
         for exact in [false, true] {
             let stats = self.hosts[1].admin().get(&format!("/api/v1/stats?pack=hostile&exact={exact}")).await?;
             let total: u64 = stats["runs"].as_object().context("no counts")?.values().filter_map(Value::as_u64).sum();
-            let finished = ["done", "dead"].map(|state| count(&stats, "runs", state));
-            assert_eq!((total, finished), (events, [events - dead, dead]), "{stats}");
+            let [succeeded, ignored, failed] =
+                ["succeeded", "ignored", "failed"].map(|status| count(&stats, "runs", status));
+            assert_eq!((total, succeeded + ignored, failed), (events, events - dead, dead), "{stats}");
+            assert!(ignored >= skipped, "superseded runs are ignored as well as skipped ones: {stats}");
         }
         Ok(())
     }

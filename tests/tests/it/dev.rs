@@ -120,25 +120,25 @@ async fn dev_reloads_on_save_and_reports_build_errors() -> anyhow::Result<()> {
     new_pack(dir.path());
     let source = dir.path().join("orders/src/lib.rs");
     let mut session = Session::start(dir.path(), &["--send", "greeting"])?;
-    session.wait_for_output("done: hello, world", 1).await?;
+    session.wait_for_output("succeeded: hello, world", 1).await?;
 
     // Saving a source file rebuilds the pack and resends the fixture.
     replace_in_file(&source, "hello, {subject}", "good evening, {subject}");
-    session.wait_for_output("done: good evening, world", 1).await?;
+    session.wait_for_output("succeeded: good evening, world", 1).await?;
 
     // A build error is reported, and the previous version keeps serving.
     replace_in_file(&source, "ctx.timer()", "ctx.object");
     session.wait_for_output("no field `object`", 1).await?;
     session.wait_for_output("the previous version keeps serving", 1).await?;
     session.send_line("").await?;
-    session.wait_for_output("done: good evening, world", 2).await?;
+    session.wait_for_output("succeeded: good evening, world", 2).await?;
 
     replace_in_file(&source, "ctx.object", "ctx.timer()");
-    session.wait_for_output("done: good evening, world", 3).await?;
+    session.wait_for_output("succeeded: good evening, world", 3).await?;
 
     // Saving a fixture resends it. Typing a name sends that fixture.
     replace_in_file(&dir.path().join("orders/fixtures/greeting.request.json"), "world", "moon");
-    session.wait_for_output("done: good evening, moon", 1).await?;
+    session.wait_for_output("succeeded: good evening, moon", 1).await?;
     session.send_line("other").await?;
     session.wait_for_output("ignored: `farewell` is not handled", 1).await?;
 
@@ -177,7 +177,7 @@ async fn typescript_edits_reuse_the_build_process_which_ends_with_the_host() -> 
         }
     }
     let mut session = Session::start(dir, &[])?;
-    session.wait_for_output("done: hello, world", 1).await?;
+    session.wait_for_output("succeeded: hello, world", 1).await?;
     let bundles = |pid: &u32| {
         std::fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|command| command.contains("build.js"))
     };
@@ -190,7 +190,7 @@ async fn typescript_edits_reuse_the_build_process_which_ends_with_the_host() -> 
     session.wait_for_output("the previous version keeps serving", 1).await?;
     std::fs::write(dir.join("saved"), "export const word: number = 'bye';")?;
     std::fs::rename(dir.join("saved"), &shared)?;
-    session.wait_for_output("done: bye, world", 1).await?;
+    session.wait_for_output("succeeded: bye, world", 1).await?;
     session.wait_for_output("error TS2322", 1).await?;
 
     // The code and its columns are the same, and so is the file, also when another process builds it.
@@ -213,7 +213,7 @@ async fn typescript_edits_reuse_the_build_process_which_ends_with_the_host() -> 
         if word == "first" {
             std::fs::write(dir.join("orders/tsconfig.json"), r#"{"extends": "../tsconfig.json"}"#)?;
         }
-        session.wait_for_output(&format!("done: {word}, world"), 1).await?;
+        session.wait_for_output(&format!("succeeded: {word}, world"), 1).await?;
     }
 
     let descendants = session.descendants();
@@ -290,7 +290,7 @@ async fn dev_signs_requests_and_mocks_destinations() -> anyhow::Result<()> {
     let fixture = orders.join("fixtures/greeting.request.json");
     replace_in_file(&fixture, "\"kind\"", "\"id\": \"evt_1\", \"kind\"");
     let session = Session::start(dir.path(), &[])?;
-    session.wait_for_output("done: hello, world", 1).await?;
+    session.wait_for_output("succeeded: hello, world", 1).await?;
     session.wait_for_output("-> warehouse now: \"world\"", 1).await?;
     session.wait_for_output("delivered to warehouse: \"world\"", 1).await?;
     session.interrupt().await?;

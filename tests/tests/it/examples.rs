@@ -129,7 +129,8 @@ async fn examples_match_fixtures_and_reject_forgeries() -> anyhow::Result<()> {
     for (case, event, expected) in admitted {
         let detail = harness.admin().event(&event).await?;
         let item = &detail["runs"][0];
-        assert_eq!(item["state"], "done", "{case}: {detail}");
+        let status = if expected["ignored"].is_string() { "ignored" } else { "succeeded" };
+        assert_eq!(item["status"], status, "{case}: {detail}");
         let note = if expected["ignored"].is_string() { &expected["ignored"] } else { &expected["note"] };
         assert_eq!(&item["note"], note, "{case}");
         let messages = expected["messages"].as_array().map(Vec::as_slice).unwrap_or_default();

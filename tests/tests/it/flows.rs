@@ -135,7 +135,7 @@ impl TestEnv {
 
     /// Waits until the event's flow awaits this step, and returns the step.
     async fn waiting_at(&self, event: &str, step: usize) -> anyhow::Result<Value> {
-        let is_waiting = |item: &Value| item["state"] == "waiting" && item["steps"][step]["waiting"].is_object();
+        let is_waiting = |item: &Value| item["status"] == "waiting" && item["steps"][step]["waiting"].is_object();
         Ok(self.item(event, 0, is_waiting).await?["steps"][step].clone())
     }
 
@@ -306,7 +306,7 @@ async fn replay_reuses_the_matching_steps() -> anyhow::Result<()> {
     for (name, second) in [("same", "b"), ("changed", "{setting}"), ("restarted", "b")] {
         let step = |path: &str| call(&format!("/{name}/{path}"));
         let event = env.send(name, json!([step("404"), step(second), step("c"), {"reject_unless": "fixed"}])).await?;
-        assert_eq!(env.finished(&event, 0).await?["state"], "dead");
+        assert_eq!(env.finished(&event, 0).await?["status"], "failed");
         events.push(event);
     }
     env.forebay("lane set sink paused").await?;
@@ -319,7 +319,7 @@ async fn replay_reuses_the_matching_steps() -> anyhow::Result<()> {
 
     for (event, (option, reused)) in events.iter().zip([("", 3), ("", 1), (" --from-start", 0)]) {
         env.forebay(&format!("event replay {event}{option}")).await?;
-        assert_eq!(env.finished(event, 1).await?["state"], "done");
+        assert_eq!(env.finished(event, 1).await?["status"], "succeeded");
         assert_eq!(
             env.forebay(&format!("event show {event}")).await?.matches("(from the previous run)").count(),
             reused
@@ -357,7 +357,7 @@ async fn hostile_flows_fail_alone() -> anyhow::Result<()> {
     for (index, (_, error)) in cases.iter().enumerate() {
         let item = env.finished(&events[index], 0).await?;
         let message = item["failure"]["message"].to_string();
-        assert!(item["state"] == "dead" && message.contains(error), "{error}: {item}");
+        assert!(item["status"] == "failed" && message.contains(error), "{error}: {item}");
         assert_eq!(env.run(&index.to_string(), json!(["get_state", call("/ok")])).await?, ["", "200 ok"]);
     }
     assert_eq!(env.run("k", json!([call("/huge"), call("/ok")])).await?, ["200 blob 65537", "200 ok"]);
@@ -434,9 +434,9 @@ async fn timers_are_replaced_and_cancelled() -> anyhow::Result<()> {
     let setting = env.send("k", json!([call("/ok"), timer("nudge", 0, &never)])).await?;
     env.send("k", json!([call_sink(), {"cancel_timer": "nudge"}])).await?;
     env.forebay("lane set api open").await?;
-    env.item(&setting, 1, |item| item["state"] == "blocked").await?;
+    env.item(&setting, 1, |item| item["queued_for"] == "earlier_run").await?;
     env.forebay("lane set sink open").await?;
-    assert_eq!(env.finished(&setting, 1).await?["ignored"], true);
+    assert_eq!(env.finished(&setting, 1).await?["status"], "ignored");
     env.forebay(&format!("event verify {setting}")).await?;
     assert_eq!(env.count("/never"), (0, 0));
     Ok(())

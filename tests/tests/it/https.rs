@@ -26,7 +26,7 @@ async fn https_delivery_requires_trusted_ca() -> anyhow::Result<()> {
     let response = harness.deliver(&signed("one", "push", push_body(1, 2_000))).await?;
     assert_eq!(response.status, StatusCode::ACCEPTED, "{:?}", response.body);
     let event = event_ids(&response)?.remove(0);
-    let attempted = |event: &Value| event["messages"][0]["state"] == "retry_wait";
+    let attempted = |event: &Value| event["messages"][0]["state"] == "retrying";
     let event_detail = wait::until("an attempt fails", async || harness.admin().event(&event).await, attempted).await?;
     let message = event_detail["messages"][0]["id"].as_str().expect("missing message ID").to_owned();
     let detail = harness.admin().get(&format!("/api/v1/messages/{message}")).await?;

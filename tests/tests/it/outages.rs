@@ -34,7 +34,7 @@ async fn assert_recovered(host: &Harness, pushes: u64) -> anyhow::Result<()> {
     host.settle_all().await.with_context(|| host.deployment.host.log_tail())?;
     wait_for_readiness(host, "\"ready\":true").await?;
     let stats = host.admin().stats().await?;
-    assert_eq!((count(&stats, "runs", "done"), count(&stats, "messages", "published")), (pushes, pushes));
+    assert_eq!((count(&stats, "runs", "succeeded"), count(&stats, "messages", "published")), (pushes, pushes));
     assert_eq!(received::messages(&host.sink).len() as u64, pushes);
     Ok(())
 }

@@ -46,7 +46,7 @@ async fn new_pack_passes_tests_and_serves_event() -> anyhow::Result<()> {
     let delivery = signed("one", "greeting", r#"{"kind":"greeting","subject":"world"}"#);
     let response = harness.deliver_to("orders", &delivery).await?;
     let event = event_ids(&response)?.remove(0);
-    let done = |event: &Value| event["runs"][0]["state"] == "done";
+    let done = |event: &Value| event["runs"][0]["status"] == "succeeded";
     let detail = wait::until("the event is done", async || harness.admin().event(&event).await, done).await?;
     assert_eq!(detail["runs"][0]["note"], "hello, world", "{detail}");
     Ok(())

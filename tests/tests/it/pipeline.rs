@@ -43,14 +43,13 @@ async fn github_samples_are_processed_end_to_end() -> anyhow::Result<()> {
     for (case, id) in &delivered {
         let detail = harness.admin().event(id).await?;
         let body: Value = serde_json::from_slice(&case.body)?;
-        let (now, later, ignored) = match expected(&case.event, &body) {
-            Expected::Sends { now, later } => (now, later, false),
-            Expected::Notes => (0, 0, false),
-            Expected::Ignores => (0, 0, true),
+        let (now, later, status) = match expected(&case.event, &body) {
+            Expected::Sends { now, later } => (now, later, "succeeded"),
+            Expected::Notes => (0, 0, "succeeded"),
+            Expected::Ignores => (0, 0, "ignored"),
         };
         let item = &detail["runs"][0];
-        assert_eq!((item["state"].as_str(), item["attempt"].as_u64()), (Some("done"), Some(1)), "{detail}");
-        assert_eq!(item["ignored"], ignored, "{detail}");
+        assert_eq!((item["status"].as_str(), item["attempt"].as_u64()), (Some(status), Some(1)), "{detail}");
         assert!(item["note"].as_str().is_some_and(|note| !note.is_empty()), "{detail}");
         let messages = detail["messages"].as_array().map(Vec::as_slice).unwrap_or_default();
         let in_state = |state: &str| messages.iter().filter(|message| message["state"] == state).count();
@@ -149,7 +148,7 @@ async fn guest_failures_are_isolated_and_reported() -> anyhow::Result<()> {
     harness.settle().await?;
     for (command, class, fragment, event) in &bad {
         let item = harness.admin().event(event).await?["runs"][0].clone();
-        assert_eq!(item["state"], "dead", "{command}: {item}");
+        assert_eq!(item["status"], "failed", "{command}: {item}");
         assert_eq!(item["failure"]["class"], *class, "{command}: {item}");
         assert_eq!(item["attempt"], 1, "{command}: {item}");
         assert!(item["usage"]["fuel"].as_u64() > Some(0), "{command}: {item}");
@@ -158,7 +157,7 @@ async fn guest_failures_are_isolated_and_reported() -> anyhow::Result<()> {
         assert!(message.contains(fragment), "{command}: {item}");
     }
     let item = harness.admin().event(&flood).await?["runs"][0].clone();
-    assert!(item["state"] == "done" || item["failure"]["class"] == "deadline", "{item}");
+    assert!(item["status"] == "succeeded" || item["failure"]["class"] == "deadline", "{item}");
     let log = std::fs::metadata(&harness.deployment.host.log)?.len();
     assert!(log < 1_000_000, "the guest's flood reached the host's log: {log} bytes");
     Ok(())

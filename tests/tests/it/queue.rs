@@ -49,11 +49,11 @@ async fn event_run_overtakes_ready_backlog() -> anyhow::Result<()> {
     }
     let urgent = json!({ "id": "wanted", "do": "note", "text": "wanted" });
     let urgent = deliver(&harness, "hostile", &urgent).await?;
-    let before = harness.admin().stats().await?["runs"]["ready"].as_u64();
+    let before = harness.admin().stats().await?["claimable"]["ready"].as_u64();
     let (code, item, stderr) = run(&harness, &urgent);
     assert_eq!(code, Some(0), "{item} {stderr}");
     let fetch_item = async || work_item(&harness, &urgent).await;
-    wait::until("the event is done", fetch_item, |item| item["state"] == "done").await?;
+    wait::until("the event is done", fetch_item, |item| item["status"] == "succeeded").await?;
     let untouched = work_item(&harness, &events[EVENTS - 1]).await?;
     assert_eq!(untouched["attempt"], 0, "the backlog ran first: {untouched}; {before:?} were ready");
     let (code, _, stderr) = run(&harness, &urgent);
@@ -73,13 +73,13 @@ async fn blocked_backlog_keeps_order_and_scheduler() -> anyhow::Result<()> {
         let body = json!({ "id": format!("e-{n}"), "source": format!("s-{}", n % 3), "do": "other", "reason": "no" });
         events.push(deliver(&harness, "in-order", &body).await?);
     }
-    let delayed = |stats: &Value| stats["runs"]["delayed"] == 3 && stats["runs"]["blocked"] == 9;
-    wait::until("heads are delayed, the others blocked", async || harness.admin().stats().await, delayed).await?;
-    for (event, state, reason) in
-        [(&events[0], "delayed", "will be retried at "), (&events[3], "blocked", "blocks its lane")]
+    let delayed = |stats: &Value| stats["runs"]["retrying"] == 3 && stats["blocked"] == 9;
+    wait::until("heads are retrying, the others blocked", async || harness.admin().stats().await, delayed).await?;
+    for (event, status, reason) in
+        [(&events[0], "retrying", "will be retried at "), (&events[3], "queued", "blocks its lane")]
     {
         let before = work_item(&harness, event).await?;
-        assert_eq!(before["state"], state, "{before}");
+        assert_eq!(before["status"], status, "{before}");
         let (code, _, stderr) = run(&harness, event);
         assert!(code == Some(4) && stderr.contains(reason), "{code:?} {stderr}");
         assert_eq!(work_item(&harness, event).await?, before, "a rejected command must have no effect");
@@ -90,7 +90,7 @@ async fn blocked_backlog_keeps_order_and_scheduler() -> anyhow::Result<()> {
         let unordered = json!({ "id": format!("free-{n}"), "do": "note", "text": "free" });
         let unordered = deliver(&harness, "hostile", &unordered).await?;
         let fetch_item = async || work_item(&harness, &unordered).await;
-        wait::until("unrelated work finishes", fetch_item, |item| item["state"] == "done").await?;
+        wait::until("unrelated work finishes", fetch_item, |item| item["status"] == "succeeded").await?;
     }
     assert!(claims.is_some_and(|claims| claims > 0.0));
     for reason in ["dead", "configuration"] {

@@ -44,7 +44,8 @@ async fn script(host: &Harness, tenant: &str, ops: Value) -> Result<HttpResponse
 }
 
 async fn wait_for_held_run(host: &Harness) -> Result<()> {
-    let is_held = |queue: &Value| queue["items"][0]["status"] == "held";
+    let is_held =
+        |queue: &Value| queue["items"][0]["explanation"].as_str().is_some_and(|text| text.contains("on hold"));
     wait::until("a run is held", async || host.admin().get("/api/v1/packs/scripted/queue").await, is_held).await?;
     Ok(())
 }

@@ -53,18 +53,18 @@ async fn events_dead_from_pack_bug_recover_with_two_commands() -> anyhow::Result
     std::fs::write(harness.deployment.path().join("fixed.fpk"), PackFile::encode(&manifest, &pack.component)?)?;
 
     forebay(&harness, "pack install fixed.fpk --activate").await?;
-    let (report, progress) = forebay(&harness, "event replay --state dead").await?;
+    let (report, progress) = forebay(&harness, "event replay --status failed").await?;
 
     assert_eq!(report["applied"], total);
     assert!(progress.contains(&format!("256 of {total} replayed")), "{progress}");
     // Wait in steps, so that a large run does not time out while it makes progress.
     for done in (0..total).step_by(500) {
         let stats = async || harness.admin().stats().await;
-        wait::until("replays finish", stats, |stats| count(stats, "runs", "done") >= done).await?;
+        wait::until("replays finish", stats, |stats| count(stats, "runs", "succeeded") >= done).await?;
     }
     harness.settle().await?;
     assert_eq!(count(&harness.admin().stats().await?, "messages", "published"), total);
-    assert!(harness.admin().events().await?.iter().all(|event| event["state"] == "done"));
+    assert!(harness.admin().events().await?.iter().all(|event| event["status"] == "succeeded"));
     let mut messages = harness.admin().messages().await?;
     messages.sort_by_key(|message| message["position"].as_u64());
     assert!(messages.iter().map(|message| &message["event_id"]).eq(&events), "replays must run in source order");
@@ -76,18 +76,18 @@ async fn events_dead_from_pack_bug_recover_with_two_commands() -> anyhow::Result
 async fn resumed_replay_skips_events_that_were_replayed() -> anyhow::Result<()> {
     let harness = Harness::start(&["hostile"]).await?;
     deliver(&harness, 4, json!({"do": "note", "text": ""})).await?;
-    let (report, notes) = forebay(&harness, "event replay --state done").await?;
+    let (report, notes) = forebay(&harness, "event replay --status succeeded").await?;
     assert_eq!(report["applied"], 4);
     let token = notes.split_whitespace().find(|word| word.starts_with("run_")).context("no resume token")?;
     harness.settle().await?;
-    assert_eq!(forebay(&harness, &format!("event replay --state done --resume {token}")).await?.0["matched"], 0);
+    assert_eq!(forebay(&harness, &format!("event replay --status succeeded --resume {token}")).await?.0["matched"], 0);
 
     // Simulate a second run that stops halfway.
     let events = harness.admin().events().await?;
     let token = events.iter().filter_map(|event| event["run_ids"][0].as_str()).max().context("no events")?;
-    assert_eq!(forebay(&harness, "event replay --state done --key a&b#0").await?.0["applied"], 2);
+    assert_eq!(forebay(&harness, "event replay --status succeeded --key a&b#0").await?.0["applied"], 2);
     harness.settle().await?;
-    assert_eq!(forebay(&harness, &format!("event replay --state done --resume {token}")).await?.0["applied"], 2);
+    assert_eq!(forebay(&harness, &format!("event replay --status succeeded --resume {token}")).await?.0["applied"], 2);
     Ok(())
 }
 
@@ -98,7 +98,7 @@ async fn messages_are_cancelled_and_redriven_by_filter() -> anyhow::Result<()> {
     let events = deliver(&harness, 3, json!({"do": "act", "after_ms": 3_600_000})).await?;
     assert_eq!(forebay(&harness, "message cancel --since 1h --dry-run").await?.0["matched"], 3);
     assert_eq!(forebay(&harness, &format!("message cancel --event {}", events[0])).await?.0["applied"], 1);
-    for line in ["pack activate hostile@none", "pack drain hostile@1 --dead-letter", "pack activate hostile@1"] {
+    for line in ["pack activate hostile@none", "pack drain hostile@1 --fail", "pack activate hostile@1"] {
         forebay(&harness, line).await?;
     }
     assert_eq!(forebay(&harness, "message redrive --until 1h").await?.0["matched"], 0);
@@ -128,7 +128,7 @@ async fn console_counts_matches_before_replaying() -> anyhow::Result<()> {
     // The replays die too, and take the place of their originals.
     harness.settle().await?;
     browser.click("//nav[@aria-label='Views']//a[@href='#/']").await?;
-    browser.wait_for_text("4 runs are dead").await?;
+    browser.wait_for_text("4 runs have failed").await?;
     assert_eq!(browser.take_errors().await?, [""; 0]);
     browser.close().await
 }

@@ -85,7 +85,7 @@ async fn activations_under_load_lose_and_leak_nothing() -> anyhow::Result<()> {
     harness.settle().await?;
     let events = harness.admin().events().await?;
     assert_eq!(events.len(), delivered.len());
-    assert!(events.iter().all(|event| event["state"] == "done"));
+    assert!(events.iter().all(|event| event["status"] == "succeeded"));
 
     let retired = async || {
         let packs = harness.admin().get("/api/v1/packs").await?;
@@ -114,6 +114,6 @@ async fn activations_under_load_lose_and_leak_nothing() -> anyhow::Result<()> {
     let (code, preview) = pack(&harness, &["preview", &renamed_path, "--last", "20", "--fail-on-change"]).await;
     assert_eq!((code, &preview["changed"]), (Some(6), &Value::from(20)));
     assert_eq!(pack(&harness, &["activate", "github@999"]).await.0, Some(3));
-    assert_eq!(pack(&harness, &["drain", &active, "--dead-letter"]).await.0, Some(4), "generation is active");
+    assert_eq!(pack(&harness, &["drain", &active, "--fail"]).await.0, Some(4), "generation is active");
     Ok(())
 }

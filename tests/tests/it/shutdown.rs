@@ -37,7 +37,7 @@ async fn restart_and_assert_done(harness: &mut Harness, acknowledged: &[String])
     harness.settle().await?;
     for event in acknowledged {
         let detail = harness.admin().event(event).await?;
-        assert_eq!(detail["runs"][0]["state"], "done", "{detail}");
+        assert_eq!(detail["runs"][0]["status"], "succeeded", "{detail}");
         for message in detail["messages"].as_array().into_iter().flatten() {
             assert_eq!(message["state"], "published", "{message}");
         }

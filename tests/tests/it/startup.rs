@@ -46,7 +46,7 @@ async fn missing_secret_is_logged_and_explains_retries() -> anyhow::Result<()> {
     let mut body: Value = serde_json::from_slice(&cases::github_body("pull_request"))?;
     body["action"] = "opened".into();
     harness.deliver(&signed("one", "pull_request", body.to_string())).await?;
-    let path = "/api/v1/messages?state=retry_wait";
+    let path = "/api/v1/messages?state=retrying";
     let messages = wait::until(
         "an attempt failed",
         async || harness.admin().get(path).await,
@@ -57,7 +57,7 @@ async fn missing_secret_is_logged_and_explains_retries() -> anyhow::Result<()> {
     let message = wait::until(
         "the message is between two attempts",
         async || harness.admin().get(&path).await,
-        |message| message["diagnosis"]["state"] == "retry_wait",
+        |message| message["diagnosis"]["state"] == "retrying",
     );
     let diagnosis = message.await?["diagnosis"].take();
     let explanation = diagnosis["explanation"].as_str().expect("missing explanation");

@@ -288,7 +288,7 @@ fn numbers(steps: &Value) -> Vec<u64> {
 async fn start_waiting(host: &Harness, key: &str, ops: Value, steps: u32) -> anyhow::Result<Value> {
     let response = post(host.deployment.host.intake, "/in/demo/ordered", &json!({"key": key, "ops": ops})).await?;
     let id = event_ids(&response)?.remove(0);
-    let is_waiting = |event: &Value| event["runs"][0]["state"] == "waiting" && event["runs"][0]["step_count"] == steps;
+    let is_waiting = |event: &Value| event["runs"][0]["status"] == "waiting" && event["runs"][0]["step_count"] == steps;
     Ok(wait::until("the flow waits", async || host.admin().event(&id).await, is_waiting).await?["runs"][0].take())
 }
 
@@ -459,14 +459,14 @@ async fn replay_shows_the_write_that_it_would_repeat() -> anyhow::Result<()> {
     let same = run(&host, json!([write("/same"), {"reject_unless": "2"}]), 1).await?;
     cli(&host, "pack install new.fpk --activate").await?;
 
-    let counted = cli_json(&host, "event replay --state dead --dry-run").await?;
+    let counted = cli_json(&host, "event replay --status failed --dry-run").await?;
     assert_eq!((&counted["matched"], &counted["skipped"]), (&json!(2), &json!({"would_repeat": 1})));
     let conflict = &counted["conflicts"][0];
     assert_eq!([&conflict["recorded"]["request"], &conflict["requested"]["request"]], ["POST /pay", "POST /pay2"]);
     let refusal =
         cli(&host, &format!("event replay {} --from-start", text(&same["id"]))).await.unwrap_err().to_string();
     assert!(refusal.contains("starts over") && refusal.contains("--allow-repeats"), "{refusal}");
-    let refusal = cli(&host, "event replay --state dead").await.unwrap_err().to_string();
+    let refusal = cli(&host, "event replay --status failed").await.unwrap_err().to_string();
     assert!(refusal.contains("1 of 2 runs replayed") && refusal.contains("POST /pay2"), "{refusal}");
     assert_eq!(ended(&host, &same["runs"][0]).await?["runs"][1]["status"], "succeeded");
 

@@ -107,7 +107,7 @@ async fn retry_from_a_clock_that_was_ahead_is_sent_and_the_clock_is_named() -> a
     host.sink.set_reply(Reply::Status(::http::StatusCode::INTERNAL_SERVER_ERROR));
     send(&host, 0).await?;
     let delayed = send(&host, 600_000).await?;
-    wait_for_count(&host, "messages", "retry_wait", 1).await?;
+    wait_for_count(&host, "messages", "retrying", 1).await?;
     host.stop().await?;
     let two_hours_ahead = "UPDATE message SET created_at = created_at + 7200000, due_at = due_at + 7200000, \
                            eligible_at = eligible_at + 7200000, admitted_at = admitted_at + 7200000, \

@@ -88,7 +88,7 @@ async fn submit(deps: &AdminDeps, ids: Vec<WorkItemId>, mode: CancelMode) -> Res
 fn check(deps: &AdminDeps, id: WorkItemId, outcome: CancelRunOutcome) -> Result<(), ApiError> {
     match outcome {
         CancelRunOutcome::Cancelled | CancelRunOutcome::Cancelling => Ok(()),
-        CancelRunOutcome::TooLate(state) => Err(ApiError::AlreadyEnded(state)),
+        CancelRunOutcome::TooLate => Err(ApiError::AlreadyEnded),
         CancelRunOutcome::Fenced => Err(ApiError::HeldByLegacy),
         CancelRunOutcome::NotFound => Err(deps.not_found(RowId::WorkItem(id))),
     }

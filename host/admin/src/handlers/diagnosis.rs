@@ -213,7 +213,7 @@ fn local_problem(deps: &AdminDeps, reason: BlockReason, entry: &MessageEntry) ->
 
 /// Returns advice for resolving an attempt with an unknown outcome.
 fn resolve_advice(id: MessageId) -> String {
-    format!("Check with the receiver, then run: forebay message resolve {id} --as retry|published|dead")
+    format!("Check with the receiver, then run: forebay message resolve {id} --as retry|published|failed")
 }
 
 fn diagnose_state(detail: &MessageDetail) -> Diagnosis {
@@ -263,7 +263,7 @@ fn diagnose_blocked(reason: BlockReason, entry: &MessageEntry) -> Diagnosis {
         BlockReason::OrderingHead => (
             "The lane is ordered, and an earlier message has not finished.".to_owned(),
             format!(
-                "Look for an earlier message in retry_wait or uncertain: forebay message show --tenant {tenant} \
+                "Look for an earlier message that is retrying or uncertain: forebay message show --tenant {tenant} \
                  --destination {destination}"
             ),
         ),

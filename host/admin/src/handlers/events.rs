@@ -66,8 +66,6 @@ struct Filter {
     key: Option<String>,
     /// Filter by the status of the event's latest run. `failed` excludes events whose failed run was replayed.
     status: Option<api::RunStatus>,
-    /// Filter by that run's state in the queue. `dead` is the same as the status `failed`.
-    state: Option<WorkState>,
     /// Filter by the class of the run's most recent failure.
     failure: Option<FailureClass>,
     /// Select the children of this run.
@@ -84,7 +82,7 @@ async fn list(
     Query(period): Query<Period>,
     Query(page): Query<Page<EventId>>,
 ) -> Result<Paged<api::EventSummary>, ApiError> {
-    let Filter { tenant, pack, route, event_type, key, status, state, failure, parent, signal, active_since } = filter;
+    let Filter { tenant, pack, route, event_type, key, status, failure, parent, signal, active_since } = filter;
     let (since, until) = period.bounds()?;
     let now = deps.env.now();
     let signal = signal.map(|state| (state, now));
@@ -97,7 +95,6 @@ async fn list(
         active_since,
         event_type,
         key,
-        state,
         status,
         failure,
         parent,
@@ -166,7 +163,7 @@ async fn prioritize(State(deps): Deps, Path(id): Path<EventId>) -> Reply<api::Ru
     }
     if deps.store.tenants().holds_runs(&target.tenant, target.work_type) {
         let reason = "all work is on hold, or its tenant is disabled or far over its storage quota".to_owned();
-        return Err(ApiError::NotClaimable { state: target.state, reason });
+        return Err(ApiError::NotClaimable { status: target.status, reason });
     }
     let result = deps.services()?.supervisor.run_next(&target.pack, target.id, target.queue_class).await;
     let item = super::runs::find(&deps, target.id).await?;
@@ -207,5 +204,5 @@ fn not_claimable(item: &api::Run) -> ApiError {
         WorkState::Ready => format!("this host has not loaded {}@{}", item.pack, item.generation),
         WorkState::Done | WorkState::Dead => "it has finished; use `forebay event replay` to run it again".to_owned(),
     };
-    ApiError::NotClaimable { state: item.state, reason }
+    ApiError::NotClaimable { status: item.status, reason }
 }

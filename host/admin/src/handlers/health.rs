@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::{Extension, State};
 use axum::response::{IntoResponse, Response};
-use forebay_api as api;
+use forebay_api::{self as api, QueueReason};
 use http::{StatusCode, header};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 
@@ -24,6 +24,8 @@ const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 const RUNS: &str = "forebay_runs";
 const MESSAGES: &str = "forebay_messages";
+const QUEUED_RUNS: &str = "forebay_queued_runs";
+const REQUESTS: &str = "forebay_requests";
 const OLDEST_UNCERTAIN: &str = "forebay_oldest_uncertain_seconds";
 const REWIND_SINCE: &str = "forebay_rewind_since_timestamp_seconds";
 const REWIND_UNTIL: &str = "forebay_rewind_until_timestamp_seconds";
@@ -32,8 +34,10 @@ const STATS_FAILURES: &str = "forebay_stats_failures_total";
 
 /// Registers the descriptions of this module's metrics.
 pub(crate) fn describe() {
-    describe_gauge!(RUNS, "Current number of runs, by state");
+    describe_gauge!(RUNS, "Current number of runs, by status");
     describe_gauge!(MESSAGES, "Current number of messages, by state");
+    describe_gauge!(QUEUED_RUNS, "Current number of queued runs, by what they wait for");
+    describe_gauge!(REQUESTS, "Current number of unfinished requests of steps that had to wait, by state");
     describe_gauge!(
         OLDEST_UNCERTAIN,
         metrics::Unit::Seconds,
@@ -107,10 +111,17 @@ async fn metrics(State(deps): Deps) -> Response {
 }
 
 fn record_stats(stats: &api::Stats) {
-    for (state, count) in &stats.runs {
-        gauge!(RUNS, "state" => state.as_str()).set(*count as f64);
+    for (status, count) in &stats.runs {
+        gauge!(RUNS, "status" => status.as_str()).set(*count as f64);
     }
     for (state, count) in &stats.messages {
         gauge!(MESSAGES, "state" => state.as_str()).set(*count as f64);
+    }
+    let queued = [stats.claimable.ready, stats.blocked, stats.held];
+    for (reason, count) in [QueueReason::Executor, QueueReason::EarlierRun, QueueReason::Hold].into_iter().zip(queued) {
+        gauge!(QUEUED_RUNS, "queued_for" => reason.as_str()).set(count as f64);
+    }
+    for (state, count) in &stats.requests {
+        gauge!(REQUESTS, "state" => state.as_str()).set(*count as f64);
     }
 }

@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::State;
 use forebay_api as api;
 use forebay_core::model::ids::{EventId, MessageId};
-use forebay_core::model::message::MessageState;
+use forebay_core::model::message::{MessageKind, MessageState};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_store::{
@@ -66,9 +66,9 @@ pub(super) fn operations() -> Vec<Operation> {
         post("/api/v1/messages/redrive", "redrive_messages", redrive)
             .requires(Role::Operate, Scope::Handler)
             .audit_values(&["ids"])
-            .summary("Redrives dead messages in lane order, with their original idempotency keys")
+            .summary("Redrives failed messages in lane order, with their original idempotency keys")
             .description("To keep the order across batches, sort the messages of a search by `position`.")
-            .skips(&[codes::NOT_FOUND, codes::FORBIDDEN, codes::NOT_DEAD, codes::EXPIRED]),
+            .skips(&[codes::NOT_FOUND, codes::FORBIDDEN, codes::NOT_FAILED, codes::EXPIRED]),
         post("/api/v1/messages/{id}/resolve", "resolve_message", resolve)
             .requires(Role::Operate, Scope::Message)
             .audit_values(&["as"])
@@ -92,6 +92,8 @@ struct Filter {
     event_type: Option<String>,
     /// Filter by ordering key or idempotency key.
     key: Option<String>,
+    /// Filter by kind.
+    kind: Option<MessageKind>,
     /// Filter by state.
     state: Option<MessageState>,
     /// Filter by the result of the last attempt: a status (`404`), a class (`5xx`) or `no_response`.
@@ -101,14 +103,14 @@ struct Filter {
 
 async fn list(
     State(deps): Deps,
-    Query(Filter { tenant, destination, event_id, event_type, key, state, failure }): Query<Filter>,
+    Query(Filter { tenant, destination, event_id, event_type, key, kind, state, failure }): Query<Filter>,
     Query(period): Query<Period>,
     Query(page): Query<Page<MessageId>>,
 ) -> Result<Paged<api::MessageSummary>, ApiError> {
     let (since, until) = period.bounds()?;
     let failure = failure.map(|text| text.parse()).transpose();
     let failure = failure.map_err(|reason| ApiError::Invalid(format!("parameter `failure`: {reason}")))?;
-    let filter = MessageFilter { tenant, destination, event_id, since, until, event_type, key, state, failure };
+    let filter = MessageFilter { tenant, destination, event_id, since, until, event_type, key, kind, state, failure };
     Ok(Paged(deps.store.list_messages(&filter, page.into()).await?.into()))
 }
 
@@ -186,7 +188,7 @@ async fn redrive(
     let outcomes = deps.store.redrive(batch.ids.clone(), deps.env.now()).await?;
     Ok(Json(batch.summarize(outcomes, |id, outcome| match outcome {
         RedriveOutcome::Redriven { .. } => Ok(()),
-        RedriveOutcome::NotDead(state) => Err(ApiError::NotDead(state)),
+        RedriveOutcome::NotDead(state) => Err(ApiError::NotFailed(state)),
         RedriveOutcome::Expired(at) => Err(ApiError::Expired(at)),
         RedriveOutcome::NotFound => Err(deps.not_found(RowId::Message(id))),
     })))

@@ -1,5 +1,6 @@
 //! Packs: their generations, rollouts and queues.
 
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use axum::extract::State;
 use forebay_api::{self as api, ActivationKeyword, ActivationTarget};
 use forebay_core::model::names::{CredentialName, PackName};
 use forebay_core::model::pack::{DeclaredDestination, Manifest};
+use forebay_core::model::work_item::Conclusion;
 use forebay_inbound::execute::SERVED_WORK_TYPES;
 use forebay_store::{GenerationStatus, PEEK_ROWS_MAX, PeekRequest};
 use forebay_supervisor::InstalledPack;
@@ -44,9 +46,9 @@ pub(super) fn operations() -> Vec<Operation> {
             .description("New events use this generation. Existing events finish on the generation that admitted them.")
             .errors(ROLLOUT_ERRORS),
         post("/api/v1/packs/{pack}/drain", "drain_pack", drain)
-            .audit_values(&["generation", "to", "dead_letter", "allow_repeats", "dry_run"])
+            .audit_values(&["generation", "to", "fail", "allow_repeats", "dry_run"])
             .timeout(PACK_TIMEOUT)
-            .summary("Moves a generation's unfinished runs to another generation, or dead-letters them")
+            .summary("Moves a generation's unfinished runs to another generation, or fails them")
             .description(
                 "A run that has steps is first checked against the target. It stays if it could repeat a write there. \
                  While `next` is set, repeat the request with it as `after`.",
@@ -121,8 +123,8 @@ async fn drain(
     Path(pack): Path<PackName>,
     JsonBody(request): JsonBody<api::Drain>,
 ) -> Reply<api::DrainReport> {
-    if request.to.is_some() == request.dead_letter {
-        return Err(ApiError::Unprocessable("specify exactly one of `to` and `dead_letter`".to_owned()));
+    if request.to.is_some() == request.fail {
+        return Err(ApiError::Unprocessable("specify exactly one of `to` and `fail`".to_owned()));
     }
     Ok(Json(deps.services()?.supervisor.rollouts().drain_generation(&pack, &request).await?))
 }
@@ -149,6 +151,12 @@ async fn peek(State(deps): Deps, Path(pack): Path<PackName>, Query(options): Que
 fn describe(deps: &AdminDeps, status: GenerationStatus) -> api::Generation {
     let stage = status.stage();
     let GenerationStatus { generation, unfinished, actions } = status;
+    let mut runs = BTreeMap::new();
+    for (state, count) in unfinished {
+        if let Some(status) = api::RunStatus::counted(state, Conclusion::Returned) {
+            *runs.entry(status.to_string()).or_default() += count;
+        }
+    }
     let actions = (actions > 0).then(|| ("action".to_owned(), actions));
     let manifest = parse_manifest(&generation.manifest).ok();
     api::Generation {
@@ -161,7 +169,7 @@ fn describe(deps: &AdminDeps, status: GenerationStatus) -> api::Generation {
         component_bytes: generation.component_bytes,
         installed_at: generation.installed_at,
         activated_at: generation.activated_at,
-        unfinished: unfinished.into_iter().map(|(state, count)| (state.to_string(), count)).chain(actions).collect(),
+        unfinished: runs.into_iter().chain(actions).collect(),
     }
 }
 

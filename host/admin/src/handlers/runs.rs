@@ -32,7 +32,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .description("With a wait, a run that has continued as a new one stands for the last of those."),
         post("/api/v1/runs/{id}/skip", "skip_run", skip)
             .requires(Role::Operate, Scope::Run)
-            .summary("Skips a dead run to unblock its lane")
+            .summary("Skips a failed run to unblock its lane")
             .errors(&[codes::NOT_SKIPPABLE]),
         post("/api/v1/runs/replay", "replay_runs", replay)
             .requires(Role::Operate, Scope::Handler)
@@ -139,7 +139,7 @@ async fn skip(State(deps): Deps, caller: Caller, Path(id): Path<WorkItemId>) -> 
     let skipped = deps.store.skip_dead(id).await?;
     let mut item = find(&deps, id).await?;
     if !skipped {
-        return Err(ApiError::NotSkippable(item.state));
+        return Err(ApiError::NotSkippable(item.status));
     }
     redact::run(&deps, &caller, &mut item);
     Ok(Json(item))
@@ -150,7 +150,7 @@ async fn skip(State(deps): Deps, caller: Caller, Path(id): Path<WorkItemId>) -> 
 struct ReplayOptions {
     /// Pack generation that runs the replay. Defaults to the active one.
     generation: Option<GenerationNumber>,
-    /// Send every step again instead of reusing those that a dead run completed.
+    /// Send every step again instead of reusing those that a failed run completed.
     #[serde(default)]
     from_start: bool,
     /// Take over only the steps before the one with this number, even from a run that has succeeded.
@@ -203,7 +203,7 @@ async fn replay(
                 replays.push(api::Replay { replay_of: id, run_id, already_replayed });
                 Ok(())
             }
-            ReplayOutcome::NotFinished(state) => Err(ApiError::NotFinished(state)),
+            ReplayOutcome::NotFinished(_) => Err(ApiError::NotFinished),
             ReplayOutcome::Fenced(at) => Err(ApiError::LegacyReplay(at)),
             ReplayOutcome::NoGeneration => {
                 Err(generation.map_or(ApiError::NoActiveGeneration, ApiError::UnknownGeneration))

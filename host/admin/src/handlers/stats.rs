@@ -21,7 +21,7 @@ pub(super) fn operations() -> Vec<Operation> {
     vec![
         get("/api/v1/stats", "stats", stats)
             .requires(Role::Read, Scope::Host)
-            .summary("Counts runs and messages by state, and reports on rewinds, traffic and retention")
+            .summary("Counts runs and messages, and reports on rewinds, traffic and retention")
             .errors(&[codes::NOT_FOUND]),
     ]
 }
@@ -97,9 +97,10 @@ fn traffic(started_at: Timestamp, counts: &SeriesCounts) -> api::Traffic {
         started_at,
         accepted: Count::Accepted.of(counts),
         rejected: Count::Rejected.of(counts),
-        processed: Count::Processed.of(counts),
-        failed_runs: Count::FailedRuns.of(counts),
-        delivered: Count::Delivered.of(counts),
+        succeeded: Count::Succeeded.of(counts),
+        failed_executions: Count::FailedExecutions.of(counts),
+        published: Count::Published.of(counts),
+        requests: Count::Requests.of(counts),
         failed_attempts: Count::FailedAttempts.of(counts),
         intake_latency: latency(Latency::Intake),
         queue_latency: latency(Latency::Queue),

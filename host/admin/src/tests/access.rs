@@ -107,7 +107,7 @@ async fn invalid_requests_return_descriptive_errors() {
         ("DELETE", "/api/v1/events", ""),
         ("GET", "/api/v1/events/42", ""),
         ("GET", "/api/v1/runs/evt_00000000000000000000000000000000", ""),
-        ("GET", "/api/v1/events?state=finished", ""),
+        ("GET", "/api/v1/events?status=finished", ""),
         ("GET", "/api/v1/events?tenant=A", ""),
         ("GET", "/api/v1/events?limit=0", ""),
         ("GET", "/api/v1/events?limit=1001", ""),
@@ -134,7 +134,7 @@ async fn invalid_requests_return_descriptive_errors() {
         405 {"error":{"code":"method_not_allowed","message":"method not allowed for this path"}}
         400 {"error":{"code":"invalid","message":"`42` is not an event id: expected `evt_` and 32 hex digits"}}
         400 {"error":{"code":"invalid","message":"`evt_00000000000000000000000000000000` is not a run id: expected `run_` and 32 hex digits"}}
-        400 {"error":{"code":"invalid","message":"parameter `state`: unknown variant `finished`, expected one of `ready`, `delayed`, `blocked`, `processing`, `waiting`, `done`, `dead`"}}
+        400 {"error":{"code":"invalid","message":"parameter `status`: unknown variant `finished`, expected one of `queued`, `running`, `waiting`, `retrying`, `cancelling`, `succeeded`, `ignored`, `failed`, `cancelled`"}}
         400 {"error":{"code":"invalid","message":"parameter `tenant`: `A` is not a valid tenant name: use 1-63 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit"}}
         400 {"error":{"code":"invalid","message":"parameter `limit`: must be an integer from 1 to 1000"}}
         400 {"error":{"code":"invalid","message":"parameter `limit`: must be an integer from 1 to 1000"}}

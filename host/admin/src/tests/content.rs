@@ -86,7 +86,9 @@ async fn events_are_paginated_newest_first() {
         }
     }
     assert_eq!(ids, newest_first);
-    assert_eq!(get_json(&server, "/api/v1/events?state=blocked").await["items"].as_array().unwrap().len(), 4);
+    let queued = get_json(&server, "/api/v1/events?status=queued").await["items"].clone();
+    let is_blocked = |event: &&Value| event["queued_for"] == "earlier_run";
+    assert_eq!(queued.as_array().unwrap().iter().filter(is_blocked).count(), 4);
     assert_eq!(get_json(&server, "/api/v1/events?tenant=globex").await, json!({"items": [], "next": null}));
 }
 
@@ -103,7 +105,7 @@ async fn event_detail_includes_work_items_and_messages() {
     );
     let headers = json!([{"name": "x-github-event", "value": "push"}, {"name": "authorization", "value": null}]);
     assert_eq!(actual["headers"], headers, "credential headers are redacted");
-    assert_eq!(actual["runs"][0]["state"], "done");
+    assert_eq!(actual["runs"][0]["status"], "succeeded");
     assert_eq!(actual["runs"][0]["note"], "one commit");
     assert_eq!(actual["messages"][0]["id"], message.to_string());
 
@@ -189,16 +191,16 @@ async fn only_dead_head_can_be_skipped() {
     let head = server.fixture.claim(1).await.remove(0);
     let path = format!("/api/v1/runs/{}/skip", head.id);
     let rejection = server.post(&path, "").await;
-    expect![[r#"409 {"error":{"code":"not_skippable","message":"the run is processing: only a dead run that blocks its lane can be skipped","state":"processing"}}"#]].assert_eq(&format_response(&rejection));
+    expect![[r#"409 {"error":{"code":"not_skippable","message":"only a failed run that blocks its lane can be skipped, and this one's status is `running`","state":"running"}}"#]].assert_eq(&format_response(&rejection));
     let failure = Failure::new(FailureClass::Rejected, "not today");
     let dead = Disposition::Dead { failure, leaves_lane: false, changes: None };
     assert_eq!(server.fixture.finish(&head, dead).await, FinishOutcome::Applied);
     let stats = get_json(&server, "/api/v1/stats").await;
-    assert_eq!((&stats["runs"]["ready"], &stats["runs"]["blocked"]), (&json!(0), &json!(1)));
+    assert_eq!((&stats["claimable"]["ready"], &stats["blocked"]), (&json!(0), &json!(1)));
     let response = server.post(&path, "").await;
     assert_eq!(response.status, 200, "{}", format_response(&response));
     assert_eq!(response.json().unwrap()["failure"], json!({"class": "rejected", "message": "not today"}));
-    assert_eq!(get_json(&server, "/api/v1/stats").await["runs"]["ready"], 1);
+    assert_eq!(get_json(&server, "/api/v1/stats").await["claimable"]["ready"], 1);
     let unknown = server.post("/api/v1/runs/run_00000000000000000000000000000000/skip", "").await;
     assert_eq!(unknown.status, 404);
 }
@@ -212,7 +214,8 @@ async fn replay_is_idempotent() {
     let replay =
         async |id: &str| server.post("/api/v1/runs/replay", &json!({"ids": [id]}).to_string()).await.json().unwrap();
     let id = item.id.to_string();
-    expect![[r#"{"code":"not_finished","message":"the run is processing: only a run that is done or dead can be replayed","state":"processing"}"#]].assert_eq(&replay(&id).await["skipped"][0]["error"].to_string());
+    expect![[r#"{"code":"not_finished","message":"the run has not ended, so it cannot be replayed"}"#]]
+        .assert_eq(&replay(&id).await["skipped"][0]["error"].to_string());
     let failure = Failure::new(FailureClass::Rejected, "not today");
     server.fixture.finish(&item, Disposition::Dead { failure, leaves_lane: true, changes: None }).await;
 
@@ -230,16 +233,19 @@ async fn stats_list_every_state_in_order() {
     let server = TestServer::start(None).await;
     server.emit().await;
     let expected = concat!(
-        r#"200 {"runs":{"ready":0,"delayed":0,"blocked":0,"processing":0,"waiting":0,"done":1,"dead":0},"#,
-        r#""messages":{"scheduled":1,"publishing":0,"retry_wait":0,"uncertain":0,"published":0,"cancelled":0,"#,
-        r#""expired":0,"dead":0,"handed_off":0},"claimable":{"ready":0,"due":0,"stale":0},"#,
+        r#"200 {"runs":{"queued":0,"running":0,"waiting":0,"retrying":0,"succeeded":1,"ignored":0,"failed":0,"#,
+        r#""cancelled":0},"blocked":0,"held":0,"#,
+        r#""messages":{"scheduled":1,"publishing":0,"retrying":0,"uncertain":0,"published":0,"cancelled":0,"#,
+        r#""expired":0,"failed":0,"handed_off":0},"#,
+        r#""requests":{"scheduled":0,"publishing":0,"retrying":0,"uncertain":0},"#,
+        r#""claimable":{"ready":0,"due":0,"stale":0},"#,
         r#""rewinds":{"held":false,"items":[]}}"#
     );
     assert_eq!(format_response(&server.get("/api/v1/stats").await), expected);
     let metrics = server.get("/metrics").await;
     assert_eq!(metrics.headers["content-type"], "text/plain; version=0.0.4; charset=utf-8");
     let text = String::from_utf8_lossy(&metrics.body).into_owned();
-    assert!(text.contains("forebay_runs{state=\"done\"}"), "{text}");
+    assert!(text.contains("forebay_runs{status=\"succeeded\"}"), "{text}");
 }
 
 #[tokio::test]

@@ -124,7 +124,7 @@ async fn redrive_single_message_and_batch_in_lane_order() {
     assert_eq!(audit["items"][0]["tenant"], single["tenant"], "a batch is audited under the tenant of its rows");
     let batch = json!({"ids": ids.iter().map(ToString::to_string).collect::<Vec<_>>()}).to_string();
     let result: Value = server.post("/api/v1/messages/redrive", &batch).await.json().unwrap();
-    assert_eq!((&result["applied"], &result["skipped"][0]["error"]["code"]), (&json!(9), &json!("not_dead")));
+    assert_eq!((&result["applied"], &result["skipped"][0]["error"]["code"]), (&json!(9), &json!("not_failed")));
     let page = server.json("/api/v1/messages").await;
     assert!(
         page["items"].as_array().unwrap().iter().rev().is_sorted_by_key(|item| item["position"].as_u64()),
@@ -161,7 +161,7 @@ async fn uncertain_attempt_blocks_cancel_and_reschedule() {
     for (command, body) in [("cancel", ""), ("reschedule", r#"{"delay_ms":1}"#)] {
         let response = server.post(&format!("/api/v1/messages/{id}/{command}"), body).await;
         expect![[
-            r#"409 {"error":{"code":"too_late","message":"too late to cancel or reschedule: the message is retry_wait, and the outcome of an earlier attempt is unknown: check with the receiver, then run `forebay message resolve ID --as retry|published|dead`","state":"retry_wait"}}"#
+            r#"409 {"error":{"code":"too_late","message":"too late to cancel or reschedule: the message is retrying, and the outcome of an earlier attempt is unknown: check with the receiver, then run `forebay message resolve ID --as retry|published|failed`","state":"retrying"}}"#
         ]]
         .assert_eq(&format_response(&response));
     }
@@ -170,8 +170,8 @@ async fn uncertain_attempt_blocks_cancel_and_reschedule() {
         diagnosis["advice"].as_str().unwrap().contains(&format!("forebay message resolve {id} --as")),
         "{diagnosis}"
     );
-    let resolved = server.post(&format!("/api/v1/messages/{id}/resolve"), r#"{"as":"dead"}"#).await.json().unwrap();
-    assert_eq!((&resolved["state"], &resolved["uncertain_attempts"]), (&json!("dead"), &json!(0)));
+    let resolved = server.post(&format!("/api/v1/messages/{id}/resolve"), r#"{"as":"failed"}"#).await.json().unwrap();
+    assert_eq!((&resolved["state"], &resolved["uncertain_attempts"]), (&json!("failed"), &json!(0)));
 }
 
 // TL-7

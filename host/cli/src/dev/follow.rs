@@ -12,7 +12,6 @@ use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::signal::CALLBACK_SIGNAL;
 use forebay_core::model::step::StepKind;
-use forebay_core::model::work_item::WorkState;
 use forebay_platform::env;
 use tokio::sync::Mutex;
 
@@ -66,7 +65,7 @@ impl FollowedRun {
             pack: run.pack.clone(),
             generation: run.generation,
             source_key,
-            is_blocked: run.state == WorkState::Blocked,
+            is_blocked: run.queued_for == Some(api::QueueReason::EarlierRun),
             signals: waits.map(|step| (step.target.clone(), step.path.clone())).collect(),
         }
     }
@@ -187,7 +186,7 @@ impl Follower {
         if !run.status.is_terminal() {
             return Ok(false);
         }
-        if run.state == WorkState::Dead {
+        if run.status == RunStatus::Failed {
             // Unblock the source for the next try. This is refused if the run blocks nothing.
             let _ = self.client.post(&format!("/api/v1/runs/{}/skip", run.id)).await;
         }
@@ -251,18 +250,20 @@ fn format_status(run: &api::Run) -> Option<String> {
     Some(match run.status {
         RunStatus::Succeeded => match (&run.result, run.result_bytes) {
             _ if run.continued_as.is_some() => format!("continued as a new run{note}"),
-            (Some(result), _) => format!("done{note}\nresult: {}", format_body(result.to_string().as_bytes())),
-            (None, 0) => format!("done{note}"),
-            (None, bytes) => format!("done{note}\nresult: {bytes} bytes; see `forebay run show {}`", run.id),
+            (Some(result), _) => format!("succeeded{note}\nresult: {}", format_body(result.to_string().as_bytes())),
+            (None, 0) => format!("succeeded{note}"),
+            (None, bytes) => format!("succeeded{note}\nresult: {bytes} bytes; see `forebay run show {}`", run.id),
         },
         RunStatus::Ignored => format!("ignored{note}"),
-        RunStatus::Failed => format!("dead: {failure}"),
-        RunStatus::Retrying => format!("failed, will retry: {failure}"),
+        RunStatus::Failed => format!("failed: {failure}"),
+        RunStatus::Retrying => format!("retrying: {failure}"),
         RunStatus::Cancelling => run.status.to_string(),
         RunStatus::Cancelled => {
             format_refusals(run).map_or("cancelled".to_owned(), |text| format!("cancelled; {text}"))
         }
-        RunStatus::Queued if run.state == WorkState::Blocked => "queued behind an earlier run of its source".to_owned(),
+        RunStatus::Queued if run.queued_for == Some(api::QueueReason::EarlierRun) => {
+            "queued behind an earlier run of its source".to_owned()
+        }
         RunStatus::Queued | RunStatus::Running | RunStatus::Waiting => return None,
     })
 }

@@ -20,7 +20,7 @@ Examples:
   forebay event verify evt_019a…
   forebay event verify --last 1000 --pack hubspot
 
-Exit code 6: an output differs. Exit code 4: the event is not done, or its output or reads were not recorded.";
+Exit code 6: an output differs. Exit code 4: the run has not succeeded, or its output or reads were not recorded.";
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("target").required(true).args(["id", "last"]))]

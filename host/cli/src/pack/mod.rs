@@ -52,7 +52,7 @@ pub(super) enum Command {
     /// Choose the generation that handles new events, roll back, or deactivate the pack
     #[command(after_help = rollout::ACTIVATE_HELP)]
     Activate(rollout::ActivateArguments),
-    /// Move a generation's pending work to another generation, or dead-letter it
+    /// Move a generation's pending work to another generation, or fail it
     #[command(after_help = rollout::DRAIN_HELP)]
     Drain(rollout::DrainArguments),
     /// Dry-run a pack on past events and show how the results differ

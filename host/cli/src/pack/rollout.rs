@@ -48,7 +48,7 @@ Examples:
 
 pub(super) const DRAIN_HELP: &str = "\
 Use this when a generation keeps failing or can no longer be loaded. Running work is not affected. The target \
-generation must declare the same routes and flows. Dead-lettered work can be replayed.
+generation must declare the same routes and flows. Runs that `--fail` has ended can be replayed.
 
 A run that has steps is first checked against the target. If that starts the same steps, the run moves as it is. If not, \
 it is replayed there, unless it could repeat a write that has succeeded: then it stays, and the difference is shown.
@@ -56,7 +56,7 @@ it is replayed there, unless it could repeat a write that has succeeded: then it
 Examples:
   forebay pack drain orders@2 --to 3 --dry-run
   forebay pack drain orders@2 --to 3
-  forebay pack drain orders@2 --dead-letter
+  forebay pack drain orders@2 --fail
 
 Exit code 4: runs stay because they could repeat a write, or the target fails on them.";
 
@@ -106,7 +106,7 @@ fn parse_target(text: &str) -> Result<Target, String> {
 }
 
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("end").required(true).args(["to", "dead_letter"]))]
+#[command(group = ArgGroup::new("end").required(true).args(["to", "fail"]))]
 pub(crate) struct DrainArguments {
     /// Generation to drain
     #[arg(value_name = "PACK@N")]
@@ -114,11 +114,11 @@ pub(crate) struct DrainArguments {
     /// Move the work to this generation of the same pack
     #[arg(long, value_name = "M")]
     to: Option<u32>,
-    /// Mark the work as dead
+    /// End the runs as failed
     #[arg(long)]
-    dead_letter: bool,
+    fail: bool,
     /// Also move runs that could then repeat a successful write
-    #[arg(long, conflicts_with = "dead_letter")]
+    #[arg(long, conflicts_with = "fail")]
     allow_repeats: bool,
     /// Report what would happen without changing anything
     #[arg(long)]
@@ -180,10 +180,9 @@ pub(super) async fn activate(ActivateArguments { target, host }: ActivateArgumen
 }
 
 pub(super) async fn drain(args: DrainArguments) -> Result<(), CliError> {
-    let DrainArguments { generation: GenerationName { pack, number }, to, dead_letter, allow_repeats, dry_run, host } =
-        args;
+    let DrainArguments { generation: GenerationName { pack, number }, to, fail, allow_repeats, dry_run, host } = args;
     let to = to.map(GenerationNumber);
-    let mut request = api::Drain { generation: number, to, dead_letter, allow_repeats, dry_run, after: None };
+    let mut request = api::Drain { generation: number, to, fail, allow_repeats, dry_run, after: None };
     let client = Client::for_packs(&host)?;
     let path = format!("/api/v1/packs/{pack}/drain");
     let mut total = api::DrainReport::default();
@@ -216,7 +215,7 @@ fn format_drain(pack: &PackName, request: &api::Drain, report: &api::DrainReport
     let rows = plural(report.rows, "run");
     text += &match request.to {
         Some(to) => format!("{rows} {would_be}moved to {pack}@{to}"),
-        None => format!("{rows} {would_be}marked as dead"),
+        None => format!("{rows} {would_be}marked as failed"),
     };
     let held = report.would_repeat + report.failing;
     text += &match report.remaining {

@@ -43,6 +43,7 @@ pub(crate) fn format_run(run: &api::Run) -> String {
     let fields = format_fields(&[
         ("run", Some(&run.id)),
         ("status", Some(&run.status)),
+        ("queued for", optional(&run.queued_for)),
         ("warning", optional(&format_refusals(run))),
         ("continued as", optional(&run.continued_as)),
         ("waiting for", optional(&format_waits(run))),
@@ -59,7 +60,6 @@ pub(crate) fn format_run(run: &api::Run) -> String {
         ("source", optional(&run.source_key)),
         ("class", Some(&run.queue_class)),
         ("projection", optional(&run.projection)),
-        ("state", Some(&run.state)),
         ("attempt", Some(&run.attempt)),
         ("failures", Some(&run.failures)),
         (

@@ -11,9 +11,9 @@ pub(super) fn format_retention(retention: &api::Retention) -> String {
     let mut table = Table::new(["CATEGORY", "RETENTION", "OVERDUE", "OLDEST FINISHED"]);
     for (label, period, category) in [
         ("events", format_days(days.events), &retained.events),
-        ("dead events", failed.clone(), &retained.dead_events),
+        ("failed events", failed.clone(), &retained.failed_events),
         ("messages", format_days(days.messages), &retained.messages),
-        ("dead messages", failed, &retained.dead_messages),
+        ("failed messages", failed, &retained.failed_messages),
     ] {
         table.row([&label, &period, &category.overdue, &display_or(&category.oldest, "–")]);
     }

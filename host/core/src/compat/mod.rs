@@ -11,7 +11,7 @@ use std::time::Duration;
 use macro_rules_attribute::apply;
 
 use crate::model::time::Timestamp;
-use crate::model::work_item::WorkState;
+use crate::model::work_item::{Conclusion, WorkState};
 use crate::named_enum;
 
 /// The stage of a pack's cutover, which determines the side that receives new Events.
@@ -128,6 +128,11 @@ impl LegacyStatus {
             Self::Processed | Self::Skipped => WorkState::Done,
             Self::Dead => WorkState::Dead,
         }
+    }
+
+    /// Returns the conclusion that goes with [`Self::work_state`].
+    pub fn conclusion(self) -> Conclusion {
+        if self == Self::Skipped { Conclusion::Ignored } else { Conclusion::Returned }
     }
 }
 

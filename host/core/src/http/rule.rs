@@ -64,7 +64,7 @@ pub enum ResponseMeaning {
     Throttled,
     /// The request has failed but may succeed later, as with `500`.
     Transient,
-    /// The request has failed for good. A message is dead, and a step receives the response.
+    /// The request has failed for good. A message is not retried, and a step receives the response.
     Refused,
 }
 

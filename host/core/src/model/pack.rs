@@ -517,13 +517,13 @@ pub enum Coalescing {
 pub struct FailedHeadPolicy {
     /// Policy while the head is being retried.
     pub retrying: HeadPolicy,
-    /// Policy once the head is dead.
-    pub dead: HeadPolicy,
+    /// Policy once the head has failed for good.
+    pub failed: HeadPolicy,
 }
 
 impl FailedHeadPolicy {
     /// Blocks successors during retries and releases them once the head is dead.
-    pub const DEFAULT: FailedHeadPolicy = FailedHeadPolicy { retrying: HeadPolicy::Block, dead: HeadPolicy::Skip };
+    pub const DEFAULT: FailedHeadPolicy = FailedHeadPolicy { retrying: HeadPolicy::Block, failed: HeadPolicy::Skip };
 }
 
 /// Whether the items behind a failed head wait for it.

@@ -39,11 +39,12 @@ pub enum WorkType {
     WorkflowActionApply,
 }
 
-/// State of a run.
+/// State of a WorkItem in the queue. Users see the status of its run instead, which derives from this.
 #[apply(named_enum!)]
-#[schema(as = RunState)]
+#[derive(Default)]
 pub enum WorkState {
     /// May be claimed.
+    #[default]
     Ready,
     /// May be claimed later.
     Delayed,
@@ -53,10 +54,23 @@ pub enum WorkState {
     Processing,
     /// Suspended until its steps finish. Keeps its place in its lanes, but has no lease.
     Waiting,
-    /// Completed: `run` succeeded, or `prepare` ignored the event.
+    /// Ended without a failure, for the reason that its [`Conclusion`] gives.
     Done,
     /// Failed permanently or exhausted its failure budget.
     Dead,
+}
+
+/// Why a WorkItem is [done](WorkState::Done).
+#[apply(named_enum!)]
+pub enum Conclusion {
+    /// Its flow has returned. Items in the other states have this value too.
+    Returned,
+    /// `prepare` has ignored the event, or a later event has superseded it.
+    Ignored,
+    /// It was cancelled.
+    Cancelled,
+    /// It only stands in for a signal, which has no flow.
+    Signal,
 }
 
 impl WorkState {
@@ -156,7 +170,7 @@ pub fn after_failure(
     failed_head: FailedHeadPolicy,
     now: Timestamp,
 ) -> AfterFailure {
-    let dead = AfterFailure::Dead { leaves_lane: failed_head.dead == HeadPolicy::Skip };
+    let dead = AfterFailure::Dead { leaves_lane: failed_head.failed == HeadPolicy::Skip };
     if failure.class.is_permanent() {
         return dead;
     }
@@ -252,7 +266,7 @@ mod tests {
     // CLM-8
     #[test]
     fn failed_head_policy_decides_lane_release() {
-        let skip_block = FailedHeadPolicy { retrying: HeadPolicy::Skip, dead: HeadPolicy::Block };
+        let skip_block = FailedHeadPolicy { retrying: HeadPolicy::Skip, failed: HeadPolicy::Block };
         assert!(matches!(decide(FailureClass::Deadline, 0, skip_block), AfterFailure::Retry { leaves_lane: true, .. }));
         assert_eq!(decide(FailureClass::Deadline, 2, skip_block), AfterFailure::Dead { leaves_lane: false });
     }

@@ -79,14 +79,14 @@ section! {
         #[serde(rename = "retry_max_ms", with = "Millis")]
         #[schemars(range(min = 1, max = 86_400_000))]
         retry_max: Duration = DEFAULT_DELIVERY_POLICY.retry.max,
-        /// Number of failed attempts after which a message becomes `dead`. If unset, as many as are needed to keep
+        /// Number of failed attempts after which a message is `failed`. If unset, as many as are needed to keep
         /// retrying for at least 72 hours. Throttled attempts do not count.
         #[schemars(range(min = 1, max = 1_000_000_000))]
         attempts_max: Option<u32> = None,
         /// Policy for attempts with an unknown outcome: `retry` with the same idempotency key, `hold` the message for
-        /// an operator, or `end` it as `dead`.
+        /// an operator, or `end` it as `failed`.
         uncertain: UncertainPolicy = UncertainPolicy::Retry,
-        /// HTTP statuses that make a message `dead` at once, such as `["400", "422"]`. Accepts 300 to 599. All other
+        /// HTTP statuses that fail a message at once, such as `["400", "422"]`. Accepts 300 to 599. All other
         /// failures are retried.
         permanent_statuses: Vec<String> = Vec::new(),
         /// Whether a pack may end the retries of its steps early, with `attempts`, `retry_time_ms` and `allow`. If not,

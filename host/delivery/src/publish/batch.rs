@@ -23,7 +23,7 @@ use std::sync::{Arc, OnceLock};
 
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::ids::{MessageId, WorkItemId};
-use forebay_core::model::message::{MessageEntry, MessageState, Outcome, UncertainPolicy};
+use forebay_core::model::message::{MessageEntry, MessageKind, MessageState, Outcome, UncertainPolicy};
 use forebay_platform::env::{self, Env};
 use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_store::{
@@ -318,7 +318,8 @@ impl Engine {
         };
         drop((sending, send_deadline));
         let elapsed = self.env.clock.monotonic().saturating_sub(started_at);
-        claim.route.metrics.record_attempt(&report.result, elapsed);
+        let kind = if step.is_some() { MessageKind::Request } else { MessageKind::Message };
+        claim.route.metrics.record_attempt(kind, &report.result, elapsed);
         let finished_at = latest.now(&*self.env.clock);
         let message = &claim.message;
         let gone = report.result == AttemptResult::Gone;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forebay_core::model::message::Outcome;
+use forebay_core::model::message::{MessageKind, Outcome};
 use forebay_platform::traffic::{Count, Latency};
 use metrics::{
     Counter, Gauge, Histogram, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
@@ -80,7 +80,7 @@ impl DestinationMetrics {
     }
 
     /// Records a finished attempt.
-    pub(super) fn record_attempt(&self, result: &AttemptResult, elapsed: Duration) {
+    pub(super) fn record_attempt(&self, kind: MessageKind, result: &AttemptResult, elapsed: Duration) {
         let outcome = match result.outcome() {
             Outcome::Published => &self.published,
             Outcome::HandedOff => &self.handed_off,
@@ -94,8 +94,11 @@ impl DestinationMetrics {
         }
         self.seconds.record(elapsed.as_secs_f64());
         if self.is_traffic {
-            let is_delivered = matches!(result.outcome(), Outcome::Published);
-            let count = if is_delivered { Count::Delivered } else { Count::FailedAttempts };
+            let count = match (result.outcome(), kind) {
+                (Outcome::Published, MessageKind::Message) => Count::Published,
+                (Outcome::Published, _) => Count::Requests,
+                _ => Count::FailedAttempts,
+            };
             count.increment();
             Latency::Delivery.record(elapsed);
         }
@@ -119,7 +122,9 @@ mod tests {
                 AttemptResult::aborted("private"),
                 AttemptResult::Denied("private".to_owned()),
             ];
-            results.iter().for_each(|result| sink.record_attempt(result, Duration::from_millis(5)));
+            results
+                .iter()
+                .for_each(|result| sink.record_attempt(MessageKind::Message, result, Duration::from_millis(5)));
             recorder.handle().render()
         });
         for line in [

@@ -1,5 +1,6 @@
 //! Executor metrics, stage timings and drain progress.
 
+use forebay_core::model::work_item::Conclusion;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -38,7 +39,8 @@ pub(super) struct ExecutorMetrics {
     pub(super) resumed_by_response: Counter,
     pub(super) resumed_by_claim: Counter,
     pub(super) resumed_by_replay: Counter,
-    done: Counter,
+    succeeded: Counter,
+    cancelled: Counter,
     ignored: Counter,
     suspended: Counter,
     pub(super) released: Counter,
@@ -85,7 +87,7 @@ pub(super) struct Tally {
 
 #[derive(Clone, Copy)]
 enum Outcome {
-    Done { ignored: bool },
+    Done(Conclusion),
     Suspended,
     Failed(FailureClass),
     Released,
@@ -94,7 +96,7 @@ enum Outcome {
 impl From<&Disposition> for Tally {
     fn from(disposition: &Disposition) -> Self {
         let outcome = match disposition {
-            Disposition::Done { ignored, .. } => Outcome::Done { ignored: *ignored },
+            Disposition::Done { .. } => Outcome::Done(disposition.conclusion()),
             Disposition::Wait { .. } => Outcome::Suspended,
             Disposition::Retry { failure, .. } | Disposition::Dead { failure, .. } => Outcome::Failed(failure.class),
             Disposition::Release => Outcome::Released,
@@ -124,7 +126,8 @@ impl ExecutorMetrics {
             resumed_by_response: resumptions("response"),
             resumed_by_claim: resumptions("claim"),
             resumed_by_replay: resumptions("replay"),
-            done: executions("done"),
+            succeeded: executions("succeeded"),
+            cancelled: executions("cancelled"),
             ignored: executions("ignored"),
             suspended: executions("suspended"),
             released: executions("released"),
@@ -146,10 +149,11 @@ impl ExecutorMetrics {
     pub(super) fn record_outcome(&self, tally: impl Into<Tally>) {
         let Tally { outcome, messages } = tally.into();
         match outcome {
-            Outcome::Done { ignored } => {
-                let outcome = if ignored { &self.ignored } else { &self.done };
-                outcome.increment(1);
-                Count::Processed.increment();
+            Outcome::Done(Conclusion::Ignored) => self.ignored.increment(1),
+            Outcome::Done(Conclusion::Cancelled) => self.cancelled.increment(1),
+            Outcome::Done(_) => {
+                self.succeeded.increment(1);
+                Count::Succeeded.increment();
             }
             Outcome::Suspended => self.suspended.increment(1),
             Outcome::Failed(class) => self.record_failure(class),
@@ -163,7 +167,7 @@ impl ExecutorMetrics {
         let labels = [("pack", self.pack.to_string()), ("outcome", class.as_str().to_owned())];
         counter!("forebay_executions_total", &labels).increment(1);
         if class != FailureClass::NotRun {
-            Count::FailedRuns.increment();
+            Count::FailedExecutions.increment();
         }
     }
 

@@ -1,5 +1,6 @@
 //! The span of one execution, from its claim until its outcome is durable.
 
+use forebay_core::model::work_item::Conclusion;
 use std::collections::BTreeMap;
 
 use forebay_core::model::event::Event;
@@ -28,11 +29,14 @@ pub(super) fn start(item: &ClaimedWorkItem, event: &Event, times: &StageTimes) -
 /// Records the outcome, and makes the span the parent of the emitted messages and steps.
 pub(super) fn conclude(span: &mut Span, disposition: &mut Disposition) {
     let outcome = match disposition {
-        Disposition::Done { ignored: false, .. } => "done",
-        Disposition::Done { ignored: true, .. } => "ignored",
+        Disposition::Done { .. } => match disposition.conclusion() {
+            Conclusion::Ignored => "ignored",
+            Conclusion::Cancelled => "cancelled",
+            Conclusion::Returned | Conclusion::Signal => "succeeded",
+        },
         Disposition::Wait { .. } => "suspended",
-        Disposition::Retry { .. } => "retry",
-        Disposition::Dead { .. } => "dead",
+        Disposition::Retry { .. } => "retrying",
+        Disposition::Dead { .. } => "failed",
         Disposition::Release => "released",
     };
     span.set("forebay.outcome", outcome);

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_api::RunStatus;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::message::MessageState;
 use forebay_core::model::pack::{Coalescing, FailedHeadPolicy, GuestLimits, HeadPolicy, Manifest};
@@ -60,12 +61,9 @@ async fn execution_records_outcome_and_messages() {
     assert_eq!(run_all(&harness, &executors).await, 2);
 
     let emitter = harness.detail(emitter).await;
-    assert_eq!((emitter.state, emitter.ignored, emitter.note.as_deref()), (WorkState::Done, false, Some("sent")));
+    assert_eq!((emitter.status, emitter.note.as_deref()), (RunStatus::Succeeded, Some("sent")));
     let ignored = harness.detail(ignored).await;
-    assert_eq!(
-        (ignored.state, ignored.ignored, ignored.note.as_deref()),
-        (WorkState::Done, true, Some("of no interest"))
-    );
+    assert_eq!((ignored.status, ignored.note.as_deref()), (RunStatus::Ignored, Some("of no interest")));
     let messages = harness.store.event(emitter.event_id).await.unwrap().unwrap().messages;
     assert_eq!(messages.len(), 1);
     assert_eq!(messages[0].entry.state, MessageState::Scheduled);
@@ -143,10 +141,7 @@ async fn slot_hands_off_to_latest_row_of_source() {
     executors.idle().await;
     assert_eq!(executors.free_slots(), 1);
     let latest = harness.detail(successors[2]).await;
-    assert_eq!(
-        (harness.detail(first).await.state, latest.state, latest.ignored),
-        (WorkState::Done, WorkState::Done, false)
-    );
+    assert_eq!((harness.detail(first).await.state, latest.status), (WorkState::Done, RunStatus::Succeeded));
     for superseded in &successors[..2] {
         let row = harness.detail(*superseded).await;
         assert_eq!(
@@ -393,7 +388,7 @@ async fn retrying_head_blocks_lane_until_dead() {
 #[tokio::test]
 async fn skip_policy_lets_successors_pass_retrying_head() {
     let harness = Harness::new().await;
-    let skip_manifest = manifest(FailedHeadPolicy { retrying: HeadPolicy::Skip, dead: HeadPolicy::Skip });
+    let skip_manifest = manifest(FailedHeadPolicy { retrying: HeadPolicy::Skip, failed: HeadPolicy::Skip });
     harness.load_with_manifest(skip_manifest, |event, _| {
         if event.body == "bad" { Step::Fail(FailureClass::Deadline) } else { succeed() }
     });

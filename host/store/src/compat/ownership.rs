@@ -45,7 +45,7 @@ const LANES: &str =
 
 const CONVERGE: &str = "
     UPDATE work_item {index:PRIMARY}
-    SET state = :outcome, ignored = :ignored, finished_at = :now, note = :note, failure_class = :failure_class,
+    SET state = :outcome, conclusion = :conclusion, finished_at = :now, note = :note, failure_class = :failure_class,
         failure_message = :failure_message, sort_key = lane_ordinal, route_lane_id = NULL, source_lane_id = NULL,
         projection_active_key = NULL
     FROM {batch} WHERE ordinal = :ordinal AND state = :state AND epoch = 0";
@@ -152,7 +152,7 @@ pub(crate) async fn arbitrate(
     // The claim returns fewer rows than it could. Wake the scheduler, which would conclude that the queue is empty.
     tx.work_changed |= !postponed.is_empty() || !finished.is_empty();
     for (row, _) in &postponed {
-        tx.count_work_items(&row.scope, Some(row.state), WorkState::Delayed, 1);
+        tx.count_work_item(&row.scope, Some(row.state), WorkState::Delayed);
     }
     let due_at = tx.time(now) + RECHECK_DELAY;
     tx.connection.buffer_exact(postponed.into_iter().map(|(row, note)| {
@@ -179,7 +179,7 @@ pub(super) async fn converge(tx: &mut Transaction<'_>, rows: Vec<Finished>, now:
     let items: Vec<(i64, WorkItemId, LaneIds)> = lanes.all(columns!(ordinal, id, lanes))?;
     tx.milestones.extend(items.iter().map(|&(_, id, _)| (id, Milestone::Ended)));
     for row in &rows {
-        tx.count_work_items(&row.scope, Some(row.state), row.status.work_state(), 1);
+        tx.count_concluded(&row.scope, Some(row.state), row.status.work_state(), row.status.conclusion());
     }
     tx.connection.buffer_exact(rows.iter().map(|&Finished { item, state, status, .. }| {
         let is_dead = status == LegacyStatus::Dead;
@@ -188,7 +188,7 @@ pub(super) async fn converge(tx: &mut Transaction<'_>, rows: Vec<Finished>, now:
             ordinal = item,
             state,
             outcome = status.work_state(),
-            ignored = status == LegacyStatus::Skipped,
+            conclusion = status.conclusion(),
             now,
             note = format!("legacy outcome: {status}"),
             failure_class = is_dead.then_some(FailureClass::Host),

@@ -6,7 +6,7 @@
 use forebay_core::compat::{LegacyExecution, LegacyStatus};
 use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::WorkState;
+use forebay_core::model::work_item::{Conclusion, WorkState};
 use forebay_sql::{Connection, Query, Row, SqlError, columns, query};
 
 use super::guard::{self, SchemaStage};
@@ -25,7 +25,7 @@ pub(crate) async fn read(
     let corrections = query!(
         ") AS counts
         UNION ALL
-        SELECT 'correction', state, item_due, count(*), status, event_due, is_active FROM (
+        SELECT 'correction', state, 0, item_due, count(*), status, event_due, is_active FROM (
             SELECT event.status, work_item.state,
                 CASE WHEN work_item.state = {ready} OR work_item.state = {delayed} AND work_item.sort_key <= :now
                     THEN 1 ELSE 0 END AS item_due,
@@ -41,7 +41,7 @@ pub(crate) async fn read(
         ORDER BY status",
         pack
     );
-    let query = query!("SELECT kind, state, claimable, total, '' AS status, 0 AS event_due, 0 AS is_active FROM (")
+    let query = query!("SELECT counts.*, '' AS status, 0 AS event_due, 0 AS is_active FROM (")
         .then(counts)
         .then(corrections)
         .then(event_due(precision, SchemaStage::Complete, now))
@@ -74,16 +74,18 @@ fn correct(stats: &mut ExactStats, status: LegacyStatus, row: &Row) -> Result<()
     let execution = LegacyExecution { status, ..LegacyExecution::default() };
     let Some(state) = execution.counted_state(row.get("is_active")?) else { return Ok(()) };
     let count: i64 = row.get("total")?;
-    adjust(stats, state, row.get("event_due")?, count);
+    let conclusion = if state == WorkState::Done { status.conclusion() } else { Conclusion::Returned };
+    adjust(stats, state, conclusion, row.get("event_due")?, count);
     if let Some(mirror_state) = row.get("state")? {
-        adjust(stats, mirror_state, row.get("claimable")?, -count);
+        adjust(stats, mirror_state, Conclusion::Returned, row.get("claimable")?, -count);
     }
     Ok(())
 }
 
-fn adjust(stats: &mut ExactStats, state: WorkState, is_claimable: bool, delta: i64) {
-    let totals = [&mut stats.rows, &mut stats.counters].map(|stats| stats.work_items.entry(state).or_default());
-    for count in totals.into_iter().chain(stats.claimable.get_mut(state).filter(|_| is_claimable)) {
+fn adjust(stats: &mut ExactStats, state: WorkState, conclusion: Conclusion, is_claimable: bool, delta: i64) {
+    stats.rows.add_work_items(state, conclusion, delta);
+    stats.counters.add_work_items(state, conclusion, delta);
+    if let Some(count) = stats.claimable.get_mut(state).filter(|_| is_claimable) {
         *count = count.saturating_add_signed(delta);
     }
 }
@@ -108,7 +110,13 @@ async fn event_only(
         connection.query(query).await?.all(columns!(status, event_due, total))?;
     let mut stats = None;
     for (status, is_claimable, count) in groups {
-        adjust(stats.get_or_insert_with(ExactStats::zero), status.work_state(), is_claimable, count);
+        adjust(
+            stats.get_or_insert_with(ExactStats::zero),
+            status.work_state(),
+            status.conclusion(),
+            is_claimable,
+            count,
+        );
     }
     Ok(stats)
 }

@@ -223,7 +223,7 @@ impl OpenSteps {
             let is_waiting = old_state == WorkState::Waiting;
             tx.usage.add(&tenant, Usage::bytes(bytes));
             if is_waiting {
-                tx.count_work_items(&scope, Some(WorkState::Waiting), WorkState::Ready, 1);
+                tx.count_work_item(&scope, Some(WorkState::Waiting), WorkState::Ready);
                 tx.work_changed = true;
             }
             let state = if is_waiting { WorkState::Ready } else { old_state };

@@ -4,11 +4,12 @@
 
 use std::time::Duration;
 
+use forebay_api::RunStatus;
 use forebay_core::health::{Finding, abbreviate};
-use forebay_core::model::message::MessageState;
+use forebay_core::model::message::{MessageKind, MessageState};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::storage::Usage;
-use forebay_core::model::work_item::WorkState;
+use forebay_core::model::work_item::{Conclusion, WorkState};
 use forebay_platform::env;
 use forebay_sql::sequences::Sequences;
 use forebay_sql::{Connection, Query, Row, SqlError, query};
@@ -55,20 +56,21 @@ pub(crate) fn finding(mismatches: &[CounterMismatch]) -> Finding {
 
 /// Compares each counter with the rows that it counts. Only covers known work types.
 const MISMATCHES: &str = "
-    SELECT 'work_items' AS kind, pack, work_type, generation, state, sum(in_counter) AS counted, sum(in_table) AS actual
+    SELECT 'work_items' AS kind, pack, work_type, generation, state, conclusion AS variant,
+        sum(in_counter) AS counted, sum(in_table) AS actual
     FROM (
-        SELECT pack, work_type, generation, state, count AS in_counter, 0 AS in_table FROM work_item_counter
-        WHERE work_type IN ({any_work_type})
+        SELECT pack, work_type, generation, state, conclusion, count AS in_counter, 0 AS in_table
+        FROM work_item_counter WHERE work_type IN ({any_work_type})
         UNION ALL
-        SELECT pack, work_type, generation, state, 0, count(*) FROM work_item WHERE work_type IN ({any_work_type})
-        GROUP BY pack, work_type, generation, state
-    ) AS work_items GROUP BY pack, work_type, generation, state HAVING sum(in_counter) <> sum(in_table)
+        SELECT pack, work_type, generation, state, conclusion, 0, count(*) FROM work_item
+        WHERE work_type IN ({any_work_type}) GROUP BY pack, work_type, generation, state, conclusion
+    ) AS work_items GROUP BY pack, work_type, generation, state, conclusion HAVING sum(in_counter) <> sum(in_table)
     UNION ALL
-    SELECT 'messages', '', 0, 0, state, sum(in_counter), sum(in_table) FROM (
-        SELECT state, count AS in_counter, 0 AS in_table FROM message_counter
+    SELECT 'messages', '', 0, 0, state, kind, sum(in_counter), sum(in_table) FROM (
+        SELECT state, kind, count AS in_counter, 0 AS in_table FROM message_counter
         UNION ALL
-        SELECT state, 0, count(*) FROM message GROUP BY state
-    ) AS messages GROUP BY state HAVING sum(in_counter) <> sum(in_table)";
+        SELECT state, {message_kind}, 0, count(*) FROM message GROUP BY 1, 2
+    ) AS messages GROUP BY 5, 6 HAVING sum(in_counter) <> sum(in_table)";
 
 /// Defines the usage of a tenant (QUO-1), and compares it with the counters.
 const USAGE: &str = "
@@ -194,8 +196,8 @@ async fn compare(connection: &mut Connection<'_>) -> Result<Vec<(Counter, Counte
 
 /// Identifies a counter across all its stripes.
 enum Counter {
-    WorkItems(Scope, WorkState),
-    Messages(MessageState),
+    WorkItems(Scope, WorkState, Conclusion),
+    Messages(MessageState, MessageKind),
     Rows(TenantName),
     Bytes(TenantName),
     BlobBytes(TenantName),
@@ -205,17 +207,19 @@ enum Counter {
 impl Counter {
     fn decode(row: &Row) -> Result<Self, SqlError> {
         Ok(match row.get::<String>("kind")?.as_str() {
-            "work_items" => Self::WorkItems(row.read()?, row.get("state")?),
-            _ => Self::Messages(row.get("state")?),
+            "work_items" => Self::WorkItems(row.read()?, row.get("state")?, row.get("variant")?),
+            _ => Self::Messages(row.get("state")?, row.get("variant")?),
         })
     }
 
     fn name(&self) -> String {
         match self {
-            Self::WorkItems(Scope { pack, work_type, generation }, state) => {
-                format!("{} runs ({}) of generation {generation} of pack `{pack}`", state.as_str(), work_type.as_str())
+            Self::WorkItems(Scope { pack, work_type, generation }, state, conclusion) => {
+                let status = RunStatus::counted(*state, *conclusion).map_or("signal", RunStatus::as_str);
+                let blocked = if *state == WorkState::Blocked { " and blocked" } else { "" };
+                format!("{status}{blocked} runs ({work_type}) of generation {generation} of pack `{pack}`")
             }
-            Self::Messages(state) => format!("{} messages", state.as_str()),
+            Self::Messages(state, kind) => format!("{state} {kind}s"),
             Self::Rows(tenant) => format!("stored rows of tenant `{tenant}`"),
             Self::Bytes(tenant) => format!("stored bytes of tenant `{tenant}`"),
             Self::BlobBytes(tenant) => format!("bytes in blobs of tenant `{tenant}`"),
@@ -226,10 +230,10 @@ impl Counter {
     /// Returns the statement that adds `count` to the counter.
     fn add(self, count: i64) -> Query {
         match self {
-            Self::WorkItems(Scope { pack, work_type, generation }, state) => {
-                query!(COUNT_WORK_ITEMS, pack = &pack, work_type, generation, state, stripe = STRIPE, count)
+            Self::WorkItems(Scope { pack, work_type, generation }, state, conclusion) => {
+                query!(COUNT_WORK_ITEMS, pack = &pack, work_type, generation, state, conclusion, stripe = STRIPE, count)
             }
-            Self::Messages(state) => query!(COUNT_MESSAGES, state, stripe = STRIPE, count),
+            Self::Messages(state, kind) => query!(COUNT_MESSAGES, state, kind, stripe = STRIPE, count),
             Self::Rows(tenant) => usage::add(&tenant, STRIPE, Usage { rows: count, ..Usage::default() }),
             Self::Bytes(tenant) => usage::add(&tenant, STRIPE, Usage { bytes: count, ..Usage::default() }),
             Self::BlobBytes(tenant) => usage::add(&tenant, STRIPE, Usage { blob_bytes: count, ..Usage::default() }),

@@ -132,12 +132,13 @@ const COLUMNS: [&str; 8] = [
     "SELECT execution_owner, status, claimed_by, claimed_at, mirror, mode, lease_ms
     FROM legacy_event, cutover WHERE 1 = 0",
     "SELECT ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, source_lane_id, route_lane_id,
-        blockers, lane_ordinal, run_after, lease_token, epoch, attempt, failures, created_at, finished_at, ignored, note,
+        blockers, lane_ordinal, run_after, lease_token, epoch, attempt, failures, created_at, finished_at, conclusion,
+        note,
         failure_class, failure_message, queue_class, replayed_at, replay_of, replay_event, coalesces, projection_key,
         projection_active_key, waiting_source, waiting_route, ready_tenant, mirror, woken
     FROM work_item WHERE ordinal IS NULL",
     "SELECT id, tenant, pack, kind, `key`, head, last_ordinal FROM lane WHERE id IS NULL",
-    "SELECT pack, work_type, generation, state, stripe, count FROM work_item_counter WHERE pack IS NULL",
+    "SELECT pack, work_type, generation, state, conclusion, stripe, count FROM work_item_counter WHERE pack IS NULL",
     "SELECT ordinal, id, receipt, tenant, route, dedup_key, source_key, event_type, anomalies, payload_digest,
         body_bytes, replayed_at
     FROM event WHERE ordinal IS NULL",
@@ -155,8 +156,8 @@ const WRITES: [&str; 5] = [
     "UPDATE work_item_counter SET count = count WHERE pack IS NULL",
     "INSERT INTO event (ordinal, id, receipt, tenant, route, dedup_key, payload_digest, body_bytes)
     SELECT ordinal, id, receipt, tenant, route, dedup_key, payload_digest, body_bytes FROM event WHERE ordinal IS NULL",
-    "INSERT INTO work_item_counter (pack, work_type, generation, state, stripe, count)
-    SELECT pack, work_type, generation, state, stripe, count FROM work_item_counter WHERE pack IS NULL",
+    "INSERT INTO work_item_counter (pack, work_type, generation, state, conclusion, stripe, count)
+    SELECT pack, work_type, generation, state, conclusion, stripe, count FROM work_item_counter WHERE pack IS NULL",
 ];
 
 /// Every Event below the watermark is known to have a WorkItem.

@@ -5,7 +5,7 @@
 use std::collections::HashSet;
 
 use forebay_core::model::ids::MessageId;
-use forebay_core::model::message::{MessageEntry, MessageState, NewMessage};
+use forebay_core::model::message::{MessageEntry, MessageKind, MessageState, NewMessage};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{Connection, Query, SqlError, query};
@@ -59,7 +59,8 @@ pub(crate) async fn emit(
         if !existing_ids.insert(emitted.message.id) {
             continue;
         }
-        tx.count_message(None, emitted.state());
+        let kind = MessageKind::of(emitted.message.step.as_ref().map(|step| step.tag));
+        tx.count_message(kind, None, emitted.state());
         tx.usage.add(&emitted.tenant, emitted.usage());
         // Resolve relative delays against the transaction's time, so that a slow host clock cannot cause early
         // delivery.

@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, HashMap};
 use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::journal::{StepOutcome, step_error};
 use forebay_core::model::message::{
-    AttemptCompletion, Lifecycle, MessageEntry, MessageState, RedriveRejection, Resolution,
+    AttemptCompletion, Lifecycle, MessageEntry, MessageKind, MessageState, RedriveRejection, Resolution,
 };
 use forebay_core::model::names::TenantName;
 use forebay_core::model::pack::GenerationNumber;
@@ -538,7 +538,7 @@ impl<'s> MessageSet<'s> {
                 Some(to) => entry.drained_to = Some(to),
                 None => {
                     entry.lifecycle.finish(MessageState::Dead, now);
-                    entry.error = Some(format!("dead-lettered when an operator drained generation {from}"));
+                    entry.error = Some(format!("ended as failed when an operator drained generation {from}"));
                     entry.change = Change::Resequenced;
                 }
             }
@@ -572,7 +572,8 @@ impl<'s> MessageSet<'s> {
                 Change::Updated => &mut updated,
                 Change::Resequenced | Change::NewGeneration => &mut resequenced,
             };
-            tx.count_message(Some(entry.original.state), entry.lifecycle.state);
+            let kind = MessageKind::of(entry.step.map(|(tag, _)| tag));
+            tx.count_message(kind, Some(entry.original.state), entry.lifecycle.state);
             tx.usage.add(&entry.tenant, entry.usage_change());
             if let (MessageState::HandedOff, Some(at)) = (entry.lifecycle.state, entry.lifecycle.finished_at)
                 && entry.step.is_none()

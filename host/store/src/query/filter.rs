@@ -5,10 +5,9 @@ use std::str::FromStr;
 use forebay_api::{RunStatus, SignalState};
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::{EventId, WorkItemId};
-use forebay_core::model::message::MessageState;
+use forebay_core::model::message::{MessageKind, MessageState};
 use forebay_core::model::names::{DestinationName, PackName, RouteName, TenantName};
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::WorkState;
 
 /// Filter for [`Store::list_events`](crate::Store::list_events).
 #[derive(Debug, Clone, Default)]
@@ -29,9 +28,8 @@ pub struct EventFilter {
     pub event_type: Option<String>,
     /// Matches the dedup key or the source key.
     pub key: Option<String>,
-    /// Matches the state of the event's latest WorkItem. `Dead` also matches a dead action that has not been replayed.
-    pub state: Option<WorkState>,
-    /// Matches the status of that WorkItem, and no signals. `Failed` is the same as the state `Dead`.
+    /// Matches the status of the event's latest run, and no signals. `Failed` also matches a failed action that has
+    /// not been replayed.
     pub status: Option<RunStatus>,
     /// Matches the most recent failure of that WorkItem.
     pub failure: Option<FailureClass>,
@@ -44,7 +42,7 @@ pub struct EventFilter {
 impl EventFilter {
     /// Returns `true` if only dead WorkItems match, which have an index of their own.
     pub(super) fn selects_dead(&self) -> bool {
-        self.state == Some(WorkState::Dead) || self.status == Some(RunStatus::Failed)
+        self.status == Some(RunStatus::Failed)
     }
 }
 
@@ -65,6 +63,8 @@ pub struct MessageFilter {
     pub event_type: Option<String>,
     /// Matches the ordering key or the idempotency key, with or without its tenant prefix.
     pub key: Option<String>,
+    /// Matches messages of this kind.
+    pub kind: Option<MessageKind>,
     /// Matches messages in this state.
     pub state: Option<MessageState>,
     /// Matches the result of the last attempt.

@@ -3,13 +3,15 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use forebay_api::{self as api, Action, Body, EventVariant, ProjectionStatus, Reads, Run, Signal, SignalState};
+use forebay_api::{
+    self as api, Action, Body, EventVariant, ProjectionStatus, QueueReason, Reads, Run, Signal, SignalState,
+};
 use forebay_core::model::anomaly::Anomalies;
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::GuestUsage;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
-use forebay_core::model::message::MessageEntry;
+use forebay_core::model::message::{MessageEntry, MessageKind};
 use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
@@ -17,6 +19,7 @@ use forebay_sql::{Connection, Query, Row, SqlError, columns, from_row, query};
 
 use crate::flows::summary;
 use crate::messages::{attempts, bodies};
+use crate::work::holds::is_held;
 use crate::work::{duplicates, events};
 use crate::{Store, StoreError};
 
@@ -192,7 +195,7 @@ fn runs(result_bytes_max: u32, source: Query) -> Query {
 
 const RUN_COLUMNS: &str = "
     SELECT work_item.id, work_item.event_id, work_type, work_item.tenant, pack, generation, state, attempt, failures,
-        run_after, sort_key, note, ignored, failure_class, failure_message, created_at, finished_at, queue_class,
+        run_after, sort_key, note, failure_class, failure_message, created_at, finished_at, queue_class,
         replay_of, work_item.replayed_at, output_digest, guest_usage, response_step, parent_id, {run_status} AS status,
         event.route, event.source_key, total, bytes, records, coalesce(length(result), 0) AS result_bytes,
         CASE WHEN length(result) <= :result_bytes_max THEN result END AS result,
@@ -248,6 +251,7 @@ from_row!(|row| Run {
     id,
     event_id,
     status,
+    queued_for: queue_reason(row)?,
     waiting_for: Vec::new(),
     result: row.get::<Option<Bytes>>("result")?.as_deref().map(forebay_api::RunResult::new),
     result_bytes,
@@ -264,7 +268,6 @@ from_row!(|row| Run {
     run_after,
     lease_until: if row.get::<WorkState>("state")? == WorkState::Processing { row.get("sort_key")? } else { None },
     note,
-    ignored,
     failure: failure(row)?,
     created_at,
     finished_at,
@@ -293,6 +296,16 @@ from_row!(|row| Signal {
     consumed_by,
     expire_at,
 });
+
+/// Returns why the WorkItem with the row's `state` and `sort_key` is queued, if it is.
+pub(super) fn queue_reason(row: &Row) -> Result<Option<QueueReason>, SqlError> {
+    Ok(match row.get("state")? {
+        WorkState::Ready => Some(QueueReason::Executor),
+        WorkState::Blocked => Some(QueueReason::EarlierRun),
+        WorkState::Delayed if is_held(row.get("sort_key")?) => Some(QueueReason::Hold),
+        _ => None,
+    })
+}
 
 /// The guest's requested retry delay is not stored here; it is reflected in `run_after`.
 fn failure(row: &Row) -> Result<Option<Failure>, SqlError> {
@@ -379,6 +392,7 @@ impl From<MessageSummary> for api::MessageSummary {
             run_id: entry.work_item_id,
             event_type: summary.event_type,
             tenant: entry.tenant,
+            kind: MessageKind::of(entry.step),
             adapter: if entry.destination.is_timer() { "timer" } else { "http" }.to_owned(),
             destination: entry.destination,
             state: entry.state,

@@ -9,11 +9,10 @@ use forebay_api::{EventSummary, RunStatus};
 use forebay_core::model::anomaly::Anomalies;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::message::MessageState;
-use forebay_core::model::work_item::WorkState;
 use forebay_sql::{Connection, Engine, Query, SqlError, from_row, query};
 
 use super::filter::{AttemptFailure, EventFilter, MessageFilter};
-use super::inspect::{MessageSummary, PAGE_ROWS_MAX, Page, PageRequest, signals};
+use super::inspect::{MessageSummary, PAGE_ROWS_MAX, Page, PageRequest, queue_reason, signals};
 use super::scan::{Index, KeyKind, SCAN_ROWS_MAX, Scan};
 use crate::flows::summary;
 use crate::{Store, StoreError};
@@ -74,6 +73,7 @@ const EVENT_COLUMNS: &str = "
     event.id, event.tenant, receipt.pack, event.route, event.dedup_key, event.source_key, event.event_type,
     event.anomalies, receipt.received_at, event.body_bytes, coalesce(work_item.state, {blocked}) AS state,
     coalesce(work_item.attempt, 0) AS attempt, {run_status} AS status, original.replayed_at, work_item.failure_class,
+    coalesce(work_item.sort_key, 0) AS sort_key, work_item.created_at, work_item.finished_at,
     work_item.id AS work_item_id, coalesce(original.lane_ordinal, 0) AS lane_ordinal";
 
 /// Joins an Event to its latest WorkItem: the end of its chain of replays, or else the original.
@@ -129,15 +129,16 @@ pub(crate) async fn events(
 /// Adds the progress of runs and the states of signals to a page.
 async fn describe(connection: &mut Connection<'_>, events: &mut [EventSummary]) -> Result<(), SqlError> {
     // The WorkItem of a signal is done from the start.
-    let done = events.iter().filter(|event| event.state == WorkState::Done).map(|event| event.id);
+    let done = events.iter().filter(|event| event.status == Some(RunStatus::Succeeded)).map(|event| event.id);
     let mut signals = signals(connection, done.collect()).await?;
-    let run = |event: &EventSummary| Some((*event.run_ids.first()?, event.state.is_terminal()));
+    let run = |event: &EventSummary| Some((*event.run_ids.first()?, event.finished_at.is_some()));
     let mut progress = summary::progress(connection, HashMap::from_iter(events.iter().filter_map(run))).await?;
     for event in events {
         event.progress = event.run_ids.first().and_then(|id| progress.remove(id));
         event.signal = signals.remove(&event.id);
         if event.signal.is_some() {
-            (event.status, event.run_ids) = (None, Vec::new());
+            event.run_ids.clear();
+            (event.status, event.started_at, event.finished_at) = (None, None, None);
         }
     }
     Ok(())
@@ -164,9 +165,9 @@ fn event_scan(engine: Engine, filter: &EventFilter) -> (Scan, &'static str) {
     (scan, LATEST_ITEM_JOINS)
 }
 
-/// The conditions on signals are scalar subqueries, which a planner cannot move ahead of the scan.
-const IS_NO_SIGNAL: &str = "AND (SELECT is_consumed FROM signal_event WHERE signal_event.event_id = event.id) IS NULL";
+const IS_NO_SIGNAL: &str = "AND coalesce(work_item.conclusion, {conclusion_returned}) <> {conclusion_signal}";
 
+/// A scalar subquery, which a planner cannot move ahead of the scan.
 const SIGNAL_STATE: &str = "
     AND (SELECT CASE WHEN is_consumed = 1 THEN 'consumed' WHEN expire_at > :now THEN 'kept' ELSE 'expired' END
         FROM signal_event WHERE signal_event.event_id = event.id) = :signal";
@@ -175,11 +176,10 @@ const SIGNAL_STATE: &str = "
 const HAS_PARENT: &str = "AND (original.parent_id = :parent OR work_item.parent_id = :parent)";
 
 fn event_conditions(filter: &EventFilter) -> Vec<Query> {
-    let EventFilter { tenant, pack, route, event_type, key, state, status, failure, parent, signal, .. } = filter;
+    let EventFilter { tenant, pack, route, event_type, key, status, failure, parent, signal, .. } = filter;
     let EventFilter { since, until, active_since, .. } = filter;
     // The index selects dead events.
     let status = status.filter(|status| *status != RunStatus::Failed);
-    let state = state.filter(|state| *state != WorkState::Dead);
     let conditions = [
         tenant.as_ref().map(|tenant| query!("AND event.tenant = :tenant", tenant)),
         pack.as_ref().map(|pack| query!("AND receipt.pack = :pack", pack)),
@@ -188,8 +188,7 @@ fn event_conditions(filter: &EventFilter) -> Vec<Query> {
         until.map(|until| query!("AND receipt.received_at < :until", until)),
         event_type.as_deref().map(|event_type| query!("AND event.event_type = :event_type", event_type)),
         key.as_deref().map(|key| query!("AND (event.dedup_key = :key OR event.source_key = :key)", key)),
-        // `coalesce` keeps the join an outer one, which the planner cannot move ahead of the scan.
-        state.map(|state| query!("AND coalesce(work_item.state, {blocked}) = :state", state)),
+        // These accept a missing WorkItem. That keeps the join an outer one, which cannot move ahead of the scan.
         status.map(|status| query!("AND {run_status} = :status", status = status.as_str())),
         active_since.map(|since| query!("AND coalesce(work_item.finished_at, :since) >= :since", since)),
         (status == Some(RunStatus::Succeeded) || active_since.is_some()).then(|| query!(IS_NO_SIGNAL)),
@@ -214,7 +213,9 @@ from_row!(|row| EventSummary {
     status,
     progress: None,
     signal: None,
-    state,
+    queued_for: queue_reason(row)?,
+    started_at: row.get("created_at")?,
+    finished_at,
     attempt,
     replayed_at,
     failure_class,
@@ -280,10 +281,12 @@ fn message_scan(engine: Engine, filter: &MessageFilter) -> Scan {
 }
 
 fn message_conditions(filter: &MessageFilter) -> Vec<Query> {
-    let MessageFilter { tenant, destination, event_id: _, since, until, event_type, key, state, failure } = filter;
+    let MessageFilter { tenant, destination, event_id: _, since, until, event_type, key, kind, state, failure } =
+        filter;
     let conditions = [
         tenant.as_ref().map(|tenant| query!("AND message.tenant = :tenant", tenant)),
         destination.as_ref().map(|destination| query!("AND message.destination = :destination", destination)),
+        kind.map(|kind| query!("AND {message_kind} = :kind", kind)),
         state.map(|state| query!("AND message.state = :state", state)),
         since.map(|since| query!("AND message.created_at >= :since", since)),
         until.map(|until| query!("AND message.created_at < :until", until)),

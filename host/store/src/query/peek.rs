@@ -1,6 +1,6 @@
 //! Previews the next WorkItems in claim order, without claiming or locking them.
 
-use forebay_api::{Queue, QueuedRun};
+use forebay_api::{Queue, QueuedRun, RunStatus};
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::queue::QueueClass;
@@ -82,6 +82,16 @@ impl Store {
     }
 }
 
+/// The groups of a queue, in the order in which they are claimed.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Tier {
+    Stale,
+    Due,
+    Delayed,
+    Leased,
+    Held,
+}
+
 /// Decodes an item, and a key that sorts it into claim order.
 fn decode(row: &Row, loaded: &[GenerationNumber], now: Timestamp) -> Result<(impl Ord + use<>, QueuedRun), SqlError> {
     let generation = row.get("generation")?;
@@ -94,24 +104,26 @@ fn decode(row: &Row, loaded: &[GenerationNumber], now: Timestamp) -> Result<(imp
     };
     // Only delayed and processing rows have a timestamp in `sort_key`.
     let at: Timestamp = row.get("sort_key")?;
-    let by_time = |tier: u8| (tier, None, at.as_millis());
+    let by_time = |tier: Tier| (tier, None, at.as_millis());
     // A due row sorts by lane ordinal, as if it had never been delayed.
-    let by_lane = (1, Some(row.get::<TenantName>("tenant")?), row.get("lane_ordinal")?);
+    let by_lane = (Tier::Due, Some(row.get::<TenantName>("tenant")?), row.get("lane_ordinal")?);
     let (status, position, at, explanation) = match row.get("state")? {
         WorkState::Processing if lease_expired(at.as_millis(), now.as_millis()) => {
-            ("stale", by_time(0), Some(at), claimable("lease expired"))
+            (RunStatus::Running, by_time(Tier::Stale), Some(at), claimable("lease expired"))
         }
-        WorkState::Processing => ("leased", by_time(3), Some(at), "claimed and leased by a host".to_owned()),
-        WorkState::Delayed if is_held(at.as_millis()) => (
-            "held",
-            by_time(4),
-            None,
-            "all work is on hold, or the tenant is disabled or far over its quota".to_owned(),
-        ),
-        WorkState::Delayed if at <= now => ("due", by_lane, Some(at), claimable("retry delay elapsed")),
-        WorkState::Delayed => ("delayed", by_time(2), Some(at), "last attempt failed; waiting to retry".to_owned()),
+        WorkState::Processing => {
+            (RunStatus::Running, by_time(Tier::Leased), Some(at), "claimed and leased by a host".to_owned())
+        }
+        WorkState::Delayed if is_held(at.as_millis()) => {
+            let reason = "all work is on hold, or the tenant is disabled or far over its quota";
+            (RunStatus::Queued, by_time(Tier::Held), None, reason.to_owned())
+        }
+        WorkState::Delayed if at <= now => (RunStatus::Retrying, by_lane, Some(at), claimable("retry delay elapsed")),
+        WorkState::Delayed => {
+            (RunStatus::Retrying, by_time(Tier::Delayed), Some(at), "last attempt failed; waiting to retry".to_owned())
+        }
         WorkState::Ready | WorkState::Blocked | WorkState::Waiting | WorkState::Done | WorkState::Dead => {
-            ("ready", by_lane, None, claimable("ready"))
+            (RunStatus::Queued, by_lane, None, claimable("next in its lanes"))
         }
     };
     let item = QueuedRun {
@@ -123,7 +135,8 @@ fn decode(row: &Row, loaded: &[GenerationNumber], now: Timestamp) -> Result<(imp
         queue_class: row.get("queue_class")?,
         attempt: row.get("attempt")?,
         failures: row.get("failures")?,
-        status: status.to_owned(),
+        status,
+        is_claimable: position.0 <= Tier::Due,
         at,
         explanation,
     };

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use forebay_api::ClaimableCounts;
-use forebay_core::model::message::MessageState;
+use forebay_api::{self as api, ClaimableCounts, RunStatus};
+use forebay_core::model::message::{MessageKind, MessageState};
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::WorkState;
+use forebay_core::model::work_item::{Conclusion, WorkState};
 use forebay_sql::{Query, Row, SqlError, Sum, corrupt, query};
 
 use crate::{Store, StoreError};
@@ -20,6 +20,10 @@ pub struct Stats {
     pub work_items: BTreeMap<WorkState, u64>,
     /// Number of messages in each state, including zero counts.
     pub messages: BTreeMap<MessageState, u64>,
+    /// The done WorkItems whose flows have not returned, without zero counts.
+    conclusions: BTreeMap<Conclusion, u64>,
+    /// The messages that carry steps, without zero counts.
+    steps: BTreeMap<(MessageKind, MessageState), u64>,
 }
 
 /// Whether statistics come from the counters or from the rows.
@@ -38,6 +42,8 @@ pub struct ExactStats {
     pub counters: Stats,
     /// WorkItems that are claimable now.
     pub claimable: ClaimableCounts,
+    /// Number of delayed WorkItems that are held.
+    pub held: u64,
     /// Number of blocked WorkItems queued behind the active item of their projection.
     pub queued: u64,
     /// Number of Events without a WorkItem, except those that are counted by their legacy status.
@@ -45,16 +51,17 @@ pub struct ExactStats {
 }
 
 const COUNTERS: &str = "
-    SELECT 0 AS is_message, state, sum(count) AS total FROM work_item_counter
-    WHERE work_type IN ({any_work_type}) GROUP BY state
+    SELECT 0 AS is_message, state, conclusion AS variant, sum(count) AS total FROM work_item_counter
+    WHERE work_type IN ({any_work_type}) GROUP BY state, conclusion
     UNION ALL
-    SELECT 1, state, sum(count) FROM message_counter GROUP BY state";
+    SELECT 1, state, kind, sum(count) FROM message_counter GROUP BY state, kind";
 
 #[cfg(any(test, feature = "test-util"))]
 const ROWS: &str = "
-    SELECT 0 AS is_message, state, count(*) AS total FROM work_item WHERE work_type IN ({any_work_type}) GROUP BY state
+    SELECT 0 AS is_message, state, conclusion AS variant, count(*) AS total FROM work_item
+    WHERE work_type IN ({any_work_type}) GROUP BY state, conclusion
     UNION ALL
-    SELECT 1, state, count(*) FROM message GROUP BY state";
+    SELECT 1, state, {message_kind}, count(*) FROM message GROUP BY 2, 3";
 
 /// Written per engine, so that each can use an index that covers uncertain messages.
 const OLDEST_UNCERTAIN: &str =
@@ -69,17 +76,71 @@ impl Stats {
         Self {
             work_items: WorkState::ALL.into_iter().map(|state| (state, 0)).collect(),
             messages: MessageState::ALL.into_iter().map(|state| (state, 0)).collect(),
+            ..Self::default()
         }
     }
 
-    fn add(&mut self, row: &Row) -> Result<(), SqlError> {
+    /// Adds `delta` to the number of WorkItems in `state` with this conclusion.
+    pub(crate) fn add_work_items(&mut self, state: WorkState, conclusion: Conclusion, delta: i64) {
+        let add = |count: &mut u64| *count = count.saturating_add_signed(delta);
+        add(self.work_items.entry(state).or_default());
+        if conclusion != Conclusion::Returned && delta != 0 {
+            add(self.conclusions.entry(conclusion).or_default());
+        }
+    }
+
+    /// Adds the WorkItems that a row counts.
+    fn add_work_item_row(&mut self, row: &Row) -> Result<(), SqlError> {
         let Sum(count) = row.get("total")?;
-        if row.get("is_message")? {
-            self.messages.insert(row.get("state")?, count);
-        } else {
-            self.work_items.insert(row.get("state")?, count);
+        self.add_work_items(row.get("state")?, row.get("variant")?, count.cast_signed());
+        Ok(())
+    }
+
+    /// Adds the messages that a row counts.
+    fn add_message_row(&mut self, row: &Row) -> Result<(), SqlError> {
+        let Sum(count) = row.get("total")?;
+        let state = row.get("state")?;
+        let kind = row.get("variant")?;
+        *self.messages.entry(state).or_default() += count;
+        if kind != MessageKind::Message && count > 0 {
+            self.steps.insert((kind, state), count);
         }
         Ok(())
+    }
+
+    /// Regroups the counts as users see them. `held` of the delayed WorkItems are not retrying, but queued.
+    pub(super) fn report(&self, held: u64, claimable: ClaimableCounts) -> api::Stats {
+        let held = held.min(self.work_items[&WorkState::Delayed]);
+        let mut runs = BTreeMap::from_iter(RunStatus::COUNTED.map(|status| (status, 0_u64)));
+        let mut add = |status: Option<RunStatus>, delta: i64| {
+            if let Some(count) = status.and_then(|status| runs.get_mut(&status)) {
+                *count = count.saturating_add_signed(delta);
+            }
+        };
+        for (&state, count) in &self.work_items {
+            add(RunStatus::counted(state, Conclusion::Returned), count.cast_signed());
+        }
+        for (&conclusion, count) in &self.conclusions {
+            add(Some(RunStatus::Succeeded), -count.cast_signed());
+            add(RunStatus::counted(WorkState::Done, conclusion), count.cast_signed());
+        }
+        add(Some(RunStatus::Retrying), -held.cast_signed());
+        add(Some(RunStatus::Queued), held.cast_signed());
+
+        let steps = |kind, state| self.steps.get(&(kind, state)).copied().unwrap_or(0);
+        let messages = self.messages.iter().map(|(&state, count)| {
+            (state, count - steps(MessageKind::Request, state) - steps(MessageKind::Timer, state))
+        });
+        let unfinished = MessageState::ALL.into_iter().filter(|state| !state.is_terminal());
+        api::Stats {
+            runs,
+            blocked: self.work_items[&WorkState::Blocked],
+            held,
+            messages: messages.collect(),
+            requests: unfinished.map(|state| (state, steps(MessageKind::Request, state))).collect(),
+            claimable,
+            exact: None,
+        }
     }
 }
 
@@ -104,7 +165,10 @@ impl Store {
     /// Reads both tables in one statement. Separate reads could show a finished item without its messages.
     async fn read_stats(&self, query: Query) -> Result<Stats, StoreError> {
         let mut stats = Stats::zero();
-        self.query(query).await?.all(|row| stats.add(row))?;
+        self.query(query).await?.all(|row| match row.get("is_message")? {
+            true => stats.add_message_row(row),
+            false => stats.add_work_item_row(row),
+        })?;
         Ok(stats)
     }
 }
@@ -115,6 +179,7 @@ impl ExactStats {
             rows: Stats::zero(),
             counters: Stats::zero(),
             claimable: ClaimableCounts::default(),
+            held: 0,
             queued: 0,
             uncovered: 0,
         }
@@ -131,15 +196,15 @@ impl ExactStats {
         let Sum(count) = row.get("total")?;
         match row.get::<String>("kind")?.as_str() {
             "work_items" => {
-                let state = row.get("state")?;
-                *self.rows.work_items.entry(state).or_default() += count;
+                self.rows.add_work_item_row(row)?;
                 if row.get("claimable")? {
-                    self.add_claimable(state, count);
+                    self.add_claimable(row.get("state")?, count);
                 }
             }
-            "messages" => _ = self.rows.messages.insert(row.get("state")?, count),
-            "work_item_counters" => _ = self.counters.work_items.insert(row.get("state")?, count),
-            "message_counters" => _ = self.counters.messages.insert(row.get("state")?, count),
+            "messages" => self.rows.add_message_row(row)?,
+            "work_item_counters" => self.counters.add_work_item_row(row)?,
+            "message_counters" => self.counters.add_message_row(row)?,
+            "held" => self.held = count,
             "claimable" => self.add_claimable(row.get("state")?, count),
             "queued" => self.queued = count,
             "uncovered" => self.uncovered = count,

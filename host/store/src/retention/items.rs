@@ -4,6 +4,7 @@ use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::retention::{RetentionCutoffs, WorkItemRetentionInfo};
 use forebay_core::model::storage::Usage;
+use forebay_core::model::work_item::Conclusion;
 use forebay_sql::{Connection, Row, SqlError, from_row, query};
 
 use crate::flows::disposal;
@@ -11,23 +12,23 @@ use crate::transaction::{Scope, Transaction, check_row_count};
 
 pub(super) const BY_ORDINAL: &str = "
     SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
-        replay_event, action, tenant, journal_bytes + input_bytes AS bytes
+        conclusion, replay_event, action, tenant, journal_bytes + input_bytes AS bytes
     FROM {batch} {join} work_item ON ordinal = :ordinal FOR UPDATE OF work_item";
 
 /// Selects an Event's replays, and the WorkItems that apply its actions.
 pub(super) const BY_EVENT: &str = "
     SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
-        replay_event, action, tenant, journal_bytes + input_bytes AS bytes
+        conclusion, replay_event, action, tenant, journal_bytes + input_bytes AS bytes
     FROM {batch} {join} work_item ON replay_event = :event FOR UPDATE OF work_item";
 
 pub(super) const BY_ACTION: &str = "
     SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
-        replay_event, action, tenant, journal_bytes + input_bytes AS bytes
+        conclusion, replay_event, action, tenant, journal_bytes + input_bytes AS bytes
     FROM {batch} {join} work_item ON handoff_action = :message FOR UPDATE OF work_item";
 
 pub(super) const BY_PARENT: &str = "
     SELECT ordinal, id, pack, work_type, generation, state, finished_at, replayed_at, source_lane_id, route_lane_id,
-        replay_event, action, tenant, journal_bytes + input_bytes AS bytes
+        conclusion, replay_event, action, tenant, journal_bytes + input_bytes AS bytes
     FROM {batch} {join} work_item ON replay_of = :parent FOR UPDATE OF work_item";
 
 /// The WorkItem columns that retention needs.
@@ -36,6 +37,7 @@ pub(super) struct Item {
     pub(super) id: WorkItemId,
     /// Counter scope and final state, or `None` if the row has an unknown type or state.
     details: Option<(Scope, WorkItemRetentionInfo)>,
+    conclusion: Conclusion,
     /// The Event's ordinal, if this item is a replay or applies an action.
     pub(super) replay_event: Option<i64>,
     /// Ordinal of the action message that this item applies.
@@ -54,7 +56,7 @@ impl Item {
     }
 }
 
-from_row!(|row| Item { ordinal, id, details: decode_details(row)?, replay_event, action, tenant, bytes });
+from_row!(|row| Item { ordinal, id, details: decode_details(row)?, conclusion, replay_event, action, tenant, bytes });
 
 fn decode_details(row: &Row) -> Result<Option<(Scope, WorkItemRetentionInfo)>, SqlError> {
     // Never delete a WorkItem written by another program.
@@ -80,7 +82,7 @@ pub(super) async fn remove(tx: &mut Transaction<'_>, mut items: Vec<Item>) -> Re
     items.sort_unstable_by_key(|item| item.ordinal);
     for item in &items {
         let Some((scope, status)) = &item.details else { continue };
-        tx.uncount_work_item(scope, status.state);
+        tx.uncount_work_item(scope, status.state, item.conclusion);
         tx.usage.add(&item.tenant, -Usage::row(item.bytes));
     }
     disposal::delete(tx, items.iter().map(|item| (item.id, item.bytes)).collect()).await?;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use forebay_api::DeletedRows;
 use forebay_core::model::ids::MessageId;
-use forebay_core::model::message::MessageState;
+use forebay_core::model::message::{MessageKind, MessageState};
 use forebay_core::model::names::TenantName;
 use forebay_core::model::retention::{MessageRetentionInfo, RetentionCutoffs};
 use forebay_core::model::storage::Usage;
@@ -26,7 +26,7 @@ use crate::transaction::{Transaction, check_row_count};
 const REPLAYS_MAX: usize = 64;
 
 const MESSAGES: &str = "
-    SELECT ordinal, shard, seq, state, finished_at, tenant, logged_attempts, bytes,
+    SELECT ordinal, shard, seq, state, finished_at, tenant, logged_attempts, bytes, {message_kind} AS kind,
         CASE WHEN action IS NOT NULL THEN id END AS action_id
     FROM {batch} {join} message {index:PRIMARY} ON ordinal = :ordinal FOR UPDATE OF message";
 
@@ -44,6 +44,7 @@ struct Candidate {
     ordinal: i64,
     shard: i64,
     seq: i64,
+    kind: MessageKind,
     status: MessageRetentionInfo,
     tenant: TenantName,
     logged_attempts: u32,
@@ -58,6 +59,7 @@ from_row!(|row| Candidate {
     ordinal,
     shard,
     seq,
+    kind,
     status: MessageRetentionInfo { state: row.get("state")?, finished_at: row.get("finished_at")? },
     tenant,
     logged_attempts,
@@ -123,7 +125,7 @@ pub(super) async fn erase(tx: &mut Transaction<'_>, ordinals: Vec<i64>) -> Resul
 async fn delete(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) -> Result<DeletedRows, SqlError> {
     let mut watermarks: BTreeMap<i64, i64> = BTreeMap::new();
     for message in &candidates {
-        tx.uncount_message(message.status.state);
+        tx.uncount_message(message.kind, message.status.state);
         tx.usage
             .add(&message.tenant, -(Usage::row(message.bytes) + Usage::rows(attempts::rows(message.logged_attempts))));
         let seq = watermarks.entry(message.shard).or_default();

@@ -33,9 +33,9 @@ impl Store {
         let now = database_now(&mut connection, self.lease_clock).await?.map_or(now, |database| database.min(now));
         Ok(RetentionCategories {
             messages: category_stats(&mut connection, RetentionCategory::Messages, policy, now).await?,
-            dead_messages: category_stats(&mut connection, RetentionCategory::DeadMessages, policy, now).await?,
+            failed_messages: category_stats(&mut connection, RetentionCategory::DeadMessages, policy, now).await?,
             events: category_stats(&mut connection, RetentionCategory::Events, policy, now).await?,
-            dead_events: category_stats(&mut connection, RetentionCategory::DeadEvents, policy, now).await?,
+            failed_events: category_stats(&mut connection, RetentionCategory::DeadEvents, policy, now).await?,
         })
     }
 

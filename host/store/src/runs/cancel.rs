@@ -10,7 +10,7 @@ use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::journal::Effect;
 use forebay_core::model::step::Relation;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::WorkState;
+use forebay_core::model::work_item::{Conclusion, WorkState};
 use forebay_sql::{ReadBatch, SqlError, query, row_struct};
 
 use super::children::follow_successors;
@@ -39,8 +39,9 @@ const REQUEST: &str = "
 
 const END: &str = "
     UPDATE work_item {index:PRIMARY}
-    SET cancellation = {cancellation_completed}, state = {done}, sort_key = lane_ordinal, blockers = 0,
-        route_lane_id = NULL, source_lane_id = NULL, lease_token = NULL, projection_active_key = NULL, finished_at = :now
+    SET cancellation = {cancellation_completed}, state = {done}, conclusion = {conclusion_cancelled},
+        sort_key = lane_ordinal, blockers = 0, route_lane_id = NULL, source_lane_id = NULL, lease_token = NULL,
+        projection_active_key = NULL, finished_at = :now
     FROM {batch} WHERE ordinal = :ordinal AND state = :state";
 
 /// How to cancel a run that has started steps.
@@ -69,7 +70,7 @@ pub enum CancelRunOutcome {
     /// The run will learn of the cancellation, or has, and can compensate.
     Cancelling,
     /// The run has already ended in this state.
-    TooLate(WorkState),
+    TooLate,
     /// A legacy worker holds the run's Event, or has finished it.
     Fenced,
     /// The run does not exist.
@@ -151,7 +152,7 @@ pub(super) async fn apply(
         let can_compensate = mode == CancelMode::Compensate && run.journal_bytes > 0 && suspended.contains(&run.id);
         let (outcome, list) = match run.cancellation {
             Cancellation::Completed => (CancelRunOutcome::Cancelled, None),
-            _ if run.state.is_terminal() => (CancelRunOutcome::TooLate(run.state), None),
+            _ if run.state.is_terminal() => (CancelRunOutcome::TooLate, None),
             _ if !verdicts.grants(run.ordinal) => (CancelRunOutcome::Fenced, None),
             _ if !can_compensate => (CancelRunOutcome::Cancelled, Some(&mut ended)),
             Cancellation::None => (CancelRunOutcome::Cancelling, Some(&mut requested)),
@@ -169,7 +170,7 @@ pub(super) async fn apply(
 
 async fn request(tx: &mut Transaction<'_>, runs: Vec<LockedRun>, now: Timestamp) -> Result<(), SqlError> {
     for run in &runs {
-        tx.count_work_items(&run.scope, Some(run.state), WorkState::Ready, 1);
+        tx.count_work_item(&run.scope, Some(run.state), WorkState::Ready);
         tx.work_changed = true;
         tx.effects.touch(now);
     }
@@ -183,7 +184,7 @@ async fn end(tx: &mut Transaction<'_>, runs: Vec<LockedRun>, mode: CancelMode, n
     // A replay that has not run yet ends in either mode, but may have inherited children.
     let ending = mode.ending();
     for run in &runs {
-        tx.count_work_items(&run.scope, Some(run.state), WorkState::Done, 1);
+        tx.count_concluded(&run.scope, Some(run.state), WorkState::Done, Conclusion::Cancelled);
         tx.effects.end(run.id, ending, now);
         tx.milestones.push((run.id, Milestone::Ended));
     }

@@ -77,11 +77,12 @@ impl RawConnection {
         let mut statements = vec![
             format!(
                 "INSERT INTO work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, \
-                 source_lane_id, lane_ordinal, run_after, epoch, attempt, failures, created_at, ignored, queue_class, \
-                 blockers) {numbers} SELECT {item}, {id}, {id}, 1, {tenant}, 'github', 1, {state}, {sort_key}, {lane}, {position}, \
+                 source_lane_id, lane_ordinal, run_after, epoch, attempt, failures, created_at, conclusion, \
+                 queue_class, blockers) {numbers} \
+                 SELECT {item}, {id}, {id}, 1, {tenant}, 'github', 1, {state}, {sort_key}, {lane}, {position}, \
                  0, 0, 0, 0, 0, 0, 1, {blockers} FROM number WHERE n < {rows} ORDER BY n"
             ),
-            format!("INSERT INTO work_item_counter VALUES ('github', 1, 1, {state}, 99, {rows})"),
+            format!("INSERT INTO work_item_counter VALUES ('github', 1, 1, {state}, 0, 99, {rows})"),
             format!(
                 "INSERT INTO usage_counter SELECT tenant, 99, count(*) * {rows_each}, 0, 0, 0 FROM work_item \
                  WHERE ordinal >= {FIRST_ORDINAL} * {WORK_TYPES_PER_EVENT} GROUP BY tenant",
@@ -140,7 +141,7 @@ impl RawConnection {
             ),
             format!(
                 "INSERT INTO work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, \
-                 lane_ordinal, run_after, epoch, attempt, failures, created_at, ignored) \
+                 lane_ordinal, run_after, epoch, attempt, failures, created_at, conclusion) \
                  SELECT ordinal * {WORK_TYPES_PER_EVENT} + 1, id, id, 1, 'acme', 'github', 1, 5, ordinal, ordinal, \
                  0, 0, 0, 0, 0, 0 FROM event"
             ),
@@ -168,7 +169,7 @@ impl RawConnection {
                  SELECT {FIRST_ORDINAL} + n, {id}, 0, {FIRST_ORDINAL} + n, {id}, {id}, 'acme', 'sink', 4, 1, 1, 0, 0, 2, 0, {at} + n % 1000 \
                  FROM number WHERE n < {rows} ORDER BY n"
             ),
-            format!("INSERT INTO message_counter VALUES (4, 99, {rows})"),
+            format!("INSERT INTO message_counter VALUES (4, 0, 99, {rows})"),
             format!("INSERT INTO usage_counter VALUES ('acme', 98, {rows}, 2 * {rows}, 0, 0)"),
         ];
         let mut connection = self.connection();

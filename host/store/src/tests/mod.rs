@@ -29,6 +29,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_api::RunStatus;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::{EventId, HostId, LeaseToken, MessageId, WorkItemId};
 use forebay_core::model::message::MessageState;

@@ -20,13 +20,13 @@ use crate::{Store, StoreError};
 const FOLDED_ROWS_MAX: u32 = 1_024;
 
 const WORK_ITEMS: &str = "
-    SELECT pack, work_type, generation, state, stripe, count FROM work_item_counter AS counter
+    SELECT pack, work_type, generation, state, conclusion, stripe, count FROM work_item_counter AS counter
     WHERE (stripe <> 0 OR count = 0) AND (:only_inactive = 0
         OR NOT EXISTS (SELECT 1 FROM pack WHERE name = counter.pack AND active_generation = counter.generation))
-    ORDER BY pack, work_type, generation, state, stripe LIMIT :limit";
+    ORDER BY pack, work_type, generation, state, conclusion, stripe LIMIT :limit";
 
 const MESSAGES: &str = "
-    SELECT state, stripe, count FROM message_counter WHERE stripe <> 0 ORDER BY state, stripe LIMIT :limit";
+    SELECT state, kind, stripe, count FROM message_counter WHERE stripe <> 0 ORDER BY state, kind, stripe LIMIT :limit";
 
 const USAGE: &str = "
     SELECT tenant, stripe, stored_rows, stored_bytes, backlog, blob_bytes
@@ -68,17 +68,18 @@ async fn fold_work_items(connection: &mut Connection<'_>, generations: Generatio
     let only_inactive = generations == Generations::Inactive;
     let rows = connection.query(query!(WORK_ITEMS, only_inactive, limit = FOLDED_ROWS_MAX)).await?;
     // The codes stay integers, because newer hosts may use some that this one does not know.
-    let rows: Vec<(PackName, i64, i64, i64, i64, i64)> =
-        rows.all(columns!(pack, work_type, generation, state, stripe, count))?;
+    let rows: Vec<(PackName, i64, i64, i64, i64, i64, i64)> =
+        rows.all(columns!(pack, work_type, generation, state, conclusion, stripe, count))?;
     let is_full = rows.len() == FOLDED_ROWS_MAX as usize;
     let mut counters: BTreeMap<_, BTreeMap<i64, i64>> = BTreeMap::new();
-    for (pack, work_type, generation, state, stripe, count) in rows {
-        let changes = counters.entry((pack, work_type, generation, state)).or_default();
+    for (pack, work_type, generation, state, conclusion, stripe, count) in rows {
+        let changes = counters.entry((pack, work_type, generation, state, conclusion)).or_default();
         *changes.entry(0).or_default() += count;
         *changes.entry(stripe).or_default() -= count;
     }
-    for ((ref pack, work_type, generation, state), changes) in counters {
-        let add = |(stripe, count)| query!(COUNT_WORK_ITEMS, pack, work_type, generation, state, stripe, count);
+    for ((ref pack, work_type, generation, state, conclusion), changes) in counters {
+        let add =
+            |(stripe, count)| query!(COUNT_WORK_ITEMS, pack, work_type, generation, state, conclusion, stripe, count);
         connection.buffer(changes.into_iter().map(add));
         connection.buffer(query!(DELETE_WORK_ITEMS, pack, work_type, generation, state));
     }
@@ -91,8 +92,8 @@ pub(crate) async fn fold(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
     let messages = connection.query(query!(MESSAGES, limit = FOLDED_ROWS_MAX)).await?;
     let stored = connection.query(query!(USAGE, shared_stripes = usage::STRIPES, limit = FOLDED_ROWS_MAX)).await?;
     fold_work_items(connection, Generations::All).await?;
-    for (state, stripe, count) in messages.all::<(i64, i64, i64)>(columns!(state, stripe, count))? {
-        let add = |stripe: i64, count: i64| query!(COUNT_MESSAGES, state, stripe, count);
+    for (state, kind, stripe, count) in messages.all::<(i64, i64, i64, i64)>(columns!(state, kind, stripe, count))? {
+        let add = |stripe: i64, count: i64| query!(COUNT_MESSAGES, state, kind, stripe, count);
         connection.buffer([add(0, count), add(stripe, -count)]);
         connection.buffer(query!(DELETE_MESSAGES, state, stripe));
     }

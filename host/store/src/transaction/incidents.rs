@@ -14,10 +14,10 @@ use strum::{EnumString, IntoStaticStr};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr, EnumString)]
 pub enum IncidentKind {
     /// A pack's WorkItem failed for good.
-    #[strum(serialize = "forebay.run.dead")]
+    #[strum(serialize = "forebay.run.failed")]
     DeadWorkItem,
     /// A message to a destination failed for good.
-    #[strum(serialize = "forebay.message.dead")]
+    #[strum(serialize = "forebay.message.failed")]
     DeadMessage,
     /// A message to a destination is held until an operator resolves it.
     #[strum(serialize = "forebay.message.uncertain")]

@@ -12,12 +12,12 @@ pub(crate) mod usage;
 use std::collections::BTreeMap;
 
 use forebay_core::model::ids::{MessageId, WorkItemId};
-use forebay_core::model::message::MessageState;
+use forebay_core::model::message::{MessageKind, MessageState};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::{WorkState, WorkType};
+use forebay_core::model::work_item::{Conclusion, WorkState, WorkType};
 use forebay_sql::sequences::Sequences;
 use forebay_sql::{Class, Connection, SqlError, from_row, query};
 
@@ -95,18 +95,18 @@ pub(crate) struct Transaction<'c> {
     pub(crate) incidents: IncidentDeltas,
     /// Changes to what the tenants store.
     pub(crate) usage: UsageByTenant,
-    work_items: BTreeMap<(Scope, WorkState), i64>,
-    messages: BTreeMap<MessageState, i64>,
+    work_items: BTreeMap<(Scope, WorkState, Conclusion), i64>,
+    messages: BTreeMap<(MessageState, MessageKind), i64>,
 }
 
 pub(crate) const COUNT_WORK_ITEMS: &str = "
-    INSERT INTO work_item_counter (pack, work_type, generation, state, stripe, count) VALUES {batch}
-    ON CONFLICT (pack, work_type, generation, state, stripe)
+    INSERT INTO work_item_counter (pack, work_type, generation, state, conclusion, stripe, count) VALUES {batch}
+    ON CONFLICT (pack, work_type, generation, state, conclusion, stripe)
     DO UPDATE SET count = work_item_counter.count + excluded.count";
 
 pub(crate) const COUNT_MESSAGES: &str = "
-    INSERT INTO message_counter (state, stripe, count) VALUES {batch}
-    ON CONFLICT (state, stripe) DO UPDATE SET count = message_counter.count + excluded.count";
+    INSERT INTO message_counter (state, kind, stripe, count) VALUES {batch}
+    ON CONFLICT (state, kind, stripe) DO UPDATE SET count = message_counter.count + excluded.count";
 
 impl<'c> Transaction<'c> {
     pub(crate) fn new(connection: Connection<'c>, sequences: Sequences, context: TxContext, attempt: u32) -> Self {
@@ -164,37 +164,44 @@ impl<'c> Transaction<'c> {
         self.uses_shards || self.gates_changed || self.resources_changed
     }
 
-    /// Records that `rows` WorkItems moved from state `from` (`None` if new) to `to`.
-    pub(crate) fn count_work_items(&mut self, scope: &Scope, from: Option<WorkState>, to: WorkState, rows: i64) {
+    /// Records that a WorkItem moved from state `from` (`None` if new) to `to`.
+    pub(crate) fn count_work_item(&mut self, scope: &Scope, from: Option<WorkState>, to: WorkState) {
+        self.count_concluded(scope, from, to, Conclusion::Returned);
+    }
+
+    /// Like [`Self::count_work_item`], for a transition that also sets the item's conclusion.
+    pub(crate) fn count_concluded(&mut self, scope: &Scope, from: Option<WorkState>, to: WorkState, why: Conclusion) {
         if let Some(from) = from {
-            *self.work_items.entry((scope.clone(), from)).or_default() -= rows;
+            self.uncount_work_item(scope, from, Conclusion::Returned);
         }
-        *self.work_items.entry((scope.clone(), to)).or_default() += rows;
+        *self.work_items.entry((scope.clone(), to, why)).or_default() += 1;
     }
 
     /// Records that a WorkItem in state `from` left `scope`.
-    pub(crate) fn uncount_work_item(&mut self, scope: &Scope, from: WorkState) {
-        *self.work_items.entry((scope.clone(), from)).or_default() -= 1;
+    pub(crate) fn uncount_work_item(&mut self, scope: &Scope, from: WorkState, conclusion: Conclusion) {
+        *self.work_items.entry((scope.clone(), from, conclusion)).or_default() -= 1;
     }
 
     /// Returns the change in the number of processing rows of `pack` that is not in the stored counters yet.
     pub(crate) fn uncounted_processing_rows(&self, pack: &PackName) -> i64 {
-        let deltas =
-            self.work_items.iter().filter(|((scope, state), _)| scope.pack == *pack && *state == WorkState::Processing);
+        let deltas = self
+            .work_items
+            .iter()
+            .filter(|((scope, state, _), _)| scope.pack == *pack && *state == WorkState::Processing);
         deltas.map(|(_, delta)| delta).sum()
     }
 
     /// Records that a message moved from state `from` (`None` if new) to `to`.
-    pub(crate) fn count_message(&mut self, from: Option<MessageState>, to: MessageState) {
+    pub(crate) fn count_message(&mut self, kind: MessageKind, from: Option<MessageState>, to: MessageState) {
         if let Some(from) = from {
-            *self.messages.entry(from).or_default() -= 1;
+            self.uncount_message(kind, from);
         }
-        *self.messages.entry(to).or_default() += 1;
+        *self.messages.entry((to, kind)).or_default() += 1;
     }
 
     /// Records the deletion of a message in state `from`.
-    pub(crate) fn uncount_message(&mut self, from: MessageState) {
-        *self.messages.entry(from).or_default() -= 1;
+    pub(crate) fn uncount_message(&mut self, kind: MessageKind, from: MessageState) {
+        *self.messages.entry((from, kind)).or_default() -= 1;
     }
 
     /// Writes the accumulated counter deltas. Called once, at the end of the transaction.
@@ -202,11 +209,14 @@ impl<'c> Transaction<'c> {
         std::mem::take(&mut self.incidents).write(&mut self.connection);
         let stripe = self.context.stripe;
         let work_items = std::mem::take(&mut self.work_items).into_iter().filter(|(_, count)| *count != 0);
-        self.connection.buffer(work_items.map(|((Scope { pack, work_type, generation }, state), count)| {
-            query!(COUNT_WORK_ITEMS, pack = &pack, work_type, generation, state, stripe, count)
-        }));
+        self.connection.buffer(work_items.map(
+            |((Scope { pack, work_type, generation }, state, conclusion), count)| {
+                query!(COUNT_WORK_ITEMS, pack = &pack, work_type, generation, state, conclusion, stripe, count)
+            },
+        ));
         let messages = std::mem::take(&mut self.messages).into_iter().filter(|(_, count)| *count != 0);
-        self.connection.buffer(messages.map(|(state, count)| query!(COUNT_MESSAGES, state, stripe, count)));
+        self.connection
+            .buffer(messages.map(|((state, kind), count)| query!(COUNT_MESSAGES, state, kind, stripe, count)));
         std::mem::take(&mut self.usage).write(&mut self.connection, &self.tenants, stripe);
     }
 }

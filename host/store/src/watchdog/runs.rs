@@ -256,7 +256,7 @@ async fn resume(tx: &mut Transaction<'_>, id: WorkItemId) -> Result<bool, SqlErr
         return Ok(false);
     }
     tx.connection.buffer(query!(RESUME, id));
-    tx.count_work_items(&scope, Some(WorkState::Waiting), WorkState::Ready, 1);
+    tx.count_work_item(&scope, Some(WorkState::Waiting), WorkState::Ready);
     tx.work_changed = true;
     Ok(true)
 }

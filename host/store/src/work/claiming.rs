@@ -179,7 +179,7 @@ impl ClaimCandidates {
 /// Marks due delayed rows as ready, so that they are claimed by lane ordinal and not by due time.
 fn make_ready(tx: &mut Transaction<'_>, due: Vec<Candidate>) {
     for row in &due {
-        tx.count_work_items(&row.scope, Some(WorkState::Delayed), WorkState::Ready, 1);
+        tx.count_work_item(&row.scope, Some(WorkState::Delayed), WorkState::Ready);
     }
     tx.connection.buffer_exact(due.into_iter().map(|Candidate { ordinal, scope, epoch, .. }| {
         query!(MAKE_READY, ordinal, generation = scope.generation, epoch)
@@ -204,7 +204,7 @@ pub(crate) async fn acquire(
         query!(ACQUIRE, ordinal, state, sort_key, epoch, pack, work_type, generation, class, lease, until)
     }));
     for row in &candidates {
-        tx.count_work_items(&row.scope, Some(row.state), WorkState::Processing, 1);
+        tx.count_work_item(&row.scope, Some(row.state), WorkState::Processing);
     }
     Ok(candidates.into_iter().map(|row| row.into_claimed(grant)).collect())
 }

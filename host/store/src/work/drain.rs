@@ -16,7 +16,7 @@ use forebay_core::model::ids::{MessageId, WorkItemId};
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::WorkState;
+use forebay_core::model::work_item::{Conclusion, WorkState};
 use forebay_sql::{SqlError, Sum, columns, from_row, query, row_struct};
 
 use super::claim::lease_expired;
@@ -288,7 +288,7 @@ async fn apply(tx: &mut Transaction<'_>, drain: Drain) -> Result<u64, SqlError> 
     let count = rows.len() as u64;
     match drain.target {
         DrainTarget::Generation(to) | DrainTarget::WithoutSteps(to) => move_to(tx, rows, to),
-        DrainTarget::DeadLetter => mark_dead(tx, rows, "dead-lettered", drain.now).await?,
+        DrainTarget::DeadLetter => mark_dead(tx, rows, "ended as failed", drain.now).await?,
     }
     Ok(count)
 }
@@ -333,8 +333,8 @@ fn is_drainable(state: WorkState, sort_key: i64, now: i64) -> bool {
 
 fn move_to(tx: &mut Transaction<'_>, rows: Vec<DrainedItem>, to: GenerationNumber) {
     for row in &rows {
-        tx.uncount_work_item(&row.scope, row.state);
-        tx.count_work_items(&Scope { generation: to, ..row.scope.clone() }, None, row.state, 1);
+        tx.uncount_work_item(&row.scope, row.state, Conclusion::Returned);
+        tx.count_work_item(&Scope { generation: to, ..row.scope.clone() }, None, row.state);
     }
     tx.work_changed |= !rows.is_empty();
     tx.connection.buffer_exact(rows.into_iter().map(|DrainedItem { ordinal, scope, state, epoch, .. }| {
@@ -350,7 +350,7 @@ async fn mark_dead(
     now: Timestamp,
 ) -> Result<(), SqlError> {
     for row in &rows {
-        tx.count_work_items(&row.scope, Some(row.state), WorkState::Dead, 1);
+        tx.count_work_item(&row.scope, Some(row.state), WorkState::Dead);
         tx.effects.end(row.id, Ending::DeadLettered, now);
         tx.milestones.push((row.id, Milestone::Ended));
     }

@@ -23,7 +23,7 @@ use forebay_core::model::queue::QueueClass;
 use forebay_core::model::reading::{RecordedReads, RunRecord};
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
+use forebay_core::model::work_item::{ClaimedWorkItem, Conclusion, WorkState};
 use forebay_sql::{Lock, Query, ReadBatch, ReadHandle, SqlError, columns, query, row_struct};
 
 use super::claim::Renewal;
@@ -61,7 +61,7 @@ pub(crate) const FINALIZE: &str = "
     UPDATE work_item {index:PRIMARY}
     SET state = :state, sort_key = :sort_key, woken = 0, source_lane_id = :source_lane,
         route_lane_id = :route_lane, run_after = :run_after, attempt = :attempt, failures = :failures,
-        finished_at = :finished_at, ignored = :ignored, note = :note, output_digest = :output_digest,
+        finished_at = :finished_at, conclusion = :conclusion, note = :note, output_digest = :output_digest,
         failure_class = coalesce(:failure_class, failure_class),
         failure_message = coalesce(:failure_message, failure_message),
         journal_bytes = :journal_bytes, input_bytes = input_bytes + :input_bytes,
@@ -134,7 +134,7 @@ struct ItemUpdate {
     attempt: u32,
     failures: u32,
     finished_at: Option<Timestamp>,
-    ignored: bool,
+    conclusion: Conclusion,
     note: Option<String>,
     failure: Option<Failure>,
     output_digest: Option<[u8; 32]>,
@@ -448,7 +448,7 @@ async fn write(
     handoffs: Vec<Handoff>,
 ) -> Result<Vec<(usize, ClaimedWorkItem)>, SqlError> {
     for update in &updates {
-        tx.count_work_items(&update.row.scope, Some(update.row.state), update.state, 1);
+        tx.count_concluded(&update.row.scope, Some(update.row.state), update.state, update.conclusion);
         tx.usage.add(&update.row.tenant, update.usage_change());
         if let (WorkState::Dead, Some(at)) = (update.state, update.finished_at) {
             let key = IncidentKey::new(IncidentKind::DeadWorkItem, &update.row.tenant, &update.row.scope.pack);
@@ -523,7 +523,7 @@ impl ItemUpdate {
             attempt: row.attempt,
             failures: row.failures,
             finished_at: None,
-            ignored: false,
+            conclusion: disposition.conclusion(),
             note: None,
             failure: None,
             output_digest: None,
@@ -541,7 +541,7 @@ impl ItemUpdate {
             row,
         };
         match disposition {
-            Disposition::Done { note, ignored, messages, record, changes } => {
+            Disposition::Done { note, messages, record, changes, .. } => {
                 update.output_digest = (record != RunRecord::empty()).then_some(record.output_digest);
                 update.input_bytes += readings::bytes(&record.reads);
                 update.input_bytes += changes.iter().flat_map(|changes| &changes.result).map(Bytes::len).sum::<usize>();
@@ -549,7 +549,7 @@ impl ItemUpdate {
                 update.changes = changes.map(|changes| RunChanges { work_item: update.row.id, changes, now });
                 update.state = WorkState::Done;
                 update.finished_at = Some(now);
-                (update.note, update.ignored) = (note, ignored);
+                update.note = note;
                 return (update, messages);
             }
             Disposition::Wait { messages, reads, changes } => {
@@ -657,7 +657,7 @@ impl ItemUpdate {
             attempt = self.attempt,
             failures = self.failures,
             finished_at = self.finished_at,
-            ignored = self.ignored,
+            conclusion = self.conclusion,
             note = self.note,
             output_digest = self.output_digest,
             guest_usage = self.guest_usage,

@@ -1,5 +1,7 @@
 //! API for reporting execution results. The transaction is in `finalize`.
 
+use forebay_core::model::cancellation::Cancellation;
+use forebay_core::model::work_item::Conclusion;
 use std::time::Duration;
 
 use forebay_core::model::failure::Failure;
@@ -140,6 +142,16 @@ pub enum FinishOutcome {
 }
 
 impl Disposition {
+    /// Returns the conclusion that the item gets.
+    pub fn conclusion(&self) -> Conclusion {
+        let cancellation = self.changes().and_then(|changes| changes.cancellation);
+        match self {
+            Self::Done { .. } if cancellation == Some(Cancellation::Completed) => Conclusion::Cancelled,
+            Self::Done { ignored: true, .. } => Conclusion::Ignored,
+            _ => Conclusion::Returned,
+        }
+    }
+
     /// Returns the changes to state, timers and the journal.
     pub fn changes(&self) -> Option<&FlowChanges> {
         match self {

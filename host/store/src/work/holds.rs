@@ -80,7 +80,7 @@ pub(super) async fn apply(tx: &mut Transaction<'_>, candidates: Vec<Candidate>) 
     held.extend(tx.connection.query_all::<Candidate, _>(pages).await?);
     let held: BTreeMap<i64, Candidate> = held.into_iter().map(|row| (row.ordinal, row)).collect();
     for row in held.values() {
-        tx.count_work_items(&row.scope, Some(row.state), WorkState::Delayed, 1);
+        tx.count_work_item(&row.scope, Some(row.state), WorkState::Delayed);
     }
     tx.connection.buffer_exact(held.values().map(|row| {
         query!(HOLD, ordinal = row.ordinal, state = row.state, epoch = row.epoch, held_key = held_key(&row.tenant))
@@ -102,7 +102,7 @@ async fn release(tx: &mut Transaction<'_>, tenant: TenantName, work_type: WorkTy
     let rows: Vec<(i64, u32, Scope)> = rows.await?.all(columns!(ordinal, epoch, scope))?;
     let has_more = rows.len() == PAGE_ROWS;
     for (_, _, scope) in &rows {
-        tx.count_work_items(scope, Some(WorkState::Delayed), WorkState::Ready, 1);
+        tx.count_work_item(scope, Some(WorkState::Delayed), WorkState::Ready);
         tx.work_changed = true;
     }
     tx.connection.buffer_exact(

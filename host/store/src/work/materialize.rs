@@ -18,7 +18,7 @@ use forebay_core::model::queue::QueueClass;
 use forebay_core::model::signal::SignalAddress;
 use forebay_core::model::storage::{StorageQuota, Usage};
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::WorkState;
+use forebay_core::model::work_item::{Conclusion, WorkState};
 use forebay_sql::{Query, ReadBatch, SqlError, query};
 
 use super::contention::{Attempt, Attempted, OnBusy};
@@ -47,7 +47,7 @@ const INSERT_WORK_ITEM: &str = "
 
 const INSERT_SIGNAL_ITEM: &str = "
     INSERT INTO work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, lane_ordinal,
-        run_after, created_at, finished_at)
+        run_after, created_at, finished_at, conclusion)
     VALUES {batch}";
 
 /// Links a `workflow_action_apply` WorkItem to its action.
@@ -297,7 +297,7 @@ pub(crate) async fn store_work_items(
     for item in items {
         let position = lanes.append(tx, item.lanes(), item.ordinal, item.created_at)?;
         let state = WorkState::with_blockers(position.blockers);
-        tx.count_work_items(&item.scope, None, state, 1);
+        tx.count_work_item(&item.scope, None, state);
         tx.usage.add(&item.tenant, Usage::rows(1));
         tx.work_changed |= state == WorkState::Ready;
         if item.projection_key().is_some() && state == WorkState::Blocked {
@@ -365,7 +365,7 @@ impl PlannedWorkItem {
     /// Returns the insert of a signal's item, which is done from the start, and leaves the signal to `runs`.
     fn insert_signal(self, tx: &mut Transaction<'_>, event: i64, address: SignalAddress) -> Query {
         let Self { ordinal, id, event_id, tenant, scope, created_at, .. } = self;
-        tx.count_work_items(&scope, None, WorkState::Done, 1);
+        tx.count_concluded(&scope, None, WorkState::Done, Conclusion::Signal);
         tx.usage.add(&tenant, Usage::rows(1));
         let digest = address.digest(&tenant, &scope.pack);
         tx.effects.signals.push(NewSignal { event_id, ordinal: event, name: address.name, address: digest });
@@ -385,6 +385,7 @@ impl PlannedWorkItem {
             run_after = created_at,
             created_at,
             finished_at = created_at,
+            conclusion = Conclusion::Signal,
         )
     }
 

@@ -169,7 +169,7 @@ impl LockedLanes {
 
     fn write(self, tx: &mut Transaction<'_>) {
         for waiting in self.waiting.values().filter(|waiting| waiting.blockers == Blockers::NONE) {
-            tx.count_work_items(&waiting.scope, Some(WorkState::Blocked), WorkState::Ready, 1);
+            tx.count_work_item(&waiting.scope, Some(WorkState::Blocked), WorkState::Ready);
             tx.work_changed = true;
         }
         tx.connection.buffer_exact(self.waiting.into_iter().map(|(ordinal, Waiting { scope, stored, blockers })| {

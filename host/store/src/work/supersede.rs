@@ -7,14 +7,15 @@ use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::RouteName;
 use forebay_core::model::pack::Coalescing;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::WorkState;
+use forebay_core::model::work_item::{Conclusion, WorkState};
 use forebay_sql::query;
 
 use crate::transaction::milestone::Milestone;
 use crate::transaction::{Scope, Transaction};
 
 pub(crate) const SUPERSEDE: &str = "
-    UPDATE work_item {index:PRIMARY} SET state = {done}, blockers = 0, ignored = 1, finished_at = :at, note = :note
+    UPDATE work_item {index:PRIMARY}
+    SET state = {done}, conclusion = {conclusion_ignored}, blockers = 0, finished_at = :at, note = :note
     FROM {batch} WHERE ordinal = :ordinal AND state = {blocked}
         AND (coalesces IS NOT NULL OR projection_key IS NOT NULL AND projection_active_key IS NULL)";
 
@@ -38,7 +39,7 @@ pub(crate) fn coalesces(coalescing: Coalescing, route: &RouteName) -> Option<Rou
 /// Marks the items as superseded.
 pub(crate) fn apply(tx: &mut Transaction<'_>, items: Vec<SupersededItem>) {
     for item in &items {
-        tx.count_work_items(&item.scope, Some(WorkState::Blocked), WorkState::Done, 1);
+        tx.count_concluded(&item.scope, Some(WorkState::Blocked), WorkState::Done, Conclusion::Ignored);
         tx.milestones.push((item.id, Milestone::Ended));
     }
     tx.connection.buffer_exact(items.into_iter().map(|SupersededItem { ordinal, superseded_by, at, .. }| {

@@ -252,7 +252,7 @@ async fn drain_requires_target_with_same_routes() {
     let to = |number| forebay_api::Drain {
         generation: GenerationNumber(1),
         to: Some(GenerationNumber(number)),
-        dead_letter: false,
+        fail: false,
         allow_repeats: false,
         dry_run: false,
         after: None,

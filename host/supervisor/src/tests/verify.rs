@@ -53,6 +53,6 @@ async fn dead_work_item_is_not_comparable() {
     let verification = host.supervisor.dry_runner().verify_event(newest_event(&host).await).await.unwrap().unwrap();
     assert_eq!(counts(&verification), [0, 0, 1]);
     let RunComparison::Unknown { reason } = &verification.runs[0].result else { panic!("{verification:?}") };
-    assert_eq!(reason, "the run is dead: only successful runs have an output");
+    assert_eq!(reason, "the run's status is `failed`: only successful runs have an output");
     host.supervisor.drain().await;
 }

@@ -124,8 +124,8 @@ section! {
     struct RawFailedHead {
         /// Policy while the event waits for a retry.
         retrying: HeadPolicy = FailedHeadPolicy::DEFAULT.retrying,
-        /// Policy once the event is dead.
-        dead: HeadPolicy = FailedHeadPolicy::DEFAULT.dead,
+        /// Policy once the event's run has failed for good.
+        failed: HeadPolicy = FailedHeadPolicy::DEFAULT.failed,
     }
 }
 
@@ -239,7 +239,7 @@ impl RawRoute {
         const UNORDERED: &str = "has no effect on an unordered route: remove it or add `ordering = \"source\"`";
         let ordering = self.ordering.unwrap_or(Ordering::None);
         let coalescing = self.coalescing.unwrap_or(Coalescing::None);
-        let RawFailedHead { retrying, dead } = self.failed_head.clone().unwrap_or_default();
+        let RawFailedHead { retrying, failed } = self.failed_head.clone().unwrap_or_default();
         match (ordering, coalescing) {
             (Ordering::Source | Ordering::Route, Coalescing::SourceProjection) => {
                 invalid("coalescing", "defines its own ordering: remove `ordering` or set it to \"none\"")
@@ -260,7 +260,7 @@ impl RawRoute {
                 "failed_head.retrying",
                 "cannot be `skip` with `source_projection`: only one event per source may be active",
             ),
-            _ => Ok((ordering, coalescing, FailedHeadPolicy { retrying, dead })),
+            _ => Ok((ordering, coalescing, FailedHeadPolicy { retrying, failed })),
         }
     }
 }

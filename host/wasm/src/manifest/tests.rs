@@ -90,7 +90,7 @@ fn parses_all_keys() {
         secret = "webhook"
         ordering = "source"
         source_key = { pointer = "/repository/full_name" }
-        failed_head = { retrying = "skip", dead = "block" }
+        failed_head = { retrying = "skip", failed = "block" }
         queue_class = { header = "X-GitHub-Event", values = { push = "interactive", status = "bulk" } }
         keep_headers = ["X-GitHub-Event"]
         response = { status = 204 }
@@ -114,7 +114,7 @@ fn parses_all_keys() {
     let route = &manifest.routes[0];
     assert_eq!(route.dedup_key, Some(KeyRule::Header(HeaderName::from_static("x-github-delivery"))));
     assert_eq!(route.source_key, Some(KeyRule::Pointer("/repository/full_name".to_owned())));
-    assert_eq!(route.failed_head, FailedHeadPolicy { retrying: HeadPolicy::Skip, dead: HeadPolicy::Block });
+    assert_eq!(route.failed_head, FailedHeadPolicy { retrying: HeadPolicy::Skip, failed: HeadPolicy::Block });
     let queue_class = QueueClassRule::ByValue {
         location: KeyRule::Header(HeaderName::from_static("x-github-event")),
         classes: [("push".to_owned(), QueueClass::Interactive), ("status".to_owned(), QueueClass::Bulk)].into(),
@@ -392,7 +392,7 @@ fn parses_source_projection() {
         valid_route(&format!("{base}\nsource_key = {{ pointer = \"/id\" }}\nfailed_head = {{ dead = \"block\" }}"));
     assert_eq!((route.coalescing, route.ordering), (Coalescing::SourceProjection, Ordering::None));
     assert_eq!(route.source_key, Some(KeyRule::Pointer("/id".to_owned())));
-    assert_eq!(route.failed_head, FailedHeadPolicy { retrying: HeadPolicy::Block, dead: HeadPolicy::Block });
+    assert_eq!(route.failed_head, FailedHeadPolicy { retrying: HeadPolicy::Block, failed: HeadPolicy::Block });
     for (extra, expected) in [
         (
             "",

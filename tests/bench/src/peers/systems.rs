@@ -155,8 +155,8 @@ impl Running {
             Kind::Forebay { hosts } => {
                 let host = &hosts[0].1.host;
                 let stats = get(host.admin, "/api/v1/stats").await?.json()?;
-                ensure!(stats["runs"]["dead"] == 0, "a run is dead:\n{}", host.log_tail());
-                stats["runs"]["done"].as_u64()
+                ensure!(stats["runs"]["failed"] == 0, "a run has failed:\n{}", host.log_tail());
+                stats["runs"]["succeeded"].as_u64()
             }
             Kind::Restate { service: application, .. } | Kind::Dbos { application, .. } => {
                 get(application.progress, "/").await?.json()?["finished"].as_u64()

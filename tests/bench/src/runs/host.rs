@@ -100,16 +100,17 @@ impl Host {
         try_join_all((0..CONNECTIONS).map(send_share)).await.map(drop)
     }
 
-    /// Waits until exactly `count` runs are in `state`, and none is about to execute. Fails if a run has.
-    pub(super) async fn wait_until_count(&self, state: &str, count: u32) -> anyhow::Result<()> {
+    /// Waits until exactly `count` runs have `status`, and none is about to execute. Fails if a run has.
+    pub(super) async fn wait_until_count(&self, status: &str, count: u32) -> anyhow::Result<()> {
         let deadline = env::deadline(TIMEOUT);
         loop {
-            let runs = http::get(self.deployment.host.admin, "/api/v1/stats").await?.json()?["runs"].take();
-            if runs[state] == count && runs["ready"] == 0 && runs["processing"] == 0 {
+            let stats = http::get(self.deployment.host.admin, "/api/v1/stats").await?.json()?;
+            let runs = &stats["runs"];
+            if runs[status] == count && stats["claimable"]["ready"] == 0 && runs["running"] == 0 {
                 return Ok(());
             }
-            let is_hopeless = runs["dead"] != 0 || env::has_passed(deadline);
-            ensure!(!is_hopeless, "expected {count} runs {state}, found {runs}\n{}", self.deployment.host.log_tail());
+            let is_hopeless = runs["failed"] != 0 || env::has_passed(deadline);
+            ensure!(!is_hopeless, "expected {count} runs {status}, found {runs}\n{}", self.deployment.host.log_tail());
             env::sleep(POLL_INTERVAL).await;
         }
     }

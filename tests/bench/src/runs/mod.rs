@@ -128,7 +128,7 @@ async fn fan_out(host: &Host, children: u32, width: Option<u32>) -> anyhow::Resu
     let result = client.result(&parent).await?;
     let seconds = (host.now() - start).as_secs_f64();
     ensure!(result == json!([children.to_string()]), "of {children} children, {result} succeeded");
-    host.wait_until_count("done", children + 1).await?;
+    host.wait_until_count("succeeded", children + 1).await?;
     Ok(FanOut { children, seconds, peak_memory_mib: peak_memory_mib(&host.process)? })
 }
 

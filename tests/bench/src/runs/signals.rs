@@ -45,7 +45,7 @@ pub(super) async fn measure(host: Host, runs: u32, samples: u32) -> anyhow::Resu
     let new_mib = memory_at_rest(&host).await?;
     let warm_up = runs.min(WARM_UP_RUNS_MAX);
     host.start_many(warm_up, |_| json!({"ops": [{"sleep": 1}]})).await?;
-    host.wait_until_count("done", warm_up).await?;
+    host.wait_until_count("succeeded", warm_up).await?;
     let few = measure_cost(&host, 0, samples).await?;
     let warm_mib = memory_at_rest(&host).await?;
 

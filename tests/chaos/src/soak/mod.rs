@@ -74,7 +74,7 @@ const COUNTERS: [(&str, &str, &str); 14] = [
     ("checkpoints", "forebay_timeline_checkpoints_total", "created"),
     ("connections through links", "forebay_link_outcomes_total", "connected"),
     ("disconnections", "forebay_connection_phases_total", "disconnecting"),
-    ("dead messages", "forebay_publish_attempts_total", "permanent"),
+    ("failed messages", "forebay_publish_attempts_total", "permanent"),
     ("events removed by retention", "forebay_retention_removed_total", "\"events\""),
     ("messages removed by retention", "forebay_retention_removed_total", "\"messages\""),
     ("parked events handed over", "forebay_parking_total", "handed_over"),

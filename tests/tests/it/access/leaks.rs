@@ -80,7 +80,8 @@ async fn cut_of_an_excerpt_neither_confirms_a_guess_nor_reveals_a_secret() -> an
     {
         let body = (" ".repeat(1_024 - visible) + quoted).into();
         harness.sink.set_reply(Reply::Custom { status: StatusCode::BAD_REQUEST, headers: HeaderMap::new(), body });
-        let message = wait_for(&root, &send(&root, "demo", "api").await, |message| message["state"] == "dead").await?;
+        let message =
+            wait_for(&root, &send(&root, "demo", "api").await, |message| message["state"] == "failed").await?;
         ends.push(message["attempts"][0]["response"].as_str().unwrap().trim().to_owned());
     }
     assert_eq!(ends, ["sk_live_prefix_0", "sk_live_prefix_9", "***********", "***********"]);
@@ -156,7 +157,7 @@ async fn removed_pack_cannot_be_put_to_work() -> anyhow::Result<()> {
     let timer = json!({"set_timer": {"name": "later", "ms": 3_600_000, "ops": []}});
     let event = script(&harness, &root, json!([{"emit": "sink"}, timer])).await?;
     let [message, timer] = [0, 1].map(|index| format!("messages/{}", id(&event["messages"][index])));
-    wait_for(&root, &message, |message| message["state"] == "dead").await?;
+    wait_for(&root, &message, |message| message["state"] == "failed").await?;
 
     root.expect(200, "PATCH tenants/demo", json!({"packs": []})).await;
     let batches = [("POST runs/replay", &event["runs"][0]), ("POST messages/redrive", &event["messages"][0])];

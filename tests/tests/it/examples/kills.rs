@@ -79,7 +79,7 @@ async fn run_with_kills() -> anyhow::Result<()> {
     tokio::try_join!(rounds, killer)?;
     hosts[0].settle().await?;
     services.assert_each_write_has_one_key();
-    assert_eq!(hosts[0].admin().stats().await?["runs"]["dead"], 0);
+    assert_eq!(hosts[0].admin().stats().await?["runs"]["failed"], 0);
     Ok(())
 }
 

@@ -158,7 +158,7 @@ impl Case {
         }
         let mut runs = vec![env.finished(&event, 0).await?];
         if name == "replay" {
-            assert_eq!(runs[0]["state"], "dead");
+            assert_eq!(runs[0]["status"], "failed");
             env.forebay(&format!("pack settings {pack} --tenant {TENANT} value={fixed}")).await?;
             env.forebay(&format!("event replay {event}")).await?;
             runs.push(env.finished(&event, 1).await?);
@@ -298,7 +298,9 @@ async fn operators_stop_a_loop_of_direct_steps() -> anyhow::Result<()> {
     env.forebay("tenant set demo --state disabled").await?;
     // Either the run is held after a response, or its next step is.
     let steps = tokio::select! {
-        run = env.item(&event, 0, |run| run["state"] == "delayed") => serde_json::from_value(run?["step_count"].take())?,
+        run = env.item(&event, 0, |run| run["queued_for"] == "hold") => {
+            serde_json::from_value(run?["step_count"].take())?
+        }
         stalled = env.stalled(&event, "disabled") => stalled?.0,
     };
     assert_eq!(env.sent("/api/gated/"), (steps, steps));
@@ -327,7 +329,7 @@ async fn operators_stop_a_loop_of_direct_steps() -> anyhow::Result<()> {
     env.harness.admin().wait_for_metric(r#"forebay_resumptions_total{pack="scripted",via="replay"}"#, 1.0).await?;
     env.await_direct_steps().await?;
     env.forebay("pack activate scripted@1").await?;
-    let dead = drain("scripted@2 --dead-letter", |run| run["state"] == "dead").await?;
+    let dead = drain("scripted@2 --fail", |run| run["status"] == "failed").await?;
     env.harness.settle().await?;
     let (requests, distinct) = env.sent("/api1/drained/");
     assert!(requests == distinct && Some(requests as u64) <= dead["step_count"].as_u64(), "{requests}: {dead}");
@@ -394,7 +396,7 @@ async fn waiting_runs_hold_no_executor_and_leave_room_for_another_tenant() -> an
     assert_bounded().await?;
 
     latch.open();
-    wait::until("all runs finish", stats, |stats| stats["runs"]["done"] == runs + 1).await?;
+    wait::until("all runs finish", stats, |stats| stats["runs"]["succeeded"] == runs + 1).await?;
     wait::until("their memory is free", async || env.metric("forebay_resident_bytes").await, |bytes| *bytes == 0.0)
         .await
         .map(drop)

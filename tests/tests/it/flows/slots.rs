@@ -106,7 +106,7 @@ impl TestEnv {
     async fn assert_done_in_one_attempt(&self, events: &[String]) -> anyhow::Result<()> {
         for event in events {
             let run = self.item(event, 0, |run| run["finished_at"].is_string() || run["failure"].is_object()).await?;
-            assert_eq!((&run["state"], &run["attempt"]), (&json!("done"), &json!(1)), "{run}");
+            assert_eq!((&run["status"], &run["attempt"]), (&json!("succeeded"), &json!(1)), "{run}");
         }
         Ok(())
     }
@@ -186,7 +186,7 @@ async fn tenant_gets_its_share_of_the_cores_beside_many_loops() -> anyhow::Resul
 async fn loops_that_share_a_core_still_end() -> anyhow::Result<()> {
     let env = TestEnv::with_packs(&["a"], Entry::Response, &[(DEADLINE, "50")]).await?;
     for event in env.crowd(Entry::Response, "interactive", 8, compute(ENDLESS)).await? {
-        assert_eq!(env.item(&event, 0, |run| run["state"] == "dead").await?["failure"]["class"], "deadline");
+        assert_eq!(env.item(&event, 0, |run| run["status"] == "failed").await?["failure"]["class"], "deadline");
     }
     Ok(())
 }

@@ -125,7 +125,7 @@ async fn vendors_clients_work_and_survive_kills() -> anyhow::Result<()> {
     use_each_feature(&servers, &harness.admin()).await?;
     refund_across_a_lost_response(&servers, &mut harness).await?;
     order_during_kills(&servers, &mut harness).await?;
-    assert_eq!(harness.admin().stats().await?["runs"]["dead"], 0);
+    assert_eq!(harness.admin().stats().await?["runs"]["failed"], 0);
     Ok(())
 }
 

@@ -250,6 +250,6 @@ async fn bot_and_poller_survive_kills() -> anyhow::Result<()> {
     wait::until("every comment is archived", archived, |archived| *archived == expected).await?;
     let messages = harness.admin().messages().await?;
     assert_eq!(messages.iter().filter(|message| message["destination"] == "archive").count(), expected.len());
-    assert_eq!(harness.admin().stats().await?["runs"]["dead"], 0);
+    assert_eq!(harness.admin().stats().await?["runs"]["failed"], 0);
     Ok(())
 }

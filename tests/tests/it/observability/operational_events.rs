@@ -59,17 +59,17 @@ async fn hosts_report_each_problem_once() -> anyhow::Result<()> {
     for key in 0..10 {
         fail_flow(&hosts[key % hosts.len()], key).await?;
     }
-    let item = reported(host, "run.dead", 10).await?;
+    let item = reported(host, "run.failed", 10).await?;
     assert!(item["pack"] == "scripted" && item["tenant"] == "demo", "{item}");
-    let item = reported(host, "message.dead", 100).await?;
+    let item = reported(host, "message.failed", 100).await?;
     let example = host.admin().get(&format!("/api/v1/messages/{}", item["example"].as_str().unwrap())).await?;
-    assert!(item["destination"] == "rejects" && example["state"] == "dead", "{item} {example}");
+    assert!(item["destination"] == "rejects" && example["state"] == "failed", "{item} {example}");
     assert_eq!(reported(host, "message.uncertain", 1).await?["destination"], "holds");
     assert_eq!(reported(host, "circuit.open", 1).await?["destination"], "down");
 
     // A later report repeats nothing.
     fail_flow(host, 10).await?;
-    for (kind, total) in [("run.dead", 11), ("message.dead", 100), ("circuit.open", 1)] {
+    for (kind, total) in [("run.failed", 11), ("message.failed", 100), ("circuit.open", 1)] {
         reported(host, kind, total).await?;
     }
     Ok(())
@@ -88,12 +88,12 @@ async fn storm_before_a_crash_is_one_event_whose_failure_causes_no_more() -> any
     std::fs::write(config, std::fs::read_to_string(config)? + SETTINGS)?;
     host.sink.set_reply(Reply::Status(StatusCode::BAD_REQUEST));
     host.restart().await?;
-    assert_eq!(reported(&host, "run.dead", 30).await?["count"], 30);
+    assert_eq!(reported(&host, "run.failed", 30).await?["count"], 30);
     host.settle().await?;
 
     // The first event is now dead, so this report would include it.
     fail_flow(&host, 30).await?;
-    reported(&host, "run.dead", 31).await?;
+    reported(&host, "run.failed", 31).await?;
     assert_eq!(host.admin().messages().await?.len(), 2);
     Ok(())
 }

@@ -101,7 +101,7 @@ async fn one_trace_covers_a_flow_that_another_process_finishes() -> anyhow::Resu
     let summary = |span: &Value| json!([span["service.name"], span["forebay.outcome"], span["failed"]]);
     assert_eq!(
         named(&spans, "execute").into_iter().map(summary).collect::<Value>(),
-        json!([["first", "suspended", false], ["forebay", "done", false], ["forebay", "dead", true]])
+        json!([["first", "suspended", false], ["forebay", "succeeded", false], ["forebay", "failed", true]])
     );
     let (requests, received) = (named(&spans, "request"), second.sink.received());
     assert!(requests[0]["failed"] == true && requests[0]["http.response.status_code"] == 429, "{requests:?}");

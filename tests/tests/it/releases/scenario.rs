@@ -177,7 +177,7 @@ pub(super) async fn populate(site: &Site) -> anyhow::Result<Value> {
     ];
     messages.extend((1..=3).map(|number| json!({"destination": "ordered", "body": number, "ordering_key": "k"})));
     site.call("POST messages?tenant=acme", json!({"messages": messages})).await?;
-    wait::until("a message has failed", async || site.get("stats").await, |stats| stats["messages"]["retry_wait"] == 1)
+    wait::until("a message has failed", async || site.get("stats").await, |stats| stats["messages"]["retrying"] == 1)
         .await?;
     site.call("POST shards/0/checkpoint", Value::Null).await?;
 
@@ -264,9 +264,9 @@ pub(super) async fn finish(site: &Site, recording: &Value) -> anyhow::Result<()>
 
     release_work(site, recording).await?;
     let is_finished = |stats: &Value| {
-        let runs = ["ready", "delayed", "blocked", "processing", "waiting"].map(|state| count(stats, "runs", state));
-        let messages = ["scheduled", "publishing", "retry_wait"].map(|state| count(stats, "messages", state));
-        runs.iter().chain(&messages).all(|count| *count == 0)
+        let runs = ["queued", "running", "waiting", "retrying"].map(|status| count(stats, "runs", status));
+        let unsent = |kind| ["scheduled", "publishing", "retrying"].map(|state| count(stats, kind, state));
+        runs.into_iter().chain(unsent("messages")).chain(unsent("requests")).all(|count| count == 0)
     };
     wait::until("all work has ended", async || site.get("stats").await, is_finished).await?;
     for run in list(&recording["runs"]) {

@@ -55,6 +55,8 @@ pub enum Resolution {
     /// The destination accepted the message.
     Published,
     /// The destination did not accept the message; do not retry.
+    #[serde(rename = "failed")]
+    #[strum(serialize = "failed")]
     Dead,
 }
 

@@ -106,6 +106,8 @@ pub enum MessageState {
     /// Admitted: an attempt is in progress, or was when the host crashed.
     Publishing,
     /// Waiting for a retry after a failed attempt.
+    #[serde(rename = "retrying")]
+    #[strum(serialize = "retrying")]
     RetryWait,
     /// The outcome of an attempt is unknown.
     Uncertain,
@@ -116,9 +118,33 @@ pub enum MessageState {
     /// Not published before it expired.
     Expired,
     /// Permanently rejected, or out of attempts.
+    #[serde(rename = "failed")]
+    #[strum(serialize = "failed")]
     Dead,
     /// Passed to a flow: an action that became a WorkItem, or a failed step whose error the flow received.
     HandedOff,
+}
+
+/// What a message is for. The timeline treats all kinds alike, but users think of the last two as parts of a run.
+#[apply(named_enum!)]
+pub enum MessageKind {
+    /// It was emitted by a flow or sent through the API, and nothing waits for its response.
+    Message,
+    /// The request of a step that had to wait or be retried.
+    Request,
+    /// The timer of a step, such as a sleep.
+    Timer,
+}
+
+impl MessageKind {
+    /// Returns the kind of a message that carries `step`.
+    pub const fn of(step: Option<StepTag>) -> Self {
+        match step {
+            None => Self::Message,
+            Some(StepTag { is_timer: false, .. }) => Self::Request,
+            Some(StepTag { is_timer: true, .. }) => Self::Timer,
+        }
+    }
 }
 
 impl MessageState {
@@ -312,7 +338,7 @@ pub enum UncertainPolicy {
     Retry,
     /// Wait for an operator to resolve the message.
     Hold,
-    /// Mark the message dead.
+    /// Mark the message as failed.
     End,
 }
 

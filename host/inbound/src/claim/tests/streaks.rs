@@ -101,5 +101,5 @@ async fn discarded_followers_are_counted_once() {
     }
     assert_eq!((starts.len(), executors.progress().finishes()), (7, 4));
     let rendered = recorder.handle().render();
-    assert!(rendered.contains("outcome=\"done\"} 4\n"), "{rendered}");
+    assert!(rendered.contains("outcome=\"succeeded\"} 4\n"), "{rendered}");
 }

@@ -107,7 +107,7 @@ async fn dead_action_is_listed_and_replayed_once() {
     assert_eq!(item.id, work_item);
     let dead = Disposition::Dead { failure: failure(), leaves_lane: true, changes: None };
     assert_eq!(fixture.finish(&item, dead).await, FinishOutcome::Applied);
-    let filter = EventFilter { state: Some(WorkState::Dead), ..EventFilter::default() };
+    let filter = EventFilter { status: Some(RunStatus::Failed), ..EventFilter::default() };
     let listed = fixture.store.list_events(&filter, PageRequest { after: None, limit: 10 }).await.unwrap();
     assert_eq!(listed.items.iter().map(|event| event.id).collect::<Vec<_>>(), [item.event_id]);
 

@@ -42,7 +42,7 @@ async fn run_without_steps_ends_at_once_and_its_lanes_advance() {
         expected[1] = CancelRunOutcome::NotFound;
         assert_eq!(fixture.store.cancel_runs(batch, mode, START).await.unwrap(), expected);
         assert_eq!(fixture.drain().await, [lane[5]]);
-        assert_eq!(cancel(&fixture, lane[5], mode).await, CancelRunOutcome::TooLate(WorkState::Done));
+        assert_eq!(cancel(&fixture, lane[5], mode).await, CancelRunOutcome::TooLate);
         assert_settled(&fixture).await;
     }
 }
@@ -197,7 +197,7 @@ async fn run_that_finishes_before_it_notices_has_succeeded() {
     let mut run = Execution::resume(&fixture, id).await;
     run.receive();
     run.start([spawn(None)]).complete("1").await;
-    assert_eq!(cancel(&fixture, id, CancelMode::Force).await, CancelRunOutcome::TooLate(WorkState::Done));
+    assert_eq!(cancel(&fixture, id, CancelMode::Force).await, CancelRunOutcome::TooLate);
     assert_eq!((outcomes(&fixture, id).await.remove(1), fixture.drain().await), ("run_cancelled".to_owned(), vec![]));
 }
 

@@ -42,7 +42,7 @@ async fn finish_claims_latest_and_supersedes_the_rest() {
     assert_eq!(fixture.state(first).await, WorkState::Done);
     for superseded in [second, third] {
         let row = fixture.store.work_item(superseded).await.unwrap().unwrap();
-        assert_eq!((row.state, row.ignored, row.attempt), (WorkState::Done, true, 0));
+        assert_eq!((row.status, row.attempt), (RunStatus::Ignored, 0));
         assert_eq!(row.note, Some(format!("superseded by {latest}")));
     }
     assert!(fixture.claim(10).await.is_empty());

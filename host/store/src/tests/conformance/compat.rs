@@ -86,7 +86,7 @@ impl Cutover {
         let exact = self.fixture.store.exact_stats(Some(&pack()), self.fixture.now()).await.unwrap();
         let cheap = self.fixture.store.cheap_stats(None, self.fixture.now()).await.unwrap();
         assert_eq!((&exact.rows, exact.uncovered), (&exact.counters, 0));
-        assert_eq!((&cheap.runs, &cheap.messages), (&exact.rows.work_items, &exact.rows.messages));
+        super::statuses::assert_same_counts(&cheap, &exact);
         let counts: BTreeMap<_, _> = exact.rows.work_items.into_iter().filter(|(_, count)| *count > 0).collect();
         format!("{counts:?}, exact {}, cheap {}", exact.claimable.total(), cheap.claimable.total())
     }
@@ -168,7 +168,7 @@ async fn legacy_outcomes_converge_and_advance_the_lane() {
     for (id, state) in [(a, WorkState::Done), (b, WorkState::Done), (c, WorkState::Dead), (d, WorkState::Dead)] {
         assert_eq!(test.fixture.claim(9).await, []);
         let item = test.fixture.store.work_item(id).await.unwrap().unwrap();
-        assert_eq!((item.state, item.attempt, item.ignored), (state, 0, id == b));
+        assert_eq!((item.state, item.attempt, item.status == RunStatus::Ignored), (state, 0, id == b));
     }
     let replay = test.fixture.replay_first(c).await;
     assert_eq!(test.fixture.drain().await, [e, replay]);

@@ -95,7 +95,7 @@ async fn repair_applies_route_rules() {
     assert_eq!(repaired, CoverageRepair { repaired: 6, skipped: 0 });
     for (predicate, count) in [
         ("projection_key = 'projected' AND projection_active_key IS NOT NULL AND state = 1", 1),
-        ("projection_key = 'projected' AND state = 4 AND ignored = 1", 1),
+        ("projection_key = 'projected' AND state = 4 AND conclusion = 1", 1),
         ("projection_key = 'projected' AND state = 0", 1),
         ("coalesces = 'latest' AND state = 0", 2),
         ("queue_class = 2", 6),

@@ -47,12 +47,15 @@ async fn events_are_paginated_newest_first() {
     }
     let newest = &all_events(&fixture, &EventFilter::default(), 1_000).await[0];
     assert_eq!((newest.dedup_key.as_str(), newest.source_key.as_deref()), ("d-24", Some("repo")));
-    assert_eq!((newest.body_bytes, newest.state, newest.attempt), (4, WorkState::Blocked, 0));
+    assert_eq!(
+        (newest.body_bytes, newest.queued_for, newest.attempt),
+        (4, Some(forebay_api::QueueReason::EarlierRun), 0)
+    );
 }
 
 #[apply(all_engines)]
 #[tokio::test]
-async fn events_filter_by_tenant_pack_route_and_state() {
+async fn events_filter_by_tenant_pack_route_and_status() {
     let fixture = start().await;
     fixture.store.ensure_tenants(&["umbrella".parse().unwrap()], START).await.unwrap();
     let (dead, _) = fixture.deliver("dead", None).await;
@@ -68,15 +71,15 @@ async fn events_filter_by_tenant_pack_route_and_state() {
     let umbrella = EventFilter { tenant: Some("umbrella".parse().unwrap()), ..EventFilter::default() };
     let route = EventFilter { route: Some("push".parse().unwrap()), ..EventFilter::default() };
     let pack = EventFilter { pack: Some("gitlab".parse().unwrap()), ..EventFilter::default() };
-    let state = |state| EventFilter { state: Some(state), ..EventFilter::default() };
-    let dead_in_umbrella = EventFilter { state: Some(WorkState::Dead), ..umbrella.clone() };
+    let status = |status| EventFilter { status: Some(status), ..EventFilter::default() };
+    let dead_in_umbrella = EventFilter { status: Some(RunStatus::Failed), ..umbrella.clone() };
     for (filter, expected) in [
         (umbrella, vec![other_id]),
         (route, vec![plain, dead]),
         (pack, vec![]),
-        (state(WorkState::Dead), vec![dead]),
-        (state(WorkState::Ready), vec![other_id, plain]),
-        (state(WorkState::Done), vec![]),
+        (status(RunStatus::Failed), vec![dead]),
+        (status(RunStatus::Queued), vec![other_id, plain]),
+        (status(RunStatus::Succeeded), vec![]),
         (dead_in_umbrella, vec![]),
     ] {
         for limit in [1, 100] {
@@ -113,7 +116,7 @@ async fn event_with_many_dead_actions_is_listed_once() {
         let dead = Disposition::Dead { failure: failure(), leaves_lane: true, changes: None };
         assert_eq!(fixture.finish(item, dead).await, FinishOutcome::Applied);
     }
-    let dead = EventFilter { state: Some(WorkState::Dead), ..EventFilter::default() };
+    let dead = EventFilter { status: Some(RunStatus::Failed), ..EventFilter::default() };
     for limit in [1, 2, 3, 4, 5, 9, 100] {
         let listed = all_events(&fixture, &dead, limit).await;
         assert_eq!(listed.iter().map(|event| event.id).collect::<Vec<_>>(), events, "{limit}");
@@ -142,8 +145,8 @@ async fn events_filter_by_time_type_key_and_failure() {
         fixture.advance(Duration::from_millis(1));
     }
     let at = |millis| Some(START + Duration::from_millis(millis));
-    for state in [None, Some(WorkState::Dead)] {
-        let any = || EventFilter { state, ..EventFilter::default() };
+    for status in [None, Some(RunStatus::Failed)] {
+        let any = || EventFilter { status, ..EventFilter::default() };
         for (filter, expected) in [
             (EventFilter { since: at(1), ..any() }, vec![2, 1]),
             (EventFilter { until: at(1), ..any() }, vec![0]),
@@ -236,8 +239,8 @@ async fn assert_search_costs(fixture: &Fixture, engine: Engine, rows: u32) {
         (oldest(), (1, all)),
         (EventFilter { tenant: Some(tenant()), ..oldest() }, (1, all)),
         (EventFilter { since: at(0), ..oldest() }, (1, all)),
-        (EventFilter { state: Some(WorkState::Dead), tenant: Some(tenant()), ..oldest() }, (1, all)),
-        (EventFilter { state: Some(WorkState::Ready), ..EventFilter::default() }, (0, all)),
+        (EventFilter { status: Some(RunStatus::Failed), tenant: Some(tenant()), ..oldest() }, (1, all)),
+        (EventFilter { status: Some(RunStatus::Queued), ..EventFilter::default() }, (0, all)),
         (EventFilter { since: at(100), until: at(110), ..EventFilter::default() }, (10, 20)),
     ] {
         check(format!("{filter:?}"), fixture.event_search_costs(&filter).await, expected);
@@ -273,7 +276,7 @@ async fn event_detail_includes_work_items_and_messages() {
     assert_eq!(detail.event.id, id);
     let [work_item] = detail.work_items.as_slice() else { panic!("{detail:?}") };
     assert_eq!((work_item.id, work_item.state), (work_item_id, WorkState::Done));
-    assert_eq!((work_item.note.as_deref(), work_item.ignored), (Some("two mails"), false));
+    assert_eq!((work_item.note.as_deref(), work_item.status), (Some("two mails"), RunStatus::Succeeded));
     assert_eq!(work_item.finished_at, Some(START));
     assert_eq!(detail.messages.iter().map(|message| message.entry.id).collect::<Vec<_>>(), emitted);
     assert_eq!(detail.messages[0].entry.bytes, 2 + 6 + 8, "body + header name + header value");

@@ -50,6 +50,7 @@ mod run_orders;
 mod sending;
 mod sequencing;
 mod stats;
+mod statuses;
 mod streaks;
 mod successors;
 mod sweeping;

@@ -2,10 +2,6 @@
 
 use super::*;
 
-pub(super) fn is_claimable(item: &forebay_api::QueuedRun) -> bool {
-    matches!(item.status.as_str(), "stale" | "ready" | "due")
-}
-
 // CLM-3, CLM-4, STA-1
 #[apply(all_engines)]
 #[tokio::test]
@@ -25,10 +21,9 @@ async fn peek_shows_claim_order_and_status() {
     fixture.deliver("blocked", Some("repo")).await;
     fixture.advance(Duration::from_secs(2));
     let peeked = fixture.store.peek(&fixture.peek_request()).await.unwrap();
-    let claimable: Vec<WorkItemId> =
-        peeked.items.iter().filter(|item| is_claimable(item)).map(|item| item.id).collect();
+    let claimable: Vec<WorkItemId> = peeked.items.iter().filter(|item| item.is_claimable).map(|item| item.id).collect();
     let statuses: Vec<&str> = peeked.items.iter().map(|item| item.status.as_str()).collect();
-    assert_eq!((statuses, peeked.blocked), (vec!["stale", "due", "ready", "delayed"], 1));
+    assert_eq!((statuses, peeked.blocked), (vec!["running", "retrying", "queued", "retrying"], 1));
     let exact = fixture.store.exact_stats(None, fixture.now()).await.unwrap();
     assert_eq!(exact.claimable.total(), claimable.len() as u64);
     assert_eq!(exact.rows, exact.counters);
@@ -36,7 +31,7 @@ async fn peek_shows_claim_order_and_status() {
     assert_eq!(ids(&claimed), claimable, "the claim should match the peek");
     let peeked = fixture.store.peek(&fixture.peek_request()).await.unwrap();
     let statuses: Vec<&str> = peeked.items.iter().map(|item| item.status.as_str()).collect();
-    assert_eq!(statuses, ["delayed", "leased", "leased", "leased"]);
+    assert_eq!(statuses, ["retrying", "running", "running", "running"]);
     let limited = fixture.store.peek(&PeekRequest { rows_max: 1, ..fixture.peek_request() }).await.unwrap();
     assert_eq!(limited.items, peeked.items[..1]);
 }

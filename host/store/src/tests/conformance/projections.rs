@@ -75,7 +75,7 @@ async fn burst_keeps_only_latest_generation_queued() {
         superseded.push(last);
         last = deliver(&fixture, key).await;
         let row = fixture.store.work_item(superseded[superseded.len() - 1]).await.unwrap().unwrap();
-        assert_eq!((row.state, row.ignored, row.attempt), (WorkState::Done, true, 0));
+        assert_eq!((row.status, row.attempt), (RunStatus::Ignored, 0));
         assert_eq!(row.note, Some(format!("superseded by {last}")));
         assert_eq!(row.finished_at, Some(fixture.now()));
     }

@@ -238,7 +238,7 @@ async fn runs_of_a_disabled_tenant_leave_the_queue_until_they_are_released() {
     assert_eq!(claimed, other);
     assert_eq!(fixture.finish(&lost, done(vec![])).await, FinishOutcome::LeaseLost);
     let queue = fixture.store.peek(&PeekRequest { rows_max: 999, ..fixture.peek_request() }).await.unwrap();
-    assert_eq!(queue.items.iter().filter(|item| item.status == "held").count(), 301);
+    assert_eq!(queue.items.iter().filter(|item| item.status == RunStatus::Queued && !item.is_claimable).count(), 301);
     assert_eq!(fixture.store.holds().await.unwrap(), [(tenant(), WorkType::ConnectorEvent)]);
 
     set_tenant(&fixture, TenantState::Active, StorageQuota::NONE);

@@ -150,7 +150,7 @@ async fn concurrent_replays_create_one_child() {
 async fn event_is_listed_as_dead_until_replayed() {
     let fixture = start().await;
     let dead_events = async || {
-        let filter = EventFilter { state: Some(WorkState::Dead), ..EventFilter::default() };
+        let filter = EventFilter { status: Some(RunStatus::Failed), ..EventFilter::default() };
         let page = fixture.store.list_events(&filter, PageRequest { after: None, limit: 10 }).await.unwrap();
         page.items.iter().map(|event| event.id).collect::<Vec<_>>()
     };
@@ -170,7 +170,7 @@ async fn event_is_listed_as_dead_until_replayed() {
 
     let all = fixture.store.list_events(&EventFilter::default(), PageRequest { after: None, limit: 10 }).await.unwrap();
     assert_eq!(all.items.iter().map(|event| event.id).collect::<Vec<_>>(), [newer, older], "each event is listed once");
-    assert_eq!((all.items[1].state, all.items[1].replayed_at), (WorkState::Done, Some(fixture.now())));
+    assert_eq!((all.items[1].status, all.items[1].replayed_at), (Some(RunStatus::Succeeded), Some(fixture.now())));
 }
 
 // RPL-1

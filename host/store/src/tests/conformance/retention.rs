@@ -28,7 +28,7 @@ pub(super) async fn run_retention(fixture: &Fixture, policy: &RetentionPeriods) 
     let exact = fixture.store.exact_stats(None, fixture.now()).await.unwrap();
     assert_eq!((exact.uncovered, &exact.rows), (0, &exact.counters));
     let cheap = fixture.store.cheap_stats(None, fixture.now()).await.unwrap();
-    assert_eq!((&cheap.runs, &cheap.messages), (&exact.rows.work_items, &exact.rows.messages));
+    super::statuses::assert_same_counts(&cheap, &exact);
     removed
 }
 
@@ -364,7 +364,7 @@ async fn pinned_rows_are_skipped_and_reported() {
     assert_eq!((second.scanned, second.deleted, second.next), (7, rows(1, 1, 0), None), "second page");
     let status = fixture.store.retention_stats(&POLICY, fixture.now()).await.unwrap();
     let expected = RetentionCategoryStatus { overdue: u64::from(PURGE_PAGE_MAX) + 6, oldest: Some(START) };
-    assert_eq!((status.events, status.dead_events), (expected, RetentionCategoryStatus::default()));
+    assert_eq!((status.events, status.failed_events), (expected, RetentionCategoryStatus::default()));
     assert_eq!(fixture.store.oldest_finished_at(RetentionCategory::Messages).await.unwrap(), None);
 }
 

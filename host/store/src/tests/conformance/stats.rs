@@ -224,13 +224,13 @@ impl Workload {
         let exact = store.exact_stats(None, self.fixture.now()).await.unwrap();
         assert_eq!((&exact.rows, &exact.counters), (&stats, &stats), "step {step}");
         let cheap = store.cheap_stats(Some(&pack()), self.fixture.now()).await.unwrap();
-        assert_eq!((&cheap.runs, &cheap.messages), (&stats.work_items, &stats.messages), "step {step}");
+        super::statuses::assert_same_counts(&cheap, &exact);
         assert_eq!(cheap.claimable, exact.claimable, "step {step}");
         assert_eq!(exact.uncovered, 0, "step {step}");
         let request =
             PeekRequest { rows_max: PEEK_ROWS_MAX, work_types: WORK_TYPES.to_vec(), ..self.fixture.peek_request() };
         let peeked = store.peek(&request).await.unwrap();
-        let claimable = peeked.items.iter().filter(|item| peeking::is_claimable(item)).count();
+        let claimable = peeked.items.iter().filter(|item| item.is_claimable).count();
         assert_eq!(claimable as u64, exact.claimable.total(), "step {step}");
         assert_eq!(peeked.blocked, stats.work_items[&WorkState::Blocked], "step {step}");
         self.seen.0.extend(stats.work_items.iter().filter(|(_, count)| **count > 0).map(|(state, _)| *state));
@@ -372,7 +372,7 @@ async fn negative_counter_is_clamped_and_reported() {
     let miscounts = fixture.store.counter_mismatches().await.unwrap();
     let reported: Vec<_> =
         miscounts.iter().map(|miscount| (miscount.name.as_str(), miscount.value, miscount.rows)).collect();
-    assert_eq!(reported, [("ready runs (connector_event) of generation 1 of pack `github`", -2, 0)]);
+    assert_eq!(reported, [("queued runs (connector_event) of generation 1 of pack `github`", -2, 0)]);
 }
 
 // STA-1: detects errors that cancel out in the totals, such as a count on the wrong generation.
@@ -425,9 +425,9 @@ async fn stats_ignore_unknown_work_types() {
     let mut raw = RawConnection::open(&fixture).await;
     raw.execute(
         "INSERT INTO work_item (ordinal, id, event_id, work_type, tenant, pack, generation, state, sort_key, lane_ordinal, \
-             run_after, epoch, attempt, failures, created_at, ignored, blockers) SELECT ordinal + 2, \
+             run_after, epoch, attempt, failures, created_at, conclusion, blockers) SELECT ordinal + 2, \
              event_id, event_id, 3, tenant, pack, generation, state, sort_key, lane_ordinal, run_after, \
-             epoch, attempt, failures, created_at, ignored, blockers FROM work_item",
+             epoch, attempt, failures, created_at, conclusion, blockers FROM work_item",
     )
     .await;
     raw.execute(

@@ -403,10 +403,10 @@ impl Runner {
         if !full {
             return results;
         }
-        for state in WorkState::ALL {
-            let filter = EventFilter { state: Some(state), ..EventFilter::default() };
+        for status in forebay_api::RunStatus::ALL {
+            let filter = EventFilter { status: Some(status), ..EventFilter::default() };
             results.push((
-                "events by state",
+                "events by status",
                 format!("{:?}", store.list_events(&filter, first_page(PAGE_ROWS_MAX)).await),
             ));
         }

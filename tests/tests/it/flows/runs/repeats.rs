@@ -55,7 +55,7 @@ async fn replay_repeats_a_write_only_if_it_is_allowed() -> anyhow::Result<()> {
     let difference = host.exits_with(4, &format!("event replay {changed}")).await?;
     assert!(difference.contains("/changed/buggy") && difference.contains("/changed/fixed"), "{difference}");
     host.exits_with(4, &format!("event replay {same} --from-start")).await?;
-    let forecast = host.report(0, "event replay --state dead --dry-run").await?;
+    let forecast = host.report(0, "event replay --status failed --dry-run").await?;
     assert!(forecast["matched"] == 6 && forecast["skipped"]["would_repeat"] == 2, "{forecast}");
 
     // The API accepts a replay without running its flow, which then stops by itself.
@@ -63,14 +63,14 @@ async fn replay_repeats_a_write_only_if_it_is_allowed() -> anyhow::Result<()> {
     let stopped = host.ended(&id(&replays["replays"][0]["run_id"])?, "failed").await?;
     assert_eq!(stopped["failure"]["class"], "repeated_write");
 
-    let bulk = host.report(4, "event replay --state dead").await?;
+    let bulk = host.report(4, "event replay --status failed").await?;
     assert!(bulk["applied"] == 4 && bulk["skipped"]["would_repeat"] == 2, "{bulk}");
     host.env.harness.settle().await?;
     let counts =
         || ["/changed", "/unchecked", "/same", "/read", "/refused", "/child"].map(|path| host.env.count(path).0);
     assert_eq!(counts(), [1, 1, 1, 2, 2, 1]);
 
-    assert_eq!(host.report(0, "event replay --state dead --allow-repeats").await?["applied"], 2);
+    assert_eq!(host.report(0, "event replay --status failed --allow-repeats").await?["applied"], 2);
     host.env.harness.settle().await?;
     assert_eq!(counts(), [2, 2, 1, 2, 2, 1]);
     assert_eq!(host.env.harness.admin().get("/api/v1/events?status=failed").await?["items"], json!([]));

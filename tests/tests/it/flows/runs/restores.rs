@@ -114,7 +114,7 @@ async fn resending_the_reported_interval_applies_every_effect_once() -> anyhow::
     }
     let unwanted = host.begin(json!([call("/unwanted")])).await?;
     host.env.crash().await?;
-    until("the runs are held", async || admin.stats().await, |stats| stats["runs"]["delayed"] == 7).await?;
+    until("the runs are held", async || admin.stats().await, |stats| stats["held"] == 7).await?;
     let is_paused = |lanes: &Value| lanes["items"][0]["gate"] == "paused";
     until("the lanes are paused", async || admin.get("/api/v1/lanes").await, is_paused).await?;
     assert_eq!(host.findings().await?, ["rewind", "hold"]);
@@ -160,7 +160,7 @@ async fn console_shows_a_restored_disk_until_it_is_acknowledged() -> anyhow::Res
     browser.wait_for_text(&since).await?;
     browser.screenshot("rewind").await?;
     browser.click("//a[text()='2 runs that were active']").await?;
-    browser.wait_for_text("demo/constant").await?;
+    browser.wait_for_text("constant").await?;
     browser.open(&console).await?;
     for (label, findings) in [("Release", 1), ("Acknowledge", 0)] {
         browser.click_button(&format!("{label}…")).await?;
