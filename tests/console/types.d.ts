@@ -7,7 +7,9 @@ type Operation<Method extends string, Path extends keyof paths> = paths[Path][Lo
 /** Rejects every property if `T` has none, whereas `{}` would accept any. */
 type Closed<T> = [keyof T] extends [never] ? Record<string, never> : T;
 /** The generator writes `never` for parameters that an operation does not have. */
-type Part<T> = [T] extends [never] ? {} : T;
+type Part<T> = [NonNullable<T>] extends [never] ? {} : NonNullable<T>;
+/** An optional parameter that is null is left out of the request. */
+type Omittable<T> = { [Key in keyof T]: undefined extends T[Key] ? T[Key] | null : T[Key] };
 /** The keys of all members of a union. */
 type Keys<T> = T extends unknown ? keyof T : never;
 
@@ -23,7 +25,7 @@ declare global {
   /** An operation's path and query parameters, in one object. */
   type Params<Method extends string, Path extends keyof paths> =
     Operation<Method, Path> extends { parameters: { path?: infer InPath; query?: infer InQuery } }
-      ? Closed<Part<InPath> & Part<InQuery>>
+      ? Closed<Part<InPath> & Omittable<Part<InQuery>>>
       : never;
 
   type RequestBody<Method extends string, Path extends keyof paths> =
@@ -53,19 +55,23 @@ declare global {
   ) => Promise<Reply<Method, Path>>;
 
   /** What a view receives. Its `get` is aborted when the user navigates away. */
-  type View = { id: string; path: string; query: URLSearchParams; get: Get; ready?: Promise<Schema<"Readiness">> };
+  type View = { id: string; path: string; query: URLSearchParams; get: Get; ready: Promise<Schema<"Readiness">> };
 
   /** An object of named options that the API knows nothing about. */
   type Options = Record<string, any>;
 
   /** A table column: its header, a function that renders a row's cell, and its CSS class. */
   type Column<Row> = [header: string | Node, cell: (row: Row) => unknown, className?: string];
-  type Columns<Name extends keyof components["schemas"]> = Column<Schema<Name>>[];
+  /** The columns of a table, of which the falsy ones are left out. */
+  type ColumnsOf<Row> = (Column<Row> | false | null | undefined)[];
+  type Columns<Name extends keyof components["schemas"]> = ColumnsOf<Schema<Name>>;
+  /** Renders events with an optional column of checkboxes, or else the text `empty`. */
+  type EventTable = (rows: Schema<"EventSummary">[], empty: string, selectColumn?: Column<any>) => Node;
 
   /** An input of a form, which is named after the parameter or property that it sets. */
   type Input<Name = string> = { name: Name } & Options;
   /** The inputs of a list's filter form. */
-  type Filters<Path extends PathFor<"GET">> = Input<keyof Params<"GET", Path>>[];
+  type Filters<Path extends PathFor<"GET">> = Input<keyof Params<"GET", Path> & string>[];
   /** The inputs of a dialog that fill the body of a request. */
   type Fields<Method extends string, Path extends PathFor<Method>> = Input<Keys<RequestBody<Method, Path>>>[];
 

@@ -9,6 +9,7 @@ use forebay_tests::browser::Browser;
 use forebay_tests::harness::{Harness, event_ids, signed};
 use forebay_tests::nginx::Nginx;
 use forebay_tests::wait;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use http::StatusCode;
 use serde_json::{Value, json};
 
@@ -16,8 +17,9 @@ use serde_json::{Value, json};
 const XSS_PAYLOAD: &str = r#"<img src=x onerror="window.pwned=1"><script>window.pwned=1</script>'"></td>{{7*7}}"#;
 const TOKEN: &str = "a-token-of-20-letters";
 /// Views that exist without any traffic.
-const VIEWS: [&str; 17] = [
+const VIEWS: [&str; 18] = [
     "#/",
+    "#/runs",
     "#/events",
     "#/rejections",
     "#/parked",
@@ -112,7 +114,7 @@ async fn operator_redrives_message_and_pauses_lane() -> anyhow::Result<()> {
     let mut harness = Harness::start(&["github"]).await?;
     browser.open(&console_url(&harness)).await?;
     browser.wait_for_text("Nothing needs attention").await?;
-    browser.wait_for_text("No events yet").await?;
+    browser.wait_for_text("No runs yet").await?;
 
     // A new delivery and its outcome appear without a reload.
     let push = push_body(1, 2_000);
@@ -121,20 +123,21 @@ async fn operator_redrives_message_and_pauses_lane() -> anyhow::Result<()> {
     let event = event_ids(&harness.deliver(&signed("delivery-1", "push", push)).await?)?.remove(0);
     browser.wait_for_text(source).await?;
     browser.screenshot("overview").await?;
-    browser.click(&format!("//a[@title='{event}']")).await?;
+    browser.click("//table[@aria-label='Runs']//a[.='github']").await?;
+    browser.click("//a[.='Event push']").await?;
     browser.wait_for_text(&event).await?;
     browser.wait_for_text(&format!("\"full_name\": \"{source}\"")).await?;
-    let dead = wait_for_message(&harness, "dead").await?["id"].as_str().unwrap_or_default().to_owned();
-    browser.click(&format!("//a[@title='{dead}']")).await?;
+    let failed = wait_for_message(&harness, "failed").await?["id"].as_str().unwrap_or_default().to_owned();
+    browser.click(&format!("//a[@title='{failed}']")).await?;
     browser.wait_for_text("Delivery failed permanently: destination returned HTTP 400").await?;
     browser.wait_for_text("destination returned HTTP 400 (").await?;
 
     // A command shows a confirmation dialog, and cancelling it changes nothing.
     browser.click_button("Redrive…").await?;
-    browser.wait_for_text(&format!("Redrive message {dead}")).await?;
-    browser.wait_for_text(&format!("forebay message redrive {dead}")).await?;
+    browser.wait_for_text(&format!("Redrive message {failed}")).await?;
+    browser.wait_for_text(&format!("forebay message redrive {failed}")).await?;
     browser.click_dialog_button("Back").await?;
-    assert_eq!(harness.admin().get(&format!("/api/v1/messages/{dead}")).await?["state"], "dead");
+    assert_eq!(harness.admin().get(&format!("/api/v1/messages/{failed}")).await?["state"], "failed");
     harness.sink.set_reply(Reply::OK);
     browser.click_button("Redrive…").await?;
     browser.click_dialog_button("Redrive").await?;
@@ -142,7 +145,7 @@ async fn operator_redrives_message_and_pauses_lane() -> anyhow::Result<()> {
     browser.click_dialog_button("Close").await?;
     browser.wait_until("published", "return document.querySelector('h1').innerText.includes('published')").await?;
     // A published message can no longer be cancelled.
-    let response = harness.admin().post(&format!("/api/v1/messages/{dead}/cancel"), json!({})).await?;
+    let response = harness.admin().post(&format!("/api/v1/messages/{failed}/cancel"), json!({})).await?;
     assert_eq!(response.status, StatusCode::CONFLICT);
 
     browser.open(&format!("{}#/lanes", console_url(&harness))).await?;
@@ -207,7 +210,7 @@ async fn untrusted_content_is_escaped_in_every_view() -> anyhow::Result<()> {
     harness.settle().await?;
     let pause = json!({"destination": "sink", "gate": "paused", "reason": XSS_PAYLOAD});
     assert_eq!(harness.admin().post("/api/v1/lanes/gate", pause).await?.status, StatusCode::OK);
-    let mut views: Vec<String> = ["#/", "#/events", "#/lanes"].map(str::to_owned).to_vec();
+    let mut views: Vec<String> = ["#/", "#/runs", "#/events", "#/lanes"].map(str::to_owned).to_vec();
     for event in &events {
         let detail = harness.admin().event(event).await?;
         views.push(format!("#/events/{event}"));
@@ -226,7 +229,7 @@ async fn untrusted_content_is_escaped_in_every_view() -> anyhow::Result<()> {
                 .map(|item| format!("#/messages/{}", item["id"].as_str().unwrap_or_default())),
         );
     }
-    assert!(views.len() > 3 + 2 * events.len(), "{views:?}");
+    assert!(views.len() > 4 + 2 * events.len(), "{views:?}");
     let mut matches = 0;
     for view in &views {
         browser.open(&format!("{}{view}", console_url(&harness))).await?;
@@ -295,7 +298,7 @@ async fn token_login_keyboard_contrast_and_phone_layout() -> anyhow::Result<()> 
     browser.wait_until("the event is shown", &format!("return location.hash === '#/events/{event}' && document.querySelector('h1').innerText.startsWith('Event ')")).await?;
     browser.wait_until("the heading has focus", "return document.activeElement.tagName === 'H1'").await?;
     browser
-        .wait_until("the event is done", "return document.querySelector('h1').innerText.includes('succeeded')")
+        .wait_until("the run has succeeded", "return document.querySelector('h1').innerText.includes('succeeded')")
         .await?;
     browser.run("[...document.querySelectorAll('button')].find((el) => el.innerText === 'Verify…').focus()").await?;
     browser.send_keys(&Key::Enter).await?;
@@ -346,7 +349,7 @@ async fn history_survives_restarts_and_selected_events_are_replayed() -> anyhow:
     for (range, intervals) in [("hour", 60), ("day", 96), ("week", 84)] {
         let history = harness.admin().get(&format!("/api/v1/stats?history={range}")).await?["history"].take();
         let total = &history["total"];
-        let counts = ["accepted", "rejected", "processed", "failed_runs", "delivered", "failed_attempts"];
+        let counts = ["accepted", "rejected", "succeeded", "failed_executions", "published", "failed_attempts"];
         assert_eq!(counts.map(|name| total[name].clone()), [4, 2, 2, 2, 2, 0], "{total}");
         for latency in ["intake_latency", "queue_latency", "delivery_latency"] {
             assert!(total[latency]["p50"].is_number(), "{total}");
@@ -358,10 +361,15 @@ async fn history_survives_restarts_and_selected_events_are_replayed() -> anyhow:
     browser.open(&console_url(&harness)).await?;
     browser.wait_for_text("2 failed attempts").await?;
     assert_eq!(browser.run("return document.querySelectorAll('.chart .bars').length").await?, 3);
+    // The charts cover the last minutes, until the user chooses a range.
+    let intervals = "document.querySelector('.chart-columns').children.length";
+    assert_eq!(browser.run(&format!("return {intervals}")).await?, 10);
+    browser.click("//a[.='24 hours']").await?;
+    browser.wait_until("a day is shown", &format!("return {intervals} === 96")).await?;
     browser.fill("q", &format!("octo-org/repository-1{}", Key::Enter)).await?;
     browser.click("//section[contains(., 'Events with this key')]//a[.='View all']").await?;
     browser.click("//td/input[@type='checkbox']").await?;
-    submit(&browser, "Replay 1 event…", &[], "1 run replayed").await?;
+    submit(&browser, "Replay 1 run…", &[], "1 run replayed").await?;
     let events = harness.admin().events().await?;
     let replayed = events.iter().filter(|event| event["replayed_at"].is_string());
     assert_eq!(Vec::from_iter(replayed.map(|event| event["dedup_key"].clone())), ["good-1"]);
@@ -431,20 +439,20 @@ async fn tenant_is_managed_behind_a_path_prefix_and_sees_only_its_own() -> anyho
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dead_event_is_found_from_a_chart_and_replayed() -> anyhow::Result<()> {
+async fn failed_run_is_found_from_a_chart_and_replayed() -> anyhow::Result<()> {
     let Some(browser) = Browser::start().await? else { return Ok(()) };
     let harness = Harness::start(&["github"]).await?;
     harness.deliver(&signed("bad", "push", r#"{"id":820982911946154508}"#)).await?;
     harness.settle().await?;
     browser.open(&console_url(&harness)).await?;
     browser.click("//div[@class='chart-columns']/a[1]").await?;
-    browser.wait_for_text("No events match").await?;
+    browser.wait_for_text("No runs match").await?;
     browser.click("//a[.='Clear']").await?;
-    browser.wait_for_text("demo/github").await?;
+    browser.wait_for_text("push").await?;
 
     // A rejected filter can be corrected, and keeps the focus.
-    browser.fill("tenant", &format!("demo!{}", Key::Enter)).await?;
-    browser.wait_for_text("not a valid tenant name").await?;
+    browser.fill("route", &format!("github!{}", Key::Enter)).await?;
+    browser.wait_for_text("not a valid route name").await?;
     browser.send_keys(&format!("{}{}", Key::Backspace, Key::Enter)).await?;
 
     // An explicit refresh ends the selection, which would block it.
@@ -454,13 +462,68 @@ async fn dead_event_is_found_from_a_chart_and_replayed() -> anyhow::Result<()> {
     browser.wait_until("deselected", "return document.querySelector('td :checked') === null").await?;
 
     // A 64-bit ID is not rounded, and a link in a dialog closes it.
-    browser.click("//a[.='push']").await?;
+    browser.click("//td/a[.='github']").await?;
     browser.wait_for_text(r#""id": 820982911946154508"#).await?;
     browser.click_button("Replay…").await?;
     browser.click_dialog_button("Replay").await?;
     browser.click("//dialog//a").await?;
     browser.wait_for_text("Replay of").await?;
     browser.wait_until("the dialog is closed", "return document.querySelector('dialog') === null").await?;
+    browser.close().await
+}
+
+/// Returns the text of the cells of a table, by row.
+async fn rows(browser: &Browser, table: &str) -> anyhow::Result<Vec<Vec<String>>> {
+    let script = format!(
+        "return [...document.querySelectorAll('table[aria-label=\"{table}\"] tbody tr')] \
+         .map((row) => [...row.cells].map((cell) => cell.innerText.trim()))"
+    );
+    Ok(serde_json::from_value(browser.run(&script).await?)?)
+}
+
+// OBS-13
+#[tokio::test(flavor = "multi_thread")]
+async fn failures_are_found_by_flow_among_a_thousand_runs() -> anyhow::Result<()> {
+    let Some(browser) = Browser::start().await? else { return Ok(()) };
+    let harness = Harness::start(&["github", "hostile"]).await?;
+    let deliver = async |number: u32| {
+        let id = number.to_string();
+        let command = |command: Value| signed(&id, "command", command.to_string());
+        match number % 100 {
+            0 => harness.deliver(&signed(&id, "push", "{}")).await,
+            1..=3 => harness.deliver_to("in-order", &command(json!({"do": "reject", "reason": "no stock"}))).await,
+            4..=9 => harness.deliver(&signed(&id, "push", push_body(1, 2_000))).await,
+            _ => harness.deliver_to("in-order", &command(json!({"do": "note", "text": "fine", "source": id}))).await,
+        }
+    };
+    stream::iter(0..1_000).map(deliver).buffer_unordered(32).try_collect::<Vec<_>>().await?;
+    harness.settle().await?;
+
+    browser.open(&console_url(&harness)).await?;
+    browser.wait_for_text("40 runs have failed").await?;
+    let flows = Vec::from_iter(rows(&browser, "Failures by flow").await?.into_iter().map(|row| row[..3].join(" ")));
+    assert_eq!(flows, ["hostile in-order 30", "github github 10"]);
+    browser.wait_for_text("960").await?;
+    browser.screenshot("thousand-overview").await?;
+
+    browser.click("//table[@aria-label='Failures by flow']//a[.='in-order']").await?;
+    browser.wait_for_text("Replay all…").await?;
+    let runs = rows(&browser, "Runs").await?;
+    assert_eq!(runs.len(), 30);
+    for run in runs {
+        let [_, _, pack, flow, status, duration, ..] = &run[..] else { panic!("{run:?}") };
+        assert!(pack == "hostile" && flow.starts_with("in-order") && status.starts_with("failed"), "{run:?}");
+        assert!(duration.ends_with('s'), "{run:?}");
+    }
+    browser.screenshot("thousand-runs").await?;
+
+    browser.click("//td/a[.='in-order']").await?;
+    browser.wait_for_text("Details").await?;
+    let sections = "return [...document.querySelectorAll('main h2')].map((heading) => heading.innerText)";
+    assert_eq!(browser.run(sections).await?, json!(["Input", "Error", "Details"]));
+    assert_eq!(browser.run("return document.querySelector('[aria-label=Error]').innerText").await?, "no stock");
+    browser.screenshot("thousand-run").await?;
+    assert_page_clean(&browser, &harness).await?;
     browser.close().await
 }
 

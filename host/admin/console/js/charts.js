@@ -75,9 +75,9 @@ export function timeChart(title, { unit, columns, series, style, scale, format, 
 function linearScale(values) {
   const largest = Math.max(...values, 1);
   const magnitude = 10 ** Math.max(Math.floor(Math.log10(largest / 4)), 0);
-  const step = magnitude * [1, 2, 5, 10].find((factor) => factor * magnitude * 4 >= largest);
+  const step = magnitude * ([1, 2, 5].find((factor) => factor * magnitude * 4 >= largest) ?? 10);
   const ticks = Array.from({ length: Math.ceil(largest / step) + 1 }, (_, index) => index * step);
-  return { ticks, fraction: (value) => value / ticks.at(-1) };
+  return { ticks, fraction: (value) => value / Math.max(...ticks) };
 }
 
 function logScale(values) {

@@ -53,7 +53,7 @@ export function copyable(text) {
     // The Clipboard API exists only on HTTPS and localhost.
     if (navigator.clipboard) await navigator.clipboard.writeText(text);
     else {
-      getSelection().selectAllChildren(target.previousSibling);
+      getSelection()?.selectAllChildren(target.previousSibling);
       document.execCommand("copy");
     }
     target.textContent = "Copied";
@@ -126,11 +126,11 @@ export function propertyList(entries) {
 /**
  * Renders a table that collapses into cards on narrow screens. Each column is `[header, renderCell, className]`, or
  * falsy to omit it. `keyOf` returns a row's unique key, and `empty` is the text to show if there are no rows.
- * @type {<Row>(label: string, columns: Column<Row>[], rows: Row[], keyOf: (row: Row) => any, empty?: string) => Node}
+ * @type {<Row>(label: string, columns: ColumnsOf<Row>, rows: Row[], keyOf: (row: Row) => any, empty?: string) => Node}
  */
 export function table(label, allColumns, rows, keyOf, empty) {
   if (rows.length === 0) return emptyState(empty);
-  const columns = allColumns.filter(Boolean);
+  const columns = allColumns.flatMap((column) => (column ? [column] : []));
   const head = columns.map(([name, , kind]) => h("th", { scope: "col", class: kind ?? null }, name));
   const body = rows.map((row) =>
     h(
@@ -179,7 +179,7 @@ export function button(text, kind, onclick) {
  * Renders a table of HTTP headers. The API returns null for redacted credentials.
  * @param {Schema<"HeaderValue">[]} list
  */
-export function headers(list, empty) {
+export function headers(list, empty = "") {
   return table(
     "Headers",
     [

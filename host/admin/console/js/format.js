@@ -37,6 +37,11 @@ export function duration(milliseconds) {
   return rest > 0 && count < 10 ? `${count} ${unit} ${rest} ${next[0]}` : `${count} ${unit}`;
 }
 
+/** Formats the time from `start` until `end`, or until now if there is none. */
+export function elapsed(start, end) {
+  return duration(Math.max((end ? Date.parse(end) : now()) - Date.parse(start), 0));
+}
+
 /** Formats a time relative to now, such as `5 s ago` or `in 2 h`. */
 export function relative(time) {
   const difference = now() - Date.parse(time);

@@ -28,14 +28,17 @@ export function filterOf(query, fields) {
 }
 
 /**
- * Fetches the next page that has matches.
- * @type {<Path extends PathFor<"GET">>(get: Get, path: Path, filter: Params<"GET", Path>) => Promise<Reply<"GET", Path>>}
+ * Fetches the next page that has matches, and keeps those for which `isListed` is true.
+ * @type {<Path extends PathFor<"GET">>(
+ *   get: Get, path: Path, filter: Params<"GET", Path>, isListed?: (item: any) => boolean,
+ * ) => Promise<Reply<"GET", Path>>}
  */
-export async function fetchPage(get, path, filter) {
+export async function fetchPage(get, path, filter, isListed = () => true) {
   /** @type {any} */
   let page = { next: filter.after };
   for (let requests = 0; requests < EMPTY_PAGES_MAX; requests++) {
     page = await get(path, { limit: PAGE_ROWS, ...filter, after: page.next });
+    page.items = page.items.filter(isListed);
     if (page.items.length > 0 || !page.next) break;
   }
   return page;
@@ -83,7 +86,8 @@ export function filters(path, query, allFields, fixed = {}) {
 
 function control({ name, type, options, suggestions, placeholder = "any" }, value) {
   if (options) {
-    const option = (state) => h("option", { value: state, selected: state === value }, stateLabel(state || "any"));
+    const option = (state) =>
+      h("option", { value: state, selected: state === value }, stateLabel(state || placeholder));
     return h(
       "select",
       { name, onchange: (event) => event.currentTarget.form.requestSubmit() },
@@ -128,7 +132,10 @@ export function clearSelection() {
   document.querySelector(".selection")?.replaceChildren();
 }
 
-/** Returns a table column of checkboxes, and a bar that shows the buttons of `actionsFor(selectedRows)`. */
+/**
+ * Returns a table column of checkboxes, and a bar that shows the buttons of `actionsFor(selectedRows)`.
+ * @returns {{ column: Column<any>, bar: Node }}
+ */
 export function selection(rows, actionsFor) {
   const update = () => {
     const ids = new Set(

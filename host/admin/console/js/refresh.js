@@ -11,8 +11,10 @@ const BACKOFF_MAX_MS = 30_000;
 export class Refresher {
   #refresh;
   #onError;
+  /** @type {AbortController | null} */
   #controller = null;
-  #timer = null;
+  /** @type {number | undefined} */
+  #timer;
   #failures = 0;
   #isPaused = false;
 
@@ -39,7 +41,6 @@ export class Refresher {
   /** Cancels the scheduled refresh and aborts any in progress. */
   stop() {
     clearTimeout(this.#timer);
-    this.#timer = null;
     this.#controller?.abort();
     this.#controller = null;
   }

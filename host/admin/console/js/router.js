@@ -16,6 +16,7 @@ import { record, records } from "./views/records.js";
 import { rejections } from "./views/rejections.js";
 import { routes } from "./views/routes.js";
 import { run } from "./views/run.js";
+import { runs } from "./views/runs.js";
 import { search } from "./views/search.js";
 import { shards } from "./views/shards.js";
 import { tenant, tenants } from "./views/tenants.js";
@@ -41,6 +42,7 @@ const VIEWS = {
   "/parked": parked,
   "/parked/events": parkedEvents,
   "/routes": routes,
+  "/runs": runs,
   "/runs/:id": run,
   "/search": search,
   "/shards": shards,

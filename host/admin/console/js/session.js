@@ -4,8 +4,8 @@ const TOKEN_KEY = "forebay.token";
 const THEME_KEY = "forebay.theme";
 const THEMES = ["auto", "light", "dark"];
 
-/** The response of `/api/v1/whoami`, or null before signing in. @type {Schema<"Identity">} */
-export let caller = null;
+/** The response of `/api/v1/whoami`, which is set before any view is shown. @type {Schema<"Identity">} */
+export let caller;
 
 /** Records who is signed in. */
 export function setCaller(value) {
@@ -62,7 +62,7 @@ export function isSignedIn() {
 
 /** Returns the selected theme: `auto`, `light` or `dark`. */
 export function theme() {
-  const stored = localStorage.getItem(THEME_KEY);
+  const stored = localStorage.getItem(THEME_KEY) ?? "";
   return THEMES.includes(stored) ? stored : "auto";
 }
 

@@ -5,6 +5,7 @@ const TONES = {
   // Run statuses and signals.
   queued: "muted",
   running: "busy",
+  waiting: "info",
   retrying: "warn",
   cancelling: "warn",
   succeeded: "good",
@@ -12,22 +13,9 @@ const TONES = {
   failed: "bad",
   kept: "info",
   consumed: "good",
-  // Run states and queue statuses.
-  ready: "info",
-  delayed: "warn",
-  blocked: "muted",
-  processing: "busy",
-  waiting: "info",
-  done: "good",
-  dead: "bad",
-  stale: "warn",
-  due: "info",
-  leased: "busy",
-  held: "warn",
   // Messages.
   scheduled: "info",
   publishing: "busy",
-  retry_wait: "warn",
   uncertain: "uncertain",
   published: "good",
   handed_off: "good",
@@ -59,6 +47,7 @@ const TONES = {
   draining: "warn",
   retired: "muted",
   // Tenants and credentials.
+  ready: "good",
   suspended: "warn",
   disabled: "bad",
   deleting: "bad",
@@ -81,19 +70,19 @@ const TONES = {
 /** The statuses of runs that have not ended, and of those that have. */
 export const ACTIVE_STATUSES = ["queued", "running", "waiting", "retrying", "cancelling"];
 export const ENDED_STATUSES = ["succeeded", "ignored", "failed", "cancelled"];
+export const RUN_STATUSES = [...ACTIVE_STATUSES, ...ENDED_STATUSES];
 
-/** Run and message states, in display order. */
-export const WORK_STATES = ["ready", "delayed", "blocked", "processing", "waiting", "done", "dead"];
+/** Message states, in display order. */
 export const MESSAGE_STATES = [
   "scheduled",
   "publishing",
-  "retry_wait",
+  "retrying",
   "uncertain",
   "published",
   "handed_off",
   "cancelled",
   "expired",
-  "dead",
+  "failed",
 ];
 
 /** Returns the tone for a state, or `muted` if the state is unknown. */

@@ -17,8 +17,7 @@ export const REPLAY = {
   kind: "primary",
   subject: "event",
   noun: "run",
-  states: ["dead", "done"],
-  statuses: ENDED_STATUSES,
+  states: ENDED_STATUSES,
   submit: (ids) => post("/api/v1/runs/replay", {}, { ids }),
   description: "Runs them again in source order, on the active generation of their pack, and sends their messages.",
 };
@@ -31,15 +30,14 @@ export const CANCEL_RUNS = {
   subject: "event",
   noun: "run",
   command: "forebay run cancel",
-  states: ["ready", "delayed", "blocked", "processing", "waiting"],
-  statuses: ACTIVE_STATUSES,
+  states: ACTIVE_STATUSES,
   // A run would otherwise start when the one ahead of it ends.
   isLastFirst: true,
   submit: (ids) => post("/api/v1/runs/cancel", {}, { ids }),
   description: "Their pending steps fail, so that they can compensate, and their children are cancelled too.",
 };
 
-/** @typedef {typeof REDRIVE & { statuses?: string[], command?: string, isLastFirst?: boolean }} Action */
+/** @typedef {typeof REDRIVE & { command?: string, isLastFirst?: boolean }} Action */
 
 export const REDRIVE = {
   operation: "redrive_messages",
@@ -48,9 +46,9 @@ export const REDRIVE = {
   kind: "primary",
   subject: "message",
   noun: "message",
-  states: ["dead"],
+  states: ["failed"],
   submit: (ids) => post("/api/v1/messages/redrive", {}, { ids }),
-  description: "Resends the unexpired dead messages in lane order, with their original idempotency keys.",
+  description: "Resends the unexpired failed messages in lane order, with their original idempotency keys.",
 };
 
 export const CANCEL = {
@@ -60,7 +58,7 @@ export const CANCEL = {
   kind: "danger",
   subject: "message",
   noun: "message",
-  states: ["scheduled", "retry_wait"],
+  states: ["scheduled", "retrying"],
   submit: (ids) => post("/api/v1/messages/cancel", {}, { ids }),
   description: "They will not be sent. This cannot be undone.",
 };
@@ -70,11 +68,11 @@ export const CANCEL = {
  * @param {Action} action
  */
 export function applyToAll(action, filter) {
-  if (!action.states.includes(filter.state) && !action.statuses?.includes(filter.status)) return null;
+  if (!action.states.includes(stateOf(filter))) return null;
   const options = Object.entries(filter).filter(([name, value]) => value && name !== "after");
-  const flags = options.map(([name, value]) => `--${name} ${shellQuote(value)}`);
+  const flags = options.map(([name, value]) => `--${name.replace("_", "-")} ${shellQuote(value)}`);
   return bulkButton(`${action.name} all…`, action, {
-    title: `${action.name} all matching ${action.subject}s`,
+    title: `${action.name} all matching ${action.noun}s`,
     command: [action.command ?? `forebay ${action.subject} ${action.name.toLowerCase()}`, ...flags].join(" "),
     find: (progress, signal) =>
       search(
@@ -92,17 +90,20 @@ export function applyToAll(action, filter) {
  * @param {(Schema<"EventSummary"> | Schema<"MessageSummary">)[]} rows
  */
 export function applyToRows(action, rows) {
-  const targets = rows.filter((row) => action.states.includes(row.state)).map(targetOf);
+  const targets = rows.filter((row) => action.states.includes(stateOf(row))).map(targetOf);
   if (targets.length === 0) return null;
-  const title = `${action.name} ${plural(targets.length, action.subject, `${action.subject}s`)}`;
+  const title = `${action.name} ${plural(targets.length, action.noun, `${action.noun}s`)}`;
   return bulkButton(`${title}…`, action, { title, find: () => targets });
 }
+
+/** Returns the status of a run or the state of a message, from a row or a filter. */
+const stateOf = (item) => item.status ?? item.state;
 
 /** @param {Schema<"EventSummary"> | Schema<"MessageSummary">} item */
 const targetOf = (item) => ({ position: item.position, ids: "run_ids" in item ? item.run_ids : [item.id] });
 
-/** @param {string} text @param {Action} action */
-function bulkButton(text, action, { title, command = null, find }) {
+/** @param {string} text @param {Action} action @param {Options} options */
+function bulkButton(text, action, { title, command, find }) {
   const { operation, kind, description, submit, noun, verb, isLastFirst } = action;
   const count = (number) => plural(number, noun, `${noun}s`);
   // Kept across submissions, so that confirming again after an error continues with the failed batch.
@@ -143,7 +144,7 @@ async function search(path, filter, progress, signal) {
     const page = await get(path, { ...filter, after, limit: SEARCH_PAGE_ROWS }, signal);
     targets.push(...page.items.map(targetOf));
     if (targets.length > TARGETS_MAX) throw new Error("Too many matches. Narrow the search or use the command above.");
-    after = page.next;
+    after = page.next ?? "";
   } while (after);
   return targets;
 }

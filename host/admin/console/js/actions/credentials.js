@@ -123,7 +123,7 @@ export function createCredential(tenant) {
 export function changeCredential(credential) {
   const { name, type, app, options } = credential;
   const values = app ? options : {};
-  if (!(type in FIELDS_BY_TYPE)) return null;
+  if (!type || !(type in FIELDS_BY_TYPE)) return null;
   const fields = FIELDS_BY_TYPE[type].map((field) => ({ ...field, required: false, value: values[field.name] }));
   return actionButton("Edit…", "primary", {
     operation: "patch_credential",

@@ -7,7 +7,7 @@ import { tenantField } from "../fields.js";
 import { ownTenant } from "../session.js";
 import { actionButton, shellQuote } from "./common.js";
 
-/** @param {{ tenant?: string, destination: string }} target */
+/** @param {{ tenant?: string | null, destination: string }} target */
 const laneName = ({ tenant, destination }) => (tenant ? `${tenant}/${destination}` : destination);
 const describeTarget = ({ tenant, destination }) =>
   tenant ? `from tenant ${tenant} to ${destination}` : `from all tenants to ${destination}`;

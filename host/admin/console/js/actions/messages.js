@@ -53,11 +53,11 @@ const DURATION = /^(\d+)(ms|s|m|h|d)$/;
 
 /** Converts a duration that matches `DURATION` into milliseconds. */
 function parseDuration(text) {
-  const [, digits, unit] = DURATION.exec(text);
-  return Number(digits) * UNIT_MS[unit];
+  const [, digits, unit] = DURATION.exec(text) ?? [];
+  return Number(digits) * UNIT_MS[unit ?? "ms"];
 }
 
-/** Returns the button that redrives a dead message. @param {Schema<"MessageDetail">} message */
+/** Returns the button that redrives a failed message. @param {Schema<"MessageDetail">} message */
 export function redriveMessage(message) {
   return actionButton("Redrive…", "primary", {
     operation: "redrive_messages",
@@ -90,7 +90,7 @@ export function resolveMessage(message) {
         options: [
           ["retry", "Not delivered: retry now"],
           ["published", "Delivered: mark as published"],
-          ["dead", "Not delivered: mark as dead"],
+          ["failed", "Not delivered: mark as failed"],
         ],
       },
     ],

@@ -52,7 +52,7 @@ export function deactivatePack(pack) {
 }
 
 /**
- * Returns the button that moves or dead-letters a generation's unfinished work.
+ * Returns the button that moves or fails a generation's unfinished work.
  * @param {Schema<"Generation">} generation
  */
 export function drainGeneration(generation, otherGenerations) {
@@ -61,23 +61,23 @@ export function drainGeneration(generation, otherGenerations) {
     operation: "drain_pack",
     title: `Drain ${name}`,
     paragraphs: [
-      "Moves unfinished work to another generation that declares the same routes, or marks it as dead. Running work is unaffected. Dead-lettering cannot be undone, but dead work can be replayed.",
+      "Moves unfinished work to another generation that declares the same routes, or marks it as failed. Running work is unaffected. That cannot be undone, but failed runs can be replayed.",
     ],
     fields: [
       {
         name: "target",
         label: "Unfinished work",
-        value: otherGenerations.length ? String(otherGenerations[0]) : "dead",
+        value: otherGenerations.length ? String(otherGenerations[0]) : "fail",
         options: [
           ...otherGenerations.map((number) => [String(number), `Move to ${generation.pack}@${number}`]),
-          ["dead", "Mark as dead"],
+          ["fail", "Mark as failed"],
         ],
       },
     ],
-    command: ({ target }) => `forebay pack drain ${name} ${target === "dead" ? "--dead-letter" : `--to ${target}`}`,
+    command: ({ target }) => `forebay pack drain ${name} ${target === "fail" ? "--fail" : `--to ${target}`}`,
     run: async ({ target }) => {
-      const isDead = target === "dead";
-      const request = { generation: generation.generation, to: isDead ? undefined : Number(target), dead_letter: isDead };
+      const fail = target === "fail";
+      const request = { generation: generation.generation, to: fail ? undefined : Number(target), fail };
       let [drained, held, remaining] = [0, 0, 0];
       /** @type {number | null} */
       let after = null;

@@ -55,14 +55,14 @@ function verificationResult({ same, differing, unknown, runs }) {
   return h("div", null, h("p", null, counts), items.length ? h("ul", null, items) : null);
 }
 
-/** Returns the button that skips a dead run to unblock its lane. @param {Schema<"Run">} item */
+/** Returns the button that skips a failed run to unblock its lane. @param {Schema<"Run">} item */
 export function skipRun(item) {
   return actionButton("Skip…", "danger", {
     operation: "skip_run",
     title: `Skip run ${item.id}`,
     paragraphs: [
-      "Applies only if the route blocks its lane behind dead work. By default, the lane has already moved on.",
-      "The run stays dead and its lane is unblocked. This cannot be undone, but the run can still be replayed at the end of the lane.",
+      "Applies only if the route blocks its lane behind failed runs. By default, the lane has already moved on.",
+      "The run stays failed and its lane is unblocked. This cannot be undone, but the run can still be replayed at the end of the lane.",
     ],
     command: `forebay run skip ${item.id}`,
     run: async () => stateMessage("The run", (await post("/api/v1/runs/{id}/skip", { id: item.id })).status),
@@ -118,7 +118,7 @@ export function sendSignal({ tenant, pack }, waits) {
       (body ? ` --body ${shellQuote(body)}` : ""),
     run: async ({ wait, body }) => {
       const { target: name, key } = waits[wait];
-      const signal = { pack, name, key, body: parseJson(body || "null") };
+      const signal = { pack, name, key: key ?? "", body: parseJson(body || "null") };
       idempotencyKey ??= `console-${crypto.getRandomValues(new Uint32Array(4)).join("-")}`;
       const sent = await post("/api/v1/signals", { tenant }, { ...signal, idempotency_key: idempotencyKey });
       idempotencyKey = null;
@@ -141,7 +141,7 @@ export function replayRun(item) {
         name: "from_step",
         label: "Send again from step",
         type: "number",
-        hint: `Earlier steps are reused. Leave empty to ${item.state === "dead" ? "reuse all successes" : "start over"}.`,
+        hint: `Earlier steps are reused. Leave empty to ${item.status === "failed" ? "reuse all successes" : "start over"}.`,
         when: () => item.step_count > 0,
       },
       {

@@ -14,7 +14,11 @@ const TOKEN_COLUMNS = [
   ["Tenant", ({ tenant }) => tenant ?? "(all)", "fit"],
   ["Created", ({ created_at }) => time(created_at), "fit"],
   ["Created by", ({ created_by }) => created_by, "fit"],
-  ["Expires", ({ expires_at: at }) => (Date.parse(at) <= now() ? badge("expired") : (time(at) ?? "never")), "fit"],
+  [
+    "Expires",
+    ({ expires_at: at }) => (at && Date.parse(at) <= now() ? badge("expired") : (time(at) ?? "never")),
+    "fit",
+  ],
   rowActions((token) => [revokeToken(token)]),
 ];
 

@@ -14,8 +14,8 @@ const REJECTION_ALERT_MS = 15 * 60_000;
  * Returns alerts as `{ tone, label, text, href, hint }`, most severe first.
  * @param {{
  *   readiness: Schema<"Readiness">,
- *   stats: { messages: Partial<Schema<"Stats">["messages"]>, runs?: Schema<"Stats">["runs"] },
- *   deadEvents: Reply<"GET", "/api/v1/events">,
+ *   stats: { [Key in "runs" | "messages" | "requests"]: Partial<Schema<"Stats">[Key]> },
+ *   failures: Reply<"GET", "/api/v1/events">,
  *   lanes: Schema<"Lanes">,
  *   shards: Schema<"Shard">[],
  *   packs: Schema<"Generation">[],
@@ -23,14 +23,15 @@ const REJECTION_ALERT_MS = 15 * 60_000;
  *   credentials: Reply<"GET", "/api/v1/credentials">,
  * }} responses
  */
-export function collectAlerts({ readiness, stats, deadEvents, lanes, shards, packs, rejections, credentials }) {
+export function collectAlerts({ readiness, stats, failures, lanes, shards, packs, rejections, credentials }) {
   return [
     ...readinessAlerts(readiness),
     ...shards.flatMap(shardAlerts),
     ...inactivePackAlerts(packs),
     ...rejectionAlerts(rejections.items),
     ...messageAlerts(stats.messages),
-    ...workAlerts(stats.runs?.delayed, deadEvents),
+    ...requestAlerts(stats.requests),
+    ...runAlerts(stats.runs, failures),
     ...truncate(lanes.items.filter((lane) => lane.circuit !== "closed").map(circuitAlert), "circuits"),
     ...truncate(credentials.items.filter(needsAttention).map(credentialAlert), "credentials"),
     ...truncate(lanes.gates.map(gateAlert), "gates"),
@@ -112,7 +113,7 @@ function shardAlerts(shard) {
       item("warn", stateLabel(shard.local.blocked_by), "publishing is blocked.", "Check its resource pressure."),
     );
   }
-  if (shard.local?.lag > LAG_THRESHOLD)
+  if (shard.local && shard.local.lag > LAG_THRESHOLD)
     alerts.push(
       item(
         "warn",
@@ -139,61 +140,57 @@ function inactivePackAlerts(generations) {
   return truncate(names.filter(isClosed).map(item), "packs");
 }
 
+/** Returns an alert about `total` rows in `state`, if there are any. `list` is their page, up to the filter's value. */
+function countAlert(state, total, phrases, list, hint) {
+  if (total === 0) return [];
+  const text = `${plural(total, phrases[0], phrases[1])}.`;
+  return [{ tone: stateTone(state), label: state, text, href: `#${list}=${state}`, hint }];
+}
+
 /** @param {Partial<Schema<"Stats">["messages"]>} counts */
-function messageAlerts({ uncertain, dead, retry_wait: retrying }) {
-  const alerts = [];
-  const item = (tone, state, value, text, hint) => {
-    if (value > 0) alerts.push({ tone, label: stateLabel(state), text, href: `#/messages?state=${state}`, hint });
-  };
-  item(
-    "uncertain",
-    "uncertain",
-    uncertain,
-    `${plural(uncertain, "message has", "messages have")} an attempt with an unknown outcome.`,
-    "Check with the receiver, then resolve each message.",
-  );
-  item(
-    "bad",
-    "dead",
-    dead,
-    `${plural(dead, "message", "messages")} failed permanently.`,
-    "Fix the cause, then redrive them.",
-  );
-  item(
-    "warn",
-    "retry_wait",
-    retrying,
-    `${plural(retrying, "message is", "messages are")} waiting to be retried.`,
-    "Check whether the destination is down. Retries are automatic.",
-  );
-  return alerts;
+function messageAlerts({ uncertain = 0, failed = 0, retrying = 0 }) {
+  const list = "/messages?state";
+  const unknown = ["message has an attempt with an unknown outcome", "messages have attempts with unknown outcomes"];
+  const waiting = ["message is waiting to be retried", "messages are waiting to be retried"];
+  return [
+    ...countAlert("uncertain", uncertain, unknown, list, "Check with the receiver, then resolve each message."),
+    ...countAlert(
+      "failed",
+      failed,
+      ["message has failed", "messages have failed"],
+      list,
+      "Fix the cause, then redrive.",
+    ),
+    ...countAlert("retrying", retrying, waiting, list, "Check whether the destination is down. Retries are automatic."),
+  ];
+}
+
+/** @param {Partial<Schema<"Stats">["requests"]>} counts */
+function requestAlerts({ uncertain = 0, retrying = 0 }) {
+  const list = "/messages?kind=request&state";
+  const unknown = ["request of a flow has an unknown outcome", "requests of flows have unknown outcomes"];
+  const waiting = ["request of a flow is waiting to be retried", "requests of flows are waiting to be retried"];
+  return [
+    ...countAlert("uncertain", uncertain, unknown, list, "Check with the API, then resolve each request."),
+    ...countAlert("retrying", retrying, waiting, list, "Check whether the API is down. Retries are automatic."),
+  ];
 }
 
 /**
- * Dead work is counted with a search, because the statistics include items that have been replayed.
- * @param {number} delayed
- * @param {Reply<"GET", "/api/v1/events">} deadEvents
+ * @param {Partial<Schema<"Stats">["runs"]>} counts
+ * @param {Reply<"GET", "/api/v1/events">} failures
  */
-function workAlerts(delayed, { items, next }) {
-  const dead = items.flatMap((event) => event.run_ids).length;
-  const alerts = [];
-  if (dead > 0)
-    alerts.push({
-      tone: "bad",
-      label: "dead",
-      text: `${next ? "At least " : ""}${plural(dead, "run is", "runs are")} dead.`,
-      href: "#/events?status=failed",
-      hint: "Inspect the failure, fix the cause, then replay.",
-    });
-  if (delayed > 0)
-    alerts.push({
-      tone: "warn",
-      label: "delayed",
-      text: `${plural(delayed, "run", "runs")} failed and will be retried.`,
-      href: "#/events?status=retrying",
-      hint: "Inspect the failures before the retries run out.",
-    });
-  return alerts;
+function runAlerts({ retrying = 0 }, { items, next }) {
+  const list = "/runs?status";
+  const failed = items.flatMap((event) => event.run_ids).length;
+  const ended = next
+    ? ["or more runs have failed", "or more runs have failed"]
+    : ["run has failed", "runs have failed"];
+  const waiting = ["run is waiting to be retried", "runs are waiting to be retried"];
+  return [
+    ...countAlert("failed", failed, ended, list, "Inspect the failure, fix the cause, then replay."),
+    ...countAlert("retrying", retrying, waiting, list, "Inspect the failures before the retries run out."),
+  ];
 }
 
 /** @param {Schema<"LaneView">} lane */

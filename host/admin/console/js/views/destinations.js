@@ -68,17 +68,17 @@ export async function destination({ id, path, query, get }) {
       state: status(item, lanes),
       description: item.settings?.url,
       actions: [
-        applyToAll(REDRIVE, { destination: id, state: "dead" }),
+        applyToAll(REDRIVE, { destination: id, state: "failed" }),
         gate ? resumeLane(gate) : pauseLane(target),
         ...(item.origin === "set" ? [editDestination(item), removeDestination(item)] : []),
       ],
     }),
     item.error ? notice("bad", item.error) : null,
     item.missing_secrets.slice(0, 3).map(({ reason }) => notice("warn", reason)),
-    item.settings ? section("Settings", settingList(item)) : null,
+    settingSection(item),
     panel(
       "Latest messages",
-      [link("Lanes", "/lanes", target), link("View all", "/messages", target)],
+      [link("Lanes", "/lanes", target), link("View all", "/messages", { ...target, kind: "all" })],
       messageTable(messages.items, "No recent messages."),
     ),
     bindings &&
@@ -112,11 +112,12 @@ function status(item, lanes) {
 }
 
 /** @param {Schema<"DestinationStatus">} item */
-function settingList(item) {
+function settingSection(item) {
   const { settings, pending } = item;
-  return propertyList([
+  if (!settings) return null;
+  const list = propertyList([
     ["Defined in", origin(item)],
-    ["Pending messages", `${count(pending.messages)}${pending.has_more ? "+" : ""}`],
+    ["Pending messages", pending && `${count(pending.messages)}${pending.has_more ? "+" : ""}`],
     ["Subscribes to", settings.subscribe?.join(", ")],
     ["Signing secret", settings.secret ?? "none"],
     ["Credential", settings.credential],
@@ -134,6 +135,7 @@ function settingList(item) {
     ["In flight per lane", `${settings.in_flight_messages} messages, ${settings.in_flight_mib} MiB`],
     ["Weight", settings.weight],
   ]);
+  return section("Settings", list);
 }
 
 function bindingTable(name, bindings) {

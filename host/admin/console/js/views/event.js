@@ -19,7 +19,7 @@ import { h } from "../dom.js";
 import { generation, shortId } from "../format.js";
 import { messageTable } from "./messages.js";
 import { stepSection } from "./steps.js";
-import { resultSection, runActions, sourceLink, statusNotices } from "./run.js";
+import { failureSection, resultSection, runActions, sourceLink, statusNotices } from "./run.js";
 
 /** Number of timers whose names are looked up. Older ones are listed with the messages. */
 const TIMERS_MAX = 4;
@@ -32,6 +32,7 @@ export async function event({ id, get }) {
   // The run of a signal is only a placeholder.
   const runs = detail.signal ? [] : detail.runs;
   const last = runs.at(-1);
+  const status = detail.signal?.state ?? last?.status;
   const actions = detail.messages
     .filter(({ adapter, step }) => adapter === "timer" && step === null)
     .slice(-TIMERS_MAX);
@@ -39,7 +40,7 @@ export async function event({ id, get }) {
   const messages = detail.messages.filter((message) => message.step === null && !actions.includes(message));
   return [
     heading(detail.signal ? `Signal ${detail.signal.name}` : `Event ${detail.type ?? ""}`, {
-      state: detail.signal || last ? badge(detail.signal?.state ?? last.status) : badge("no run", "bad"),
+      state: status ? badge(status) : badge("no run", "bad"),
       description: copyable(detail.id),
       actions: [
         last && ["queued", "retrying", "running"].includes(last.status) ? runEvent(detail) : null,
@@ -55,7 +56,7 @@ export async function event({ id, get }) {
           "This event has no run, so it will not be processed. Run “forebay migrate” to create one.",
         ),
     detail.signal ? signalNotice(detail.signal) : null,
-    last ? statusNotices(last) : null,
+    last ? [statusNotices(last), failureSection(last)] : null,
     section(
       "Details",
       propertyList([
@@ -120,7 +121,7 @@ function signalNotice({ state, consumed_by: consumer, expire_at: expiry }) {
 function timerTable(timers) {
   /** @type {Columns<"MessageDetail">} */
   const columns = [
-    ["Timer", (timer) => idLink(timer.id, timer.action.name), "wide primary"],
+    ["Timer", (timer) => idLink(timer.id, timer.action?.name), "wide primary"],
     ["State", (timer) => badge(timer.state), "fit"],
     ["Due", (timer) => time(timer.due_at), "fit"],
     ["ID", (timer) => idLink(timer.id), "fit optional"],

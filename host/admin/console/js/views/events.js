@@ -1,59 +1,64 @@
-// Event list view.
+// Event list view, and what it shares with the list of runs.
 
 import { CANCEL_RUNS, REPLAY, applyToAll, applyToRows } from "../actions/bulk.js";
 import { aside, badge, clip, heading, idLink, table, time } from "../components.js";
-import { h } from "../dom.js";
-import { count, plural, relative } from "../format.js";
 import { TENANT_FILTER, TIME_FILTERS, emptyText, fetchPage, filterOf, filters, pager, selection } from "../lists.js";
 import { can } from "../session.js";
-import { ACTIVE_STATUSES, ENDED_STATUSES, WORK_STATES, stateLabel } from "../states.js";
-import { waitLabel } from "./run.js";
+import { RUN_STATUSES } from "../states.js";
 
 /** @type {Filters<"/api/v1/events">} */
 const FILTERS = [
-  { name: "status", label: "Status", options: [...ACTIVE_STATUSES, ...ENDED_STATUSES] },
   { name: "type", label: "Event type" },
   { name: "key", label: "Source or dedup key" },
+  { name: "route", label: "Route" },
   TENANT_FILTER,
   { name: "pack", label: "Pack", more: true },
-  { name: "route", label: "Route or flow", more: true },
-  { name: "parent", label: "Parent run", placeholder: "run_…", more: true },
+  { name: "status", label: "Status of the run", options: RUN_STATUSES, more: true },
   { name: "signal", label: "Signal", options: ["kept", "consumed", "expired"], more: true },
-  { name: "state", label: "Queue state", options: WORK_STATES, more: true },
-  { name: "failure", label: "Failure", placeholder: "panic, rejected, …", more: true },
   ...TIME_FILTERS,
-  { name: "active_since", label: "Active since (UTC)", type: "datetime-local", more: true },
 ];
 
-export const FIRST_EVENT_HINT = "Give your provider one of the URLs under “Routes”.";
-
 /** @param {View} view */
-export async function events({ path, query, get }) {
-  const filter = filterOf(query, FILTERS);
-  const page = await fetchPage(get, "/api/v1/events", filter);
+export function events(view) {
+  return eventList(view, {
+    title: "Events",
+    description: "The webhooks, signals and other inputs that have arrived, newest first.",
+    fields: FILTERS,
+    isListed: () => true,
+    firstHint: "Give your provider one of the URLs under “Routes”.",
+    render: eventTable,
+  });
+}
+
+/**
+ * Renders a search of events, with the actions that apply to their runs.
+ * @param {View} view
+ * @param {{
+ *   title: string,
+ *   description: string,
+ *   fields: Filters<"/api/v1/events">,
+ *   isListed: (event: Schema<"EventSummary">) => boolean,
+ *   firstHint: string,
+ *   render: EventTable,
+ * }} options
+ */
+export async function eventList({ path, query, get }, { title, description, fields, isListed, firstHint, render }) {
+  const filter = filterOf(query, fields);
+  const page = await fetchPage(get, "/api/v1/events", filter, isListed);
   const actions = [REPLAY, CANCEL_RUNS].filter(({ operation }) => can(operation));
-  const runs = page.items.filter((event) => !event.signal);
-  const actionsFor = (rows) =>
-    actions.map((action) =>
-      applyToRows(
-        action,
-        rows.filter((row) => runs.includes(row)),
-      ),
-    );
-  const select = actions.length ? selection(page.items, actionsFor) : null;
+  const select = actions.length
+    ? selection(page.items, (rows) => actions.map((action) => applyToRows(action, rows)))
+    : null;
   return [
-    heading("Events", {
-      description: "Received events, newest first, with the status of their latest run.",
-      actions: actions.map((action) => applyToAll(action, filter)),
-    }),
-    filters(path, query, FILTERS),
-    eventTable(page.items, emptyText("events", query, page, FIRST_EVENT_HINT), select?.column),
+    heading(title, { description, actions: actions.map((action) => applyToAll(action, filter)) }),
+    filters(path, query, fields),
+    render(page.items, emptyText(title.toLowerCase(), query, page, firstHint), select?.column),
     pager(path, query, page.next),
     select?.bar,
   ];
 }
 
-/** Renders a table of event summaries. @param {Schema<"EventSummary">[]} rows */
+/** Renders a table of event summaries. @type {EventTable} */
 export function eventTable(rows, empty, selectColumn) {
   /** @type {Columns<"EventSummary">} */
   const columns = [
@@ -61,7 +66,6 @@ export function eventTable(rows, empty, selectColumn) {
     ["Received", (event) => time(event.received_at), "fit"],
     ["Type", (event) => idLink(event.id, event.type ?? event.signal?.name ?? event.route), "clip primary"],
     ["Status", status, "fit"],
-    rows.some((event) => event.progress) && ["Progress", progress, "clip progress-column"],
     ["Route", (event) => clip(`${event.tenant}/${event.route}`), "clip"],
     ["Source", (event) => clip(event.source_key), "clip"],
     ["ID", (event) => idLink(event.id), "fit optional"],
@@ -70,23 +74,9 @@ export function eventTable(rows, empty, selectColumn) {
 }
 
 /** @param {Schema<"EventSummary">} event */
-function status(event) {
+function status({ signal, status, replayed_at: replayedAt, anomalies }) {
   return [
-    event.signal ? [badge(event.signal.state), aside("signal")] : badge(event.status),
-    aside(
-      event.state !== "done" && event.failure_class && stateLabel(event.failure_class),
-      event.replayed_at && "replayed",
-      event.anomalies.length > 0 && "anomaly",
-    ),
+    badge(signal?.state ?? status),
+    aside(signal && "signal", replayedAt && "replayed", anomalies.length > 0 && "anomaly"),
   ];
-}
-
-/** Renders how far a run has come, as a link to it. @param {Schema<"EventSummary">} event */
-function progress({ progress, run_ids: [id] }) {
-  if (!progress) return null;
-  const { step_count: total, pending_step_count: pending, waiting_for: wait } = progress;
-  const steps = `${pending === null ? "" : `${count(total - pending)} of `}${plural(total, "step", "steps")}`;
-  const verb = wait && ({ request: "retry", sleep: "ends", wait: "times out" }[wait.kind] ?? null);
-  const waiting = wait && waitLabel(wait) + (verb && wait.until ? `, ${verb} ${relative(wait.until)}` : "");
-  return h("span", { title: waiting }, idLink(id, steps), aside(waiting));
 }

@@ -62,11 +62,11 @@ function laneTable(rows, gates, isFiltered) {
   const actions = (lane) => [
     lane.gate === "open" ? pauseLane(target(lane)) : resumeLane(resumeTarget(lane)),
     lane.gate === "closed" ? null : closeLane(target(lane)),
-    applyToAll(REDRIVE, { tenant: lane.tenant, destination: lane.destination, state: "dead" }),
+    applyToAll(REDRIVE, { tenant: lane.tenant, destination: lane.destination, state: "failed" }),
   ];
   /** @type {Columns<"LaneView">} */
   const columns = [
-    ["Lane", (lane) => link(lane.lane, "/messages", target(lane)), "wide primary"],
+    ["Lane", (lane) => link(lane.lane, "/messages", { ...target(lane), kind: "all" }), "wide primary"],
     ["Status", status, "fit"],
     ["Pending", (lane) => count(lane.pending), "number"],
     [

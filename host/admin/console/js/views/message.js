@@ -9,7 +9,8 @@ import { stateTone } from "../states.js";
 /** @param {View} view */
 export async function message({ id, get }) {
   const { diagnosis, ...detail } = await get("/api/v1/messages/{id}", { id, why: true });
-  const isPending = ["scheduled", "retry_wait"].includes(detail.state);
+  const isPending = ["scheduled", "retrying"].includes(detail.state);
+  const { tenant, destination } = detail;
   const isUnresolved = detail.uncertain_attempts > 0 && (isPending || detail.state === "uncertain");
   return [
     heading(`Message ${detail.type ?? ""}`, {
@@ -19,20 +20,16 @@ export async function message({ id, get }) {
         isUnresolved || detail.state === "uncertain" ? resolveMessage(detail) : null,
         isPending ? rescheduleMessage(detail) : null,
         isPending ? cancelMessage(detail) : null,
-        detail.state === "dead" ? redriveMessage(detail) : null,
+        detail.state === "failed" ? redriveMessage(detail) : null,
       ],
     }),
-    section(
-      "Status",
-      h("p", { class: "lead" }, diagnosis.reason ? [badge(diagnosis.reason), " "] : null, diagnosis.explanation),
-      diagnosis.advice ? h("p", { class: "advice" }, diagnosis.advice) : null,
-    ),
+    diagnosis && statusSection(diagnosis),
     section("History", timeline(detail)),
     section(
       "Message",
       propertyList([
-        ["Lane", link(diagnosis.lane, "/lanes", { tenant: detail.tenant, destination: detail.destination })],
-        ["Shard", link(String(diagnosis.shard), "/shards")],
+        ["Lane", diagnosis && link(diagnosis.lane, "/lanes", { tenant, destination })],
+        ["Shard", diagnosis && link(String(diagnosis.shard), "/shards")],
         ["Adapter", detail.adapter],
         ["Event", idLink(detail.event_id)],
         ["Run", idLink(detail.run_id)],
@@ -53,9 +50,18 @@ export async function message({ id, get }) {
   ];
 }
 
+/** @param {Schema<"MessageDiagnosis">} diagnosis */
+function statusSection({ reason, explanation, advice }) {
+  return section(
+    "Status",
+    h("p", { class: "lead" }, reason ? [badge(reason), " "] : null, explanation),
+    advice ? h("p", { class: "advice" }, advice) : null,
+  );
+}
+
 /** Renders a message's history. @param {Schema<"MessageDetail">} detail */
 function timeline(detail) {
-  const isPending = ["scheduled", "retry_wait"].includes(detail.state);
+  const isPending = ["scheduled", "retrying"].includes(detail.state);
   const next = (detail.attempts.at(-1)?.number ?? 0) + 1;
   const steps = [
     {
@@ -71,8 +77,9 @@ function timeline(detail) {
     detail.state === "publishing" ? { at: detail.admitted_at, title: `Attempt ${next}`, tone: "busy" } : null,
     isPending && next > 1 ? { at: detail.eligible_at, title: `Attempt ${next}, at the earliest`, tone: "info" } : null,
     detail.finished_at ? { at: detail.finished_at, title: badge(detail.state), tone: stateTone(detail.state) } : null,
-  ].filter(Boolean);
-  const step = ({ at, title, note = null, response = null, tone = "muted" }) =>
+  ].filter((entry) => entry !== null);
+  /** @param {Options} entry */
+  const step = ({ at, title, note, response, tone = "muted" }) =>
     h(
       "li",
       { class: `step tone-${tone}` },

@@ -13,15 +13,25 @@ const FILTERS = [
   { name: "type", label: "Event type" },
   { name: "destination", label: "Destination" },
   TENANT_FILTER,
+  { name: "kind", label: "Kind", options: ["request", "timer", "all"], placeholder: "message", more: true },
   { name: "event", label: "Event ID", more: true },
   { name: "key", label: "Key", more: true },
   { name: "failure", label: "Failure", placeholder: "404, 5xx, no_response", more: true },
   ...TIME_FILTERS,
 ];
 
+const DESCRIPTIONS = {
+  message: "What flows and the API have sent, newest first. The requests of a flow are among the steps of its run.",
+  request: "The requests of steps that had to wait or be retried, newest first.",
+  timer: "The timers of steps, newest first.",
+  all: "Messages, and the requests and timers of steps, newest first.",
+};
+
 /** @param {View} view */
 export async function messages({ path, query, get }) {
-  const filter = filterOf(query, FILTERS);
+  // The requests and timers of steps belong to their runs, and are listed only on demand.
+  const kind = /** @type {Schema<"MessageKind"> | "all"} */ (query.get("kind") ?? "message");
+  const filter = { ...filterOf(query, FILTERS), kind: kind === "all" ? undefined : kind };
   const page = await fetchPage(get, "/api/v1/messages", filter);
   const actions = [REDRIVE, CANCEL].filter((action) => can(action.operation));
   const select = actions.length
@@ -30,7 +40,7 @@ export async function messages({ path, query, get }) {
   const empty = emptyText("messages", query, page, "They come from flows and from POST /api/v1/messages.");
   return [
     heading("Messages", {
-      description: "Outgoing messages, steps and timers, newest first.",
+      description: DESCRIPTIONS[kind],
       actions: actions.map((action) => applyToAll(action, filter)),
     }),
     filters(path, query, FILTERS),
@@ -40,7 +50,12 @@ export async function messages({ path, query, get }) {
   ];
 }
 
-/** Renders a table of message summaries. @param {Schema<"MessageSummary">[]} rows */
+/**
+ * Renders a table of message summaries.
+ * @param {Schema<"MessageSummary">[]} rows
+ * @param {string} [empty]
+ * @param {Column<any>} [selectColumn]
+ */
 export function messageTable(rows, empty, selectColumn) {
   /** @param {Schema<"MessageSummary">} message */
   const due = (message) => CANCEL.states.includes(message.state) && `due ${relative(message.eligible_at)}`;

@@ -1,73 +1,82 @@
-// Overview page: alerts, traffic and counts by state.
+// Overview page: alerts, failures, traffic and the latest runs.
 
+import { withQuery } from "../api.js";
 import { bar } from "../charts.js";
 import { badge, heading, hint, link, panel, section } from "../components.js";
 import { h } from "../dom.js";
 import { count, now } from "../format.js";
+import { fetchPage } from "../lists.js";
 import { can, ownTenant } from "../session.js";
-import { MESSAGE_STATES, WORK_STATES, stateLabel, stateTone } from "../states.js";
+import { MESSAGE_STATES, RUN_STATUSES, stateLabel, stateTone } from "../states.js";
 import { collectAlerts } from "./alerts.js";
-import { FIRST_EVENT_HINT, eventTable } from "./events.js";
+import { FAILURES_MAX, failurePanel } from "./failures.js";
 import { messageTable } from "./messages.js";
 import { rewindBanners } from "./rewinds.js";
-import { RANGES, traffic } from "./traffic.js";
+import { FIRST_RUN_HINT, hasRun, runTable } from "./runs.js";
+import { RANGES, fittingRange, tiles, traffic } from "./traffic.js";
 
 const RECENT_ROWS = 8;
 /** Number of alerts shown before the list is expanded. */
 const ALERTS_SHOWN = 3;
 
-/** Cache lifetime of the pack list, which changes rarely and can be large. */
-const PACKS_TTL_MS = 20_000;
+/** Lifetime of the responses that change rarely, or are expensive. */
+const CACHE_MS = 20_000;
 
-/** Cached response of the pack list. @type {{ at: number, response: Reply<"GET", "/api/v1/packs"> }} */
-let packsCache = { at: -Infinity, response: null };
+/** @type {Map<string, { at: number, value: any }>} */
+const cache = new Map();
 
 /** @param {View} view */
 export async function overview({ get, query, ready }) {
-  const range = Object.hasOwn(RANGES, query.get("range")) ? query.get("range") : "day";
-  const [part, lanes, latest, deadEvents, rejections, credentials, readiness] = await Promise.all([
-    can("stats") ? hostPart(get, range) : tenantPart(get),
+  const [part, lanes, latest, failures, rejections, credentials, readiness] = await Promise.all([
+    can("stats") ? hostPart(get, query.get("range") ?? "") : tenantPart(get),
     get("/api/v1/lanes", { degraded: true }),
-    get("/api/v1/events", { limit: RECENT_ROWS }),
-    get("/api/v1/events", { state: "dead" }),
+    fetchPage(get, "/api/v1/events", { limit: 2 * RECENT_ROWS }, hasRun),
+    get("/api/v1/events", { status: "failed", limit: FAILURES_MAX }),
     get("/api/v1/rejections"),
     get("/api/v1/credentials"),
     ready,
   ]);
+  const empty = latest.next ? "No recent runs." : `No runs yet. ${FIRST_RUN_HINT}`;
   return [
     heading("Overview", part.heading),
     part.banners,
-    alertPanel(collectAlerts({ readiness, lanes, deadEvents, rejections, credentials, ...part.status })),
+    alertPanel(collectAlerts({ readiness, lanes, failures, rejections, credentials, ...part.status })),
+    part.totals,
+    failurePanel(failures),
     part.content,
-    panel(
-      "Latest events",
-      [link("View all", "/events")],
-      eventTable(latest.items, latest.next ? "No recent events." : `No events yet. ${FIRST_EVENT_HINT}`),
-    ),
+    panel("Latest runs", [link("View all", "/runs")], runTable(latest.items.slice(0, RECENT_ROWS), empty)),
   ];
 }
 
-/** @param {Get} get */
-async function hostPart(get, range) {
+/** Unless the user has chosen a range, the charts cover the time in which there was traffic. @param {Get} get */
+async function hostPart(get, chosenRange) {
+  const isFitted = !Object.hasOwn(RANGES, chosenRange);
+  const range = isFitted ? await cached("range", () => fittingRange(get)) : chosenRange;
   const [{ history, rewinds, ...stats }, shards, packs] = await Promise.all([
     get("/api/v1/stats", { history: range }),
     get("/api/v1/shards"),
-    fetchPacks(get),
+    cached("packs", () => get("/api/v1/packs")),
   ]);
-  const tab = ([name, { label }]) =>
-    h("a", { href: `#/?range=${name}`, "aria-current": name === range && "page" }, label);
+  const tab = (name, label) =>
+    h(
+      "a",
+      { href: `#${withQuery("/", { range: name })}`, "aria-current": name === (isFitted ? "" : range) && "page" },
+      label,
+    );
+  const tabs = [tab("", "Auto"), Object.entries(RANGES).map(([name, { label }]) => tab(name, label))];
+  const runStatuses = RUN_STATUSES.filter((status) => status in stats.runs);
   return {
-    heading: { actions: [h("nav", { class: "tabs", "aria-label": "Period" }, Object.entries(RANGES).map(tab))] },
+    heading: { actions: [h("nav", { class: "tabs", "aria-label": "Period" }, tabs)] },
     banners: rewindBanners(rewinds),
-    // Held runs count as delayed, although they have not failed.
-    status: { stats: rewinds.held ? { messages: stats.messages } : stats, shards: shards.items, packs: packs.items },
+    status: { stats, shards: shards.items, packs: packs.items },
+    totals: history && tiles(history.total),
     content: [
-      traffic(history, range),
+      history && traffic(history, isFitted),
       h(
         "div",
         { class: "columns" },
-        statePanel("Runs", stats.runs, WORK_STATES, "/events"),
-        statePanel("Messages", stats.messages, MESSAGE_STATES, "/messages"),
+        statePanel("Runs", stats.runs, runStatuses, (status) => ["/runs", { status }]),
+        statePanel("Messages", stats.messages, MESSAGE_STATES, (state) => ["/messages", { state }]),
       ),
     ],
   };
@@ -75,18 +84,21 @@ async function hostPart(get, range) {
 
 /** Statistics are host-wide, so a tenant's token counts its recent failures with searches instead. @param {Get} get */
 async function tenantPart(get) {
-  const [latest, ...failures] = await Promise.all([
-    get("/api/v1/messages", { limit: RECENT_ROWS }),
-    get("/api/v1/messages", { state: "dead" }),
-    get("/api/v1/messages", { state: "uncertain" }),
+  const [latest, ...pages] = await Promise.all([
+    get("/api/v1/messages", { kind: "message", limit: RECENT_ROWS }),
+    get("/api/v1/messages", { kind: "message", state: "failed" }),
+    get("/api/v1/messages", { kind: "message", state: "uncertain" }),
+    get("/api/v1/messages", { kind: "request", state: "uncertain" }),
   ]);
-  const [dead, uncertain] = failures.map((page) => page.items.length);
+  const [failed, uncertain, requests] = pages.map((page) => page.items.length);
+  const stats = { runs: {}, messages: { failed, uncertain }, requests: { uncertain: requests } };
   return {
     heading: {
-      description: `Recent activity of ${ownTenant()}. Only the latest 100 failures of each kind are counted.`,
+      description: `Recent activity of ${ownTenant()}. Only the latest 100 messages of each state are counted.`,
     },
     banners: [],
-    status: { stats: { messages: { dead, uncertain } }, shards: [], packs: [] },
+    status: { stats, shards: [], packs: [] },
+    totals: null,
     content: panel(
       "Latest messages",
       [link("View all", "/messages")],
@@ -109,19 +121,20 @@ function alertPanel(items) {
   );
 }
 
-/** @param {Get} get */
-async function fetchPacks(get) {
-  if (Math.abs(now() - packsCache.at) > PACKS_TTL_MS) packsCache = { at: now(), response: await get("/api/v1/packs") };
-  return packsCache.response;
+/** @type {<Value>(key: string, load: () => Promise<Value>) => Promise<Value>} */
+async function cached(key, load) {
+  let entry = cache.get(key);
+  if (!entry || Math.abs(now() - entry.at) > CACHE_MS) cache.set(key, (entry = { at: now(), value: await load() }));
+  return entry.value;
 }
 
-function statePanel(title, counts, states, path) {
+/** Renders counts, each of which links to the path and the query of `listOf(state)`. */
+function statePanel(title, counts, states, listOf) {
   const segments = states.map((state) => ({ tone: stateTone(state), value: counts[state], name: state }));
-  const entry = ({ tone, value, name }) =>
-    link(
-      [h("span", { class: `swatch tone-${value ? tone : "muted"}` }, stateLabel(name)), h("b", null, count(value))],
-      path,
-      { state: name },
-    );
-  return section(title, bar(segments, `${title} by state`), h("div", { class: "states" }, segments.map(entry)));
+  const entry = ({ tone, value, name }) => {
+    const [path, query] = listOf(name);
+    const swatch = h("span", { class: `swatch tone-${value ? tone : "muted"}` }, stateLabel(name));
+    return link([swatch, h("b", null, count(value))], path, query);
+  };
+  return section(title, bar(segments, `${title} by status`), h("div", { class: "states" }, segments.map(entry)));
 }

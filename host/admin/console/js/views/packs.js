@@ -27,7 +27,7 @@ export async function packs({ get }) {
 function pack(name, generations) {
   const active = generations.find((generation) => generation.stage === "active");
   const wasActive = generations.some(
-    (generation) => generation.activated_at && generation.generation < active?.generation,
+    (generation) => active && generation.activated_at && generation.generation < active.generation,
   );
   const actions = active ? [wasActive ? rollbackPack(name) : null, deactivatePack(name)] : [];
   return h(
@@ -38,7 +38,7 @@ function pack(name, generations) {
       { class: "panel-head" },
       h("h2", null, name),
       link("Queue", `/queue/${name}`),
-      link("Events", "/events", { pack: name }),
+      link("Runs", "/runs", { pack: name }),
       h("div", { class: "actions" }, actions),
     ),
     active ? null : notice("bad", "This pack has no active generation, so its routes return 404."),

@@ -24,7 +24,7 @@ export async function queue({ id, get }) {
   const blocked =
     response.blocked === 0
       ? "No runs are blocked."
-      : `${count(response.blocked)} runs are blocked behind these items or behind dead heads.`;
+      : `${count(response.blocked)} runs are blocked behind these items or behind failed runs.`;
   return [
     heading("Queue", { description }),
     h("nav", { class: "tabs", "aria-label": "Packs" }, packs.map(tab)),
@@ -34,9 +34,9 @@ export async function queue({ id, get }) {
       { class: "description" },
       blocked,
       " ",
-      response.blocked > 0 ? link("Dead heads", "/events", { pack, state: "dead" }) : null,
+      response.blocked > 0 ? link("Failed runs", "/runs", { pack, status: "failed" }) : null,
     ),
-    h("p", null, link("Flows waiting for a step", "/events", { pack, state: "waiting" })),
+    h("p", null, link("Runs that wait for a step", "/runs", { pack, status: "waiting" })),
   ];
 }
 

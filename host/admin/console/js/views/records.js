@@ -12,7 +12,7 @@ const FILTERS = [{ name: "prefix", label: "Key starts with" }];
 /** Returns the parameters of a view that select a tenant's records of one pack. @param {URLSearchParams} query */
 function ownerOf(query) {
   const kind = query.get("kind") === "state" ? /** @type {const} */ ("state") : undefined;
-  return { tenant: query.get("tenant"), pack: query.get("pack"), kind };
+  return { tenant: query.get("tenant") ?? "", pack: query.get("pack") ?? "", kind };
 }
 
 /** @param {View} view */
@@ -42,7 +42,7 @@ export async function records({ path, query, get }) {
 export async function record({ query, get }) {
   const owner = ownerOf(query);
   const { tenant, pack, kind } = owner;
-  const key = query.get("key");
+  const key = query.get("key") ?? "";
   const [found, events] = await Promise.all([
     get("/api/v1/record", { ...owner, key }).catch((error) => (error.status === 404 ? null : Promise.reject(error))),
     kind && fetchPage(get, "/api/v1/events", { tenant, pack, key, limit: 10 }),

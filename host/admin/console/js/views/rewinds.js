@@ -17,7 +17,7 @@ function rewindBanner({ number, since, until, noticed_at, runs }) {
   const active = `${plural(runs, "run that was", "runs that were")} active`;
   return banner(
     "The database went back in time.",
-    [text, link(active, "/events", { active_since: since, until: noticed_at }), "."],
+    [text, link(active, "/runs", { active_since: since, until: noticed_at }), "."],
     actionButton("Acknowledge…", "primary", {
       operation: "update_rewinds",
       title: `Acknowledge rewind ${number}`,

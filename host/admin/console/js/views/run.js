@@ -1,4 +1,4 @@
-// Run detail view: its status, what it waits for, its result or failure, and its steps, children and log.
+// Run detail view: its input with its result or failure, and then its steps, children, log and details.
 
 import { cancelRun, replayRun, sendSignal, skipRun } from "../actions/work.js";
 import { withQuery } from "../api.js";
@@ -21,7 +21,7 @@ import {
   time,
 } from "../components.js";
 import { h } from "../dom.js";
-import { absolute, bytes, count, duration, generation, now, plural, relative } from "../format.js";
+import { absolute, bytes, count, elapsed, generation, plural, relative } from "../format.js";
 import { ENDED_STATUSES } from "../states.js";
 import { CALLBACK, stepSection } from "./steps.js";
 
@@ -30,23 +30,38 @@ const PAGE_CHILDREN = 15;
 /** Number of the things that a run waits for that are named. */
 const WAITS_MAX = 3;
 
+const QUEUE_REASONS = {
+  executor: "Waiting for an executor.",
+  earlier_run: "Queued behind an earlier run in the same lane.",
+  hold: "Held, because all work is on hold, or the tenant is disabled or far over its quota.",
+};
+
 const LEVEL_TONES = { trace: "muted", debug: "muted", info: "info", warn: "warn", error: "bad" };
 
 /** @param {View} view */
 export async function run({ id, query, get }) {
-  const [fromStep, fromChild] = ["from_step", "from_child"].map((name) => query.get(name) && Number(query.get(name)));
-  const item = await get("/api/v1/runs/{id}", { id, from_step: fromStep, from_child: fromChild });
-  const hasEnded = ENDED_STATUSES.includes(item.status);
-  const elapsed = (item.finished_at ? Date.parse(item.finished_at) : now()) - Date.parse(item.created_at);
+  const number = (name) => (query.get(name) ? Number(query.get(name)) : null);
+  const item = await get("/api/v1/runs/{id}", { id, from_step: number("from_step"), from_child: number("from_child") });
+  const input = await inputSection(get, item);
   const { usage } = item;
-  const outputs = [resultSection(item), responseSection(item)].filter(Boolean);
+  const outputs = [failureSection(item), resultSection(item), responseSection(item)].filter(Boolean);
   return [
     heading(`Run ${item.route}`, {
       state: badge(item.status),
-      description: copyable(item.id),
+      description: [summary(item), copyable(item.id)],
       actions: runActions(item),
     }),
     statusNotices(item),
+    h(
+      "div",
+      { class: "columns data", "data-key": "data" },
+      input,
+      outputs.length ? h("div", { class: "stack" }, outputs) : null,
+    ),
+    stepSection("Steps", item, query),
+    childSection(item, query),
+    logSection(item.logs),
+    item.reads ? section("Reads", reads(item.reads)) : null,
     section(
       "Details",
       propertyList([
@@ -58,7 +73,6 @@ export async function run({ id, query, get }) {
         ["Source", sourceLink(item)],
         ["Created", time(item.created_at)],
         ["Finished", time(item.finished_at)],
-        [hasEnded ? "Duration" : "Age", duration(elapsed)],
         ["Attempts", item.attempt > 1 ? `${item.attempt}, of which ${item.failures} failed` : null],
         ["Fuel", usage && `${count(usage.fuel)} of ${count(usage.fuel_limit)} between two awaits`],
         ["Memory", usage && `${bytes(usage.memory_bytes)} of ${bytes(usage.memory_limit_bytes)}`],
@@ -72,12 +86,25 @@ export async function run({ id, query, get }) {
         ["Output SHA-256", item.output_sha256 === null ? null : h("code", null, item.output_sha256)],
       ]),
     ),
-    outputs.length ? h("div", { class: "columns", "data-key": "outputs" }, outputs) : null,
-    stepSection("Steps", item, query),
-    childSection(item, query),
-    logSection(item.logs),
-    item.reads ? section("Reads", reads(item.reads)) : null,
   ];
+}
+
+/** Renders where and when a run has executed. @param {Schema<"Run">} item */
+function summary(item) {
+  const pack = link(generation(item), "/runs", { pack: item.pack, route: item.route });
+  const length = elapsed(item.created_at, item.finished_at);
+  const timing = item.finished_at ? `took ${length}, ${relative(item.finished_at)}` : `started ${length} ago`;
+  return h("span", { class: "summary" }, pack, ` · ${item.tenant} · ${timing}`);
+}
+
+/** Renders what the flow has received: the body of its event or its timer. @param {Get} get @param {Schema<"Run">} item */
+async function inputSection(get, { action, event_id: eventId }) {
+  const request = action ? get("/api/v1/messages/{id}", { id: action }) : get("/api/v1/events/{id}", { id: eventId });
+  // Retention can delete the input between the two requests.
+  const source = await request.catch((error) => (error.status === 404 ? null : Promise.reject(error)));
+  if (!source) return section("Input", hint("It is no longer retained."));
+  const origin = idLink(source.id, action ? "Timer" : `Event ${source.type ?? ""}`);
+  return panel("Input", [origin], body(source.body, source.content_type));
 }
 
 /** Returns the buttons that apply to a run in its current status. @param {Schema<"Run">} item */
@@ -91,7 +118,7 @@ export function runActions(item) {
 /** Renders why a run has not ended, or what is notable about its end. @param {Schema<"Run">} item */
 export function statusNotices(item) {
   const description = {
-    queued: item.state === "blocked" ? "Queued behind an earlier run in the same lane." : "Waiting for an executor.",
+    queued: item.queued_for && QUEUE_REASONS[item.queued_for],
     retrying: ["The next attempt is due ", time(item.run_after)],
     cancelling: "The run has been cancelled. It ends once its flow has compensated.",
   }[item.status];
@@ -100,7 +127,6 @@ export function statusNotices(item) {
     item.continued_as ? notice("info", "The run has continued as ", idLink(item.continued_as), ".") : null,
     item.waiting_for.length > 0 ? waitNotice(item) : null,
     item.refused_step_count > 0 ? refusalNotice(item) : null,
-    item.failure && item.state !== "done" ? failureNotice(item) : null,
   ];
 }
 
@@ -174,8 +200,8 @@ function childSection(item, query) {
   return panel(
     "Children",
     [
-      failed > 0 && link(`${count(failed)} failed`, "/events", { parent: id, status: "failed" }),
-      link(`Search all ${count(total)}`, "/events", { parent: id }),
+      failed > 0 && link(`${count(failed)} failed`, "/runs", { parent: id, status: "failed" }),
+      link(`Search all ${count(total)}`, "/runs", { parent: id }),
     ],
     table("Children", columns, children.slice(0, PAGE_CHILDREN), (child) => child.step, "No further children."),
     pages.some(Boolean) ? h("nav", { class: "pager", "aria-label": "Pages of children" }, pages) : null,
@@ -207,15 +233,12 @@ export function sourceLink({ tenant, pack, source_key: key }) {
   return key && link(key, "/record", { tenant, pack, kind: "state", key });
 }
 
-/** Renders the last failure of a run. @param {Schema<"Run">} item */
-function failureNotice({ failure, state }) {
-  const description =
-    { dead: "Failed permanently", delayed: "Last attempt failed" }[state] ?? "An earlier attempt failed";
-  return notice(
-    state === "dead" ? "bad" : "warn",
-    h("strong", null, `${description}: ${failure.class.replaceAll("_", " ")}`),
-    h("pre", null, failure.message),
-  );
+/** Renders the last failure of a run, unless it has recovered. @param {Schema<"Run">} item */
+export function failureSection({ failure, status }) {
+  if (!failure || (ENDED_STATUSES.includes(status) && status !== "failed")) return null;
+  const title = { failed: "Error", retrying: "Error of the last attempt" }[status] ?? "Error of an earlier attempt";
+  const message = h("pre", { tabindex: "0", "aria-label": "Error" }, failure.message);
+  return panel(title, [badge(failure.class, status === "failed" ? "bad" : "warn")], message);
 }
 
 /** @param {Schema<"Reads">} reads */

@@ -19,7 +19,8 @@ export async function search({ query, get }) {
   const text = query.get("q");
   const results = [];
   for (const [title, path, parameter, render] of text ? SEARCHES : []) {
-    const { items, next } = await fetchPage(get, `/api/v1${path}`, { [parameter]: text, limit: ROWS });
+    const filter = path === "/messages" ? { kind: /** @type {const} */ ("message") } : {};
+    const { items, next } = await fetchPage(get, `/api/v1${path}`, { [parameter]: text, limit: ROWS, ...filter });
     const more = items.length
       ? link("View all", path, { [parameter]: text })
       : link("Search older", path, { [parameter]: text, after: next });

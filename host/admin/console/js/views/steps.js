@@ -87,7 +87,7 @@ function fold(steps) {
   const groups = [];
   for (const step of steps.slice(0, -LAST_STEPS)) {
     const previous = groups.at(-1)?.at(-1);
-    if (previous?.number === step.number - 1 && likeness(previous) === likeness(step)) groups.at(-1).push(step);
+    if (previous?.number === step.number - 1 && likeness(previous) === likeness(step)) groups.at(-1)?.push(step);
     else groups.push([step]);
   }
   const rows = groups.flatMap((group) => (group.length < FOLD_STEPS_MIN ? group.map((step) => [step]) : [group]));
@@ -95,9 +95,12 @@ function fold(steps) {
 }
 
 /** @param {Schema<"Step">} step */
+const wasRetried = ({ attempts }) => attempts !== null && attempts > 1;
+
+/** @param {Schema<"Step">} step */
 function likeness(step) {
   const [label, tone] = outcome(step);
-  if (step.attempts > 1) return `${label} after retries`;
+  if (wasRetried(step)) return `${label} after retries`;
   return tone === "good" || label === "withdrawn" ? "uneventful" : `${label} ${step.kind}`;
 }
 
@@ -115,7 +118,7 @@ function span({ started_at: startedAt, finished_at: finishedAt }) {
 function timeScale(steps) {
   const ascending = (a, b) => a - b;
   const times = [...new Set(steps.flatMap(span))].sort(ascending);
-  const requests = steps.filter((step) => step.kind === "request" && step.finished_at && !(step.attempts > 1));
+  const requests = steps.filter((step) => step.kind === "request" && step.finished_at && !wasRetried(step));
   const durations = requests.map((step) => span(step)[1] - span(step)[0]).sort(ascending);
   const typical = durations[Math.floor(durations.length / 2)] ?? 0;
   const isLong = (gap) => gap > Math.max(LONG_GAP_REQUESTS * typical, LONG_GAP_MS_MIN);
@@ -126,7 +129,7 @@ function timeScale(steps) {
   const shortened = full * Math.min(1, FULL_LONG_GAPS_MAX / (gaps.length - short.length));
   const isShortened = (gap) => isLong(gap) && shortened > 0 && gap > shortened;
   const offsets = [0];
-  for (const gap of gaps) offsets.push(offsets.at(-1) + (isShortened(gap) ? shortened : gap));
+  for (const gap of gaps) offsets.push(offsets[offsets.length - 1] + (isShortened(gap) ? shortened : gap));
   const x = (at) => {
     const index = Math.max(
       times.findLastIndex((time) => time <= at),
@@ -182,12 +185,12 @@ function row(key, tone, cells, note, content) {
 /** @param {Schema<"Run">} item @param {Schema<"Step">[]} steps */
 function foldedRow(item, steps, scale) {
   const isUneventful = likeness(steps[0]) === "uneventful";
-  const [label, tone] = isUneventful ? ["done", "good"] : outcome(steps[0]);
+  const [label, tone] = isUneventful ? ["completed", "good"] : outcome(steps[0]);
   const kinds = Map.groupBy(steps, (step) => `${step.method ?? step.kind} ${step.target}`.trim());
   const summary = [...kinds].map(([kind, { length }]) => (kinds.size > 1 ? `${kind} × ${length}` : kind)).join(", ");
   const title = [h("strong", null, `${steps.length} steps`), " ", h("span", { class: "none" }, summary)];
   const times = steps.flatMap(span);
-  const badges = [steps[0].attempts > 1 ? badge("retried", "warn") : null, badge(label, tone)];
+  const badges = [wasRetried(steps[0]) ? badge("retried", "warn") : null, badge(label, tone)];
   const cells = [`${steps[0].number}…`, title, bars(steps, scale), Math.max(...times) - Math.min(...times), badges];
   const rows = steps.map((step) => stepRow(item, step, scale));
   return row(`steps ${steps[0].number}`, tone, cells, null, h("div", { class: "folded" }, rows));
@@ -201,7 +204,7 @@ function stepRow(item, step, scale) {
     step.kind === "request"
       ? [h("code", null, stepTitle(step)), " ", h("span", { class: "none" }, step.target)]
       : [stepTitle(step), " ", h("code", { class: "none" }, step.target === CALLBACK ? null : step.path)];
-  const badges = [step.attempts > 1 ? badge(`${step.attempts} attempts`, "warn") : null, badge(label, tone)];
+  const badges = [wasRetried(step) ? badge(`${step.attempts} attempts`, "warn") : null, badge(label, tone)];
   const note = step.error?.message ?? step.waiting?.last_error;
   const cells = [step.number, title, bars([step], scale), end - start, badges];
   return row(`step ${step.number}`, tone, cells, note, stepDetails(item, step));
@@ -232,13 +235,13 @@ function outcome({ kind, state, status, error, refused, waiting }) {
   if (refused) return ["refused", "warn"];
   if (kind === "request" && state === "withdrawn") return ["aborted", "muted"];
   if (kind === "records" && status !== null) return ["conflict", "warn"];
-  if (state === "failed") return [error.kind, "bad"];
+  if (state === "failed") return [error?.kind ?? state, "bad"];
   if (state === "completed" && status !== null) return [String(status), status < 400 ? "good" : "warn"];
-  const done = { wait: "received", start: "started", signal: "sent", timer: "fired" }[kind] ?? "done";
-  if (state === "completed") return [done, "good"];
+  const completed = { wait: "received", start: "started", signal: "sent", timer: "fired" }[kind] ?? "completed";
+  if (state === "completed") return [completed, "good"];
   if (state !== "pending") return [state, "muted"];
   if (kind !== "request" || !waiting) return [kind === "sleep" ? "sleeping" : "waiting", "info"];
-  const label = { scheduled: "queued", publishing: "in flight", retry_wait: "retrying" }[waiting.state];
+  const label = { scheduled: "queued", publishing: "in flight", retrying: "retrying" }[waiting.state];
   return [label ?? waiting.state, stateTone(waiting.state)];
 }
 
@@ -248,7 +251,7 @@ function stepDetails(item, step) {
   const due = { request: "Next attempt", sleep: "Wakes up" }[kind] ?? "Times out";
   const hasContent = kind !== "sleep" && kind !== "timer" && (kind !== "wait" || step.state === "completed");
   const failures =
-    step.attempts - step.retries - (step.state === "completed" || waiting?.state === "publishing" ? 1 : 0);
+    (step.attempts ?? 0) - step.retries - (step.state === "completed" || waiting?.state === "publishing" ? 1 : 0);
   const unlisted = failures - step.failed_attempts.length;
   return h(
     "div",
@@ -298,9 +301,10 @@ function attemptItem({ number, started_at: startedAt, duration_ms: length, error
  */
 async function exchange(item, { number }) {
   const { journal } = await get("/api/v1/runs/{id}", { id: item.id, journal: true, from_step: number });
-  const [step] = journal.steps;
+  const step = journal?.steps[0];
+  if (!step) return h("p", null, "The step is no longer retained.");
   /** @param {string} title @param {Schema<"JournalStep"> | Schema<"StepResponse">} content */
-  const part = (title, content, type) => [
+  const part = (title, content, type = "") => [
     h("h3", null, title),
     content.headers.length ? headers(content.headers) : null,
     body(content.body, type),

@@ -60,8 +60,10 @@ const COLUMNS = [
 ];
 
 /** @param {View} view */
-export async function tenants({ path, query, get }) {
-  if (ownTenant()) return tenant({ id: ownTenant(), path, query, get });
+export async function tenants(view) {
+  const id = ownTenant();
+  if (id) return tenant({ ...view, id });
+  const { path, query, get } = view;
   const page = await fetchPage(get, "/api/v1/tenants", filterOf(query, FILTERS));
   return [
     heading("Tenants", {
@@ -92,7 +94,7 @@ export async function tenant({ id: tenant, path, query, get }) {
   ]);
   const { level } = item.storage;
   const stored = `Stored: ${storedBytes(item)} · In blobs: ${bytes(item.storage.blob_bytes)} · Rows: ${storedRows(item)}`;
-  const related = ["/events", "/messages", "/lanes", "/credentials", "/tokens", "/audit"].filter(canOpen);
+  const related = ["/runs", "/events", "/messages", "/lanes", "/credentials", "/tokens", "/audit"].filter(canOpen);
   return [
     heading(tenant, {
       state: badge(item.state),

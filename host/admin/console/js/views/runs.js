@@ -1,0 +1,77 @@
+// Run list view. It searches events, each of which stands for its latest run.
+
+import { aside, badge, clip, idLink, table, time } from "../components.js";
+import { h } from "../dom.js";
+import { count, elapsed, plural, relative } from "../format.js";
+import { TENANT_FILTER, TIME_FILTERS } from "../lists.js";
+import { ownTenant } from "../session.js";
+import { RUN_STATUSES, stateLabel } from "../states.js";
+import { eventList } from "./events.js";
+import { waitLabel } from "./run.js";
+
+/** @type {Filters<"/api/v1/events">} */
+const FILTERS = [
+  { name: "status", label: "Status", options: RUN_STATUSES },
+  { name: "pack", label: "Pack" },
+  { name: "route", label: "Flow" },
+  { name: "key", label: "Source or dedup key" },
+  { ...TENANT_FILTER, more: true },
+  { name: "type", label: "Event type", more: true },
+  { name: "parent", label: "Parent run", placeholder: "run_…", more: true },
+  { name: "failure", label: "Failure", placeholder: "exception, rejected, …", more: true },
+  ...TIME_FILTERS,
+  { name: "active_since", label: "Active since (UTC)", type: "datetime-local", more: true },
+];
+
+export const FIRST_RUN_HINT = "Send a webhook to a URL under “Routes”, or use “forebay run start”.";
+
+/** A signal is an event that starts no run. @param {Schema<"EventSummary">} event */
+export const hasRun = (event) => event.run_ids.length > 0;
+
+/** @param {View} view */
+export async function runs(view) {
+  const { items } = await view.get("/api/v1/packs").catch(() => ({ items: [] }));
+  const suggestions = [...new Set(items.map(({ pack }) => pack))].sort();
+  return eventList(view, {
+    title: "Runs",
+    description: "The latest run of each event, newest first.",
+    fields: FILTERS.map((field) => (field.name === "pack" ? { ...field, suggestions } : field)),
+    isListed: hasRun,
+    firstHint: FIRST_RUN_HINT,
+    render: runTable,
+  });
+}
+
+/** Renders the latest runs of events. @type {EventTable} */
+export function runTable(rows, empty, selectColumn) {
+  /** @type {Columns<"EventSummary">} */
+  const columns = [
+    selectColumn,
+    ["Started", (event) => time(event.started_at), "fit"],
+    ["Pack", (event) => clip(event.pack), "clip"],
+    ["Flow", (event) => [idLink(event.run_ids[0], event.route), aside(event.type)], "clip primary"],
+    ["Status", status, "fit"],
+    ["Duration", (event) => event.started_at && elapsed(event.started_at, event.finished_at), "number fit"],
+    rows.some((event) => event.progress) && ["Steps", progress, "clip progress-column"],
+    ["Source", (event) => clip(event.source_key), "clip optional"],
+    !ownTenant() &&
+      new Set(rows.map((row) => row.tenant)).size > 1 && ["Tenant", (event) => clip(event.tenant), "clip"],
+  ];
+  return table("Runs", columns, rows, (event) => event.id, empty);
+}
+
+/** @param {Schema<"EventSummary">} event */
+function status({ status, failure_class: failure, replayed_at: replayedAt }) {
+  const hasFailed = status === "failed" || status === "retrying";
+  return [badge(status), aside(hasFailed && failure && stateLabel(failure), replayedAt && "replay")];
+}
+
+/** Renders how far a run has come. @param {Schema<"EventSummary">} event */
+function progress({ progress }) {
+  if (!progress) return null;
+  const { step_count: total, pending_step_count: pending, waiting_for: wait } = progress;
+  const steps = `${pending === null ? "" : `${count(total - pending)} of `}${plural(total, "step", "steps")}`;
+  const verb = wait && ({ request: "retry", sleep: "ends", wait: "times out" }[wait.kind] ?? null);
+  const waiting = wait && waitLabel(wait) + (verb && wait.until ? `, ${verb} ${relative(wait.until)}` : "");
+  return h("span", { title: waiting }, steps, aside(waiting));
+}
