@@ -3,7 +3,7 @@
 // A request names a path of the OpenAPI description. Its `parameters` fill the placeholders of that path, and the
 // remaining ones form the query string. tests/console checks all requests against the description.
 
-import { syncClock } from "./format.js";
+import { parseResponse, syncClock } from "./format.js";
 import { clearToken, token } from "./session.js";
 
 /** Root of the admin listener as the browser sees it, including the path prefix of any reverse proxy. */
@@ -100,7 +100,7 @@ function headers(body) {
 
 async function readJson(response, signal) {
   try {
-    return await response.json();
+    return parseResponse(await response.text());
   } catch (error) {
     if (signal?.aborted) throw error;
     return null;

@@ -108,6 +108,14 @@ function exactNumber(_, value, context) {
   return typeof value === "number" ? JSON.rawJSON(context.source) : value;
 }
 
+/** Parses a response. Integers that a double would round, as in the result of a run, stay as they were written. */
+export function parseResponse(text) {
+  const isRounded = (value) => Number.isInteger(value) && !Number.isSafeInteger(value) && "rawJSON" in JSON;
+  return JSON.parse(text, (key, value, context = null) =>
+    isRounded(value) ? exactNumber(key, value, context) : value,
+  );
+}
+
 /** Parses JSON that is to be sent on, without rounding its numbers where the browser can avoid that. */
 export function parseJson(text) {
   return JSON.parse(text, "rawJSON" in JSON ? exactNumber : undefined);

@@ -18,8 +18,8 @@ export async function message({ id, get }) {
       description: copyable(detail.id),
       actions: [
         isUnresolved || detail.state === "uncertain" ? resolveMessage(detail) : null,
-        isPending ? rescheduleMessage(detail) : null,
-        isPending ? cancelMessage(detail) : null,
+        isPending && detail.kind !== "timer" ? rescheduleMessage(detail) : null,
+        isPending && detail.kind !== "timer" ? cancelMessage(detail) : null,
         detail.state === "failed" ? redriveMessage(detail) : null,
       ],
     }),

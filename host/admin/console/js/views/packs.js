@@ -60,7 +60,7 @@ function columns(generations) {
   /** @param {Schema<"Generation">} generation */
   const actions = (generation) => [
     generation.stage === "active" ? null : activateGeneration(generation),
-    Object.keys(generation.unfinished).length && generation.stage !== "active"
+    generation.unfinished_runs + generation.pending_timers > 0 && generation.stage !== "active"
       ? drainGeneration(generation, otherGenerations(generation))
       : null,
   ];
@@ -68,19 +68,12 @@ function columns(generations) {
     ["Generation", generationName, "fit"],
     ["Stage", (generation) => badge(generation.stage), "fit"],
     ["Version", (generation) => generation.version ?? "unknown", "fit"],
-    ["Unfinished", unfinished, "wide"],
+    ["Unfinished runs", (generation) => count(generation.unfinished_runs), "number"],
+    ["Pending timers", (generation) => count(generation.pending_timers), "number"],
     ["Component", (generation) => bytes(generation.component_bytes), "number"],
     ["SHA-256", (generation) => h("code", { title: generation.sha256 }, generation.sha256.slice(0, 12)), "fit"],
     ["Installed", (generation) => time(generation.installed_at), "fit"],
     ["Activated", (generation) => time(generation.activated_at), "fit"],
     rowActions(actions),
   ];
-}
-
-/** Renders a generation's unfinished work by state. @param {Schema<"Generation">} generation */
-function unfinished({ unfinished }) {
-  const badges = Object.entries(unfinished).map(([state, rows]) =>
-    h("span", { class: "state-count" }, badge(state), ` ${count(rows)}`),
-  );
-  return badges.length ? badges : null;
 }

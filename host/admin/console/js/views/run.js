@@ -38,6 +38,9 @@ const QUEUE_REASONS = {
 
 const LEVEL_TONES = { trace: "muted", debug: "muted", info: "info", warn: "warn", error: "bad" };
 
+/** An input never changes, so refreshes reuse it. @type {Schema<"EventDetail"> | Schema<"MessageDetail"> | null} */
+let lastInput = null;
+
 /** @param {View} view */
 export async function run({ id, query, get }) {
   const number = (name) => (query.get(name) ? Number(query.get(name)) : null);
@@ -99,9 +102,12 @@ function summary(item) {
 
 /** Renders what the flow has received: the body of its event or its timer. @param {Get} get @param {Schema<"Run">} item */
 async function inputSection(get, { action, event_id: eventId }) {
-  const request = action ? get("/api/v1/messages/{id}", { id: action }) : get("/api/v1/events/{id}", { id: eventId });
-  // Retention can delete the input between the two requests.
-  const source = await request.catch((error) => (error.status === 404 ? null : Promise.reject(error)));
+  if (lastInput?.id !== (action ?? eventId)) {
+    const request = action ? get("/api/v1/messages/{id}", { id: action }) : get("/api/v1/events/{id}", { id: eventId });
+    // Retention can delete the input between the two requests.
+    lastInput = await request.catch((error) => (error.status === 404 ? null : Promise.reject(error)));
+  }
+  const source = lastInput;
   if (!source) return section("Input", hint("It is no longer retained."));
   const origin = idLink(source.id, action ? "Timer" : `Event ${source.type ?? ""}`);
   return panel("Input", [origin], body(source.body, source.content_type));

@@ -53,7 +53,7 @@ export function runTable(rows, empty, selectColumn) {
     ["Status", status, "fit"],
     ["Duration", (event) => event.started_at && elapsed(event.started_at, event.finished_at), "number fit"],
     rows.some((event) => event.progress) && ["Steps", progress, "clip progress-column"],
-    ["Source", (event) => clip(event.source_key), "clip optional"],
+    rows.some((event) => event.source_key) && ["Source", (event) => clip(event.source_key), "clip optional"],
     !ownTenant() &&
       new Set(rows.map((row) => row.tenant)).size > 1 && ["Tenant", (event) => clip(event.tenant), "clip"],
   ];

@@ -125,7 +125,8 @@ function timeScale(steps) {
   const gaps = times.slice(1).map((end, index) => end - times[index]);
   const short = gaps.filter((gap) => !isLong(gap));
   // A long gap stays at least as wide as any other, unless there are so many that they would take all the room.
-  const full = Math.max(...short, short.reduce((sum, gap) => sum + gap, 0) / 4);
+  // The lower bound keeps the milliseconds between two steps from filling the chart.
+  const full = Math.max(LONG_GAP_MS_MIN / 4, ...short, short.reduce((sum, gap) => sum + gap, 0) / 4);
   const shortened = full * Math.min(1, FULL_LONG_GAPS_MAX / (gaps.length - short.length));
   const isShortened = (gap) => isLong(gap) && shortened > 0 && gap > shortened;
   const offsets = [0];

@@ -67,7 +67,7 @@ export function traffic({ items: allItems, step_seconds }, isFitted) {
         ["Webhooks", "accepted", "info"],
         ["Runs", "succeeded", "good"],
         ["Requests", "requests", "busy"],
-        ["Messages", "published", "accent"],
+        ["Messages", "published", "muted"],
       ),
     }),
     h(
