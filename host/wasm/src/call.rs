@@ -91,7 +91,7 @@ impl PermitSource {
 
     async fn acquire_until(&self, deadline: Instant) -> Result<Permits, Failure> {
         let pool = &self.pool;
-        let tenant = self.caller.tenant.as_ref();
+        let tenant = Some(&self.caller.tenant);
         // Acquire the pack's permit first, so that a call waiting for it does not occupy a pool slot.
         let pack = wait_for("the pack's concurrency limit", self.pack.acquire(tenant, 1), deadline).await?;
         // This wait does not count as pressure, which would slow the claims of other tenants.
@@ -137,15 +137,14 @@ impl Call {
         };
         match instantiation.await {
             Ok(connector) => Ok(Self { store, connector, permits }),
-            Err(error) => Err(classify_instantiation(&error, store.data(), &limits)),
+            Err(error) => Err(classify_instantiation(&error, store.data())),
         }
     }
 
     /// Releases the instance, and returns the result with the fuel consumed.
     pub(super) fn finish<T>(mut self, result: wasmtime::Result<T>) -> (Result<T, Failure>, u64) {
         let fuel = end_segment(self.store.as_context_mut());
-        let state = self.store.data();
-        (result.map_err(|error| classify(&error, state, &state.manifest.limits)), fuel)
+        (result.map_err(|error| classify(&error, self.store.data())), fuel)
     }
 }
 

@@ -31,21 +31,15 @@ pub struct ComponentInterfaces {
     pub exports: Vec<String>,
 }
 
-/// A component that is valid under the contract.
-pub(super) struct Checked<'a> {
-    pub(super) interfaces: ComponentInterfaces,
-    pub(super) outline: Outline<'a>,
-}
-
 /// Validates a component against the contract and the imports declared in its manifest.
 pub(super) fn check(component: &[u8], declared: &[ImportName]) -> Result<ComponentInterfaces, LoadError> {
-    let interfaces = check_contract(component)?.interfaces;
+    let (interfaces, _) = check_contract(component)?;
     check_declared(interfaces.imports.iter().map(String::as_str), declared)?;
     Ok(interfaces)
 }
 
 /// Validates a component against the contract.
-pub(super) fn check_contract(component: &[u8]) -> Result<Checked<'_>, LoadError> {
+pub(super) fn check_contract(component: &[u8]) -> Result<(ComponentInterfaces, Outline<'_>), LoadError> {
     check_file_type(component)?;
     let outline = Outline::read(component);
     outline.check_limits()?;
@@ -62,7 +56,7 @@ pub(super) fn check_contract(component: &[u8]) -> Result<Checked<'_>, LoadError>
         imports: world.imports.keys().map(name).collect(),
         exports: world.exports.keys().map(name).collect(),
     };
-    Ok(Checked { interfaces, outline })
+    Ok((interfaces, outline))
 }
 
 /// Fails if the manifest does not declare all `imports`, which are the full names of interfaces of the contract.
@@ -206,14 +200,6 @@ impl Contract {
     fn exports(&self) -> impl Iterator<Item = Interface<'_>> {
         self.resolve.worlds[self.world].exports.values().filter_map(|item| Interface::from_item(&self.resolve, item))
     }
-
-    /// Formats the imports that a manifest may declare, for error messages.
-    fn format_imports(&self) -> String {
-        let declared = ImportName::ALL
-            .iter()
-            .filter_map(|name| self.imports().find(|host_interface| host_interface.name == name.as_str()));
-        declared.map(|host_interface| format!("`{}`", host_interface.full_name())).collect::<Vec<_>>().join(", ")
-    }
 }
 
 fn check_import(
@@ -224,27 +210,21 @@ fn check_import(
     origin: Origin,
 ) -> Result<(), LoadError> {
     let full_name = resolve.name_world_key(key);
+    let unavailable = |problem: &str| {
+        let available = ImportName::ALL.map(|name| format!("`{PACKAGE}/{name}@{VERSION}`")).join(", ");
+        reject(format!("imports `{full_name}`{problem}. Available imports: {available}"))
+    };
     let Some(imported) = Interface::from_item(resolve, item) else {
-        return reject(format!(
-            "imports `{full_name}`, which is not a package interface. Available imports: {}",
-            host_contract.format_imports()
-        ));
+        return unavailable(", which is not a package interface");
     };
     if imported.package.namespace == "wasi" {
-        return reject(format!(
-            "imports `{full_name}`: guests have no WASI (no files, network, environment, clock). {}. Available imports: {}",
-            origin.wasi_advice(),
-            host_contract.format_imports()
-        ));
+        let advice = origin.wasi_advice();
+        return unavailable(&format!(": guests have no WASI (no files, network, environment, clock). {advice}"));
     }
-    let mut imports = host_contract.imports();
-    let Some(host_interface) =
-        imports.find(|host_interface| imported.is_in_contract() && host_interface.name == imported.name)
-    else {
-        return reject(format!(
-            "imports `{full_name}`, which this host does not provide. Available imports: {}",
-            host_contract.format_imports()
-        ));
+    let is_imported =
+        |host_interface: &Interface<'_>| imported.is_in_contract() && host_interface.name == imported.name;
+    let Some(host_interface) = host_contract.imports().find(is_imported) else {
+        return unavailable(", which this host does not provide");
     };
     let host_functions = &host_contract.resolve.interfaces[host_interface.id].functions;
     match resolve.interfaces[imported.id].functions.keys().find(|function| !host_functions.contains_key(*function)) {

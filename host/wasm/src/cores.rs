@@ -38,13 +38,10 @@ pub fn turns_max() -> usize {
     env::cores().max(2)
 }
 
-/// Calls that belong to no tenant count as one more.
-type Holder = Option<TenantName>;
-
 /// Whose call it is.
 #[derive(Clone)]
 pub(super) struct Caller {
-    pub(super) tenant: Holder,
+    pub(super) tenant: TenantName,
     pub(super) pack: PackName,
     pub(super) class: QueueClass,
 }
@@ -61,7 +58,7 @@ struct State {
     /// The highest [`Account::used`] with which a turn was granted. A new account starts there.
     clock: Duration,
     /// Only the tenants that hold a turn or wait for one.
-    accounts: BTreeMap<Holder, Account>,
+    accounts: BTreeMap<TenantName, Account>,
 }
 
 #[derive(Default)]
@@ -91,7 +88,7 @@ struct Progress {
 /// The right to compute. Dropping it charges `length` to its tenant, and passes the core on.
 struct Turn {
     cores: Arc<Cores>,
-    holder: Holder,
+    tenant: TenantName,
     is_long: bool,
     length: Duration,
 }
@@ -114,7 +111,7 @@ impl Cores {
         deadline: &Deadline,
         guest: impl Future<Output = T>,
     ) -> Option<T> {
-        let tenant = caller.tenant.as_ref().map(TenantName::as_str);
+        let tenant = caller.tenant.as_str();
         let _span = tracing::trace_span!("guest", tenant, pack = %caller.pack, class = ?caller.class);
         let mut guest = pin!(guest);
         let wakeup = Arc::new(Wakeup::default());
@@ -168,24 +165,24 @@ impl Cores {
     fn grant(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
         let granted: Vec<_> = std::iter::from_fn(|| state.take_next(self.long_turns_max)).collect();
         drop(state);
-        for (holder, is_long, grant) in granted {
+        for (tenant, is_long, grant) in granted {
             // If the call has been dropped, dropping the turn passes it on. The lock must not be held here.
-            drop(grant.send(Turn { cores: Arc::clone(self), holder, is_long, length: Duration::ZERO }));
+            drop(grant.send(Turn { cores: Arc::clone(self), tenant, is_long, length: Duration::ZERO }));
         }
     }
 }
 
 impl State {
     /// Dequeues the call that gets a free core. Returns its tenant, whether it is long, and where to send its turn.
-    fn take_next(&mut self, long_turns_max: usize) -> Option<(Holder, bool, oneshot::Sender<Turn>)> {
+    fn take_next(&mut self, long_turns_max: usize) -> Option<(TenantName, bool, oneshot::Sender<Turn>)> {
         let free = self.free.checked_sub(1)?;
-        let candidates = self.accounts.iter_mut().filter_map(|(holder, account)| {
+        let candidates = self.accounts.iter_mut().filter_map(|(tenant, account)| {
             let admits_long = account.long_turns < long_turns_max;
             let mut queues = account.queues.iter().enumerate();
             let next = queues.find_map(|(index, queue)| Some((index, queue.next_call(admits_long)?)))?;
-            Some((holder, account, next))
+            Some((tenant, account, next))
         });
-        let (holder, account, (index, call)) =
+        let (tenant, account, (index, call)) =
             candidates.min_by_key(|(_, account, _)| (account.used, account.turns))?;
         let mut queue = account.queues.remove(index);
         let (progress, grant) = queue.waiting.swap_remove(call);
@@ -195,7 +192,7 @@ impl State {
         account.long_turns += usize::from(progress.is_long());
         self.free = free;
         self.clock = self.clock.max(account.used);
-        Some((holder.clone(), progress.is_long(), grant))
+        Some((tenant.clone(), progress.is_long(), grant))
     }
 }
 
@@ -235,12 +232,12 @@ impl Drop for Turn {
     fn drop(&mut self) {
         let mut state = self.cores.state.lock();
         state.free += 1;
-        let account = state.accounts.get_mut(&self.holder).expect("a tenant with a turn has an account");
+        let account = state.accounts.get_mut(&self.tenant).expect("a tenant with a turn has an account");
         account.used += self.length;
         account.turns -= 1;
         account.long_turns -= usize::from(self.is_long);
         if account.turns == 0 && account.queues.is_empty() {
-            state.accounts.remove(&self.holder);
+            state.accounts.remove(&self.tenant);
         }
         self.cores.grant(state);
     }
@@ -286,7 +283,7 @@ mod tests {
     }
 
     fn caller(tenant: &str, pack: &str, class: QueueClass) -> Caller {
-        Caller { tenant: tenant.parse().ok(), pack: pack.parse().unwrap(), class }
+        Caller { tenant: tenant.parse().unwrap(), pack: pack.parse().unwrap(), class }
     }
 
     impl Calls {

@@ -18,7 +18,8 @@ const FRAME_BYTES_MAX: usize = 120;
 const MEMORY_MIB_MAX: usize = 1_024;
 
 /// Classifies the error that ended a call.
-pub(super) fn classify(error: &wasmtime::Error, state: &CallState, limits: &GuestLimits) -> Failure {
+pub(super) fn classify(error: &wasmtime::Error, state: &CallState) -> Failure {
+    let limits = &state.manifest.limits;
     if let Some(Stop(failure)) = error.downcast_ref() {
         return failure.clone();
     }
@@ -54,12 +55,12 @@ pub(super) fn classify(error: &wasmtime::Error, state: &CallState, limits: &Gues
 }
 
 /// Classifies the error of an instantiation. Unless the guest has caused it, the host lacks a resource.
-pub(super) fn classify_instantiation(error: &wasmtime::Error, state: &CallState, limits: &GuestLimits) -> Failure {
+pub(super) fn classify_instantiation(error: &wasmtime::Error, state: &CallState) -> Failure {
     if error.is::<Trap>() || error.is::<Stop>() || error.is::<PoolConcurrencyLimitError>() {
-        return classify(error, state, limits);
+        return classify(error, state);
     }
     match state.memory.last_denial() {
-        Some(denial) => Failure::new(FailureClass::Memory, describe_denial(denial, limits)),
+        Some(denial) => Failure::new(FailureClass::Memory, describe_denial(denial, &state.manifest.limits)),
         None => Failure::new(FailureClass::Host, format!("failed to instantiate the guest: {error:#}")),
     }
 }

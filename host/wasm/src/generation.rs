@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use forebay_core::model::failure::Failure;
 use forebay_core::model::names::TenantName;
-use forebay_core::model::pack::{GenerationNumber, GuestLimits, ImportName, Manifest, Reader};
+use forebay_core::model::pack::{GenerationNumber, ImportName, Manifest, Reader};
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::reading::{Reading, RequestedRead};
 use forebay_core::model::tenant::TenantDirectory;
@@ -183,7 +183,7 @@ pub(super) fn link_and_validate(
         .instantiate_async(&mut store)
         .now_or_never()
         .expect("only epoch ticks and steps make a guest yield")
-        .map_err(|error| instantiation_error(error, store.data(), &manifest.limits))?;
+        .map_err(|error| instantiation_error(error, store.data()))?;
     Connector::new(&mut store, &instance).map_err(mismatch_error)?;
     Ok(linked)
 }
@@ -212,9 +212,9 @@ fn mismatch_error(error: wasmtime::Error) -> LoadError {
     ))
 }
 
-fn instantiation_error(error: wasmtime::Error, state: &CallState, limits: &GuestLimits) -> LoadError {
+fn instantiation_error(error: wasmtime::Error, state: &CallState) -> LoadError {
     let reason = match (state.memory.last_denial(), error.downcast_ref::<Trap>()) {
-        (Some(denial), _) => describe_denial(denial, limits),
+        (Some(denial), _) => describe_denial(denial, &state.manifest.limits),
         (None, Some(Trap::OutOfFuel)) => {
             "out of fuel during initialization: reduce the work or raise `limits.fuel`".to_owned()
         }
@@ -272,7 +272,7 @@ impl LoadedGeneration {
             return (Ok(Vec::new()), 0);
         }
         let state = CallState::for_call(&self.manifest, invocation, EntryPoint::Prepare);
-        let source = self.permit_source(Some(&invocation.event.tenant), invocation.class);
+        let source = self.permit_source(&invocation.event.tenant, invocation.class);
         let prepare = |mut call: Call| async move {
             let event = lower_event(invocation, &self.manifest);
             let flow = call.connector.forebay_connector_flow();
@@ -290,7 +290,7 @@ impl LoadedGeneration {
             return forward::run(settings, &self.manifest, invocation.event).into();
         }
         let state = CallState::for_call(&self.manifest, invocation, EntryPoint::Run);
-        let source = self.permit_source(Some(&invocation.event.tenant), invocation.class);
+        let source = self.permit_source(&invocation.event.tenant, invocation.class);
         let run = |call| instance::run(call, source.clone(), invocation, readings);
         source.call(self.linked(), state, &deadline, run).await.unwrap_or_else(|failure| Err(failure).into())
     }
@@ -304,7 +304,7 @@ impl LoadedGeneration {
         deadline: Deadline,
     ) -> Result<ReadRequest, Failure> {
         let state = CallState::for_read(self.manifest(), self.number(), reader, keys, context, EntryPoint::EncodeRead);
-        let source = self.permit_source(context.tenant.as_ref(), QueueClass::Default);
+        let source = self.permit_source(&context.tenant, QueueClass::Default);
         let encode = |mut call: Call| async move {
             let flow = call.connector.forebay_connector_flow();
             let result = flow.call_encode_read(&mut call.store, reader.name.as_str(), keys).await;
@@ -325,7 +325,7 @@ impl LoadedGeneration {
         // Cookies may contain credentials.
         response.headers.remove(header::SET_COOKIE);
         let state = CallState::for_read(self.manifest(), self.number(), reader, keys, context, EntryPoint::DecodeRead);
-        let source = self.permit_source(context.tenant.as_ref(), QueueClass::Default);
+        let source = self.permit_source(&context.tenant, QueueClass::Default);
         let response = lower_response(&response);
         let decode = |mut call: Call| async move {
             let flow = call.connector.forebay_connector_flow();
@@ -339,8 +339,8 @@ impl LoadedGeneration {
         self.linked.as_ref().expect("a forwarding pack has no readers, and runs natively")
     }
 
-    fn permit_source(&self, tenant: Option<&TenantName>, class: QueueClass) -> PermitSource {
-        let caller = Caller { tenant: tenant.cloned(), pack: self.manifest.name.clone(), class };
+    fn permit_source(&self, tenant: &TenantName, class: QueueClass) -> PermitSource {
+        let caller = Caller { tenant: tenant.clone(), pack: self.manifest.name.clone(), class };
         let pool = Arc::clone(&self.engine.pool);
         PermitSource { pool, pack: Arc::clone(&self.call_permits), caller }
     }

@@ -54,8 +54,6 @@ pub(super) struct CallState {
     pub(super) manifest: Arc<Manifest>,
     /// Whether an earlier execution has written the log lines of this segment.
     is_replay: bool,
-    /// Number of completions that the guest has received.
-    segment: u32,
     log_buffer: LogBuffer,
     setting_overrides: Option<Arc<BTreeMap<String, String>>>,
     origin: LogOrigin,
@@ -134,7 +132,6 @@ impl CallState {
             blobs: None,
             deadline: None,
             is_replay: false,
-            segment: 0,
             log_buffer: LogBuffer::default(),
             setting_overrides: None,
             origin,
@@ -149,8 +146,7 @@ impl CallState {
     pub(super) fn resume(&mut self, at: Timestamp, is_replay: bool) {
         self.now = self.now.max(at);
         self.is_replay = is_replay;
-        self.segment += 1;
-        self.random.segment = self.segment;
+        self.random.segment += 1;
     }
 
     /// Renews the log budget, with a single warning if the guest exceeded it.
@@ -177,7 +173,7 @@ impl log::Host for CallState {
             return;
         }
         let Some(line) = self.log.admit(&message) else { return };
-        self.log_buffer.push(self.segment, self.now, level.into(), line);
+        self.log_buffer.push(self.random.segment, self.now, level.into(), line);
         let LogOrigin { generation, event, call } = &self.origin;
         match level {
             log::Level::Trace => tracing::trace!(target: "guest", generation, event, call, "{line}"),

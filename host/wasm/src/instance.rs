@@ -86,7 +86,7 @@ pub(super) async fn run(call: Call, source: PermitSource, invocation: Invocation
                 commands.extend(successor.map(Command::Start));
                 validate_result(result, count, &manifest, started_at)
             }),
-            Err(error) => Err(classify(&error, store.data(), &manifest.limits)),
+            Err(error) => Err(classify(&error, store.data())),
         };
         Segment { commands, end: SegmentEnd::Ended(outcome), fuel, memory_bytes: store.data().memory.bytes() }
     };

@@ -58,8 +58,8 @@ use forebay_core::model::time::{Due, Timestamp};
 
 pub use self::blobs::BlobSource;
 pub use self::build::{
-    BuiltPack, InstantiationCheck, PackBuildOptions, PackReport, Rebuilder, TYPESCRIPT_SDK, build_pack,
-    build_unit_tests, check_pack_file, check_types, read_pack_file,
+    BuildChecks, BuiltPack, Bundler, PackBuildOptions, PackReport, TYPESCRIPT_SDK, build_pack, build_unit_tests,
+    check_pack_file, check_types, read_pack_file, rebuild_pack,
 };
 pub use self::check::ComponentInterfaces;
 #[doc(hidden)]

@@ -21,8 +21,8 @@ use sha2::{Digest, Sha256};
 
 use crate::contract::{GuestResult, steps, types};
 use crate::output::{
-    FUTURE_MAX, METHODS, PATH_BYTES_MAX, bad_output, validate_destination, validate_due, validate_headers,
-    validate_json,
+    FUTURE_MAX, PATH_BYTES_MAX, bad_output, validate_destination, validate_due, validate_headers, validate_json,
+    validate_method,
 };
 use crate::response::check_response;
 
@@ -130,8 +130,7 @@ fn validate_request(step: steps::Request, manifest: &Manifest) -> Result<StepReq
     let types::HttpRequest { method, path, mut headers, body } = step.request;
     let (destination, path) = validate_target(step.destination, path, manifest)?;
     let invalid = |problem: &str| invalid_request(destination.as_ref(), &path, problem);
-    let method = METHODS.into_iter().find(|allowed| allowed.as_str() == method);
-    let method = method.ok_or_else(|| invalid("must use GET, HEAD, OPTIONS, POST, PUT, PATCH or DELETE"))?;
+    let method = validate_method(&method).map_err(invalid)?;
     let content_type = match headers.extract_if(.., |header| header.name.eq_ignore_ascii_case("content-type")).last() {
         Some(header) => check_content_type(String::from_utf8(header.value).unwrap_or_default()).map_err(bad_output)?,
         None => String::new(),

@@ -25,7 +25,7 @@ use super::{EmittedMessage, FlowOutput, Outcome, RunOutcome, StateChange, TimerC
 const NOTE_BYTES_MAX: usize = 1_024;
 const TIMER_NAME_BYTES_MAX: usize = 255;
 /// Allowed methods. `TRACE` is excluded because it would echo the injected secrets back to the guest.
-pub(super) const METHODS: [Method; 7] =
+const METHODS: [Method; 7] =
     [Method::GET, Method::HEAD, Method::OPTIONS, Method::POST, Method::PUT, Method::PATCH, Method::DELETE];
 /// Maximum length of a path and query.
 pub(super) const PATH_BYTES_MAX: usize = 16 * 1024;
@@ -164,6 +164,12 @@ pub(super) fn validate_due(due: types::Due, since: Timestamp) -> Result<Due, Fai
     }
 }
 
+/// The error continues a sentence that begins with "the request".
+pub(super) fn validate_method(name: &str) -> Result<Method, &'static str> {
+    let method = METHODS.into_iter().find(|allowed| allowed.as_str() == name);
+    method.ok_or("must use GET, HEAD, OPTIONS, POST, PUT, PATCH or DELETE")
+}
+
 pub(super) fn validate_headers(headers: Vec<types::Header>) -> Result<Vec<Header>, Failure> {
     if headers.len() > HEADERS_MAX {
         return Err(bad_output(format!("message has {} headers (maximum {HEADERS_MAX})", headers.len())));
@@ -189,17 +195,12 @@ fn validate_message(message: types::Message, manifest: &Manifest, since: Timesta
 }
 
 pub(super) fn validate_destination(name: &str, manifest: &Manifest) -> Result<DestinationName, Failure> {
-    match manifest.destination_names().find(|declared| declared.as_str() == name) {
-        Some(declared) => Ok(declared.clone()),
-        None => {
-            let declared: Vec<&str> = manifest.destination_names().map(DestinationName::as_str).collect();
-            let truncated: String = name.chars().take(80).collect();
-            Err(bad_output(format!(
-                "emitted a message to `{truncated}`, which is not in the manifest's `destinations` [{}]",
-                declared.join(", ")
-            )))
-        }
-    }
+    manifest.destination_names().find(|declared| declared.as_str() == name).cloned().ok_or_else(|| {
+        let declared = Vec::from_iter(manifest.destination_names().map(DestinationName::as_str)).join(", ");
+        bad_output(format!(
+            "emitted a message to `{name:.80}`, which is not in the manifest's `destinations` [{declared}]"
+        ))
+    })
 }
 
 fn validate_timestamp(millis: i64, since: Timestamp) -> Result<Timestamp, Failure> {
@@ -259,7 +260,6 @@ pub(super) fn validate_reads(
 fn find_reader<'m>(name: &str, manifest: &'m Manifest) -> Result<&'m Reader, Failure> {
     manifest.reader(name).ok_or_else(|| {
         let declared: Vec<&str> = manifest.readers.iter().map(|reader| reader.name.as_str()).collect();
-        let truncated: String = name.chars().take(80).collect();
-        bad_output(format!("reader `{truncated}` is not in the manifest's `readers` [{}]", declared.join(", ")))
+        bad_output(format!("reader `{name:.80}` is not in the manifest's `readers` [{}]", declared.join(", ")))
     })
 }

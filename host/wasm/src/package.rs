@@ -38,8 +38,7 @@ impl PackFile {
         // Require exactly one zstd frame. Otherwise the same content could yield two generations, and a truncated file
         // with padding could appear complete.
         if zstd::zstd_safe::find_frame_compressed_size(bytes) != Ok(bytes.len()) {
-            let message = "truncated or followed by trailing data";
-            return Err(corrupt(io::Error::new(io::ErrorKind::InvalidData, message)));
+            return Err(corrupt(io::Error::other("truncated or followed by trailing data")));
         }
         let mut archive = open_archive(bytes)?;
         let mut manifest = None;
@@ -53,12 +52,7 @@ impl PackFile {
                 MANIFEST_NAME => (&mut manifest, MANIFEST_BYTES_MAX),
                 COMPONENT_NAME => (&mut component, COMPONENT_BYTES_MAX),
                 DIGESTS_NAME => (&mut digests, DIGESTS_BYTES_MAX),
-                _ => {
-                    return Err(LoadError(format!(
-                        "pack file contains an unexpected entry `{}`",
-                        truncate_name(&name)
-                    )));
-                }
+                _ => return Err(LoadError(format!("pack file contains an unexpected entry `{name:.80}`"))),
             };
             if slot.is_some() || !entry.header().entry_type().is_file() {
                 return Err(LoadError(format!("pack file entry `{name}` is a duplicate or not a regular file")));
@@ -143,10 +137,6 @@ fn open_archive(bytes: &[u8]) -> Result<tar::Archive<impl Read>, LoadError> {
 
 fn corrupt(error: io::Error) -> LoadError {
     LoadError(format!("the pack file is corrupt: {error}. Copy or rebuild it with `forebay pack build`"))
-}
-
-fn truncate_name(name: &str) -> String {
-    name.chars().take(80).collect()
 }
 
 /// Formats the digests like `sha256sum`, one line per file.

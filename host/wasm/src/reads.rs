@@ -19,7 +19,7 @@ use http::uri::PathAndQuery;
 use http::{Method, header};
 
 use super::contract::{GuestResult, types};
-use super::output::{METHODS, PATH_BYTES_MAX, bad_output, check_output_size, convert_failure};
+use super::output::{PATH_BYTES_MAX, bad_output, check_output_size, convert_failure, validate_method};
 
 /// Returns `true` for a header that a guest may not set. Unlike a message, a read has no other way to state its content
 /// type.
@@ -31,18 +31,11 @@ fn is_reserved(name: &HeaderName) -> bool {
 #[derive(Debug, Clone)]
 pub struct ReadContext {
     /// The tenant whose share of guest instances and CPU time the calls use.
-    pub tenant: Option<TenantName>,
+    pub tenant: TenantName,
     /// The guest's clock.
     pub now: Timestamp,
     /// The tenant's overrides of the pack's settings.
     pub settings: Option<Arc<BTreeMap<String, String>>>,
-}
-
-impl ReadContext {
-    /// Creates a context without overrides.
-    pub fn at(now: Timestamp) -> Self {
-        Self { tenant: None, now, settings: None }
-    }
 }
 
 /// A validated batch read request.
@@ -79,8 +72,7 @@ pub(super) fn validate_request(
     let headers_bytes: usize = request.headers.iter().map(|header| header.name.len() + header.value.len()).sum();
     check_output_size(request.path.len() + request.body.len() + headers_bytes, manifest)?;
     let invalid = |problem: &str| bad_output(format!("the request for reader `{}` {problem}", reader.name));
-    let method = Method::from_bytes(request.method.as_bytes()).ok().filter(|method| METHODS.contains(method));
-    let method = method.ok_or_else(|| invalid("must use GET, HEAD, OPTIONS, POST, PUT, PATCH or DELETE"))?;
+    let method = validate_method(&request.method).map_err(invalid)?;
     let path = validate_path(&request.path, reader, manifest)
         .ok_or_else(|| invalid("has an invalid path: it must be a URL, or start with `/` and be percent-encoded"))?;
     if request.headers.len() > HEADERS_MAX {

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use parking_lot::Mutex;
 
-use crate::{InstantiationCheck, PackBuildOptions, PackFile, build_pack};
+use crate::{BuildChecks, PackBuildOptions, PackFile, build_pack};
 
 /// Returns an example or test pack as built by `make packs`, rebuilding it if its sources are newer.
 pub fn example(name: &str) -> PackFile {
@@ -26,7 +26,7 @@ pub fn example(name: &str) -> PackFile {
         dir,
         output: Some(&file),
         target_directory: Some(&target_directory().join("guests")),
-        instantiation_check: InstantiationCheck::AtLoad,
+        checks: BuildChecks::Types,
     };
     if let Err(error) = build_pack(build, &mut |line| lines.push(line.to_owned())) {
         panic!("{error}\n{}", lines.join("\n"));

@@ -6,6 +6,8 @@
 //! - The SSRF guard denies every loopback, private and link-local address.
 //! - After normalization, a guest's path stays below the base URL and cannot override its parameters (CRD-3).
 
+use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::LazyLock;
 
@@ -51,11 +53,20 @@ fn check(input: &[u8]) -> bool {
 
 /// Asserts that `url` has each parameter of `base` exactly as often as `base` does.
 pub(crate) fn assert_keeps_parameters(base: &Url, url: &Url) {
-    // Lossy decoding makes different invalid names look alike.
-    for (name, _) in base.query_pairs().filter(|(name, _)| !name.contains(char::REPLACEMENT_CHARACTER)) {
-        let count = |url: &Url| url.query_pairs().filter(|(other, _)| *other == name).count();
-        assert_eq!(count(url), count(base), "{url} overrides `{name}`");
+    let counts = count_parameters(url);
+    for (name, count) in count_parameters(base) {
+        // Lossy decoding makes different invalid names look alike.
+        let is_lossy = name.contains(char::REPLACEMENT_CHARACTER);
+        assert!(is_lossy || counts.get(&name) == Some(&count), "{url} overrides `{name}`");
     }
+}
+
+fn count_parameters(url: &Url) -> BTreeMap<Cow<'_, str>, usize> {
+    let mut counts = BTreeMap::new();
+    for (name, _) in url.query_pairs() {
+        *counts.entry(name).or_default() += 1;
+    }
+    counts
 }
 
 /// Returns `true` if `pattern` covers the host that the WHATWG parser has found in `url`.

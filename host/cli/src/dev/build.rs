@@ -11,7 +11,7 @@ use forebay_api as api;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{GenerationNumber, Manifest};
 use forebay_platform::env::{self, Env};
-use forebay_wasm::{BuiltPack, InstantiationCheck, PackBuildOptions, Rebuilder, check_types};
+use forebay_wasm::{BuildChecks, BuiltPack, Bundler, PackBuildOptions, check_types, rebuild_pack};
 use tokio::sync::Mutex;
 
 use super::print_line;
@@ -23,28 +23,26 @@ const OUTPUT_LINES_MAX: usize = 200;
 /// How the announcements of slow work end. They are printed at once.
 const FIRST_BUILD_SUFFIX: &str = "(first build only)";
 
+/// The host accepts one upload at a time.
+static UPLOAD: Mutex<()> = Mutex::const_new(());
+
+/// The pack that a build has activated, or a message for the user.
+pub(super) type BuildOutcome = Result<ActivePack, String>;
+
 /// Builds one pack and installs it on the host.
 pub(super) struct Builder {
     dir: PathBuf,
     /// The pack file.
     pub(super) output: PathBuf,
     target_directory: Option<PathBuf>,
-    installer: Arc<Installer>,
-    rebuilder: Mutex<Rebuilder>,
+    client: Arc<Client>,
+    bundler: Mutex<Bundler>,
     /// The name under which the pack was last activated.
     name: Mutex<Option<PackName>>,
     /// Number of builds that have started.
     builds: AtomicU64,
     /// Whether type errors were the last thing that a check printed. A check holds the lock while it runs.
     has_type_errors: Mutex<bool>,
-}
-
-/// Changes the packs of the dev host.
-pub(super) struct Installer {
-    client: Arc<Client>,
-    /// The host accepts one upload at a time.
-    upload: Mutex<()>,
-    env: Env,
 }
 
 /// A successfully built and activated pack.
@@ -56,57 +54,46 @@ pub(super) struct ActivePack {
     pub(super) summary: String,
 }
 
-impl Installer {
-    pub(super) fn new(client: Arc<Client>, env: Env) -> Self {
-        Self { client, upload: Mutex::default(), env }
-    }
-
-    /// Deactivates what an earlier session has left under other names than these. It could hold their routes.
-    pub(super) async fn deactivate_all_but(&self, names: &[&PackName]) -> Result<(), CliError> {
-        let packs: api::Packs = self.client.get("/api/v1/packs").await?.json()?;
-        for pack in BTreeSet::from_iter(packs.items.iter().map(|item| &item.pack)) {
-            if !names.contains(&pack) {
-                self.deactivate(pack).await?;
-            }
+/// Deactivates what an earlier session has left under other names than these. It could hold their routes.
+pub(super) async fn deactivate_all_but(client: &Client, names: &[&PackName]) -> Result<(), CliError> {
+    let packs: api::Packs = client.get("/api/v1/packs").await?.json()?;
+    for pack in BTreeSet::from_iter(packs.items.iter().map(|item| &item.pack)) {
+        if !names.contains(&pack) {
+            deactivate(client, pack).await?;
         }
-        Ok(())
     }
+    Ok(())
+}
 
-    async fn deactivate(&self, pack: &PackName) -> Result<(), CliError> {
-        let request = api::Activate { generation: api::ActivationTarget::Keyword(api::ActivationKeyword::None) };
-        self.client.post_json(&format!("/api/v1/packs/{pack}/activate"), &request).await.map(drop)
-    }
+async fn deactivate(client: &Client, pack: &PackName) -> Result<(), CliError> {
+    let request = api::Activate { generation: api::ActivationTarget::Keyword(api::ActivationKeyword::None) };
+    client.post_json(&format!("/api/v1/packs/{pack}/activate"), &request).await.map(drop)
+}
 
-    async fn install(&self, file: Vec<u8>) -> Result<api::InstallResponse, CliError> {
-        let _guard = self.upload.lock().await;
-        self.client.post_file("/api/v1/packs?activate=true", file).await?.json()
-    }
+async fn install(client: &Client, file: Vec<u8>) -> Result<api::InstallResponse, CliError> {
+    let _guard = UPLOAD.lock().await;
+    client.post_file("/api/v1/packs?activate=true", file).await?.json()
 }
 
 impl Builder {
-    pub(super) fn new(
-        dir: PathBuf,
-        output: PathBuf,
-        target_directory: Option<PathBuf>,
-        installer: Arc<Installer>,
-    ) -> Self {
+    pub(super) fn new(dir: PathBuf, output: PathBuf, target_directory: Option<PathBuf>, client: Arc<Client>) -> Self {
         Self {
             dir,
             output,
             target_directory,
-            installer,
-            rebuilder: Mutex::default(),
+            client,
+            bundler: Mutex::default(),
             name: Mutex::default(),
             builds: AtomicU64::new(0),
             has_type_errors: Mutex::default(),
         }
     }
 
-    /// Builds, installs and activates the pack. On failure, returns a message for the user.
-    pub(super) async fn build(self: &Arc<Self>) -> Result<ActivePack, String> {
-        let installer = &self.installer;
+    /// Builds, installs and activates the pack.
+    pub(super) async fn build(self: &Arc<Self>) -> BuildOutcome {
+        let clock = Env::system().clock;
         let builder = Arc::clone(self);
-        let start = installer.env.clock.monotonic();
+        let start = clock.monotonic();
         self.builds.fetch_add(1, Ordering::Relaxed);
         let task = env::spawn_blocking(move || builder.write_file());
         let manifest = task.await.map_err(|error| format!("build task failed: {error}"))??.report.manifest;
@@ -115,10 +102,10 @@ impl Builder {
         let mut name = self.name.lock().await;
         if let Some(previous) = name.take_if(|name| *name != manifest.name) {
             // It would keep its routes from the renamed pack.
-            installer.deactivate(&previous).await.map_err(api_error)?;
+            deactivate(&self.client, &previous).await.map_err(api_error)?;
         }
-        let api::InstallResponse { pack, generation, .. } = installer.install(file).await.map_err(api_error)?;
-        let elapsed = (installer.env.clock.monotonic() - start).as_secs_f64();
+        let api::InstallResponse { pack, generation, .. } = install(&self.client, file).await.map_err(api_error)?;
+        let elapsed = (clock.monotonic() - start).as_secs_f64();
         let summary = format!("{pack}@{generation} is active (built in {elapsed:.1} s)");
         *name = Some(pack);
         Ok(ActivePack { manifest, generation, summary })
@@ -126,7 +113,7 @@ impl Builder {
 
     /// Returns the source files that the builds have read, as far as they are known.
     pub(super) async fn inputs(&self) -> Vec<PathBuf> {
-        self.rebuilder.lock().await.inputs().iter().cloned().collect()
+        self.bundler.lock().await.inputs.iter().cloned().collect()
     }
 
     /// Prints the type errors of the latest build, unless another one starts meanwhile.
@@ -159,7 +146,8 @@ impl Builder {
 
     fn write_file(&self) -> Result<BuiltPack, String> {
         let mut lines = Vec::new();
-        let built = self.rebuilder.blocking_lock().build(self.options(), &mut |line| collect(&mut lines, line));
+        let built =
+            rebuild_pack(self.options(), &mut self.bundler.blocking_lock(), &mut |line| collect(&mut lines, line));
         built.map_err(|error| format_build_error(&lines, &error.to_string()))
     }
 
@@ -168,7 +156,7 @@ impl Builder {
             dir: &self.dir,
             output: Some(&self.output),
             target_directory: self.target_directory.as_deref(),
-            instantiation_check: InstantiationCheck::AtLoad,
+            checks: BuildChecks::None,
         }
     }
 }

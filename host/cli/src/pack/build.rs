@@ -4,12 +4,12 @@ use std::path::PathBuf;
 
 use clap::Args;
 use forebay_api::DeclaredDestination;
-use forebay_wasm::{InstantiationCheck, PackBuildOptions, PackReport, build_pack, check_pack_file};
+use forebay_wasm::{BuildChecks, PackBuildOptions, PackReport, build_pack, check_pack_file};
 use serde::Serialize;
 
 use super::format_destination;
 use crate::exit::CliError;
-use crate::output::{format_fields, optional, print, print_as};
+use crate::output::{format_fields, join_any, optional, print, print_as};
 
 pub(super) const BUILD_HELP: &str = "\
 Rust packs require cargo; the wasm target is installed if missing. TypeScript packs require Node.js and npm, and \
@@ -35,7 +35,7 @@ Exit code 1: the pack is invalid or incompatible with this version.";
 pub(crate) struct BuildArguments {
     /// Directory containing pack.toml
     #[arg(value_name = "DIR", default_value = ".")]
-    dir: PathBuf,
+    pub(super) dir: PathBuf,
     /// Output file; defaults to NAME-VERSION.fpk in the pack directory
     #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
@@ -44,7 +44,15 @@ pub(crate) struct BuildArguments {
     target_directory: Option<PathBuf>,
     /// Print JSON
     #[arg(long)]
-    json: bool,
+    pub(super) json: bool,
+}
+
+impl BuildArguments {
+    pub(super) fn options(&self, checks: BuildChecks) -> PackBuildOptions<'_> {
+        let Self { dir, output, target_directory, .. } = self;
+        let target_directory = target_directory.as_deref();
+        PackBuildOptions { dir, output: output.as_deref(), target_directory, checks }
+    }
 }
 
 #[derive(Debug, Args)]
@@ -82,12 +90,7 @@ struct Report {
 }
 
 pub(super) fn build(args: &BuildArguments) -> Result<(), CliError> {
-    let options = PackBuildOptions {
-        dir: &args.dir,
-        output: args.output.as_deref(),
-        target_directory: args.target_directory.as_deref(),
-        instantiation_check: InstantiationCheck::AtBuild,
-    };
+    let options = args.options(BuildChecks::All);
     let built =
         build_pack(options, &mut |line| eprintln!("{line}")).map_err(|error| CliError::Failed(error.to_string()))?;
     print_report(Report::new(&built.report, built.file.display().to_string()), args.json)
@@ -130,9 +133,6 @@ impl Report {
 }
 
 fn print_report(report: Report, json: bool) -> Result<(), CliError> {
-    let readers = (!report.readers.is_empty()).then(|| report.readers.join("; "));
-    let schedules = (!report.schedules.is_empty()).then(|| report.schedules.join("; "));
-    let connections = (!report.connections.is_empty()).then(|| report.connections.join("; "));
     let text = format_fields(&[
         ("pack", Some(&format!("{} {}", report.name, report.version))),
         ("file", Some(&format!("{} ({} bytes)", report.file, report.file_bytes))),
@@ -140,9 +140,9 @@ fn print_report(report: Report, json: bool) -> Result<(), CliError> {
         ("sha256", Some(&report.sha256)),
         ("routes", Some(&report.routes.join(", "))),
         ("destinations", Some(&Vec::from_iter(report.destinations.iter().map(format_destination)).join(", "))),
-        ("readers", optional(&readers)),
-        ("schedules", optional(&schedules)),
-        ("connections", optional(&connections)),
+        ("readers", optional(&join_any(&report.readers, "; "))),
+        ("schedules", optional(&join_any(&report.schedules, "; "))),
+        ("connections", optional(&join_any(&report.connections, "; "))),
         ("imports", Some(&report.imports.join(", "))),
         ("exports", Some(&report.exports.join(", "))),
     ]);

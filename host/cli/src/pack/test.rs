@@ -1,13 +1,14 @@
 //! `forebay pack test`: runs a pack's unit tests and fixtures in the real engine.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use anyhow::Context;
 use clap::Args;
-use forebay_wasm::{InstantiationCheck, PackBuildOptions, PackFile, build_pack, build_unit_tests};
+use forebay_wasm::{BuildChecks, PackFile, build_pack, build_unit_tests};
 use serde::Serialize;
 
+use super::build::BuildArguments;
 use super::diff::diff;
 use super::unit_tests::{self, TestResult};
 use crate::exit::CliError;
@@ -43,21 +44,11 @@ Exit code 6: a unit test fails, a result differs from the expected one, or the e
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
-    /// Directory containing pack.toml
-    #[arg(value_name = "DIR", default_value = ".")]
-    dir: PathBuf,
-    /// Output file; defaults to NAME-VERSION.fpk in the pack directory
-    #[arg(long, value_name = "FILE")]
-    output: Option<PathBuf>,
+    #[command(flatten)]
+    build: BuildArguments,
     /// Update the expected results
     #[arg(long)]
     bless: bool,
-    /// Build directory, which packs can share; defaults to ~/.cache/forebay, or target-guests for Rust
-    #[arg(long, value_name = "DIR", env = "FOREBAY_GUEST_TARGET_DIR")]
-    target_directory: Option<PathBuf>,
-    /// Print JSON
-    #[arg(long)]
-    json: bool,
 }
 
 /// Results of all unit tests and fixtures.
@@ -85,7 +76,7 @@ struct FixtureResult {
 
 pub(super) async fn test(args: Arguments) -> Result<(), CliError> {
     let report = run_all(&args).await?;
-    print_as(args.json, &report, &sanitize_multiline(&format_report(&report)))?;
+    print_as(args.build.json, &report, &sanitize_multiline(&format_report(&report)))?;
     let failed = report.tests.iter().filter(|test| test.status == "failed").count();
     if failed > 0 {
         return Err(CliError::Differs(format!("{failed} of {} unit tests failed", report.tests.len())));
@@ -105,14 +96,9 @@ pub(super) async fn test(args: Arguments) -> Result<(), CliError> {
 }
 
 async fn run_all(args: &Arguments) -> anyhow::Result<Report> {
-    let build = PackBuildOptions {
-        dir: &args.dir,
-        output: args.output.as_deref(),
-        target_directory: args.target_directory.as_deref(),
-        instantiation_check: InstantiationCheck::AtLoad,
-    };
+    let build = args.build.options(BuildChecks::Types);
     let tests = build_unit_tests(build, &mut |line| eprintln!("{line}"))?;
-    let fixture_dir = args.dir.join(fixture::DIR);
+    let fixture_dir = args.build.dir.join(fixture::DIR);
     let has_fixtures = fs::read_dir(&fixture_dir).is_ok_and(|mut entries| entries.next().is_some());
     let names = if tests.is_some() && !has_fixtures { Vec::new() } else { fixture::names(&fixture_dir)? };
     let built = build_pack(build, &mut |line| eprintln!("{line}"))?;

@@ -43,11 +43,6 @@ pub struct Destinations {
 }
 
 impl Destinations {
-    /// Creates an empty set.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// Returns the destination called `name`, unless it is unknown or removed.
     pub fn get(&self, name: &DestinationName) -> Option<&Destination> {
         self.get_arc(name).map(Arc::as_ref)
@@ -146,7 +141,7 @@ impl Destinations {
 
 impl FromIterator<Destination> for Destinations {
     fn from_iter<T: IntoIterator<Item = Destination>>(destinations: T) -> Self {
-        let mut all = Self::new();
+        let mut all = Self::default();
         destinations.into_iter().for_each(|destination| all.insert(destination));
         all
     }
@@ -264,20 +259,16 @@ impl Destination {
     /// Creates an unsigned destination with [`DEFAULT_DELIVERY_POLICY`] and [`DEFAULT_DEADLINE`].
     pub fn new(name: DestinationName, url: http::Uri) -> Self {
         let DeliveryPolicy { retry, uncertain, ordering, limits, weight } = DEFAULT_DELIVERY_POLICY;
-        let secret = None;
-        let deadline = DEFAULT_DEADLINE;
-        let permanent_statuses = Vec::new();
-        let access = AccessPolicy::default();
         Self {
             name,
             url,
-            secret,
+            secret: None,
             subscribe: Vec::new(),
-            access,
-            deadline,
+            access: AccessPolicy::default(),
+            deadline: DEFAULT_DEADLINE,
             retry,
             uncertain,
-            permanent_statuses,
+            permanent_statuses: Vec::new(),
             pack_retries: true,
             response_rules: Vec::new(),
             headers: Vec::new(),
@@ -335,7 +326,7 @@ mod tests {
         assert_eq!(destinations.ordering_of(&name), Ordering::Hashed { domains: 4 });
         assert_eq!(destinations.ordering_of(&"other".parse().unwrap()), Ordering::None);
         destinations.remove(&name, Ordering::None);
-        assert_eq!(destinations, Destinations::new(), "a removed unordered destination is forgotten");
+        assert_eq!(destinations, Destinations::default(), "a removed unordered destination is forgotten");
     }
 
     // TEN-9

@@ -102,10 +102,6 @@ impl Lane {
 impl Blockers {
     /// The item heads all of its lanes.
     pub const NONE: Blockers = Blockers(0);
-
-    fn decrement(self) -> Option<Self> {
-        self.0.checked_sub(1).map(Blockers)
-    }
 }
 
 impl AddAssign for Blockers {
@@ -125,7 +121,7 @@ pub fn promote(successors: impl IntoIterator<Item = Successor>) -> Result<BTreeM
     let mut promoted = BTreeMap::new();
     for next in successors {
         let blockers = promoted.entry(next.item).or_insert(next.blockers);
-        *blockers = blockers.decrement().ok_or(BlockerUnderflow(next.item))?;
+        blockers.0 = blockers.0.checked_sub(1).ok_or(BlockerUnderflow(next.item))?;
     }
     Ok(promoted)
 }

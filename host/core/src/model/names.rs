@@ -21,12 +21,16 @@ pub struct ParseNameError {
     hint: &'static str,
 }
 
-/// The names that [`is_valid_name`] accepts, as a regular expression.
+/// The names that [`check_name`] accepts, as a regular expression.
 const NAME_PATTERN: &str = "[a-z0-9][a-z0-9_-]{0,62}";
 const SYNTAX_HINT: &str = "use 1-63 characters (a-z, 0-9, `-`, `_`) starting with a letter or digit";
 
 fn check_name(text: &str) -> Result<(), &'static str> {
-    if is_valid_name(text) { Ok(()) } else { Err(SYNTAX_HINT) }
+    let bytes = text.as_bytes();
+    let is_valid = bytes.len() <= NAME_BYTES_MAX
+        && bytes.first().is_some_and(|first| first.is_ascii_lowercase() || first.is_ascii_digit())
+        && bytes.iter().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'_'));
+    if is_valid { Ok(()) } else { Err(SYNTAX_HINT) }
 }
 
 /// Also rejects a pasted key, which would otherwise appear in every "missing secret" error.
@@ -42,6 +46,13 @@ fn check_credential_name(text: &str) -> Result<(), &'static str> {
         return Err("it looks like a token; store the token with `forebay credential set NAME`, and use that name");
     }
     check_name(text)
+}
+
+fn check_destination_name(text: &str) -> Result<(), &'static str> {
+    match text.split_once('.') {
+        Some((owner, name)) => check_name(owner).and(check_name(name)),
+        None => check_name(text.strip_prefix(TIMER_PREFIX).unwrap_or(text)),
+    }
 }
 
 fn check_message_type(text: &str) -> Result<(), &'static str> {
@@ -156,16 +167,17 @@ impl TypePattern {
     }
 }
 
-/// Address of a message.
-///
-/// | Form | Receiver |
-/// |---|---|
-/// | `crm` | A destination that all tenants share |
-/// | `acme.hooks` | A destination that tenant `acme` owns |
-/// | `timer:github` | A pack's timers |
-/// | `type:invoice.paid` | The subscribers of a type. Only in a guest's output, and never stored |
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct DestinationName(Arc<str>);
+name!(
+    /// Address of a message.
+    ///
+    /// | Form | Receiver |
+    /// |---|---|
+    /// | `crm` | A destination that all tenants share |
+    /// | `acme.hooks` | A destination that tenant `acme` owns |
+    /// | `timer:github` | A pack's timers |
+    /// | `type:invoice.paid` | The subscribers of a type. Only in a guest's output, and never stored |
+    DestinationName, "destination", check_destination_name, format!("({TIMER_PREFIX}|{NAME_PATTERN}[.])?{NAME_PATTERN}")
+);
 
 /// Cannot collide with configured names, which never contain a colon.
 const TIMER_PREFIX: &str = "timer:";
@@ -223,11 +235,8 @@ impl DestinationName {
 
     /// Parses the name of a shared destination. Rejects the other forms.
     pub fn parse_configured(text: &str) -> Result<Self, ParseNameError> {
-        if is_valid_name(text) { Ok(Self(text.into())) } else { Err(Self::parse_error(text)) }
-    }
-
-    fn parse_error(text: &str) -> ParseNameError {
-        ParseNameError { text: quotable(text), kind: "destination", hint: SYNTAX_HINT }
+        check_name(text).map_err(|hint| ParseNameError { text: quotable(text), kind: "destination", hint })?;
+        Ok(Self(text.into()))
     }
 
     /// Returns the pack if this names a pack's timers.
@@ -239,48 +248,6 @@ impl DestinationName {
     pub fn is_timer(&self) -> bool {
         self.0.starts_with(TIMER_PREFIX)
     }
-
-    /// Returns the name as a string slice.
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-}
-
-impl FromStr for DestinationName {
-    type Err = ParseNameError;
-
-    fn from_str(text: &str) -> Result<Self, ParseNameError> {
-        let is_owned = text.split_once('.').is_some_and(|(owner, name)| is_valid_name(owner) && is_valid_name(name));
-        if is_owned || is_valid_name(text.strip_prefix(TIMER_PREFIX).unwrap_or(text)) {
-            Ok(Self(text.into()))
-        } else {
-            Err(Self::parse_error(text))
-        }
-    }
-}
-
-impl fmt::Display for DestinationName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl fmt::Debug for DestinationName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&*self.0, f)
-    }
-}
-
-text_form!(
-    DestinationName,
-    string_schema().pattern(Some(format!("^({TIMER_PREFIX}|{NAME_PATTERN}[.])?{NAME_PATTERN}$")))
-);
-
-fn is_valid_name(text: &str) -> bool {
-    let bytes = text.as_bytes();
-    bytes.len() <= NAME_BYTES_MAX
-        && bytes.first().is_some_and(|first| first.is_ascii_lowercase() || first.is_ascii_digit())
-        && bytes.iter().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'_'))
 }
 
 #[cfg(test)]

@@ -172,15 +172,6 @@ impl std::fmt::Display for Cadence {
     }
 }
 
-impl Manifest {
-    /// Returns all queue classes that the routes, schedules and flows can assign.
-    pub fn queue_classes(&self) -> QueueClasses {
-        let has_only_routes = self.schedules.is_empty() && self.all_flows().next().is_none();
-        let others = if has_only_routes { QueueClasses::NONE } else { QueueClassRule::DEFAULT.classes() };
-        self.routes.iter().fold(others, |set, route| set.union(route.queue_class.classes()))
-    }
-}
-
 /// A provider's batch-read API. The guest encodes requests and decodes responses; the host makes the HTTP call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reader {
@@ -199,6 +190,13 @@ pub struct Reader {
 }
 
 impl Manifest {
+    /// Returns all queue classes that the routes, schedules and flows can assign.
+    pub fn queue_classes(&self) -> QueueClasses {
+        let has_only_routes = self.schedules.is_empty() && self.all_flows().next().is_none();
+        let others = if has_only_routes { QueueClasses::NONE } else { QueueClassRule::DEFAULT.classes() };
+        self.routes.iter().fold(others, |set, route| set.union(route.queue_class.classes()))
+    }
+
     /// Iterates over the names of the declared destinations.
     pub fn destination_names(&self) -> impl Iterator<Item = &DestinationName> {
         self.destinations.iter().map(|destination| &destination.name)

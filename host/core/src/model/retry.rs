@@ -94,8 +94,7 @@ pub fn exponential_delay(initial: Duration, max: Duration, doublings: u32) -> Du
 /// Hashes `seed` and `round` to a number in `0.0..1.0`.
 fn fraction(seed: &[u8], round: u32) -> f64 {
     let digest = Sha256::new().chain_update(seed).chain_update(round.to_be_bytes()).finalize();
-    let mut high = [0; 8];
-    high.copy_from_slice(&digest[..8]);
+    let high = std::array::from_fn(|index| digest[index]);
     // An f64 represents 53 bits exactly.
     (u64::from_be_bytes(high) >> 11) as f64 / (1u64 << 53) as f64
 }

@@ -10,66 +10,10 @@ use http::Uri;
 
 use super::names::DestinationName;
 use super::pack::DeclaredDestination;
-use super::url::{self, UrlError, is_same_origin, relative_to};
+use super::url::{self, is_same_origin, relative_to};
 
 /// The base URLs at which a tenant reaches those of a pack's destinations that exist.
 pub type BaseUrls = [(DestinationName, Uri)];
-
-/// Reason why an absolute URL has no destination. The message quotes only the origin, because the rest may be a secret.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Unresolved {
-    /// The host does not call such a URL for anybody.
-    #[error("the URL {0}")]
-    Invalid(#[from] UrlError),
-    /// No destination has anything to do with the URL.
-    #[error(
-        "no destination covers {origin}: add `{{ name = \"NAME\", url = \"{origin}\" }}` to `destinations` in \
-         pack.toml, or, if it needs no credential, add `hosts = [\"{host}\"]` to one of the entries"
-    )]
-    Unknown {
-        /// Scheme, host and port of the URL.
-        origin: String,
-        /// Its host.
-        host: String,
-    },
-    /// The destination that the flow has named has nothing to do with the URL.
-    #[error(
-        "destination `{name}` does not cover {origin}: to call that host without the credential, declare \
-         `{{ name = \"{name}\", hosts = [\"{host}\"] }}` in pack.toml"
-    )]
-    Foreign {
-        /// The destination.
-        name: DestinationName,
-        /// Scheme, host and port of the URL.
-        origin: String,
-        /// Its host.
-        host: String,
-    },
-    /// The URL has the origin of a destination, but not its path.
-    #[error(
-        "the URL is at {origin}, but its path is not below the base URL of `{name}`, or continues with `//` or an \
-         encoded `..`: correct the path, or declare another destination with a shorter `url` in pack.toml"
-    )]
-    OutsideBase {
-        /// The destination.
-        name: DestinationName,
-        /// Scheme, host and port of the URL.
-        origin: String,
-    },
-    /// Guessing could send the request with the wrong credential.
-    #[error(
-        "`{first}` and `{second}` have the same base URL at {origin}: name the destination in the request, or give \
-         each a `url` of its own in pack.toml"
-    )]
-    Ambiguous {
-        /// One destination.
-        first: DestinationName,
-        /// Another.
-        second: DestinationName,
-        /// Scheme, host and port of the URL.
-        origin: String,
-    },
-}
 
 /// Returns the destination whose `url` in the manifest is closest above `url`, and the path that leads from there.
 ///
@@ -88,13 +32,15 @@ pub fn map<'a>(
 /// Returns the destination for a `url` that [`map`] has left absolute.
 ///
 /// That is the one whose base URL is closest above it, or else the first with the most specific match among its `hosts`.
+///
+/// The error is a message for the pack's author. It quotes only the origin, because the rest may be a secret.
 pub fn resolve<'a>(
     declared: &'a [DeclaredDestination],
     base_urls: &BaseUrls,
     named: Option<&DestinationName>,
     url: &str,
-) -> Result<&'a DestinationName, Unresolved> {
-    let url = url::parse(url)?;
+) -> Result<&'a DestinationName, String> {
+    let url = url::parse(url).map_err(|error| format!("the URL {error}"))?;
     let origin = url::origin(&url);
     let base_url = |name: &DestinationName| base_urls.iter().find(|(other, _)| other == name).map(|(_, base)| base);
     let above = candidates(declared, named).filter_map(|DeclaredDestination { name, .. }| {
@@ -105,7 +51,11 @@ pub fn resolve<'a>(
     above.sort_by_key(|(depth, _)| *depth);
     match above[..] {
         [.., (depth, first), (same, second)] if depth == same => {
-            return Err(Unresolved::Ambiguous { first: first.clone(), second: second.clone(), origin });
+            // Guessing could send the request with the wrong credential.
+            return Err(format!(
+                "`{first}` and `{second}` have the same base URL at {origin}: name the destination in the request, or \
+                 give each a `url` of its own in pack.toml"
+            ));
         }
         [.., (_, name)] => return Ok(name),
         [] => {}
@@ -121,11 +71,20 @@ pub fn resolve<'a>(
     let has_same_origin = |declared: &&DeclaredDestination| {
         declared.url.iter().chain(base_url(&declared.name)).any(|base| is_same_origin(base, &url))
     };
-    let host = url.host().unwrap_or_default().to_owned();
+    let host = url.host().unwrap_or_default();
     Err(match (candidates(declared, named).find(has_same_origin), named) {
-        (Some(declared), _) => Unresolved::OutsideBase { name: declared.name.clone(), origin },
-        (None, Some(name)) => Unresolved::Foreign { name: name.clone(), origin, host },
-        (None, None) => Unresolved::Unknown { origin, host },
+        (Some(DeclaredDestination { name, .. }), _) => format!(
+            "the URL is at {origin}, but its path is not below the base URL of `{name}`, or continues with `//` or an \
+             encoded `..`: correct the path, or declare another destination with a shorter `url` in pack.toml"
+        ),
+        (None, Some(name)) => format!(
+            "destination `{name}` does not cover {origin}: to call that host without the credential, declare \
+             `{{ name = \"{name}\", hosts = [\"{host}\"] }}` in pack.toml"
+        ),
+        (None, None) => format!(
+            "no destination covers {origin}: add `{{ name = \"NAME\", url = \"{origin}\" }}` to `destinations` in \
+             pack.toml, or, if it needs no credential, add `hosts = [\"{host}\"]` to one of the entries"
+        ),
     })
 }
 
@@ -172,10 +131,9 @@ mod tests {
     fn resolved(bases: &[(&str, &str)], named: Option<&str>, url: &str) -> Result<String, String> {
         let bases = Vec::from_iter(bases.iter().map(|(text, base)| (name(text), base.parse().unwrap())));
         let url = url::normalize(url).unwrap();
-        resolve(&declared(), &bases, named.map(name).as_ref(), &url).map(|name| name.to_string()).map_err(|error| {
-            assert!(!error.to_string().contains("secret"), "{error}");
-            error.to_string()
-        })
+        resolve(&declared(), &bases, named.map(name).as_ref(), &url)
+            .map(|name| name.to_string())
+            .inspect_err(|error| assert!(!error.contains("secret"), "{error}"))
     }
 
     // URL-1

@@ -50,12 +50,8 @@ impl Verification {
 
     /// Returns `true` if the signature covers the request URL.
     pub fn signs_uri(&self) -> bool {
-        match self {
-            Verification::Plain | Verification::SharedToken { .. } | Verification::Basic { .. } => false,
-            Verification::Signature { scheme, .. } => {
-                scheme.signed.iter().any(|part| matches!(part, SignedPart::Uri(_)))
-            }
-        }
+        let Verification::Signature { scheme, .. } = self else { return false };
+        scheme.signed.iter().any(|part| matches!(part, SignedPart::Uri(_)))
     }
 }
 

@@ -17,7 +17,7 @@ use forebay_platform::env::Clock;
 use forebay_platform::outbound::Client;
 use forebay_platform::outbound::testing::{Sink, SinkRequest, SinkResponse};
 use forebay_store::testing::{self, CommitFault, LEASE, START, tenant};
-use forebay_store::{CancelOutcome, MessageDetail, OutcomeRecord, ShardId};
+use forebay_store::{CancelOutcome, OutcomeRecord, ShardId, StoredMessage};
 use forebay_tenants::Tenants;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -138,12 +138,12 @@ impl Fixture {
         self.publish(vec![message.clone()]).await[&message.id]
     }
 
-    async fn stored(&self, id: MessageId) -> MessageDetail {
+    async fn stored(&self, id: MessageId) -> StoredMessage {
         self.store.message(id).await.unwrap().unwrap()
     }
 
     async fn state(&self, id: MessageId) -> MessageState {
-        self.stored(id).await.summary.entry.state
+        self.stored(id).await.entry.state
     }
 }
 
@@ -191,7 +191,7 @@ async fn admission_is_durable_before_send_and_blocks_cancel() {
     permits.add_permits(1);
     assert_eq!(after(settlements.recv().await.unwrap().result), AfterAttempt::Published);
     let stored = fixture.stored(message.id).await;
-    assert_eq!((stored.summary.entry.state, stored.status), (MessageState::Published, Some(200)));
+    assert_eq!((stored.entry.state, stored.detail.status), (MessageState::Published, Some(200)));
 }
 
 // DRR-8
@@ -284,7 +284,7 @@ async fn removing_destination_recalls_queued_claims() {
     let fixture = Fixture::with_destination(destination(&sink), options(64)).await;
     let calls = fixture.publisher.engine.admission_queues[SizeClass::Small as usize].block_calls().await;
     let mut settlements = fixture.start_publish(fixture.emit(2).await);
-    fixture.publisher.set_destinations(&Destinations::new());
+    fixture.publisher.set_destinations(&Destinations::default());
     drop(calls);
     fixture.publisher.drain().await;
     assert_eq!(collect(&mut settlements).into_values().collect::<Vec<_>>(), [ClaimResult::Recalled; 2]);
@@ -317,7 +317,7 @@ async fn recall_frees_permit_and_leaves_message_unchanged() {
     drop(calls);
     fixture.publisher.drain().await;
     for message in &batch {
-        let entry = fixture.stored(message.id).await.summary.entry;
+        let entry = fixture.stored(message.id).await.entry;
         assert_eq!((entry.state, entry.attempt), (MessageState::Scheduled, 0));
     }
     assert!(!sink.open.has_changed().unwrap(), "unexpected connection");

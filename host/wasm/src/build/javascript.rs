@@ -14,6 +14,7 @@ use wasm_encoder::{CodeSection, ExportKind, ExportSection, Function, FunctionSec
 use wasmparser::{FuncType, Import, Parser, Payload, TypeRef};
 use wit_component::ComponentEncoder;
 
+use super::canonicalize;
 use super::npm::{Tools, access_error, write_files};
 use crate::manifest::Module;
 use crate::{LoadError, check};
@@ -51,8 +52,8 @@ impl Job {
         module: &Module,
         tests: &[PathBuf],
     ) -> Result<Self, LoadError> {
-        let pack_dir = canonicalize(pack_dir)?;
-        let entry = canonicalize(&pack_dir.join(&module.path))?;
+        let pack_dir = canonicalize(pack_dir, "module")?;
+        let entry = canonicalize(&pack_dir.join(&module.path), "module")?;
         let declared = manifest.imports.iter().map(|import| import.as_str());
         let imports = declared.chain(["steps", "codecs", "diagnostics"]).collect();
         let mut settings = describe_manifest(manifest);
@@ -64,10 +65,10 @@ impl Job {
 
 /// Compiles modules to components. It keeps the build script running, which makes it faster to repeat a job.
 #[derive(Debug, Default)]
-pub(super) struct Bundler {
+pub struct Bundler {
     script: Option<Script>,
     /// The source files of all builds so far, without those of npm packages.
-    pub(super) inputs: BTreeSet<PathBuf>,
+    pub inputs: BTreeSet<PathBuf>,
 }
 
 impl Bundler {
@@ -217,12 +218,6 @@ fn trapping_module(functions: Vec<(&str, FuncType)>) -> anyhow::Result<Vec<u8>> 
     let mut module = wasm_encoder::Module::new();
     module.section(&types).section(&declarations).section(&exports).section(&code);
     Ok(module.finish())
-}
-
-fn canonicalize(path: &Path) -> Result<PathBuf, LoadError> {
-    path.canonicalize().map_err(|error| {
-        LoadError(format!("{}: {error}. Check that `build.path` in pack.toml points to the module", path.display()))
-    })
 }
 
 #[cfg(test)]

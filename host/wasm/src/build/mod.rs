@@ -10,21 +10,20 @@ mod toolchain;
 mod typescript;
 mod unit_tests;
 
-use std::collections::BTreeSet;
 use std::fs::DirBuilder;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use forebay_core::model::hash::fnv1a;
 use forebay_core::model::pack::Manifest;
 use sha2::{Digest, Sha256};
 
-pub use self::javascript::TYPESCRIPT_SDK;
-use self::javascript::{Bundler, Job};
+use self::javascript::Job;
+pub use self::javascript::{Bundler, TYPESCRIPT_SDK};
 use self::toolchain::{TARGET, Toolchain};
 use self::typescript::TypeCheck;
 pub use self::unit_tests::build_unit_tests;
@@ -62,8 +61,8 @@ pub struct PackBuildOptions<'p> {
     /// Directory for build artifacts. Packs that share it also share compiled dependencies and tools. Defaults to
     /// `target-guests` in the pack directory for Rust, and to the user's cache directory for JavaScript.
     pub target_directory: Option<&'p Path>,
-    /// When to check that the component can be instantiated.
-    pub instantiation_check: InstantiationCheck,
+    /// Which of the slow checks the build makes.
+    pub checks: BuildChecks,
 }
 
 impl PackBuildOptions<'_> {
@@ -99,15 +98,16 @@ fn user_cache_dir() -> Option<PathBuf> {
     Some(directory)
 }
 
-/// When a new component is first compiled and instantiated.
-///
-/// The check takes about a second for Rust packs and a few seconds for TypeScript packs.
+/// The slow checks that a build makes before it writes the file, which is the same in each case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum InstantiationCheck {
-    /// During the build, before the file is written.
-    AtBuild,
-    /// When the file is loaded. For callers that load it immediately after the build.
-    AtLoad,
+pub enum BuildChecks {
+    /// The types of TypeScript, and that the component can be compiled and instantiated. The latter takes about a
+    /// second for Rust packs and a few seconds for TypeScript packs.
+    All,
+    /// Only the types. For callers that load the pack immediately after the build.
+    Types,
+    /// Neither. For callers that also call [`check_types`] themselves.
+    None,
 }
 
 /// A pack that was built and checked.
@@ -138,29 +138,7 @@ pub struct PackReport {
 
 /// Builds a pack and writes its file. `progress` receives status messages and compiler output, line by line.
 pub fn build_pack(options: PackBuildOptions<'_>, progress: &mut dyn FnMut(&str)) -> Result<BuiltPack, LoadError> {
-    build(options, &mut Bundler::default(), Types::Checked, progress)
-}
-
-/// Builds the same pack repeatedly, and keeps the tools for JavaScript running in between.
-#[derive(Debug, Default)]
-pub struct Rebuilder {
-    bundler: Bundler,
-}
-
-impl Rebuilder {
-    /// Writes the same file as [`build_pack`], but leaves the types of TypeScript to [`check_types`].
-    pub fn build(
-        &mut self,
-        options: PackBuildOptions<'_>,
-        progress: &mut dyn FnMut(&str),
-    ) -> Result<BuiltPack, LoadError> {
-        build(options, &mut self.bundler, Types::Unchecked, progress)
-    }
-
-    /// Returns the JavaScript and TypeScript files that the builds have read, except for those of npm packages.
-    pub fn inputs(&self) -> &BTreeSet<PathBuf> {
-        &self.bundler.inputs
-    }
+    rebuild_pack(options, &mut Bundler::default(), progress)
 }
 
 /// Checks the types of a pack at a low priority, if [`build_pack`] would check them. `progress` receives the errors.
@@ -179,17 +157,10 @@ pub fn check_types(options: PackBuildOptions<'_>, progress: &mut dyn FnMut(&str)
     }
 }
 
-/// Whether a build checks the types of TypeScript.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Types {
-    Checked,
-    Unchecked,
-}
-
-fn build(
+/// Like [`build_pack`], for repeated builds of one pack. `bundler` keeps the tools for JavaScript running in between.
+pub fn rebuild_pack(
     options: PackBuildOptions<'_>,
     bundler: &mut Bundler,
-    types: Types,
     progress: &mut dyn FnMut(&str),
 ) -> Result<BuiltPack, LoadError> {
     let manifest_text = options.read_manifest()?;
@@ -203,7 +174,7 @@ fn build(
         BuildRule::JavaScript(module) => {
             let job = Job::new(&manifest, options.dir, &module, &[])?;
             let tools = options.tools();
-            let type_check = (module.check_types && types == Types::Checked)
+            let type_check = (module.check_types && options.checks != BuildChecks::None)
                 .then(|| TypeCheck::start(&job.pack_dir, &job.entry, &tools, progress))
                 .transpose()?;
             let component = bundler.compile(job, &tools, progress)?;
@@ -214,7 +185,7 @@ fn build(
     progress("checking the component");
     let manifest = Arc::new(manifest);
     let interfaces = interfaces(&manifest, &component)?;
-    if options.instantiation_check == InstantiationCheck::AtBuild && manifest.forward.is_none() {
+    if options.checks == BuildChecks::All && manifest.forward.is_none() {
         // The author's own code needs no limits.
         instantiate(&manifest, &compile::compile_here(&component, cache_dir.as_deref(), Threads::PerCore)?)?;
     }
@@ -318,13 +289,7 @@ const GETRANDOM_BACKEND: &str = r#"--cfg=getrandom_backend="custom""#;
 
 /// Compiles the crate and returns its core module.
 fn compile(crate_dir: &Path, target_directory: &Path, progress: &mut dyn FnMut(&str)) -> Result<Vec<u8>, LoadError> {
-    let crate_manifest = crate_dir.join("Cargo.toml");
-    let crate_manifest = crate_manifest.canonicalize().map_err(|error| {
-        LoadError(format!(
-            "{}: {error}. Check that `build.path` in pack.toml points to the crate",
-            crate_manifest.display()
-        ))
-    })?;
+    let crate_manifest = canonicalize(&crate_dir.join("Cargo.toml"), "crate")?;
     // In a shared target directory, cargo confuses crates with the same name and version and reuses the wrong artifact.
     // An unused `--cfg` derived from the path, passed only to the final crate, tells them apart.
     let path_hash = fnv1a(crate_manifest.as_os_str().as_bytes().iter().copied());
@@ -346,20 +311,21 @@ fn compile(crate_dir: &Path, target_directory: &Path, progress: &mut dyn FnMut(&
         // These flags are meant for native builds.
         .env_remove("RUSTFLAGS")
         .env_remove("CARGO_ENCODED_RUSTFLAGS");
-    let (status, stdout) = run_command(command, "cargo", progress)?;
-    if !status.success() {
-        return Err(LoadError(format!("failed to compile the crate ({status}); see the cargo output above")));
-    }
+    let stdout = run_command(command, "compile the crate", progress)?;
     let module = find_module(&stdout, &crate_manifest)?;
     std::fs::read(&module).map_err(|error| LoadError(format!("failed to read {}: {error}", module.display())))
 }
 
-/// Runs a command to completion, forwarding stderr to `progress`. Returns the exit status and stdout.
-fn run_command(
-    mut command: Command,
-    name: &str,
-    progress: &mut dyn FnMut(&str),
-) -> Result<(ExitStatus, Vec<u8>), LoadError> {
+/// Resolves the path of a pack's crate or module, which `kind` names.
+fn canonicalize(path: &Path, kind: &str) -> Result<PathBuf, LoadError> {
+    path.canonicalize().map_err(|error| {
+        LoadError(format!("{}: {error}. Check that `build.path` in pack.toml points to the {kind}", path.display()))
+    })
+}
+
+/// Runs a command to completion, forwarding stderr to `progress`. Returns stdout, or fails if the command does.
+fn run_command(mut command: Command, purpose: &str, progress: &mut dyn FnMut(&str)) -> Result<Vec<u8>, LoadError> {
+    let name = command.get_program().display().to_string();
     let io_error = |error: std::io::Error| LoadError(format!("failed to run {name}: {error}"));
     let mut child =
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().map_err(io_error)?;
@@ -378,7 +344,10 @@ fn run_command(
         output.join().unwrap_or_else(|_| Err(std::io::Error::other("stdout reader panicked")))
     });
     let status = child.wait().map_err(io_error)?;
-    Ok((status, output.map_err(io_error)?))
+    if !status.success() {
+        return Err(LoadError(format!("failed to {purpose} ({status}); see the {name} output above")));
+    }
+    output.map_err(io_error)
 }
 
 /// Finds the crate's `.wasm` artifact in cargo's JSON output.
@@ -428,12 +397,7 @@ mod tests {
         let directory = tempfile::TempDir::new().unwrap();
         let (dir, hello) = (directory.path(), crate::testing::example("hello"));
         std::fs::write(dir.join("pack.toml"), hello.manifest_text.replace("\"rust\"", "\"component\"")).unwrap();
-        let options = PackBuildOptions {
-            dir,
-            output: None,
-            target_directory: None,
-            instantiation_check: InstantiationCheck::AtLoad,
-        };
+        let options = PackBuildOptions { dir, output: None, target_directory: None, checks: BuildChecks::Types };
         let build = || build_pack(options, &mut |_| {});
         assert!(build().unwrap_err().0.contains("Build the component first"));
         std::fs::write(dir.join("component.wasm"), wat::parse_str("(component)").unwrap()).unwrap();

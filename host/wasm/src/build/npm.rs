@@ -71,13 +71,8 @@ impl Tools {
         progress(&format!("installing {} with `npm ci` (first build only)", self.description));
         let mut command = Command::new("npm");
         command.args(["ci", "--ignore-scripts", "--no-audit", "--no-fund", "--loglevel=error"]).current_dir(tools_dir);
-        let (status, _) = run_command(command, "npm", progress)?;
-        if !status.success() {
-            return Err(LoadError(format!(
-                "failed to install the build tools ({status}); see the output above. The first build needs the npm \
-                 registry"
-            )));
-        }
+        run_command(command, "install the build tools", progress)
+            .map_err(|error| LoadError(format!("{error}. The first build needs the npm registry")))?;
         std::fs::write(&marker, digest).map_err(access_error(tools_dir))
     }
 }

@@ -46,10 +46,7 @@ pub(super) fn dependency_flags(
     let mut command = toolchain.cargo();
     command.args(["metadata", "--format-version", "1", "--filter-platform", TARGET, "--manifest-path"]);
     command.arg(crate_manifest);
-    let (status, stdout) = run_command(command, "cargo", progress)?;
-    if !status.success() {
-        return Err(LoadError(format!("failed to resolve the dependencies ({status}); see the cargo output above")));
-    }
+    let stdout = run_command(command, "resolve the dependencies", progress)?;
     let Metadata { workspace_root, packages } = serde_json::from_slice(&stdout)
         .map_err(|error| LoadError(format!("failed to parse the output of `cargo metadata`: {error}")))?;
 

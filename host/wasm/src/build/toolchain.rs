@@ -18,8 +18,8 @@ const DEBIAN_LIBRARY: &str = "/usr/lib/rustlib/src/rust/library";
 pub(super) enum Toolchain {
     /// The default compiler has the target installed.
     WithTarget,
-    /// The standard library is built from source with this compiler and linker.
-    FromSource { rustc: PathBuf, linker: PathBuf },
+    /// The standard library is built from source with Debian's compiler and this linker.
+    FromSource { linker: PathBuf },
 }
 
 impl Toolchain {
@@ -51,21 +51,18 @@ impl Toolchain {
         let version = rustc(&["--version", "--verbose"])?;
         let host = version.lines().find_map(|line| line.strip_prefix("host: ")).unwrap_or_default();
         let linker = sysroot.join("lib/rustlib").join(host).join("bin/rust-lld");
-        Ok(linker.exists().then(|| Self::FromSource { rustc: PathBuf::from(DEBIAN_RUSTC), linker }))
+        Ok(linker.exists().then_some(Self::FromSource { linker }))
     }
 
     /// Returns a `cargo` command configured for this toolchain.
     pub(super) fn cargo(&self) -> Command {
         let mut command = Command::new("cargo");
-        match self {
-            Self::WithTarget => {}
-            Self::FromSource { rustc, linker } => {
-                command
-                    .args(["-Z", "build-std=std,panic_abort"])
-                    .env("RUSTC", rustc)
-                    .env("RUSTC_BOOTSTRAP", "1")
-                    .env("CARGO_TARGET_WASM32_UNKNOWN_UNKNOWN_LINKER", linker);
-            }
+        if let Self::FromSource { linker } = self {
+            command
+                .args(["-Z", "build-std=std,panic_abort"])
+                .env("RUSTC", DEBIAN_RUSTC)
+                .env("RUSTC_BOOTSTRAP", "1")
+                .env("CARGO_TARGET_WASM32_UNKNOWN_UNKNOWN_LINKER", linker);
         }
         command
     }

@@ -21,17 +21,6 @@ use crate::LoadError;
 
 pub(super) const DIGEST_BYTES: usize = 32;
 
-/// Error loading a cached artifact.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum ArtifactError {
-    /// The contents do not match the stored digest.
-    #[error("digest mismatch: the file is truncated or corrupt")]
-    DigestMismatch,
-    /// wasmtime rejected the serialized code.
-    #[error("{0:#}")]
-    Deserialize(wasmtime::Error),
-}
-
 impl Code {
     /// Loads the code into `engine`.
     ///
@@ -51,15 +40,11 @@ pub(super) fn write(file: &mut impl Write, key: &str, code: &Code) -> io::Result
 }
 
 /// Verifies and deserializes an artifact stored under `key`.
-pub(super) fn decode(engine: &Engine, key: &str, bytes: &[u8]) -> Result<Component, ArtifactError> {
-    let Some((stored_digest, code)) = bytes.split_first_chunk::<DIGEST_BYTES>() else {
-        return Err(ArtifactError::DigestMismatch);
-    };
-    if *stored_digest != digest(key, code) {
-        return Err(ArtifactError::DigestMismatch);
-    }
+pub(super) fn decode(engine: &Engine, key: &str, bytes: &[u8]) -> Result<Component, String> {
+    let intact = bytes.split_first_chunk().filter(|(stored_digest, code)| **stored_digest == digest(key, code));
+    let (_, code) = intact.ok_or("digest mismatch: the file is truncated or corrupt")?;
     // SAFETY: `code` is the unmodified output of `Engine::precompile_component`; see the module docs.
-    unsafe { Component::deserialize(engine, code) }.map_err(ArtifactError::Deserialize)
+    unsafe { Component::deserialize(engine, code) }.map_err(|error| format!("{error:#}"))
 }
 
 fn digest(key: &str, code: &[u8]) -> [u8; DIGEST_BYTES] {

@@ -60,13 +60,8 @@ impl ArtifactCache {
             tracing::warn!(%error, "failed to read cached artifact; recompiling");
             return None;
         }
-        match artifact::decode(engine, key, &bytes) {
-            Ok(compiled) => Some(compiled),
-            Err(error) => {
-                tracing::warn!(%error, "cached artifact is invalid; recompiling");
-                None
-            }
-        }
+        let decoded = artifact::decode(engine, key, &bytes);
+        decoded.inspect_err(|error| tracing::warn!(%error, "cached artifact is invalid; recompiling")).ok()
     }
 
     pub(super) fn put(&self, digest: &[u8; 32], code: &Code) -> io::Result<()> {

@@ -136,7 +136,7 @@ pub(super) async fn compile(
 
 /// Validates and compiles a component in this process, without limits. `cache_dir` holds the [`FunctionCache`].
 pub(super) fn compile_here(component: &[u8], cache_dir: Option<&Path>, threads: Threads) -> Result<Code, LoadError> {
-    let outline = check::check_contract(component)?.outline;
+    let (_, outline) = check::check_contract(component)?;
     let functions = cache_dir.and_then(|directory| FunctionCache::open(directory, &outline)).map(Arc::new);
     let engine = engine::without_pool(threads, functions.clone().map(|functions| functions as _))?;
     let code = engine.precompile_component(component).map_err(compile_error)?;

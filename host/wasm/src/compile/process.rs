@@ -6,7 +6,7 @@
 use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::{ExitStatus, Stdio};
+use std::process::{ExitStatus, Output, Stdio};
 use std::time::Duration;
 
 use forebay_platform::env;
@@ -31,13 +31,6 @@ const INHERITED_VARIABLES: [&str; 2] = ["LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH"];
 const PANIC_EXIT_CODE: i32 = 101;
 /// The signals that a process causes itself, by a stack overflow for example.
 const CRASH_SIGNALS: [Signal; 6] = [Signal::ABORT, Signal::BUS, Signal::FPE, Signal::ILL, Signal::SEGV, Signal::TRAP];
-
-/// What a process has left behind.
-struct Output {
-    status: ExitStatus,
-    stdout: Vec<u8>,
-    stderr: Vec<u8>,
-}
 
 /// Compiles `component` in a child process, which is killed if the future is dropped.
 pub(super) async fn compile(job: &Job, component: &[u8], cache_dir: Option<&Path>) -> Result<Code, GenerationError> {

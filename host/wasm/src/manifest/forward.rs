@@ -6,7 +6,7 @@ use http::header::CONTENT_ENCODING;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::values::{Invalid, Parsed, invalid};
+use super::values::{Invalid, Parsed, forbid, invalid};
 use super::{RawLimits, RawManifest};
 
 /// One transaction stores a copy of the body for each destination.
@@ -35,9 +35,7 @@ impl RawForward {
             ("schedules", !manifest.schedules.is_empty()),
             ("state", manifest.state.is_some()),
         ];
-        if let Some((key, _)) = code_keys.into_iter().find(|(_, is_set)| *is_set) {
-            return invalid(key, "has no effect with `[forward]`, which runs no code: remove it");
-        }
+        forbid(&code_keys, "has no effect with `[forward]`, which runs no code: remove it")?;
         if !(1..=DESTINATIONS_MAX).contains(&manifest.destinations.len()) {
             return invalid("destinations", format!("must have 1 to {DESTINATIONS_MAX} entries to forward to"));
         }
@@ -79,10 +77,8 @@ pub(super) fn check_destination(destination: DeclaredDestination) -> Result<Decl
         ("retry_time_ms", destination.retries.time.is_some()),
         ("allow", !destination.retries.allow.is_empty()),
     ];
-    match step_keys.into_iter().find(|(_, is_set)| *is_set) {
-        Some((key, _)) => invalid(key, "has no effect with `[forward]`, which takes no steps: remove it"),
-        None => Ok(destination),
-    }
+    forbid(&step_keys, "has no effect with `[forward]`, which takes no steps: remove it")?;
+    Ok(destination)
 }
 
 impl From<RawForward> for Forward {

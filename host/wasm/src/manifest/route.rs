@@ -17,7 +17,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::response::RawResponse;
-use super::values::{Invalid, NameOr, Parsed, Pointer, default, invalid, unique};
+use super::values::{Invalid, NameOr, Parsed, Pointer, default, forbid, invalid, unique};
 use super::verification::{RawHandshake, RawVerify, check_handshake, check_verify, is_plain};
 
 /// Headers that carry credentials, whatever a route declares. A new generation could drop the `verify` that names one.
@@ -189,10 +189,8 @@ impl RawRoute {
     fn check_app(&mut self) -> Result<Option<AppRoute>, Invalid> {
         let Some(Parsed(name)) = self.app.take() else {
             let keys = [("account", self.account.is_some()), ("share_companion", self.share_companion.is_some())];
-            return match keys.into_iter().find(|(_, is_set)| *is_set) {
-                Some((key, _)) => invalid(key, "has no effect without an `app`: remove it or add one"),
-                None => Ok(None),
-            };
+            forbid(&keys, "has no effect without an `app`: remove it or add one")?;
+            return Ok(None);
         };
         if is_plain(&self.verify) {
             return invalid("verify", "cannot be `plain` with `app`: anyone could send events to any tenant");
@@ -227,12 +225,7 @@ impl RawRoute {
             ("failed_head", self.failed_head.is_some()),
             ("queue_class", self.queue_class.is_some()),
         ];
-        match queue_keys.into_iter().find(|(_, is_set)| *is_set) {
-            Some((key, _)) => {
-                invalid(key, "has no effect on a signal, which starts no flow and is not queued: remove it")
-            }
-            None => Ok(()),
-        }
+        forbid(&queue_keys, "has no effect on a signal, which starts no flow and is not queued: remove it")
     }
 
     fn check_ordering(&self) -> Result<(Ordering, Coalescing, FailedHeadPolicy), Invalid> {

@@ -389,7 +389,7 @@ fn parses_fixed_and_dynamic_queue_class() {
 fn parses_source_projection() {
     let base = "verify = \"plain\"\ncoalescing = \"source_projection\"";
     let route =
-        valid_route(&format!("{base}\nsource_key = {{ pointer = \"/id\" }}\nfailed_head = {{ dead = \"block\" }}"));
+        valid_route(&format!("{base}\nsource_key = {{ pointer = \"/id\" }}\nfailed_head = {{ failed = \"block\" }}"));
     assert_eq!((route.coalescing, route.ordering), (Coalescing::SourceProjection, Ordering::None));
     assert_eq!(route.source_key, Some(KeyRule::Pointer("/id".to_owned())));
     assert_eq!(route.failed_head, FailedHeadPolicy { retrying: HeadPolicy::Block, failed: HeadPolicy::Block });

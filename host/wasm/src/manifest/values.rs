@@ -22,6 +22,11 @@ pub(super) fn invalid<T>(key: &'static str, reason: impl Into<String>) -> Result
     Err(Invalid { key, reason: reason.into() })
 }
 
+/// Fails with `reason` for the first of `keys` that is set. Each is a name, and whether the manifest sets it.
+pub(super) fn forbid(keys: &[(&'static str, bool)], reason: &str) -> Result<(), Invalid> {
+    keys.iter().find(|(_, is_set)| *is_set).map_or(Ok(()), |(key, _)| invalid(key, reason))
+}
+
 /// Collects the entries of the array at `key`, rejecting duplicates.
 pub(super) fn unique<T: PartialEq + Display>(
     key: &'static str,

@@ -28,18 +28,12 @@ fn response(body: &str) -> ReadResponse {
 }
 
 async fn encode(generation: &LoadedGeneration, requested: &[&str]) -> Result<ReadRequest, Failure> {
-    generation.encode_read(&reader(generation), &keys(requested), &crate::ReadContext::at(NOW), far_deadline()).await
+    generation.encode_read(&reader(generation), &keys(requested), &read_context(NOW), far_deadline()).await
 }
 
 async fn decode(generation: &LoadedGeneration, requested: &[&str], body: &str) -> Result<DecodedRecords, Failure> {
     generation
-        .decode_read(
-            &reader(generation),
-            &keys(requested),
-            response(body),
-            &crate::ReadContext::at(NOW),
-            far_deadline(),
-        )
+        .decode_read(&reader(generation), &keys(requested), response(body), &read_context(NOW), far_deadline())
         .await
 }
 

@@ -155,6 +155,10 @@ async fn capture_log<T>(future: impl Future<Output = T>) -> (T, String) {
     (result, String::from_utf8(captured.0.lock().clone()).unwrap())
 }
 
+fn read_context(now: Timestamp) -> ReadContext {
+    ReadContext { tenant: "acme".parse().unwrap(), now, settings: None }
+}
+
 fn completed(outcome: RunOutcome) -> FlowOutput {
     let RunOutcome::Completed(output) = outcome else { panic!("{outcome:?}") };
     output

@@ -39,7 +39,7 @@ fn build(dir: &Path) -> (Result<PackFile, LoadError>, String) {
         dir,
         output: Some(output.path()),
         target_directory: Some(&tools),
-        instantiation_check: InstantiationCheck::AtLoad,
+        checks: BuildChecks::Types,
     };
     let mut log = String::new();
     let built = build_pack(options, &mut |line| log.extend([line, "\n"]));

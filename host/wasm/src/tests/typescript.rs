@@ -31,8 +31,7 @@ fn build() -> PackFile {
     fs::write(dir.join("node_modules/shout/index.d.ts"), "export default function (text: string): string;").unwrap();
     fs::write(dir.join("pack.ts"), include_str!("typescript.ts")).unwrap();
     fs::write(dir.join("pack.toml"), MANIFEST).unwrap();
-    let instantiation_check = InstantiationCheck::AtLoad;
-    let options = PackBuildOptions { dir, output: None, target_directory: Some(&tools), instantiation_check };
+    let options = PackBuildOptions { dir, output: None, target_directory: Some(&tools), checks: BuildChecks::Types };
     let mut lines = Vec::new();
     let built = build_pack(options, &mut |line| lines.push(line.to_owned()));
     PackFile::parse(&fs::read(built.unwrap_or_else(|error| panic!("{error}\n{lines:#?}")).file).unwrap()).unwrap()
@@ -214,13 +213,13 @@ async fn check_reads_and_effects(generation: &LoadedGeneration) {
     let invocation = Invocation { state: Some(b"1"), timer: Some(&timer), ..Invocation::new(&event, 1) };
     let keys = generation.prepare(invocation, deadline.clone()).await.unwrap().remove(0).keys;
     assert_eq!(
-        generation.encode_read(reader, &keys, &crate::ReadContext::at(now), deadline.clone()).await.unwrap().path,
+        generation.encode_read(reader, &keys, &read_context(now), deadline.clone()).await.unwrap().path,
         "/records?id=a"
     );
     let response =
         ReadResponse { status: http::StatusCode::OK, headers: http::HeaderMap::new(), body: r#"{"a":2}"#.into() };
     let value = generation
-        .decode_read(reader, &keys, response, &crate::ReadContext::at(now), deadline.clone())
+        .decode_read(reader, &keys, response, &read_context(now), deadline.clone())
         .await
         .unwrap()
         .records

@@ -88,12 +88,13 @@ fn failed_seeds_pass() -> anyhow::Result<()> {
 
 #[test]
 fn seed_repeats_its_trace() -> anyhow::Result<()> {
-    let is_suitable = |scenario: &Scenario| scenario.has(FaultKind::PowerLoss) && scenario.is_short();
+    let is_suitable =
+        |scenario: &Scenario| scenario.has(FaultKind::PowerLoss) && scenario.makes_checkpoints() && scenario.is_short();
     block_on(search::search(seeds(is_suitable).take(1), 2)).map(drop)
 }
 
 #[test]
-fn seed_with_checkpoints_repeats_its_trace() -> anyhow::Result<()> {
+fn unsteady_seed_repeats_its_trace() -> anyhow::Result<()> {
     block_on(search::search([UNSTEADY_SEED].into_iter(), 2)).map(drop)
 }
 

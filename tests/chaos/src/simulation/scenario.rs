@@ -145,6 +145,11 @@ impl Scenario {
         self.rounds.iter().any(|round| round.contains(&kind))
     }
 
+    /// The default interval is longer than a short scenario.
+    pub(super) fn makes_checkpoints(&self) -> bool {
+        self.settings.iter().any(|setting| setting == "checkpoints.interval_seconds = 5")
+    }
+
     pub(super) fn is_short(&self) -> bool {
         self.rounds.len() <= 2 && !self.lasts_days
     }
@@ -164,9 +169,7 @@ impl Scenario {
             format!("tenants = {:?}", self.tenants),
             format!("admin.token = '{ADMIN_TOKEN}'"),
             format!("objects.location = {objects:?}"),
-            format!(
-                "operational_events = {{ destination = '{OPERATIONS}', tenant = '{TENANT}', interval_seconds = 1 }}"
-            ),
+            format!("operational_events = {{ destination = '{OPERATIONS}@{TENANT}', interval_seconds = 1 }}"),
             format!("intake.requests_max = {requests}"),
             format!("inbound.workers_per_pack = {slots}"),
             format!("inbound.queue_profile = '{profile}'"),

@@ -96,7 +96,7 @@ impl Harness {
         let (clock, store) = (Arc::clone(&fixture.clock), fixture.store.clone());
         let receiver = Receiver::start(Arc::clone(&clock)).await;
         let checkpoint_dir = fixture.directory.path().join("checkpoints");
-        let (destinations, tenants) = (Destinations::new(), TenantDirectory::default());
+        let (destinations, tenants) = (Destinations::default(), TenantDirectory::default());
         let mut harness = Self {
             fixture,
             clock,

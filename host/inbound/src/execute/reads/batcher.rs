@@ -141,7 +141,7 @@ impl Drop for BatchTicket {
 }
 
 /// Performs the reads of `events` as one batch and returns one result per event, in order.
-pub async fn read_all(
+pub(in crate::execute) async fn read_all(
     flow: &Arc<dyn Flow>,
     generation: GenerationNumber,
     settings: Option<Arc<Settings>>,
@@ -195,11 +195,13 @@ async fn read_partition(batch_reader: &BatchReader, partition: Vec<Waiter>) {
     let now = partition.iter().map(|waiter| waiter.request.received_at).max().unwrap_or_default();
     let deadline = Deadline::last_of(partition.iter().map(|waiter| &waiter.request.deadline));
     let slots = Semaphore::new(partition.len());
-    let context = ReadContext { tenant: Some(tenant.clone()), now, settings: first.request.settings.clone() };
+    let context = ReadContext { tenant: tenant.clone(), now, settings: first.request.settings.clone() };
     let manifest = Arc::clone(flow.manifest());
-    let mut pending = PendingReads::new(partition);
+    let mut pending = PendingReads::default();
+    partition.into_iter().for_each(|waiter| pending.add(waiter));
     let mut calls = SelectAll::new();
-    for (name, keys) in pending.keys_by_reader(batch_reader) {
+    for (name, ReaderKeys { keys, merged }) in std::mem::take(&mut pending.unread) {
+        batch_reader.metrics.record_merged(&name, merged);
         let Some(reader) = manifest.reader(name.as_str()) else {
             let message = format!("the manifest has no reader `{name}`");
             let unknown = |key: String| (key, Err(Failure::new(FailureClass::BadOutput, message.clone())));
@@ -226,10 +228,13 @@ async fn read_partition(batch_reader: &BatchReader, partition: Vec<Waiter>) {
 }
 
 /// Tracks the keys that each event is still waiting for.
+#[derive(Default)]
 struct PendingReads {
     events: Vec<PendingEvent>,
+    /// The keys for which no call has been started.
+    unread: BTreeMap<ReaderName, ReaderKeys>,
     /// Indices into `events`, by reader and requested key.
-    requesters: BTreeMap<ReaderName, HashMap<String, Vec<usize>>>,
+    requesters: HashMap<(ReaderName, String), Vec<usize>>,
     resolved: HashMap<(ReaderName, String), Result<Option<Bytes>, Failure>>,
 }
 
@@ -238,49 +243,41 @@ struct PendingEvent {
     missing: usize,
 }
 
-impl PendingReads {
-    fn new(partition: Vec<Waiter>) -> Self {
-        let mut requesters: BTreeMap<ReaderName, HashMap<String, Vec<usize>>> = BTreeMap::new();
-        let mut events = Vec::with_capacity(partition.len());
-        for (index, waiter) in partition.into_iter().enumerate() {
-            let mut missing = 0;
-            for read in &waiter.request.reads {
-                for key in &read.keys {
-                    missing += 1;
-                    requesters.entry(read.reader.clone()).or_default().entry(key.clone()).or_default().push(index);
-                }
-            }
-            events.push(PendingEvent { waiter: Some(waiter), missing });
-        }
-        let mut pending = Self { events, requesters, resolved: HashMap::new() };
-        (0..pending.events.len()).for_each(|index| pending.reply_if_complete(index));
-        pending
-    }
+#[derive(Default)]
+struct ReaderKeys {
+    /// The distinct keys, in order of first request.
+    keys: Vec<String>,
+    /// The number of further requests for them.
+    merged: usize,
+}
 
-    /// Returns each reader's distinct keys, in order of first request.
-    fn keys_by_reader(&self, batch_reader: &BatchReader) -> Vec<(ReaderName, Vec<String>)> {
-        let mut by_reader: BTreeMap<ReaderName, Vec<String>> = BTreeMap::new();
-        let mut request_counts: BTreeMap<&ReaderName, usize> = BTreeMap::new();
-        for (index, event) in self.events.iter().enumerate() {
-            let Some(waiter) = &event.waiter else { continue };
-            for read in &waiter.request.reads {
-                *request_counts.entry(&read.reader).or_default() += read.keys.len();
-                let requesters = &self.requesters[&read.reader];
-                let new_keys = read.keys.iter().filter(|key| requesters[*key].first() == Some(&index)).cloned();
-                by_reader.entry(read.reader.clone()).or_default().extend(new_keys);
+impl PendingReads {
+    fn add(&mut self, waiter: Waiter) {
+        let index = self.events.len();
+        let mut missing = 0;
+        for read in &waiter.request.reads {
+            missing += read.keys.len();
+            let unread = self.unread.entry(read.reader.clone()).or_default();
+            for key in &read.keys {
+                let requesters = self.requesters.entry((read.reader.clone(), key.clone())).or_default();
+                if requesters.is_empty() {
+                    unread.keys.push(key.clone());
+                } else {
+                    unread.merged += 1;
+                }
+                requesters.push(index);
             }
         }
-        for (reader, keys) in &by_reader {
-            batch_reader.metrics.record_merged(reader, request_counts[reader] - keys.len());
-        }
-        by_reader.into_iter().collect()
+        self.events.push(PendingEvent { waiter: Some(waiter), missing });
+        self.reply_if_complete(index);
     }
 
     /// Stores the results and replies to events whose keys are now all resolved.
     fn resolve(&mut self, reader: &ReaderName, results: KeyResults) {
         for (key, record) in results {
-            let indices = self.requesters.get(reader).and_then(|keys| keys.get(&key)).cloned().unwrap_or_default();
-            self.resolved.insert((reader.clone(), key), record);
+            let key = (reader.clone(), key);
+            let indices = self.requesters.remove(&key).unwrap_or_default();
+            self.resolved.insert(key, record);
             for index in indices {
                 self.events[index].missing -= 1;
                 self.reply_if_complete(index);

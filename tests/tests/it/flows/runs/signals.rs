@@ -134,7 +134,7 @@ async fn signal_passes_the_lane_that_its_run_blocks(host: &Host) -> anyhow::Resu
 }
 
 pub(super) async fn loser_of_a_race_stays_available(host: &Host) -> anyhow::Result<()> {
-    let _never = host.env.hold("/api/race/slow");
+    let slow = host.env.hold("/api/race/slow");
     let run = host.begin(json!([
         {"race": [wait("race"), sleep(1)]},
         {"race": [wait("race"), {"path": "/race/fast"}]},
@@ -144,7 +144,10 @@ pub(super) async fn loser_of_a_race_stays_available(host: &Host) -> anyhow::Resu
     let run = run.await?;
     host.env.await_requests("/api/race/slow", 1).await?;
     let signal = host.signal("race", 1).await?;
-    host.signal("race-end", 2).await?;
+    let winner = host.signal("race-end", 2).await?;
+    // A run does not end before its requests have, even those that have lost a race.
+    wait::until("the signal wins", async || host.fate(&winner).await, |fate| fate["state"] == "consumed").await?;
+    slow.open();
     assert_eq!(host.results(&run).await?, ["slept", "200 fast", "timeout", &received("race-end", 2)]);
     assert_eq!(host.fate(&signal).await?["state"], "kept");
     assert_eq!(host.run(json!([wait("race")])).await?, [received("race", 1)]);

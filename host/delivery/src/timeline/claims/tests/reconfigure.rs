@@ -83,7 +83,7 @@ fn changes_reach_affected_lanes_in_batches() {
     harness.settle_id(plain, 1, PUBLISHED);
     // A change that arrives while another is being applied must not be lost.
     let mut changes = PendingChanges::default();
-    harness.queue_changes(&mut changes, Destinations::new());
+    harness.queue_changes(&mut changes, Destinations::default());
     assert_eq!(harness.apply_changes(&mut changes), UPDATES_MAX);
     updated.get_mut(&"ordered".parse().unwrap()).unwrap().limits.messages = 1;
     harness.queue_changes(&mut changes, updated);

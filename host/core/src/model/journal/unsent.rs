@@ -1,0 +1,242 @@
+//! Turns a step that the guest has started into what is stored for it: its row, its message and its effect.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use sha2::{Digest, Sha256};
+
+use super::{
+    Effect, JournalUpdate, Reception, Step, StepContext, StepOutcome, child_id, operation_bytes, outcome_bytes,
+    timer_outcome,
+};
+use crate::model::ids::MessageId;
+use crate::model::keys::Occurrence;
+use crate::model::message::NewMessage;
+use crate::model::names::DestinationName;
+use crate::model::signal::CallbackToken;
+use crate::model::step::{
+    ChildRun, Operation, Relation, Retries, StepCall, StepError, StepErrorKind, StepKind, StepRequest, StepResponse,
+    StepTag,
+};
+use crate::model::time::Due;
+use crate::model::{url, url_mapping};
+
+/// A step that the guest has started, and that is not stored.
+#[derive(Debug, Clone)]
+pub(super) struct Unsent {
+    pub(super) number: u32,
+    pub(super) started_after: u32,
+    pub(super) operation: Operation,
+    pub(super) key: Key,
+    pub(super) retries: u32,
+    pub(super) pacing: Pacing,
+    pub(super) is_shielded: bool,
+    /// Set if the step ends without being sent.
+    pub(super) error: Option<StepError>,
+    /// Set for a timer, which the guest receives as it becomes a step.
+    pub(super) reception: Option<Reception>,
+}
+
+/// The idempotency key of a step that is not stored.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Key {
+    New(Occurrence),
+    /// That of an earlier message, which carried the same request.
+    Kept(MessageId),
+}
+
+/// When a step's message is due.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Pacing {
+    pub(super) delay: Duration,
+    /// Whether the whole lane waits that long.
+    pub(super) throttles_lane: bool,
+}
+
+impl Unsent {
+    /// Returns `true` if this is a request that will be sent.
+    pub(super) fn is_sent(&self) -> bool {
+        self.operation.kind() == StepKind::Request && self.error.is_none()
+    }
+
+    /// Returns `true` if the guest will not receive the step, because it has done so already or has aborted it.
+    pub(super) fn is_closed(&self) -> bool {
+        self.reception.is_some() || self.error.as_ref().is_some_and(|error| error.kind == StepErrorKind::Withdrawn)
+    }
+
+    /// Adds the step and its effect to `update`, and returns the message to send for it.
+    pub(super) fn add_to(&self, update: &mut JournalUpdate, context: StepContext<'_>) -> Option<NewMessage> {
+        let (message, idempotency_key) = self.ids(context);
+        let mut operation = self.operation.clone();
+        let refusal = context.resolve(&mut operation).err();
+        let error = self.error.clone().or(refusal);
+        let takes_effect = error.is_none();
+        let outcome = error.map(Err).or_else(|| context.immediate_outcome(self.number, &operation));
+        update.bytes += (operation_bytes(&operation) + outcome.as_ref().map_or(0, outcome_bytes)).cast_signed();
+        let step = Step {
+            number: self.number,
+            started_after: self.started_after,
+            reception: self.reception,
+            message,
+            idempotency_key,
+            retries: self.retries,
+            inherited: false,
+            is_shielded: self.is_shielded,
+            operation,
+            started_at: context.now,
+            sent_at: None,
+            finished: outcome.map(|outcome| (outcome, context.now)),
+        };
+        let mut message = None;
+        if takes_effect {
+            message = context.message(&step, self.pacing);
+            update.effects.extend(context.effect(&step));
+        }
+        update.steps.push(step);
+        message
+    }
+
+    /// Returns the ID of the step's message, and its idempotency key.
+    fn ids(&self, context: StepContext<'_>) -> (MessageId, MessageId) {
+        let message = context.message_id(self.number, self.retries);
+        match self.key {
+            Key::Kept(key) => (message, key),
+            Key::New(occurrence) if self.operation.request().is_some() => (message, context.keys.key(occurrence)),
+            Key::New(occurrence) if self.operation.kind().is_child() => {
+                let id = context.keys.id(occurrence, context.now);
+                (id, id)
+            }
+            Key::New(_) => (message, message),
+        }
+    }
+}
+
+impl StepContext<'_> {
+    fn message_id(self, number: u32, retries: u32) -> MessageId {
+        let digest = Sha256::new()
+            .chain_update(self.work_item.as_bytes())
+            .chain_update(number.to_be_bytes())
+            .chain_update(retries.to_be_bytes())
+            .finalize();
+        MessageId::new(self.now, std::array::from_fn(|index| digest[index]))
+    }
+
+    /// Gives a request for an absolute URL its destination, or else returns the error that ends its step.
+    fn resolve(self, operation: &mut Operation) -> Result<(), StepError> {
+        if let Operation::Request(StepRequest { destination, path, .. }) = operation
+            && url::is_absolute(path)
+        {
+            let resolved = url_mapping::resolve(self.destinations, self.base_urls, destination.as_ref(), path)
+                .map_err(|message| StepError { kind: StepErrorKind::Refused, message })?;
+            *destination = Some(resolved.clone());
+        }
+        Ok(())
+    }
+
+    /// Returns the outcome of an operation that ends as soon as it is stored.
+    fn immediate_outcome(self, number: u32, operation: &Operation) -> Option<StepOutcome> {
+        match operation {
+            Operation::Callback => Some(match self.public_url {
+                Some(base) => Ok(StepResponse::ok(CallbackToken::new(self.work_item, number, &self.entropy).url(base))),
+                None => Err(StepError {
+                    kind: StepErrorKind::Refused,
+                    message: "a callback URL needs the host's address: set `intake.public_url`".to_owned(),
+                }),
+            }),
+            Operation::Signal { .. }
+            | Operation::Respond(_)
+            | Operation::Child(ChildRun { relation: Relation::Successor, .. }) => {
+                Some(Ok(StepResponse::ok(Bytes::new())))
+            }
+            Operation::Timer(_) => Some(timer_outcome(StepKind::Timer)),
+            Operation::Request(_)
+            | Operation::Sleep(_)
+            | Operation::Wait { .. }
+            | Operation::Child(_)
+            | Operation::Records { .. } => None,
+        }
+    }
+
+    fn effect(self, step: &Step) -> Option<Effect> {
+        let number = step.number;
+        Some(match &step.operation {
+            Operation::Wait { address, timeout } => {
+                let bytes_max = self.limits.response_bytes;
+                Effect::Wait { number, address: address.clone(), timeout: *timeout, bytes_max }
+            }
+            Operation::Child(child) => Effect::Child {
+                number,
+                id: child_id(step.idempotency_key),
+                replay_id: child_id(step.message),
+                child: child.clone(),
+                limits: self.limits.into(),
+                trace: None,
+            },
+            Operation::Signal { address, body } => {
+                Effect::Signal { id: step.idempotency_key, address: address.clone(), body: body.clone(), trace: None }
+            }
+            Operation::Respond(_) => Effect::Respond(number),
+            Operation::Records { body, .. } => {
+                Effect::Records { number, id: step.message, call: body.clone(), bytes_max: self.limits.response_bytes }
+            }
+            Operation::Request(_) | Operation::Sleep(_) | Operation::Callback | Operation::Timer(_) => return None,
+        })
+    }
+
+    /// Returns the message that carries the step's request, or is its timer.
+    fn message(self, step: &Step, pacing: Pacing) -> Option<NewMessage> {
+        match step.operation.request() {
+            Some(request) => Some(self.request_message(step, request.clone(), pacing)),
+            None => step.operation.kind().has_timer().then(|| self.timer_message(step)),
+        }
+    }
+
+    fn request_message(
+        self,
+        step: &Step,
+        request: StepRequest,
+        Pacing { delay, throttles_lane }: Pacing,
+    ) -> NewMessage {
+        let StepRequest { destination, method, path, content_type, headers, body, report_uncertain, mut options } =
+            request;
+        let destination = destination.expect("a request without a destination is refused");
+        if let Some(declared) = self.destinations.iter().find(|declared| declared.name == destination) {
+            options.timeout = options.timeout.or(declared.timeout);
+            options.retries = options.retries.or(&declared.retries);
+            options.hosts.clone_from(&declared.hosts);
+        }
+        if self.overridden.contains(&destination) {
+            options.retries = Retries::default();
+        }
+        let expire_at = options.retries.time.map_or(self.expire_at, |time| self.expire_at.min(self.now + delay + time));
+        let response_bytes_max = self.limits.response_bytes;
+        let blob_bytes_max = self.limits.blob_bytes;
+        let tag = StepTag { number: step.number, report_uncertain, throttles_lane, is_timer: false };
+        NewMessage {
+            id: step.message,
+            destination,
+            body,
+            content_type,
+            headers,
+            ordering_key: None,
+            idempotency_key: Some(step.idempotency_key.to_string()),
+            due_at: self.now + delay,
+            due_after: Some(delay),
+            expire_at: Some(expire_at),
+            action: None,
+            step: Some(StepCall { tag, method, path, response_bytes_max, blob_bytes_max, options }),
+            trace: None,
+        }
+    }
+
+    fn timer_message(self, step: &Step) -> NewMessage {
+        let due = step.operation.due().unwrap_or(Due::At(self.expire_at));
+        let tag = StepTag { number: step.number, is_timer: true, ..StepTag::default() };
+        NewMessage {
+            due_at: due.at(self.now),
+            due_after: due.delay(),
+            step: Some(StepCall { tag, ..StepCall::default() }),
+            ..NewMessage::new(step.message, DestinationName::for_timers(self.pack), "", Bytes::new(), self.now)
+        }
+    }
+}
