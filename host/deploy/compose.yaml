@@ -16,10 +16,8 @@ services:
       FOREBAY_ADMIN_TOKEN: ${ADMIN_TOKEN:?see the top of compose.yaml}
       FOREBAY_DATABASE_URL: postgres://forebay:${POSTGRES_PASSWORD}@postgres:5432/forebay?sslmode=disable
       # Every host must use the same object store, so it has a volume of its own. For hosts on several machines, set
-      # these in .env to a bucket (s3://BUCKET) and its key.
+      # these in .env to a bucket (s3://BUCKET?region=REGION&endpoint=URL) and its key.
       FOREBAY_OBJECTS_LOCATION: ${FOREBAY_OBJECTS_LOCATION:-/var/lib/forebay-objects}
-      FOREBAY_OBJECTS_ENDPOINT:
-      FOREBAY_OBJECTS_REGION:
       FOREBAY_OBJECTS_ACCESS_KEY_ID:
       FOREBAY_OBJECTS_SECRET_ACCESS_KEY:
       # Set this in .env to export traces.

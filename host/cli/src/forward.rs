@@ -1,10 +1,8 @@
 //! `forebay forward`: builds a configuration with one `[forward.NAME]` table, and serves it.
 
 use std::collections::BTreeSet;
-use std::fs::DirBuilder;
 use std::io::Write;
 use std::net::IpAddr;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -20,6 +18,7 @@ use http::Uri;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
+use super::dev::setup::create_private_dir;
 use super::exit::CliError;
 use super::output::print;
 use super::serve::{self, LocationArguments};
@@ -31,8 +30,8 @@ const FILE_HEADER: &str =
 const HELP: &str = "\
 Secrets are read from these variables, and kept in the data directory for later runs:
   FOREBAY_FORWARD_SECRET          verifies the provider's requests
-  FOREBAY_FORWARD_VERIFY_TOKEN    answers the provider's handshake, if that has a token (Meta)
   FOREBAY_FORWARD_SIGNING_SECRET  signs forwarded requests (optional; whsec_ followed by base64)
+The token of Meta's handshake is read from secrets/meta-verify-token in the data directory.
 
 The equivalent configuration for `forebay serve` is written to forward.toml in the data directory.
 
@@ -85,8 +84,9 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
         } else if std::env::var_os(SECRET_ENV_VAR).is_some() {
             eprintln!("warning: `plain` accepts requests from anyone, and ignores {SECRET_ENV_VAR}");
         }
-        if let Some(name) = route.handshake.as_ref().and_then(Handshake::secret) {
-            secrets.require(name.as_str(), "FOREBAY_FORWARD_VERIFY_TOKEN")?;
+        let token = route.handshake.as_ref().and_then(Handshake::secret);
+        if let Some(file) = token.map(|name| secrets.directory.join(name.as_str())).filter(|file| !file.exists()) {
+            return Err(CliError::Usage(format!("missing secret: write the handshake's token to {}", file.display())));
         }
     }
     write_private(data, "forward.toml", text.as_bytes())?;
@@ -212,7 +212,7 @@ impl Drop for ImportedSecrets {
 fn write_private(directory: &Path, name: &str, content: &[u8]) -> Result<(), CliError> {
     let path = directory.join(name);
     let write = || -> std::io::Result<()> {
-        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+        create_private_dir(directory)?;
         let mut file = NamedTempFile::new_in(directory)?;
         file.write_all(content)?;
         file.as_file().sync_all()?;

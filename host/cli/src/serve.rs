@@ -74,7 +74,7 @@ pub(super) async fn serve(
     launch: LaunchOptions,
     started: impl FnOnce(&RunningApp),
 ) -> Result<(), CliError> {
-    telemetry::init_logging(&config.log).map_err(|error| CliError::Usage(error.to_string()))?;
+    telemetry::init_logging(&config.log);
     let timeout = config.shutdown.timeout;
     let traces = TraceExport::start();
     let mut signals = ShutdownSignals::listen()?;

@@ -1,7 +1,6 @@
 //! The top-level document, and the constraints between its keys.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::sync::LazyLock;
 
 use forebay_core::lanes::WEIGHT_MAX;
@@ -11,16 +10,16 @@ use forebay_core::model::redact::quotable;
 use forebay_core::model::retention::EVENTS_DAYS_MIN;
 use forebay_core::model::url;
 use forebay_delivery::destinations::{InFlightMax, RawDestination};
-use forebay_platform::outbound::Proxy;
+use forebay_platform::outbound::{IpNet, Proxy};
 use forebay_platform::secrets::Secret;
 use forebay_settings::{Report, schema, section};
 use forebay_supervisor::operational_events::OperationalEventOptions;
-use forebay_wasm::PackFile;
+use forebay_wasm::{CompileLimits, PackFile};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::admin::{AdminConfig, RawAdmin, check_admin};
+use super::admin::AdminConfig;
 use super::forward::{RawForward, check_destinations};
 use super::objects::{CheckpointsConfig, ObjectsConfig, RawObjects};
 use super::operational_events::RawOperationalEvents;
@@ -42,7 +41,7 @@ pub(super) struct RawConfig {
     #[serde(default = "default_tenants")]
     tenants: Vec<String>,
     intake: IntakeConfig,
-    admin: RawAdmin,
+    admin: AdminConfig,
     quota: QuotaConfig,
     inbound: InboundConfig,
     flow: FlowConfig,
@@ -126,7 +125,7 @@ pub struct Config {
     /// Memory limits.
     pub memory: MemoryConfig,
     /// Limits on compiling a pack.
-    pub compiler: CompilerConfig,
+    pub compiler: CompileLimits,
     /// Log format and level.
     pub log: LogConfig,
     /// Settings of operational events, if they are enabled.
@@ -147,9 +146,9 @@ impl Config {
     /// Reads, merges and validates the configuration.
     pub fn load(sources: &Sources<'_>) -> Result<Self, ConfigError> {
         let mut report = Report::default();
-        let warnings = sources.warnings(&SCHEMA);
-        match sources.merge(&SCHEMA, &mut report).and_then(|document| report.deserialize(document)) {
-            Some(raw) => check(raw, report, warnings),
+        let merged = sources.merge(&SCHEMA, &mut report);
+        match merged.and_then(|(document, warnings)| Some((report.deserialize(document)?, warnings))) {
+            Some((raw, warnings)) => check(raw, report, warnings),
             None => Err(ConfigError { problems: report.into_messages() }),
         }
     }
@@ -200,9 +199,10 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
     let proxy = check_proxy(&raw.proxy, &mut report);
     let tenants = check_tenants(raw.tenants, &mut report);
     let shard_weights = check_shard_weights(&raw.timeline.shard_weights, raw.store.shards, &mut report);
-    let admin = check_admin(raw.admin, &mut report);
+    raw.admin.check(&mut report);
+    raw.log.check(&mut report);
     let operational_events = raw.operational_events.check(&tenants, &mut report);
-    let objects = raw.objects.check(&mut report);
+    let objects = raw.objects.check(raw.publish.ca_file.clone(), &mut report);
     let limits = in_flight_max(&raw.publish, &raw.memory);
     let destinations =
         raw.destinations.into_iter().filter_map(|(name, raw)| raw.check(&name, limits, &mut report)).collect();
@@ -217,7 +217,7 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
         tenants,
         shard_weights,
         intake: raw.intake,
-        admin,
+        admin: raw.admin,
         quota: raw.quota,
         forwards,
         inbound: raw.inbound,
@@ -231,7 +231,7 @@ fn check(mut raw: RawConfig, mut report: Report, mut warnings: Vec<String>) -> R
         proxy,
         retention: raw.retention,
         memory: raw.memory,
-        compiler: raw.compiler,
+        compiler: raw.compiler.limits(),
         log: raw.log,
         operational_events,
         shutdown: raw.shutdown,
@@ -306,8 +306,7 @@ fn check_shard_weights(entries: &[String], shards: Option<u16>, report: &mut Rep
 }
 
 fn check_proxy(raw: &RawProxy, report: &mut Report) -> Option<Proxy> {
-    check_networks("proxy.bypass_networks", &raw.bypass_networks, report);
-    let bypass = raw.bypass_networks.iter().filter_map(|network| network.parse().ok()).collect();
+    let bypass = check_networks("proxy.bypass_networks", &raw.bypass_networks, report);
     let proxy = Proxy::new(raw.url.as_deref()?, bypass);
     if proxy.is_none() {
         report.reject("proxy.url", "must have the form http://[user:password@]host:port");
@@ -315,21 +314,16 @@ fn check_proxy(raw: &RawProxy, report: &mut Report) -> Option<Proxy> {
     proxy
 }
 
-fn check_networks(key: &str, networks: &[String], report: &mut Report) {
-    for network in networks {
-        if !is_cidr(network) {
+/// Returns the valid `networks`, and reports the others.
+fn check_networks(key: &str, networks: &[String], report: &mut Report) -> Vec<IpNet> {
+    let parse = |network: &String| {
+        let parsed = network.parse().ok();
+        if parsed.is_none() {
             let network = quotable(network);
             let reason = format!("contains `{network}`, which is not a CIDR network such as 10.20.0.0/16 or fd00::/8");
             report.reject(key, reason);
         }
-    }
-}
-
-fn is_cidr(text: &str) -> bool {
-    let Some((address, prefix)) = text.split_once('/') else { return false };
-    match (address.parse(), prefix.parse::<u8>()) {
-        (Ok(IpAddr::V4(_)), Ok(bits)) => bits <= 32,
-        (Ok(IpAddr::V6(_)), Ok(bits)) => bits <= 128,
-        (Err(_), _) | (_, Err(_)) => false,
-    }
+        parsed
+    };
+    networks.iter().filter_map(parse).collect()
 }

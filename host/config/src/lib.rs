@@ -21,13 +21,13 @@ mod sources;
 #[cfg(test)]
 mod tests;
 
-pub use admin::{AdminConfig, TOKEN_BYTES_MIN, TokenSource};
+pub use admin::{AdminConfig, TOKEN_BYTES_MIN};
 pub use document::{Config, ConfigError, SCHEMA};
 pub use forebay_delivery::destinations::parse_destination_value;
 pub use objects::{CheckpointsConfig, ObjectsConfig};
 pub use reference::reference;
 pub use sections::{
-    CompilerConfig, FlowConfig, InboundConfig, IntakeConfig, LogConfig, LogFormat, LogLevel, MemoryConfig,
-    PublishConfig, QuotaConfig, RetentionConfig, ShutdownConfig, StoreConfig, TimelineConfig,
+    FlowConfig, InboundConfig, IntakeConfig, LogConfig, LogFormat, MemoryConfig, PublishConfig, QuotaConfig,
+    RetentionConfig, ShutdownConfig, StoreConfig, TimelineConfig,
 };
 pub use sources::{FlagOverride, Sources};

@@ -33,39 +33,33 @@ section! {
 section! {
     /// The object store for large response bodies (blobs) and checkpoints: a directory or an S3 bucket.
     pub(super) struct RawObjects {
-        /// A directory, or `s3://BUCKET[/PREFIX]`, in which the host creates `blobs` and `checkpoints`. Defaults to the
-        /// data directory. Hosts that share a database must also share the location if their flows use blobs. Give a
-        /// bucket a lifecycle rule that aborts incomplete multipart uploads.
+        /// A directory, or `s3://BUCKET[/PREFIX]`, in which the host creates `blobs` and `checkpoints`. Append
+        /// `?region=REGION` unless that is `us-east-1`, and `endpoint=URL` for other stores than AWS S3, as in
+        /// `s3://forebay?region=eu&endpoint=https://s3.example.com:9000`. Defaults to the data directory. Hosts that
+        /// share a database must also share the location if their flows use blobs. Give a bucket a lifecycle rule that
+        /// aborts incomplete multipart uploads.
         #[schemars(length(min = 1))]
         location: Option<String> = None,
         /// Disk space that blobs leave free if the location is a directory, so that the database can go on writing.
         #[serde(rename = "reserve_mib", with = "Mib")]
         #[schemars(range(min = 0, max = 1_000_000_000))]
         reserve_bytes: usize = 1 << 30,
-        /// Bucket region.
-        #[schemars(length(min = 1))]
-        region: String = "us-east-1".to_owned(),
-        /// Endpoint URL for object stores other than AWS S3, such as `https://s3.example.com:9000`.
-        #[schemars(length(min = 1))]
-        endpoint: Option<String> = None,
         /// S3 access key ID. Required for a bucket.
         #[schemars(length(min = 1))]
         access_key_id: Option<String> = None,
         /// S3 secret access key. Required for a bucket. Prefer the environment variable.
         #[schemars(length(min = 1))]
         secret_access_key: Option<String> = None,
-        /// PEM file of CA certificates to trust for the object store, in addition to the public roots.
-        #[schemars(length(min = 1))]
-        ca_file: Option<PathBuf> = None,
     }
 }
 
 impl RawObjects {
-    pub(super) fn check(self, report: &mut Report) -> ObjectsConfig {
-        ObjectsConfig { reserve_bytes: self.reserve_bytes, location: self.into_location(report) }
+    /// A bucket's server may have its certificate from an authority in `ca_file`.
+    pub(super) fn check(self, ca_file: Option<PathBuf>, report: &mut Report) -> ObjectsConfig {
+        ObjectsConfig { reserve_bytes: self.reserve_bytes, location: self.into_location(ca_file, report) }
     }
 
-    fn into_location(self, report: &mut Report) -> Option<ObjectLocation> {
+    fn into_location(self, ca_file: Option<PathBuf>, report: &mut Report) -> Option<ObjectLocation> {
         let Some(path) = self.location.as_deref().and_then(|location| location.strip_prefix("s3://")) else {
             // A mistyped URL would otherwise become a relative directory.
             let first_segment = self.location.as_deref().and_then(|location| location.split('/').next());
@@ -73,40 +67,60 @@ impl RawObjects {
                 report.reject("objects.location", "must be a directory or an `s3://` URL");
             }
             let bucket_keys = [
-                ("objects.endpoint", self.endpoint.is_some()),
                 ("objects.access_key_id", self.access_key_id.is_some()),
                 ("objects.secret_access_key", self.secret_access_key.is_some()),
-                ("objects.ca_file", self.ca_file.is_some()),
             ];
             for (key, _) in bucket_keys.into_iter().filter(|(_, is_set)| *is_set) {
                 report.reject(key, "requires an `s3://` URL as `objects.location`");
             }
             return self.location.map(|path| ObjectLocation::Directory(path.into()));
         };
+        let (path, parameters) = path.split_once('?').unwrap_or((path, ""));
         let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
-        if bucket.is_empty() || !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte)) {
+        if !is_name(bucket) {
             report.reject("objects.location", "must name a bucket, as in `s3://BUCKET`");
         }
-        if let Some(Err(error)) = self.endpoint.as_deref().map(url::parse) {
-            report.reject("objects.endpoint", format_args!("{error} (example: https://s3.example.com:9000)"));
-        }
-        let mut require = |key, value: Option<String>| match value {
-            Some(value) => value,
-            None => {
+        let mut require = |key, value: Option<String>| {
+            if value.is_none() {
                 report.reject(key, "is required for a bucket");
-                String::new()
             }
+            value.unwrap_or_default()
         };
-        let access_key_id = require("objects.access_key_id", self.access_key_id);
-        let secret = require("objects.secret_access_key", self.secret_access_key);
-        Some(ObjectLocation::S3(S3Location {
+        let mut location = S3Location {
             bucket: bucket.to_owned(),
             prefix: prefix.to_owned(),
-            region: self.region,
-            endpoint: self.endpoint,
-            access_key_id,
-            secret_access_key: Secret::new(secret.into_bytes()),
-            ca_file: self.ca_file,
-        }))
+            region: "us-east-1".to_owned(),
+            endpoint: None,
+            access_key_id: require("objects.access_key_id", self.access_key_id),
+            secret_access_key: Secret::new(require("objects.secret_access_key", self.secret_access_key).into_bytes()),
+            ca_file,
+        };
+        for parameter in parameters.split_terminator('&') {
+            if let Err(reason) = set_parameter(&mut location, parameter) {
+                report.reject("objects.location", reason);
+            }
+        }
+        Some(ObjectLocation::S3(location))
     }
+}
+
+/// Applies one `name=value` from the query of a bucket's URL.
+fn set_parameter(location: &mut S3Location, parameter: &str) -> Result<(), String> {
+    match parameter.split_once('=') {
+        Some(("region", region)) if is_name(region) => location.region = region.to_owned(),
+        Some(("endpoint", endpoint)) => {
+            let invalid = |error| format!("has an `endpoint` that {error} (example: https://s3.example.com:9000)");
+            if url::parse(endpoint).map_err(invalid)?.query().is_some() {
+                return Err("must separate its parameters with `&`".to_owned());
+            }
+            location.endpoint = Some(endpoint.to_owned());
+        }
+        _ => return Err("takes only the parameters `region=REGION` and `endpoint=URL`, separated by `&`".to_owned()),
+    }
+    Ok(())
+}
+
+/// Returns `true` if `text` can be the name of a bucket or a region.
+fn is_name(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }

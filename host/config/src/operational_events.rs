@@ -10,12 +10,10 @@ use forebay_supervisor::operational_events::OperationalEventOptions;
 section! {
     /// Messages about failed work, open circuits and credentials that need reconnecting.
     pub(super) struct RawOperationalEvents {
-        /// Name of the shared destination that receives them. If unset, this host sends none.
+        /// Name of the shared destination that receives them. If `tenants` lists several, add the one that sends them,
+        /// as in `ops@acme`. If unset, this host sends none.
         #[schemars(length(min = 1))]
         destination: Option<String> = None,
-        /// Tenant that sends them, which must be listed in `tenants`. Required if several are listed.
-        #[schemars(length(min = 1))]
-        tenant: Option<String> = None,
         /// Minimum time between two events of one type, across all hosts. Each sums up the problems since the last.
         #[serde(rename = "interval_seconds", with = "Seconds")]
         #[schemars(range(min = 1, max = 3_600))]
@@ -26,17 +24,18 @@ section! {
 impl RawOperationalEvents {
     /// Returns the options, or `None` if they are unset or invalid.
     pub(super) fn check(self, tenants: &[TenantName], report: &mut Report) -> Option<OperationalEventOptions> {
-        let destination =
-            self.destination?.parse::<DestinationName>().ok().filter(|name| !name.is_timer() && !name.is_owned());
-        if destination.is_none() {
-            report.reject("operational_events.destination", "must be the name of a shared destination, such as `ops`");
-        }
-        let tenant = match &self.tenant {
-            Some(name) => tenants.iter().find(|tenant| tenant.as_str() == name),
-            None => tenants.first().filter(|_| tenants.len() == 1),
+        const KEY: &str = "operational_events.destination";
+        let text = self.destination?;
+        let (name, tenant) = match text.split_once('@') {
+            Some((name, sender)) => (name, tenants.iter().find(|tenant| tenant.as_str() == sender)),
+            None => (text.as_str(), tenants.first().filter(|_| tenants.len() == 1)),
         };
+        let destination = name.parse::<DestinationName>().ok().filter(|name| !name.is_timer() && !name.is_owned());
+        if destination.is_none() {
+            report.reject(KEY, "must be the name of a shared destination, such as `ops`");
+        }
         if tenant.is_none() {
-            report.reject("operational_events.tenant", "must be set to one of `tenants`");
+            report.reject(KEY, "must say which of `tenants` sends the events, as in `ops@TENANT`");
         }
         Some(OperationalEventOptions { tenant: tenant?.clone(), destination: destination?, interval: self.interval })
     }

@@ -15,7 +15,8 @@ const INTRODUCTION: &str = "\
 
 `forebay serve --config FILE` reads a single TOML file. Environment variables override the file, and
 `--intake` and `--admin` override both. Empty variables are treated as unset. To set an array from a
-variable, separate the items with commas.
+variable, separate the items with commas. The variables of a forward apply to a table that the file
+has, with its name in upper case and `_` for `-`.
 
 An unknown key is a startup error, and an unknown `FOREBAY_*` variable is ignored with a warning.
 Both suggest the closest known name.
@@ -35,7 +36,9 @@ pub fn reference() -> String {
     write_keys(&mut markdown, &SCHEMA, Some(""));
     for (name, section) in properties(&SCHEMA).filter(|(_, schema)| schema["type"] == "object") {
         let (title, table, prefix) = match &section["additionalProperties"] {
-            entry @ Value::Object(_) => (format!("{name}.NAME"), entry, None),
+            entry @ Value::Object(_) => {
+                (format!("{name}.NAME"), entry, (name == "forward").then(|| format!("{name}.NAME.")))
+            }
             _ => (name.to_owned(), section, Some(format!("{name}."))),
         };
         let _ = writeln!(markdown, "\n## `[{title}]`\n\n{}", description(table).replace(". ", ".\n"));
@@ -48,7 +51,7 @@ pub fn reference() -> String {
     markdown
 }
 
-/// Lists the keys of `table`. They have environment variables only if their paths have a fixed `prefix`.
+/// Lists the keys of `table`. They have environment variables only if there is a `prefix` for their paths.
 fn write_keys(markdown: &mut String, table: &Value, prefix: Option<&str>) {
     markdown.push_str("\n| key | type | default | environment variable | description |\n|---|---|---|---|---|\n");
     let code = |text: Option<String>| text.map_or_else(|| "–".to_owned(), |text| format!("`{text}`"));

@@ -8,8 +8,8 @@ use forebay_core::lanes::Profile;
 use forebay_core::model::retention::EVENTS_DAYS_MIN;
 use forebay_core::model::storage::{QUOTA_MIB_MAX, QUOTA_ROWS_MAX, StorageQuota};
 use forebay_settings::schema::SOCKET_ADDRESS;
-use forebay_settings::section;
 use forebay_settings::units::{MIB, Mib, Millis, Seconds};
+use forebay_settings::{Report, section};
 use forebay_wasm::CompileLimits;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -189,10 +189,10 @@ section! {
         /// loopback, link-local and reserved addresses are rejected at connect time.
         pub allow_networks: Vec<String> = Vec::new(),
         /// Replaces `allow_networks` for the URLs that tenants choose: their own destinations, and the OAuth2 token
-        /// endpoints of tenants created at runtime. Also applies to the `hosts` that packs declare. Every tenant can
-        /// reach these networks.
+        /// endpoints of their own credentials. Also applies to the `hosts` that packs declare. Every tenant can reach
+        /// these networks.
         pub tenant_networks: Vec<String> = Vec::new(),
-        /// PEM file of CA certificates to trust for destinations, in addition to the public roots.
+        /// PEM file of CA certificates to trust for destinations and the object store, in addition to the public roots.
         #[schemars(length(min = 1))]
         pub ca_file: Option<PathBuf> = None,
     }
@@ -274,18 +274,21 @@ impl MemoryConfig {
 section! {
     /// Limits on compiling a pack. A host compiles up to two at a time, each in a process of its own. It rejects a pack
     /// that exceeds a limit. Give all hosts the same limits.
-    pub struct CompilerConfig {
+    pub(super) struct CompilerConfig {
         /// Maximum memory of one compilation.
         #[serde(rename = "memory_mib", with = "Mib")]
         #[schemars(range(min = 64, max = 65_536))]
-        pub memory_bytes: usize = CompileLimits::DEFAULT.memory_bytes as usize,
+        memory_bytes: usize = CompileLimits::DEFAULT.memory_bytes as usize,
         /// Maximum CPU time of one compilation.
         #[serde(rename = "cpu_seconds", with = "Seconds")]
         #[schemars(range(min = 1, max = 3_600))]
-        pub cpu_time: Duration = CompileLimits::DEFAULT.cpu_time,
-        /// Threads of one compilation. More finish sooner, but compete with the host for cores and need more memory.
-        #[schemars(range(min = 1, max = 64))]
-        pub threads: u32 = CompileLimits::DEFAULT.threads,
+        cpu_time: Duration = CompileLimits::DEFAULT.cpu_time,
+    }
+}
+
+impl CompilerConfig {
+    pub(super) fn limits(&self) -> CompileLimits {
+        CompileLimits { memory_bytes: self.memory_bytes as u64, cpu_time: self.cpu_time, ..CompileLimits::DEFAULT }
     }
 }
 
@@ -294,8 +297,29 @@ section! {
     pub struct LogConfig {
         /// Human-readable text, or one JSON object per line. Logs go to standard error.
         pub format: LogFormat = LogFormat::Text,
-        /// Minimum log level.
-        pub level: LogLevel = LogLevel::Info,
+        /// Minimum log level: `error`, `warn`, `info`, `debug` or `trace`. Levels for single modules can follow, as in
+        /// `info,forebay_delivery::timeline=debug`.
+        pub level: String = "info".to_owned(),
+    }
+}
+
+impl LogConfig {
+    /// Checks `level`, and removes its white space. The subscriber would take a misspelled level for the name of a
+    /// module, and log nothing.
+    pub(super) fn check(&mut self, report: &mut Report) {
+        self.level.retain(|character| !character.is_whitespace());
+        let is_level = |text: &str| ["error", "warn", "info", "debug", "trace"].contains(&text);
+        let is_module = |text: &str| {
+            !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_:".contains(&byte))
+        };
+        let is_valid = |directive: &str| match directive.split_once('=') {
+            Some((module, level)) => is_module(module) && (is_level(level) || level == "off"),
+            None => is_level(directive),
+        };
+        if !self.level.split(',').all(is_valid) {
+            let reason = "must be one of error, warn, info, debug, trace, or a list such as `info,guest=debug`";
+            report.reject("log.level", reason);
+        }
     }
 }
 
@@ -307,22 +331,6 @@ pub enum LogFormat {
     Text,
     /// One JSON object per line.
     Json,
-}
-
-/// Minimum log level.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum LogLevel {
-    /// Failures that need operator action.
-    Error,
-    /// Conditions that may need operator attention.
-    Warn,
-    /// Lifecycle events.
-    Info,
-    /// Individual scheduling and processing decisions.
-    Debug,
-    /// All diagnostic output.
-    Trace,
 }
 
 section! {

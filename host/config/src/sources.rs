@@ -12,15 +12,13 @@ use serde_json::{Value, json};
 const ENV_PREFIX: &str = "FOREBAY_";
 
 /// Names and descriptions of the environment variables that do not map to a key.
-pub(super) const OTHER_ENV_VARS: [(&str, &str); 8] = [
+pub(super) const OTHER_ENV_VARS: [(&str, &str); 6] = [
     (
         "FOREBAY_FORWARD_SECRET",
         "For `forebay forward`: the secret or public key that verifies the provider's requests.",
     ),
-    ("FOREBAY_FORWARD_VERIFY_TOKEN", "For `forebay forward`: the token of the provider's handshake, if it has one."),
     ("FOREBAY_FORWARD_SIGNING_SECRET", "For `forebay forward`: the secret that signs forwarded requests."),
     ("FOREBAY_CONFIG", "Path of the configuration file, if `--config` is not given."),
-    ("FOREBAY_LOG", "Per-module log filter (`forebay=info,forebay_delivery::timeline=debug`). Overrides `log.level`."),
     ("FOREBAY_ADMIN_URL", "Admin API URL used by CLI commands, if `--admin` is not given."),
     ("FOREBAY_CA_FILE", "CA certificates that CLI commands trust, if `--ca-file` is not given."),
     ("FOREBAY_GUEST_TARGET_DIR", "Target directory for `forebay pack build`, if `--target-directory` is not given."),
@@ -56,8 +54,9 @@ impl Sources<'_> {
         Self { environment: std::env::vars_os().collect(), ..Self::default() }
     }
 
-    /// Returns the settings that satisfy `schema` and reports the others. Returns `None` if the file is unusable.
-    pub(super) fn merge(&self, schema: &Value, report: &mut Report) -> Option<Value> {
+    /// Returns the settings that satisfy `schema`, with warnings about variables, and reports the other settings.
+    /// Returns `None` if the file is unusable.
+    pub(super) fn merge(&self, schema: &Value, report: &mut Report) -> Option<(Value, Vec<String>)> {
         let mut document = match self.file {
             Some(path) => read_file(path, report)?,
             None => self.document.clone().unwrap_or_else(|| json!({})),
@@ -67,7 +66,7 @@ impl Sources<'_> {
             expand_preset(name, destination, report);
         }
         validate(schema, "", &mut document, report);
-        let keys = overridable_keys(schema);
+        let keys = overridable_keys(schema, &document);
         for (name, value) in &self.environment {
             let name = name.to_string_lossy();
             if name.starts_with(ENV_PREFIX)
@@ -81,13 +80,13 @@ impl Sources<'_> {
             let key = keys.iter().find(|key| key.path == *path).expect("flag should map to a known key");
             key.set(value.as_ref(), flag.to_string(), &mut document, report);
         }
-        Some(document)
+        Some((document, self.warnings(&keys)))
     }
 
     /// Returns warnings about `FOREBAY_*` variables that mean nothing to the host. They never include a value.
-    pub(super) fn warnings(&self, schema: &Value) -> Vec<String> {
+    fn warnings(&self, keys: &[Key<'_>]) -> Vec<String> {
         let others = OTHER_ENV_VARS.map(|(other, _)| other.to_owned());
-        let known: Vec<String> = overridable_keys(schema).iter().map(|key| env_var(&key.path)).chain(others).collect();
+        let known: Vec<String> = keys.iter().map(|key| env_var(&key.path)).chain(others).collect();
         let names = self.environment.iter().filter(|(_, value)| !value.is_empty());
         let names = names.map(|(name, _)| name.to_string_lossy().into_owned());
         let unknown: Vec<_> = names.filter(|name| name.starts_with(ENV_PREFIX) && !known.contains(name)).collect();
@@ -140,14 +139,18 @@ impl Key<'_> {
     }
 }
 
-/// Returns all keys, except for those in tables with a user-chosen name.
-fn overridable_keys(root: &Value) -> Vec<Key<'_>> {
+/// Returns the keys that have variables: all but those of destinations, for each of the forwards in `document`.
+fn overridable_keys<'s>(root: &'s Value, document: &Value) -> Vec<Key<'s>> {
+    let forward = &root["properties"]["forward"]["additionalProperties"];
+    let names = document["forward"].as_object().into_iter().flat_map(|forwards| forwards.keys());
+    // A name with a dot is invalid, and its path would lead into another table.
+    let forwards = names.filter(|name| !name.contains('.')).map(|name| (format!("forward.{name}"), forward));
     let mut keys = Vec::new();
-    for (name, schema) in properties(root) {
+    for (name, schema) in properties(root).map(|(name, schema)| (name.to_owned(), schema)).chain(forwards) {
         if schema["type"] == "object" {
             keys.extend(properties(schema).map(|(key, schema)| Key { path: format!("{name}.{key}"), schema }));
         } else {
-            keys.push(Key { path: name.to_owned(), schema });
+            keys.push(Key { path: name, schema });
         }
     }
     keys
@@ -155,7 +158,7 @@ fn overridable_keys(root: &Value) -> Vec<Key<'_>> {
 
 /// Returns the environment variable for the key at `path`.
 pub(super) fn env_var(path: &str) -> String {
-    format!("{ENV_PREFIX}{}", path.replace('.', "_").to_uppercase())
+    format!("{ENV_PREFIX}{}", path.replace(['.', '-'], "_").to_uppercase())
 }
 
 fn env_var_hint(name: &str, known: &[String]) -> String {

@@ -43,7 +43,7 @@ fn empty_file_uses_defaults() {
 fn invalid_urls_are_reported_with_line() {
     let file = "[destinations.a]\nurl = 'http://127.1:19900/'\n[destinations.b]\nurl = 'http://127.0.0.9:99999/ok'\n\
                 [destinations.c]\nurl = 'http://c.example:0/'\n[destinations.d]\nurl = 'http://256.1.1.1'\n\
-                [objects]\nlocation = 's3://b'\nendpoint = 'https://s3.example:70000'\naccess_key_id = 'i'\n\
+                [objects]\nlocation = 's3://b?endpoint=https://s3.example:70000'\naccess_key_id = 'i'\n\
                 secret_access_key = 's'\n";
     assert_rejected(
         file,
@@ -54,7 +54,7 @@ fn invalid_urls_are_reported_with_line() {
               forebay.toml line 4: `destinations.b.url` must have a port between 1 and 65535
               forebay.toml line 6: `destinations.c.url` must have a port between 1 and 65535
               forebay.toml line 8: `destinations.d.url` has the host `256.1.1.1`, which is neither a canonical IP address nor a DNS name
-              forebay.toml line 11: `objects.endpoint` must have a port between 1 and 65535 (example: https://s3.example.com:9000)"#]],
+              forebay.toml line 10: `objects.location` has an `endpoint` that must have a port between 1 and 65535 (example: https://s3.example.com:9000)"#]],
     );
 }
 
@@ -83,7 +83,7 @@ fn flags_override_env_and_env_overrides_file() {
         ("FOREBAY_INBOUND_STAGE_TIMING", "true"),
         ("FOREBAY_INTAKE_LISTEN", "127.0.0.1:2"),
         ("FOREBAY_TENANTS", "acme, globex"),
-        ("FOREBAY_LOG", "forebay=trace"),
+        ("FOREBAY_LOG_LEVEL", "warn, guest=trace"),
         ("FOREBAY_SHUTDOWN_TIMEOUT_SECONDS", ""),
         ("PATH", "/bin"),
     ];
@@ -93,10 +93,44 @@ fn flags_override_env_and_env_overrides_file() {
     assert_eq!(config.inbound.max_processing_rows, Some(24));
     assert_eq!(config.inbound.queue_profile, forebay_core::lanes::Profile::DefaultHeavy);
     assert!(config.inbound.stage_timing);
+    assert_eq!(config.log.level, "warn,guest=trace");
     assert_eq!(config.flow.deadline, Duration::from_secs(5));
     assert_eq!(config.intake.listen.port(), 3);
     assert_eq!(config.tenants, ["acme".parse().unwrap(), "globex".parse().unwrap()]);
     assert_eq!(config.shutdown, ShutdownConfig::default());
+}
+
+// FLG-1
+#[test]
+fn variables_override_the_keys_of_a_forward() {
+    let file = |verify: &str, to: &str| format!("[forward.my-app]\nverify = '{verify}'\nto = ['{to}']\n");
+    let variables = [("FOREBAY_FORWARD_MY_APP_VERIFY", "github"), ("FOREBAY_FORWARD_MY_APP_TO", "b")];
+    let overridden = load(&file("plain", "a"), &variables).unwrap();
+    let expected = load(&file("github", "b"), &[]).unwrap();
+    assert_eq!(overridden.forwards[0].manifest, expected.forwards[0].manifest);
+    assert_eq!(overridden.warnings, expected.warnings);
+    assert_eq!(load("", &variables).unwrap().warnings.len(), 2);
+}
+
+#[test]
+fn rejects_what_the_log_filter_or_the_guard_would_misread() {
+    for level in ["inf", "guest", "info,", "=debug", "guest=loud", " "] {
+        let error = load("", &[("FOREBAY_LOG_LEVEL", level)]).expect_err(level).to_string();
+        assert!(error.contains("`log.level` must be one of"), "{error}");
+    }
+    let error = load("proxy.bypass_networks = ['10.0.0.0/+8']", &[]).unwrap_err().to_string();
+    assert!(error.contains("is not a CIDR network"), "{error}");
+}
+
+#[test]
+fn operational_events_need_a_sender_among_several_tenants() {
+    let load_events = |tenants: &str, destination: &str| {
+        let variables = [("FOREBAY_TENANTS", tenants), ("FOREBAY_OPERATIONAL_EVENTS_DESTINATION", destination)];
+        load("", &variables).map(|config| config.operational_events.unwrap().tenant.to_string()).ok()
+    };
+    assert_eq!(load_events("a", "ops").as_deref(), Some("a"));
+    assert_eq!(load_events("a,b", "ops@b").as_deref(), Some("b"));
+    assert_eq!([load_events("a,b", "ops"), load_events("a", "ops@b"), load_events("a", "@a")], [None, None, None]);
 }
 
 #[test]
@@ -338,28 +372,28 @@ fn non_loopback_admin_listener_requires_token() {
           forebay.toml line 3: `admin.token_file` must not be set together with `admin.token`"#]],
     );
     let config = load(public, &[("FOREBAY_ADMIN_TOKEN", "a-token-of-20-letters")]).unwrap();
-    assert!(matches!(config.admin.token, Some(TokenSource::Inline(_))));
+    assert!(config.admin.has_token());
     let config = load("admin.token_file = '/run/token'", &[("FOREBAY_ADMIN_TOKEN", "the-token-of-a-client")]).unwrap();
-    assert!(matches!(config.admin.token, Some(TokenSource::File(_))));
+    assert!(config.admin.token_file.is_some());
 }
 
 #[test]
 fn bucket_must_be_complete() {
     assert_rejected(
-        "[objects]\nlocation = '/mnt/checkpoints'\nendpoint = 'https://s3.example.com'\n",
+        "[objects]\nlocation = '/mnt/checkpoints'\naccess_key_id = 'key-id'\n",
         &[],
         expect![[r#"
             invalid configuration:
-              forebay.toml line 3: `objects.endpoint` requires an `s3://` URL as `objects.location`"#]],
+              forebay.toml line 3: `objects.access_key_id` requires an `s3://` URL as `objects.location`"#]],
     );
     assert_rejected(
-        "[objects]\nlocation = 's3://'\nendpoint = 's3.example.com'\n",
+        "[objects]\nlocation = 's3://?endpoint=s3.example.com'\n",
         &[("FOREBAY_OBJECTS_ACCESS_KEY_ID", "key-id")],
         expect![[r#"
             invalid configuration:
               forebay.toml line 1: `objects.secret_access_key` is required for a bucket
               forebay.toml line 2: `objects.location` must name a bucket, as in `s3://BUCKET`
-              forebay.toml line 3: `objects.endpoint` must begin with http:// or https:// (example: https://s3.example.com:9000)"#]],
+              forebay.toml line 2: `objects.location` has an `endpoint` that must begin with http:// or https:// (example: https://s3.example.com:9000)"#]],
     );
     let keys = [("FOREBAY_OBJECTS_ACCESS_KEY_ID", "key-id"), ("FOREBAY_OBJECTS_SECRET_ACCESS_KEY", "letters")];
     let config = load("[objects]\nlocation = 's3://backups/a/b'\n", &keys).unwrap();
@@ -367,6 +401,16 @@ fn bucket_must_be_complete() {
         panic!("expected a bucket")
     };
     assert_eq!([&bucket.bucket, &bucket.prefix, &bucket.region], ["backups", "a/b", "us-east-1"]);
+    let file = "objects.location = 's3://backups/a?region=eu&endpoint=http://s3:9000'\npublish.ca_file = 'ca.pem'";
+    let Some(forebay_delivery::objects::ObjectLocation::S3(bucket)) = load(file, &keys).unwrap().objects.location
+    else {
+        panic!("expected a bucket")
+    };
+    assert_eq!([bucket.prefix, bucket.region, bucket.endpoint.unwrap()], ["a", "eu", "http://s3:9000"]);
+    assert_eq!(bucket.ca_file.unwrap(), Path::new("ca.pem"));
+    for query in ["regoin=eu", "region=", "region=eu?endpoint=http://s3", "endpoint=http://s3?region=eu"] {
+        assert!(load(&format!("objects.location = 's3://backups?{query}'"), &keys).is_err(), "{query}");
+    }
 }
 
 #[test]
@@ -378,7 +422,7 @@ fn mistyped_bucket_url_is_not_a_directory() {
     for location in ["gs://backups", "S3://backups", "s3:/backups", "s3:backups", "file:///mnt/backups"] {
         assert!(error(location, &[]).contains("must be a directory or an `s3://` URL"), "{location}");
     }
-    for location in ["s3://key-id:letters@backups/a", "s3://backups?region=eu", "s3://my backups"] {
+    for location in ["s3://key-id:letters@backups/a", "s3://backups&region=eu", "s3://my backups"] {
         let error = error(location, &keys);
         assert!(error.contains("must name a bucket") && !error.contains("letters"), "{error}");
     }

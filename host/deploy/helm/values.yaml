@@ -20,11 +20,9 @@ replicas: 1
 # Where large response bodies and checkpoints are kept, instead of each pod's own volume. More than one replica needs
 # either a bucket or a claim.
 objects:
-  # s3://BUCKET or s3://BUCKET/PREFIX. The access key is read from the Secret.
+  # s3://BUCKET[/PREFIX][?region=REGION][&endpoint=URL], with an endpoint for other stores than Amazon S3. The access
+  # key is read from the Secret.
   location: ""
-  # For other stores than Amazon S3, such as https://s3.example.com:9000.
-  endpoint: ""
-  region: ""
   # An existing ReadWriteMany PersistentVolumeClaim.
   claimName: ""
 

@@ -40,11 +40,10 @@ const SAMPLE_BLOBS: u32 = 1_000;
 /// Checks the environment, the database URL and the files that the configuration names. Returns only problems.
 pub fn configuration(config: &Config) -> Vec<Finding> {
     let mut findings: Vec<_> = config.warnings.iter().map(|text| Finding::warning("configuration", text)).collect();
-    findings.extend(telemetry::check_filter().err().map(|error| Finding::critical("environment", error)));
     findings.extend(telemetry::traces::check().err().map(|error| Finding::failure("environment", error)));
     findings.extend(options::shared_database(config).err());
     findings.extend(token::load(config).err());
-    findings.extend(check_ca_files(config));
+    findings.extend(check_ca_file(config));
     findings.extend(load_certificates(config).into_iter().filter_map(Result::err));
     findings.extend(check_object_directory(config));
     findings
@@ -86,15 +85,14 @@ pub async fn doctor(config: Result<Config, ConfigError>, launch: &LaunchOptions)
             Err(finding) => findings.push(finding),
         }
     }
-    let inspection = match options::store(&config, &directories) {
-        Ok(options) if check_lost_database(&config, launch).is_none() => forebay_store::inspect(&options, &env).await,
-        // The reason has been reported above.
-        Ok(_) | Err(_) => Inspection::default(),
+    // The reason why there is no store to inspect has been reported above.
+    let options = options::store(&config, &directories).ok().filter(|_| check_lost_database(&config, launch).is_none());
+    let inspection = match &options {
+        Some(options) => forebay_store::inspect(options, &env).await,
+        None => Inspection::default(),
     };
     findings.extend(inspection.findings);
-    if inspection.has_store
-        && let Ok(options) = options::store(&config, &directories)
-    {
+    if let Some(options) = options.filter(|_| inspection.has_store) {
         findings.extend(check_stored_data(&config, &directories, &options, &env).await.unwrap_or_else(|error| {
             vec![Finding::failure("database", format_args!("failed to read the credentials and blobs: {error}"))]
         }));
@@ -162,18 +160,10 @@ fn invalid_path(name: &str, config: &Config, key: &str, reason: &str) -> Finding
         .with_remedy("fix the path, or grant the host's user access")
 }
 
-fn check_ca_files(config: &Config) -> Vec<Finding> {
-    let bucket_ca_file = match &config.objects.location {
-        Some(ObjectLocation::S3(bucket)) => bucket.ca_file.as_deref(),
-        Some(ObjectLocation::Directory(_)) | None => None,
-    };
-    let files = [("publish.ca_file", config.publish.ca_file.as_deref()), ("objects.ca_file", bucket_ca_file)];
-    let problems = files.into_iter().filter_map(|(key, file)| {
-        let file = file?;
-        let reason = format!("refers to {}, which {}", file.display(), outbound::check_ca_file(file).err()?);
-        Some(invalid_path("certificate authorities", config, key, &reason))
-    });
-    problems.collect()
+fn check_ca_file(config: &Config) -> Option<Finding> {
+    let file = config.publish.ca_file.as_deref()?;
+    let reason = format!("refers to {}, which {}", file.display(), outbound::check_ca_file(file).err()?);
+    Some(invalid_path("certificate authorities", config, "publish.ca_file", &reason))
 }
 
 fn check_object_directory(config: &Config) -> Option<Finding> {
@@ -223,7 +213,7 @@ async fn check_stored_data(
 
 /// Restates the settings that are valid whatever their value, but that an operator should know.
 fn summarize(config: &Config) -> [Finding; 2] {
-    let token = if config.admin.token.is_some() { "configured" } else { "not set (admin listener is on loopback)" };
+    let token = if config.admin.has_token() { "configured" } else { "not set (admin listener is on loopback)" };
     let RetentionConfig { events_days, messages_days, failed_days, .. } = config.retention;
     let failed = match failed_days {
         0 => "until resolved".to_owned(),

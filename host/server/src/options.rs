@@ -21,9 +21,8 @@ use forebay_platform::outbound::{ClientOptions, PoolLimits};
 use forebay_platform::secrets::{Secret, Secrets};
 use forebay_store::{BLOB_DIRECTORY, DatabaseUrl, LeaseClock, Store, StoreOptions, TransactionTimeouts};
 use forebay_tenants::Tenants;
-use forebay_wasm::{CompileLimits, GuestHost, GuestOptions, turns_max};
+use forebay_wasm::{GuestHost, GuestOptions, turns_max};
 
-use super::RunningApp;
 use super::descriptors::DescriptorBudget;
 use super::directories::{CHECKPOINTS, Directories};
 use forebay_config::{Config, RetentionConfig};
@@ -86,11 +85,7 @@ pub(super) fn guest(config: &Config, directories: &Directories) -> GuestOptions 
         parked_max: residency(config).runs_max(),
         turns_max: turns_max(),
         memory_bytes_max: config.memory.guest_bytes_max as u64,
-        compile_limits: CompileLimits {
-            memory_bytes: config.compiler.memory_bytes as u64,
-            cpu_time: config.compiler.cpu_time,
-            threads: config.compiler.threads,
-        },
+        compile_limits: config.compiler,
     }
 }
 
@@ -231,7 +226,7 @@ pub(super) fn supervise(
         claim,
         connection_base,
         stall_timeout: defaults.stall_timeout.max(2 * progress_interval),
-        drain_timeout: drain_timeout(config.shutdown.timeout),
+        drain_timeout: config.shutdown.timeout.mul_f64(DRAIN_FRACTION),
         ..defaults
     }
 }
@@ -242,21 +237,17 @@ pub(super) fn retention(config: &Config) -> RetentionOptions {
     RetentionOptions { policy, audit: DAY * audit_days, start_after }
 }
 
-fn drain_timeout(timeout: Duration) -> Duration {
-    timeout.mul_f64(DRAIN_FRACTION)
-}
-
 /// Logs the effective settings and warns about risky ones.
-pub(super) fn log_startup(config: &Config, running: &RunningApp, shards: u16) {
+pub(super) fn log_startup(config: &Config, [intake, admin]: [SocketAddr; 2], shards: u16) {
     let workers_per_pack = config.inbound.workers_per_pack;
     let max_processing_rows = config.inbound.max_processing_rows.unwrap_or(rows_in_flight_max(workers_per_pack));
     let admin_scheme = if config.admin.tls_cert_file.is_some() { "https" } else { "http" };
     // OBS-2
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
-        intake = %running.intake_addr(),
-        admin = %running.admin_addr(),
-        console = %forebay_admin::console_url(admin_scheme, running.admin_addr()),
+        %intake,
+        %admin,
+        console = %forebay_admin::console_url(admin_scheme, admin),
         workers_per_pack,
         max_processing_rows,
         store_connections_max = config.store.connections_max,

@@ -1,21 +1,27 @@
-//! The handle to a running host, and ordered shutdown.
+//! The handle to a running host, and the order in which its components start and stop.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forebay_core::model::ids::HostId;
+use forebay_admin::{self as admin, AdminDeps, AdminOptions, Stage};
+use forebay_core::health::Finding;
+use forebay_core::model::tenant::TenantDirectory;
 use forebay_delivery::blobs::Blobs;
-use forebay_delivery::publish::{PublishOptions, Publisher};
-use forebay_delivery::timeline::{Timeline, TimelineOptions};
-use forebay_inbound::execute::ReadTransport;
-use forebay_inbound::intake::{self, IntakeDeps, IntakeOptions, RejectionLog, RouteTable, SendAdmission};
-use forebay_platform::env::{self, Env};
-use forebay_platform::listener::Listener;
+use forebay_delivery::destinations::DestinationRegistry;
+use forebay_delivery::publish::Publisher;
+use forebay_delivery::timeline::Timeline;
+use forebay_inbound::execute::{DestinationTransport, Residents};
+use forebay_inbound::intake::{self, IntakeDeps, RejectionLog, RouteTable, SendAdmission};
+use forebay_inbound::service::WorkItemService;
+use forebay_platform::outbound::Client;
 use forebay_platform::secrets::Secrets;
+use forebay_platform::{env, listener};
 use forebay_store::Store;
-use forebay_tenants::Credentials;
-use forebay_wasm::{GuestHost, PackFile};
+use forebay_supervisor::operational_events::OperationalEvents;
+use forebay_supervisor::{RetentionTask, Supervisor, SupervisorDeps, Watchdog, history};
+use forebay_tenants::{Credentials, Tenants, TokenClients};
+use forebay_wasm::GuestHost;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::watch;
@@ -23,44 +29,52 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
+use super::blobs::StoredBlobs;
 use super::checks::repeated::RepeatedChecks;
-use super::{Launcher, StartError};
-use forebay_admin::{self as admin, AdminDeps, AdminOptions, Stage};
-use forebay_delivery::destinations::DestinationRegistry;
-use forebay_inbound::execute::{ResidencyOptions, Residents};
-use forebay_inbound::service::WorkItemService;
-use forebay_supervisor::history;
-use forebay_supervisor::operational_events::{OperationalEventOptions, OperationalEvents};
-use forebay_supervisor::{RetentionTask, SuperviseOptions, Supervisor, SupervisorDeps, Watchdog};
+use super::descriptors::ConnectionLimits;
+use super::{Launcher, StartError, checks, options};
 
 /// Handle to a running host. Created once the store is open; other components are added as they start.
 pub struct RunningApp {
     /// Keeps the listening sockets open across a restart of the components.
     pub(super) launcher: Option<Box<Launcher>>,
-    env: Env,
     store: Store,
-    metrics: PrometheusHandle,
-    intake_addr: SocketAddr,
-    admin_addr: SocketAddr,
+    /// The intake and admin addresses.
+    addresses: [SocketAddr; 2],
     stage: watch::Sender<Stage>,
-    _upkeep: AbortOnDropHandle<()>,
+    started: Components,
+}
+
+/// The components that have started, and have not been stopped yet.
+#[derive(Default)]
+struct Components {
+    metrics_upkeep: Option<AbortOnDropHandle<()>>,
     history: Option<Service>,
     admin: Option<Service>,
     intake: Option<Service>,
-    rejections: RejectionLog,
     publisher: Option<Publisher>,
-    blobs: Option<Arc<Blobs>>,
     checks: Option<RepeatedChecks>,
     credentials: Option<Service>,
     /// The registry follows changes in the store until the guard is dropped.
     destinations: Option<(DestinationRegistry, DropGuard)>,
     timeline: Option<(Timeline, DropGuard)>,
     supervisor: Option<Supervisor>,
-    retention: RetentionTask,
-    retention_service: Option<Service>,
+    retention: Option<Service>,
     operational_events: Option<AbortOnDropHandle<()>>,
     watchdog: Option<AbortOnDropHandle<()>>,
     guest_runtime: Option<GuestRuntime>,
+}
+
+/// What the components of one start share.
+struct Shared {
+    directory: TenantDirectory,
+    tenants: Tenants,
+    secrets: Secrets,
+    registry: DestinationRegistry,
+    blobs: Arc<Blobs>,
+    routes: RouteTable,
+    /// The client for the reads of flows.
+    client: Client,
 }
 
 /// A background task that is told to stop when this handle is dropped.
@@ -86,7 +100,7 @@ impl Service {
 }
 
 /// Returns the number of guest threads: one for each guest that may compute, and one for the executors' other work.
-pub(super) fn guest_threads() -> usize {
+fn guest_threads() -> usize {
     forebay_wasm::turns_max() + 1
 }
 
@@ -122,57 +136,28 @@ pub struct ShutdownError {
 }
 
 impl RunningApp {
-    pub(super) fn new(
-        store: Store,
-        metrics: PrometheusHandle,
-        env: Env,
-        retention: RetentionTask,
-        [intake_addr, admin_addr]: [SocketAddr; 2],
-    ) -> Self {
-        let upkeep = AbortOnDropHandle::new(env::spawn("metrics upkeep", run_metrics_upkeep(metrics.clone())));
-        let history = Service::spawn("history", |stop| history::Recorder::new(store.clone(), env.clone()).run(stop));
-        Self {
-            launcher: None,
-            env,
-            store,
-            metrics,
-            intake_addr,
-            admin_addr,
-            stage: watch::Sender::new(Stage::Starting),
-            _upkeep: upkeep,
-            history: Some(history),
-            admin: None,
-            intake: None,
-            rejections: RejectionLog::default(),
-            publisher: None,
-            blobs: None,
-            checks: None,
-            credentials: None,
-            destinations: None,
-            timeline: None,
-            supervisor: None,
-            retention,
-            retention_service: None,
-            operational_events: None,
-            watchdog: None,
-            guest_runtime: None,
-        }
+    pub(super) fn new(store: Store, addresses: [SocketAddr; 2]) -> Self {
+        let stage = watch::Sender::new(Stage::Starting);
+        Self { launcher: None, store, addresses, stage, started: Components::default() }
     }
 
     /// Returns the address of the intake listener.
     pub fn intake_addr(&self) -> SocketAddr {
-        self.intake_addr
+        self.addresses[0]
     }
 
     /// Returns the address of the admin listener.
     pub fn admin_addr(&self) -> SocketAddr {
-        self.admin_addr
+        self.addresses[1]
     }
 
     /// Returns the host's credentials, with which `forebay dev` signs the fixtures of an app's routes.
     pub fn credentials(&self) -> Arc<Credentials> {
-        let (registry, _) = self.destinations.as_ref().expect("a host that has started should have tenants");
-        Arc::clone(registry.tenants().credentials())
+        self.started_credentials().expect("a host that has started should have tenants")
+    }
+
+    fn started_credentials(&self) -> Option<Arc<Credentials>> {
+        self.started.destinations.as_ref().map(|(registry, _)| Arc::clone(registry.tenants().credentials()))
     }
 
     /// Returns the store, into which a simulation injects faults.
@@ -180,180 +165,208 @@ impl RunningApp {
         &self.store
     }
 
-    pub(super) fn env(&self) -> &Env {
-        &self.env
+    /// Starts all components that follow the store. After an error, the caller must shut down those that have started.
+    pub(super) async fn start(&mut self, launcher: &Launcher) -> Result<(), StartError> {
+        let Launcher { config, directories, env, .. } = launcher;
+        let store = self.store.clone();
+        let retention = RetentionTask::new(options::retention(config), store.clone(), env.clone());
+        let rejections = RejectionLog::default();
+        self.start_monitoring(launcher, retention.clone(), rejections.clone());
+
+        store.end_leases_of_previous_host(env.now()).await?;
+        store.allow_for_requests(listener::HEADER_READ_TIMEOUT + config.intake.deadline).await?;
+        checks::log(&store.rewinds().await?.findings());
+        let secrets = Secrets::open(&directories.secrets, env.clone())?;
+        let guests = GuestHost::start(options::guest(config, directories), env.clone());
+        let guests = guests.map_err(StartError::during("start guest engine"))?;
+        let shared = self.open_shared(launcher, secrets).await?;
+        let Shared { tenants, blobs, .. } = &shared;
+        guests.set_blobs(Arc::new(StoredBlobs(Arc::clone(blobs))));
+
+        let publisher = self.start_publisher(launcher, &shared)?;
+        let checks = RepeatedChecks::start(store.clone(), tenants.clone(), Arc::clone(blobs), launcher.host_id).await;
+        let repeated_checks = self.started.checks.insert(checks).results.clone();
+        let timeline = self.start_timeline(launcher, &shared, publisher.clone()).await?;
+        let supervisor = self.start_supervisor(launcher, &shared, guests, &publisher, &timeline).await?;
+        checks::log(&checks::routes_and_destinations(config, &shared.routes, &[], &shared.secrets));
+        let (intake, sends) = self.serve_intake(launcher, &shared, rejections);
+        self.stage.send_replace(Stage::Serving(Arc::new(admin::Services {
+            supervisor: supervisor.clone(),
+            timeline: timeline.clone(),
+            publisher,
+            blobs: Arc::clone(blobs),
+            repeated_checks,
+            intake,
+            destinations: shared.registry.clone(),
+            sends: Arc::new(sends),
+        })));
+
+        let watchdog = Watchdog::new(supervisor, timeline.clone());
+        self.started.watchdog = Some(AbortOnDropHandle::new(env::spawn("watchdog", watchdog.run())));
+        self.start_retention(retention, &shared, options::erasure_grace(config, &store));
+        if let Some(options) = config.operational_events.clone() {
+            let credentials = Arc::clone(tenants.credentials());
+            let task = OperationalEvents { options, store, timeline, credentials, env: env.clone() };
+            self.started.operational_events =
+                Some(AbortOnDropHandle::new(env::spawn("operational events", task.run())));
+        }
+        Ok(())
     }
 
-    /// Returns the intake and admin addresses.
-    pub(super) fn addresses(&self) -> [SocketAddr; 2] {
-        [self.intake_addr, self.admin_addr]
-    }
-
-    pub(super) fn serve_admin(&mut self, listener: Listener, options: AdminOptions) {
+    /// Starts the upkeep of metrics, the traffic history and the admin listener.
+    fn start_monitoring(&mut self, launcher: &Launcher, retention: RetentionTask, rejections: RejectionLog) {
+        let Launcher { config, metrics, env, .. } = launcher;
+        let upkeep = env::spawn("metrics upkeep", run_metrics_upkeep(metrics.clone()));
+        self.started.metrics_upkeep = Some(AbortOnDropHandle::new(upkeep));
+        let recorder = history::Recorder::new(self.store.clone(), env.clone());
+        self.started.history = Some(Service::spawn("history", |stop| recorder.run(stop)));
+        let options = AdminOptions {
+            token: launcher.token.clone(),
+            connections_max: ConnectionLimits::current(config).admin,
+            response_bytes_max: config.memory.response_bytes(),
+        };
         let deps = AdminDeps {
             store: self.store.clone(),
-            metrics: self.metrics.clone(),
-            rejections: self.rejections.clone(),
+            metrics: metrics.clone(),
+            rejections,
             stage: self.stage.subscribe(),
-            env: self.env.clone(),
-            retention: self.retention.clone(),
+            env: env.clone(),
+            retention,
         };
-        self.admin = Some(Service::spawn("admin", |stop| admin::serve(listener, options, deps, stop)));
+        let listener = launcher.admin.listener.clone();
+        self.started.admin = Some(Service::spawn("admin", |stop| admin::serve(listener, options, deps, stop)));
     }
 
-    pub(super) fn start_publisher(
-        &mut self,
-        options: PublishOptions,
-        registry: DestinationRegistry,
-        secrets: Secrets,
-    ) -> Result<(), StartError> {
-        self.blobs.clone_from(&options.blobs);
+    async fn open_shared(&self, launcher: &Launcher, secrets: Secrets) -> Result<Shared, StartError> {
+        let Launcher { config, directories, env, .. } = launcher;
+        let new_client = |options| Client::new(&options).map_err(StartError::during("create outbound HTTP client"));
+        let client = new_client(options::outbound(config, self.addresses))?;
+        let tenant = new_client(options::tenant_outbound(config, self.addresses))?;
+        let clients = TokenClients { operator: client.clone(), tenant };
+        let directory = TenantDirectory::new(config.tenants.clone()).with_default_quota(config.quota.limits());
+        let tenants = Tenants::new(self.store.clone(), directory.clone(), secrets.clone(), clients, env.clone());
+        let secrets = tenants.overlay(secrets);
+        let registry =
+            DestinationRegistry::open(options::destinations(config, &secrets, &self.store, &tenants)).await?;
+        let blobs = Blobs::open(options::blobs(config, directories), self.store.clone(), env.clone()).await;
+        let blobs = blobs.map_err(|reason| Finding::critical("object store", reason))?;
+        Ok(Shared { directory, tenants, secrets, registry, blobs, routes: RouteTable::empty(), client })
+    }
+
+    fn start_publisher(&mut self, launcher: &Launcher, shared: &Shared) -> Result<Publisher, StartError> {
+        let Shared { tenants, secrets, registry, blobs, .. } = shared;
+        let options = options::publish(&launcher.config, self.addresses, Arc::clone(blobs));
         let destinations = registry.subscribe().borrow().clone();
-        let tenants = registry.tenants().clone();
-        self.credentials = Some(Service::spawn("credentials", |stop| Arc::clone(tenants.credentials()).run(stop)));
+        let credentials = Arc::clone(tenants.credentials());
+        self.started.credentials = Some(Service::spawn("credentials", |stop| credentials.run(stop)));
+        let env = launcher.env.clone();
         let publisher =
-            Publisher::start(options, &destinations, self.store.clone(), secrets, tenants, self.env.clone())?;
+            Publisher::start(options, &destinations, self.store.clone(), secrets.clone(), tenants.clone(), env)
+                .map_err(StartError::during("start publisher"))?;
         let stop = CancellationToken::new();
         env::spawn("destinations", registry.clone().run(publisher.clone(), stop.clone()));
-        self.publisher = Some(publisher);
-        self.destinations = Some((registry, stop.drop_guard()));
-        Ok(())
+        self.started.publisher = Some(publisher.clone());
+        self.started.destinations = Some((registry.clone(), stop.drop_guard()));
+        Ok(publisher)
     }
 
-    pub(super) async fn start_checks(&mut self, host_id: HostId) {
-        let (registry, _) = self.destinations.as_ref().expect("tenants must load before the checks");
-        let blobs = self.blobs.clone().expect("the publisher must start before the checks");
-        self.checks = Some(RepeatedChecks::start(self.store.clone(), registry.tenants().clone(), blobs, host_id).await);
-    }
-
-    pub(super) async fn start_timeline(&mut self, options: TimelineOptions, host_id: HostId) -> Result<(), StartError> {
-        let publisher = self.publisher.clone().expect("publisher must start before the timeline");
-        let (registry, _) = self.destinations.as_ref().expect("destinations must load before the timeline");
-        let destinations = registry.subscribe();
+    async fn start_timeline(
+        &mut self,
+        launcher: &Launcher,
+        shared: &Shared,
+        publisher: Publisher,
+    ) -> Result<Timeline, StartError> {
+        let Launcher { config, directories, host_id, env, .. } = launcher;
+        let options = options::timeline(config, &shared.directory, directories);
+        let destinations = shared.registry.subscribe();
         let stop = CancellationToken::new();
         let store = self.store.clone();
-        let env = self.env.clone();
-        let timeline = Timeline::start(options, host_id, destinations, store, publisher, env, stop.clone()).await?;
-        self.timeline = Some((timeline, stop.drop_guard()));
-        Ok(())
+        let started = Timeline::start(options, *host_id, destinations, store, publisher, env.clone(), stop.clone());
+        let timeline = started.await.map_err(StartError::during("start timeline"))?;
+        self.started.timeline = Some((timeline.clone(), stop.drop_guard()));
+        Ok(timeline)
     }
 
-    pub(super) async fn start_supervisor(
+    async fn start_supervisor(
         &mut self,
-        options: SuperviseOptions,
-        residency: ResidencyOptions,
-        packs: Vec<PackFile>,
+        launcher: &Launcher,
+        shared: &Shared,
         guests: GuestHost,
-        caller: Arc<dyn ReadTransport>,
-        routes: RouteTable,
-    ) -> Result<(), StartError> {
-        let (threads, guest_runtime) = GuestRuntime::start().map_err(StartError::GuestRuntime)?;
-        self.guest_runtime = Some(threads);
-        let store = self.store.clone();
-        let env = self.env.clone();
-        let residents = Residents::new(residency, env.clone());
-        let publisher = self.publisher.as_ref().expect("the publisher must start before the supervisor");
+        publisher: &Publisher,
+        timeline: &Timeline,
+    ) -> Result<Supervisor, StartError> {
+        let Launcher { config, directories, intake, env, .. } = launcher;
+        let Shared { tenants, registry, .. } = shared;
+        let base = admin::connection_base(config.intake.public_url.as_deref(), intake.listener.scheme(), intake.addr);
+        let options = options::supervise(config, &shared.directory, directories, &guests, base);
+        let (threads, guest_runtime) = GuestRuntime::start().map_err(StartError::during("start guest runtime"))?;
+        self.started.guest_runtime = Some(threads);
+        let residents = Residents::new(options::residency(config), env.clone());
         let runs = residents.clone();
         publisher.offer_answers_to(move |answer| runs.offer(answer));
         let deps = SupervisorDeps {
             residents,
-            lanes: self.timeline.as_ref().map(|(timeline, _)| timeline.step_lanes()),
-            resources: self.destinations.as_ref().map(|(registry, _)| Arc::clone(registry.tenants().resources())),
-            credentials: self.destinations.as_ref().map(|(registry, _)| Arc::clone(registry.tenants().credentials())),
-            service: WorkItemService::new(store.clone()),
-            store,
+            lanes: Some(timeline.step_lanes()),
+            resources: Some(Arc::clone(tenants.resources())),
+            credentials: Some(Arc::clone(tenants.credentials())),
+            service: WorkItemService::new(self.store.clone()),
+            store: self.store.clone(),
             guests,
-            routes,
-            env,
-            caller,
+            routes: shared.routes.clone(),
+            env: env.clone(),
+            caller: Arc::new(DestinationTransport {
+                client: shared.client.clone(),
+                destinations: registry.subscribe(),
+                tenants: tenants.clone(),
+                env: env.clone(),
+            }),
             guest_runtime,
         };
-        self.supervisor = Some(Supervisor::start(options, packs, deps).await?);
-        Ok(())
+        let supervisor = Supervisor::start(options, launcher.packs.clone(), deps).await?;
+        Ok(self.started.supervisor.insert(supervisor).clone())
     }
 
-    pub(super) fn start_operational_events(&mut self, options: OperationalEventOptions) {
-        let (timeline, _) = self.timeline.as_ref().expect("the timeline must start before operational events");
-        let (registry, _) = self.destinations.as_ref().expect("destinations must load before the timeline");
-        let credentials = Arc::clone(registry.tenants().credentials());
-        let task = OperationalEvents {
-            options,
-            store: self.store.clone(),
-            timeline: timeline.clone(),
-            credentials,
-            env: self.env.clone(),
+    /// Opens intake, and returns the parts of it that the admin API uses.
+    fn serve_intake(
+        &mut self,
+        launcher: &Launcher,
+        shared: &Shared,
+        rejections: RejectionLog,
+    ) -> (admin::IntakeRoutes, SendAdmission) {
+        let options = options::intake(&launcher.config, &shared.directory);
+        let listener = launcher.intake.listener.clone();
+        let store = self.store.clone();
+        let env = launcher.env.clone();
+        let routes = shared.routes.clone();
+        let apps = intake::Apps::new(store.clone(), routes.clone(), shared.tenants.clone(), env.clone());
+        let intake = admin::IntakeRoutes {
+            apps: apps.clone(),
+            table: routes.clone(),
+            secrets: shared.secrets.clone(),
+            public_url: options.public_url.clone(),
+            scheme: listener.scheme(),
+            address: launcher.intake.addr,
         };
-        self.operational_events = Some(AbortOnDropHandle::new(env::spawn("operational events", task.run())));
-    }
-
-    pub(super) fn start_watchdog(&mut self) {
-        let supervisor = self.supervisor.clone().expect("the supervisor must start before the watchdog");
-        let (timeline, _) = self.timeline.as_ref().expect("the timeline must start before the watchdog");
-        let watchdog = Watchdog::new(supervisor, timeline.clone());
-        self.watchdog = Some(AbortOnDropHandle::new(env::spawn("watchdog", watchdog.run())));
+        let deps = IntakeDeps { store, routes, secrets: shared.secrets.clone(), apps, rejections, env };
+        let sends = SendAdmission::new(options.clone(), self.store.clone());
+        self.started.intake = Some(Service::spawn("intake", |stop| intake::serve(listener, options, deps, stop)));
+        (intake, sends)
     }
 
     /// Starts the deletion of expired rows and blobs, the erasure of deleted tenants and the measurement of quotas.
-    pub(super) fn start_retention(&mut self, erasure_grace: Duration) {
-        let (registry, _) = self.destinations.as_ref().expect("tenants must load before retention");
-        let resources = Arc::clone(registry.tenants().resources());
-        let retention = self.retention.clone();
-        let blobs = self.blobs.clone().expect("the publisher must start before retention");
-        self.retention_service = Some(Service::spawn("retention", |stop| async move {
+    fn start_retention(&mut self, retention: RetentionTask, shared: &Shared, erasure_grace: Duration) {
+        let resources = Arc::clone(shared.tenants.resources());
+        let blobs = Arc::clone(&shared.blobs);
+        self.started.retention = Some(Service::spawn("retention", |stop| async move {
             let quotas = Arc::clone(&resources).run_quotas(stop.clone());
             let blobs = blobs.run_cleanup(stop.clone());
             tokio::join!(quotas, blobs, retention.run(stop.clone()), resources.run_erasure(erasure_grace, stop));
         }));
     }
 
-    pub(super) fn serve_intake(
-        &mut self,
-        listener: Listener,
-        options: IntakeOptions,
-        routes: RouteTable,
-        secrets: Secrets,
-    ) {
-        let store = self.store.clone();
-        let env = self.env.clone();
-        let (registry, _) = self.destinations.as_ref().expect("tenants must load before intake");
-        let apps = intake::Apps::new(store.clone(), routes.clone(), registry.tenants().clone(), env.clone());
-        let intake = admin::IntakeRoutes {
-            apps: apps.clone(),
-            table: routes.clone(),
-            secrets: secrets.clone(),
-            public_url: options.public_url.clone(),
-            scheme: listener.scheme(),
-            address: self.intake_addr,
-        };
-        let deps = IntakeDeps { store, routes, secrets, apps, rejections: self.rejections.clone(), env };
-        let sends = Arc::new(SendAdmission::new(options.clone(), self.store.clone()));
-        self.intake = Some(Service::spawn("intake", |stop| intake::serve(listener, options, deps, stop)));
-        if let (Some(supervisor), Some((timeline, _)), Some(publisher), Some(blobs), Some((destinations, _))) =
-            (&self.supervisor, &self.timeline, &self.publisher, &self.blobs, &self.destinations)
-        {
-            let supervisor = supervisor.clone();
-            let timeline = timeline.clone();
-            let publisher = publisher.clone();
-            let blobs = Arc::clone(blobs);
-            let destinations = destinations.clone();
-            let repeated_checks = self.checks.as_ref().expect("the checks must start before intake").results.clone();
-            let services = admin::Services {
-                supervisor,
-                timeline,
-                publisher,
-                blobs,
-                repeated_checks,
-                intake,
-                destinations,
-                sends,
-            };
-            self.stage.send_replace(Stage::Serving(Arc::new(services)));
-        }
-    }
-
     /// Stops all components in order, giving up after `timeout`.
     pub async fn shutdown(mut self, timeout: Duration) -> Result<(), ShutdownError> {
-        let credentials = self.destinations.as_ref().map(|(registry, _)| Arc::clone(registry.tenants().credentials()));
+        let credentials = self.started_credentials();
         credentials.iter().for_each(|credentials| credentials.stop_refreshing());
         let step = watch::Sender::new("starting shutdown");
         let result = tokio::time::timeout(timeout, self.stop_in_order(&step)).await;
@@ -375,11 +388,11 @@ impl RunningApp {
     ///
     /// The other components have up to `timeout` to stop in the background, since nothing that they do can be recorded.
     pub(super) async fn abandon(mut self, timeout: Duration) {
-        if let Some((timeline, stop)) = self.timeline.take() {
+        if let Some((timeline, stop)) = self.started.timeline.take() {
             drop(stop);
             timeline.stopped().await;
         }
-        (self.intake, self.admin, self.destinations) = (None, None, None);
+        (self.started.intake, self.started.admin, self.started.destinations) = (None, None, None);
         self.store.close().await;
         drop(env::spawn("abandoned components", async move {
             let step = watch::Sender::new("starting shutdown");
@@ -390,40 +403,40 @@ impl RunningApp {
     async fn stop_in_order(&mut self, step: &watch::Sender<&'static str>) {
         self.launcher = None;
         self.stage.send_replace(Stage::Stopping);
-        self.operational_events = None;
-        self.watchdog = None;
-        self.checks = None;
-        if let Some(intake) = self.intake.take() {
+        self.started.operational_events = None;
+        self.started.watchdog = None;
+        self.started.checks = None;
+        if let Some(intake) = self.started.intake.take() {
             step.send_replace("draining intake requests");
             intake.shutdown().await;
         }
-        if let Some(retention_service) = self.retention_service.take() {
+        if let Some(retention) = self.started.retention.take() {
             step.send_replace("stopping retention");
-            retention_service.shutdown().await;
+            retention.shutdown().await;
         }
-        if let Some(supervisor) = self.supervisor.take() {
+        if let Some(supervisor) = self.started.supervisor.take() {
             step.send_replace("finishing executions");
             supervisor.drain().await;
         }
-        if let Some((timeline, stop)) = self.timeline.take() {
+        if let Some((timeline, stop)) = self.started.timeline.take() {
             step.send_replace("settling claimed messages");
             drop(stop);
             timeline.stopped().await;
         }
-        self.destinations = None;
-        if let Some(publisher) = self.publisher.take() {
+        self.started.destinations = None;
+        if let Some(publisher) = self.started.publisher.take() {
             step.send_replace("recording delivery outcomes");
             publisher.drain().await;
         }
-        if let Some(credentials) = self.credentials.take() {
+        if let Some(credentials) = self.started.credentials.take() {
             step.send_replace("saving refreshed tokens");
             credentials.shutdown().await;
         }
-        if let Some(history) = self.history.take() {
+        if let Some(history) = self.started.history.take() {
             step.send_replace("saving the traffic history");
             history.shutdown().await;
         }
-        if let Some(admin) = self.admin.take() {
+        if let Some(admin) = self.started.admin.take() {
             step.send_replace("draining admin requests");
             admin.shutdown().await;
         }

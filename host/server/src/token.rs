@@ -7,33 +7,30 @@ use std::path::Path;
 use forebay_core::health::Finding;
 use forebay_platform::secrets::Secret;
 
-use forebay_config::{Config, TOKEN_BYTES_MIN, TokenSource};
+use forebay_config::{Config, TOKEN_BYTES_MIN};
 
 /// Maximum size of the token file. Lines after the first are ignored.
 const FILE_BYTES_MAX: u64 = 64 * 1_024;
 
-/// Loads the configured token, if there is one.
+/// Loads the configured token, if there is one. The file takes precedence over `FOREBAY_ADMIN_TOKEN`.
 pub(super) fn load(config: &Config) -> Result<Option<Secret>, Finding> {
-    read(config.admin.token.as_ref()).map_err(|reason| {
+    let Some(path) = &config.admin.token_file else {
+        return Ok(config.admin.token.as_ref().map(|token| Secret::new(token.as_bytes())));
+    };
+    read(path).map(Some).map_err(|reason| {
         Finding::critical("admin token", config.describe_problem("admin.token_file", &format!("is invalid: {reason}")))
     })
 }
 
-fn read(source: Option<&TokenSource>) -> Result<Option<Secret>, String> {
-    match source {
-        None => Ok(None),
-        Some(TokenSource::Inline(token)) => Ok(Some(token.clone())),
-        Some(TokenSource::File(path)) => {
-            // A path that does not exist may be the token itself, set under the wrong key.
-            let name = if path.exists() { path.to_string_lossy() } else { "the token file".into() };
-            let text = read_file(path).map_err(|reason| format!("{name} {reason}"))?;
-            let token = text.lines().next().unwrap_or_default().trim();
-            if token.len() < TOKEN_BYTES_MIN {
-                return Err(format!("the first line of {} is shorter than {TOKEN_BYTES_MIN} bytes", path.display()));
-            }
-            Ok(Some(Secret::new(token.as_bytes())))
-        }
+fn read(path: &Path) -> Result<Secret, String> {
+    // A path that does not exist may be the token itself, set under the wrong key.
+    let name = if path.exists() { path.to_string_lossy() } else { "the token file".into() };
+    let text = read_file(path).map_err(|reason| format!("{name} {reason}"))?;
+    let token = text.lines().next().unwrap_or_default().trim();
+    if token.len() < TOKEN_BYTES_MIN {
+        return Err(format!("the first line of {} is shorter than {TOKEN_BYTES_MIN} bytes", path.display()));
     }
+    Ok(Secret::new(token.as_bytes()))
 }
 
 fn read_file(path: &Path) -> Result<String, String> {
@@ -53,7 +50,7 @@ mod tests {
     use super::*;
 
     fn read_error(path: &Path) -> String {
-        read(Some(&TokenSource::File(path.to_owned()))).unwrap_err()
+        read(path).unwrap_err()
     }
 
     #[test]
@@ -61,7 +58,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("token");
         std::fs::write(&file, "a-token-of-20-letters\na comment\n").unwrap();
-        let token = read(Some(&TokenSource::File(file.clone()))).unwrap().unwrap();
+        let token = read(&file).unwrap();
         assert_eq!(token.expose(), b"a-token-of-20-letters");
         std::fs::write(&file, "a".repeat(FILE_BYTES_MAX as usize + 1)).unwrap();
         assert!(read_error(&file).ends_with("is larger than 65536 bytes"));

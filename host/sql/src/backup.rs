@@ -18,7 +18,7 @@ use sqlx::sqlite::SqliteConnection;
 use sqlx::{ConnectOptions, Connection as _};
 use tempfile::{Builder, NamedTempFile};
 
-use crate::error::{Class, SqlError};
+use crate::error::SqlError;
 use crate::migrations::{self, MIGRATIONS};
 use crate::schema::{self, APPLICATION_ID, DATABASE_FILE, DataDir, inherit_owner};
 use crate::{Connection, columns, query};
@@ -329,5 +329,5 @@ fn sync_directory(path: &Path) -> io::Result<()> {
 }
 
 fn failure(path: &Path, reason: impl std::fmt::Display) -> SqlError {
-    SqlError::new(Class::Unusable, format!("{}: {reason}", path.display()))
+    SqlError::unusable(format!("{}: {reason}", path.display()))
 }

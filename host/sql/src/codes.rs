@@ -161,6 +161,17 @@ pub const CONSTANTS: &[(&str, &str)] = &[
         "(CASE WHEN message.step IS NULL THEN {kind_message} WHEN (message.step & 4) = 0 THEN {kind_request} \
             ELSE {kind_timer} END)",
     ),
+    // The columns of `message` from which a `MessageEntry` is decoded.
+    (
+        "message_entry",
+        "message.id, seq, event_id, work_item_id, tenant, destination, state, message.generation, attempt, due_at, \
+            eligible_at, expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step",
+    ),
+    // A message has its own type, or else that of its Event.
+    (
+        "message_type",
+        "coalesce(message.event_type, (SELECT event.event_type FROM event WHERE event.id = message.event_id))",
+    ),
     // The name of the `RunStatus` of a row of `work_item`, which may be missing. A delay that never ends is a hold.
     (
         "run_status",
@@ -215,7 +226,7 @@ mod tests {
     fn lists_match_their_enums() {
         assert_eq!(constant("claimable"), join_codes([WorkState::Ready, WorkState::Delayed, WorkState::Processing]));
         assert_eq!(constant("any_work_type"), join_codes([WorkType::ConnectorEvent, WorkType::WorkflowActionApply]));
-        assert!(constant("run_status").contains(&format!("sort_key < {HELD_FROM} ")));
+        assert_eq!(constant("held_from"), HELD_FROM.to_string());
         assert_eq!(constant("any_class"), join_codes(QueueClass::ALL));
         assert_eq!(constant("message_needs_attention"), join_codes([MessageState::Uncertain, MessageState::Dead]));
     }

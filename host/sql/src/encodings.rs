@@ -1,11 +1,9 @@
 //! Encodings of the values that are neither plain numbers nor [codes](crate::codes).
 
-use forebay_core::compat::{ExecutionMode, ExecutionOwner, LegacyStatus};
 use forebay_core::model::destination_lane::Gate;
-use forebay_core::model::lineage::Lineage;
 use forebay_core::model::step::StepTag;
 
-use crate::error::{SqlError, corrupt};
+use crate::error::SqlError;
 use crate::row::Column;
 use crate::values::Value;
 
@@ -26,14 +24,6 @@ impl Column for StepTag {
             throttles_lane: stored & 2 != 0,
             report_uncertain: stored & 1 != 0,
         })
-    }
-}
-
-impl Column for Lineage {
-    type Stored<'r> = &'r [u8];
-
-    fn from_stored(stored: &[u8]) -> Result<Self, SqlError> {
-        Self::decode(stored).ok_or_else(|| corrupt("lineage", format_args!("{} bytes", stored.len())))
     }
 }
 
@@ -59,18 +49,3 @@ impl From<Gate> for Value {
         }
     }
 }
-
-/// Decodes enums by name. They are stored as text, because other programs read and write them.
-macro_rules! text_columns {
-    ($($type:ty),+) => {$(
-        impl Column for $type {
-            type Stored<'r> = &'r str;
-
-            fn from_stored(name: Self::Stored<'_>) -> Result<Self, SqlError> {
-                name.parse().map_err(|_| corrupt(stringify!($type), name))
-            }
-        }
-    )+};
-}
-
-text_columns!(ExecutionMode, ExecutionOwner, LegacyStatus);

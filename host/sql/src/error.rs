@@ -55,6 +55,11 @@ impl SqlError {
         Self(Box::new(Details { class, code: None, message: message.into(), replacement: "" }))
     }
 
+    /// Creates an error of the class [`Class::Unusable`].
+    pub(crate) fn unusable(message: impl Into<String>) -> Self {
+        Self::new(Class::Unusable, message)
+    }
+
     fn reported((class, replacement): (Class, &'static str), code: impl ToString, message: impl Into<String>) -> Self {
         Self(Box::new(Details { class, code: Some(code.to_string()), message: message.into(), replacement }))
     }

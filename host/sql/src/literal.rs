@@ -6,6 +6,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use data_encoding::HEXLOWER;
 
 use crate::values::Value;
 
@@ -25,24 +26,18 @@ pub(crate) fn push(sql: &mut String, value: &Value) {
         Value::Integer(number) => sql.extend(["(", &number.to_string(), ")"]),
         Value::Text(text) if text.bytes().all(is_plain) => sql.extend(["'", text, "'"]),
         // An explicit collation would override that of a binary column, and ignore trailing spaces.
-        Value::Text(text) => push_hex(sql, "_binary X'", text.as_bytes(), "'"),
-        Value::Blob(bytes) if bytes.len() <= HEX_BYTES_MAX => push_hex(sql, "_binary X'", bytes, "'"),
-        Value::Blob(bytes) => push_base64(sql, "FROM_BASE64('", bytes, "')"),
+        Value::Text(text) => push_hex(sql, text.as_bytes()),
+        Value::Blob(bytes) if bytes.len() <= HEX_BYTES_MAX => push_hex(sql, bytes),
+        Value::Blob(bytes) => {
+            sql.push_str("FROM_BASE64('");
+            BASE64.encode_string(bytes, sql);
+            sql.push_str("')");
+        }
     }
 }
 
-fn push_hex(sql: &mut String, open: &str, bytes: &[u8], close: &str) {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    sql.push_str(open);
-    for byte in bytes {
-        sql.push(char::from(DIGITS[usize::from(byte >> 4)]));
-        sql.push(char::from(DIGITS[usize::from(byte & 15)]));
-    }
-    sql.push_str(close);
-}
-
-fn push_base64(sql: &mut String, open: &str, bytes: &[u8], close: &str) {
-    sql.push_str(open);
-    BASE64.encode_string(bytes, sql);
-    sql.push_str(close);
+fn push_hex(sql: &mut String, bytes: &[u8]) {
+    sql.push_str("_binary X'");
+    HEXLOWER.encode_append(bytes, sql);
+    sql.push('\'');
 }

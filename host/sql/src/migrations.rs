@@ -14,7 +14,6 @@ use crate::connection::Connection;
 use crate::dialect::Engine;
 use crate::error::{Class, SqlError};
 use crate::query;
-use crate::query::Query;
 use crate::row_struct;
 
 /// One change to the schema, with a script for each engine.
@@ -50,9 +49,6 @@ const CREATE_HISTORY: &str = "CREATE TABLE IF NOT EXISTS schema_migration (versi
 
 const HISTORY: &str = "SELECT version, compatible_from, finished, checksum FROM schema_migration ORDER BY version";
 
-/// Only uses what the table had before it recorded checksums.
-const UNRELEASED_HISTORY: &str = "SELECT count(compatible_from) FROM schema_migration";
-
 const START: &str = "
     INSERT INTO schema_migration (version, compatible_from, statements, finished, checksum)
     VALUES (:version, :compatible_from, 0, 0, :checksum)";
@@ -67,46 +63,23 @@ row_struct! {
     }
 }
 
-/// How one engine migrates.
-struct Dialect {
-    script: fn(&Migration) -> &'static str,
-    list_tables: fn() -> Query,
-    /// Begins a transaction and waits for other migrators. `None` if DDL is not transactional.
-    begin_exclusive: Option<&'static str>,
-}
-
-const SQLITE: Dialect = Dialect {
-    script: |migration| migration.sqlite,
-    list_tables: || query!("SELECT name FROM sqlite_schema WHERE type = 'table'"),
-    begin_exclusive: Some("BEGIN IMMEDIATE"),
-};
-
-const MYSQL: Dialect = Dialect {
-    script: |migration| migration.mysql,
-    list_tables: || {
-        query!("SELECT CAST(table_name AS CHAR) FROM information_schema.tables WHERE table_schema = DATABASE()")
-    },
-    begin_exclusive: None,
-};
-
+/// Begins a transaction on PostgreSQL and waits for other migrators.
+///
 /// The lock key is ASCII "Fbay". The idle timeout evicts a frozen migrator. The final lock timeout bounds how long
 /// running hosts queue behind DDL that is itself waiting for a table.
-const POSTGRES: Dialect = Dialect {
-    script: |migration| migration.postgres,
-    list_tables: || query!("SELECT CAST(tablename AS TEXT) FROM pg_tables WHERE schemaname = current_schema()"),
-    begin_exclusive: Some(
-        "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0; \
-         SET LOCAL idle_in_transaction_session_timeout = '60s'; SELECT pg_advisory_xact_lock(1180852601); \
-         SET LOCAL lock_timeout = '10s'",
-    ),
-};
+const POSTGRES_BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL statement_timeout = 0; \
+    SET LOCAL lock_timeout = 0; SET LOCAL idle_in_transaction_session_timeout = '60s'; \
+    SELECT pg_advisory_xact_lock(1180852601); SET LOCAL lock_timeout = '10s'";
 
-fn dialect(engine: Engine) -> &'static Dialect {
-    match engine {
-        Engine::Sqlite => &SQLITE,
-        Engine::MySql { .. } => &MYSQL,
-        Engine::Postgres => &POSTGRES,
+impl Migration {
+    fn script(&self, engine: Engine) -> &'static str {
+        engine.select(self.sqlite, self.mysql, self.postgres)
     }
+}
+
+/// Returns `true` if DDL is not transactional, so that a migration can be left half applied.
+fn is_stepwise(engine: Engine) -> bool {
+    matches!(engine, Engine::MySql { .. })
 }
 
 /// Summary of a [`migrate`](crate::migrate) run.
@@ -138,11 +111,6 @@ pub enum MigrationError {
     )]
     Different { version: i64, recorded: String, expected: String },
     #[error(
-        "the database was created by a build from before Forebay 0.1.0 and cannot be upgraded: let that build finish \
-         its work, and give this one an empty database or data directory"
-    )]
-    Unreleased,
-    #[error(
         "the table `schema_migration` does not record the migrations that have built this database: restore a backup \
          from before that table was changed"
     )]
@@ -155,14 +123,11 @@ impl From<MigrationError> for SqlError {
     fn from(error: MigrationError) -> Self {
         match error {
             MigrationError::Database(error) if error.class() == Class::Disconnected => error,
-            MigrationError::Database(error) => SqlError::new(
-                Class::Unusable,
-                format!(
-                    "failed to migrate the database ({error}): remove the cause, then run `forebay migrate` as a user that \
+            MigrationError::Database(error) => SqlError::unusable(format!(
+                "failed to migrate the database ({error}): remove the cause, then run `forebay migrate` as a user that \
                  can create tables; it resumes where it stopped"
-                ),
-            ),
-            error => SqlError::new(Class::Unusable, error.to_string()),
+            )),
+            error => SqlError::unusable(error.to_string()),
         }
     }
 }
@@ -172,31 +137,25 @@ pub async fn compare(
     connection: &mut Connection<'_>,
     migrations: &[Migration],
 ) -> Result<MigrationReport, MigrationError> {
-    let history: Vec<Started> = match connection.query_all(query!(HISTORY)).await {
-        Err(error) if error.is_missing_object() => {
-            let is_unreleased = connection.query(query!(UNRELEASED_HISTORY)).await.is_ok();
-            return Err(if is_unreleased { MigrationError::Unreleased } else { error.into() });
-        }
-        history => history?,
-    };
+    let history: Vec<Started> = connection.query_all(query!(HISTORY)).await?;
     let required = history.iter().map(|started| started.compatible_from).max().unwrap_or(0);
     let supported = migrations.last().map_or(0, |migration| migration.version);
     if required > supported {
         return Err(MigrationError::Incompatible { required, supported });
     }
-    verify_checksums(&history, migrations, dialect(connection.engine()))?;
+    verify_checksums(&history, migrations, connection.engine())?;
     let version = history.iter().filter(|started| started.finished).map(|started| started.version).max();
     Ok(report(migrations, version.unwrap_or(0)))
 }
 
 /// Fails unless `history` and `migrations` are the same scripts, up to the end of the shorter one.
-fn verify_checksums(history: &[Started], migrations: &[Migration], dialect: &Dialect) -> Result<(), MigrationError> {
+fn verify_checksums(history: &[Started], migrations: &[Migration], engine: Engine) -> Result<(), MigrationError> {
     for (started, migration) in history.iter().zip(migrations) {
         let version = started.version.min(migration.version);
         // The side with the higher version lacks this migration.
         let or_missing = |own: i64, checksum: String| if own == version { checksum } else { "missing".to_owned() };
         let recorded = or_missing(started.version, started.checksum.clone());
-        let expected = or_missing(migration.version, checksum((dialect.script)(migration)));
+        let expected = or_missing(migration.version, checksum(migration.script(engine)));
         if recorded != expected {
             return Err(MigrationError::Different { version, recorded, expected });
         }
@@ -234,7 +193,12 @@ fn report(migrations: &[Migration], from: i64) -> MigrationReport {
 
 /// Returns the names of all tables in the database.
 pub async fn tables(connection: &mut Connection<'_>) -> Result<Vec<String>, SqlError> {
-    connection.query_all((dialect(connection.engine()).list_tables)()).await
+    let list = connection.engine().select(
+        query!("SELECT name FROM sqlite_schema WHERE type = 'table'"),
+        query!("SELECT CAST(table_name AS CHAR) FROM information_schema.tables WHERE table_schema = DATABASE()"),
+        query!("SELECT CAST(tablename AS TEXT) FROM pg_tables WHERE schemaname = current_schema()"),
+    );
+    connection.query_all(list).await
 }
 
 /// Reports what [`run`] would do.
@@ -260,8 +224,7 @@ pub async fn pending(
 
 /// Returns `true` if a migration has started on an engine that can leave it half applied.
 async fn is_interrupted(connection: &mut Connection<'_>) -> Result<bool, SqlError> {
-    let is_stepwise = dialect(connection.engine()).begin_exclusive.is_none();
-    Ok(is_stepwise && !connection.query_all::<Started, _>(query!(HISTORY)).await?.is_empty())
+    Ok(is_stepwise(connection.engine()) && !connection.query_all::<Started, _>(query!(HISTORY)).await?.is_empty())
 }
 
 /// Applies the pending migrations. If there are none, this takes no lock and needs no DDL privilege.
@@ -273,10 +236,11 @@ pub async fn run(connection: &mut Connection<'_>, migrations: &[Migration]) -> R
         return Ok(report);
     }
     tracing::debug!(from = report.from, to = report.to, "acquiring the migration lock");
-    let dialect = dialect(connection.engine());
-    match dialect.begin_exclusive {
-        Some(begin) => connection.execute_raw(begin).await?,
-        None => lock_session(connection).await?,
+    let engine = connection.engine();
+    match engine {
+        Engine::Sqlite => connection.execute_raw("BEGIN IMMEDIATE").await?,
+        Engine::MySql { .. } => lock_session(connection).await?,
+        Engine::Postgres => connection.execute_raw(POSTGRES_BEGIN).await?,
     }
     connection.execute_raw(CREATE_HISTORY).await?;
     // The lock does not reach the other nodes of a cluster.
@@ -291,17 +255,18 @@ pub async fn run(connection: &mut Connection<'_>, migrations: &[Migration]) -> R
         tracing::info!(version, description, "applying schema migration");
         let progress = query!("SELECT statements FROM schema_migration WHERE version = :version", version);
         let resume_at: Option<i64> = connection.query_optional(progress).await?;
-        let script = (dialect.script)(migration);
+        let script = migration.script(engine);
         if resume_at.is_none() {
             connection.modify(query!(START, version, compatible_from, checksum = checksum(script))).await?;
         }
-        match dialect.begin_exclusive {
-            Some(_) => connection.execute_raw(script).await?,
-            None => apply_stepwise(connection, version, script, resume_at).await?,
+        if is_stepwise(engine) {
+            apply_stepwise(connection, version, script, resume_at).await?;
+        } else {
+            connection.execute_raw(script).await?;
         }
         connection.modify(query!("UPDATE schema_migration SET finished = 1 WHERE version = :version", version)).await?;
     }
-    connection.execute_raw(if dialect.begin_exclusive.is_some() { "COMMIT" } else { "DO RELEASE_ALL_LOCKS()" }).await?;
+    connection.execute_raw(if is_stepwise(engine) { "DO RELEASE_ALL_LOCKS()" } else { "COMMIT" }).await?;
     Ok(report)
 }
 

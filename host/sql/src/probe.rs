@@ -140,7 +140,5 @@ fn optional(result: Result<bool, SqlError>) -> Result<bool, SqlError> {
 }
 
 fn require(holds: bool, otherwise: &str) -> Result<(), SqlError> {
-    holds
-        .then_some(())
-        .ok_or_else(|| SqlError::new(Class::Unusable, format!("unsupported database server: {otherwise}")))
+    holds.then_some(()).ok_or_else(|| SqlError::unusable(format!("unsupported database server: {otherwise}")))
 }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use forebay_platform::env::{self, Env};
@@ -34,7 +34,7 @@ pub struct ReadPool {
     timeout: Duration,
     pool: Pool,
     env: Env,
-    waits: WaitCounters,
+    waits: Mutex<PoolWaits>,
     queries: Quota,
     reserved: Quota,
 }
@@ -46,12 +46,6 @@ pub struct PoolWaits {
     pub longest: Duration,
     /// Number of waits that timed out.
     pub timeouts: u64,
-}
-
-#[derive(Default)]
-struct WaitCounters {
-    longest_micros: AtomicU64,
-    timeouts: AtomicU64,
 }
 
 enum Pool {
@@ -161,7 +155,7 @@ impl ReadPool {
     fn new(pool: Pool, connections: u32, timeout: Duration, env: Env) -> Self {
         let queries = Quota::new("read", connections);
         let reserved = Quota::new("read_reserved", RESERVED_CONNECTIONS);
-        Self { connections, timeout, pool, env, waits: WaitCounters::default(), queries, reserved }
+        Self { connections, timeout, pool, env, waits: Mutex::default(), queries, reserved }
     }
 
     /// Returns the number of connections for queries.
@@ -187,11 +181,9 @@ impl ReadPool {
         let started_at = self.env.clock.monotonic();
         let pooled = self.acquire_within(&self.queries).await;
         let elapsed = self.env.clock.monotonic().saturating_sub(started_at);
-        let elapsed = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
-        self.waits.longest_micros.fetch_max(elapsed, Ordering::Relaxed);
-        if pooled.as_ref().is_err_and(|error| error.class() == Class::Busy) {
-            self.waits.timeouts.fetch_add(1, Ordering::Relaxed);
-        }
+        let mut waits = self.waits.lock();
+        waits.longest = waits.longest.max(elapsed);
+        waits.timeouts += u64::from(pooled.as_ref().is_err_and(|error| error.class() == Class::Busy));
         pooled
     }
 
@@ -213,10 +205,7 @@ impl ReadPool {
 
     /// Returns and resets the wait statistics.
     pub fn take_waits(&self) -> PoolWaits {
-        PoolWaits {
-            longest: Duration::from_micros(self.waits.longest_micros.swap(0, Ordering::Relaxed)),
-            timeouts: self.waits.timeouts.swap(0, Ordering::Relaxed),
-        }
+        std::mem::take(&mut *self.waits.lock())
     }
 
     async fn acquire_inner(&self, permit: OwnedSemaphorePermit) -> Result<PooledConnection, SqlError> {

@@ -7,16 +7,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use forebay_api::RunStatus;
+use forebay_core::compat::{ExecutionMode, ExecutionOwner, LegacyStatus};
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{
     AuditId, BlobId, EventId, HostId, LeaseToken, MessageId, ReceiptId, ShardId, WorkItemId,
 };
 use forebay_core::model::lane::Blockers;
+use forebay_core::model::lineage::Lineage;
 use forebay_core::model::names::{CredentialName, DestinationName, PackName, RouteName, SignalName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
-use forebay_core::model::step::RecordVerb;
-use forebay_core::model::step::{RequestOptions, StepErrorKind};
+use forebay_core::model::step::{RecordVerb, RequestOptions, StepErrorKind};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
 use metrics::counter;
@@ -334,16 +335,21 @@ impl_column! {
     AuditId as &'r [u8]: |stored| bytes(stored, "id").map(Self::from_bytes);
     [u8; 16] as &'r [u8]: |stored| bytes(stored, "id");
     [u8; 32] as &'r [u8]: |stored| bytes(stored, "digest");
-    TenantName as &'r str: |stored| name(stored);
-    PackName as &'r str: |stored| name(stored);
-    RouteName as &'r str: |stored| name(stored);
-    SignalName as &'r str: |stored| name(stored);
-    CredentialName as &'r str: |stored| name(stored);
-    DestinationName as &'r str: |stored| name(stored);
-    RecordVerb as &'r str: |stored| stored.parse().map_err(|_| corrupt("verb", stored));
-    StepErrorKind as &'r str: |stored| stored.parse().map_err(|_| corrupt("step error", stored));
-    RunStatus as &'r str: |stored| stored.parse().map_err(|_| corrupt("run status", stored));
-    http::Method as &'r str: |stored| stored.parse().map_err(|_| corrupt("HTTP method", stored));
+    TenantName as &'r str: |stored| parse(stored, "name");
+    PackName as &'r str: |stored| parse(stored, "name");
+    RouteName as &'r str: |stored| parse(stored, "name");
+    SignalName as &'r str: |stored| parse(stored, "name");
+    CredentialName as &'r str: |stored| parse(stored, "name");
+    DestinationName as &'r str: |stored| parse(stored, "name");
+    RecordVerb as &'r str: |stored| parse(stored, "verb");
+    StepErrorKind as &'r str: |stored| parse(stored, "step error");
+    RunStatus as &'r str: |stored| parse(stored, "run status");
+    http::Method as &'r str: |stored| parse(stored, "HTTP method");
+    // These three are stored as text, because other programs read and write them.
+    ExecutionMode as &'r str: |stored| parse(stored, "ExecutionMode");
+    ExecutionOwner as &'r str: |stored| parse(stored, "ExecutionOwner");
+    LegacyStatus as &'r str: |stored| parse(stored, "LegacyStatus");
+    Lineage as &'r [u8]: |blob| Self::decode(blob).ok_or_else(|| corrupt("lineage", format!("{} bytes", blob.len())));
     FailureClass as &'r str: |stored| failure_class(stored).ok_or_else(|| corrupt("failure class", stored));
     TraceContext as &'r str: |stored| Self::parse(stored).ok_or_else(|| corrupt("trace context", stored));
     RequestOptions as &'r str: |stored| serde_json::from_str(stored).map_err(|error| corrupt("request options", error));
@@ -359,8 +365,8 @@ fn bytes<const N: usize>(stored: &[u8], kind: &'static str) -> Result<[u8; N], S
     stored.try_into().map_err(|_| corrupt(kind, format_args!("{} bytes", stored.len())))
 }
 
-fn name<T: FromStr>(stored: &str) -> Result<T, SqlError> {
-    stored.parse().map_err(|_| corrupt("name", stored))
+fn parse<T: FromStr>(stored: &str, kind: &'static str) -> Result<T, SqlError> {
+    stored.parse().map_err(|_| corrupt(kind, stored))
 }
 
 fn headers(stored: Vec<u8>) -> Result<Vec<Header>, SqlError> {

@@ -81,7 +81,7 @@ pub(crate) fn check_not_moved(data: &Path) -> Result<(), SqlError> {
          delete {} to go back and lose all that has happened since",
         path.display()
     );
-    Err(SqlError::new(Class::Unusable, message))
+    Err(SqlError::unusable(message))
 }
 
 /// Returns the path of the WAL of `database`.
@@ -102,10 +102,10 @@ pub(crate) fn inherit_owner(path: &Path, directory: &Path) {
 /// Applies pending migrations to the SQLite database in `data`.
 pub(crate) async fn migrate(data: &Path) -> Result<MigrationReport, SqlError> {
     if is_missing(data) {
-        return Err(SqlError::new(
-            Class::Unusable,
-            format!("no store found in {}: it is created and migrated when the host first starts", data.display()),
-        ));
+        return Err(SqlError::unusable(format!(
+            "no store found in {}: it is created and migrated when the host first starts",
+            data.display()
+        )));
     }
     let dir = DataDir::lock(data)?;
     let mut connection = dir.connect_or_create().await?;
@@ -165,13 +165,10 @@ impl DataDir {
     /// Like [`DataDir::try_lock`], but fails if another process holds the lock.
     pub fn lock(path: &Path) -> Result<Self, SqlError> {
         Self::try_lock(path)?.ok_or_else(|| {
-            SqlError::new(
-                Class::Unusable,
-                format!(
-                    "the data directory {} is locked by another process: stop that process or choose another directory",
-                    path.display()
-                ),
-            )
+            SqlError::unusable(format!(
+                "the data directory {} is locked by another process: stop that process or choose another directory",
+                path.display()
+            ))
         })
     }
 
@@ -223,7 +220,7 @@ impl DataDir {
     }
 }
 
-/// Opens or creates the database for the writer, migrates it and initializes `shards` shards.
+/// Opens or creates the database for the writer, migrates it and releases the previous host's leases.
 pub async fn open(dir: &DataDir) -> Result<FileConnection, SqlError> {
     let mut connection = dir.connect_or_create().await?;
     run_migrations(&mut connection, &dir.database_path()).await?;
@@ -242,14 +239,11 @@ pub async fn reconnect(path: &Path, shards: u16) -> Result<FileConnection, SqlEr
         Err(MigrationError::Database(error)) => return Err(error),
         result => result.is_ok_and(|pending| pending.applied.is_empty()),
     };
-    if is_current && count_shards(&mut connection).await? == i64::from(shards) {
+    let shard_count = query!("SELECT count(*) FROM shard");
+    if is_current && connection.connection().query_one::<i64, _>(shard_count).await? == i64::from(shards) {
         return Ok(connection);
     }
     Err(SqlError::new(Class::Disconnected, format!("{} was replaced by an incompatible database", path.display())))
-}
-
-async fn count_shards(connection: &mut FileConnection) -> Result<i64, SqlError> {
-    connection.connection().query_one(query!("SELECT count(*) FROM shard")).await
 }
 
 pub(crate) fn options(path: &Path) -> SqliteConnectOptions {
@@ -352,19 +346,18 @@ async fn pending_migrations(connection: &mut FileConnection, path: &Path) -> Res
 pub(crate) fn migration_error(path: &Path, error: &MigrationError) -> SqlError {
     match error {
         MigrationError::Foreign(_) => foreign_error(path),
-        MigrationError::Incompatible { .. }
-        | MigrationError::Different { .. }
-        | MigrationError::Unreleased
-        | MigrationError::Unrecorded => SqlError::new(Class::Unusable, format!("{}: {error}", path.display())),
+        MigrationError::Incompatible { .. } | MigrationError::Different { .. } | MigrationError::Unrecorded => {
+            SqlError::unusable(format!("{}: {error}", path.display()))
+        }
         MigrationError::Database(error) => open_error(path, error),
     }
 }
 
 fn foreign_error(path: &Path) -> SqlError {
-    SqlError::new(
-        Class::Unusable,
-        format!("{} belongs to another program: move it or choose another data directory", path.display()),
-    )
+    SqlError::unusable(format!(
+        "{} belongs to another program: move it or choose another data directory",
+        path.display()
+    ))
 }
 
 /// Runs an integrity check if the database is small. In larger ones, corruption surfaces when a page is read.
@@ -404,23 +397,17 @@ pub(crate) fn open_error(path: &Path, error: &SqlError) -> SqlError {
 }
 
 fn access_error(path: &Path, cause: &dyn std::fmt::Display) -> SqlError {
-    SqlError::new(
-        Class::Unusable,
-        format!(
-            "cannot access {} ({cause}): make the file and its directory writable by the host's user (chown, chmod u+w) \
+    SqlError::unusable(format!(
+        "cannot access {} ({cause}): make the file and its directory writable by the host's user (chown, chmod u+w) \
          and check the free disk space; this error does not indicate corruption",
-            path.display()
-        ),
-    )
+        path.display()
+    ))
 }
 
 fn corruption_error(path: &Path, cause: &dyn std::fmt::Display) -> SqlError {
-    SqlError::new(
-        Class::Unusable,
-        format!(
-            "{} is corrupt or not a Forebay database ({cause}): restore it from a backup, or move it and its `-wal` and \
+    SqlError::unusable(format!(
+        "{} is corrupt or not a Forebay database ({cause}): restore it from a backup, or move it and its `-wal` and \
          `-shm` files elsewhere to start with an empty store",
-            path.display()
-        ),
-    )
+        path.display()
+    ))
 }

@@ -298,7 +298,7 @@ impl Session {
             let message = format!("a request of {} bytes exceeds max_allowed_packet", sql.len());
             return Err(SqlError::new(Class::Unstorable, message));
         }
-        let started_at = env::deadline(Duration::ZERO);
+        let started_at = env::instant();
         self.options.primary.url().count_round_trip();
         let timed_out = |_| SqlError::new(Class::Unavailable, "the query timed out");
         let given_up = self.link.given_up();

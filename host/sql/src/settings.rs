@@ -11,7 +11,7 @@ use forebay_core::health::Finding;
 use forebay_core::health::Severity::{self, Critical, Failure, Warning};
 
 use crate::DatabaseUrl;
-use crate::error::{Class, SqlError};
+use crate::error::SqlError;
 use crate::migrations::MIGRATIONS;
 use crate::{Connection, Query, Row, columns, query, server};
 
@@ -189,7 +189,7 @@ pub async fn require_usable(url: &DatabaseUrl) -> Result<(), SqlError> {
     session.close().await;
     for finding in settings.check().into_iter().filter(Finding::is_problem) {
         if finding.is_critical() {
-            return Err(SqlError::new(Class::Unusable, format!("the database server has {finding}")));
+            return Err(SqlError::unusable(format!("the database server has {finding}")));
         }
         tracing::warn!(check = NAME, "the database server has {finding}");
     }

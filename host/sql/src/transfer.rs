@@ -74,7 +74,7 @@ impl Source {
     /// Locks the directory `data`, and opens its store. Fails unless that has exactly the schema of this binary.
     pub async fn open(data: &Path) -> Result<Self, SqlError> {
         if schema::is_missing(data) {
-            return Err(unusable(format!(
+            return Err(SqlError::unusable(format!(
                 "no store found in {}: pass the host's directory with --data",
                 data.display()
             )));
@@ -125,7 +125,7 @@ impl Source {
                 let result = table.pass(stage, self.sqlite.0.get_mut(), target, fence, advance).await;
                 // The directory's lock does not keep out a legacy worker or SQLite's shell.
                 if file_states(&self.dir.database_path()) != self.opened_with {
-                    return Err(unusable("another program has changed the source during the move".to_owned()));
+                    return Err(SqlError::unusable("another program has changed the source during the move"));
                 }
                 result.map_err(|error| table.explain(&error))?;
             }
@@ -140,7 +140,7 @@ pub fn require_version(version: i64, side: &str) -> Result<(), SqlError> {
     if version == own {
         return Ok(());
     }
-    Err(unusable(format!(
+    Err(SqlError::unusable(format!(
         "{side} has schema version {version}, but this binary has {own}: run `forebay migrate` of the newer release on \
          the source, and move it with that release"
     )))
@@ -306,14 +306,12 @@ impl Table {
             Class::Unstorable => ": raise the server's limit, or shorten the value in the source",
             _ => "",
         };
-        unusable(format!("table `{}`: {error}{remedy}", self.name))
+        SqlError::unusable(format!("table `{}`: {error}{remedy}", self.name))
     }
 }
 
 fn differs(detail: impl std::fmt::Display) -> SqlError {
-    unusable(format!("the copy differs from the source ({detail}): find what changes the target, such as a trigger"))
-}
-
-fn unusable(message: String) -> SqlError {
-    SqlError::new(Class::Unusable, message)
+    SqlError::unusable(format!(
+        "the copy differs from the source ({detail}): find what changes the target, such as a trigger"
+    ))
 }

@@ -120,29 +120,21 @@ async fn run(path: PathBuf, trigger: Arc<Notify>, restart: Arc<AtomicBool>, alar
             continue;
         }
         match env::threaded(async { run_passive(&path).await.inspect_err(|error| sync_failure.observe(error)) }).await {
-            Ok(status) => restart.store(status.should_restart(), Ordering::Relaxed),
+            Ok(should_restart) => restart.store(should_restart, Ordering::Relaxed),
             Err(error) => tracing::warn!(%error, "WAL checkpoint failed"),
         }
     }
 }
 
 /// Runs a passive checkpoint on a new connection. Connecting is comparatively cheap and picks up a replaced file.
-async fn run_passive(path: &Path) -> Result<WalStatus, SqlError> {
+///
+/// Returns `true` if the writer should restart the WAL.
+async fn run_passive(path: &Path) -> Result<bool, SqlError> {
     let mut connection = schema::checkpoint_options(path).connect().await?;
     let row = sqlx::query("PRAGMA wal_checkpoint(PASSIVE)").fetch_one(&mut connection).await?;
     sqlx::Connection::close(connection).await?;
-    Ok(WalStatus { frames: row.try_get(1)?, copied: row.try_get(2)? })
-}
-
-#[derive(Debug, Clone, Copy)]
-struct WalStatus {
-    frames: i64,
-    copied: i64,
-}
-
-impl WalStatus {
-    fn should_restart(self) -> bool {
-        let nearly_copied = self.frames >= RESTART_FRAMES_MIN && self.frames - self.copied <= RESTART_REMAINING_MAX;
-        nearly_copied || self.frames >= WAL_FRAMES_MAX
-    }
+    let frames: i64 = row.try_get(1)?;
+    let copied: i64 = row.try_get(2)?;
+    let nearly_copied = frames >= RESTART_FRAMES_MIN && frames - copied <= RESTART_REMAINING_MAX;
+    Ok(nearly_copied || frames >= WAL_FRAMES_MAX)
 }

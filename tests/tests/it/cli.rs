@@ -315,8 +315,8 @@ async fn doctor_reports_the_missing_secret_of_an_installed_pack() -> anyhow::Res
 async fn doctor_reports_a_missing_bucket() -> anyhow::Result<()> {
     let harness = Harness::prepare(&[], "").await?;
     let (config, endpoint) = (&harness.deployment.host.config, harness.sink.address());
-    let bucket = "[objects]\nlocation = 's3://indexes'\naccess_key_id = 'a'\nsecret_access_key = 'b'";
-    std::fs::write(config, format!("{bucket}\nendpoint = 'http://{endpoint}'"))?;
+    let keys = "[objects]\naccess_key_id = 'a'\nsecret_access_key = 'b'";
+    std::fs::write(config, format!("{keys}\nlocation = 's3://indexes?endpoint=http://{endpoint}'"))?;
     let (status, headers) = (http::StatusCode::NOT_FOUND, http::HeaderMap::new());
     harness.sink.set_reply(Reply::Custom { status, headers, body: "".into() });
     let text = String::from_utf8(forebay(&harness, &["doctor", "--config", &config.to_string_lossy()]).stdout)?;

@@ -21,7 +21,7 @@ const HOSTILE_VARIABLES: [(&str, &str); 9] = [
     ("FOREBAY_ADMIN_URL", "http://127.0.0.1:1"),
     ("FOREBAY_CONFIG", "forebay.toml"),
     ("FOREBAY_DATABASE_URL", "postgres://127.0.0.1:1/none"),
-    ("FOREBAY_LOG", "=="),
+    ("FOREBAY_LOG_LEVEL", "=="),
     ("FOREBAY_TENANTS", "other"),
     ("ALL_PROXY", "http://127.0.0.1:1"),
     ("http_proxy", "http://127.0.0.1:1"),

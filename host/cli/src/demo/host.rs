@@ -168,7 +168,7 @@ pub(super) async fn serve() -> Result<(), CliError> {
         secrets: Some(dir.join(SECRETS_DIR)),
         packs: vec![dir.join(PACK_FILE)],
     };
-    telemetry::init_logging(&config.log).map_err(anyhow::Error::from)?;
+    telemetry::init_logging(&config.log);
     let running = App::start(config, launch).await.map_err(anyhow::Error::from)?;
     let addresses = Addresses { intake: running.intake_addr(), admin: running.admin_addr() };
     // This only fails if the parent is gone.

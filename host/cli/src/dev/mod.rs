@@ -33,12 +33,12 @@ use http::Uri;
 use tokio::sync::{Mutex, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
-use self::build::{ActivePack, Builder, Installer};
+use self::build::{ActivePack, BuildOutcome, Builder, deactivate_all_but};
 use self::deliver::FixtureSender;
 use self::destinations::{DestinationArguments, DevDestinations};
 use self::follow::Follower;
 use self::server::LocalServer;
-use self::state::{Action, DevEvent, DevState, FixtureName, PackIndex};
+use self::state::{Action, DevState, FixtureName, PackIndex};
 use self::watcher::Watcher;
 use super::client::Client;
 use super::exit::CliError;
@@ -81,7 +81,7 @@ const DATA_DIR: &str = ".forebay";
 /// Interval between scans for changed files. A change is noticed after one to two of them.
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
 /// A dev host has no traffic that its compiler could hold up.
-const COMPILER_THREADS: &str = "4";
+const COMPILER_THREADS: u32 = 4;
 /// Capacity of the stdin line channel.
 const LINES_MAX: usize = 16;
 /// Maximum number of watched packs.
@@ -130,7 +130,6 @@ struct WatchedPack {
     watcher: Watcher,
     /// Manifest of the active generation or, before the first build, the one on disk.
     manifest: Option<Arc<Manifest>>,
-    active: bool,
     /// The last watch error, kept to avoid printing it repeatedly.
     last_error: Option<String>,
 }
@@ -138,7 +137,7 @@ struct WatchedPack {
 /// Result of a background build.
 struct BuildResult {
     pack: PackIndex,
-    outcome: Result<ActivePack, String>,
+    outcome: BuildOutcome,
     /// The source files that the build has read.
     inputs: Vec<PathBuf>,
     started_at: Timestamp,
@@ -162,7 +161,7 @@ struct DevSession {
 
 pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     let mut signals = ShutdownSignals::listen()?;
-    telemetry::init_dev_logging().map_err(|error| CliError::Usage(error.to_string()))?;
+    telemetry::init_dev_logging();
     let (build_tx, mut build_rx) = mpsc::channel(PACKS_MAX);
     let (mut session, running) = DevSession::open(&args, build_tx).await?;
     let first = if args.no_send { Ok(None) } else { session.initial_fixture(args.send.as_deref()) };
@@ -226,17 +225,16 @@ impl DevSession {
             public_url,
             tenant,
             may_simulate: args.config.is_none() && destinations.are_local(),
-            env: env.clone(),
+            env,
         };
         let follower = Arc::new(Mutex::new(Follower::new(Arc::clone(&client), admin_flag).await?));
         let follower_task = AbortOnDropHandle::new(env::spawn("dev follower", follow::run(Arc::clone(&follower))));
-        let installer = Arc::new(Installer::new(client, env));
         if args.data.is_none() && args.config.is_none() {
-            installer.deactivate_all_but(&Vec::from_iter(manifests().map(|manifest| &manifest.name))).await?;
+            deactivate_all_but(&client, &Vec::from_iter(manifests().map(|manifest| &manifest.name))).await?;
         }
         let builder = |(index, pack): (PackIndex, &WatchedPack)| {
             let output = data.join(format!("dev-{index}.fpk"));
-            Arc::new(Builder::new(pack.dir.clone(), output, args.target_directory.clone(), Arc::clone(&installer)))
+            Arc::new(Builder::new(pack.dir.clone(), output, args.target_directory.clone(), Arc::clone(&client)))
         };
         let builders = packs.iter().enumerate().map(builder).collect();
         let generates_secrets = args.secrets.is_none();
@@ -256,18 +254,12 @@ impl DevSession {
 
     /// Returns the fixture named by `--send`, or else the first one.
     fn initial_fixture(&self, requested: Option<&str>) -> Result<Option<FixtureName>, CliError> {
-        let mut fixtures = self.fixtures();
-        match requested {
-            None if fixtures.is_empty() => Ok(None),
-            None => Ok(Some(fixtures.swap_remove(0))),
-            Some(name) => match fixtures.iter().find(|fixture| fixture.name == name) {
-                Some(fixture) => Ok(Some(fixture.clone())),
-                None => {
-                    let names: Vec<&str> = fixtures.iter().map(|fixture| fixture.name.as_str()).collect();
-                    Err(CliError::Usage(format!("unknown fixture `{name}`; available: {}", names.join(", "))))
-                }
-            },
-        }
+        let fixtures = self.fixtures();
+        let Some(name) = requested else { return Ok(fixtures.first().cloned()) };
+        fixtures.iter().find(|fixture| fixture.name == name).cloned().map(Some).ok_or_else(|| {
+            let names: Vec<&str> = fixtures.iter().map(|fixture| fixture.name.as_str()).collect();
+            CliError::Usage(format!("unknown fixture `{name}`; available: {}", names.join(", ")))
+        })
     }
 
     /// Lists the fixtures currently on disk.
@@ -300,10 +292,9 @@ impl DevSession {
                 () = signals.next() => return Ok(()),
                 Some(BuildResult { pack, outcome, inputs, started_at }) = build_rx.recv() => {
                     self.packs[pack].watcher.add(inputs, started_at);
-                    let event = self.finish_build(pack, outcome).await;
-                    actions = state.handle(event);
+                    actions = self.finish_build(&mut state, pack, outcome).await;
                 }
-                Some(line) = input.recv() => actions = state.handle(DevEvent::Input(&line, &self.fixtures())),
+                Some(line) = input.recv() => actions = state.handle_input(&line, &self.fixtures()),
                 () = env::sleep(POLL_INTERVAL) => actions = self.poll(&mut state),
             }
         }
@@ -353,15 +344,15 @@ impl DevSession {
         }));
     }
 
-    /// Prints and records a build result, and returns the matching state machine event.
-    async fn finish_build(&mut self, index: PackIndex, outcome: Result<ActivePack, String>) -> DevEvent<'static> {
+    /// Prints and records a build result, and returns the resulting actions.
+    async fn finish_build(&mut self, state: &mut DevState, index: PackIndex, outcome: BuildOutcome) -> Vec<Action> {
         let ActivePack { manifest, generation, summary } = match outcome {
             Ok(pack) => pack,
             Err(text) => {
                 print_line(text.trim());
-                let suffix = if self.packs[index].active { "; the previous version keeps serving" } else { "" };
+                let suffix = if state.is_active(index) { "; the previous version keeps serving" } else { "" };
                 print_line(&format!("failed to build {}{suffix}", self.packs[index].dir.display()));
-                return DevEvent::BuildFailed(index);
+                return state.finish_build(index);
             }
         };
         if self.generates_secrets
@@ -380,8 +371,7 @@ impl DevSession {
         drop(env::spawn("dev runs", async move { follower.lock().await.report_outdated(&name, generation) }));
         drop(env::spawn("dev types", Arc::clone(&self.builders[index]).report_types()));
         self.packs[index].manifest = Some(manifest);
-        self.packs[index].active = true;
-        DevEvent::Activated(index)
+        state.activated(index)
     }
 
     /// Polls every pack for file changes and returns the resulting actions.
@@ -390,10 +380,10 @@ impl DevSession {
         for (index, pack) in self.packs.iter_mut().enumerate() {
             let changes = pack.poll();
             for name in changes.fixtures {
-                actions.extend(state.handle(DevEvent::FixtureSaved(FixtureName { pack: index, name })));
+                actions.extend(state.fixture_saved(FixtureName { pack: index, name }));
             }
             if changes.source {
-                actions.extend(state.handle(DevEvent::SourceSaved(index)));
+                actions.extend(state.build(index));
             }
         }
         actions
@@ -410,7 +400,7 @@ impl WatchedPack {
         })?;
         // An invalid manifest is reported by the build.
         let manifest = parse_manifest(&text).ok().map(Arc::new);
-        Ok(Self { dir, watcher, manifest, active: false, last_error: None })
+        Ok(Self { dir, watcher, manifest, last_error: None })
     }
 
     /// Returns the changes since the last poll. A persistent error is printed only once.
@@ -443,9 +433,9 @@ fn load_config(args: &Arguments, document: Option<serde_json::Value>) -> Result<
             flag("--admin", "admin.listen", &args.admin),
             // A flow that cannot be replayed should fail during development, not after a restart in production.
             flag("forebay dev", "inbound.replay_percent", "100"),
-            flag("forebay dev", "compiler.threads", COMPILER_THREADS),
         ],
     })?;
+    config.compiler.threads = COMPILER_THREADS;
     if config.intake.public_url.is_none() {
         // Callback URLs must name the port before the host listens on it.
         if config.intake.listen.port() == 0 {

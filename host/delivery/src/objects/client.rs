@@ -27,7 +27,7 @@ pub(super) struct Client(HyperClient<HttpsConnector<Dialer>, HttpRequestBody>);
 impl Client {
     /// Creates a client that trusts the CAs in `ca_file` in addition to the public roots.
     pub(super) fn new(ca_file: Option<&Path>) -> Result<Self, String> {
-        let tls = outbound::client_config("objects.ca_file", ca_file)?;
+        let tls = outbound::client_config("publish.ca_file", ca_file)?;
         let mut dialer = Dialer::new();
         dialer.enforce_http(false);
         dialer.set_connect_timeout(Some(CONNECT_TIMEOUT));

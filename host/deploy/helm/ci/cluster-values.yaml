@@ -4,8 +4,7 @@ image:
 sharedDatabase: true
 replicas: 3
 objects:
-  location: s3://forebay-objects
-  endpoint: https://s3.invalid
+  location: s3://forebay-objects?endpoint=https://s3.invalid
 readiness: readyz
 intake:
   tlsSecretName: hooks-tls

@@ -55,12 +55,8 @@ spec:
               valueFrom:
                 secretKeyRef: { name: {{ quote .Values.secretName }}, key: database.url }
             {{- end }}
-            {{- range $name, $value := omit $objects "claimName" }}
-            {{- with $value }}
-            - { name: FOREBAY_OBJECTS_{{ upper $name }}, value: {{ quote . }} }
-            {{- end }}
-            {{- end }}
             {{- if $objects.location }}
+            - { name: FOREBAY_OBJECTS_LOCATION, value: {{ quote $objects.location }} }
             {{- range list "access_key_id" "secret_access_key" }}
             - name: FOREBAY_OBJECTS_{{ upper . }}
               valueFrom:

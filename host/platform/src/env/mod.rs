@@ -19,8 +19,7 @@ use forebay_core::model::time::Timestamp;
 use rand::TryRng;
 use rand::rngs::SysRng;
 pub use resources::{descriptors, disk, memory};
-pub use restart::PANICS_MAX;
-pub use restart::{RESTART_DELAY, TaskDisabled, restart_on_panic};
+pub use restart::{PANICS_MAX, RESTART_DELAY, TaskDisabled, restart_on_panic};
 #[cfg(feature = "test-util")]
 pub use simulator::simulate;
 pub use simulator::{Simulator, Work, spend, threaded};
@@ -42,7 +41,7 @@ pub struct Env {
 impl Env {
     /// Returns an environment backed by the system clock and RNG.
     pub fn system() -> Self {
-        let real = || Self { clock: Arc::new(SystemClock::new()), entropy: Arc::new(SystemEntropy) };
+        let real = || Self { clock: Arc::new(SystemClock { origin: since_boot() }), entropy: Arc::new(SystemEntropy) };
         simulator::installed().map_or_else(real, Simulator::env)
     }
 
@@ -76,16 +75,9 @@ pub trait Entropy: Send + Sync {
     fn fill(&self, bytes: &mut [u8]);
 }
 
-/// The operating system's clock.
-pub struct SystemClock {
+/// The operating system's clock, whose monotonic time starts at `origin`.
+struct SystemClock {
     origin: Duration,
-}
-
-impl SystemClock {
-    /// Creates a clock whose monotonic time starts at zero.
-    pub fn new() -> Self {
-        Self { origin: since_boot() }
-    }
 }
 
 /// Returns the time since boot. Unlike [`std::time::Instant`], this includes time spent suspended.
@@ -97,12 +89,6 @@ fn since_boot() -> Duration {
     let clock = rustix::time::ClockId::Monotonic;
     let time = rustix::time::clock_gettime(clock);
     Duration::new(u64::try_from(time.tv_sec).unwrap_or(0), u32::try_from(time.tv_nsec).unwrap_or(0))
-}
-
-impl Default for SystemClock {
-    fn default() -> Self {
-        Self::new()
-    }
 }
 
 impl Clock for SystemClock {

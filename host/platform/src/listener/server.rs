@@ -32,7 +32,7 @@ use tokio_util::task::TaskTracker;
 
 use super::connections::{Connection, Connections};
 use super::socket::{Listener, Stream};
-use crate::env::{self, Clock, SystemClock};
+use crate::env;
 use crate::rate_limited_log::RateLimitedLog;
 
 /// Maximum size of a request head. Also caps each connection's buffer.
@@ -117,7 +117,7 @@ pub async fn serve<H: Handler>(
     let connections = Connections::new(connections_max, metrics.open, metrics.evicted);
     let server = Arc::new(Server { handler, malformed: metrics.malformed, stop: stop.clone() });
     let tasks = TaskTracker::new();
-    let clock = SystemClock::new();
+    let started_at = env::instant();
     let accept_log = RateLimitedLog::default();
     let accept = async {
         loop {
@@ -129,7 +129,7 @@ pub async fn serve<H: Handler>(
                 }
                 Err(error) if is_connection_error(&error) => {}
                 Err(error) => {
-                    if accept_log.should_log(clock.monotonic()) {
+                    if accept_log.should_log(started_at.elapsed()) {
                         tracing::warn!(%error, "failed to accept connection; retrying");
                     }
                     env::sleep(ACCEPT_BACKOFF).await;

@@ -30,11 +30,6 @@ pub struct ClientOptions {
     pub proxy: Option<Proxy>,
 }
 
-/// Error caused by invalid [`ClientOptions`].
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct ClientError(pub String);
-
 /// An HTTP client for any host that the address guard allows. Clones share the connection pool.
 #[derive(Clone)]
 pub struct Client {
@@ -77,9 +72,9 @@ pub enum CallFailure {
 
 impl Client {
     /// Creates a client. Fails if an allowed network or the CA file is invalid.
-    pub fn new(options: &ClientOptions) -> Result<Self, ClientError> {
-        let guard = Guard::new(&options.allow_networks, &options.deny_addresses).map_err(ClientError)?;
-        let tls = client_config("publish.ca_file", options.ca_file.as_deref()).map_err(ClientError)?;
+    pub fn new(options: &ClientOptions) -> Result<Self, String> {
+        let guard = Guard::new(&options.allow_networks, &options.deny_addresses)?;
+        let tls = client_config("publish.ca_file", options.ca_file.as_deref())?;
         Ok(Self { pool: Arc::new(Pool::new(Dialer::new(guard, options.proxy.clone()), tls, options.pool)) })
     }
 

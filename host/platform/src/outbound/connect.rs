@@ -160,7 +160,7 @@ impl Dialer {
             tenant: None,
             channels: Channels::default(),
             logs: Arc::default(),
-            created_at: env::deadline(Duration::ZERO),
+            created_at: env::instant(),
             host_channels: Channels::default(),
         }
     }
@@ -187,7 +187,7 @@ impl Dialer {
     fn log_detail(&self, url: &Uri, error: &ConnectError) {
         let (Some(host), Some(error)) = (url.host(), error.detail()) else { return };
         let log = &self.logs[fnv1a(host.bytes()) as usize % LOGGED_HOSTS_MAX];
-        if log.should_log(env::deadline(Duration::ZERO) - self.created_at) {
+        if log.should_log(self.created_at.elapsed()) {
             tracing::warn!(host, error, "cannot connect to a destination");
         }
     }

@@ -22,10 +22,11 @@ pub mod testing;
 use std::error::Error as StdError;
 
 use http::HeaderValue;
+pub use ipnet::IpNet;
 
 pub use self::body::{BodyError, DecodedBody};
 pub use self::channel::Channels;
-pub use self::client::{CallFailure, Client, ClientError, ClientOptions, Response};
+pub use self::client::{CallFailure, Client, ClientOptions, Response};
 pub use self::connect::{ConnectError, Dialer};
 pub use self::guard::Guard;
 pub use self::pool::{Pool, PoolLimits};

@@ -128,11 +128,11 @@ struct CacheKey {
 /// Result of reading a secret. Errors are cached too, so that requests to a route with a missing secret cause no disk
 /// I/O.
 struct CachedFile {
-    result: Result<Arc<[Secret]>, SecretError>,
+    result: Result<SecretFile, SecretError>,
     read_at: Duration,
-    readable_by_others: bool,
 }
 
+#[derive(Clone)]
 struct SecretFile {
     secrets: Arc<[Secret]>,
     readable_by_others: bool,
@@ -205,38 +205,36 @@ impl Secrets {
         if let Some(file) = cached
             && now.saturating_sub(file.read_at) < RECHECK_AFTER
         {
-            return file.result.clone();
+            return file.result.clone().map(|file| file.secrets);
         }
-        let warned = cached.is_some_and(|file| file.readable_by_others);
-        let file = self.shared.read(&key, now);
-        if file.readable_by_others && !warned {
+        let is_exposed = |result: &Result<SecretFile, _>| result.as_ref().is_ok_and(|file| file.readable_by_others);
+        let warned = cached.is_some_and(|file| is_exposed(&file.result));
+        let result = self.shared.read(&key);
+        if is_exposed(&result) && !warned {
             let CacheKey { tenant, name } = &key;
             let tenant = tenant.as_ref().map(TenantName::as_str);
             tracing::warn!(tenant, %name, "secret file is world-readable; set its mode to 0600");
         }
-        let result = file.result.clone();
         if files.len() == files.capacity() {
             files.retain(|_, file| now.saturating_sub(file.read_at) < EVICT_AFTER);
         }
-        files.insert(key, file);
-        result
+        files.insert(key, CachedFile { result: result.clone(), read_at: now });
+        result.map(|file| file.secrets)
     }
 }
 
 impl Shared {
-    fn read(&self, key: &CacheKey, now: Duration) -> CachedFile {
-        let CacheKey { tenant, name } = key;
-        let own = tenant.as_ref().map_or(Ok(None), |tenant| self.read_file(&format!("{tenant}/{name}")));
-        let missing = || match tenant {
+    /// Reads the tenant's own file, or else the shared one.
+    fn read(&self, CacheKey { tenant, name }: &CacheKey) -> Result<SecretFile, SecretError> {
+        if let Some(tenant) = tenant
+            && let Some(own) = self.read_file(&format!("{tenant}/{name}"))?
+        {
+            return Ok(own);
+        }
+        self.read_file(name.as_str())?.ok_or_else(|| match tenant {
             Some(tenant) => SecretError::Missing { tenant: tenant.clone(), name: name.clone() },
             None => SecretError::MissingShared { name: name.clone() },
-        };
-        let result = own.and_then(|file| match file {
-            Some(file) => Ok(file),
-            None => self.read_file(name.as_str())?.ok_or_else(missing),
-        });
-        let readable_by_others = result.as_ref().is_ok_and(|file| file.readable_by_others);
-        CachedFile { result: result.map(|file| file.secrets), read_at: now, readable_by_others }
+        })
     }
 
     /// Reads a secret file. Returns `None` if it does not exist.

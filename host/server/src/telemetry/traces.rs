@@ -20,8 +20,6 @@ use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::resource::{EnvResourceDetector, TelemetryResourceDetector};
 use opentelemetry_sdk::trace::{BatchConfigBuilder, BatchSpanProcessor, SdkTracerProvider, SpanData, SpanExporter};
 
-use super::TelemetryError;
-
 const EXPORTED: &str = "forebay_spans_exported_total";
 
 /// Default size of the queue, which holds the spans of about a thousand events.
@@ -66,7 +64,7 @@ impl TraceExport {
 }
 
 /// Validates the `OTEL_*` variables.
-pub(crate) fn check() -> Result<(), TelemetryError> {
+pub(crate) fn check() -> Result<(), String> {
     exporter().map(drop)
 }
 
@@ -96,17 +94,15 @@ impl Variable {
 }
 
 /// Checks a variable, if it is set. The error omits the value, which may contain a credential.
-fn require(variable: Option<Variable>, expected: &str, is_valid: fn(&str) -> bool) -> Result<(), TelemetryError> {
+fn require(variable: Option<Variable>, expected: &str, is_valid: fn(&str) -> bool) -> Result<(), String> {
     match variable {
-        Some(Variable { name, value }) if !is_valid(&value) => {
-            Err(TelemetryError(format!("{name} must be {expected}")))
-        }
+        Some(Variable { name, value }) if !is_valid(&value) => Err(format!("{name} must be {expected}")),
         Some(_) | None => Ok(()),
     }
 }
 
 /// Rejects the mistakes for which the SDK would silently use a default, such as sampling everything.
-fn validate() -> Result<(), TelemetryError> {
+fn validate() -> Result<(), String> {
     require(Variable::get("OTEL_TRACES_EXPORTER"), "`otlp` or `none`", |name| name.eq_ignore_ascii_case("otlp"))?;
     require(Variable::otlp("ENDPOINT"), "a URL such as http://localhost:4318", |url| {
         url.parse::<Uri>().is_ok_and(|url| matches!(url.scheme_str(), Some("http" | "https")))
@@ -124,7 +120,7 @@ fn validate() -> Result<(), TelemetryError> {
 }
 
 /// Returns the configured exporter, or `None` if export is off.
-fn exporter() -> Result<Option<opentelemetry_otlp::SpanExporter>, TelemetryError> {
+fn exporter() -> Result<Option<opentelemetry_otlp::SpanExporter>, String> {
     let is = |name, value| Variable::get(name).is_some_and(|variable| variable.value.eq_ignore_ascii_case(value));
     let is_requested = Variable::otlp("ENDPOINT").or(Variable::get("OTEL_TRACES_EXPORTER")).is_some();
     if !is_requested || is("OTEL_SDK_DISABLED", "true") || is("OTEL_TRACES_EXPORTER", "none") {
@@ -132,21 +128,21 @@ fn exporter() -> Result<Option<opentelemetry_otlp::SpanExporter>, TelemetryError
     }
     validate()?;
     let exporter = opentelemetry_otlp::SpanExporter::builder().with_http().with_http_client(client()?).build();
-    exporter.map(Some).map_err(|error| TelemetryError(format!("failed to create the OTLP exporter: {error}")))
+    exporter.map(Some).map_err(|error| format!("failed to create the OTLP exporter: {error}"))
 }
 
 /// Builds a client with the host's own trust roots. The default one would need the operating system's.
-fn client() -> Result<reqwest::blocking::Client, TelemetryError> {
+fn client() -> Result<reqwest::blocking::Client, String> {
     let (key, ca_file) = Variable::otlp("CERTIFICATE").map(|Variable { name, value }| (name, value)).unzip();
     let tls = outbound::client_config(&key.unwrap_or_default(), ca_file.as_deref().map(Path::new));
     let timeout = Variable::otlp("TIMEOUT").and_then(|millis| millis.value.parse().ok());
     let builder = reqwest::blocking::Client::builder()
-        .tls_backend_preconfigured(tls.map_err(TelemetryError)?)
+        .tls_backend_preconfigured(tls?)
         .timeout(timeout.map_or(EXPORT_TIMEOUT, Duration::from_millis))
         .no_proxy();
     // A blocking client cannot be built on a runtime's thread.
     let client = std::thread::spawn(|| builder.build()).join().expect("building a client does not panic");
-    client.map_err(|error| TelemetryError(format!("failed to create the OTLP client: {error}")))
+    client.map_err(|error| format!("failed to create the OTLP client: {error}"))
 }
 
 /// Describes this process. Later sources override earlier ones.

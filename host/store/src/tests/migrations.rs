@@ -167,19 +167,14 @@ async fn migration_that_differs_from_the_recorded_one_is_refused() {
 async fn schema_of_another_build_is_refused() {
     let fixture = start().await;
     let mut raw = RawConnection::open(&fixture).await;
-    let changes = [
-        ("UPDATE schema_migration SET checksum = 'other'", "differs between the database (checksum other)"),
-        ("ALTER TABLE schema_migration DROP COLUMN checksum", "before Forebay 0.1.0"),
-    ];
-    for (change, reason) in changes {
-        raw.execute(change).await;
-        let blocker = fixture.store.check_claims().await.unwrap().unwrap();
-        assert!(blocker.detail.contains(reason), "{blocker:?}");
-    }
+    let reason = "differs between the database (checksum other)";
+    raw.execute("UPDATE schema_migration SET checksum = 'other'").await;
+    let blocker = fixture.store.check_claims().await.unwrap().unwrap();
+    assert!(blocker.detail.contains(reason), "{blocker:?}");
     raw.close().await;
     fixture.store.close().await;
     let error = Store::open(fixture.options.clone(), fixture.env.clone()).await.err().unwrap();
-    assert!(error.to_string().contains("empty database"), "{error}");
+    assert!(error.to_string().contains(reason), "{error}");
 }
 
 // MIG-3

@@ -110,7 +110,7 @@ async fn every_command_refuses_the_schema_of_another_build() -> anyhow::Result<(
     };
     for (change, reason) in [
         ("UPDATE schema_migration SET checksum = 'other'", "run the build that migrated the database"),
-        ("ALTER TABLE schema_migration DROP COLUMN checksum", "from before Forebay 0.1.0"),
+        ("ALTER TABLE schema_migration DROP COLUMN checksum", "another program"),
     ] {
         let options = sqlx::sqlite::SqliteConnectOptions::new().filename(host.data.join("forebay.sqlite"));
         let mut connection = options.connect().await?;

@@ -96,9 +96,7 @@ async fn moto_holds_the_blobs_of_three_hosts_through_a_failover() -> anyhow::Res
     let database = cluster.url();
     let endpoint = moto.endpoint();
     let bucket = |prefix: &str| {
-        format!(
-            "location = 's3://objects/{prefix}'\nendpoint = '{endpoint}'\naccess_key_id = 'a'\nsecret_access_key = 'b'"
-        )
+        format!("location = 's3://objects/{prefix}?endpoint={endpoint}'\naccess_key_id = 'a'\nsecret_access_key = 'b'")
     };
     let shared = bucket("shared");
     let first = join(&api, &database, &shared).await?;
