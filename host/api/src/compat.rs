@@ -115,7 +115,7 @@ pub struct LegacyClaim {
 }
 
 /// A legacy worker's update of an event that it holds.
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LegacyUpdate {
     /// The name that the claim used.
@@ -132,15 +132,21 @@ pub struct LegacyUpdate {
 }
 
 /// A legacy worker's operation on an event that it holds.
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[allow(missing_docs, reason = "the variants are those of `forebay_store::LegacyAction`, documented there")]
 pub enum LegacyAction {
+    /// Renews the lease.
     Heartbeat,
+    /// Makes the event pending again.
     Release,
+    /// Records an error, and makes the event claimable after a delay.
     Retry,
+    /// Records an error, and marks the event dead.
     Fail,
+    /// Marks the event skipped.
     Skip,
+    /// Marks the event processed.
     Complete,
+    /// Completes the event. If its route coalesces, also claims the source's latest event and skips those in between.
     Handoff,
 }

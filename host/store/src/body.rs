@@ -8,6 +8,11 @@ use forebay_platform::env;
 use forebay_sql::compression::{compress, decompress};
 use forebay_sql::{Class, Connection, Query, SqlError, columns, corrupt, from_row, query};
 
+use crate::error::StoreError;
+
+/// Webhooks up to this size are compressed on the caller's thread, in about a millisecond.
+const INLINE_ENCODING_BYTES_MAX: usize = 256 * 1024;
+
 /// Uncompressed size of every part but the last.
 pub(crate) const PART_BYTES: usize = 1024 * 1024;
 
@@ -51,6 +56,18 @@ impl EncodedBody {
     pub(crate) fn into_parts(self) -> impl Iterator<Item = (i64, Part)> {
         (0..).zip(self.0)
     }
+}
+
+/// Runs `encode`, which compresses this many bytes, on the blocking pool if they are many.
+pub(crate) async fn offload<T: Send + 'static>(
+    bytes: usize,
+    encode: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, StoreError> {
+    if bytes <= INLINE_ENCODING_BYTES_MAX {
+        return Ok(encode());
+    }
+    let encoded = env::spawn_blocking(encode).await;
+    encoded.map_err(|error| StoreError::Unavailable(format!("failed to compress a webhook: {error}")))
 }
 
 impl Part {

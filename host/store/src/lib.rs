@@ -58,7 +58,7 @@ use std::time::Duration;
 
 pub use audit::AuditFilter;
 pub use blobs::{BlobCatalog, BlobOrigin, BlobReservation, BlobRoom, BlobRow};
-pub use compat::{CutoverStatus, LegacyAction, LegacyClaim, LegacyLease, LegacyOutcome, LegacyScan, SchedulerLease};
+pub use compat::{LegacyScan, SchedulerLease};
 pub use error::StoreError;
 pub use flows::direct::{DirectAttempt, DirectOutcome};
 pub use flows::journal::ReplayBasis;
@@ -95,7 +95,7 @@ pub use messages::feed::FeedPage;
 pub use messages::send::{SendItem, SendOutcome, SendRequest};
 pub use messages::sequencer::UNSEQUENCED;
 pub use messages::{
-    Admission, AdmissionRequest, AttemptTrace, CancelOutcome, LoggedAttempt, OutcomeRecord, Payload, RedriveOutcome,
+    Admission, AdmissionRequest, AttemptTrace, CancelOutcome, OutcomeRecord, Payload, RedriveOutcome,
     RescheduleOutcome, Resolution, ResolveOutcome,
 };
 pub use packs::{
@@ -104,7 +104,7 @@ pub use packs::{
 };
 pub use parked::{AccountEvents, PARKED_PAGE_MAX, ParkOutcome, ParkRequest, ParkedAccount, ParkedEvent};
 pub use query::filter::{AttemptFailure, EventFilter, MessageFilter};
-pub use query::inspect::{EventDetail, MessageDetail, MessageSummary, PAGE_ROWS_MAX, Page, PageRequest};
+pub use query::inspect::{EventDetail, PAGE_ROWS_MAX, Page, PageRequest, StoredMessage};
 pub use query::owners::RowId;
 pub use query::peek::{PEEK_ROWS_MAX, PeekRequest};
 pub use query::queue_mark::QueueMark;

@@ -14,18 +14,16 @@ use bytes::Bytes;
 use forebay_core::model::anomaly::Anomalies;
 use forebay_core::model::header::Header;
 use forebay_core::model::names::{CredentialName, RouteName, TenantName};
-use forebay_core::model::pack::ReusedKey;
 use forebay_core::model::parking::{Amount, Room};
 use forebay_core::model::time::Timestamp;
-use forebay_platform::env;
 use forebay_sql::{ReadBatch, SqlError, columns, from_row, headers, query, row_struct};
 use sha2::{Digest, Sha256};
 
-use crate::body::{BodyTable, EncodedBody, Part};
+use crate::body::{self, BodyTable, EncodedBody, Part};
 use crate::transaction::Transaction;
 use crate::transaction::authority::Authority;
 use crate::work::contention::OnBusy;
-use crate::work::enqueue::{EncodedWebhook, INLINE_ENCODING_BYTES_MAX};
+use crate::work::enqueue::EncodedWebhook;
 use crate::work::materialize;
 use crate::{EnqueueOutcome, NewEvent, PAGE_ROWS_MAX, PURGE_PAGE_MAX, Page, PageRequest, Store, StoreError, Webhook};
 
@@ -54,8 +52,6 @@ pub struct ParkRequest {
     pub app: CredentialName,
     /// The route on which the request was received.
     pub route: RouteName,
-    /// The route's policy, which decides what counts as a duplicate.
-    pub reused_key: ReusedKey,
     /// The events of distinct accounts, with the tenants that the accounts belong to.
     pub accounts: Vec<(Option<TenantName>, AccountEvents)>,
     /// Admission time.
@@ -225,7 +221,8 @@ impl ParkRequest {
         self.accounts.iter().map(|(_, events)| encode(events)).collect()
     }
 
-    /// Returns a value that is equal for two events if a tenant would run only one of them.
+    /// Returns a value that is equal for duplicates. An event with a known key and another payload is parked too, and
+    /// the hand-over applies the route's policy to it (ADM-5).
     fn fingerprint(&self, account: &str, event: &NewEvent) -> [u8; 32] {
         let source = event.source_key.as_deref().unwrap_or_default();
         let mut hash = Sha256::new();
@@ -233,10 +230,7 @@ impl ParkRequest {
             hash.update((part.len() as u64).to_be_bytes());
             hash.update(part);
         }
-        if self.reused_key != ReusedKey::Variant {
-            hash.update(event.payload_digest);
-        }
-        hash.finalize().into()
+        hash.chain_update(event.payload_digest).finalize().into()
     }
 }
 
@@ -245,13 +239,7 @@ impl Store {
     pub async fn park(&self, request: ParkRequest) -> Result<ParkOutcome, StoreError> {
         let rows = request.accounts.iter().map(|(_, account)| account.events.len()).sum();
         let bytes: usize = request.accounts.iter().map(|(_, account)| account.body_bytes()).sum();
-        let encode = move || Arc::new((request.encode(), request));
-        let encoded = if bytes <= INLINE_ENCODING_BYTES_MAX {
-            encode()
-        } else {
-            let result = env::spawn_blocking(encode).await;
-            result.map_err(|error| StoreError::Unavailable(format!("failed to compress a webhook: {error}")))?
-        };
+        let encoded = body::offload(bytes, move || Arc::new((request.encode(), request))).await?;
         self.write_rows("park", rows, move |tx| Box::pin(async move { park(tx, &encoded.1, &encoded.0).await })).await
     }
 

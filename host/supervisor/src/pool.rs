@@ -6,14 +6,11 @@ mod tests;
 use std::time::Duration;
 
 use forebay_core::health::Finding;
-use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::PackName;
-use forebay_core::model::queue::QueueClass;
-use forebay_inbound::claim::{CentralClaimScheduler, ClaimOptions, HostPressure, ManualClaimResult, SchedulerHandle};
+use forebay_inbound::claim::{CentralClaimScheduler, ClaimOptions, SchedulerHandle};
 use forebay_inbound::execute::{ExecutorDeps, Executors};
 use forebay_platform::env::{self, Env};
 use metrics::counter;
-use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -25,7 +22,8 @@ pub struct Pool {
     claim: ClaimOptions,
     env: Env,
     executors: Executors,
-    handle: SchedulerHandle,
+    /// Reaches the current scheduler, and any that replaces it.
+    pub(super) handle: SchedulerHandle,
     scheduler: JoinHandle<()>,
     renewer: JoinHandle<()>,
     /// Stops the current scheduler without stopping the pool.
@@ -44,8 +42,8 @@ impl Pool {
         let stop_renewing = CancellationToken::new();
         tracing::info!(
             pack = %executors.pack(),
-            executors = executors.slots(),
-            max_processing_rows = claim.max_processing_rows.map_or(executors.rows_in_flight_max(), |rows| rows.get()),
+            executors = executors.slots().total(),
+            max_processing_rows = claim.max_processing_rows.map_or(executors.slots().in_use_max(), |rows| rows.get()),
             "executor pool started"
         );
         // Register the counters so that they are exported while still zero.
@@ -59,24 +57,9 @@ impl Pool {
         Self { claim, env, executors, handle, scheduler, renewer, stop_scheduler, stop_claiming, stop_renewing }
     }
 
-    /// Wakes the scheduler after a change that the queue does not signal, such as a newly loaded generation.
-    pub fn wake(&self) {
-        self.handle.wake();
-    }
-
     /// Returns the pool's executors.
     pub fn executors(&self) -> &Executors {
         &self.executors
-    }
-
-    /// Reports the host's resource pressure to the scheduler.
-    pub(super) fn set_pressure(&self, pressure: HostPressure) {
-        self.handle.set_host_pressure(pressure);
-    }
-
-    /// Requests that the scheduler claim this work item ahead of all others.
-    pub(super) fn run_next(&self, id: WorkItemId, class: QueueClass) -> Option<oneshot::Receiver<ManualClaimResult>> {
-        self.handle.request_claim(id, class)
     }
 
     /// Restarts the scheduler or the lease renewer if its task has exited.
@@ -85,7 +68,7 @@ impl Pool {
     /// its outstanding claim and exited, so a pack never has two schedulers.
     pub(super) fn ensure_running(&mut self, claim: &ClaimOptions) {
         let pack = self.executors.pack();
-        let config_unchanged = self.claim.fingerprint() == claim.fingerprint();
+        let config_unchanged = self.claim.has_same_settings(claim);
         if !config_unchanged {
             self.stop_scheduler.cancel();
         }

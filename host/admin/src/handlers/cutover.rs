@@ -8,7 +8,7 @@ use axum::extract::State;
 use forebay_api as api;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
-use forebay_store::{LegacyAction, LegacyLease, LegacyOutcome, LegacyScan};
+use forebay_store::LegacyScan;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -50,7 +50,7 @@ pub(super) fn operations() -> Vec<Operation> {
 
 async fn status(State(deps): Deps, Path(pack): Path<PackName>) -> Reply<api::Cutover> {
     deps.check_installed(&pack).await?;
-    Ok(Json(deps.store.cutover_status(&pack, deps.env.now()).await?.into()))
+    Ok(Json(deps.store.cutover_status(&pack, deps.env.now()).await?))
 }
 
 async fn step(
@@ -65,7 +65,7 @@ async fn step(
     deps.check_installed(&pack).await?;
     let mode = deps.store.cut_over(&pack, step, lease_ms.map(Duration::from_millis), &deps.env).await?;
     tracing::info!(%pack, %step, %mode, "cutover step applied");
-    Ok(Json(deps.store.cutover_status(&pack, deps.env.now()).await?.into()))
+    Ok(Json(deps.store.cutover_status(&pack, deps.env.now()).await?))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -98,7 +98,7 @@ async fn claim(
     }
     deps.check_installed(&pack).await?;
     let claimed = deps.store.legacy_claim(&pack, &worker, event, deps.env.now()).await?;
-    Ok(Json(api::LegacyClaim { claimed: claimed.map(Into::into) }))
+    Ok(Json(api::LegacyClaim { claimed }))
 }
 
 async fn update(
@@ -106,20 +106,6 @@ async fn update(
     Path(event): Path<EventId>,
     JsonBody(request): JsonBody<api::LegacyUpdate>,
 ) -> Reply<api::LegacyClaim> {
-    let api::LegacyUpdate { worker, attempts, action, error, delay_ms } = request;
-    let action = match action {
-        api::LegacyAction::Heartbeat => LegacyAction::Heartbeat,
-        api::LegacyAction::Release => LegacyAction::Release,
-        api::LegacyAction::Retry => LegacyAction::Retry(error, Duration::from_millis(delay_ms.into())),
-        api::LegacyAction::Fail => LegacyAction::Fail(error),
-        api::LegacyAction::Skip => LegacyAction::Skip,
-        api::LegacyAction::Complete => LegacyAction::Complete,
-        api::LegacyAction::Handoff => LegacyAction::Handoff,
-    };
-    match deps.store.legacy_update(LegacyLease { event, worker, attempts }, action, deps.env.now()).await? {
-        LegacyOutcome::Applied(successor) => {
-            Ok(Json(api::LegacyClaim { claimed: successor.map(|event| (*event).into()) }))
-        }
-        LegacyOutcome::LeaseLost => Err(ApiError::LeaseLost),
-    }
+    let lease_lost = || ApiError::new(codes::LEASE_LOST, "this worker does not hold the event: stop working on it");
+    deps.store.legacy_update(event, request, deps.env.now()).await?.map(Json).ok_or_else(lease_lost)
 }

@@ -21,30 +21,30 @@ const CLAIM_BACKOFF: RetryPolicy =
 
 /// Inputs to the limiter.
 #[derive(Debug, Clone, Copy)]
-pub struct Pressure {
+pub(super) struct Pressure {
     /// Free slots of the claiming shape.
-    pub free_slots: u32,
+    pub(super) free_slots: u32,
     /// Rows of the pack in flight on this host.
-    pub local_rows: u32,
+    pub(super) local_rows: u32,
     /// Rows of the pack in flight on all hosts if the budget is shared, otherwise on this host.
-    pub processing_rows: u32,
+    pub(super) processing_rows: u32,
     /// Number of `processing_rows` with an expired lease, or `None` if not counted.
-    pub stale_rows: Option<u32>,
+    pub(super) stale_rows: Option<u32>,
     /// The drain budget: the maximum number of in-flight rows for the pack.
-    pub processing_rows_max: u32,
+    pub(super) processing_rows_max: u32,
     /// Store health, derived from recent claims.
-    pub store: StoreHealth,
+    pub(super) store: StoreHealth,
     /// Host-wide resource pressure.
-    pub host: HostPressure,
+    pub(super) host: HostPressure,
     /// Guest calls on this host that are waiting for an instance.
-    pub calls_waiting: u32,
+    pub(super) calls_waiting: u32,
     /// Current time on the monotonic clock.
-    pub now: Duration,
+    pub(super) now: Duration,
 }
 
 /// Store health, derived from recent claims.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StoreHealth {
+pub(super) enum StoreHealth {
     /// The last claim succeeded, or none has been made.
     Healthy,
     /// The last claim failed or timed out.
@@ -59,9 +59,9 @@ pub enum StoreHealth {
 /// The limiter's decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
-pub enum Admission {
+pub(super) enum Admission {
     /// No rows may be claimed.
-    Deny(Denial),
+    Deny(Reason),
     /// A full-size claim is allowed.
     Grant {
         /// Maximum number of rows to claim.
@@ -72,78 +72,52 @@ pub enum Admission {
         /// Maximum number of rows to claim.
         rows: u32,
         /// The scarce resource.
-        reason: Resource,
+        reason: Reason,
     },
     /// Only rows with an expired lease may be claimed.
     StaleOnly {
         /// Maximum number of rows to claim.
         rows: u32,
         /// The reason fresh rows are excluded.
-        reason: StaleOnlyReason,
+        reason: Reason,
     },
 }
 
-/// A resource whose scarcity reduces the claim size.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Resource {
-    /// The store's connection pool.
-    Pool,
-    /// Guest instances.
-    Guests,
-    /// Available memory.
-    Memory,
-    /// Free disk space.
-    Disk,
-}
-
-/// Reason for restricting a claim to stale rows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StaleOnlyReason {
-    /// Claims are failing, or the store's readiness probe failed.
-    Degraded,
-    /// The read pool is exhausted. Every fresh row would add a read to load its Event.
-    Pool,
-    /// The shared budget is exhausted, partly by other hosts. A dead host's rows count until they are reclaimed.
-    BudgetShared,
-}
-
-/// Reason for denying a claim.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Denial {
+/// What denies or restricts a claim. Converts to the `reason` metric label.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum Reason {
     /// No slot is free.
     NoSlot,
     /// This host alone has exhausted the drain budget.
     BudgetExhausted,
-    /// The shared budget is exhausted, partly by other hosts, and no lease has expired.
+    /// The shared budget is exhausted, partly by other hosts. A dead host's rows count until they are reclaimed.
     BudgetShared,
-    /// At least as many guest calls are waiting for an instance as rows could be claimed.
+    /// Claims are failing, or the store's readiness probe failed. During the backoff, no claim is made at all.
+    Store,
+    /// The read pool is scarce. Every fresh row would add a read to load its Event.
+    Pool,
+    /// Guest calls are waiting for an instance.
     Guests,
-    /// Memory is exhausted.
+    /// Memory is scarce.
     Memory,
-    /// Disk space is exhausted.
+    /// Disk space is scarce.
     Disk,
-    /// The scheduler is backing off after a failed claim.
-    StoreFailing {
-        /// End of the backoff, on the monotonic clock.
-        retry_at: Duration,
-    },
 }
 
 /// Decides how many rows may be claimed now, and whether fresh rows qualify. The strictest limit wins.
-pub fn admit(pressure: &Pressure) -> Admission {
+pub(super) fn admit(pressure: &Pressure) -> Admission {
     if pressure.free_slots == 0 {
-        return Admission::Deny(Denial::NoSlot);
+        return Admission::Deny(Reason::NoSlot);
     }
     let local_budget = pressure.processing_rows_max.saturating_sub(pressure.local_rows);
     if local_budget == 0 {
-        return Admission::Deny(Denial::BudgetExhausted);
+        return Admission::Deny(Reason::BudgetExhausted);
     }
     match pressure.store {
-        StoreHealth::Failing { retry_at, .. } if pressure.now < retry_at => {
-            Admission::Deny(Denial::StoreFailing { retry_at })
-        }
+        StoreHealth::Failing { retry_at, .. } if pressure.now < retry_at => Admission::Deny(Reason::Store),
         // Reclaiming only resumes load that existed before the failure. Fresh work can wait.
-        StoreHealth::Failing { .. } => Admission::StaleOnly { rows: PROBE_ROWS, reason: StaleOnlyReason::Degraded },
+        StoreHealth::Failing { .. } => Admission::StaleOnly { rows: PROBE_ROWS, reason: Reason::Store },
         StoreHealth::Healthy => admit_by_resources(pressure, local_budget),
     }
 }
@@ -152,43 +126,43 @@ pub fn admit(pressure: &Pressure) -> Admission {
 fn admit_by_resources(pressure: &Pressure, local_budget: u32) -> Admission {
     let HostPressure { probe, pool, memory, disk } = pressure.host;
     if memory == PressureLevel::Exhausted {
-        return Admission::Deny(Denial::Memory);
+        return Admission::Deny(Reason::Memory);
     }
     if disk == PressureLevel::Exhausted {
-        return Admission::Deny(Denial::Disk);
+        return Admission::Deny(Reason::Disk);
     }
     // A claimed row that waits for an instance makes no progress and is unavailable to other hosts.
     let rows_max = pressure.free_slots.min(CLAIM_ROWS_MAX).saturating_sub(pressure.calls_waiting);
     if rows_max == 0 {
-        return Admission::Deny(Denial::Guests);
+        return Admission::Deny(Reason::Guests);
     }
     // Stale rows already count towards the shared budget, so only the local budget limits them.
     let stale_only = |reason| Admission::StaleOnly { rows: rows_max.min(local_budget), reason };
     if probe == ProbeStatus::Failed {
-        return stale_only(StaleOnlyReason::Degraded);
+        return stale_only(Reason::Store);
     }
     if pool == PressureLevel::Exhausted {
-        return stale_only(StaleOnlyReason::Pool);
+        return stale_only(Reason::Pool);
     }
     let budget = pressure.processing_rows_max.saturating_sub(pressure.processing_rows);
     if budget == 0 {
         return match pressure.stale_rows {
-            Some(0) => Admission::Deny(Denial::BudgetShared),
-            Some(_) | None => stale_only(StaleOnlyReason::BudgetShared),
+            Some(0) => Admission::Deny(Reason::BudgetShared),
+            Some(_) | None => stale_only(Reason::BudgetShared),
         };
     }
-    let levels = [(pool, Resource::Pool), (memory, Resource::Memory), (disk, Resource::Disk)];
+    let levels = [(pool, Reason::Pool), (memory, Reason::Memory), (disk, Reason::Disk)];
     let rows = rows_max.min(budget);
     match levels.into_iter().find(|(level, _)| *level != PressureLevel::Normal) {
         Some((_, reason)) => Admission::Shrink { rows: (rows / SHRINK_DIVISOR).max(1), reason },
-        None if pressure.calls_waiting > 0 => Admission::Shrink { rows, reason: Resource::Guests },
+        None if pressure.calls_waiting > 0 => Admission::Shrink { rows, reason: Reason::Guests },
         None => Admission::Grant { rows },
     }
 }
 
 impl StoreHealth {
     /// Returns the state after another failed claim. `seed` sets the jitter, so schedulers do not retry in lockstep.
-    pub fn after_failure(self, now: Duration, seed: &[u8]) -> Self {
+    pub(super) fn after_failure(self, now: Duration, seed: &[u8]) -> Self {
         let failures = match self {
             StoreHealth::Healthy => 1,
             StoreHealth::Failing { failures, .. } => failures.saturating_add(1),
@@ -199,25 +173,17 @@ impl StoreHealth {
 
 impl Admission {
     /// Returns the `decision` metric label.
-    pub fn as_str(self) -> &'static str {
+    pub(super) fn as_str(self) -> &'static str {
         self.into()
     }
 
     /// Returns the `reason` metric label.
-    pub const fn reason(self) -> &'static str {
+    pub(super) fn reason(self) -> &'static str {
         match self {
             Admission::Grant { .. } => "none",
-            Admission::Deny(Denial::NoSlot) => "no_slot",
-            Admission::Deny(Denial::BudgetExhausted) => "budget_exhausted",
-            Admission::Deny(Denial::StoreFailing { .. })
-            | Admission::StaleOnly { reason: StaleOnlyReason::Degraded, .. } => "store",
-            Admission::Deny(Denial::BudgetShared)
-            | Admission::StaleOnly { reason: StaleOnlyReason::BudgetShared, .. } => "budget_shared",
-            Admission::StaleOnly { reason: StaleOnlyReason::Pool, .. }
-            | Admission::Shrink { reason: Resource::Pool, .. } => "pool",
-            Admission::Deny(Denial::Guests) | Admission::Shrink { reason: Resource::Guests, .. } => "guests",
-            Admission::Deny(Denial::Memory) | Admission::Shrink { reason: Resource::Memory, .. } => "memory",
-            Admission::Deny(Denial::Disk) | Admission::Shrink { reason: Resource::Disk, .. } => "disk",
+            Admission::Deny(reason) | Admission::Shrink { reason, .. } | Admission::StaleOnly { reason, .. } => {
+                reason.into()
+            }
         }
     }
 }
@@ -249,8 +215,8 @@ mod tests {
             |rows| admit(&Pressure { local_rows: rows, processing_rows: rows, processing_rows_max: 10, ..pressure() });
         assert_eq!(decide(0), Admission::Grant { rows: 10 });
         assert_eq!(decide(7), Admission::Grant { rows: 3 });
-        assert_eq!(decide(10), Admission::Deny(Denial::BudgetExhausted));
-        assert_eq!(decide(11), Admission::Deny(Denial::BudgetExhausted));
+        assert_eq!(decide(10), Admission::Deny(Reason::BudgetExhausted));
+        assert_eq!(decide(11), Admission::Deny(Reason::BudgetExhausted));
     }
 
     // PRS-2
@@ -259,17 +225,17 @@ mod tests {
         let decide = |local_rows, processing_rows| {
             admit(&Pressure { local_rows, processing_rows, processing_rows_max: 10, ..pressure() })
         };
-        let stale_only = |rows| Admission::StaleOnly { rows, reason: StaleOnlyReason::BudgetShared };
+        let stale_only = |rows| Admission::StaleOnly { rows, reason: Reason::BudgetShared };
         assert_eq!(decide(2, 7), Admission::Grant { rows: 3 });
         assert_eq!(decide(2, 10), stale_only(8));
         assert_eq!(decide(0, 12), stale_only(10));
-        assert_eq!(decide(10, 10), Admission::Deny(Denial::BudgetExhausted));
+        assert_eq!(decide(10, 10), Admission::Deny(Reason::BudgetExhausted));
     }
 
     #[test]
     fn grant_is_capped_by_free_slots_and_claim_size() {
         let decide = |free_slots| admit(&Pressure { free_slots, processing_rows_max: 10_000, ..pressure() });
-        assert_eq!(decide(0), Admission::Deny(Denial::NoSlot));
+        assert_eq!(decide(0), Admission::Deny(Reason::NoSlot));
         assert_eq!(decide(5), Admission::Grant { rows: 5 });
         assert_eq!(decide(5_000), Admission::Grant { rows: CLAIM_ROWS_MAX });
     }
@@ -280,9 +246,9 @@ mod tests {
         let failing = StoreHealth::Healthy.after_failure(NOW, b"pack");
         let StoreHealth::Failing { failures: 1, retry_at } = failing else { panic!("{failing:?}") };
         assert!(retry_at > NOW);
-        let reason = StaleOnlyReason::Degraded;
+        let reason = Reason::Store;
         let decide = |store, now| admit(&Pressure { store, now, ..pressure() });
-        assert_eq!(decide(failing, NOW), Admission::Deny(Denial::StoreFailing { retry_at }));
+        assert_eq!(decide(failing, NOW), Admission::Deny(Reason::Store));
         assert_eq!(decide(failing, retry_at), Admission::StaleOnly { rows: PROBE_ROWS, reason });
         let probe_failed = HostPressure { probe: ProbeStatus::Failed, ..HostPressure::default() };
         let probe_failed = Pressure { host: probe_failed, ..pressure() };
@@ -296,9 +262,9 @@ mod tests {
         let cases_at = |level| {
             let normal = HostPressure::default();
             [
-                (HostPressure { pool: level, ..normal }, Resource::Pool),
-                (HostPressure { memory: level, ..normal }, Resource::Memory),
-                (HostPressure { disk: level, ..normal }, Resource::Disk),
+                (HostPressure { pool: level, ..normal }, Reason::Pool),
+                (HostPressure { memory: level, ..normal }, Reason::Memory),
+                (HostPressure { disk: level, ..normal }, Reason::Disk),
             ]
         };
         for (host, reason) in cases_at(PressureLevel::Tight) {
@@ -307,8 +273,8 @@ mod tests {
             assert_eq!(single_slot, Admission::Shrink { rows: 1, reason }, "a reduced claim still takes one row");
         }
         let exhausted = cases_at(PressureLevel::Exhausted).map(|(host, _)| decide(host));
-        let stale_only = Admission::StaleOnly { rows: 64, reason: StaleOnlyReason::Pool };
-        assert_eq!(exhausted, [stale_only, Admission::Deny(Denial::Memory), Admission::Deny(Denial::Disk)]);
+        let stale_only = Admission::StaleOnly { rows: 64, reason: Reason::Pool };
+        assert_eq!(exhausted, [stale_only, Admission::Deny(Reason::Memory), Admission::Deny(Reason::Disk)]);
         for (host, reason) in cases_at(PressureLevel::Normal) {
             assert_eq!(decide(host), Admission::Grant { rows: 64 }, "{reason:?}");
         }
@@ -319,8 +285,8 @@ mod tests {
     fn waiting_guest_calls_reduce_claim_size() {
         let decide = |calls_waiting| admit(&Pressure { calls_waiting, ..pressure() });
         assert_eq!(decide(0), Admission::Grant { rows: 64 });
-        assert_eq!(decide(60), Admission::Shrink { rows: 4, reason: Resource::Guests });
-        assert_eq!(decide(64), Admission::Deny(Denial::Guests));
+        assert_eq!(decide(60), Admission::Shrink { rows: 4, reason: Reason::Guests });
+        assert_eq!(decide(64), Admission::Deny(Reason::Guests));
     }
 
     // PRS-3
@@ -328,8 +294,8 @@ mod tests {
     fn exhausted_shared_budget_denies_without_stale_rows() {
         let decide =
             |stale_rows| admit(&Pressure { processing_rows: 10, processing_rows_max: 10, stale_rows, ..pressure() });
-        let stale_only = Admission::StaleOnly { rows: 10, reason: StaleOnlyReason::BudgetShared };
-        assert_eq!(decide(Some(0)), Admission::Deny(Denial::BudgetShared));
+        let stale_only = Admission::StaleOnly { rows: 10, reason: Reason::BudgetShared };
+        assert_eq!(decide(Some(0)), Admission::Deny(Reason::BudgetShared));
         assert_eq!((decide(Some(3)), decide(None)), (stale_only, stale_only));
     }
 

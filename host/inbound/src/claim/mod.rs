@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use forebay_wasm::WaitingCalls;
 pub use handle::{MANUAL_CLAIMS_MAX, SchedulerHandle};
-pub use limiter::{Admission, Denial, Pressure, Resource, StaleOnlyReason, StoreHealth, admit};
+pub use limiter::Reason;
 pub use manual::ManualClaimResult;
 pub use pressure::{HostPressure, PressureLevel, ProbeStatus};
 pub use probes::PressureProbes;
@@ -57,18 +57,11 @@ pub struct ClaimOptions {
     pub calls_waiting: WaitingCalls,
 }
 
-/// The comparable part of [`ClaimOptions`]. A scheduler is replaced when it changes (SCH-3).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Fingerprint {
-    poll: Duration,
-    max_processing_rows: Option<NonZeroU32>,
-    timeout: Duration,
-}
-
 impl ClaimOptions {
-    /// Returns the fingerprint used to detect configuration changes.
-    pub fn fingerprint(&self) -> Fingerprint {
-        Fingerprint { poll: self.poll, max_processing_rows: self.max_processing_rows, timeout: self.timeout }
+    /// Returns `true` unless the configuration differs, in which case a scheduler is replaced (SCH-3).
+    pub fn has_same_settings(&self, other: &Self) -> bool {
+        let Self { poll, max_processing_rows, timeout, calls_waiting: _ } = *self;
+        (poll, max_processing_rows, timeout) == (other.poll, other.max_processing_rows, other.timeout)
     }
 }
 

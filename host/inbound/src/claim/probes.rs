@@ -28,10 +28,6 @@ pub(super) fn describe() {
 pub struct PressureProbes {
     store: Store,
     directory: PathBuf,
-    metrics: ProbeMetrics,
-}
-
-struct ProbeMetrics {
     levels: [Gauge; 3],
     pool_wait_seconds: Gauge,
     memory_free_bytes: Gauge,
@@ -41,14 +37,14 @@ struct ProbeMetrics {
 impl PressureProbes {
     /// Creates probes for `store` and the data directory. Metric handles bind to the currently installed recorder.
     pub fn new(store: Store, directory: PathBuf) -> Self {
-        let levels = ["pool", "memory", "disk"].map(|resource| gauge!(PRESSURE, "resource" => resource));
-        let metrics = ProbeMetrics {
-            levels,
+        Self {
+            store,
+            directory,
+            levels: ["pool", "memory", "disk"].map(|resource| gauge!(PRESSURE, "resource" => resource)),
             pool_wait_seconds: gauge!(POOL_WAIT),
             memory_free_bytes: gauge!(MEMORY_FREE),
             disk_free_bytes: gauge!(DISK_FREE),
-        };
-        Self { store, directory, metrics }
+        }
     }
 
     /// Samples pool waits since the previous call, and free memory and disk space.
@@ -64,11 +60,11 @@ impl PressureProbes {
             memory: memory.map_or(PressureLevel::Normal, memory_level),
             disk: disk.map_or(PressureLevel::Normal, disk_level),
         };
-        for (gauge, level) in self.metrics.levels.iter().zip([pressure.pool, pressure.memory, pressure.disk]) {
+        for (gauge, level) in self.levels.iter().zip([pressure.pool, pressure.memory, pressure.disk]) {
             gauge.set(level.code());
         }
-        self.metrics.pool_wait_seconds.set(waits.longest);
-        for (gauge, capacity) in [(&self.metrics.memory_free_bytes, memory), (&self.metrics.disk_free_bytes, disk)] {
+        self.pool_wait_seconds.set(waits.longest);
+        for (gauge, capacity) in [(&self.memory_free_bytes, memory), (&self.disk_free_bytes, disk)] {
             if let Some(capacity) = capacity {
                 gauge.set(capacity.free as f64);
             }

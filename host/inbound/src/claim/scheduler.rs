@@ -32,7 +32,7 @@ use tokio_util::sync::CancellationToken;
 use super::ClaimOptions;
 use super::empty::{EMPTY_CLASS_TTL, EmptyClasses};
 use super::handle::SchedulerHandle;
-use super::limiter::{Admission, Denial, Pressure, StaleOnlyReason, StoreHealth, admit};
+use super::limiter::{Admission, Pressure, Reason, StoreHealth, admit};
 use super::manual::{ManualClaim, ManualClaimResult};
 use super::metrics::ClaimMetrics;
 use super::overdraft::{OVERDRAFT_DELAY, Overdraft};
@@ -86,7 +86,7 @@ pub enum Tick {
     /// No generation of the pack is loaded, so no claim was made.
     NothingLoaded,
     /// The limiter denied the claim.
-    Denied(Denial),
+    Denied(Reason),
     /// A full batch was claimed and dispatched. More rows may be available.
     Full {
         /// Number of rows claimed.
@@ -119,7 +119,7 @@ pub enum Tick {
         /// Number of rows claimed.
         rows: u32,
         /// The reason fresh rows were excluded.
-        reason: StaleOnlyReason,
+        reason: Reason,
     },
     /// The claim failed or timed out.
     Failed,
@@ -221,19 +221,16 @@ impl CentralClaimScheduler {
         let slots = match shape {
             Some(shape) => {
                 self.rotation.advance_past(shape);
-                self.executors.reserve(&self.layout, shape, rows_max)
+                self.executors.slots().reserve(&self.layout, shape, rows_max)
             }
             None => {
                 request.shares = self.executors.overdraft_shares().clone();
-                self.executors.reserve_overdraft(rows_max)
+                self.executors.slots().reserve_overdraft(rows_max)
             }
         };
-        let Some(slots) = slots else { return Tick::Denied(Denial::NoSlot) };
+        let Some(slots) = slots else { return Tick::Denied(Reason::NoSlot) };
         request.stale_only = stale_only.is_some();
-        let (claimed, times) = match self.claim(request).await {
-            Ok(result) => result,
-            Err(reason) => return self.record_failure(&reason),
-        };
+        let Some((claimed, times)) = self.claim(request).await else { return Tick::Failed };
         let rows = u32::try_from(claimed.len()).expect("claim should not exceed the requested row count");
         let tick = match (stale_only, shape) {
             (Some(reason), _) => Tick::StaleOnly { rows, reason },
@@ -257,7 +254,7 @@ impl CentralClaimScheduler {
 
     /// Processes the oldest manual claim whose class has a free slot, if any.
     async fn process_manual_claim(&mut self, now: Timestamp) {
-        let has_free_slot = |shape: &Shape| self.executors.free_slots_for(&self.layout, *shape) > 0;
+        let has_free_slot = |shape: &Shape| self.executors.slots().free_for(&self.layout, *shape) > 0;
         let shapes: Vec<Shape> = Shape::ALL.into_iter().filter(has_free_slot).collect();
         let shape_for = |class| shapes.iter().copied().find(|shape: &Shape| shape.classes().contains(class));
         let Some(claim) = self.handle.next_manual_claim(|class| shape_for(class).is_some()) else { return };
@@ -268,7 +265,7 @@ impl CentralClaimScheduler {
     }
 
     async fn claim_one(&mut self, claim: &ManualClaim, shape: Shape, now: Timestamp) -> ManualClaimResult {
-        let pressure = self.pressure(self.executors.free_slots_for(&self.layout, shape)).await;
+        let pressure = self.pressure(self.executors.slots().free_for(&self.layout, shape)).await;
         let admission = admit(&pressure);
         self.metrics.record_admission(Some(shape), admission);
         let stale_only = match admission {
@@ -276,18 +273,12 @@ impl CentralClaimScheduler {
             Admission::Grant { .. } | Admission::Shrink { .. } => false,
             Admission::StaleOnly { .. } => true,
         };
-        let Some(slots) = self.executors.reserve(&self.layout, shape, 1) else {
-            return ManualClaimResult::Denied("no_slot");
+        let Some(slots) = self.executors.slots().reserve(&self.layout, shape, 1) else {
+            return ManualClaimResult::Denied(Reason::NoSlot.into());
         };
         let mut request = self.build_request(self.executors.generations(), shape, 1, now);
         (request.only, request.stale_only) = (Some(claim.id), stale_only);
-        let (claimed, times) = match self.claim(request).await {
-            Ok(result) => result,
-            Err(reason) => {
-                self.record_failure(&reason);
-                return ManualClaimResult::Failed;
-            }
-        };
+        let Some((claimed, times)) = self.claim(request).await else { return ManualClaimResult::Failed };
         let result = if claimed.is_empty() { ManualClaimResult::NotClaimable } else { ManualClaimResult::Claimed };
         self.executors.dispatch(claimed, slots, times);
         result
@@ -318,27 +309,24 @@ impl CentralClaimScheduler {
         }
     }
 
-    /// Sends a claim with the configured timeout. If its commit is unconfirmed, tracks it for later release.
-    async fn claim(&mut self, request: ClaimRequest) -> Result<(Vec<ClaimedWorkItem>, ClaimTimes), String> {
+    /// Sends a claim with the configured timeout, or returns `None` if it fails. If its commit is unconfirmed, tracks
+    /// it for later release.
+    async fn claim(&mut self, request: ClaimRequest) -> Option<(Vec<ClaimedWorkItem>, ClaimTimes)> {
         let sent = self.env.clock.monotonic();
         let sent_at = request.now;
         self.executors.progress().record_claim();
-        let request_copy = request.clone();
-        let result = timeout(self.options.timeout, self.executors.service().claims.claim(request)).await;
+        let result = timeout(self.options.timeout, self.executors.service().claims.claim(request.clone())).await;
         let completed = self.env.clock.monotonic();
         self.metrics.claims.increment(1);
         self.metrics.duration.record(completed.saturating_sub(sent));
-        let claimed = match result {
-            Ok(Ok(claimed)) => claimed,
-            Ok(Err(error)) => {
+        let claimed = match result.unwrap_or_else(|_| Err(StoreError::Unknown("claim timed out".to_owned()))) {
+            Ok(claimed) => claimed,
+            Err(error) => {
                 if matches!(error, StoreError::Unknown(_)) {
-                    self.unconfirmed.push(request_copy, sent);
+                    self.unconfirmed.push(request, sent);
                 }
-                return Err(error.to_string());
-            }
-            Err(_) => {
-                self.unconfirmed.push(request_copy, sent);
-                return Err("claim timed out".to_owned());
+                self.record_failure(&error);
+                return None;
             }
         };
         if self.health != StoreHealth::Healthy {
@@ -346,7 +334,7 @@ impl CentralClaimScheduler {
         }
         self.metrics.rows.increment(claimed.len() as u64);
         self.metrics.reclaimed.increment(claimed.iter().filter(|item| item.reclaimed).count() as u64);
-        Ok((claimed, ClaimTimes { sent, sent_at, completed }))
+        Some((claimed, ClaimTimes { sent, sent_at, completed }))
     }
 
     /// Marks the classes of `shape` empty after a short batch. The set is reset once it contains all classes.
@@ -377,27 +365,26 @@ impl CentralClaimScheduler {
     /// Returns the number of overdraft slots that a claim may use now.
     fn overdraft_slots(&self) -> u32 {
         let free =
-            self.executors.free_overdraft_slots().filter(|_| self.overdraft.is_allowed(self.env.clock.monotonic()));
+            self.executors.slots().overdraft_free().filter(|_| self.overdraft.is_allowed(self.env.clock.monotonic()));
         free.unwrap_or(0).min(OVERDRAFT_ROWS_MAX)
     }
 
-    fn record_failure(&mut self, reason: &str) -> Tick {
+    fn record_failure(&mut self, reason: &StoreError) {
         let pack = self.executors.pack();
         let health = self.health.after_failure(self.env.clock.monotonic(), pack.as_str().as_bytes());
         self.metrics.failures.increment(1);
-        tracing::warn!(%pack, reason, "claim failed");
+        tracing::warn!(%pack, %reason, "claim failed");
         self.set_health(health);
-        Tick::Failed
     }
 
     /// Returns the free slots of `shape`, or 0 if all of its classes are marked empty.
     fn usable_slots(&self, shape: Shape) -> u32 {
-        if self.empty.covers(shape.classes()) { 0 } else { self.executors.free_slots_for(&self.layout, shape) }
+        if self.empty.covers(shape.classes()) { 0 } else { self.executors.slots().free_for(&self.layout, shape) }
     }
 
     /// Collects the limiter inputs for a claim that could fill `free_slots`.
     async fn pressure(&self, free_slots: u32) -> Pressure {
-        let local_rows = self.executors.rows_in_flight();
+        let local_rows = self.executors.slots().in_use();
         self.metrics.processing.set(local_rows);
         let mut pressure = Pressure {
             free_slots,
@@ -428,14 +415,14 @@ impl CentralClaimScheduler {
     }
 
     fn processing_rows_max(&self) -> u32 {
-        self.options.max_processing_rows.map_or(self.executors.rows_in_flight_max(), |rows| rows.get())
+        self.options.max_processing_rows.map_or(self.executors.slots().in_use_max(), |rows| rows.get())
     }
 
     /// Waits until another tick is worthwhile, given the result of the previous one.
     async fn wait_after(&mut self, tick: Tick, now: Timestamp) -> WakeReason {
         match tick {
-            Tick::Full { .. } | Tick::Denied(Denial::NoSlot | Denial::BudgetExhausted) => {
-                let may_overdraw = self.executors.free_overdraft_slots().is_some();
+            Tick::Full { .. } | Tick::Denied(Reason::NoSlot | Reason::BudgetExhausted) => {
+                let may_overdraw = self.executors.slots().overdraft_free().is_some();
                 tokio::select! {
                     reason = self.wait_for_capacity_or_work() => return reason,
                     () = env::sleep(OVERDRAFT_DELAY), if may_overdraw => {}
@@ -444,7 +431,7 @@ impl CentralClaimScheduler {
             Tick::Overdraft { has_more: true, .. } => {}
             Tick::Overdraft { has_more: false, .. } => {
                 tokio::select! {
-                    () = self.executors.execution_ended() => {}
+                    () = self.executors.slots().execution_ended() => {}
                     () = self.watcher.wait_for_work(now, &self.handle) => {}
                 }
                 // Coalesce a burst of enqueues and finishes into one claim.
@@ -458,22 +445,20 @@ impl CentralClaimScheduler {
             }
             Tick::Contended { .. } => _ = timeout(SHARED_BUDGET_POLL, self.watcher.signalled()).await,
             Tick::NothingLoaded => self.handle.notified().await,
-            Tick::StaleOnly { reason: StaleOnlyReason::Degraded | StaleOnlyReason::Pool, .. } => {
-                self.wait_while_degraded().await;
-            }
-            Tick::StaleOnly { reason: StaleOnlyReason::BudgetShared, .. }
-            | Tick::Denied(Denial::BudgetShared | Denial::Guests) => self.wait_for_shared_capacity().await,
-            Tick::Denied(Denial::Memory | Denial::Disk) => self.wait_for_lower_pressure().await,
-            Tick::Denied(Denial::StoreFailing { .. }) | Tick::Failed => self.wait_for_backoff().await,
+            Tick::StaleOnly { reason: Reason::BudgetShared, .. }
+            | Tick::Denied(Reason::BudgetShared | Reason::Guests) => self.wait_for_shared_capacity().await,
+            Tick::StaleOnly { .. } => self.wait_while_degraded().await,
+            Tick::Denied(Reason::Pool | Reason::Memory | Reason::Disk) => self.wait_for_lower_pressure().await,
+            Tick::Denied(Reason::Store) | Tick::Failed => self.wait_for_backoff().await,
         }
         WakeReason::Capacity
     }
 
     /// Returns the number of rows that could be claimed now, ignoring shapes whose classes are empty.
     fn available_capacity(&self) -> u32 {
-        let budget = self.processing_rows_max().saturating_sub(self.executors.rows_in_flight());
+        let budget = self.processing_rows_max().saturating_sub(self.executors.slots().in_use());
         let free = Shape::ALL.into_iter().map(|shape| self.usable_slots(shape)).sum::<u32>();
-        free.min(self.executors.free_slots()).min(budget)
+        free.min(self.executors.slots().free()).min(budget)
     }
 
     /// Waits for capacity. If some classes are marked empty, also wakes when they may have work again.
@@ -496,13 +481,13 @@ impl CentralClaimScheduler {
 
     /// Waits for any capacity, then up to [`BATCH_LINGER`] for enough to claim a full batch.
     async fn wait_for_capacity(&self) {
-        let batch_size = self.executors.slots().min(self.processing_rows_max()).clamp(1, CLAIM_ROWS_MAX);
+        let batch_size = self.executors.slots().total().min(self.processing_rows_max()).clamp(1, CLAIM_ROWS_MAX);
         while self.available_capacity() == 0 {
-            self.executors.slot_released().await;
+            self.executors.slots().released().await;
         }
         let batch = async {
             while self.available_capacity() < batch_size {
-                self.executors.slot_released().await;
+                self.executors.slots().released().await;
             }
         };
         // On timeout, proceed with a partial batch.
@@ -521,18 +506,12 @@ impl CentralClaimScheduler {
 
     /// Waits briefly for capacity used by other hosts or other packs' guests, which can only be polled.
     async fn wait_for_shared_capacity(&self) {
-        tokio::select! {
-            () = self.executors.slot_released() => {}
-            () = env::sleep(SHARED_BUDGET_POLL) => {}
-        }
+        _ = timeout(SHARED_BUDGET_POLL, self.executors.slots().released()).await;
     }
 
     /// Waits for memory or disk pressure to ease, which the handle signals.
     async fn wait_for_lower_pressure(&self) {
-        tokio::select! {
-            () = self.handle.notified() => {}
-            () = env::sleep(self.options.poll) => {}
-        }
+        _ = timeout(self.options.poll, self.handle.notified()).await;
     }
 
     async fn wait_for_backoff(&self) {

@@ -20,7 +20,7 @@ use forebay_store::testing::CommitFault;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
-use super::{CentralClaimScheduler, ClaimOptions, Denial, ProbeStatus, SchedulerHandle, StaleOnlyReason, Tick};
+use super::{CentralClaimScheduler, ClaimOptions, ProbeStatus, Reason, SchedulerHandle, Tick};
 use crate::execute::testing::{Harness, Step, succeed};
 use crate::execute::{Executors, Generations};
 
@@ -93,7 +93,7 @@ async fn no_claim_without_free_slot() {
     let executors = harness.executors(2);
     let mut scheduler = scheduler(&harness, &executors, no_poll_options());
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Full { rows: 2 });
-    assert_eq!(scheduler.tick(harness.now()).await, Tick::Denied(Denial::NoSlot));
+    assert_eq!(scheduler.tick(harness.now()).await, Tick::Denied(Reason::NoSlot));
     assert_eq!(executors.progress().claims(), 1);
     latch.add_permits(2);
     executors.idle().await;
@@ -112,7 +112,7 @@ async fn drain_budget_applies_despite_free_slots() {
     let budget = ClaimOptions { max_processing_rows: NonZeroU32::new(3), ..no_poll_options() };
     let mut scheduler = scheduler(&harness, &executors, budget);
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Full { rows: 3 });
-    assert_eq!(scheduler.tick(harness.now()).await, Tick::Denied(Denial::BudgetExhausted));
+    assert_eq!(scheduler.tick(harness.now()).await, Tick::Denied(Reason::BudgetExhausted));
     latch.add_permits(3);
     executors.idle().await;
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Full { rows: 3 });
@@ -146,8 +146,8 @@ async fn failed_probe_claims_only_stale_rows() {
     let handle = SchedulerHandle::default();
     let mut scheduler = scheduler_with_handle(&handle, &harness, &executors, no_poll_options());
     handle.set_host_pressure(super::HostPressure { probe: ProbeStatus::Failed, ..handle.host_pressure() });
-    assert_eq!(scheduler.tick(harness.now()).await, Tick::StaleOnly { rows: 1, reason: StaleOnlyReason::Degraded });
-    assert_eq!(scheduler.tick(harness.now()).await, Tick::StaleOnly { rows: 0, reason: StaleOnlyReason::Degraded });
+    assert_eq!(scheduler.tick(harness.now()).await, Tick::StaleOnly { rows: 1, reason: Reason::Store });
+    assert_eq!(scheduler.tick(harness.now()).await, Tick::StaleOnly { rows: 0, reason: Reason::Store });
     handle.set_host_pressure(super::HostPressure { probe: ProbeStatus::Succeeded, ..handle.host_pressure() });
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Drained { rows: 1 });
 }
@@ -162,9 +162,9 @@ async fn backs_off_after_store_failure() {
     harness.store.close().await;
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Failed);
     let denied = scheduler.tick(harness.now()).await;
-    assert!(matches!(denied, Tick::Denied(Denial::StoreFailing { .. })), "{denied:?}");
+    assert!(matches!(denied, Tick::Denied(Reason::Store)), "{denied:?}");
     assert_eq!(executors.progress().claims(), 1);
-    assert_eq!(executors.free_slots(), 1, "a failed claim releases its slots");
+    assert_eq!(executors.slots().free(), 1, "a failed claim releases its slots");
     harness.clock.advance(Duration::from_secs(1));
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Failed);
 }
@@ -180,7 +180,7 @@ async fn unconfirmed_claim_recovers_after_lease_expiry() {
         let mut scheduler = scheduler(&harness, &executors, no_poll_options());
         harness.store.inject_fault(loss);
         assert_eq!(scheduler.tick(harness.now()).await, Tick::Failed);
-        assert_eq!(executors.free_slots(), 1);
+        assert_eq!(executors.slots().free(), 1);
         harness.clock.advance(executors.lease_duration() + Duration::from_secs(1));
         // The first claim after a failure is stale-only.
         while harness.detail(id).await.state != WorkState::Done {

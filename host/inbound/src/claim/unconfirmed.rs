@@ -34,35 +34,31 @@ impl UnconfirmedClaims {
 
     /// Releases the rows leased by unconfirmed claims.
     ///
-    /// A claim with no rows may still commit later, so it is checked again on the next tick.
+    /// A claim with no rows may still commit later, so it is checked again on the next tick. So is one whose lookup
+    /// fails.
     pub(super) async fn release(&mut self, store: &Store, env: &Env) {
         let now = env.clock.monotonic();
         self.0.retain(|claim| now < claim.expires_at);
         for _ in 0..self.0.len() {
             let Some(claim) = self.0.pop_front() else { return };
-            match store.find_claimed(&claim.request).await {
-                Ok(rows) if rows.is_empty() => self.0.push_back(claim),
-                Err(_) => self.0.push_back(claim),
-                Ok(rows) => {
-                    for (work_item_id, epoch) in rows {
-                        let lease = claim.request.lease;
-                        let now = env.now();
-                        let disposition = Disposition::Release;
-                        let finish = Finish {
-                            work_item_id,
-                            lease,
-                            epoch,
-                            disposition,
-                            followers: Vec::new(),
-                            continuation: None,
-                            admissions: Vec::new(),
-                            successor: None,
-                            now,
-                        };
-                        // Best effort: if this fails, the row is reclaimed when its lease expires.
-                        let _ = store.finish(finish).await;
-                    }
-                }
+            let rows = store.find_claimed(&claim.request).await.unwrap_or_default();
+            for &(work_item_id, epoch) in &rows {
+                let finish = Finish {
+                    work_item_id,
+                    lease: claim.request.lease,
+                    epoch,
+                    disposition: Disposition::Release,
+                    followers: Vec::new(),
+                    continuation: None,
+                    admissions: Vec::new(),
+                    successor: None,
+                    now: env.now(),
+                };
+                // Best effort: if this fails, the row is reclaimed when its lease expires.
+                let _ = store.finish(finish).await;
+            }
+            if rows.is_empty() {
+                self.0.push_back(claim);
             }
         }
     }

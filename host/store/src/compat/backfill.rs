@@ -13,7 +13,6 @@ use crate::transaction::{Scope, Transaction};
 use crate::work::lane::Lanes;
 use crate::work::materialize::{PlannedWorkItem, store_work_items};
 use crate::work::ordinal::{WORK_TYPE, item_ordinal};
-use crate::work::projection::{Projection, ProjectionRole};
 use crate::{Store, StoreError};
 
 /// Maximum number of Events per transaction.
@@ -120,7 +119,7 @@ fn decode(row: &Row, scope: &Scope, env: &Env) -> Result<Option<Mirror>, SqlErro
         route_lane: row.get::<bool>("in_route_lane")?.then(|| route.clone()),
         queue_class: row.get("queue_class")?,
         coalesces: row.get("coalesces")?,
-        projection: row.get::<bool>("is_projected")?.then_some(Projection { route, role: ProjectionRole::Generation }),
+        projection: row.get::<bool>("is_projected")?.then_some(route),
         created_at: env.now(),
         replay_of: None,
         action: None,

@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
-use forebay_api as api;
+use forebay_api::Cutover;
 use forebay_core::compat::{CutoverStep, ExecutionMode, ExecutionOwner, LegacyStatus};
 use forebay_core::model::names::PackName;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 use forebay_platform::env::Env;
-use forebay_sql::{Connection, Engine, Query, SqlError, Sum, columns, database_now, query};
+use forebay_sql::{Connection, Engine, Query, SqlError, Sum, columns, database_now, query, row_struct};
 
 use super::backfill::{self, BATCH_EVENTS, BATCHES_MAX};
 use crate::transaction::Transaction;
 use crate::{Store, StoreError};
 
 /// Default duration of a legacy worker's lease.
-const LEGACY_LEASE_DEFAULT: Duration = Duration::from_secs(300);
+const LEGACY_LEASE_MS_DEFAULT: u64 = 300_000;
 
 const SETTINGS: &str = "SELECT mode, lease_ms FROM cutover WHERE pack = :pack";
 
@@ -46,98 +46,86 @@ const OTHER_WORK: &str = "
             AS unfinished,
         (SELECT count(*) FROM scheduler_lease WHERE pack = :pack AND lease_until >= :now) AS leases";
 
-/// A pack's mode, and who owns the retained Events that were offered to legacy workers.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct CutoverStatus {
-    /// The pack's execution mode.
-    pub mode: ExecutionMode,
-    /// Duration of a legacy worker's lease.
-    pub lease: Duration,
-    /// Pending or failed Events, which neither side holds.
-    pub waiting: u64,
-    /// Events that a legacy worker is processing.
-    pub legacy_processing: u64,
-    /// Events that a legacy worker has finished.
-    pub legacy_finished: u64,
-    /// Events that were transferred to the pack.
-    pub transferred: u64,
-    /// Events that have no WorkItem yet.
-    pub uncovered: u64,
-    /// Events whose legacy outcome has not been copied to their WorkItem yet.
-    pub unconverged: u64,
-    /// Events that were reset to an unfinished status after they had been transferred or converged.
-    pub reopened: u64,
-    /// Unfinished WorkItems of the pack.
-    pub unfinished_work_items: u64,
-    /// Live scheduler leases of the pack: 0 or 1.
-    pub scheduler_leases: u64,
+row_struct! {
+    /// Events that are in the same state.
+    struct EventGroup {
+        execution_owner: ExecutionOwner,
+        status: LegacyStatus,
+        mirror: String,
+        total: u64,
+    }
 }
 
-impl CutoverStatus {
-    /// Returns what prevents the next step, with remedies. Empty if it can be taken.
-    pub fn blockers(&self) -> Vec<String> {
-        let blockers: &[(u64, &str)] = match self.mode {
-            ExecutionMode::Native => &[(
-                self.unfinished_work_items,
-                "unfinished runs would stop running: send the pack no events until they have finished",
-            )],
-            ExecutionMode::Legacy | ExecutionMode::Mixed => &[],
-            ExecutionMode::Draining => &[
-                (self.waiting, "events are still offered to legacy workers: wait until either side claims them"),
-                (self.legacy_processing, "events are held by legacy workers: wait until they finish or time out"),
-                (self.unconverged, "legacy outcomes are not recorded yet: wait, or see `forebay run show --pack NAME`"),
-                (self.reopened, "events were reset by hand: see \"Reopened events\" in docs/how-to/cut-over.md"),
-                (self.scheduler_leases, "scheduler lease is live: stop the claim service that renews it"),
-            ],
-        };
-        blockers.iter().filter(|(count, _)| *count > 0).map(|(count, text)| format!("{count} {text}")).collect()
-    }
-
-    /// Reads the status, counting the Events that the given query selects.
-    async fn read(
-        connection: &mut Connection<'_>,
-        pack: &PackName,
-        events: Query,
-        now: Timestamp,
-    ) -> Result<Self, SqlError> {
-        let (mode, lease) = settings(connection, pack).await?;
-        let (Sum(unfinished_work_items), scheduler_leases) =
-            connection.query(query!(OTHER_WORK, pack, now)).await?.one(columns!(unfinished, leases))?;
-        let mut total = Self { mode, lease, unfinished_work_items, scheduler_leases, ..Self::default() };
-        let groups: Vec<(ExecutionOwner, LegacyStatus, String, u64)> =
-            connection.query(events).await?.all(columns!(execution_owner, status, mirror, total))?;
-        for (owner, status, mirror, count) in groups {
-            match (owner, status.work_state()) {
-                (ExecutionOwner::WorkItem, _) => total.transferred += count,
-                (_, WorkState::Processing) => total.legacy_processing += count,
-                (_, WorkState::Done | WorkState::Dead) => total.legacy_finished += count,
-                _ => total.waiting += count,
-            }
-            match (mirror.as_str(), status.work_state().is_terminal()) {
-                ("none", _) => total.uncovered += count,
-                ("open", true) => total.unconverged += count,
-                ("closed", false) => total.reopened += count,
-                _ => {}
-            }
+/// Reads the status of a cutover, counting the Events that the given query selects.
+async fn status(
+    connection: &mut Connection<'_>,
+    pack: &PackName,
+    events: Query,
+    now: Timestamp,
+) -> Result<Cutover, SqlError> {
+    let (mode, lease_ms) = settings(connection, pack).await?;
+    let (Sum(unfinished), scheduler_leases) =
+        connection.query(query!(OTHER_WORK, pack, now)).await?.one(columns!(unfinished, leases))?;
+    let mut cutover = Cutover {
+        mode,
+        lease_ms,
+        waiting: 0,
+        legacy_processing: 0,
+        legacy_finished: 0,
+        transferred: 0,
+        uncovered: 0,
+        next_step: mode.next_step(),
+        blockers: Vec::new(),
+    };
+    // Events whose legacy outcome has not been copied to their WorkItem yet.
+    let mut unconverged = 0;
+    // Events that were reset to an unfinished status after they had been transferred or converged.
+    let mut reopened = 0;
+    let groups: Vec<EventGroup> = connection.query_all(events).await?;
+    for EventGroup { execution_owner, status, mirror, total } in groups {
+        match (execution_owner, status.work_state()) {
+            (ExecutionOwner::WorkItem, _) => cutover.transferred += total,
+            (_, WorkState::Processing) => cutover.legacy_processing += total,
+            (_, WorkState::Done | WorkState::Dead) => cutover.legacy_finished += total,
+            _ => cutover.waiting += total,
         }
-        Ok(total)
+        match (mirror.as_str(), status.work_state().is_terminal()) {
+            ("none", _) => cutover.uncovered += total,
+            ("open", true) => unconverged += total,
+            ("closed", false) => reopened += total,
+            _ => {}
+        }
     }
+    let blockers: &[(u64, &str)] = match mode {
+        ExecutionMode::Native => {
+            &[(unfinished, "unfinished runs would stop running: send the pack no events until they have finished")]
+        }
+        ExecutionMode::Legacy | ExecutionMode::Mixed => &[],
+        ExecutionMode::Draining => &[
+            (cutover.waiting, "events are still offered to legacy workers: wait until either side claims them"),
+            (cutover.legacy_processing, "events are held by legacy workers: wait until they finish or time out"),
+            (unconverged, "legacy outcomes are not recorded yet: wait, or see `forebay run show --pack NAME`"),
+            (reopened, "events were reset by hand: see \"Reopened events\" in docs/how-to/cut-over.md"),
+            (scheduler_leases, "scheduler lease is live: stop the claim service that renews it"),
+        ],
+    };
+    let blockers = blockers.iter().filter(|(count, _)| *count > 0).map(|(count, text)| format!("{count} {text}"));
+    Ok(Cutover { blockers: blockers.collect(), ..cutover })
 }
 
-/// Returns the pack's mode and legacy lease duration.
-async fn settings(connection: &mut Connection<'_>, pack: &PackName) -> Result<(ExecutionMode, Duration), SqlError> {
-    let row: Option<(ExecutionMode, u64)> =
-        connection.query(query!(SETTINGS, pack)).await?.optional(columns!(mode, lease_ms))?;
-    Ok(row.map_or((ExecutionMode::Native, LEGACY_LEASE_DEFAULT), |(mode, ms)| (mode, Duration::from_millis(ms))))
+/// Returns the pack's mode, and its legacy lease duration in milliseconds.
+async fn settings(connection: &mut Connection<'_>, pack: &PackName) -> Result<(ExecutionMode, u64), SqlError> {
+    let row = connection.query(query!(SETTINGS, pack)).await?.optional(columns!(mode, lease_ms))?;
+    Ok(row.unwrap_or((ExecutionMode::Native, LEGACY_LEASE_MS_DEFAULT)))
 }
 
 impl Store {
     /// Returns the status of a pack's cutover. Reads every retained Event that was offered to legacy workers.
-    pub async fn cutover_status(&self, pack: &PackName, now: Timestamp) -> Result<CutoverStatus, StoreError> {
+    pub async fn cutover_status(&self, pack: &PackName, now: Timestamp) -> Result<Cutover, StoreError> {
         let mut pooled = self.read_connection().await?;
         let mut connection = pooled.connection();
         let now = database_now(&mut connection, self.lease_clock).await?.unwrap_or(now);
-        Ok(CutoverStatus::read(&mut connection, pack, query!(EVENTS, pack), now).await?)
+        Ok(status(&mut connection, pack, query!(EVENTS, pack), now).await?)
     }
 
     /// Returns the packs in `legacy` mode, whose executor pools must not run.
@@ -152,7 +140,7 @@ impl Store {
     ///
     /// # Errors
     ///
-    /// [`StoreError::Rejected`] if the mode does not allow the step, or the step is [blocked](CutoverStatus::blockers).
+    /// [`StoreError::Rejected`] if the mode does not allow the step, or the step is [blocked](Cutover::blockers).
     pub async fn cut_over(
         &self,
         pack: &PackName,
@@ -190,7 +178,7 @@ enum Progress {
 }
 
 async fn apply(tx: &mut Transaction<'_>, Request { pack, step, lease, env }: Request) -> Result<Progress, SqlError> {
-    let (mode, current_lease) = settings(&mut tx.connection, &pack).await?;
+    let (mode, current_lease_ms) = settings(&mut tx.connection, &pack).await?;
     if !mode.allows(step) {
         return Ok(Progress::Refused(format!("it is in `{mode}` mode, where the next step is `{}`", mode.next_step())));
     }
@@ -198,7 +186,7 @@ async fn apply(tx: &mut Transaction<'_>, Request { pack, step, lease, env }: Req
         CutoverStep::Start | CutoverStep::Finish => {
             let events = query!(OPEN_EVENTS, pack = &pack);
             let now = tx.time(env.now());
-            let blockers = CutoverStatus::read(&mut tx.connection, &pack, events, now).await?.blockers();
+            let blockers = status(&mut tx.connection, &pack, events, now).await?.blockers;
             if !blockers.is_empty() {
                 return Ok(Progress::Refused(blockers.join("; ")));
             }
@@ -218,7 +206,7 @@ async fn apply(tx: &mut Transaction<'_>, Request { pack, step, lease, env }: Req
         }
         CutoverStep::Drain | CutoverStep::Rollback => {}
     }
-    let lease_ms = u64::try_from(lease.unwrap_or(current_lease).as_millis()).unwrap_or(u64::MAX);
+    let lease_ms = lease.map_or(current_lease_ms, |lease| u64::try_from(lease.as_millis()).unwrap_or(u64::MAX));
     lock_mode(&mut tx.connection, &pack).await?;
     let mode = mode.to_string();
     tx.connection.buffer(query!(CREATE, pack = &pack, mode = mode.as_str(), lease_ms));
@@ -233,20 +221,4 @@ async fn lock_mode(connection: &mut Connection<'_>, pack: &PackName) -> Result<(
         connection.buffer(query!("LOCK TABLE cutover IN EXCLUSIVE MODE"));
     }
     connection.query(query!(LOCK_MODE, pack)).await.map(drop)
-}
-
-impl From<CutoverStatus> for api::Cutover {
-    fn from(status: CutoverStatus) -> Self {
-        Self {
-            mode: status.mode,
-            lease_ms: u64::try_from(status.lease.as_millis()).unwrap_or(u64::MAX),
-            waiting: status.waiting,
-            legacy_processing: status.legacy_processing,
-            legacy_finished: status.legacy_finished,
-            transferred: status.transferred,
-            uncovered: status.uncovered,
-            next_step: status.mode.next_step(),
-            blockers: status.blockers(),
-        }
-    }
 }

@@ -17,11 +17,10 @@ mod scheduler_lease;
 pub(crate) mod stats;
 mod worker;
 
-pub use cutover::CutoverStatus;
 use forebay_core::compat::LegacyExecution;
 use forebay_sql::from_row;
 pub use scheduler_lease::SchedulerLease;
-pub use worker::{LegacyAction, LegacyClaim, LegacyLease, LegacyOutcome, LegacyScan};
+pub use worker::LegacyScan;
 
 use crate::Store;
 

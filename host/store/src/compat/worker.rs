@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use data_encoding::BASE64;
-use forebay_api::{ClaimedEvent, LegacyContent, LegacyEvent};
+use forebay_api::{ClaimedEvent, LegacyAction, LegacyClaim, LegacyContent, LegacyEvent, LegacyUpdate};
 use forebay_core::compat::LegacyStatus;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::EventId;
@@ -79,58 +79,6 @@ pub enum LegacyScan {
     Peek,
 }
 
-/// An Event that a legacy worker has claimed.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LegacyClaim {
-    /// Its metadata.
-    pub summary: LegacyEvent,
-    /// The request's `content-type`.
-    pub content_type: String,
-    /// Retained request headers.
-    pub headers: Vec<Header>,
-    /// Raw payload.
-    pub body: Bytes,
-}
-
-/// Proof that a legacy worker holds an Event.
-#[derive(Debug, Clone)]
-pub struct LegacyLease {
-    /// The claimed Event.
-    pub event: EventId,
-    /// Name under which it was claimed.
-    pub worker: String,
-    /// [`LegacyEvent::attempts`] after the claim.
-    pub attempts: u32,
-}
-
-/// A legacy worker's operation on an Event that it holds.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LegacyAction {
-    /// Renews the lease.
-    Heartbeat,
-    /// Makes the Event pending again.
-    Release,
-    /// Records an error, and makes the Event claimable after a delay.
-    Retry(Option<String>, Duration),
-    /// Records an error, and marks the Event dead.
-    Fail(Option<String>),
-    /// Marks the Event skipped.
-    Skip,
-    /// Marks the Event processed.
-    Complete,
-    /// Completes the Event. If its route coalesces, also claims the source's latest Event and skips those in between.
-    Handoff,
-}
-
-/// Result of [`Store::legacy_update`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum LegacyOutcome {
-    /// The action was committed. Contains the successor if a handoff claimed one.
-    Applied(Option<Box<LegacyClaim>>),
-    /// The worker does not hold the Event. Nothing changed.
-    LeaseLost,
-}
-
 /// A worker, and what its request needs to evaluate the guard.
 #[derive(Clone)]
 struct Claimer {
@@ -171,7 +119,7 @@ impl Store {
         worker: &str,
         only: Option<EventId>,
         now: Timestamp,
-    ) -> Result<Option<LegacyClaim>, StoreError> {
+    ) -> Result<Option<ClaimedEvent>, StoreError> {
         let candidates = match only {
             _ if self.tenants().is_on_hold() => return Ok(None),
             Some(id) => vec![id],
@@ -188,15 +136,17 @@ impl Store {
         self.write("legacy_claim", move |tx| Box::pin(claimer.claim(tx, pack, candidates))).await
     }
 
-    /// Applies `action` if the worker still holds the Event.
+    /// Applies `update` to an Event, and returns the successor that a handoff has claimed, if any.
+    ///
+    /// Returns `None` without making changes if the worker does not hold the Event.
     pub async fn legacy_update(
         &self,
-        lease: LegacyLease,
-        action: LegacyAction,
+        id: EventId,
+        update: LegacyUpdate,
         now: Timestamp,
-    ) -> Result<LegacyOutcome, StoreError> {
-        let claimer = self.claimer(&lease.worker, now).await?;
-        self.write("legacy_update", move |tx| Box::pin(claimer.update(tx, lease, action))).await
+    ) -> Result<Option<LegacyClaim>, StoreError> {
+        let claimer = self.claimer(&update.worker, now).await?;
+        self.write("legacy_update", move |tx| Box::pin(claimer.update(tx, id, update))).await
     }
 
     async fn claimer(&self, worker: &str, now: Timestamp) -> Result<Claimer, StoreError> {
@@ -211,7 +161,7 @@ impl Claimer {
         tx: &mut Transaction<'_>,
         pack: PackName,
         candidates: Vec<EventId>,
-    ) -> Result<Option<LegacyClaim>, SqlError> {
+    ) -> Result<Option<ClaimedEvent>, SqlError> {
         for id in candidates {
             if let Some(ordinal) = tx.connection.query_optional(query!(ORDINAL, id)).await?
                 && let Some(attempts) =
@@ -238,7 +188,7 @@ impl Claimer {
         Ok(tx.connection.query_optional::<bool, _>(check).await?.map(|_| attempts))
     }
 
-    async fn lease(&self, tx: &mut Transaction<'_>, ordinal: i64, attempts: u32) -> Result<LegacyClaim, SqlError> {
+    async fn lease(&self, tx: &mut Transaction<'_>, ordinal: i64, attempts: u32) -> Result<ClaimedEvent, SqlError> {
         let now = tx.time(self.now);
         tx.connection.buffer_exact(query!(LEASE, ordinal, attempts, worker = self.worker.as_str(), now));
         tx.connection.query_one(query!(CLAIMED, ordinal)).await
@@ -247,32 +197,31 @@ impl Claimer {
     async fn update(
         self,
         tx: &mut Transaction<'_>,
-        lease: LegacyLease,
-        action: LegacyAction,
-    ) -> Result<LegacyOutcome, SqlError> {
-        let ordinal: Option<i64> = tx.connection.query_optional(query!(ORDINAL, id = lease.event)).await?;
-        let Some(ordinal) = ordinal else { return Ok(LegacyOutcome::LeaseLost) };
+        id: EventId,
+        LegacyUpdate { worker, attempts, action, error, delay_ms }: LegacyUpdate,
+    ) -> Result<Option<LegacyClaim>, SqlError> {
+        let ordinal: Option<i64> = tx.connection.query_optional(query!(ORDINAL, id)).await?;
+        let Some(ordinal) = ordinal else { return Ok(None) };
         let now = tx.time(self.now);
-        let (status, error, retry_at) = match action.clone() {
+        let (status, error, retry_at) = match action {
             LegacyAction::Heartbeat => (LegacyStatus::Processing, None, now),
             LegacyAction::Release => (LegacyStatus::Pending, None, now),
-            LegacyAction::Retry(error, delay) => (LegacyStatus::Failed, error, now + delay),
-            LegacyAction::Fail(error) => (LegacyStatus::Dead, error, now),
+            LegacyAction::Retry => (LegacyStatus::Failed, error, now + Duration::from_millis(delay_ms.into())),
+            LegacyAction::Fail => (LegacyStatus::Dead, error, now),
             LegacyAction::Skip => (LegacyStatus::Skipped, None, now),
             LegacyAction::Complete | LegacyAction::Handoff => (LegacyStatus::Processed, None, now),
         };
-        let LegacyLease { worker, attempts, .. } = lease;
         let update = query!(UPDATE, ordinal, worker, attempts, status = status.to_string(), now, retry_at, error);
         if tx.connection.modify(update).await? == 0 {
-            return Ok(LegacyOutcome::LeaseLost);
+            return Ok(None);
         }
-        let successor = if action == LegacyAction::Handoff { self.hand_off(tx, ordinal).await? } else { None };
-        Ok(LegacyOutcome::Applied(successor.map(Box::new)))
+        let claimed = if action == LegacyAction::Handoff { self.hand_off(tx, ordinal).await? } else { None };
+        Ok(Some(LegacyClaim { claimed }))
     }
 
     /// Coalesces the Events of the same route and source that directly follow `completed`: claims the last of them, and
     /// skips the others. Stops at the first Event that differs or cannot be claimed.
-    async fn hand_off(&self, tx: &mut Transaction<'_>, completed: i64) -> Result<Option<LegacyClaim>, SqlError> {
+    async fn hand_off(&self, tx: &mut Transaction<'_>, completed: i64) -> Result<Option<ClaimedEvent>, SqlError> {
         let followers = tx.connection.query(query!(FOLLOWERS, completed, limit = COALESCED_MAX)).await?;
         let followers: Vec<(PackName, i64, bool)> = followers.all(columns!(pack, ordinal, coalesces))?;
         let mut latest = None;
@@ -289,11 +238,9 @@ impl Claimer {
 }
 
 from_row!(LegacyEvent { id, tenant, route, dedup_key, source_key, event_type, received_at, status, attempts });
-from_row!(LegacyClaim { summary, content_type, headers, body });
-
-impl From<LegacyClaim> for ClaimedEvent {
-    fn from(LegacyClaim { summary, content_type, headers, body }: LegacyClaim) -> Self {
-        let headers = headers.into_iter().map(Into::into).collect();
-        Self { event: summary, content: LegacyContent { content_type, headers, body_base64: BASE64.encode(&body) } }
-    }
-}
+from_row!(ClaimedEvent { event, content });
+from_row!(|row| LegacyContent {
+    content_type,
+    headers: row.get::<Vec<Header>>("headers")?.into_iter().map(Into::into).collect(),
+    body_base64: BASE64.encode(&row.get::<Bytes>("body")?),
+});

@@ -24,7 +24,6 @@ use super::bodies;
 use crate::transaction::{Scope, Transaction, check_row_count};
 use crate::work::lane::Lanes;
 use crate::work::materialize::{ActionRef, PlannedWorkItem, store_work_items};
-use crate::work::projection::{Projection, ProjectionRole};
 use crate::work::replay;
 use crate::{Store, StoreError};
 
@@ -128,7 +127,7 @@ impl ActionRow {
             route_lane: None,
             queue_class: self.queue_class,
             coalesces: None,
-            projection: self.projected_route.map(|route| Projection { route, role: ProjectionRole::Replay }),
+            projection: self.projected_route,
             created_at: at,
             replay_of: None,
             is_mirror: false,

@@ -156,9 +156,8 @@ async fn install(
             component_bytes
         ));
     }
-    match mode {
-        InstallMode::Staged => {}
-        InstallMode::Active => set_active(tx, pack, Some(number), now),
+    if mode == InstallMode::Active {
+        set_active(tx, pack, Some(number), now);
     }
     Ok(Ok(InstallOutcome { number, is_new: existing.is_none() }))
 }

@@ -12,10 +12,10 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::WorkState;
 use forebay_sql::{Query, query, row_struct};
 
-use crate::transaction::Scope;
+use crate::transaction::{Scope, Transaction};
 
 /// Makes a delayed item a candidate among the ready ones.
-pub(super) const MAKE_READY: &str = "
+const MAKE_READY: &str = "
     UPDATE work_item {index:PRIMARY} SET state = {ready}, sort_key = lane_ordinal
     FROM {batch} WHERE ordinal = :ordinal AND state = {delayed} AND generation = :generation AND epoch = :epoch";
 
@@ -122,6 +122,16 @@ impl Range {
         let Scope { ref pack, work_type, generation } = self.scope;
         query!(TENANTS_AFTER, pack, work_type, generation, class = self.class, tenant, limit)
     }
+}
+
+/// Makes delayed rows ready, given their ordinals, epochs and scopes. They are then claimed by lane ordinal and not by
+/// due time.
+pub(super) fn make_ready(tx: &mut Transaction<'_>, rows: Vec<(i64, u32, Scope)>) {
+    for (_, _, scope) in &rows {
+        tx.count_work_item(scope, Some(WorkState::Delayed), WorkState::Ready);
+    }
+    let update = |(ordinal, epoch, Scope { generation, .. })| query!(MAKE_READY, ordinal, generation, epoch);
+    tx.connection.buffer_exact(rows.into_iter().map(update));
 }
 
 row_struct! {

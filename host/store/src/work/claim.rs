@@ -156,13 +156,10 @@ const NEXT_CLAIMABLE: &str = "
 
 /// Returns the distinct scopes that a request covers.
 pub(crate) fn scopes(request: &ClaimRequest) -> BTreeSet<Scope> {
-    let generations = |work_type: WorkType| {
-        let pack = &request.pack;
-        request.generations.iter().map(move |generation| Scope {
-            pack: pack.clone(),
-            work_type,
-            generation: *generation,
-        })
-    };
-    request.work_types.iter().flat_map(|work_type| generations(*work_type)).collect()
+    let mut scopes = BTreeSet::new();
+    for &work_type in &request.work_types {
+        let scope = |&generation| Scope { pack: request.pack.clone(), work_type, generation };
+        scopes.extend(request.generations.iter().map(scope));
+    }
+    scopes
 }

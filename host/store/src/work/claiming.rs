@@ -17,7 +17,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
 use forebay_sql::{ReadBatch, SqlError, columns, query};
 
-use super::candidate::{BY_ID, Candidate, MAKE_READY, Range};
+use super::candidate::{BY_ID, Candidate, Range, make_ready};
 use super::claim::{CLAIM_ROWS_MAX, ClaimRequest, lease_expired, scopes};
 use super::fairness::ReadyPages;
 use super::holds;
@@ -120,7 +120,7 @@ async fn find_next(tx: &mut Transaction<'_>, request: &ClaimRequest) -> Result<V
     let spare = request.rows() - candidates.len();
     if spare.min(found.new_claims_max) > 0 && !found.due.is_empty() {
         let due = found.due.iter().map(|range| range.lock_expired(WorkState::Delayed, now, DUE_ROWS_MAX));
-        let due = tx.connection.query_all(due).await?;
+        let due = tx.connection.query(due).await?.all(columns!(ordinal, epoch, scope))?;
         is_contended |= due.is_empty();
         make_ready(tx, due);
         found = ClaimCandidates::read(tx, request, ranges).await?;
@@ -174,16 +174,6 @@ impl ClaimCandidates {
         }
         Ok(found)
     }
-}
-
-/// Marks due delayed rows as ready, so that they are claimed by lane ordinal and not by due time.
-fn make_ready(tx: &mut Transaction<'_>, due: Vec<Candidate>) {
-    for row in &due {
-        tx.count_work_item(&row.scope, Some(WorkState::Delayed), WorkState::Ready);
-    }
-    tx.connection.buffer_exact(due.into_iter().map(|Candidate { ordinal, scope, epoch, .. }| {
-        query!(MAKE_READY, ordinal, generation = scope.generation, epoch)
-    }));
 }
 
 /// Leases locked candidates. If the compare-and-swap misses one of them, the transaction fails.

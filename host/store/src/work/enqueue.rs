@@ -11,14 +11,10 @@ use forebay_core::model::signal::SignalAddress;
 use forebay_core::model::storage::Usage;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
-use forebay_platform::env;
 use forebay_sql::headers;
 
 use crate::StoreError;
-use crate::body::EncodedBody;
-
-/// Webhooks up to this size are compressed on the caller's thread, in about a millisecond.
-pub(crate) const INLINE_ENCODING_BYTES_MAX: usize = 256 * 1024;
+use crate::body::{self, EncodedBody};
 
 /// A verified inbound request.
 #[derive(Debug, Clone)]
@@ -178,10 +174,6 @@ impl EncodedWebhook {
 
     /// Compresses `webhook`, on the blocking pool if it is large.
     pub(crate) async fn encode(webhook: Webhook) -> Result<Self, StoreError> {
-        if webhook.bytes() <= INLINE_ENCODING_BYTES_MAX {
-            return Ok(Self::new(webhook));
-        }
-        let encoded = env::spawn_blocking(|| Self::new(webhook)).await;
-        encoded.map_err(|error| StoreError::Unavailable(format!("failed to compress a webhook: {error}")))
+        body::offload(webhook.bytes(), || Self::new(webhook)).await
     }
 }

@@ -513,7 +513,8 @@ impl LockedItem {
 impl ItemUpdate {
     /// Computes the row update for `disposition`, and returns it with the emitted messages.
     fn new(row: LockedItem, disposition: Disposition, now: Timestamp) -> (Self, Vec<NewMessage>) {
-        let journal = disposition.changes().and_then(|changes| changes.journal.as_ref());
+        let changes = disposition.changes();
+        let journal = changes.and_then(|changes| changes.journal.as_ref());
         let can_continue = row.is_woken || journal.is_some_and(|journal| journal.can_continue);
         let mut update = Self {
             state: WorkState::Ready,
@@ -527,14 +528,11 @@ impl ItemUpdate {
             note: None,
             failure: None,
             output_digest: None,
-            guest_usage: disposition.changes().and_then(|changes| changes.usage).map(GuestUsage::to_bytes),
-            began_at: disposition.changes().and_then(|changes| changes.began_at),
+            guest_usage: changes.and_then(|changes| changes.usage).map(GuestUsage::to_bytes),
+            began_at: changes.and_then(|changes| changes.began_at),
             wake_at: None,
             journal_bytes: row.journal_bytes.saturating_add_signed(journal.map_or(0, |journal| journal.bytes)),
-            input_bytes: disposition
-                .changes()
-                .and_then(|changes| changes.input.as_ref())
-                .map_or(0, journal::input_bytes),
+            input_bytes: changes.and_then(|changes| changes.input.as_ref()).map_or(0, journal::input_bytes),
             log_bytes: 0,
             reads: RecordedReads::NONE,
             changes: None,
@@ -686,23 +684,15 @@ pub(crate) async fn renew(
     leases.sort_by_key(|(id, _)| *id);
     let expected = leases.len();
     let renewed = tx.connection.modify(leases.into_iter().map(|(_, query)| query)).await?;
-    if usize::try_from(renewed) == Ok(expected) {
-        let all_ids = |renewal: Renewal| Ok(renewal.rows.into_iter().map(|(id, _, _)| id).collect());
-        return Ok(renewals.into_iter().map(all_ids).collect());
+    let mut renewals: Vec<_> = renewals.into_iter().map(|renewal| renewal.rows).collect();
+    if usize::try_from(renewed) != Ok(expected) {
+        // The count does not tell which leases were lost.
+        let checks = renewals.iter().flatten().map(|&(id, lease, epoch)| query!(SELECT_OWNED, id, lease, epoch));
+        let owned = tx.connection.query(checks).await?.all(columns!(id, lease_token, epoch))?;
+        let owned: HashSet<(WorkItemId, LeaseToken, u32)> = HashSet::from_iter(owned);
+        renewals.iter_mut().for_each(|rows| rows.retain(|row| owned.contains(row)));
     }
-    filter_owned(tx, renewals).await
-}
-
-/// Determines which leases are still owned after the update matched fewer rows than requested.
-async fn filter_owned(tx: &mut Transaction<'_>, renewals: Vec<Renewal>) -> Result<Results<Vec<WorkItemId>>, SqlError> {
-    let leases = renewals.iter().flat_map(|renewal| &renewal.rows);
-    let owned = tx.connection.query(leases.map(|&(id, lease, epoch)| query!(SELECT_OWNED, id, lease, epoch))).await?;
-    let renewed: HashSet<(WorkItemId, LeaseToken, u32)> =
-        HashSet::from_iter(owned.all(columns!(id, lease_token, epoch))?);
-    let owned_ids = |renewal: Renewal| {
-        Ok(renewal.rows.into_iter().filter(|row| renewed.contains(row)).map(|(id, _, _)| id).collect())
-    };
-    Ok(renewals.into_iter().map(owned_ids).collect())
+    Ok(renewals.into_iter().map(|rows| Ok(rows.into_iter().map(|(id, _, _)| id).collect())).collect())
 }
 
 fn lock(reads: &mut ReadBatch, mut ids: Vec<WorkItemId>) -> ReadHandle {

@@ -15,7 +15,7 @@ use forebay_core::model::work_item::{WorkState, WorkType};
 use forebay_sql::codes::HELD_FROM;
 use forebay_sql::{SqlError, columns, query};
 
-use super::candidate::{Candidate, MAKE_READY, Range};
+use super::candidate::{Candidate, Range, make_ready};
 use crate::transaction::{Scope, Transaction};
 use crate::{Store, StoreError};
 
@@ -101,14 +101,8 @@ async fn release(tx: &mut Transaction<'_>, tenant: TenantName, work_type: WorkTy
     let rows = tx.connection.query(query!(HELD, tenant, work_type, held_key = held_key(tenant), limit = PAGE_ROWS));
     let rows: Vec<(i64, u32, Scope)> = rows.await?.all(columns!(ordinal, epoch, scope))?;
     let has_more = rows.len() == PAGE_ROWS;
-    for (_, _, scope) in &rows {
-        tx.count_work_item(scope, Some(WorkState::Delayed), WorkState::Ready);
-        tx.work_changed = true;
-    }
-    tx.connection.buffer_exact(
-        rows.into_iter()
-            .map(|(ordinal, epoch, scope)| query!(MAKE_READY, ordinal, generation = scope.generation, epoch)),
-    );
+    tx.work_changed |= !rows.is_empty();
+    make_ready(tx, rows);
     tx.connection.buffer((!has_more).then(|| query!(DELETE, tenant, work_type)));
     Ok(has_more)
 }

@@ -26,8 +26,8 @@ use super::duplicates::{Difference, Duplicates};
 use super::enqueue::{EncodedWebhook, EnqueueCounts, EnqueueOutcome, Webhook, WebhookKind};
 use super::keys::{Arrival, EventKey, Owner, Owners};
 use super::lane::{LaneKey, LanePosition, Lanes};
-use super::ordinal::{WORK_TYPE, item_ordinal};
-use super::projection::{self, Projection, ProjectionRole, projection};
+use super::ordinal::{WORK_TYPE, is_replay, item_ordinal};
+use super::projection::{self, projection};
 use super::supersede::coalesces;
 use crate::body::{BodyTable, EncodedBody};
 use crate::compat::intake::Offers;
@@ -72,8 +72,8 @@ pub(crate) struct PlannedWorkItem {
     pub(crate) queue_class: QueueClass,
     /// If set, a later item with the same source and this route supersedes this one.
     pub(crate) coalesces: Option<RouteName>,
-    /// If set, the item joins only this projection's lane.
-    pub(crate) projection: Option<Projection>,
+    /// If set, the item joins only the lane of this route's projection of its source.
+    pub(crate) projection: Option<RouteName>,
     pub(crate) created_at: Timestamp,
     /// For a replay, the parent's id and the Event's ordinal.
     pub(crate) replay_of: Option<(WorkItemId, i64)>,
@@ -391,17 +391,14 @@ impl PlannedWorkItem {
 
     /// Returns the item's lanes, at most one of each kind.
     fn lanes(&self) -> impl Iterator<Item = LaneKey> + '_ {
-        let projection = self.projection.as_ref().map(|projection| &projection.route);
-        let tenant = &self.tenant;
-        let pack = &self.scope.pack;
-        lanes(tenant, pack, self.route_lane.as_ref(), projection, self.source_key.as_deref())
+        let Self { tenant, scope, route_lane, projection, source_key, .. } = self;
+        lanes(tenant, &scope.pack, route_lane.as_ref(), projection.as_ref(), source_key.as_deref())
     }
 
-    /// Returns the source key if the item is a generation of a projection.
+    /// Returns the source key if the item is a generation of a projection. Replays and timers only share its lane, and
+    /// are never superseded.
     fn projection_key(&self) -> Option<&str> {
-        let is_generation =
-            self.projection.as_ref().is_some_and(|projection| projection.role == ProjectionRole::Generation);
-        self.source_key.as_deref().filter(|_| is_generation)
+        self.source_key.as_deref().filter(|_| self.projection.is_some() && !is_replay(self.ordinal))
     }
 }
 

@@ -32,32 +32,9 @@ use super::supersede::{self, SupersededItem};
 use crate::compat::ownership;
 use crate::transaction::{Scope, Transaction};
 
-/// A WorkItem's membership in a projection.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Projection {
-    /// Route that, together with the source, identifies the projection.
-    pub(crate) route: RouteName,
-    /// The item's role in the projection.
-    pub(crate) role: ProjectionRole,
-}
-
-/// Role of a WorkItem in a projection lane.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ProjectionRole {
-    /// Created by a webhook. Can be superseded while queued.
-    Generation,
-    /// A replay or a timer. Never superseded.
-    Replay,
-}
-
-/// Returns the projection that an event belongs to, if the route uses source projections.
-pub(crate) fn projection(coalescing: Coalescing, route: &RouteName, source: Option<&str>) -> Option<Projection> {
-    match coalescing {
-        Coalescing::SourceProjection => {
-            source.map(|_| Projection { route: route.clone(), role: ProjectionRole::Generation })
-        }
-        Coalescing::None | Coalescing::LatestBySource => None,
-    }
+/// Returns the route if it uses source projections and the event has a source. Together they identify the projection.
+pub(crate) fn projection(coalescing: Coalescing, route: &RouteName, source: Option<&str>) -> Option<RouteName> {
+    (coalescing == Coalescing::SourceProjection && source.is_some()).then(|| route.clone())
 }
 
 /// Returns the key of a projection's lane. Route names cannot contain a colon, so keys are unambiguous.

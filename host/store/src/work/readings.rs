@@ -32,10 +32,10 @@ pub(super) fn insert(ordinal: i64, reads: RecordedReads) -> Query {
     query!(INSERT, ordinal, total, bytes, records)
 }
 
-/// All three columns are NULL if the run read nothing.
 /// The marker of [`FromRow`] for a type of another crate.
 pub(crate) enum Local {}
 
+/// All three columns are NULL if the run read nothing.
 impl FromRow<Local> for RecordedReads {
     fn from_row(row: &Row) -> Result<Self, SqlError> {
         let Some(blob) = row.get::<Option<Bytes>>("records")? else { return Ok(Self::NONE) };

@@ -23,7 +23,6 @@ use super::dead_heads;
 use super::lane::{LaneIds, Lanes};
 use super::materialize::{ActionRef, PlannedWorkItem, store_work_items};
 use super::ordinal::item_ordinal;
-use super::projection::{Projection, ProjectionRole};
 use crate::flows::journal::{self, Inheritance};
 use crate::transaction::usage::UsageByTenant;
 use crate::transaction::{Scope, Transaction};
@@ -240,7 +239,6 @@ impl Store {
 
 pub(crate) async fn apply(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Result<Vec<ReplayOutcome>, SqlError> {
     let mut locked = LockedRows::load(tx, &batch).await?;
-    locked.resolve_generations(tx, &batch).await?;
     let mut plan = Plan::default();
     let outcomes = batch.iter().map(|request| locked.decide(tx, &mut plan, request)).collect();
     plan.store(tx).await?;
@@ -248,8 +246,7 @@ pub(crate) async fn apply(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Resul
 }
 
 async fn check(tx: &mut Transaction<'_>, batch: Vec<Replay>) -> Result<Vec<ReplayCheck>, SqlError> {
-    let mut locked = LockedRows::load(tx, &batch).await?;
-    locked.resolve_generations(tx, &batch).await?;
+    let locked = LockedRows::load(tx, &batch).await?;
     // For a replay from a step, `first_writes` leaves out the steps that it takes over.
     let is_guarded = |request: &Replay| {
         !request.allows_repeats && (request.from_step > Some(0) || locked.first_writes.contains_key(&request.parent))
@@ -305,27 +302,18 @@ impl LockedRows {
         };
         let first_writes = first_writes(connection, batch.iter().filter_map(start).collect()).await?;
         let tenants: Vec<_> = parents.values().map(|parent| &parent.tenant).collect();
-        Ok(Self {
-            usage: UsageByTenant::load(connection, tenants.into_iter()).await?,
-            events: HashMap::from_iter(results.read_with(events, columns!(id, event))?),
-            parents,
-            children: HashMap::from_iter(results.read_with(children, columns!(replay_of, id))?),
-            first_writes,
-            generations: HashMap::new(),
-        })
-    }
-
-    async fn resolve_generations(&mut self, tx: &mut Transaction<'_>, batch: &[Replay]) -> Result<(), SqlError> {
-        let key = |request: &Replay| Some((self.parents.get(&request.parent)?.scope.pack.clone(), request.generation));
+        let usage = UsageByTenant::load(connection, tenants.into_iter()).await?;
+        let key = |request: &Replay| Some((parents.get(&request.parent)?.scope.pack.clone(), request.generation));
         let keys: HashSet<_> = batch.iter().filter_map(key).collect();
+        let mut generations = HashMap::new();
         for (pack, requested) in keys {
-            if let Some(number) =
-                tx.connection.query_optional(query!(SELECT_GENERATION, pack = &pack, requested)).await?
-            {
-                self.generations.insert((pack, requested), number);
+            if let Some(number) = connection.query_optional(query!(SELECT_GENERATION, pack = &pack, requested)).await? {
+                generations.insert((pack, requested), number);
             }
         }
-        Ok(())
+        let events = HashMap::from_iter(results.read_with(events, columns!(id, event))?);
+        let children = HashMap::from_iter(results.read_with(children, columns!(replay_of, id))?);
+        Ok(Self { events, parents, children, first_writes, generations, usage })
     }
 
     fn decide(&mut self, tx: &mut Transaction<'_>, plan: &mut Plan, request: &Replay) -> ReplayOutcome {
@@ -411,9 +399,7 @@ impl Plan {
             queue_class: parent.queue_class,
             // An operator requested the replay, so it must not be superseded.
             coalesces: None,
-            projection: event
-                .is_projected
-                .then(|| Projection { route: event.route.clone(), role: ProjectionRole::Replay }),
+            projection: event.is_projected.then(|| event.route.clone()),
             created_at: request.now,
             replay_of: Some((request.parent, event.ordinal)),
             is_mirror: false,

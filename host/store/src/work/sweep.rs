@@ -17,6 +17,9 @@ use crate::{Store, StoreError};
 /// Maximum number of lanes of each kind checked per sweep.
 const SWEEP_LANES_MAX: usize = 32;
 
+/// Projection lanes are swept with the source lanes.
+const KINDS: [LaneKind; 2] = [LaneKind::Route, LaneKind::Source];
+
 /// The result of a sweep.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Sweep {
@@ -28,12 +31,9 @@ pub struct Sweep {
     pub next: SweepCursor,
 }
 
-/// Id of the last swept lane of each kind. Projection lanes are swept with the source lanes.
+/// Id of the last swept lane of each of the kinds that are swept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct SweepCursor {
-    route: i64,
-    source: i64,
-}
+pub struct SweepCursor([i64; KINDS.len()]);
 
 impl Store {
     /// Checks the next few lanes that have blocked items and repairs the stuck ones. The cursor wraps around at the
@@ -49,38 +49,17 @@ impl Store {
     /// Scans a page of blocked lanes and returns those that appear to need repair.
     async fn find_suspect_lanes(&self, from: SweepCursor) -> Result<(Sweep, Vec<Suspect>), StoreError> {
         let mut pooled = self.read_connection().await?;
-        let mut sweep = Sweep::default();
+        let mut sweep = Sweep { next: from, ..Sweep::default() };
         let mut suspects = Vec::new();
-        for kind in [LaneKind::Route, LaneKind::Source] {
-            let lanes = next_blocked_lanes(&mut pooled.connection(), kind, from.get(kind)).await?;
-            *sweep.next.get_mut(kind) =
-                if lanes.len() < SWEEP_LANES_MAX { 0 } else { lanes.last().copied().unwrap_or(0) };
+        for (kind, cursor) in KINDS.into_iter().zip(&mut sweep.next.0) {
+            let lanes = next_blocked_lanes(&mut pooled.connection(), kind, *cursor).await?;
+            *cursor = lanes.get(SWEEP_LANES_MAX - 1).copied().unwrap_or(0);
             sweep.lanes += lanes.len() as u64;
-            let observed = observe(&mut pooled.connection(), kind, lanes).await?;
-            suspects.extend(
-                observed
-                    .into_iter()
-                    .filter(|observed| observed.state.required_repair().is_some())
-                    .map(|observed| observed.suspect),
-            );
+            let mut observed = observe(&mut pooled.connection(), kind, lanes).await?;
+            observed.retain(|observed| observed.state.required_repair().is_some());
+            suspects.extend(observed.into_iter().map(|observed| observed.suspect));
         }
         Ok((sweep, suspects))
-    }
-}
-
-impl SweepCursor {
-    fn get(self, kind: LaneKind) -> i64 {
-        match kind {
-            LaneKind::Route => self.route,
-            LaneKind::Source | LaneKind::Projection => self.source,
-        }
-    }
-
-    fn get_mut(&mut self, kind: LaneKind) -> &mut i64 {
-        match kind {
-            LaneKind::Route => &mut self.route,
-            LaneKind::Source | LaneKind::Projection => &mut self.source,
-        }
     }
 }
 

@@ -21,8 +21,7 @@ use super::connection::Connector;
 use super::durability::Changes;
 #[cfg(any(test, feature = "test-util"))]
 use super::faults::CommitFault;
-use super::group::Group;
-use super::requests::RetryMode;
+use super::requests::{Group, RetryMode};
 use super::task::{Task, TaskDeps};
 use crate::LeaseClock;
 use crate::error::StoreError;
@@ -208,7 +207,7 @@ impl Task {
         witness.witness.check()?;
         let sync_failure = self.deps.sync_failure.clone();
         let conn = self.connect().await?;
-        let _ordinals = conn.reserve_ordinals(pending.group.rows(), &witness).await?;
+        let _ordinals = conn.reserve_ordinals(pending.group.rows, &witness).await?;
         let sequences = conn.sequences.clone();
         let authority = std::mem::take(&mut conn.authority);
         let mut connection = conn.connection();

@@ -55,7 +55,7 @@ impl Connector {
     }
 
     /// Returns `false` if the connection was retired, or its file is no longer the one at the database path.
-    fn is_current(&self, conn: &WriterConnection) -> bool {
+    pub(crate) fn is_current(&self, conn: &WriterConnection) -> bool {
         match (self, &conn.database) {
             (Connector::File(path), Database::File { file, .. }) => {
                 FileIdentity::from_path(path).is_ok_and(|current| current == *file)
@@ -63,11 +63,6 @@ impl Connector {
             (_, Database::Server(session)) => session.is_open(),
             (Connector::Server(..), Database::File { .. }) => true,
         }
-    }
-
-    /// Drops the connection unless it is current.
-    pub(crate) fn discard_stale(&self, conn: Option<WriterConnection>) -> Option<WriterConnection> {
-        conn.filter(|conn| self.is_current(conn))
     }
 }
 
@@ -85,12 +80,6 @@ enum Database {
 }
 
 impl Database {
-    async fn file(connection: FileConnection, path: &Path) -> Result<Self, SqlError> {
-        let file = FileIdentity::from_path(path)?;
-        let connection = schema::into_writer(connection, path).await?;
-        Ok(Self::File { connection, file, wal: Arc::new(WalFile::open(path)?) })
-    }
-
     fn connection(&mut self) -> Connection<'_> {
         match self {
             Database::File { connection, .. } => Connection::inline(connection),
@@ -102,7 +91,9 @@ impl Database {
 impl WriterConnection {
     /// Takes over from a connection to a migrated SQLite database.
     pub(crate) async fn for_file(connection: FileConnection, path: &Path) -> Result<Self, SqlError> {
-        let mut database = Database::file(connection, path).await?;
+        let file = FileIdentity::from_path(path)?;
+        let connection = schema::into_writer(connection, path).await?;
+        let mut database = Database::File { connection, file, wal: Arc::new(WalFile::open(path)?) };
         let sequences = Sequences::load(&mut database.connection()).await?;
         Ok(Self { database, sequences, reserves_ordinals: false, authority: Authority::default() })
     }

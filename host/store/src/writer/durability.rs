@@ -32,7 +32,7 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 
 #[cfg(any(test, feature = "test-util"))]
 use super::faults::FaultInjector;
-use super::group::Group;
+use super::requests::Group;
 use crate::activity::Activity;
 use crate::error::StoreError;
 use crate::monitor::wakeups::{Peers, Wakeup};

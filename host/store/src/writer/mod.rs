@@ -12,7 +12,6 @@ pub(super) mod connection;
 pub(super) mod durability;
 #[cfg(any(test, feature = "test-util"))]
 pub(super) mod faults;
-pub(super) mod group;
 pub(super) mod operation;
 mod queue;
 pub(super) mod requests;

@@ -7,8 +7,7 @@ use forebay_sql::gauges::{Level, LevelGuard};
 use tokio::sync::mpsc::{self, error::TrySendError};
 
 use super::class::WriteClass;
-use super::group::Group;
-use super::requests::Request;
+use super::requests::{Group, Request};
 use crate::error::StoreError;
 
 /// The sending half of a queue.

@@ -1,4 +1,4 @@
-//! The writer's request types, and the order in which a transaction applies them.
+//! The writer's request types, the group of requests that share one commit, and the order in which it applies them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,6 +31,12 @@ use crate::work::contention::{Attempt, Attempted};
 use crate::work::enqueue::{EncodedWebhook, EnqueueOutcome, WebhookKind};
 use crate::work::finish::{Finish, FinishOutcome};
 use crate::work::{claiming, finalize, materialize};
+
+/// Row count at which a group is full. The commit cost per row stops falling at about a thousand rows.
+const ROWS_MAX: usize = 1_024;
+
+/// Total body size at which a group is full.
+const BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// The channel for the result of a request.
 pub(crate) struct Reply<A> {
@@ -124,7 +130,7 @@ impl<Q: Clone, A> Batch<Q, A> {
     }
 }
 
-/// Generates the [`Request`] variant and the [`Batches`] field for each request type.
+/// Generates the [`Request`] variant and the [`Group`] field for each request type.
 macro_rules! requests {
     ($($kind:ident: $variant:ident($request:ty) => $response:ty;)*) => {
         /// A write, with the channel for its result.
@@ -134,15 +140,19 @@ macro_rules! requests {
             $($variant($request, Reply<$response>),)*
         }
 
-        /// Pending requests, grouped by type.
+        /// The requests of one transaction, in a batch for each type.
         #[derive(Default)]
-        pub(crate) struct Batches {
+        pub(crate) struct Group {
+            pub(super) rows: usize,
+            pub(super) body_bytes: usize,
             $($kind: Batch<$request, $response>,)*
         }
 
-        impl Batches {
+        impl Group {
             /// Adds a request to its batch.
             pub(crate) fn push(&mut self, request: Request) {
+                self.rows += request.rows();
+                self.body_bytes += request.body_bytes();
                 match request {
                     $(Request::$variant(request, reply) => self.$kind.push(request, reply),)*
                 }
@@ -153,9 +163,9 @@ macro_rules! requests {
                 0 $(+ self.$kind.callers.len())*
             }
 
-            /// Keeps the first `remaining` requests and returns the rest.
-            pub(crate) fn split_off(&mut self, mut remaining: usize) -> Self {
-                Self { $($kind: self.$kind.split_off(&mut remaining),)* }
+            /// Keeps the first `remaining` requests and returns the rest. Both keep the size as an upper bound.
+            fn split_off(&mut self, mut remaining: usize) -> Self {
+                Self { $($kind: self.$kind.split_off(&mut remaining),)* ..*self }
             }
 
             /// Sends each caller its result, or the error if the transaction failed.
@@ -248,7 +258,22 @@ impl Request {
     }
 }
 
-impl Batches {
+impl Group {
+    pub(super) fn is_full(&self) -> bool {
+        self.rows >= ROWS_MAX || self.body_bytes >= BYTES_MAX
+    }
+
+    /// Splits the requests, in order, into at most `parts` groups.
+    pub(super) fn split(mut self, parts: usize) -> Vec<Self> {
+        let size = self.len().div_ceil(parts);
+        let mut groups = Vec::with_capacity(parts);
+        while self.len() > 0 {
+            let rest = self.split_off(size);
+            groups.push(std::mem::replace(&mut self, rest));
+        }
+        groups
+    }
+
     /// Applies all requests. Claims run last, so that they see the work finished or made claimable by the same
     /// transaction.
     pub(crate) async fn apply(&mut self, tx: &mut Transaction<'_>, retry: RetryMode) -> Result<(), SqlError> {
@@ -277,6 +302,7 @@ impl Batches {
         Ok(())
     }
 
+    /// Sends the claims their results, and removes them from the group. The transaction must have committed.
     pub(super) fn reply_to_claims(&mut self) {
         std::mem::take(&mut self.claims).reply(&Ok(()));
     }

@@ -31,8 +31,8 @@ use super::connection::{Connector, WriterConnection};
 use super::durability::{Changes, Completion, Durability, Notifiers};
 #[cfg(any(test, feature = "test-util"))]
 use super::faults::FaultInjector;
-use super::group::Group;
 use super::queue::Inbox;
+use super::requests::Group;
 use crate::LeaseClock;
 use crate::error::StoreError;
 use crate::sharding::Partitions;
@@ -113,8 +113,8 @@ impl Task {
             let mut inbox = inbox.lock().await;
             let Some(group) = collect(&mut inbox, &mut closing).await else { break };
             if let Some(checkpointer) = &mut checkpointer {
-                let rows = group.rows();
-                let body_bytes = group.body_bytes();
+                let rows = group.rows;
+                let body_bytes = group.body_bytes;
                 if checkpointer.take_restart() {
                     self.restart_wal();
                 }
@@ -176,7 +176,7 @@ impl Task {
 
     /// Returns the connection, reconnecting if there is none or it is stale.
     pub(crate) async fn connect(&mut self) -> Result<&mut WriterConnection, StoreError> {
-        let conn = match self.deps.connector.discard_stale(self.conn.take()) {
+        let conn = match self.conn.take().filter(|conn| self.deps.connector.is_current(conn)) {
             Some(conn) => conn,
             None => self.reconnect().await?,
         };

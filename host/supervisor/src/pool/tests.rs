@@ -63,8 +63,8 @@ async fn scheduler_is_rebuilt_only_when_config_changes() {
     let mut pool = pool(&harness, 2);
     let first = pool.scheduler.id();
     let new_options = ClaimOptions { poll: Duration::from_secs(3), ..ClaimOptions::default() };
-    assert_eq!(ClaimOptions::default().fingerprint(), ClaimOptions::default().fingerprint());
-    assert_ne!(ClaimOptions::default().fingerprint(), new_options.fingerprint());
+    assert!(ClaimOptions::default().has_same_settings(&ClaimOptions::default()));
+    assert!(!ClaimOptions::default().has_same_settings(&new_options));
     pool.ensure_running(&ClaimOptions::default());
     assert_eq!(pool.scheduler.id(), first);
     // The old scheduler must exit first, because a pack has only one at a time.
@@ -89,12 +89,12 @@ async fn pool_survives_failed_probe_and_resumes() {
     let mut starts = harness.load(|_, _| succeed());
     let mut pool = pool(&harness, 2);
     let first = pool.scheduler.id();
-    pool.set_pressure(HostPressure { probe: ProbeStatus::Failed, ..HostPressure::default() });
+    pool.handle.set_host_pressure(HostPressure { probe: ProbeStatus::Failed, ..HostPressure::default() });
     pool.ensure_running(&ClaimOptions::default());
     assert_eq!(pool.scheduler.id(), first);
     assert!(!pool.scheduler.is_finished());
     harness.enqueue(["a"]).await;
-    pool.set_pressure(HostPressure::default());
+    pool.handle.set_host_pressure(HostPressure::default());
     starts.recv().await.unwrap();
     pool.drain(Duration::from_secs(10)).await;
 }

@@ -36,7 +36,7 @@ impl Host {
     }
 
     fn rows(&self) -> u32 {
-        self.executors.rows_in_flight()
+        self.executors.slots().in_use()
     }
 
     async fn finish_all(&self) {
@@ -45,7 +45,7 @@ impl Host {
     }
 }
 
-const SHARED_BUDGET_DENIAL: Tick = Tick::Denied(Denial::BudgetShared);
+const SHARED_BUDGET_DENIAL: Tick = Tick::Denied(Reason::BudgetShared);
 
 // PRS-2
 #[tokio::test]
@@ -60,7 +60,7 @@ async fn two_hosts_share_and_fill_one_budget() {
 
     first.finish_all().await;
     assert_eq!(second.tick().await, Tick::Full { rows: 3 }, "the second host can use the freed budget");
-    assert_eq!((second.rows(), second.tick().await), (BUDGET, Tick::Denied(Denial::BudgetExhausted)));
+    assert_eq!((second.rows(), second.tick().await), (BUDGET, Tick::Denied(Reason::BudgetExhausted)));
     assert_eq!(first.tick().await, SHARED_BUDGET_DENIAL);
 }
 
@@ -88,7 +88,7 @@ async fn dead_host_rows_are_reclaimed_despite_full_budget() {
     assert_eq!(dead.tick().await, Tick::Full { rows: BUDGET });
     assert_eq!(survivor.tick().await, SHARED_BUDGET_DENIAL);
     survivor.harness.clock.advance(survivor.executors.lease_duration() + Duration::from_secs(1));
-    let reason = StaleOnlyReason::BudgetShared;
+    let reason = Reason::BudgetShared;
     assert_eq!(survivor.tick().await, Tick::StaleOnly { rows: BUDGET, reason });
-    assert_eq!(survivor.tick().await, Tick::Denied(Denial::BudgetExhausted));
+    assert_eq!(survivor.tick().await, Tick::Denied(Reason::BudgetExhausted));
 }

@@ -17,7 +17,7 @@ fn busy_executors(harness: &Harness, slots: u32, profile: Profile) -> Executors 
 
 fn free_slots(executors: &Executors) -> [u32; Shape::COUNT] {
     let layout = executors.layout();
-    Shape::ALL.map(|shape| executors.free_slots_for(&layout, shape))
+    Shape::ALL.map(|shape| executors.slots().free_for(&layout, shape))
 }
 
 // QCL-5
@@ -55,7 +55,7 @@ async fn empty_shape_consumes_no_budget() {
     let mut scheduler = scheduler(&harness, &executors, budget);
     assert_eq!(scheduler.tick(harness.now()).await, Tick::ShapeDrained { rows: 0 });
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Full { rows: 4 });
-    assert_eq!(scheduler.tick(harness.now()).await, Tick::Denied(Denial::BudgetExhausted));
+    assert_eq!(scheduler.tick(harness.now()).await, Tick::Denied(Reason::BudgetExhausted));
 }
 
 // QCL-6, QCL-1
@@ -67,7 +67,7 @@ async fn bulk_backlog_leaves_quarter_of_slots_for_interactive() {
         harness.enqueue_with_class(QueueClass::Bulk, 100).await;
         let mut scheduler = scheduler(&harness, &executors, no_poll_options());
         while !matches!(scheduler.tick(harness.now()).await, Tick::Denied(_)) {}
-        assert_eq!(executors.rows_in_flight(), bulk_rows, "{profile:?}");
+        assert_eq!(executors.slots().in_use(), bulk_rows, "{profile:?}");
 
         let fresh = harness.enqueue_with_class(QueueClass::Interactive, 4).await;
         harness.clock.advance(Duration::from_secs(1));
@@ -88,7 +88,7 @@ async fn interactive_flood_leaves_quarter_of_slots_for_bulk() {
         let bulk = harness.enqueue_with_class(QueueClass::Bulk, 4).await;
         let mut scheduler = scheduler(&harness, &executors, no_poll_options());
         while !matches!(scheduler.tick(harness.now()).await, Tick::Denied(_)) {}
-        assert_eq!(executors.rows_in_flight(), 16, "{profile:?}");
+        assert_eq!(executors.slots().in_use(), 16, "{profile:?}");
         for id in bulk {
             assert_eq!(harness.detail(id).await.state, WorkState::Processing, "{profile:?}");
         }
@@ -122,5 +122,5 @@ async fn interactive_enqueue_wakes_scheduler_under_bulk_load() {
     starts.recv().await.unwrap();
     stop.cancel();
     task.await.unwrap();
-    assert_eq!(executors.free_slots(), 0);
+    assert_eq!(executors.slots().free(), 0);
 }

@@ -34,7 +34,7 @@ async fn manual_claim_skips_queue_but_keeps_lane_order() {
     assert_eq!(harness.detail(ids[0]).await.state, WorkState::Ready, "the manual claim took the only slot");
     // The request stays pending while no slot is free.
     let reply = handle.request_claim(head, QueueClass::Default).unwrap();
-    assert_eq!(scheduler.tick(harness.now()).await, Tick::Denied(Denial::NoSlot));
+    assert_eq!(scheduler.tick(harness.now()).await, Tick::Denied(Reason::NoSlot));
     latch.add_permits(1);
     executors.idle().await;
     scheduler.tick(harness.now()).await;

@@ -21,15 +21,15 @@ async fn host_pressure_shrinks_or_denies_claims() {
     let handle = SchedulerHandle::default();
     let mut scheduler = scheduler_with_handle(&handle, &harness, &executors, no_poll_options());
     for (host, denial) in [
-        (pressure_with(|host| host.memory = PressureLevel::Exhausted), Denial::Memory),
-        (pressure_with(|host| host.disk = PressureLevel::Exhausted), Denial::Disk),
+        (pressure_with(|host| host.memory = PressureLevel::Exhausted), Reason::Memory),
+        (pressure_with(|host| host.disk = PressureLevel::Exhausted), Reason::Disk),
     ] {
         handle.set_host_pressure(host);
         assert_eq!(scheduler.tick(harness.now()).await, Tick::Denied(denial));
     }
     assert_eq!(executors.progress().claims(), 0, "no claim should reach the store");
     handle.set_host_pressure(pressure_with(|host| host.pool = PressureLevel::Exhausted));
-    let stale_only = Tick::StaleOnly { rows: 0, reason: StaleOnlyReason::Pool };
+    let stale_only = Tick::StaleOnly { rows: 0, reason: Reason::Pool };
     assert_eq!(scheduler.tick(harness.now()).await, stale_only);
     handle.set_host_pressure(pressure_with(|host| host.pool = PressureLevel::Tight));
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Full { rows: 4 });
@@ -50,7 +50,7 @@ async fn waiting_guest_calls_reduce_claim_size() {
     let calls = options.calls_waiting.clone();
     let mut scheduler = scheduler(&harness, &executors, options);
     let mut waiters: Vec<_> = (0..8).map(|_| calls.enter()).collect();
-    assert_eq!(scheduler.tick(harness.now()).await, Tick::Denied(Denial::Guests));
+    assert_eq!(scheduler.tick(harness.now()).await, Tick::Denied(Reason::Guests));
     waiters.truncate(5);
     assert_eq!(scheduler.tick(harness.now()).await, Tick::Full { rows: 3 });
     executors.idle().await;

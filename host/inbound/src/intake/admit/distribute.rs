@@ -10,7 +10,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use forebay_core::model::anomaly::Anomaly;
 use forebay_core::model::ids::ReceiptId;
 use forebay_core::model::names::{CredentialName, TenantName};
@@ -18,9 +17,7 @@ use forebay_core::model::pack::AckResponse;
 use forebay_platform::env;
 use forebay_store::{AccountEvents, ParkOutcome, ParkRequest};
 use futures_util::future::join_all;
-use http::Response;
 use http::request::Parts;
-use http_body_util::Full;
 use metrics::counter;
 use sha2::{Digest, Sha256};
 use tokio::time::{Instant, timeout_at};
@@ -111,7 +108,7 @@ impl Intake {
                 let entry = RouteEntry { tenant: Some(tenant), ..RouteEntry::clone(&request.entry) };
                 Ok(Outcome::Accepted(accepted, Arc::new(entry)))
             }
-            (Progress { distribution, .. }, _) => Ok(Outcome::Distributed(distribution, Arc::clone(&request.entry))),
+            (Progress { distribution, .. }, _) => Ok(self.acknowledge_distribution(distribution, &request.entry)),
         }
     }
 
@@ -131,7 +128,7 @@ impl Intake {
     }
 
     /// Returns the response that the route declares.
-    pub(super) fn acknowledge_distribution(&self, result: Distribution, entry: &RouteEntry) -> Response<Full<Bytes>> {
+    fn acknowledge_distribution(&self, result: Distribution, entry: &RouteEntry) -> Outcome {
         let response = match &entry.route.response {
             AckResponse::Receipt => response::distributed(result),
             AckResponse::Constant(constant) => response::chosen(constant),
@@ -140,10 +137,10 @@ impl Intake {
                 response::chosen(fallback)
             }
         };
-        let dedup =
-            if result.stored + result.parked + result.dropped > 0 { DedupStatus::New } else { DedupStatus::Duplicate };
+        let is_new = result.stored + result.parked + result.dropped > 0;
+        let dedup = if is_new { DedupStatus::Stored } else { DedupStatus::Duplicate };
         self.metrics.record_accepted(dedup, response.status());
-        response
+        Outcome::Answered(response)
     }
 
     /// Acquires permits without waiting. They only account for memory, so the cached owners are good enough.
@@ -271,7 +268,7 @@ impl Intake {
         let route = &request.entry.route;
         let app = app.clone();
         let now = self.env.now();
-        let parking = ParkRequest { app, route: route.path.clone(), reused_key: route.reused_key, accounts, now };
+        let parking = ParkRequest { app, route: route.path.clone(), accounts, now };
         let store = self.store.clone();
         let unfinished = self.unfinished.token();
         let task = env::spawn("intake park", async move {

@@ -1,5 +1,7 @@
 //! Cutovers: hosts and legacy workers on the same Events.
 
+use data_encoding::BASE64;
+use forebay_api::{ClaimedEvent, LegacyAction, LegacyClaim, LegacyUpdate};
 use forebay_core::compat::{CutoverStep, ExecutionMode};
 use forebay_core::model::pack::Coalescing;
 use forebay_core::model::retention::DAY;
@@ -9,6 +11,7 @@ use super::retention::{POLICY, run_retention};
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
+const APPLIED: Option<LegacyClaim> = Some(LegacyClaim { claimed: None });
 const FENCED: &str =
     "execution_owner = 'work_item' AND status = 'skipped' AND claimed_by IS NULL AND claimed_at IS NULL";
 
@@ -43,7 +46,7 @@ impl Cutover {
         assert_eq!(self.status().await, before);
     }
 
-    async fn status(&self) -> CutoverStatus {
+    async fn status(&self) -> forebay_api::Cutover {
         self.fixture.store.cutover_status(&pack(), self.fixture.now()).await.unwrap()
     }
 
@@ -68,17 +71,16 @@ impl Cutover {
         events.into_iter().map(|event| event.dedup_key).collect()
     }
 
-    async fn claim(&self, only: Option<EventId>) -> Option<LegacyClaim> {
+    async fn claim(&self, only: Option<EventId>) -> Option<ClaimedEvent> {
         self.fixture.store.legacy_claim(&pack(), "guarded", only, self.fixture.now()).await.unwrap()
     }
 
-    async fn update(&self, LegacyClaim { summary, .. }: &LegacyClaim, action: LegacyAction) -> LegacyOutcome {
-        let lease = LegacyLease {
-            event: summary.id.parse().unwrap(),
-            worker: "guarded".to_owned(),
-            attempts: summary.attempts,
-        };
-        self.fixture.store.legacy_update(lease, action, self.fixture.now()).await.unwrap()
+    /// A retry is delayed by a second. Returns `None` if the lease was lost.
+    async fn update(&self, ClaimedEvent { event, .. }: &ClaimedEvent, action: LegacyAction) -> Option<LegacyClaim> {
+        let error = Some("broken".to_owned());
+        let update =
+            LegacyUpdate { worker: "guarded".to_owned(), attempts: event.attempts, action, error, delay_ms: 1_000 };
+        self.fixture.store.legacy_update(event.id.parse().unwrap(), update, self.fixture.now()).await.unwrap()
     }
 
     /// Returns the nonzero counts, on which both kinds of statistics must agree, and then their claimable totals.
@@ -112,7 +114,8 @@ async fn first_claim_fences_the_event_and_retries_require_the_fence() {
         .execute("UPDATE legacy_event SET execution_owner = 'event', status = 'pending' WHERE dedup_key = 'b'")
         .await;
     assert_eq!(test.fixture.claim(1).await, []);
-    assert_eq!(test.status().await.reopened, 1);
+    test.step(CutoverStep::Drain).await.unwrap();
+    test.assert_refuses(CutoverStep::Finish, "1 events were reset by hand").await;
     test.sql.execute("UPDATE legacy_event SET execution_owner = 'work_item', status = 'skipped'").await;
     test.fixture.advance(SECOND);
     assert_eq!(test.fixture.drain().await.len(), 1);
@@ -217,7 +220,6 @@ async fn handoff_and_dead_lettering_take_only_transferable_events() {
 #[apply(all_engines)]
 #[tokio::test]
 async fn guarded_worker_runs_events_in_order() {
-    const APPLIED: LegacyOutcome = LegacyOutcome::Applied(None);
     let test = Cutover::legacy().await;
     test.deliver(Coalescing::LatestBySource, ["a", "b", "c", "d"]).await;
     assert_eq!(test.scan(LegacyScan::List).await, ["a", "b", "c", "d"]);
@@ -229,15 +231,15 @@ async fn guarded_worker_runs_events_in_order() {
     assert_eq!(test.claim(None).await, None);
     test.fixture.advance(SECOND);
     let second = test.claim(None).await.unwrap();
-    assert_eq!(test.update(&first, LegacyAction::Complete).await, LegacyOutcome::LeaseLost);
-    assert_eq!(test.update(&second, LegacyAction::Retry(None, SECOND)).await, APPLIED);
+    assert_eq!(test.update(&first, LegacyAction::Complete).await, None);
+    assert_eq!(test.update(&second, LegacyAction::Retry).await, APPLIED);
     assert_eq!(test.claim(None).await, None);
     test.fixture.advance(SECOND);
-    for action in [LegacyAction::Release, LegacyAction::Fail(Some("broken".to_owned()))] {
+    for action in [LegacyAction::Release, LegacyAction::Fail] {
         assert_eq!(test.update(&test.claim(None).await.unwrap(), action).await, APPLIED);
     }
     let outcome = test.update(&test.claim(None).await.unwrap(), LegacyAction::Handoff).await;
-    assert!(matches!(&outcome, LegacyOutcome::Applied(Some(latest)) if latest.body == "d"), "{outcome:?}");
+    assert_eq!(outcome.unwrap().claimed.unwrap().content.body_base64, BASE64.encode(b"d"));
     assert_eq!(test.stats().await, "{Processing: 1, Done: 2, Dead: 1}, exact 0, cheap 0");
 }
 
@@ -254,11 +256,11 @@ async fn work_items_fence_every_guarded_operation() {
     test.step(CutoverStep::Backfill).await.unwrap();
     assert_eq!((test.scan(LegacyScan::List).await.len(), test.scan(LegacyScan::Peek).await.len()), (0, 0));
     assert_eq!(test.claim(Some(unclaimed)).await, None);
-    assert_eq!(test.update(&timely, Handoff).await, LegacyOutcome::Applied(None), "`b` has a WorkItem");
+    assert_eq!(test.update(&timely, Handoff).await, APPLIED, "`b` has a WorkItem");
     test.fixture.advance(LEASE + SECOND);
     let taken = test.fixture.claim(1).await.pop().unwrap();
-    for action in [Heartbeat, Release, Retry(None, SECOND), Fail(None), Skip, Complete, Handoff] {
-        assert_eq!(test.update(&slow, action).await, LegacyOutcome::LeaseLost);
+    for action in [Heartbeat, Release, Retry, Fail, Skip, Complete, Handoff] {
+        assert_eq!(test.update(&slow, action).await, None);
     }
     test.step(CutoverStep::Rollback).await.unwrap();
     test.fixture.deliver_strict("strict", "next", None).await;
@@ -289,7 +291,7 @@ async fn guard_and_statistics_follow_the_schema_stage() {
     assert_eq!(test.scan(LegacyScan::List).await, ["after-terminal", "free"]);
     test.sql.execute("ALTER TABLE work_item RENAME TO absent").await;
     assert_eq!(test.scan(LegacyScan::List).await, ["direct", "after-terminal", "after-active", "free"]);
-    assert_eq!(test.claim(None).await.unwrap().body, "direct");
+    assert_eq!(test.claim(None).await.unwrap().content.body_base64, BASE64.encode(b"direct"));
     assert_eq!(test.stats().await, "{Ready: 3, Processing: 1, Done: 1}, exact 2, cheap 3");
 
     test.sql.execute("ALTER TABLE absent RENAME TO work_item").await;
@@ -399,5 +401,6 @@ async fn ticks_are_not_offered_to_legacy_workers() {
     let mut test = Cutover::legacy().await;
     let tick = test.fixture.webhook(vec![test.fixture.event("tick", None, "{}")]);
     test.fixture.store.enqueue(Webhook { kind: WebhookKind::Tick, ..tick }).await.unwrap();
-    assert_eq!((test.count("1 = 1").await, test.status().await.unfinished_work_items), (0, 1));
+    assert_eq!(test.count("1 = 1").await, 0);
+    assert_eq!(test.stats().await, "{Ready: 1}, exact 1, cheap 1");
 }

@@ -15,7 +15,7 @@ use super::publishing::{acquire, admit, record};
 use super::*;
 use crate::work::contention::Attempt;
 use crate::work::enqueue::EncodedWebhook;
-use crate::writer::requests::{Batches, Reply, Request, RetryMode};
+use crate::writer::requests::{Group, Reply, Request, RetryMode};
 
 /// Stands for the outcome of a step that has none.
 pub(super) const OPEN: &str = "outstanding";
@@ -253,7 +253,7 @@ pub(super) async fn assert_settled(fixture: &Fixture) {
 pub(super) async fn commit_group(fixture: &Fixture, finishes: Vec<Finish>, webhooks: Vec<Webhook>) -> Vec<String> {
     let statements = fixture.store.write("group", move |tx| {
         Box::pin(async move {
-            let mut batches = Batches::default();
+            let mut batches = Group::default();
             tx.connection.sent = Some(Vec::new());
             for finish in finishes {
                 batches.push(Request::Finish(Attempt::last(finish), Reply::channel(None).0));

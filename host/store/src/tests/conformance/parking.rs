@@ -21,7 +21,7 @@ pub(super) fn parking(
 ) -> ParkRequest {
     let events = AccountEvents { account: account.to_owned(), content_type: String::new(), headers: vec![], events };
     let (route, accounts) = (crate::testing::ROUTE.parse().unwrap(), vec![(tenant, events)]);
-    ParkRequest { app: app(), route, reused_key: ReusedKey::Variant, accounts, now: fixture.now() }
+    ParkRequest { app: app(), route, accounts, now: fixture.now() }
 }
 
 async fn park(fixture: &Fixture, tenant: Option<TenantName>, account: &str, keys: &[&str]) -> [usize; 3] {
@@ -44,7 +44,7 @@ async fn parked_events_are_handed_over_once_and_in_order() {
     let (store, account) = (&fixture.store, "it's \0 é");
     assert_eq!(park(&fixture, None, account, &["b", "a", "b"]).await, [2, 1, 0]);
     let large = vec![7; (1 << 20) + 1];
-    let retry = vec![fixture.event("a", None, "a variant"), fixture.event("c", None, &large)];
+    let retry = vec![fixture.event("a", None, "body"), fixture.event("c", None, &large)];
     assert_eq!(store.park(parking(&fixture, None, account, retry)).await.unwrap().parked, 1);
     assert_eq!(park(&fixture, None, &format!("{account} "), &["a"]).await, [1, 0, 0]);
     let events = parked(&fixture, account).await;
@@ -66,6 +66,28 @@ async fn parked_events_are_handed_over_once_and_in_order() {
     assert_eq!(store.event(head[0].event_id).await.unwrap().unwrap().event.dedup_key, "b");
     assert_eq!(store.parked_accounts(&app(), &[account]).await.unwrap(), []);
     assert_eq!(store.parked_apps().await.unwrap()[&app()], Amount { events: 1, bytes: 4 });
+    fixture.assert_counters_match().await;
+}
+
+// ADM-5
+#[apply(all_engines)]
+#[tokio::test]
+async fn another_payload_is_parked_and_becomes_a_variant() {
+    let fixture = start().await;
+    for (body, expected) in [("first", 1), ("second", 1), ("second", 0)] {
+        let request = parking(&fixture, None, "account", vec![fixture.event("a", None, body)]);
+        assert_eq!(fixture.store.park(request).await.unwrap().parked, expected);
+    }
+    let webhook = |event: ParkedEvent| {
+        let webhook = fixture.webhook(vec![fixture.event(&event.dedup_key, None, &event.body)]);
+        (event.ordinal, Webhook { reused_key: ReusedKey::Variant, ..webhook })
+    };
+    fixture.store.hand_over(parked(&fixture, "account").await.into_iter().map(webhook).collect()).await.unwrap();
+    assert_eq!(parked(&fixture, "account").await, []);
+    let [item] = &fixture.claim(10).await[..] else { panic!("only the first payload runs") };
+    assert_eq!(fixture.store.load_events(&[item.event_id]).await.unwrap()[0].body, "first");
+    let variants = fixture.store.event(item.event_id).await.unwrap().unwrap().variants;
+    assert_eq!(Vec::from_iter(variants.iter().map(|variant| variant.body.data.as_str())), ["second"]);
     fixture.assert_counters_match().await;
 }
 

@@ -12,7 +12,7 @@ use super::*;
 use crate::shards::hosts::Heartbeat;
 use crate::shards::{ShardRequest, ShardSet};
 use crate::transaction::{Transaction, TxContext};
-use crate::writer::requests::{Batches, Reply, Request, RetryMode};
+use crate::writer::requests::{Group, Reply, Request, RetryMode};
 
 /// Runs `during` while a maintenance transaction, such as a slow retention page, is open.
 async fn with_maintenance_stuck<T>(store: &Store, during: impl Future<Output = T>) -> T {
@@ -135,7 +135,7 @@ async fn mixed_group_locks_no_shard_before_its_commit() {
     let renewal = ShardRequest::Renew { lease, lease_duration: 4 * LEASE, now: START };
     let heartbeat =
         Heartbeat { host: Some((fixture.host_id(), LEASE)), leases: vec![], lease_duration: LEASE, now: START };
-    let mut group = Batches::default();
+    let mut group = Group::default();
     group.push(Request::Shard(renewal, Reply::channel(None).0));
     group.push(Request::Heartbeat((heartbeat, Arc::clone(&fixture.store.guard.witness)), Reply::channel(None).0));
     let mut frozen = RawConnection::open_read_committed(&fixture).await;
