@@ -20,7 +20,6 @@ use forebay_core::model::reading::RecordedReads;
 use forebay_core::model::signal::CallbackToken;
 use forebay_core::model::step::{StepError, StepErrorKind, StepKind};
 use forebay_core::model::url::split_origin;
-use forebay_store::MessageDetail;
 use forebay_supervisor::Recording;
 
 use crate::deps::AdminDeps;
@@ -31,8 +30,7 @@ const WITHHELD: &str = "(hidden from the tokens of a tenant, because it may quot
 /// Prefix of the types of operational events, which describe all tenants.
 const OPERATIONAL_TYPE_PREFIX: &str = "forebay.";
 
-pub(crate) fn message(caller: &Caller, message: MessageDetail) -> api::MessageDetail {
-    let mut detail = api::MessageDetail::from(message);
+pub(crate) fn message(caller: &Caller, mut detail: api::MessageDetail) -> api::MessageDetail {
     if !caller.has_role(Role::Read) {
         detail.headers.clear();
         detail.body.withhold();

@@ -172,7 +172,7 @@ pub(crate) async fn check_wholes(
     }
     let check = |(row, pack): (&RowId, Option<PackName>)| match (row, pack) {
         (_, None) => Ok(()),
-        // Ending a sleep or failing a request steers the run, which is more than an application may do even to its own.
+        // Moving a timer or failing a request steers the run, which is more than an application may do even to its own.
         (RowId::Message(_), Some(_)) if !caller.has_role(Role::Operate) => Err(ApiError::Forbidden(
             "this message is part of a run, so changing it needs the role `operate`".to_owned(),
         )),

@@ -1,7 +1,5 @@
 //! Request and response types for packs and generations.
 
-use std::collections::BTreeMap;
-
 use forebay_core::model::generation::GenerationStage;
 use forebay_core::model::names::{DestinationName, PackName};
 use forebay_core::model::pack::{self, GenerationNumber};
@@ -37,9 +35,10 @@ pub struct Generation {
     pub installed_at: Timestamp,
     /// When the generation was last activated.
     pub activated_at: Option<Timestamp>,
-    /// Counts of the generation's unfinished runs by status, plus actions that are not yet due under the key
-    /// `action`. Zero counts are omitted, and held runs count as retrying.
-    pub unfinished: BTreeMap<String, u64>,
+    /// Number of its runs that have not ended.
+    pub unfinished_runs: u64,
+    /// Number of its timers that have not become runs yet.
+    pub pending_timers: u64,
     /// The destinations that the manifest declares.
     pub destinations: Vec<DeclaredDestination>,
 }

@@ -6,10 +6,10 @@ use forebay_api as api;
 use forebay_core::lanes::BlockReason;
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::ids::MessageId;
-use forebay_core::model::message::{MessageEntry, MessageState, is_resolvable};
+use forebay_core::model::message::{MessageEntry, MessageKind, MessageState, is_resolvable};
 use forebay_core::model::tenant::TenantState;
 use forebay_core::watchdog::CLOCK_TOLERANCE;
-use forebay_store::{MessageDetail, ShardId, UNSEQUENCED};
+use forebay_store::{StoredMessage, UNSEQUENCED};
 
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
@@ -29,20 +29,17 @@ struct Diagnosis {
 pub(super) async fn diagnose(
     deps: &AdminDeps,
     caller: &Caller,
-    detail: &MessageDetail,
+    message: &StoredMessage,
 ) -> Result<api::MessageDiagnosis, ApiError> {
-    let entry = &detail.summary.entry;
+    let &StoredMessage { ref detail, ref entry, shard } = message;
     let id = entry.id;
-    let shard = deps.store.message_shard(id).await?;
-    // Retention may just have deleted the message.
-    let shard = shard.unwrap_or_else(|| deps.store.shard_of(&entry.tenant, &entry.destination));
     let mut diagnosis = match entry.state {
-        MessageState::Scheduled | MessageState::RetryWait => diagnose_pending(deps, shard, detail).await?,
+        MessageState::Scheduled | MessageState::RetryWait => diagnose_pending(deps, message).await?,
         _ => diagnose_state(detail),
     };
     // The state of the host is for those who may read all tenants.
     if !entry.state.is_terminal() && caller.tenant.is_none() {
-        diagnosis.explanation.extend(host_faults(deps, shard, detail));
+        diagnosis.explanation.extend(host_faults(deps, message));
     }
     if entry.state.is_pending() && is_resolvable(entry.state, detail.uncertain_attempts) {
         diagnosis.explanation +=
@@ -61,7 +58,8 @@ pub(super) async fn diagnose(
 }
 
 /// Returns a sentence, with a leading space, for each fault of the host that may hold back an unfinished message.
-fn host_faults(deps: &AdminDeps, shard: ShardId, detail: &MessageDetail) -> Vec<String> {
+fn host_faults(deps: &AdminDeps, message: &StoredMessage) -> Vec<String> {
+    let &StoredMessage { ref detail, ref entry, shard } = message;
     let now = deps.env.now();
     let mut faults = Vec::new();
     let lead = detail.summary.created_at.since(now);
@@ -70,7 +68,7 @@ fn host_faults(deps: &AdminDeps, shard: ShardId, detail: &MessageDetail) -> Vec<
         faults.push(format!(" The message is dated {seconds} s from now, so a clock was ahead or this one is behind."));
     }
     if let Ok(services) = deps.services()
-        && detail.summary.entry.eligible_at <= now
+        && entry.eligible_at <= now
     {
         let stall = services.timeline.stall(shard).and_then(|stall| stall.finding());
         faults.extend(stall.map(|stall| format!(" The watchdog reports that {}.", stall.detail)));
@@ -80,11 +78,12 @@ fn host_faults(deps: &AdminDeps, shard: ShardId, detail: &MessageDetail) -> Vec<
     faults
 }
 
-async fn diagnose_pending(deps: &AdminDeps, shard: ShardId, detail: &MessageDetail) -> Result<Diagnosis, ApiError> {
-    let entry = &detail.summary.entry;
+async fn diagnose_pending(deps: &AdminDeps, message: &StoredMessage) -> Result<Diagnosis, ApiError> {
+    let &StoredMessage { ref detail, ref entry, shard } = message;
     if entry.state == MessageState::Scheduled && entry.due_at > deps.env.now() {
         let explanation = format!("The message is not due until {}.", entry.due_at);
-        let advice = Some(format!("To send it now: forebay message reschedule {} --in 0s", entry.id));
+        let advice = (detail.summary.kind != MessageKind::Timer)
+            .then(|| format!("To send it now: forebay message reschedule {} --in 0s", entry.id));
         return Ok(Diagnosis { reason: None, explanation, advice });
     }
     if let Some(diagnosis) = diagnose_hold(deps, entry) {
@@ -147,8 +146,8 @@ fn diagnose_hold(deps: &AdminDeps, entry: &MessageEntry) -> Option<Diagnosis> {
         return Some(Diagnosis { reason: Some(BlockReason::LanePaused), explanation, advice });
     }
     let tenant = &entry.tenant;
-    if let Ok(services) = deps.services()
-        && let Some(state) = services.resources().tenants().get(tenant).map(|tenant| tenant.state)
+    let services = deps.services().ok()?;
+    if let Some(state) = services.resources().tenants().get(tenant).map(|tenant| tenant.state)
         && state != TenantState::Active
     {
         let (explanation, advice) = if state == TenantState::Deleting {
@@ -161,16 +160,12 @@ fn diagnose_hold(deps: &AdminDeps, entry: &MessageEntry) -> Option<Diagnosis> {
         };
         return Some(Diagnosis { reason: Some(BlockReason::LanePaused), explanation, advice });
     }
-    if let Ok(services) = deps.services()
-        && services.resources().tenants().holds_timers(tenant, &entry.destination)
-    {
-        return Some(Diagnosis {
-            explanation: "The tenant no longer uses the pack that set this timer.".to_owned(),
-            advice: Some(format!("Cancel the timer, or list the pack again in: forebay tenant set {tenant} --packs")),
-            ..diagnose_blocked(BlockReason::LanePaused, entry)
-        });
-    }
-    None
+    let target = if entry.step.is_some() { "its run" } else { "the timer" };
+    services.resources().tenants().holds_timers(tenant, &entry.destination).then(|| Diagnosis {
+        reason: Some(BlockReason::LanePaused),
+        explanation: "The tenant no longer uses the pack that set this timer.".to_owned(),
+        advice: Some(format!("Cancel {target}, or list the pack again in: forebay tenant set {tenant} --packs")),
+    })
 }
 
 /// Diagnoses a gate that is not open. One for the whole destination comes first, since opening the lane would not help.
@@ -216,10 +211,10 @@ fn resolve_advice(id: MessageId) -> String {
     format!("Check with the receiver, then run: forebay message resolve {id} --as retry|published|failed")
 }
 
-fn diagnose_state(detail: &MessageDetail) -> Diagnosis {
-    let id = detail.summary.entry.id;
+fn diagnose_state(detail: &api::MessageDetail) -> Diagnosis {
+    let id = detail.summary.id;
     let last_error = detail.error.as_deref().unwrap_or("no error was recorded");
-    let (explanation, advice) = match detail.summary.entry.state {
+    let (explanation, advice) = match detail.summary.state {
         MessageState::Publishing => ("A delivery attempt is in progress.".to_owned(), None),
         MessageState::Uncertain => (
             format!(
@@ -228,9 +223,9 @@ fn diagnose_state(detail: &MessageDetail) -> Diagnosis {
             Some(resolve_advice(id)),
         ),
         MessageState::Published => ("The message was published.".to_owned(), None),
-        MessageState::HandedOff if detail.payload.step.is_some() => (
+        MessageState::HandedOff if detail.summary.step.is_some() => (
             format!("The step failed, and its flow received the error: {last_error}."),
-            detail.summary.entry.work_item_id.map(|id| format!("See forebay run show {id}")),
+            detail.summary.run_id.map(|id| format!("See forebay run show {id}")),
         ),
         MessageState::HandedOff => {
             let advice =

@@ -6,11 +6,11 @@ use axum::Json;
 use axum::extract::State;
 use forebay_api as api;
 use forebay_core::model::ids::{EventId, MessageId};
-use forebay_core::model::message::{MessageKind, MessageState};
+use forebay_core::model::message::{MessageKind, MessageState, TooLate};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_store::{
-    CancelOutcome, MessageDetail, MessageFilter, RedriveOutcome, RescheduleOutcome, ResolveOutcome, RowId,
+    CancelOutcome, MessageFilter, RedriveOutcome, RescheduleOutcome, ResolveOutcome, RowId, StoredMessage,
 };
 use futures_util::future::try_join_all;
 use serde::Deserialize;
@@ -29,6 +29,7 @@ use crate::scope::{Caller, Role, Scope};
 /// Maximum delay. Guards against values given in the wrong unit.
 const DELAY_MAX: Duration = Duration::from_secs(10 * 366 * 86_400);
 const TOO_FAR: &str = "the time must be less than ten years in the future";
+const STEP_TIMER: &str = "this is the timer of a step, which cannot be changed: cancel its run or send it a signal";
 const ONE_DUE_TIME: &str = "specify exactly one of `due_at` and `delay_ms`";
 
 pub(super) fn operations() -> Vec<Operation> {
@@ -55,7 +56,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .class(Class::Application)
             .audit_values(&["ids"])
             .summary("Cancels a batch of messages")
-            .skips(&[codes::NOT_FOUND, codes::FORBIDDEN, codes::TOO_LATE]),
+            .skips(&[codes::NOT_FOUND, codes::FORBIDDEN, codes::TOO_LATE, codes::UNPROCESSABLE]),
         post("/api/v1/messages/{id}/reschedule", "reschedule_message", reschedule)
             .requires(Role::Send, Scope::Message)
             .class(Class::Application)
@@ -130,13 +131,13 @@ async fn show(
 ) -> Reply<api::DiagnosedMessage> {
     let message = find(&deps, id).await?;
     let diagnosis = if options.why { Some(diagnose(&deps, &caller, &message).await?) } else { None };
-    Ok(Json(api::DiagnosedMessage { message: redact::message(&caller, message), diagnosis }))
+    Ok(Json(api::DiagnosedMessage { message: redact::message(&caller, message.detail), diagnosis }))
 }
 
 async fn cancel(State(deps): Deps, caller: Caller, Path(id): Path<MessageId>) -> Reply<api::MessageDetail> {
     let outcome = deps.store.cancel(id, deps.env.now()).await?;
     check_cancel(&deps, id, outcome)?;
-    Ok(Json(redact::message(&caller, find(&deps, id).await?)))
+    Ok(Json(redact::message(&caller, find(&deps, id).await?.detail)))
 }
 
 async fn cancel_batch(
@@ -153,9 +154,22 @@ async fn cancel_batch(
 fn check_cancel(deps: &AdminDeps, id: MessageId, outcome: CancelOutcome) -> Result<(), ApiError> {
     match outcome {
         CancelOutcome::Cancelled | CancelOutcome::AlreadyCancelled => Ok(()),
-        CancelOutcome::TooLate(state) => Err(ApiError::TooLate(state)),
+        CancelOutcome::TooLate(state) => Err(too_late(state)),
+        CancelOutcome::StepTimer => Err(ApiError::Unprocessable(STEP_TIMER.to_owned())),
         CancelOutcome::NotFound => Err(deps.not_found(RowId::Message(id))),
     }
+}
+
+fn too_late(cause: TooLate) -> ApiError {
+    let advice = "check with the receiver, then run `forebay message resolve ID --as retry|published|failed`";
+    let reason = match &cause {
+        TooLate::NotPending(MessageState::Uncertain) => format!("the outcome of its last attempt is unknown: {advice}"),
+        TooLate::NotPending(state) => format!("the message is {state}"),
+        TooLate::MayHaveArrived(state) => {
+            format!("the message is {state}, and the outcome of an earlier attempt is unknown: {advice}")
+        }
+    };
+    ApiError::in_state(codes::TOO_LATE, cause.state().as_str(), format!("too late to cancel or reschedule: {reason}"))
 }
 
 async fn reschedule(
@@ -173,10 +187,11 @@ async fn reschedule(
     };
     match result {
         RescheduleOutcome::Rescheduled { .. } => {}
-        RescheduleOutcome::TooLate(state) => return Err(ApiError::TooLate(state)),
+        RescheduleOutcome::TooLate(state) => return Err(too_late(state)),
+        RescheduleOutcome::StepTimer => return Err(ApiError::Unprocessable(STEP_TIMER.to_owned())),
         RescheduleOutcome::NotFound => return Err(deps.not_found(RowId::Message(id))),
     }
-    Ok(Json(redact::message(&caller, find(&deps, id).await?)))
+    Ok(Json(redact::message(&caller, find(&deps, id).await?.detail)))
 }
 
 async fn redrive(
@@ -188,8 +203,13 @@ async fn redrive(
     let outcomes = deps.store.redrive(batch.ids.clone(), deps.env.now()).await?;
     Ok(Json(batch.summarize(outcomes, |id, outcome| match outcome {
         RedriveOutcome::Redriven { .. } => Ok(()),
-        RedriveOutcome::NotDead(state) => Err(ApiError::NotFailed(state)),
-        RedriveOutcome::Expired(at) => Err(ApiError::Expired(at)),
+        RedriveOutcome::NotDead(state) => {
+            let message = format!("only a failed message can be redriven, and this one's state is `{state}`");
+            Err(ApiError::in_state(codes::NOT_FAILED, state.as_str(), message))
+        }
+        RedriveOutcome::Expired(at) => {
+            Err(ApiError::new(codes::EXPIRED, format!("the message expired at {at} and cannot be redriven")))
+        }
         RedriveOutcome::NotFound => Err(deps.not_found(RowId::Message(id))),
     })))
 }
@@ -202,10 +222,13 @@ async fn resolve(
 ) -> Reply<api::MessageDetail> {
     match deps.store.resolve(id, request.resolution, deps.env.now()).await? {
         ResolveOutcome::Resolved => {}
-        ResolveOutcome::NotUncertain(state) => return Err(ApiError::NotUncertain(state)),
+        ResolveOutcome::NotUncertain(state) => {
+            let message = format!("the message is {state} and has no uncertain attempt to resolve");
+            return Err(ApiError::in_state(codes::NOT_UNCERTAIN, state.as_str(), message));
+        }
         ResolveOutcome::NotFound => return Err(deps.not_found(RowId::Message(id))),
     }
-    Ok(Json(redact::message(&caller, find(&deps, id).await?)))
+    Ok(Json(redact::message(&caller, find(&deps, id).await?.detail)))
 }
 
 /// Requested due time of a message.
@@ -238,6 +261,6 @@ pub(super) fn check_time(time: Timestamp, now: Timestamp) -> Result<Timestamp, S
     }
 }
 
-async fn find(deps: &AdminDeps, id: MessageId) -> Result<MessageDetail, ApiError> {
+async fn find(deps: &AdminDeps, id: MessageId) -> Result<StoredMessage, ApiError> {
     deps.store.message(id).await?.ok_or_else(|| deps.not_found(RowId::Message(id)))
 }

@@ -1,6 +1,5 @@
 //! Packs: their generations, rollouts and queues.
 
-use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -9,7 +8,6 @@ use axum::extract::State;
 use forebay_api::{self as api, ActivationKeyword, ActivationTarget};
 use forebay_core::model::names::{CredentialName, PackName};
 use forebay_core::model::pack::{DeclaredDestination, Manifest};
-use forebay_core::model::work_item::Conclusion;
 use forebay_inbound::execute::SERVED_WORK_TYPES;
 use forebay_store::{GenerationStatus, PEEK_ROWS_MAX, PeekRequest};
 use forebay_supervisor::InstalledPack;
@@ -151,13 +149,6 @@ async fn peek(State(deps): Deps, Path(pack): Path<PackName>, Query(options): Que
 fn describe(deps: &AdminDeps, status: GenerationStatus) -> api::Generation {
     let stage = status.stage();
     let GenerationStatus { generation, unfinished, actions } = status;
-    let mut runs = BTreeMap::new();
-    for (state, count) in unfinished {
-        if let Some(status) = api::RunStatus::counted(state, Conclusion::Returned) {
-            *runs.entry(status.to_string()).or_default() += count;
-        }
-    }
-    let actions = (actions > 0).then(|| ("action".to_owned(), actions));
     let manifest = parse_manifest(&generation.manifest).ok();
     api::Generation {
         pack: generation.pack,
@@ -169,7 +160,8 @@ fn describe(deps: &AdminDeps, status: GenerationStatus) -> api::Generation {
         component_bytes: generation.component_bytes,
         installed_at: generation.installed_at,
         activated_at: generation.activated_at,
-        unfinished: runs.into_iter().chain(actions).collect(),
+        unfinished_runs: unfinished,
+        pending_timers: actions,
     }
 }
 

@@ -85,24 +85,18 @@ pub(crate) struct ShowArguments {
 pub(crate) struct ActivateArguments {
     /// Generation to activate; N is a number, `previous` or `none`
     #[arg(value_name = "PACK@N", value_parser = parse_target)]
-    target: Target,
+    target: (PackName, ActivationTarget),
     #[command(flatten)]
     host: HostArguments,
 }
 
-#[derive(Debug, Clone)]
-struct Target {
-    pack: PackName,
-    generation: ActivationTarget,
-}
-
-fn parse_target(text: &str) -> Result<Target, String> {
+fn parse_target(text: &str) -> Result<(PackName, ActivationTarget), String> {
     if let Some((pack, Ok(keyword))) = text.split_once('@').map(|(pack, keyword)| (pack, keyword.parse())) {
         let pack = pack.parse::<PackName>().map_err(|error| error.to_string())?;
-        return Ok(Target { pack, generation: ActivationTarget::Keyword(keyword) });
+        return Ok((pack, ActivationTarget::Keyword(keyword)));
     }
     let GenerationName { pack, number } = text.parse()?;
-    Ok(Target { pack, generation: ActivationTarget::Number(number) })
+    Ok((pack, ActivationTarget::Number(number)))
 }
 
 #[derive(Debug, Args)]
@@ -148,23 +142,21 @@ pub(super) async fn show(args: ShowArguments) -> Result<(), CliError> {
     let query = Query::new("/api/v1/packs").param("pack", args.pack.as_ref());
     let response = Client::new(&args.host)?.get(query.as_str()).await?;
     response.print(&args.host, |packs: api::Packs| {
-        let mut table = Table::new(["GENERATION", "STAGE", "VERSION", "INSTALLED", "ACTIVATED", "UNFINISHED WORK"]);
+        let mut table = Table::new(["GENERATION", "STAGE", "VERSION", "INSTALLED", "ACTIVATED", "RUNS", "TIMERS"]);
         let mut notes = String::new();
         for item in packs.items {
             let destinations = format_destinations(&item.destinations);
             if item.stage != GenerationStage::Retired && !destinations.is_empty() {
                 notes += &format!("\n{}{destinations}\n", format_generation(&item.pack, item.generation));
             }
-            let unfinished: Vec<String> =
-                item.unfinished.iter().map(|(state, count)| format!("{count} {state}")).collect();
-            let unfinished = if unfinished.is_empty() { NONE.to_owned() } else { unfinished.join(", ") };
             table.row([
                 &format_generation(&item.pack, item.generation),
                 &item.stage,
                 &display_or(&item.version, "?"),
                 &item.installed_at,
                 &display_or(&item.activated_at, NONE),
-                &unfinished,
+                &item.unfinished_runs,
+                &item.pending_timers,
             ]);
         }
         table.render() + &notes
@@ -172,9 +164,9 @@ pub(super) async fn show(args: ShowArguments) -> Result<(), CliError> {
 }
 
 pub(super) async fn activate(ActivateArguments { target, host }: ActivateArguments) -> Result<(), CliError> {
-    let path = format!("/api/v1/packs/{}/activate", target.pack);
-    let request = api::Activate { generation: target.generation };
-    let response = Client::for_packs(&host)?.post_json(&path, &request).await?;
+    let (pack, generation) = target;
+    let path = format!("/api/v1/packs/{pack}/activate");
+    let response = Client::for_packs(&host)?.post_json(&path, &api::Activate { generation }).await?;
     response.print(&host, |activation| format!("{}\n", format_activation(&activation)))?;
     print_warnings(&host).await
 }
@@ -255,9 +247,8 @@ fn format_destinations(destinations: &[api::DeclaredDestination]) -> String {
 
 /// Warns of problems that the host now has, such as a route without its secret.
 async fn print_warnings(host: &HostArguments) -> Result<(), CliError> {
-    let response = Client::new(host)?.get_any_status("/readyz").await;
     // The activation has succeeded even if this request fails.
-    if let Ok(api::Readiness { findings, .. }) = response.and_then(|response| response.json()) {
+    if let Ok(api::Readiness { findings, .. }) = Client::new(host)?.readiness().await {
         for finding in findings.iter().filter(|finding| !finding.is_critical()) {
             eprintln!("warning: {finding}");
         }

@@ -47,7 +47,7 @@ fn emit_one() -> Step {
 }
 
 async fn run_all(harness: &Harness, executors: &Executors) -> usize {
-    let claimed = harness.claim_into(executors, executors.slots()).await;
+    let claimed = harness.claim_into(executors, executors.slots().total()).await;
     executors.idle().await;
     claimed
 }
@@ -66,8 +66,8 @@ async fn execution_records_outcome_and_messages() {
     assert_eq!((ignored.status, ignored.note.as_deref()), (RunStatus::Ignored, Some("of no interest")));
     let messages = harness.store.event(emitter.event_id).await.unwrap().unwrap().messages;
     assert_eq!(messages.len(), 1);
-    assert_eq!(messages[0].entry.state, MessageState::Scheduled);
-    assert_eq!(messages[0].entry.due_at, harness.now());
+    assert_eq!(messages[0].state, MessageState::Scheduled);
+    assert_eq!(messages[0].due_at, harness.now());
     assert_eq!(executors.progress().finishes(), 2);
 }
 
@@ -113,7 +113,7 @@ async fn panic_fails_only_its_own_attempt() {
     let failed = harness.detail(bad).await;
     assert_eq!((failed.state, failed.failures, failed.attempt), (WorkState::Delayed, 1, 1));
     assert_eq!(failed.failure.unwrap().class, FailureClass::Host);
-    assert_eq!(executors.free_slots(), 2, "the slot should be released");
+    assert_eq!(executors.slots().free(), 2, "the slot should be released");
 
     harness.clock.advance(Duration::from_secs(2));
     assert_eq!(run_all(&harness, &executors).await, 1);
@@ -139,7 +139,7 @@ async fn slot_hands_off_to_latest_row_of_source() {
     let successors = harness.enqueue_coalescing("repo", ["second", "third", "latest"]).await;
     latch.add_permits(1);
     executors.idle().await;
-    assert_eq!(executors.free_slots(), 1);
+    assert_eq!(executors.slots().free(), 1);
     let latest = harness.detail(successors[2]).await;
     assert_eq!((harness.detail(first).await.state, latest.status), (WorkState::Done, RunStatus::Succeeded));
     for superseded in &successors[..2] {
@@ -409,12 +409,12 @@ async fn drain_releases_unfinished_rows() {
     harness.claim_into(&executors, 2).await;
     starts.recv().await.unwrap();
     starts.recv().await.unwrap();
-    while executors.rows_in_flight() > 1 {
-        executors.slot_released().await;
+    while executors.slots().in_use() > 1 {
+        executors.slots().released().await;
     }
     executors.drain(SHORT_DELAY).await;
 
-    assert_eq!(executors.free_slots(), 2);
+    assert_eq!(executors.slots().free(), 2);
     assert_eq!(harness.detail(good).await.state, WorkState::Done);
     let released = harness.detail(hung).await;
     assert_eq!((released.state, released.failures), (WorkState::Ready, 0), "a release is not a failure");

@@ -52,7 +52,7 @@ pub(crate) async fn read(
         }
         rows => rows?,
     };
-    let mut stats = ExactStats::zero();
+    let mut stats = ExactStats::default();
     rows.all(|row| match row.get::<String>("status")?.parse() {
         Ok(status) => correct(&mut stats, status, row),
         Err(_) => stats.add(row),
@@ -111,7 +111,7 @@ async fn event_only(
     let mut stats = None;
     for (status, is_claimable, count) in groups {
         adjust(
-            stats.get_or_insert_with(ExactStats::zero),
+            stats.get_or_insert_with(ExactStats::default),
             status.work_state(),
             status.conclusion(),
             is_claimable,

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use forebay_api::{self as api, Child, Progress, Run, RunStatus, Step, StepProgress, StepState, Wait};
+use forebay_api::{Attempt, Child, Progress, Run, RunStatus, Step, StepProgress, StepState, Wait};
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::journal;
 use forebay_core::model::message::MessageState;
@@ -14,7 +14,7 @@ use forebay_sql::{Connection, Query, ReadBatch, Row, SqlError, columns, from_row
 
 use super::journal::{decode_blob, decode_error};
 use crate::messages::outbox;
-use crate::{LoggedAttempt, SCAN_ROWS_MAX, Store, StoreError};
+use crate::{SCAN_ROWS_MAX, Store, StoreError};
 
 /// Maximum number of steps in a page.
 const PAGE_STEPS_MAX: u32 = 100;
@@ -166,7 +166,7 @@ async fn load(connection: &mut Connection<'_>, selects: Vec<Query>) -> Result<Ve
     let children: Vec<(EventId, WorkItemId, RunStatus)> =
         results.read_with(children, columns!(event_id, id, status))?;
     let children: HashMap<_, _> = children.into_iter().map(|(event, id, status)| (event, (id, status))).collect();
-    let mut attempts: Vec<(MessageId, LoggedAttempt)> = results.read_with(attempts, columns!(id, attempt))?;
+    let mut attempts: Vec<(MessageId, Attempt)> = results.read_with(attempts, columns!(id, attempt))?;
     attempts.sort_unstable_by_key(|(_, attempt)| attempt.number);
 
     let complete = |row: StepRow| {
@@ -180,7 +180,7 @@ async fn load(connection: &mut Connection<'_>, selects: Vec<Query>) -> Result<Ve
             source_key: step.path.clone(),
         });
         let own = attempts.iter().filter(|(id, _)| Some(*id) == step.message_id);
-        step.failed_attempts = own.map(|(_, attempt)| api::Attempt::from(attempt.clone())).collect();
+        step.failed_attempts = own.map(|(_, attempt)| attempt.clone()).collect();
         (row.work_item_id, step)
     };
     Ok(rows.into_iter().map(complete).collect())

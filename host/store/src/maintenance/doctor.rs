@@ -13,13 +13,14 @@ use forebay_sql::horizon::{self, Holder};
 use forebay_sql::migrations::{self, MIGRATIONS, MigrationReport};
 use forebay_sql::replication;
 use forebay_sql::schema::{self, DataDir};
-use forebay_sql::server::{self, Isolation, Server};
+use forebay_sql::server::{self, Server};
 use forebay_sql::settings::Settings;
 use forebay_sql::url::DatabaseUrl;
 use forebay_sql::{Connection, Engine, SqlError, database_now, query};
 
 use super::counters::{self, CounterMismatch};
 use super::coverage::{self, CoverageRepair, RouteRulesParser};
+use super::database::Database;
 use crate::shards::destinations::{self, DestinationRow};
 use crate::shards::layout;
 use crate::{LeaseClock, StoreError, StoreOptions, watchdog};
@@ -203,16 +204,6 @@ pub struct RepairReport {
     pub corrected_counters: Vec<CounterMismatch>,
 }
 
-async fn repair_contents(
-    connection: &mut Connection<'_>,
-    env: &Env,
-    rules: RouteRulesParser<'_>,
-) -> Result<RepairReport, StoreError> {
-    layout::load(connection).await?;
-    let coverage = coverage::repair(connection, env, rules).await?;
-    Ok(RepairReport { coverage, corrected_counters: counters::recount(connection).await? })
-}
-
 /// Creates missing WorkItems and corrects the counters. The schema must be up to date.
 ///
 /// Repairs the database at `url`, which may be in use, or the SQLite database in `data` if `url` is `None`.
@@ -222,22 +213,12 @@ pub async fn repair(
     env: &Env,
     rules: RouteRulesParser<'_>,
 ) -> Result<RepairReport, StoreError> {
-    if let Some(url) = url {
-        return repair_server(url, env, rules).await;
-    }
-    let dir = DataDir::lock(data)?;
-    let mut connection = dir.connect_or_create().await?;
-    let repair = repair_contents(&mut connection.connection(), env, rules).await?;
-    connection.close().await?;
-    Ok(repair)
-}
-
-async fn repair_server(url: &DatabaseUrl, env: &Env, rules: RouteRulesParser<'_>) -> Result<RepairReport, StoreError> {
-    let server = Server::for_repair(url).await?;
-    let mut session = server.connect(Isolation::ReadCommitted).await.map_err(|error| server::connect_error(&error))?;
-    let repair = repair_contents(&mut session.connection(), env, rules).await?;
-    session.close().await;
-    Ok(repair)
+    let mut database = Database::for_repair(data, url).await?;
+    layout::load(&mut database.connection()).await?;
+    let coverage = coverage::repair(&mut database.connection(), env, rules).await?;
+    let corrected_counters = counters::recount(&mut database.connection()).await?;
+    database.close().await?;
+    Ok(RepairReport { coverage, corrected_counters })
 }
 
 #[cfg(test)]

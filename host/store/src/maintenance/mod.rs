@@ -4,6 +4,7 @@
 
 pub(super) mod counters;
 pub(super) mod coverage;
+pub(super) mod database;
 pub(super) mod doctor;
 pub(super) mod reader;
 pub(super) mod readiness;

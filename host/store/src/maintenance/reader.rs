@@ -1,35 +1,21 @@
 //! Reads what the doctor compares with a host's files. It needs no lock, so a host may have the database open.
 
 use forebay_sql::schema::FileConnection;
-use forebay_sql::session::Session;
-use forebay_sql::{Connection, server};
+use forebay_sql::server;
 use tokio::sync::Mutex;
 
+use super::database::Database;
 use crate::{BlobCatalog, Resource, StoreError, StoreOptions, resources};
 
 /// A connection to the database that a store with the same options would open.
-pub struct Reader(Mutex<Target>);
-
-enum Target {
-    File(FileConnection),
-    Server(Box<Session>),
-}
-
-impl Target {
-    fn connection(&mut self) -> Connection<'_> {
-        match self {
-            Self::File(file) => file.connection(),
-            Self::Server(session) => session.connection(),
-        }
-    }
-}
+pub struct Reader(Mutex<Database>);
 
 impl Reader {
     /// Connects to the database, which must exist.
     pub async fn open(options: &StoreOptions) -> Result<Self, StoreError> {
         Ok(Self(Mutex::new(match &options.database_url {
-            Some(url) => Target::Server(Box::new(server::session(url).await?)),
-            None => Target::File(FileConnection::open_unlocked(&options.data).await?),
+            Some(url) => Database::Server(Box::new(server::session(url).await?)),
+            None => Database::File(FileConnection::open_unlocked(&options.data).await?, None),
         })))
     }
 
@@ -45,10 +31,7 @@ impl Reader {
 
     /// Closes the connection.
     pub async fn close(self) {
-        match self.0.into_inner() {
-            // Nothing was written.
-            Target::File(file) => drop(file.close().await),
-            Target::Server(session) => session.close().await,
-        }
+        // Nothing was written.
+        let _ = self.0.into_inner().close().await;
     }
 }

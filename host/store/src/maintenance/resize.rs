@@ -10,12 +10,12 @@
 use std::path::Path;
 
 use forebay_core::model::names::{DestinationName, TenantName};
-use forebay_sql::schema::DataDir;
 use forebay_sql::sequences::Sequences;
-use forebay_sql::server::{Isolation, Server};
 use forebay_sql::{Connection, SqlError, columns, query, row_struct};
 
+use super::database::Database;
 use super::transaction::in_transaction;
+use super::transfer;
 use crate::messages::sequencer::{self, Sequence};
 use crate::sharding::shard_of;
 use crate::shards::{ShardSet, layout};
@@ -23,6 +23,9 @@ use crate::transaction::Transaction;
 use crate::{DatabaseUrl, ShardId, StoreError};
 
 const PAGE_ROWS: u32 = 1_024;
+
+/// A copy that no host has used may be overwritten by another move at any time, which ends the resize.
+const BEGIN: &str = "UPDATE shard_layout SET shards = :shards, resizing = 1 WHERE mover IS NULL OR mover = :finished";
 
 const LIVE_HOSTS: &str = "
     SELECT count(*) FROM (
@@ -65,16 +68,12 @@ pub async fn resize_shards(
 ) -> Result<u64, StoreError> {
     layout::check_range(shards)?;
     crate::migrate(data, url).await?;
-    if let Some(url) = url {
-        let mut session = Server::for_repair(url).await?.connect(Isolation::ReadCommitted).await?;
-        let moved = resize(&mut session.connection(), shards, progress).await;
-        session.close().await;
-        return moved;
+    let mut database = Database::for_repair(data, url).await?;
+    if url.is_some() {
+        transfer::check_source(&mut database.connection(), data).await?;
     }
-    let dir = DataDir::lock(data)?;
-    let mut connection = dir.connect_or_create().await?;
-    let moved = resize(&mut connection.connection(), shards, progress).await;
-    connection.close().await?;
+    let moved = resize(&mut database.connection(), shards, progress).await;
+    database.close().await?;
     moved
 }
 
@@ -94,7 +93,7 @@ async fn resize(
              that was killed"
         )));
     }
-    connection.modify(query!("UPDATE shard_layout SET shards = :shards, resizing = 1", shards)).await?;
+    connection.modify(query!(BEGIN, shards, finished = layout::MOVE_FINISHED)).await?;
     progress(0);
     while step(connection, shards, drain_outbox).await? {}
     let sources = step(connection, shards, async |tx| prepare_shards(tx, shards).await).await?;
@@ -118,7 +117,7 @@ async fn resize(
     Ok(moved)
 }
 
-/// Runs `body` in a transaction, unless another resize has since finished or chosen another count.
+/// Runs `body` in a transaction, unless a move has begun, or another resize has finished or chosen another count.
 async fn step<T>(
     connection: &mut Connection<'_>,
     shards: u16,
@@ -132,7 +131,7 @@ async fn step<T>(
         body(tx).await.map(Some)
     };
     let result = in_transaction(connection, &mut Sequences::default(), guarded).await?;
-    result.ok_or_else(|| StoreError::InvalidState("another `forebay shard resize` has taken over".to_owned()))
+    result.ok_or_else(|| StoreError::InvalidState("another resize or a move has taken over".to_owned()))
 }
 
 /// Sequences one page of the outbox. Returns `false` if it was empty.

@@ -23,8 +23,9 @@ const CREATE: &str = "
     INSERT INTO shard_layout (id, shards, resizing, moved_from, mover) VALUES (1, :shards, 0, :origin, :mover)
     ON CONFLICT (id) DO NOTHING";
 
-const TAKE_OVER: &str =
-    "UPDATE shard_layout SET shards = :shards, mover = :mover WHERE moved_from = :origin AND mover IS NOT NULL";
+const TAKE_OVER: &str = "
+    UPDATE shard_layout SET shards = :shards, resizing = 0, mover = :mover
+    WHERE moved_from = :origin AND mover IS NOT NULL";
 
 const SET_MOVER: &str = "UPDATE shard_layout SET mover = :next WHERE mover = :mover";
 
@@ -118,17 +119,27 @@ async fn claim(target: &mut Connection<'_>, origin: &[u8], mover: i64, shards: u
 
 /// Opens the layout of a server for a host whose directory `data` may hold a SQLite store, and returns the number of
 /// shards. If the server has replaced that store, the store is kept from being used again.
-///
-/// # Errors
-///
-/// Fails if the host would be the first to use the server, and would thereby leave work behind in the SQLite store.
 pub(crate) async fn open_layout(
     server: &mut Connection<'_>,
     data: &Path,
     configured: Option<u16>,
 ) -> Result<u16, StoreError> {
+    let is_copy = check_source(server, data).await?;
+    let shards = layout::open(server, configured).await?;
+    if is_copy {
+        schema::mark_moved(data)?;
+    }
+    Ok(shards)
+}
+
+/// Returns `true` if the server has a copy of the SQLite store in `data`.
+///
+/// # Errors
+///
+/// Fails if no host has used the server, and the first to do so would leave work behind in the SQLite store.
+pub(super) async fn check_source(server: &mut Connection<'_>, data: &Path) -> Result<bool, StoreError> {
     // A store that cannot be read cannot be moved either.
-    let Ok((origin, writers)) = identify(data).await else { return layout::open(server, configured).await };
+    let Ok((origin, writers)) = identify(data).await else { return Ok(false) };
     // Read before the layout, so that a host which has meanwhile used the server is not taken for a difference.
     let is_current = server.query_all::<i64, _>(query!(WRITERS)).await? == writers;
     let is_copy: bool = server.query_one(query!(IS_COPY, origin = &origin[..])).await?;
@@ -137,13 +148,7 @@ pub(crate) async fn open_layout(
         Some(layout) if is_copy && layout.is_unused_copy() && !is_current => {
             "the SQLite store in the data directory has been used since it was copied to the database"
         }
-        _ => {
-            let shards = layout::open(server, configured).await?;
-            if is_copy {
-                schema::mark_moved(data)?;
-            }
-            return Ok(shards);
-        }
+        _ => return Ok(is_copy),
     };
     Err(StoreError::InvalidState(format!(
         "{problem}: run `forebay migrate --to`, or use a new data directory to leave that store's work behind"

@@ -4,29 +4,30 @@
 //! the message's own row and costs no extra statement.
 
 use bytes::Bytes;
-use forebay_api as api;
+use forebay_api::Attempt;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::time::Timestamp;
-use forebay_sql::{Connection, Row, SqlError, from_row, query};
+use forebay_sql::{Connection, SqlError, from_row, query};
 
 /// Number of earliest failures that are kept. They show how an outage began.
 const FIRST_KEPT: u32 = 10;
 /// Number of most recent failures that are kept in addition.
 const LATEST_KEPT: u32 = 90;
 
-/// An entry of a message's attempt log.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LoggedAttempt {
-    /// Position in the log, starting at 1. Counts refunded attempts and continues across generations.
-    pub number: u32,
+/// An unsuccessful attempt that is to be logged.
+pub(super) struct FailedAttempt {
+    /// Ordinal of the message.
+    pub(super) ordinal: i64,
+    /// Number of the message's attempts that were logged before it.
+    pub(super) index: u32,
+    /// Starts at 1. Counts refunded attempts and continues across generations.
+    pub(super) number: u32,
     /// Time of the Publish Admission.
-    pub started_at: Timestamp,
-    /// HTTP status, if the destination responded.
-    pub status: Option<u16>,
-    /// Error message, unless the attempt succeeded.
-    pub error: Option<String>,
+    pub(super) started_at: Timestamp,
+    pub(super) status: Option<u16>,
+    pub(super) error: Option<String>,
     /// `None` if the host stopped during the attempt.
-    pub trace: Option<AttemptTrace>,
+    pub(super) trace: Option<AttemptTrace>,
 }
 
 /// Details that only the host that made an attempt can know.
@@ -61,42 +62,29 @@ pub(crate) fn rows(logged: u32) -> u64 {
     logged.min(FIRST_KEPT + LATEST_KEPT).into()
 }
 
-/// Logs unsuccessful attempts, each given with its message's ordinal and the number that were logged before it.
-pub(super) fn append(connection: &mut Connection<'_>, mut attempts: Vec<(i64, u32, LoggedAttempt)>) {
-    attempts.sort_unstable_by_key(|(ordinal, index, _)| (*ordinal, *index));
-    connection.buffer(attempts.into_iter().map(
-        |(ordinal, index, LoggedAttempt { number, started_at, status, error, trace })| {
-            let slot = index.checked_sub(FIRST_KEPT).map_or(index, |later| FIRST_KEPT + later % LATEST_KEPT);
-            let (duration_ms, response) = trace.map(|trace| (trace.duration_ms, trace.response)).unzip();
-            query!(INSERT, ordinal, slot, number, started_at, status, error, duration_ms, response)
-        },
-    ));
+/// Logs unsuccessful attempts.
+pub(super) fn append(connection: &mut Connection<'_>, mut attempts: Vec<FailedAttempt>) {
+    attempts.sort_unstable_by_key(|attempt| (attempt.ordinal, attempt.index));
+    connection.buffer(attempts.into_iter().map(|attempt| {
+        let FailedAttempt { ordinal, index, number, started_at, status, error, trace } = attempt;
+        let slot = index.checked_sub(FIRST_KEPT).map_or(index, |later| FIRST_KEPT + later % LATEST_KEPT);
+        let (duration_ms, response) = trace.map(|trace| (trace.duration_ms, trace.response)).unzip();
+        query!(INSERT, ordinal, slot, number, started_at, status, error, duration_ms, response)
+    }));
 }
 
 /// Returns a message's log, oldest first.
-pub(crate) async fn load(connection: &mut Connection<'_>, id: MessageId) -> Result<Vec<LoggedAttempt>, SqlError> {
-    let mut attempts: Vec<LoggedAttempt> = connection.query_all(query!(SELECT, id)).await?;
+pub(crate) async fn load(connection: &mut Connection<'_>, id: MessageId) -> Result<Vec<Attempt>, SqlError> {
+    let mut attempts: Vec<Attempt> = connection.query_all(query!(SELECT, id)).await?;
     attempts.sort_unstable_by_key(|attempt| attempt.number);
     Ok(attempts)
 }
 
-from_row!(|row| LoggedAttempt { number, started_at, status, error, trace: decode_trace(row)? });
-
-fn decode_trace(row: &Row) -> Result<Option<AttemptTrace>, SqlError> {
-    let Some(duration_ms) = row.get("duration_ms")? else { return Ok(None) };
-    Ok(Some(AttemptTrace { duration_ms, response: row.get::<Option<Bytes>>("response")?.unwrap_or_default() }))
-}
-
-impl From<LoggedAttempt> for api::Attempt {
-    fn from(attempt: LoggedAttempt) -> Self {
-        let (duration_ms, response) = attempt.trace.map(|trace| (trace.duration_ms, trace.response)).unzip();
-        Self {
-            number: attempt.number,
-            started_at: attempt.started_at,
-            duration_ms,
-            status: attempt.status,
-            error: attempt.error,
-            response: String::from_utf8_lossy(&response.unwrap_or_default()).into_owned(),
-        }
-    }
-}
+from_row!(|row| Attempt {
+    number,
+    started_at,
+    duration_ms,
+    status,
+    error,
+    response: String::from_utf8_lossy(&row.get::<Option<Bytes>>("response")?.unwrap_or_default()).into_owned(),
+});

@@ -11,12 +11,12 @@ const LENGTH: &str = "
     FROM message {join} message_payload AS payload ON payload.ordinal = message.ordinal WHERE id = :id";
 
 /// Decodes the columns `codec` and `body` of a payload.
-pub(super) fn first_part(row: &Row) -> Result<Bytes, SqlError> {
+pub(crate) fn first_part(row: &Row) -> Result<Bytes, SqlError> {
     Part { codec: row.get("codec")?, bytes: row.get("body")? }.decode()
 }
 
 /// Extends the decoded first part of a message's body to the whole body.
-pub(crate) async fn complete(connection: &mut Connection<'_>, id: MessageId, body: &mut Bytes) -> Result<(), SqlError> {
+pub(super) async fn complete(connection: &mut Connection<'_>, id: MessageId, body: &mut Bytes) -> Result<(), SqlError> {
     if body.len() == PART_BYTES {
         let (ordinal, length) = connection.query(query!(LENGTH, id)).await?.one(columns!(ordinal, body_bytes))?;
         *body = BodyTable::Messages.complete(connection, ordinal, length, std::mem::take(body)).await?;

@@ -21,25 +21,17 @@ pub struct FeedPage {
     pub has_gap: bool,
 }
 
-const FEED: &str = "
-    SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
-        expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step
-    FROM message WHERE shard = :shard AND seq > :after
-    ORDER BY seq LIMIT :limit";
+const FEED: &str =
+    "SELECT {message_entry} FROM message WHERE shard = :shard AND seq > :after ORDER BY seq LIMIT :limit";
 
 /// `state < {message_published}` is the predicate of the index `message_open`.
 const FEED_OPEN: &str = "
-    SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
-        expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step
-    FROM message WHERE shard = :shard AND seq > :after AND state < {message_published}
+    SELECT {message_entry} FROM message WHERE shard = :shard AND seq > :after AND state < {message_published}
     ORDER BY seq LIMIT :limit";
 
 /// MySQL has no partial indexes, so this uses `open_seq`, a generated column that is NULL for terminal messages.
 const FEED_OPEN_MYSQL: &str = "
-    SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
-        expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step
-    FROM message WHERE shard = :shard AND open_seq > :after
-    ORDER BY open_seq LIMIT :limit";
+    SELECT {message_entry} FROM message WHERE shard = :shard AND open_seq > :after ORDER BY open_seq LIMIT :limit";
 
 const END: &str = "SELECT last_seq FROM shard WHERE id = :shard";
 

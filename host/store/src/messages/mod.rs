@@ -23,7 +23,7 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;
 use forebay_sql::{Row, SqlError, from_row, query};
 
-pub use self::attempts::{AttemptTrace, LoggedAttempt};
+pub use self::attempts::AttemptTrace;
 use crate::{ShardId, Store, StoreError};
 
 /// A request for Publish Admission, decided by compare-and-swap.
@@ -156,6 +156,8 @@ pub enum CancelOutcome {
     AlreadyCancelled,
     /// The message is being published, is terminal, or may already have been delivered.
     TooLate(TooLate),
+    /// The message is the timer of a step, which only its run may end.
+    StepTimer,
     /// The message does not exist.
     NotFound,
 }
@@ -197,6 +199,8 @@ pub enum RescheduleOutcome {
     },
     /// The message is being published, is terminal, or may already have been delivered.
     TooLate(TooLate),
+    /// The message is the timer of a step, which only its run may end.
+    StepTimer,
     /// The message does not exist.
     NotFound,
 }
@@ -242,12 +246,15 @@ impl Store {
         .await
     }
 
-    /// Cancels a message, unless it has been admitted or may already have been delivered.
+    /// Cancels a message, unless it has been admitted, may already have been delivered or is a step's timer.
     pub async fn cancel(&self, id: MessageId, now: Timestamp) -> Result<CancelOutcome, StoreError> {
-        self.command("cancel", vec![id], move |messages| messages.cancel(id, now)).await
+        self.command("cancel", vec![id], move |messages| {
+            if messages.is_step_timer(id) { CancelOutcome::StepTimer } else { messages.cancel(id, now) }
+        })
+        .await
     }
 
-    /// Changes a message's due time, unless it has been admitted or may already have been delivered.
+    /// Changes a message's due time, unless [`Store::cancel`] would refuse it.
     pub async fn reschedule(&self, id: MessageId, due_at: Timestamp) -> Result<RescheduleOutcome, StoreError> {
         self.command("reschedule", vec![id], move |messages| messages.reschedule(id, due_at)).await
     }
@@ -274,15 +281,10 @@ impl Store {
 }
 
 const PUBLISHING: &str = "
-    SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
-        expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step
-    FROM message WHERE shard = :shard AND state = {message_publishing} AND id > :after
+    SELECT {message_entry} FROM message WHERE shard = :shard AND state = {message_publishing} AND id > :after
     ORDER BY id LIMIT :limit";
 
-const ENTRIES: &str = "
-    SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
-        expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step
-    FROM {batch} {join} message ON id = :id";
+const ENTRIES: &str = "SELECT {message_entry} FROM {batch} {join} message ON id = :id";
 
 const PAYLOADS: &str = "
     SELECT id, failed_attempts, step, idempotency_key, content_type, headers, codec, body, traceparent, method, path,
@@ -290,7 +292,7 @@ const PAYLOADS: &str = "
     FROM {batch} {join} message ON id = :id {join} message_payload AS payload ON payload.ordinal = message.ordinal";
 
 /// Decodes a sequence number. A negative one is the placeholder of a message that is not in the feed.
-fn feed_position(stored: i64) -> u64 {
+pub(crate) fn feed_position(stored: i64) -> u64 {
     u64::try_from(stored).unwrap_or(sequencer::UNSEQUENCED)
 }
 

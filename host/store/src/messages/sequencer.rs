@@ -43,9 +43,7 @@ const INSERT: &str = "INSERT INTO message_outbox (shard, ordinal, generation) VA
 /// With `shard = :shard`, the primary key would yield the same order. PostgreSQL would read all of it for an empty shard
 /// if its statistics show only one.
 pub(crate) const OLDEST: &str = "
-    SELECT pending.id AS outbox_id, pending.generation AS outbox_generation, message.ordinal, message.id, seq,
-        event_id, work_item_id, tenant, destination, state, message.generation, attempt, due_at, eligible_at, expire_at,
-        bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step
+    SELECT pending.id AS outbox_id, pending.generation AS outbox_generation, message.ordinal, {message_entry}
     FROM (
         SELECT id, ordinal, generation FROM message_outbox {index:message_outbox_shard}
         WHERE shard BETWEEN :shard AND :shard ORDER BY shard, id LIMIT :limit) AS pending

@@ -33,7 +33,7 @@ use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 use forebay_sql::{FromRow, ReadBatch, ReadHandle, ReadResults, Row, SqlError, columns, from_row, query};
 
-use super::attempts::{self, AttemptTrace, LoggedAttempt};
+use super::attempts::{self, AttemptTrace, FailedAttempt};
 use super::sequencer::{self, Pending};
 use super::{
     Admission, AdmissionRequest, CancelOutcome, OutcomeRecord, RedriveOutcome, RescheduleOutcome, ResolveOutcome,
@@ -266,8 +266,8 @@ macro_rules! update {
 /// Working set of a transaction: the locked messages and their shards.
 pub(crate) struct MessageSet<'s> {
     entries: HashMap<MessageId, Entry>,
-    /// Unsuccessful attempts to log, by message ordinal and position in the log.
-    failures: Vec<(i64, u32, LoggedAttempt)>,
+    /// Unsuccessful attempts to log.
+    failures: Vec<FailedAttempt>,
     tenants: TenantDirectory,
     shards: &'s mut ShardSet,
     /// The database's time, if leases use its clock.
@@ -327,7 +327,7 @@ impl<'s> MessageSet<'s> {
     /// Returns `true` if `lease` allows Publish Admission. The transaction then commits only if it is still current.
     pub(crate) fn can_admit(&mut self, lease: &ShardLease, now: Timestamp) -> bool {
         let shared_now = self.is_shared.then(|| self.time(now));
-        self.shards.fence(lease).is_some_and(|ownership| ownership.can_admit(lease, shared_now))
+        self.shards.fence(lease).is_some_and(|shard| shard.can_admit(lease, shared_now))
     }
 
     /// Returns `true` if `lease` has not been lost. The transaction then commits only if that still holds.
@@ -408,7 +408,7 @@ impl<'s> MessageSet<'s> {
                 let number = entry.failed_attempts;
                 entry.logged_attempts += 1;
                 let started_at = entry.lifecycle.admitted_at.unwrap_or(now);
-                self.failures.push((ordinal, index, LoggedAttempt { number, started_at, status, error, trace }));
+                self.failures.push(FailedAttempt { ordinal, index, number, started_at, status, error, trace });
             }
             true
         };
@@ -426,6 +426,11 @@ impl<'s> MessageSet<'s> {
             true
         };
         items.into_iter().map(expire).collect()
+    }
+
+    /// Returns `true` for the timer of a sleep, a wait or a call. No operator may make it end early (SLP-1).
+    pub(super) fn is_step_timer(&self, id: MessageId) -> bool {
+        self.entries.get(&id).and_then(|entry| entry.step).is_some_and(|(tag, _)| tag.is_timer)
     }
 
     pub(crate) fn cancel(&mut self, id: MessageId, now: Timestamp) -> CancelOutcome {
@@ -465,6 +470,9 @@ impl<'s> MessageSet<'s> {
     }
 
     pub(crate) fn reschedule(&mut self, id: MessageId, due_at: Timestamp) -> RescheduleOutcome {
+        if self.is_step_timer(id) {
+            return RescheduleOutcome::StepTimer;
+        }
         let Some(entry) = self.entries.get_mut(&id) else { return RescheduleOutcome::NotFound };
         match entry.lifecycle.reschedule(due_at) {
             Ok(generation) => {

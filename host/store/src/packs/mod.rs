@@ -9,8 +9,8 @@ use forebay_core::model::generation::GenerationStage;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::work_item::WorkState;
-use forebay_sql::{Sum, columns, from_row, query, row_struct};
+use forebay_sql::row::Rows;
+use forebay_sql::{SqlError, Sum, columns, from_row, query, row_struct};
 use sha2::{Digest, Sha256};
 
 use crate::{Store, StoreError};
@@ -61,8 +61,8 @@ row_struct! {
 pub struct GenerationStatus {
     /// Generation metadata.
     pub generation: Generation,
-    /// Number of unfinished WorkItems by state. Zero counts are omitted.
-    pub unfinished: BTreeMap<WorkState, u64>,
+    /// Number of unfinished WorkItems.
+    pub unfinished: u64,
     /// Number of actions that have not been handed off yet.
     pub actions: u64,
 }
@@ -107,7 +107,7 @@ pub enum ActivateOutcome {
 impl GenerationStatus {
     /// Returns the generation's lifecycle stage.
     pub fn stage(&self) -> GenerationStage {
-        let unfinished = self.unfinished.values().sum::<u64>() + self.actions;
+        let unfinished = self.unfinished + self.actions;
         GenerationStage::new(self.generation.active, self.generation.activated_at.is_some(), unfinished)
     }
 }
@@ -152,20 +152,12 @@ impl Store {
         let mut connection = pooled.connection();
         let generations: Vec<Generation> =
             connection.query_all(query!(GENERATIONS, pack, limit = GENERATIONS_SHOWN_MAX)).await?;
-        let counts = connection.query(query!(UNFINISHED, pack)).await?;
-        let mut unfinished: BTreeMap<(PackName, GenerationNumber), BTreeMap<WorkState, u64>> = BTreeMap::new();
-        for (pack, generation, state, Sum(count)) in counts.all(columns!(pack, generation, state, count))? {
-            if count > 0 {
-                unfinished.entry((pack, generation)).or_default().insert(state, count);
-            }
-        }
-        let actions = connection.query(query!(ACTIONS)).await?.all(columns!(pack, generation, count))?;
-        let mut actions: BTreeMap<(PackName, GenerationNumber), u64> =
-            actions.into_iter().map(|(pack, generation, count)| ((pack, generation), count)).collect();
+        let unfinished = by_generation(connection.query(query!(UNFINISHED, pack)).await?)?;
+        let actions = by_generation(connection.query(query!(ACTIONS)).await?)?;
         let status = |generation: Generation| {
             let key = (generation.pack.clone(), generation.number);
-            let unfinished = unfinished.remove(&key).unwrap_or_default();
-            GenerationStatus { generation, unfinished, actions: actions.remove(&key).unwrap_or(0) }
+            let count = |counts: &BTreeMap<_, u64>| counts.get(&key).copied().unwrap_or(0);
+            GenerationStatus { generation, unfinished: count(&unfinished), actions: count(&actions) }
         };
         Ok(generations.into_iter().map(status).collect())
     }
@@ -198,6 +190,11 @@ impl Store {
             component.len()
         )))
     }
+}
+
+fn by_generation(counts: Rows) -> Result<BTreeMap<(PackName, GenerationNumber), u64>, SqlError> {
+    let counts = counts.all(columns!(pack, generation, count))?;
+    Ok(counts.into_iter().map(|(pack, generation, Sum(count))| ((pack, generation), count)).collect())
 }
 
 /// Counts pending actions by pack and generation.
@@ -236,10 +233,10 @@ const GENERATIONS: &str = "
     FROM generation JOIN pack ON name = generation.pack
     WHERE (:pack IS NULL OR generation.pack = :pack) ORDER BY generation.pack, number DESC LIMIT :limit";
 
-/// Counts non-terminal WorkItems by generation and state.
+/// Counts non-terminal WorkItems by pack and generation.
 const UNFINISHED: &str = "
-    SELECT pack, generation, state, sum(count) AS count FROM work_item_counter
-    WHERE state < {done} AND (:pack IS NULL OR pack = :pack) GROUP BY pack, generation, state";
+    SELECT pack, generation, sum(count) AS count FROM work_item_counter
+    WHERE state < {done} AND (:pack IS NULL OR pack = :pack) GROUP BY pack, generation";
 
 const CHUNKS: &str = "
     SELECT bytes FROM component_chunk WHERE digest = :digest AND position >= :first AND position < :end

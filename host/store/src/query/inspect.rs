@@ -4,21 +4,25 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use forebay_api::{
-    self as api, Action, Body, EventVariant, ProjectionStatus, QueueReason, Reads, Run, Signal, SignalState,
+    self as api, Action, Body, EventVariant, MessageDetail, MessageSummary, ProjectionStatus, QueueReason, Reads, Run,
+    Signal, SignalState,
 };
 use forebay_core::model::anomaly::Anomalies;
 use forebay_core::model::event::Event;
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::GuestUsage;
-use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
+use forebay_core::model::header::Header;
+use forebay_core::model::ids::{EventId, MessageId, ShardId, WorkItemId};
 use forebay_core::model::message::{MessageEntry, MessageKind};
+use forebay_core::model::names::DestinationName;
 use forebay_core::model::reading::RecordedReads;
-use forebay_core::model::time::Timestamp;
+use forebay_core::model::step::StepTag;
 use forebay_core::model::work_item::WorkState;
-use forebay_sql::{Connection, Query, Row, SqlError, columns, from_row, query};
+use forebay_sql::{Connection, Query, Row, SqlError, columns, from_row, query, row_struct};
 
+use crate::body::PART_BYTES;
 use crate::flows::summary;
-use crate::messages::{attempts, bodies};
+use crate::messages::{attempts, bodies, feed_position};
 use crate::work::holds::is_held;
 use crate::work::{duplicates, events};
 use crate::{Store, StoreError};
@@ -74,38 +78,17 @@ pub struct EventDetail {
     pub messages: Vec<MessageSummary>,
 }
 
-/// A message in a listing.
-#[derive(Debug, Clone)]
-pub struct MessageSummary {
-    /// Message metadata.
-    pub entry: MessageEntry,
-    /// The message's own type, or else that of its Event.
-    pub event_type: Option<String>,
-    /// Time at which the message was emitted.
-    pub created_at: Timestamp,
-    /// Time at which the message became terminal.
-    pub finished_at: Option<Timestamp>,
-}
-
-/// Full details of a message.
-#[derive(Debug, Clone)]
-pub struct MessageDetail {
-    /// Fields shared with listings.
-    pub summary: MessageSummary,
-    /// Admission time of the last attempt.
-    pub admitted_at: Option<Timestamp>,
-    /// The destination's last HTTP status.
-    pub status: Option<u16>,
-    /// The error of the last attempt.
-    pub error: Option<String>,
-    /// Number of uncertain attempts across all generations.
-    pub uncertain_attempts: u32,
-    /// Headers and body.
-    pub payload: crate::Payload,
-    /// Set if the message is an action.
-    pub action: Option<Action>,
-    /// The attempt log, oldest first.
-    pub attempts: Vec<crate::LoggedAttempt>,
+row_struct! {
+    /// A message and its place on the timeline, from one snapshot.
+    #[derive(Debug, Clone)]
+    pub struct StoredMessage {
+        /// The message as users see it.
+        pub detail: MessageDetail,
+        /// The message as its shard sees it.
+        pub entry: MessageEntry,
+        /// The shard that it belongs to.
+        pub shard: ShardId,
+    }
 }
 
 impl Store {
@@ -159,15 +142,14 @@ impl Store {
     }
 
     /// Looks up a message by id.
-    pub async fn message(&self, id: MessageId) -> Result<Option<MessageDetail>, StoreError> {
+    pub async fn message(&self, id: MessageId) -> Result<Option<StoredMessage>, StoreError> {
         let mut pooled = self.read_connection().await?;
         let mut connection = pooled.connection();
-        let Some(mut detail) = connection.query_optional::<MessageDetail, _>(query!(MESSAGE, id)).await? else {
-            return Ok(None);
-        };
-        bodies::complete(&mut connection, id, &mut detail.payload.body).await?;
-        detail.attempts = attempts::load(&mut connection, id).await?;
-        Ok(Some(detail))
+        let mut message: Option<StoredMessage> = connection.query_optional(query!(MESSAGE, id)).await?;
+        if let Some(message) = &mut message {
+            message.detail.attempts = attempts::load(&mut connection, id).await?;
+        }
+        Ok(message)
     }
 }
 
@@ -226,24 +208,17 @@ const RECORDED_READS: &str = "
 
 /// Leaves out the timers of steps. See `forebay_sql::encodings` for the bits of `step`.
 const MESSAGES_BY_EVENT: &str = "
-    SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
-        expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step, created_at, finished_at,
-        coalesce(message.event_type, (SELECT event.event_type FROM event WHERE event.id = message.event_id))
-            AS event_type
+    SELECT {message_entry}, created_at, finished_at, {message_type} AS event_type
     FROM message WHERE event_id = :id AND (step IS NULL OR :with_steps = 1 AND (step & 4) = 0)
     ORDER BY ordinal LIMIT :limit";
 
 const MESSAGE_COUNT: &str = "SELECT count(*) FROM message WHERE event_id = :id AND (coalesce(step, 0) & 4) = 0";
 
 const MESSAGE: &str = "
-    SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
-        expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step, created_at, finished_at,
-        coalesce(message.event_type, (SELECT event.event_type FROM event WHERE event.id = message.event_id))
-            AS event_type,
-        admitted_at, status, error, uncertain_attempts, failed_attempts, action, action_pack, action_generation,
+    SELECT {message_entry}, created_at, finished_at, {message_type} AS event_type,
+        shard, admitted_at, status, error, uncertain_attempts, action, action_pack, action_generation,
         (SELECT id FROM work_item WHERE work_item.handoff_action = message.ordinal) AS action_run,
-        idempotency_key, content_type, headers, codec, body, traceparent, method, path, response_max, blob_max,
-        request_options
+        idempotency_key, content_type, headers, body_bytes, codec, body
     FROM message {join} message_payload ON message_payload.ordinal = message.ordinal
     WHERE message.id = :id";
 
@@ -325,15 +300,41 @@ fn projection(row: &Row) -> Result<Option<ProjectionStatus>, SqlError> {
     }))
 }
 
-from_row!(MessageSummary { entry, event_type, created_at, finished_at });
+from_row!(|row| MessageSummary {
+    id,
+    event_id,
+    run_id: row.get("work_item_id")?,
+    event_type,
+    tenant,
+    kind: MessageKind::of(row.get("step")?),
+    adapter: if row.get::<DestinationName>("destination")?.is_timer() { "timer" } else { "http" }.to_owned(),
+    destination,
+    state,
+    generation,
+    attempt,
+    due_at,
+    eligible_at,
+    expire_at,
+    bytes,
+    position: feed_position(row.get("lane_seq")?),
+    step: row.get::<Option<StepTag>>("step")?.map(|tag| tag.number),
+    created_at,
+    finished_at,
+});
+
+// The first part of a body is more than a response shows, so the others are not read.
+const _: () = assert!(PART_BYTES > api::BODY_DISPLAY_BYTES_MAX);
 
 from_row!(|row| MessageDetail {
     summary,
+    idempotency_key,
+    content_type,
+    headers: row.get::<Vec<Header>>("headers")?.into_iter().map(Into::into).collect(),
+    body: Body { bytes: row.get("body_bytes")?, ..Body::from_bytes(&bodies::first_part(row)?) },
     admitted_at,
     status,
     error,
     uncertain_attempts,
-    payload,
     action: action(row)?,
     attempts: Vec::new(),
 });
@@ -378,52 +379,7 @@ impl From<EventDetail> for api::EventDetail {
             signal: detail.signal,
             runs: detail.work_items,
             message_count: detail.message_count,
-            messages: detail.messages.into_iter().map(Into::into).collect(),
-        }
-    }
-}
-
-impl From<MessageSummary> for api::MessageSummary {
-    fn from(summary: MessageSummary) -> Self {
-        let entry = summary.entry;
-        Self {
-            id: entry.id,
-            event_id: entry.event_id,
-            run_id: entry.work_item_id,
-            event_type: summary.event_type,
-            tenant: entry.tenant,
-            kind: MessageKind::of(entry.step),
-            adapter: if entry.destination.is_timer() { "timer" } else { "http" }.to_owned(),
-            destination: entry.destination,
-            state: entry.state,
-            generation: entry.generation,
-            attempt: entry.attempt,
-            due_at: entry.due_at,
-            eligible_at: entry.eligible_at,
-            expire_at: entry.expire_at,
-            bytes: entry.bytes,
-            position: entry.position,
-            step: entry.step.map(|tag| tag.number),
-            created_at: summary.created_at,
-            finished_at: summary.finished_at,
-        }
-    }
-}
-
-impl From<MessageDetail> for api::MessageDetail {
-    fn from(detail: MessageDetail) -> Self {
-        Self {
-            summary: detail.summary.into(),
-            idempotency_key: detail.payload.idempotency_key,
-            content_type: detail.payload.content_type,
-            headers: detail.payload.headers.into_iter().map(Into::into).collect(),
-            body: Body::from_bytes(&detail.payload.body),
-            admitted_at: detail.admitted_at,
-            status: detail.status,
-            error: detail.error,
-            uncertain_attempts: detail.uncertain_attempts,
-            attempts: detail.attempts.into_iter().map(Into::into).collect(),
-            action: detail.action,
+            messages: detail.messages,
         }
     }
 }

@@ -5,14 +5,14 @@
 
 use std::collections::HashMap;
 
-use forebay_api::{EventSummary, RunStatus};
+use forebay_api::{EventSummary, MessageSummary, RunStatus};
 use forebay_core::model::anomaly::Anomalies;
 use forebay_core::model::ids::{EventId, MessageId, WorkItemId};
 use forebay_core::model::message::MessageState;
 use forebay_sql::{Connection, Engine, Query, SqlError, from_row, query};
 
 use super::filter::{AttemptFailure, EventFilter, MessageFilter};
-use super::inspect::{MessageSummary, PAGE_ROWS_MAX, Page, PageRequest, queue_reason, signals};
+use super::inspect::{PAGE_ROWS_MAX, Page, PageRequest, queue_reason, signals};
 use super::scan::{Index, KeyKind, SCAN_ROWS_MAX, Scan};
 use crate::flows::summary;
 use crate::{Store, StoreError};
@@ -237,15 +237,7 @@ static MESSAGES_BY_EVENT: Index =
 static MESSAGES_NEEDING_ATTENTION: Index =
     Index { table: "message {indexed_by:message_attention}", kind: KeyKind::SomeOrdinals, ..MESSAGES };
 
-const MESSAGE_COLUMNS: &str = "
-    id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
-    expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step, created_at, finished_at,
-    coalesce(message.event_type, (SELECT event.event_type FROM event WHERE event.id = message.event_id)) AS event_type";
-
-/// A message has its own type, or else that of its Event.
-const HAS_TYPE: &str = "
-    AND coalesce(message.event_type, (SELECT event.event_type FROM event WHERE event.id = message.event_id))
-        = :event_type";
+const MESSAGE_COLUMNS: &str = "{message_entry}, created_at, finished_at, {message_type} AS event_type";
 
 /// Matches an ordering key or an idempotency key, with or without its tenant prefix.
 const HAS_KEY: &str = "
@@ -263,7 +255,7 @@ pub(crate) async fn messages(
     let conditions = message_conditions(filter);
     let next_window = scan.narrow(connection, page.after, &conditions).await?;
     let items: Vec<MessageSummary> = scan.fetch(connection, MESSAGE_COLUMNS, "", &conditions, limit.into()).await?;
-    let next = items.get(limit as usize - 1).map(|item| item.entry.id).or(next_window);
+    let next = items.get(limit as usize - 1).map(|item| item.id).or(next_window);
     Ok(Page { items, next })
 }
 
@@ -290,7 +282,7 @@ fn message_conditions(filter: &MessageFilter) -> Vec<Query> {
         state.map(|state| query!("AND message.state = :state", state)),
         since.map(|since| query!("AND message.created_at >= :since", since)),
         until.map(|until| query!("AND message.created_at < :until", until)),
-        event_type.as_deref().map(|event_type| query!(HAS_TYPE, event_type)),
+        event_type.as_deref().map(|event_type| query!("AND {message_type} = :event_type", event_type)),
         key.as_deref().map(|key| query!(HAS_KEY, key)),
         failure.map(|failure| match failure {
             AttemptFailure::Status(first, last) => query!("AND message.status BETWEEN :first AND :last", first, last),

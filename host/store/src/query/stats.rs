@@ -9,12 +9,12 @@ use forebay_api::{self as api, ClaimableCounts, RunStatus};
 use forebay_core::model::message::{MessageKind, MessageState};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{Conclusion, WorkState};
-use forebay_sql::{Query, Row, SqlError, Sum, corrupt, query};
+use forebay_sql::{Row, SqlError, Sum, corrupt, query};
 
 use crate::{Store, StoreError};
 
 /// Row counts by state.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stats {
     /// Number of WorkItems in each state, including zero counts.
     pub work_items: BTreeMap<WorkState, u64>,
@@ -34,7 +34,7 @@ pub(crate) enum Precision {
 }
 
 /// Row counts and counter values from a single snapshot.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ExactStats {
     /// Actual row counts by state.
     pub rows: Stats,
@@ -50,18 +50,12 @@ pub struct ExactStats {
     pub uncovered: u64,
 }
 
+/// Reads both tables in one statement. Separate reads could show a finished item without its messages.
 const COUNTERS: &str = "
     SELECT 0 AS is_message, state, conclusion AS variant, sum(count) AS total FROM work_item_counter
     WHERE work_type IN ({any_work_type}) GROUP BY state, conclusion
     UNION ALL
     SELECT 1, state, kind, sum(count) FROM message_counter GROUP BY state, kind";
-
-#[cfg(any(test, feature = "test-util"))]
-const ROWS: &str = "
-    SELECT 0 AS is_message, state, conclusion AS variant, count(*) AS total FROM work_item
-    WHERE work_type IN ({any_work_type}) GROUP BY state, conclusion
-    UNION ALL
-    SELECT 1, state, {message_kind}, count(*) FROM message GROUP BY 2, 3";
 
 /// Written per engine, so that each can use an index that covers uncertain messages.
 const OLDEST_UNCERTAIN: &str =
@@ -70,16 +64,19 @@ const OLDEST_UNCERTAIN_MYSQL: &str = "
     SELECT min(message.admitted_at)
     FROM shard {join} message ON message.shard = shard.id AND message.state = {message_uncertain}";
 
-impl Stats {
+impl Default for Stats {
     /// Returns statistics with a zero count for every state.
-    pub(crate) fn zero() -> Self {
+    fn default() -> Self {
         Self {
             work_items: WorkState::ALL.into_iter().map(|state| (state, 0)).collect(),
             messages: MessageState::ALL.into_iter().map(|state| (state, 0)).collect(),
-            ..Self::default()
+            conclusions: BTreeMap::new(),
+            steps: BTreeMap::new(),
         }
     }
+}
 
+impl Stats {
     /// Adds `delta` to the number of WorkItems in `state` with this conclusion.
     pub(crate) fn add_work_items(&mut self, state: WorkState, conclusion: Conclusion, delta: i64) {
         let add = |count: &mut u64| *count = count.saturating_add_signed(delta);
@@ -147,13 +144,12 @@ impl Stats {
 impl Store {
     /// Returns the current counter values.
     pub async fn stats(&self) -> Result<Stats, StoreError> {
-        self.read_stats(query!(COUNTERS)).await
-    }
-
-    /// Counts rows with a full table scan.
-    #[cfg(any(test, feature = "test-util"))]
-    pub async fn count_rows(&self) -> Result<Stats, StoreError> {
-        self.read_stats(query!(ROWS)).await
+        let mut stats = Stats::default();
+        self.query(query!(COUNTERS)).await?.all(|row| match row.get("is_message")? {
+            true => stats.add_message_row(row),
+            false => stats.add_work_item_row(row),
+        })?;
+        Ok(stats)
     }
 
     /// Returns the admission time of the oldest uncertain attempt.
@@ -161,30 +157,9 @@ impl Store {
         let query = self.read_pool.engine().unless_mysql(query!(OLDEST_UNCERTAIN), query!(OLDEST_UNCERTAIN_MYSQL));
         self.query_one(query).await
     }
-
-    /// Reads both tables in one statement. Separate reads could show a finished item without its messages.
-    async fn read_stats(&self, query: Query) -> Result<Stats, StoreError> {
-        let mut stats = Stats::zero();
-        self.query(query).await?.all(|row| match row.get("is_message")? {
-            true => stats.add_message_row(row),
-            false => stats.add_work_item_row(row),
-        })?;
-        Ok(stats)
-    }
 }
 
 impl ExactStats {
-    pub(crate) fn zero() -> Self {
-        Self {
-            rows: Stats::zero(),
-            counters: Stats::zero(),
-            claimable: ClaimableCounts::default(),
-            held: 0,
-            queued: 0,
-            uncovered: 0,
-        }
-    }
-
     fn add_claimable(&mut self, state: WorkState, count: u64) {
         if let Some(total) = self.claimable.get_mut(state) {
             *total += count;

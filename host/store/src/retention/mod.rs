@@ -26,7 +26,7 @@ mod status;
 use std::collections::BTreeSet;
 
 use forebay_api::DeletedRows;
-use forebay_sql::{Connection, SqlError, database_now, query, row_struct};
+use forebay_sql::{Connection, SqlError, query, row_struct};
 use strum::VariantArray;
 
 use forebay_core::model::retention::{RetentionCutoffs, RetentionPeriods};
@@ -135,13 +135,9 @@ impl Store {
         from: Option<RetentionCursor>,
         now: Timestamp,
     ) -> Result<PurgePage, StoreError> {
-        let (page, request) = {
-            let mut pooled = self.read_connection().await?;
-            let mut connection = pooled.connection();
-            let database_now = database_now(&mut connection, self.lease_clock).await?;
-            let cutoffs = policy.cutoffs(database_now.map_or(now, |database| database.min(now)));
-            find_candidates(&mut connection, category, cutoffs, from).await?
-        };
+        let cutoffs = policy.cutoffs(self.retention_time(now).await?);
+        let (page, request) =
+            find_candidates(&mut self.read_connection().await?.connection(), category, cutoffs, from).await?;
         let deleted = match request {
             Some(request) => self.write("purge", move |tx| Box::pin(apply(tx, request))).await?,
             None => DeletedRows::default(),

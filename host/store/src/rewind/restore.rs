@@ -8,13 +8,13 @@ use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_sql::backup::{self, CopyProgress, Restored};
 use forebay_sql::migrations::{self, MIGRATIONS};
-use forebay_sql::schema::{self, DataDir};
+use forebay_sql::schema;
 use forebay_sql::sequences::Sequences;
-use forebay_sql::server::{self, Isolation, Server};
 use forebay_sql::{Class, Connection, SqlError, query};
 
 use super::WITNESS_FILE;
 use super::record::{self, Record, Tail};
+use crate::maintenance::database::Database;
 use crate::maintenance::transaction::in_transaction;
 use crate::shards::layout;
 use crate::{DatabaseUrl, StoreError};
@@ -62,27 +62,20 @@ pub async fn record_restore(
     env: &Env,
 ) -> Result<Rewinds, StoreError> {
     let empty = || StoreError::Rejected("the database is empty: restore it first".to_owned());
-    let Some(url) = url else {
-        if schema::is_missing(data) {
-            return Err(empty());
-        }
-        let dir = DataDir::lock(data)?;
-        let mut connection = dir.connect_or_create().await?;
-        let rewinds = add_rewind(&mut connection.connection(), data, after, env).await?;
-        connection.close().await?;
-        return Ok(rewinds);
-    };
-    let server = Server::for_repair(url).await?;
-    let mut session = server.connect(Isolation::ReadCommitted).await.map_err(|error| server::connect_error(&error))?;
-    let mut connection = session.connection();
-    if migrations::pending(&mut connection, MIGRATIONS).await.map_err(SqlError::from)?.from == 0 {
+    if url.is_none() && schema::is_missing(data) {
         return Err(empty());
     }
-    layout::load(&mut connection).await?;
-    require_no_host(&mut connection).await?;
-    let rewinds = add_rewind(&mut connection, data, after, env).await?;
-    drop(connection);
-    session.close().await;
+    let mut database = Database::for_repair(data, url).await?;
+    if url.is_some() {
+        let mut connection = database.connection();
+        if migrations::pending(&mut connection, MIGRATIONS).await.map_err(SqlError::from)?.from == 0 {
+            return Err(empty());
+        }
+        layout::load(&mut connection).await?;
+        require_no_host(&mut connection).await?;
+    }
+    let rewinds = add_rewind(&mut database.connection(), data, after, env).await?;
+    database.close().await?;
     Ok(rewinds)
 }
 

@@ -14,7 +14,7 @@ pub const SHARDS_MAX: u16 = 64;
 /// Default number of shards on a server, which also limits the number of hosts that send messages. SQLite has one.
 pub const SERVER_SHARDS_DEFAULT: u16 = 16;
 
-/// The value of `mover` from the end of a move until the database is first used.
+/// The value of `mover` from the end of a move until a host first uses the database.
 pub(crate) const MOVE_FINISHED: i64 = 0;
 
 const SELECT: &str = "SELECT shards, resizing, mover FROM shard_layout";
@@ -40,7 +40,7 @@ row_struct! {
 }
 
 impl Layout {
-    /// Returns `true` from the end of a move until the database is first used.
+    /// Returns `true` from the end of a move until a host first uses the database.
     pub(crate) fn is_unused_copy(&self) -> bool {
         self.mover == Some(MOVE_FINISHED)
     }
@@ -61,7 +61,13 @@ impl Layout {
 /// Returns the number of shards, creating them in a new database. Fails if it differs from `configured`.
 pub(crate) async fn open(connection: &mut Connection<'_>, configured: Option<u16>) -> Result<u16, StoreError> {
     let initial = check_range(configured.unwrap_or(connection.engine().pick(1, SERVER_SHARDS_DEFAULT)))?;
-    let shards = load_or_create(connection, initial).await?.settled_count()?;
+    let mut layout = load_or_create(connection, initial).await?;
+    // If hosts and moves race for a copy, one wins.
+    while layout.is_unused_copy() {
+        connection.modify(query!(ADOPT, mover = MOVE_FINISHED)).await?;
+        layout = load(connection).await?.ok_or_else(SqlError::no_row)?;
+    }
+    let shards = layout.settled_count()?;
     let finding = check_count(shards, configured);
     if finding.is_critical() {
         return Err(StoreError::InvalidState(finding.to_string()));
@@ -88,14 +94,12 @@ pub(crate) fn check_range(shards: u16) -> Result<u16, StoreError> {
     Err(StoreError::InvalidState(format!("a store needs at least one shard and at most {SHARDS_MAX}")))
 }
 
-/// Returns the layout of a database that is about to be used. If hosts or moves race for it, one wins.
+/// Returns the layout, creating it in a new database. If hosts or moves race for that, one wins.
 pub(crate) async fn load_or_create(connection: &mut Connection<'_>, initial: u16) -> Result<Layout, SqlError> {
-    let first_use = match load(connection).await? {
-        None => query!(CREATE, shards = initial),
-        Some(Layout { mover: Some(mover), .. }) => query!(ADOPT, mover),
-        Some(layout) => return Ok(layout),
-    };
-    connection.modify(first_use).await?;
+    if let Some(layout) = load(connection).await? {
+        return Ok(layout);
+    }
+    connection.modify(query!(CREATE, shards = initial)).await?;
     load(connection).await?.ok_or_else(SqlError::no_row)
 }
 

@@ -15,7 +15,7 @@ pub(super) mod withdrawals;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use forebay_core::model::ids::{HostId, MessageId};
+use forebay_core::model::ids::HostId;
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::time::Timestamp;
@@ -69,11 +69,6 @@ impl Store {
         self.writer.partitions.borrow().shard_of(tenant, message, self.shards)
     }
 
-    /// Returns the shard that a stored message belongs to.
-    pub async fn message_shard(&self, id: MessageId) -> Result<Option<ShardId>, StoreError> {
-        self.query_optional(query!("SELECT shard FROM message WHERE id = :id", id)).await
-    }
-
     /// Sets the number of shards over which this host spreads each destination's new messages. The default is one.
     pub fn set_partitions(&self, partitions: impl Iterator<Item = (DestinationName, u16)>) {
         self.writer.partitions.send_replace(Partitions::new(partitions));
@@ -93,14 +88,6 @@ pub(super) enum ShardRequest {
     Release { lease: ShardLease },
 }
 
-/// Current owner and lease of a shard.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Ownership {
-    owner: Option<HostId>,
-    epoch: u64,
-    until: Timestamp,
-}
-
 impl ShardRequest {
     /// Returns the target shard.
     pub(super) fn shard(&self) -> ShardId {
@@ -111,9 +98,9 @@ impl ShardRequest {
     }
 }
 
-impl Ownership {
+impl ShardRow {
     /// Returns `true` if `lease` is the current one, even if it has expired.
-    pub(super) fn is_held_by(&self, lease: &ShardLease) -> bool {
+    fn is_held_by(&self, lease: &ShardLease) -> bool {
         self.owner.is_some() && self.epoch == lease.epoch
     }
 
@@ -122,7 +109,7 @@ impl Ownership {
     /// `shared_now` is `None` if the store is not shared. No other host can take over then, so a jump of the local
     /// clock must not expire the lease.
     pub(super) fn can_admit(&self, lease: &ShardLease, shared_now: Option<Timestamp>) -> bool {
-        self.is_held_by(lease) && shared_now.is_none_or(|now| self.until > now)
+        self.is_held_by(lease) && shared_now.is_none_or(|now| self.lease_until > now)
     }
 
     /// Applies a request and returns the granted lease, if any.
@@ -130,21 +117,20 @@ impl Ownership {
     /// The stored expiry uses the transaction's time. The returned expiry uses the caller's clock, read before the
     /// request.
     fn apply(&mut self, request: ShardRequest, tx: &Transaction<'_>) -> Option<ShardLease> {
-        let shard = request.shard();
         let until = match request {
             ShardRequest::Acquire { host, lease_duration, now, .. } => {
-                if self.owner.is_some_and(|owner| owner != host && self.until > tx.time(now)) {
+                if self.owner.is_some_and(|owner| owner != host && self.lease_until > tx.time(now)) {
                     return None;
                 }
-                let until = tx.time(now) + lease_duration;
-                *self = Ownership { owner: Some(host), epoch: self.epoch + 1, until };
+                let lease_until = tx.time(now) + lease_duration;
+                *self = Self { owner: Some(host), epoch: self.epoch + 1, lease_until, ..*self };
                 now + lease_duration
             }
             ShardRequest::Renew { lease, lease_duration, now } => {
                 if !self.is_held_by(&lease) {
                     return None;
                 }
-                self.until = tx.time(now) + lease_duration;
+                self.lease_until = tx.time(now) + lease_duration;
                 now + lease_duration
             }
             ShardRequest::Release { lease } => {
@@ -154,7 +140,7 @@ impl Ownership {
                 return None;
             }
         };
-        Some(ShardLease { shard, epoch: self.epoch, until })
+        Some(ShardLease { shard: self.shard, epoch: self.epoch, until })
     }
 }
 
@@ -176,16 +162,9 @@ const FENCE: &str = "UPDATE shard SET epoch = epoch WHERE id = :shard AND epoch 
 /// A shard's row and its pending changes.
 struct StoredShard {
     loaded: ShardRow,
-    ownership: Ownership,
-    last_seq: u64,
+    current: ShardRow,
     /// Whether a decision relied on the lease.
     needs_fence: bool,
-}
-
-impl ShardRow {
-    fn ownership(&self) -> Ownership {
-        Ownership { owner: self.owner, epoch: self.epoch, until: self.lease_until }
-    }
 }
 
 /// A transaction's view of the shards.
@@ -208,13 +187,7 @@ impl ShardSet {
         let results = reads.fetch(&mut tx.connection).await?;
         if let Some(rows) = rows {
             for loaded in results.read::<ShardRow, _>(rows)? {
-                let stored = StoredShard {
-                    loaded,
-                    ownership: loaded.ownership(),
-                    last_seq: loaded.last_seq,
-                    needs_fence: false,
-                };
-                self.0.insert(loaded.shard, stored);
+                self.0.insert(loaded.shard, StoredShard { loaded, current: loaded, needs_fence: false });
             }
         }
         Ok((results, handle))
@@ -225,23 +198,23 @@ impl ShardSet {
         !self.0.is_empty()
     }
 
-    /// Returns the ownership if `lease` is current. The transaction then commits only if it still is.
-    pub(super) fn fence(&mut self, lease: &ShardLease) -> Option<&Ownership> {
-        let row = self.0.get_mut(&lease.shard).filter(|row| row.ownership.is_held_by(lease))?;
+    /// Returns the shard if `lease` is current. The transaction then commits only if it still is.
+    pub(super) fn fence(&mut self, lease: &ShardLease) -> Option<&ShardRow> {
+        let row = self.0.get_mut(&lease.shard).filter(|row| row.current.is_held_by(lease))?;
         row.needs_fence = true;
-        Some(&row.ownership)
+        Some(&row.current)
     }
 
     /// Returns the last sequence number of a shard, or `None` if the shard does not exist.
     pub(super) fn last_seq(&self, shard: ShardId) -> Option<u64> {
-        self.0.get(&shard).map(|row| row.last_seq)
+        self.0.get(&shard).map(|row| row.current.last_seq)
     }
 
     /// Allocates the next sequence number of a shard. Panics if the shard was not loaded.
     pub(super) fn next_seq(&mut self, shard: ShardId) -> u64 {
         let row = self.0.get_mut(&shard).expect("shard must be loaded before its messages are written");
-        row.last_seq += 1;
-        row.last_seq
+        row.current.last_seq += 1;
+        row.current.last_seq
     }
 
     /// Applies a lease operation in memory.
@@ -252,14 +225,14 @@ impl ShardSet {
     ) -> Result<Option<ShardLease>, StoreError> {
         let shard = request.shard();
         let row = self.0.get_mut(&shard).ok_or_else(|| shard_not_found(shard))?;
-        Ok(row.ownership.apply(request, tx))
+        Ok(row.current.apply(request, tx))
     }
 
     /// Buffers the changes and fences, in id order to avoid deadlocks.
     pub(super) fn save(self, tx: &mut Transaction<'_>) {
         let mut writes = Vec::new();
-        for (shard, StoredShard { loaded, ownership, last_seq, needs_fence }) in self.0 {
-            let Ownership { owner, epoch, until } = ownership;
+        for StoredShard { loaded, current, needs_fence } in self.0.into_values() {
+            let ShardRow { shard, owner, epoch, lease_until: until, last_seq } = current;
             let ShardRow { epoch: old_epoch, lease_until: old_until, .. } = loaded;
             if (owner, epoch) != (loaded.owner, old_epoch) {
                 writes.push(query!(SET_OWNER, shard, owner, epoch, until, old_epoch, old_until));

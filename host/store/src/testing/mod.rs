@@ -379,6 +379,11 @@ impl Store {
         }
     }
 
+    /// Counts rows with a full table scan.
+    pub async fn count_rows(&self) -> Result<crate::Stats, StoreError> {
+        Ok(self.exact_stats(None, START).await?.rows)
+    }
+
     /// Asserts that every counter matches the row count for its scope and state.
     pub async fn assert_counters_match(&self) {
         assert_eq!(self.counter_mismatches().await.unwrap(), []);

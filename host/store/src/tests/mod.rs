@@ -147,7 +147,7 @@ impl Fixture {
     }
 
     async fn message_state(&self, id: MessageId) -> MessageState {
-        self.store.message(id).await.unwrap().unwrap().summary.entry.state
+        self.store.message(id).await.unwrap().unwrap().entry.state
     }
 
     async fn into_reopened(mut self) -> Self {

@@ -16,9 +16,7 @@ impl Fixture {
 
     pub(super) async fn stages(&self) -> Vec<(u32, &'static str, u64)> {
         let statuses = self.store.list_generations(Some(&pack())).await.unwrap();
-        let row = |status: GenerationStatus| {
-            (status.generation.number.0, status.stage().as_str(), status.unfinished.values().sum())
-        };
+        let row = |status: GenerationStatus| (status.generation.number.0, status.stage().as_str(), status.unfinished);
         statuses.into_iter().map(row).collect()
     }
 

@@ -17,21 +17,16 @@ const SHARD: &str = "
 
 /// `state < {message_published}` is the predicate of the index `message_open`.
 pub(crate) const OPEN: &str = "
-    SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
-        expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step, admitted_at, queued_at
+    SELECT {message_entry}, admitted_at, queued_at
     FROM message WHERE shard = :shard AND seq > :after AND state < {message_published}
     ORDER BY seq LIMIT :limit";
 
 const OPEN_MYSQL: &str = "
-    SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
-        expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step, admitted_at, queued_at
+    SELECT {message_entry}, admitted_at, queued_at
     FROM message {index:message_open} WHERE shard = :shard AND open_seq > :after
     ORDER BY open_seq LIMIT :limit";
 
-const BY_ID: &str = "
-    SELECT id, seq, event_id, work_item_id, tenant, destination, state, generation, attempt, due_at, eligible_at,
-        expire_at, bytes, ordering_key, coalesce(lane_seq, seq) AS lane_seq, step, admitted_at, queued_at
-    FROM {batch} {join} message ON id = :id";
+const BY_ID: &str = "SELECT {message_entry}, admitted_at, queued_at FROM {batch} {join} message ON id = :id";
 
 row_struct! {
     /// A shard, and its work that is not in the feed.

@@ -13,7 +13,7 @@ async fn unconfirmed_admission_sends_once() {
         assert_eq!(after(fixture.publish_one(&message).await), AfterAttempt::Published, "{loss:?}");
         sink.next().await;
         assert!(sink.received.try_recv().is_err(), "{loss:?}: sent twice");
-        let entry = fixture.stored(message.id).await.summary.entry;
+        let entry = fixture.stored(message.id).await.entry;
         assert_eq!((entry.state, entry.attempt), (MessageState::Published, 1), "{loss:?}");
     }
 }
@@ -32,8 +32,8 @@ async fn unconfirmed_outcome_is_recorded_once() {
 
         let after = after(settlements.recv().await.unwrap().result);
         let stored = fixture.stored(message.id).await;
-        let entry = &stored.summary.entry;
-        assert_eq!((entry.state, entry.attempt, stored.status), (after.state(), 1, Some(status)), "{loss:?}");
+        let entry = &stored.entry;
+        assert_eq!((entry.state, entry.attempt, stored.detail.status), (after.state(), 1, Some(status)), "{loss:?}");
         if let AfterAttempt::RetryAt(at) = after {
             assert_eq!(entry.eligible_at, at, "{loss:?}");
         }
@@ -52,9 +52,9 @@ async fn retries_reuse_webhook_id_until_dead() {
         let result = fixture.publish_one(&message).await;
         assert!(matches!(result, ClaimResult::Outcome { backoff_until: None, .. }));
         let stored = fixture.stored(message.id).await;
-        assert_eq!((stored.summary.entry.attempt, stored.status), (attempt, Some(500)));
+        assert_eq!((stored.entry.attempt, stored.detail.status), (attempt, Some(500)));
         match after(result) {
-            AfterAttempt::RetryAt(at) => assert!(at > START && stored.summary.entry.eligible_at == at),
+            AfterAttempt::RetryAt(at) => assert!(at > START && stored.entry.eligible_at == at),
             AfterAttempt::Dead => assert_eq!(attempt, RETRY.failures_max),
             other @ (AfterAttempt::Published
             | AfterAttempt::HandedOff
@@ -130,14 +130,14 @@ async fn missing_secret_consumes_no_attempts() {
             result,
             ClaimResult::Outcome { after: AfterAttempt::RetryAt(_), health: AttemptHealth::Failed, .. }
         ));
-        assert_eq!(fixture.stored(message.id).await.summary.entry.attempt, 0);
+        assert_eq!(fixture.stored(message.id).await.entry.attempt, 0);
     }
     std::fs::write(fixture.shared.directory.path().join("secrets/signing"), "whsec_b25l\n").unwrap();
     fixture.shared.advance(forebay_platform::secrets::RECHECK_AFTER);
     for attempt in 1..=RETRY.failures_max {
         let state = after(fixture.publish_one(&message).await).state();
         let expected = if attempt < RETRY.failures_max { MessageState::RetryWait } else { MessageState::Dead };
-        let entry = fixture.stored(message.id).await.summary.entry;
+        let entry = fixture.stored(message.id).await.entry;
         assert_eq!((state, entry.state, entry.attempt), (expected, expected, attempt));
     }
 }
@@ -157,7 +157,7 @@ async fn unconfirmed_refund_is_recorded_once() {
             matches!(settlements.recv().await.unwrap().result, ClaimResult::Outcome { gone: true, .. }),
             "{loss:?}"
         );
-        let entry = fixture.stored(message.id).await.summary.entry;
+        let entry = fixture.stored(message.id).await.entry;
         assert_eq!((entry.state, entry.attempt), (MessageState::RetryWait, 0), "{loss:?}");
     }
 }
@@ -171,7 +171,7 @@ async fn throttling_backs_off_without_consuming_attempts() {
     for _ in 0..8 {
         fixture.publish_one(&message).await;
     }
-    let entry = fixture.stored(message.id).await.summary.entry;
+    let entry = fixture.stored(message.id).await.entry;
     assert_eq!((entry.state, entry.attempt), (MessageState::RetryWait, 0));
     assert!(entry.eligible_at >= START + RETRY.max / 2);
 }
@@ -183,8 +183,8 @@ async fn attempt_log_has_the_first_kib_of_an_oversized_response() {
     let fixture = Fixture::new(&sink).await;
     let message = fixture.emit(1).await.remove(0);
     fixture.publish_one(&message).await;
-    let attempt = fixture.stored(message.id).await.attempts.remove(0);
-    assert_eq!((attempt.status, attempt.trace.unwrap().response), (Some(404), "x".repeat(1_024).into()));
+    let attempt = fixture.stored(message.id).await.detail.attempts.remove(0);
+    assert_eq!((attempt.status, attempt.response), (Some(404), "x".repeat(1_024)));
 }
 
 // LAN-6

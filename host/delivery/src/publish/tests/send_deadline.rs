@@ -113,7 +113,7 @@ async fn expired_lease_records_unsent_attempt() {
     fixture.publisher.publish(fixture.lease, expired, batch, fixture.latest(START), sender);
     assert!(matches!(after(settlements.recv().await.unwrap().result), AfterAttempt::RetryAt(_)));
     let stored = fixture.stored(message.id).await;
-    assert_eq!((stored.summary.entry.state, stored.uncertain_attempts), (MessageState::RetryWait, 0));
+    assert_eq!((stored.entry.state, stored.detail.uncertain_attempts), (MessageState::RetryWait, 0));
     assert!(!sink.open.has_changed().unwrap(), "unexpected connection");
 }
 
@@ -188,7 +188,7 @@ async fn checks_before_sending(body: &'static [u8]) -> Vec<Option<tokio::task::I
         fixture.shared.advance(LEASE);
         resume_tx.send(()).unwrap();
         assert_eq!(after(settlements.recv().await.unwrap().result), AfterAttempt::Expired, "check {pause_at}");
-        assert_eq!(fixture.stored(message.id).await.uncertain_attempts, 0, "check {pause_at}");
+        assert_eq!(fixture.stored(message.id).await.detail.uncertain_attempts, 0, "check {pause_at}");
         pause_at += 1;
     }
 }

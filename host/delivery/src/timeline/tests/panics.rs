@@ -84,8 +84,8 @@ async fn restart_waits_for_in_flight_attempts() {
         both
     });
     harness.wait_for_state(hanging, MessageState::Published).await;
-    let detail = harness.store.message(hanging).await.unwrap().unwrap();
-    assert_eq!((detail.summary.entry.attempt, detail.uncertain_attempts), (1, 0), "outcome should be recorded");
+    let message = harness.store.message(hanging).await.unwrap().unwrap();
+    assert_eq!((message.entry.attempt, message.detail.uncertain_attempts), (1, 0), "outcome should be recorded");
     host.stop().await;
 }
 

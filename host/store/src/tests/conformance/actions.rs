@@ -20,7 +20,7 @@ async fn hand_off_action(fixture: &Fixture) -> (MessageId, WorkItemId) {
     let (id, lease) = emit_action(fixture, fixture.action("remind", NOW)).await;
     assert_eq!(admit(fixture, lease, id, 1).await, Admission::Admitted { attempt: 1 });
     assert!(record(fixture, lease, id, 1, AfterAttempt::HandedOff).await);
-    let action = fixture.store.message(id).await.unwrap().unwrap().action.unwrap();
+    let action = fixture.store.message(id).await.unwrap().unwrap().detail.action.unwrap();
     (id, action.run.unwrap())
 }
 
@@ -51,7 +51,7 @@ async fn action_is_handed_off_once_as_its_own_work_type() {
     let claimed = claim_actions(&fixture).await;
     let [item] = &claimed[..] else { panic!("{claimed:?}") };
     assert_eq!((item.work_type, item.generation), (WorkType::WorkflowActionApply, crate::testing::GENERATION));
-    let detail = fixture.store.message(id).await.unwrap().unwrap();
+    let detail = fixture.store.message(id).await.unwrap().unwrap().detail;
     assert_eq!(detail.summary.finished_at, Some(NOW));
     let action = detail.action.unwrap();
     assert_eq!((action.name.as_str(), action.pack, action.run), ("remind", pack(), Some(item.id)));
@@ -117,7 +117,7 @@ async fn dead_action_is_listed_and_replayed_once() {
     assert_eq!(claimed.iter().map(|item| item.id).collect::<Vec<_>>(), [child]);
     assert_eq!(fixture.store.load_actions(&[child]).await.unwrap()[&child].id, id);
     let message = fixture.store.message(id).await.unwrap().unwrap();
-    assert_eq!(message.action.unwrap().run, Some(work_item), "the action still points to the original item");
+    assert_eq!(message.detail.action.unwrap().run, Some(work_item), "the action still points to the original item");
     fixture.assert_counters_match().await;
 }
 

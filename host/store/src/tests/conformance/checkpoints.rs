@@ -72,7 +72,7 @@ async fn random_key_survives_a_restart() {
 async fn uncertain_attempts_accumulate_across_generations() {
     let fixture = start().await;
     let (id, lease) = schedule_message(&fixture).await;
-    let count = async || fixture.store.message(id).await.unwrap().unwrap().uncertain_attempts;
+    let count = async || fixture.store.message(id).await.unwrap().unwrap().detail.uncertain_attempts;
     admit(&fixture, lease, id, 1).await;
     record(&fixture, lease, id, 1, AfterAttempt::RetryAt(START)).await;
     assert_eq!(count().await, 0);

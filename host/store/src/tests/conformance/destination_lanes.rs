@@ -71,7 +71,7 @@ async fn gate_persists_until_opened() {
 async fn redrive_bumps_generation_and_keeps_idempotency_key() {
     let fixture = start().await;
     let (id, lease) = schedule_message(&fixture).await;
-    let key = fixture.store.message(id).await.unwrap().unwrap().payload.idempotency_key;
+    let key = fixture.store.message(id).await.unwrap().unwrap().detail.idempotency_key;
     let redrive = async |id| fixture.store.redrive(vec![id], fixture.now()).await.unwrap().remove(0);
     assert_eq!(redrive(id).await, RedriveOutcome::NotDead(MessageState::Scheduled));
     assert_eq!(redrive(MessageId::from_bytes([9; 16])).await, RedriveOutcome::NotFound);
@@ -82,10 +82,10 @@ async fn redrive_bumps_generation_and_keeps_idempotency_key() {
     fixture.store.sequence_all().await;
 
     let message = fixture.store.message(id).await.unwrap().unwrap();
-    let entry = &message.summary.entry;
+    let entry = &message.entry;
     assert_eq!((entry.state, entry.generation, entry.attempt), (MessageState::Scheduled, 2, 0));
-    assert_eq!((entry.seq, entry.position, message.summary.finished_at), (end + 1, end + 1, None));
-    assert_eq!(message.payload.idempotency_key, key);
+    assert_eq!((entry.seq, entry.position, message.detail.summary.finished_at), (end + 1, end + 1, None));
+    assert_eq!(message.detail.idempotency_key, key);
     fixture.store.assert_counters_match().await;
     assert_eq!(admit(&fixture, lease, id, 2).await, Admission::Admitted { attempt: 1 });
 }

@@ -291,7 +291,7 @@ async fn timer_is_replaced_and_cancelled_even_after_its_handoff() {
     assert_eq!(admit(&fixture, lease, first, 1).await, Admission::Stale);
     admit(&fixture, lease, second, 1).await;
     assert!(record(&fixture, lease, second, 1, AfterAttempt::HandedOff).await);
-    let fired = fixture.store.message(second).await.unwrap().unwrap().action.unwrap().run.unwrap();
+    let fired = fixture.store.message(second).await.unwrap().unwrap().detail.action.unwrap().run.unwrap();
     assert_eq!((fixture.state(fired).await, current().await), (WorkState::Blocked, vec![second]));
     fixture.finish_next(change(None)).await;
     assert_eq!((fixture.state(fired).await, current().await), (WorkState::Ready, vec![]));
@@ -318,7 +318,7 @@ async fn actions_handed_off_together_join_their_lane_in_due_order() {
     }
     assert_eq!(fixture.store.record_outcomes(lease, outcomes, fixture.now()).await.unwrap(), [true, true]);
     for (id, expected) in [(early, WorkState::Ready), (late, WorkState::Blocked)] {
-        let fired = fixture.store.message(id).await.unwrap().unwrap().action.unwrap().run.unwrap();
+        let fired = fixture.store.message(id).await.unwrap().unwrap().detail.action.unwrap().run.unwrap();
         assert_eq!(fixture.state(fired).await, expected);
     }
 }

@@ -24,7 +24,7 @@ async fn all_messages(fixture: &Fixture, filter: &MessageFilter, limit: u32) -> 
     let mut after = None;
     loop {
         let page = fixture.store.list_messages(filter, PageRequest { after, limit }).await.unwrap();
-        items.extend(page.items.iter().map(|summary| summary.entry.id));
+        items.extend(page.items.iter().map(|summary| summary.id));
         after = page.next;
         if after.is_none() {
             return items;
@@ -97,7 +97,7 @@ async fn event_with_many_dead_actions_is_listed_once() {
     let (mut events, mut messages) = (Vec::new(), Vec::new());
     for _ in 0..3 {
         let ids = fixture.emit((0..3).map(|_| fixture.action("remind", START)).collect()).await;
-        let first = fixture.store.message(ids[0]).await.unwrap().unwrap().summary.entry;
+        let first = fixture.store.message(ids[0]).await.unwrap().unwrap().entry;
         let shard = fixture.store.shard_of(&first.tenant, &first.destination);
         let lease = super::publishing::acquire(&fixture, shard.0).await;
         for id in &ids {
@@ -278,8 +278,8 @@ async fn event_detail_includes_work_items_and_messages() {
     assert_eq!((work_item.id, work_item.state), (work_item_id, WorkState::Done));
     assert_eq!((work_item.note.as_deref(), work_item.status), (Some("two mails"), RunStatus::Succeeded));
     assert_eq!(work_item.finished_at, Some(START));
-    assert_eq!(detail.messages.iter().map(|message| message.entry.id).collect::<Vec<_>>(), emitted);
-    assert_eq!(detail.messages[0].entry.bytes, 2 + 6 + 8, "body + header name + header value");
+    assert_eq!(detail.messages.iter().map(|message| message.id).collect::<Vec<_>>(), emitted);
+    assert_eq!(detail.messages[0].bytes, 2 + 6 + 8, "body + header name + header value");
     assert!(fixture.store.event(EventId::from_bytes([9; 16])).await.unwrap().is_none());
     assert!(fixture.store.work_item(WorkItemId::from_bytes([9; 16])).await.unwrap().is_none());
     assert!(fixture.store.message(MessageId::from_bytes([9; 16])).await.unwrap().is_none());
@@ -294,7 +294,7 @@ async fn messages_are_filtered_and_paginated() {
     newest_first.reverse();
     fixture.emit(messages).await;
     fixture.store.cancel(newest_first[3], START).await.unwrap();
-    let event_id = fixture.store.message(newest_first[0]).await.unwrap().unwrap().summary.entry.event_id.unwrap();
+    let event_id = fixture.store.message(newest_first[0]).await.unwrap().unwrap().entry.event_id.unwrap();
 
     let every = |step: usize, first: usize| newest_first.iter().copied().skip(first).step_by(step).collect::<Vec<_>>();
     for (filter, expected) in [

@@ -143,9 +143,9 @@ async fn admission_starts_attempt_and_outcome_finishes_it() {
     assert!(record(&fixture, lease, id, 1, AfterAttempt::RetryAt(retry_at)).await);
     assert!(!record(&fixture, lease, id, 1, AfterAttempt::Published).await, "already recorded");
     let waiting = fixture.store.message(id).await.unwrap().unwrap();
-    assert_eq!(waiting.summary.entry.state, MessageState::RetryWait);
-    assert_eq!((waiting.summary.entry.eligible_at, waiting.summary.entry.due_at), (retry_at, NOW));
-    assert_eq!((waiting.status, waiting.error.as_deref()), (Some(503), Some("refused")));
+    assert_eq!(waiting.entry.state, MessageState::RetryWait);
+    assert_eq!((waiting.entry.eligible_at, waiting.entry.due_at), (retry_at, NOW));
+    assert_eq!((waiting.detail.status, waiting.detail.error.as_deref()), (Some(503), Some("refused")));
 
     assert_eq!(admit(&fixture, lease, id, 1).await, Admission::Admitted { attempt: 2 });
     assert!(record(&fixture, lease, id, 2, AfterAttempt::Published).await);
@@ -263,7 +263,7 @@ async fn resolving_uncertain_retry_keeps_its_position() {
         );
         assert!(entry.seq > position, "the resolution should appear in the feed");
         assert_eq!(fixture.store.count_rows().await.unwrap(), fixture.store.stats().await.unwrap());
-        let uncertain = fixture.store.message(id).await.unwrap().unwrap().uncertain_attempts;
+        let uncertain = fixture.store.message(id).await.unwrap().unwrap().detail.uncertain_attempts;
         assert_eq!(uncertain, u32::from(resolution != Resolution::Dead), "only `Dead` clears the uncertainty");
         if resolution == Resolution::Dead {
             fixture.store.redrive(vec![id], NOW).await.unwrap();
@@ -478,11 +478,13 @@ async fn attempt_log_keeps_first_and_latest_failures_and_the_success() {
     let success = OutcomeRecord { status: Some(200), trace: trace(104), ..outcome(id, 1, 1, AfterAttempt::Published) };
     fixture.store.record_outcomes(lease, vec![outcome(other, 1, 1, AfterAttempt::Dead), success], NOW).await.unwrap();
 
-    let log = fixture.store.message(id).await.unwrap().unwrap().attempts;
+    let log = fixture.store.message(id).await.unwrap().unwrap().detail.attempts;
     assert!(log.iter().map(|attempt| attempt.number).eq((1..=10).chain(14..=104)));
     for attempt in log {
         let status = if attempt.number == 104 { 200 } else { 503 };
-        assert_eq!((attempt.started_at, attempt.status, attempt.trace), (NOW, Some(status), trace(attempt.number)));
+        let crate::AttemptTrace { duration_ms, response } = trace(attempt.number).unwrap();
+        assert_eq!((attempt.started_at, attempt.status, attempt.duration_ms), (NOW, Some(status), Some(duration_ms)));
+        assert_eq!(attempt.response, String::from_utf8_lossy(&response));
     }
 }
 

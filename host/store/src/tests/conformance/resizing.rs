@@ -96,7 +96,7 @@ async fn partitions_spread_one_destination_over_shards() {
     for (destination, expected) in [("wide", 4), ("narrow", 1)] {
         let mut shards = std::collections::BTreeSet::new();
         for id in fixture.emit((0..32).map(|_| fixture.message(destination, START)).collect()).await {
-            shards.insert(fixture.store.message_shard(id).await.unwrap());
+            shards.insert(fixture.store.message(id).await.unwrap().map(|message| message.shard));
         }
         assert_eq!(shards.len(), expected, "{destination}");
     }

@@ -68,7 +68,7 @@ async fn publish(fixture: &Fixture, ids: &[MessageId]) {
 async fn event_is_deleted_after_its_messages() {
     let fixture = start().await;
     let emitted = fixture.emit(vec![fixture.message("sink", START), fixture.message("sink", START)]).await;
-    let event = fixture.store.message(emitted[0]).await.unwrap().unwrap().summary.entry.event_id.unwrap();
+    let event = fixture.store.message(emitted[0]).await.unwrap().unwrap().entry.event_id.unwrap();
     publish(&fixture, &emitted).await;
     add_newer_rows(&fixture).await;
     let counts_before = counts(&fixture).await;
@@ -186,7 +186,7 @@ async fn action_is_deleted_with_its_work_item_and_replays() {
     let lease = acquire(&fixture, shard.0).await;
     admit(&fixture, lease, id, 1).await;
     assert!(record(&fixture, lease, id, 1, AfterAttempt::HandedOff).await);
-    let apply_item = fixture.store.message(id).await.unwrap().unwrap().action.unwrap().run.unwrap();
+    let apply_item = fixture.store.message(id).await.unwrap().unwrap().detail.action.unwrap().run.unwrap();
     add_newer_rows(&fixture).await;
     fixture.advance(31 * DAY);
     assert_eq!(run_retention(&fixture, &POLICY).await, rows(0, 0, 0), "the action has not been applied");
@@ -228,7 +228,7 @@ async fn action_inherits_queue_class_of_emitter() {
     let lease = acquire(&fixture, shard.0).await;
     admit(&fixture, lease, id, 1).await;
     assert!(record(&fixture, lease, id, 1, AfterAttempt::HandedOff).await);
-    let apply_item = fixture.store.message(id).await.unwrap().unwrap().action.unwrap().run.unwrap();
+    let apply_item = fixture.store.message(id).await.unwrap().unwrap().detail.action.unwrap().run.unwrap();
     assert_eq!(fixture.store.work_item(apply_item).await.unwrap().unwrap().queue_class, QueueClass::Bulk);
 }
 
@@ -406,7 +406,9 @@ async fn message_bodies_are_compressed_in_parts_and_deleted_with_their_message()
         let body = bytes::Bytes::from(b"1234567".repeat(length.div_ceil(7))).slice(..length);
         let ids = fixture.emit(vec![NewMessage { body: body.clone(), ..fixture.message("sink", START) }]).await;
         assert!(fixture.store.payloads(&ids).await.unwrap()[0].body == body);
-        assert!(fixture.store.message(ids[0]).await.unwrap().unwrap().payload.body == body);
+        assert!(
+            fixture.store.message(ids[0]).await.unwrap().unwrap().detail.body == forebay_api::Body::from_bytes(&body)
+        );
         fixture.store.cancel(ids[0], START).await.unwrap();
     }
     let mut raw = RawConnection::open(&fixture).await;

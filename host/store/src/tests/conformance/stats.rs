@@ -361,7 +361,7 @@ async fn negative_counter_is_clamped_and_reported() {
     raw.execute("UPDATE work_item_counter SET count = -1").await;
     let stats = fixture.store.stats().await.unwrap();
     assert!(stats.work_items.values().all(|count| *count == 0), "{stats:?}");
-    assert!(fixture.store.list_generations(None).await.unwrap().iter().all(|status| status.unfinished.is_empty()));
+    assert!(fixture.store.list_generations(None).await.unwrap().iter().all(|status| status.unfinished == 0));
     let rows = fixture.store.processing_rows(&pack(), fixture.now()).await.unwrap();
     assert_eq!((rows.rows, rows.stale), (0, 0));
     fixture.store.queue_mark(&pack()).await.unwrap();

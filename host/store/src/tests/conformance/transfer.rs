@@ -184,8 +184,12 @@ async fn host_does_not_leave_its_sqlite_store_behind() {
         let options = StoreOptions { database_url: Some(url.parse().unwrap()), ..fixture.options.clone() };
         Store::open(options, Env::system())
     };
+    let resize = async |data: &Path| resize_shards(data, Some(&url.parse().unwrap()), 2, &mut |_| {}).await;
+    assert_fails(resize(&fixture.options.data).await, "the database is empty");
     assert_fails(on_server(&fixture).await, "the database is empty");
     move_to(&fixture, &url).await.unwrap();
+    // A resize is no use of the copy, which can still become outdated and be replaced.
+    resize(&fixture.options.data).await.unwrap();
     fixture.reopen().await;
     fixture.store.close().await;
     assert_fails(on_server(&fixture).await, "has been used since it was copied");

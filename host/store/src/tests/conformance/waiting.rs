@@ -26,7 +26,7 @@ async fn sleep_is_a_timer_that_can_race_a_request() {
     let stored = steps(&fixture, id).await;
     assert_eq!(Vec::from_iter(stored.iter().map(|step| step.operation.clone())), operations);
     for (step, due_at) in stored.iter().zip([START + DAY, START + LEASE]) {
-        assert_eq!(fixture.store.message(step.message).await.unwrap().unwrap().summary.entry.due_at, due_at);
+        assert_eq!(fixture.store.message(step.message).await.unwrap().unwrap().entry.due_at, due_at);
     }
     assert_eq!(fixture.state(id).await, WorkState::Waiting);
 
@@ -39,6 +39,20 @@ async fn sleep_is_a_timer_that_can_race_a_request() {
     assert_eq!(outcomes(&fixture, id).await, ["withdrawn", "", "response"]);
     assert!(fixture.claim(8).await.is_empty(), "a timer must not be handed off as an action");
     assert_settled(&fixture).await;
+}
+
+// SLP-1
+#[apply(all_engines)]
+#[tokio::test]
+async fn operator_cannot_end_a_sleep_early() {
+    let fixture = start().await;
+    let id = run_with(&fixture, [Operation::Sleep(Due::After(DAY))]).await;
+    let timer = steps(&fixture, id).await[0].message;
+    assert_eq!(fixture.store.cancel(timer, START).await.unwrap(), CancelOutcome::StepTimer);
+    assert_eq!(fixture.store.reschedule(timer, START).await.unwrap(), RescheduleOutcome::StepTimer);
+    assert_eq!(fixture.store.delay(timer, LEASE, START).await.unwrap(), RescheduleOutcome::StepTimer);
+    assert_eq!(fixture.store.message(timer).await.unwrap().unwrap().entry.due_at, START + DAY);
+    assert_eq!(fixture.state(id).await, WorkState::Waiting);
 }
 
 // SLP-1
