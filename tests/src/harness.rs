@@ -66,6 +66,11 @@ impl Harness {
         Ok(Self { deployment: deployment(packs, &settings)?, sink, host: None })
     }
 
+    /// Lets the URLs that tenants choose, such as their token endpoints, be on loopback from the next start.
+    pub fn allow_loopback_for_tenants(&mut self) {
+        self.deployment.host.env.push(("FOREBAY_PUBLISH_TENANT_NETWORKS", "127.0.0.0/8".to_owned()));
+    }
+
     /// Starts the host and waits until it is ready. Panics if it is already running.
     pub async fn restart(&mut self) -> anyhow::Result<()> {
         assert!(self.host.is_none(), "host is already running");

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use forebay_api as api;
 use forebay_core::model::verification::Verification;
-use forebay_inbound::intake::{Apps, RouteEntry, RouteSecret, RouteTable};
+use forebay_inbound::intake::{Apps, RouteEntry, RouteTable};
 use forebay_platform::secrets::Secrets;
 
 use crate::console;
@@ -47,7 +47,6 @@ impl IntakeRoutes {
             Verification::Signature { .. } => "signature",
         };
         let app = entry.route.app.as_ref().map(|app| app.name.clone());
-        let public_url = self.public_url.as_deref();
         api::Route {
             name: entry.route.path.clone(),
             url: format!("{base}{}", entry.path()),
@@ -56,9 +55,7 @@ impl IntakeRoutes {
             verification: verification.to_owned(),
             secret: entry.route.verification.secret().filter(|_| app.is_none()).cloned(),
             app,
-            problem: RouteSecret::for_route(entry)
-                .find_map(|secret| secret.check(&self.secrets, public_url).err())
-                .or_else(|| self.apps.check_route(entry, &self.secrets, public_url).err()),
+            problem: self.apps.check_route(entry, &self.secrets, self.public_url.as_deref()).err(),
         }
     }
 }

@@ -87,23 +87,6 @@ struct PollState {
     logged_errors: BTreeMap<DestinationName, String>,
 }
 
-/// Status of one destination on this host.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DestinationEntry {
-    /// Destination name.
-    pub name: DestinationName,
-    /// Effective settings, or `None` if the destination was removed or is invalid on this host.
-    pub destination: Option<Destination>,
-    /// Whether the settings come from this host's configuration.
-    pub configured: bool,
-    /// The stored row with this name, if any.
-    pub stored: Option<DestinationRow>,
-    /// Reason why the stored document is invalid on this host.
-    pub error: Option<String>,
-    /// Tenants whose signing secret is missing or invalid on this host, with the reason.
-    pub secret_errors: Vec<(TenantName, String)>,
-}
-
 impl DestinationRegistry {
     /// Creates a registry and loads the stored destinations.
     pub async fn open(deps: DestinationDeps) -> Result<Self, StoreError> {
@@ -180,13 +163,10 @@ impl DestinationRegistry {
     pub fn check(&self, name: &DestinationName, document: &str) -> Result<(Destination, Vec<String>), Vec<String>> {
         let DestinationDeps { in_flight_max, check_capacity, .. } = &self.shared.deps;
         let destination = parse_destination(name, document, *in_flight_max)?;
-        let secret_errors = self.secret_errors(&destination);
-        if !secret_errors.is_empty()
-            && (name.is_owned() || secret_errors.len() == self.shared.deps.configured_tenants.len())
-        {
-            return Err(secret_errors.into_iter().take(1).map(|(_, reason)| reason).collect());
+        let mut warnings = Vec::from_iter(self.missing_secrets(&destination).into_iter().map(|secret| secret.reason));
+        if !warnings.is_empty() && (name.is_owned() || warnings.len() == self.shared.deps.configured_tenants.len()) {
+            return Err(vec![warnings.swap_remove(0)]);
         }
-        let mut warnings: Vec<String> = secret_errors.into_iter().map(|(_, reason)| reason).collect();
         let current = self.shared.current.borrow();
         if !name.is_owned() {
             warnings.extend(check_capacity(current.shared().count() + usize::from(current.get(name).is_none())));
@@ -204,30 +184,12 @@ impl DestinationRegistry {
     }
 
     /// Returns the destinations of `owner`, or the shared ones, in name order. Reads from the store.
-    pub async fn entries(&self, owner: Option<&TenantName>) -> Result<Vec<DestinationEntry>, StoreError> {
-        let rows = self.shared.deps.store.destinations(owner).await?;
-        let mut entries: BTreeMap<DestinationName, DestinationEntry> = BTreeMap::new();
-        for destination in self.shared.deps.configured.values().filter(|_| owner.is_none()) {
-            let entry = DestinationEntry {
-                name: destination.name.clone(),
-                destination: Some(Destination::clone(destination)),
-                configured: true,
-                stored: None,
-                error: None,
-                secret_errors: self.secret_errors(destination),
-            };
-            entries.insert(destination.name.clone(), entry);
-        }
-        for row in rows {
-            match entries.get_mut(&row.name) {
-                Some(entry) => entry.stored = Some(row),
-                None => {
-                    let entry = self.stored_entry(row);
-                    entries.insert(entry.name.clone(), entry);
-                }
-            }
-        }
-        Ok(entries.into_values().collect())
+    pub async fn statuses(&self, owner: Option<&TenantName>) -> Result<Vec<DestinationStatus>, StoreError> {
+        let DestinationDeps { configured, store, .. } = &self.shared.deps;
+        let configured = configured.values().filter(|_| owner.is_none());
+        let mut rows = BTreeMap::from_iter(configured.map(|destination| (destination.name.clone(), None)));
+        rows.extend(store.destinations(owner).await?.into_iter().map(|row| (row.name.clone(), Some(row))));
+        Ok(rows.into_iter().map(|(name, row)| self.status(name, row.as_ref())).collect())
     }
 
     /// Runs [`check`] on the shared destinations, and looks for those that packs emit to, which `referenced` lists.
@@ -245,31 +207,42 @@ impl DestinationRegistry {
         Ok(findings)
     }
 
-    /// Builds the entry for a stored destination that the configuration does not override.
-    fn stored_entry(&self, row: DestinationRow) -> DestinationEntry {
-        let parsed = parse_destination(&row.name, &row.document, self.shared.deps.in_flight_max);
-        let (destination, error) = match parsed {
-            _ if row.removed => (None, None),
-            Ok(destination) => (Some(destination), None),
-            Err(problems) => (None, Some(problems.join("; "))),
+    /// Describes a destination that is configured, has a stored `row`, or both.
+    fn status(&self, name: DestinationName, row: Option<&DestinationRow>) -> DestinationStatus {
+        let DestinationDeps { configured, in_flight_max, .. } = &self.shared.deps;
+        let (origin, destination, error) = match (configured.get(&name), row.filter(|row| !row.removed)) {
+            (Some(destination), set) => {
+                let error = "also set through the API, but this host's configuration file takes precedence";
+                (DestinationOrigin::Configuration, Some(destination.clone()), set.map(|_| error.to_owned()))
+            }
+            (None, Some(row)) => match parse_destination(&name, &row.document, *in_flight_max) {
+                Ok(destination) => (DestinationOrigin::Set, Some(destination), None),
+                Err(problems) => (DestinationOrigin::Set, None, Some(problems.join("; "))),
+            },
+            (None, None) => (DestinationOrigin::Removed, None, None),
         };
-        let secret_errors = destination.as_ref().map_or_else(Vec::new, |destination| self.secret_errors(destination));
-        DestinationEntry {
-            name: row.name.clone(),
-            destination,
-            configured: false,
-            stored: Some(row),
+        DestinationStatus {
+            name,
+            origin,
+            version: row.map(|row| row.version),
+            settings: destination.as_ref().map(Into::into),
             error,
-            secret_errors,
+            missing_secrets: destination.iter().flat_map(|destination| self.missing_secrets(destination)).collect(),
+            pending: None,
+            created_at: row.map(|row| row.created_at),
+            changed_at: row.map(|row| row.changed_at),
         }
     }
 
-    fn secret_errors(&self, destination: &Destination) -> Vec<(TenantName, String)> {
+    fn missing_secrets(&self, destination: &Destination) -> Vec<MissingSecret> {
         let DestinationDeps { configured_tenants, secrets, .. } = &self.shared.deps;
         let check = |tenant: &TenantName| publish::check_secret(destination, tenant, secrets).err();
         let owner = destination.name.owner();
         let senders = if owner.is_some() { owner.as_slice() } else { configured_tenants.as_slice() };
-        senders.iter().filter_map(|tenant| Some((tenant.clone(), check(tenant)?))).collect()
+        senders
+            .iter()
+            .filter_map(|tenant| Some(MissingSecret { tenant: tenant.clone(), reason: check(tenant)? }))
+            .collect()
     }
 
     /// Applies the stored destinations that have changed.
@@ -397,31 +370,3 @@ fn duplicate_warning(name: &DestinationName) -> Finding {
 
 #[cfg(test)]
 mod tests;
-
-impl From<DestinationEntry> for DestinationStatus {
-    fn from(
-        DestinationEntry { name, destination, configured, stored, error, secret_errors }: DestinationEntry,
-    ) -> Self {
-        let is_set = stored.as_ref().map(|row| !row.removed);
-        let overridden = (configured && is_set == Some(true))
-            .then(|| "also set through the API, but this host's configuration file takes precedence".to_owned());
-        Self {
-            name,
-            origin: match (configured, is_set) {
-                (true, _) => DestinationOrigin::Configuration,
-                (false, Some(false)) => DestinationOrigin::Removed,
-                (false, _) => DestinationOrigin::Set,
-            },
-            version: stored.as_ref().map(|row| row.version),
-            settings: destination.as_ref().map(Into::into),
-            error: error.or(overridden),
-            missing_secrets: secret_errors
-                .into_iter()
-                .map(|(tenant, reason)| MissingSecret { tenant, reason })
-                .collect(),
-            pending: None,
-            created_at: stored.as_ref().map(|row| row.created_at),
-            changed_at: stored.as_ref().map(|row| row.changed_at),
-        }
-    }
-}

@@ -108,7 +108,7 @@ impl OperationalEvents {
 
     async fn lost_authorizations(&self) -> Vec<IncidentKey> {
         let mut keys = Vec::new();
-        for id in self.credentials.ids(&Listing::ALL) {
+        for id in self.credentials.ids(None, &Listing::ALL) {
             // A credential that awaits its first authorization has neither an error nor an expired token.
             if let Ok(status) = self.credentials.status(&id)
                 && status.state == CredentialState::NeedsAuthorization

@@ -77,7 +77,7 @@ async fn route_conflict_fails_startup_before_install() {
     let packs = vec![unloadable_pack("one", "same"), unloadable_pack("other", "same")];
     let error = Supervisor::start(options(), packs, deps(&harness)).await.err().unwrap();
     assert!(
-        matches!(&error, SuperviseError::Conflict(forebay_inbound::intake::RouteConflict::Path { path, .. }) if path == "same"),
+        matches!(&error, SuperviseError::Conflict(conflict) if conflict.to_string().contains("route `same`")),
         "{error}"
     );
     assert_eq!(harness.store.serving_generations().await.unwrap().len(), before);

@@ -84,12 +84,9 @@ impl Hold {
 
 impl Tenants {
     /// Grants one request and counts it against the rate limits, or says when to ask again. Never waits for the network.
-    pub fn try_access(&self, tenant: &TenantName, destination: &Destination, traffic: Traffic) -> Result<Access, Hold> {
-        self.try_access_as(None, tenant, destination, traffic)
-    }
-
-    /// Like [`Self::try_access`], for a step or read of `run`. The run only matters while the tenant is connecting.
-    pub fn try_access_as(
+    ///
+    /// `run` is the run whose step or read it is. That only matters while the tenant is connecting.
+    pub fn try_access(
         &self,
         run: Option<WorkItemId>,
         tenant: &TenantName,
@@ -328,15 +325,11 @@ impl Access {
         if let Some((observer, credential)) = self.observer.as_ref().zip(self.credential.as_ref()) {
             observer.count_response(credential, verdict);
         }
-        matches!(verdict, Verdict::Unauthorized(_)) && self.report_unauthorized()
-    }
-
-    /// Reports a `401` response. Returns `true` if the next request will use a new access token.
-    pub(crate) fn report_unauthorized(&self) -> bool {
-        if let Some(credential) = self.credential.as_ref().filter(|_| self.is_renewable) {
+        let renews = self.is_renewable && matches!(verdict, Verdict::Unauthorized(_));
+        if let Some(credential) = self.credential.as_ref().filter(|_| renews) {
             credential.reject();
         }
-        self.is_renewable
+        renews
     }
 
     /// Overwrites verbatim copies of the credential, and of the base URL's query parameters, with asterisks.

@@ -71,6 +71,11 @@ fn open_host(fixture: &Fixture, env: Env) -> Tenants {
     Tenants::new(fixture.store.clone(), TenantDirectory::default(), secrets, clients, env)
 }
 
+async fn submit(host: &Tenants, tenant: &str, spec: Value) -> Result<(), TenantError> {
+    let spec = serde_json::from_value(spec).unwrap();
+    host.credentials.submit(&id(tenant), Change::Replace(&spec), Author::Operator { force: false }).await
+}
+
 impl Cluster {
     async fn new() -> Self {
         let fixture = Fixture::new().await;
@@ -82,12 +87,12 @@ impl Cluster {
 
     async fn set(&self, tenant: &str, spec: Value) {
         self.fixture.store.ensure_tenants(id(tenant).tenant.as_slice(), self.fixture.now()).await.unwrap();
-        self.hosts[0].credentials.set(&id(tenant), &serde_json::from_value(spec).unwrap()).await.unwrap();
+        submit(&self.hosts[0], tenant, spec).await.unwrap();
         self.hosts[1].resources.sync().await.unwrap();
     }
 
     fn access(&self, host: usize) -> Result<Access, Hold> {
-        self.hosts[host].try_access(&tenant(), &self.destination, Traffic::Messages)
+        self.hosts[host].try_access(None, &tenant(), &self.destination, Traffic::Messages)
     }
 
     /// Returns the header value that the second host would send, or the reason for its hold.
@@ -124,7 +129,7 @@ impl Cluster {
     async fn exhaust(&self, host: usize, tenant: &str, traffic: Traffic) -> u32 {
         let mut granted = 0;
         loop {
-            match self.hosts[host].try_access(&tenant.parse().unwrap(), &self.destination, traffic) {
+            match self.hosts[host].try_access(None, &tenant.parse().unwrap(), &self.destination, traffic) {
                 Ok(_) => granted += 1,
                 Err(hold) if hold.retry_in > Duration::from_millis(5) => return granted,
                 Err(hold) => forebay_platform::env::sleep(hold.retry_in).await,
@@ -150,7 +155,7 @@ async fn static_credentials_are_sent_protected_and_masked() {
     }
     assert_eq!(access.mask(format!("a {TOKEN} b").into()), "a ******************* b");
     for spec in [bearer(""), bearer("a\nb"), json!({"type": "api_key", "header": "host", "key": "k"})] {
-        let result = cluster.hosts[0].credentials.set(&id("acme"), &serde_json::from_value(spec).unwrap()).await;
+        let result = submit(&cluster.hosts[0], "acme", spec).await;
         assert!(matches!(result, Err(TenantError::Invalid(_))));
     }
 }
@@ -231,7 +236,8 @@ async fn only_hops_below_the_base_url_are_signed() {
 async fn decoder_windows_are_bounded_and_shared() {
     let cluster = Cluster::new().await;
     let destination = Destination::new("plain".parse().unwrap(), "http://plain.example/".parse().unwrap());
-    let access = |tenant: &str| cluster.hosts[0].try_access(&tenant.parse().unwrap(), &destination, Traffic::Reads);
+    let access =
+        |tenant: &str| cluster.hosts[0].try_access(None, &tenant.parse().unwrap(), &destination, Traffic::Reads);
     let (acme, other) = (access("acme").unwrap(), access("other").unwrap());
     // The body is an empty `br` stream with the largest window.
     let sink = Sink::start(|request| {
@@ -368,13 +374,16 @@ async fn refresh_is_single_flight_and_never_loses_the_grant() {
     .await;
     cluster.set("acme", oauth(&endpoint)).await;
     assert_eq!(cluster.header_after(Duration::ZERO).await, "Bearer a1");
-    assert!(!cluster.access(1).unwrap().report_unauthorized(), "a new token is not replaced");
+    assert!(
+        !cluster.access(1).unwrap().report(forebay_core::http::Verdict::Unauthorized(None)),
+        "a new token is not replaced"
+    );
     cluster.set("acme", oauth(&endpoint)).await;
     assert_eq!(cluster.header_after(HOUR - HOUR / 20).await, "Bearer a1", "a failed early refresh blocks nothing");
     assert_eq!(cluster.state("acme"), CredentialState::Failing);
     assert_eq!(cluster.header_after(HOUR).await, "Bearer a2");
     cluster.fixture.clock.advance(HOUR / 60);
-    assert!(cluster.access(1).unwrap().report_unauthorized());
+    assert!(cluster.access(1).unwrap().report(forebay_core::http::Verdict::Unauthorized(None)));
     assert_eq!(cluster.header_after(Duration::ZERO).await, "Bearer a3");
     cluster.fixture.clock.advance(24 * HOUR);
     cluster.hosts[0].credentials.refresh_idle().await;
@@ -478,14 +487,25 @@ async fn host_that_shuts_down_finishes_its_refresh_and_starts_no_other() {
     assert_eq!(spent_tokens(&mut endpoint).len(), 0);
 }
 
-// CRD-5
+// CRD-5, TEN-3
 #[tokio::test]
 async fn token_requests_obey_the_address_guard() {
-    let cluster = Cluster::new().await;
-    let url = "http://169.254.169.254/";
-    cluster.set("acme", json!({"type": "oauth2", "token_url": url, "client_id": "c", "client_secret": "s"})).await;
+    let mut endpoint = token_endpoint([reply(200, r#"{"access_token":"a1"}"#)]).await;
+    let mut cluster = Cluster::new().await;
+    cluster.set("acme", oauth(&endpoint)).await;
+    // The tenant is in the configuration file, and only the operator's networks contain the endpoint.
+    let Fixture { store, env, directory, .. } = &cluster.fixture;
+    for host in &mut cluster.hosts {
+        let secrets = Secrets::open(directory.path(), env.clone()).unwrap();
+        let clients = TokenClients { operator: Client::allowing(&["127.0.0.0/8"]), tenant: Client::allowing(&[]) };
+        *host = Tenants::new(store.clone(), TenantDirectory::new([tenant()]), secrets, clients, env.clone());
+        host.resources.sync().await.unwrap();
+    }
     let reason = cluster.header_after(Duration::ZERO).await;
-    assert!(reason.contains("allow_networks"), "{reason}");
+    assert!(reason.contains("allow_networks") && reason.contains("tenant_networks"), "{reason}");
+    assert_eq!(spent_tokens(&mut endpoint).len(), 0);
+    assert!(matches!(submit(&cluster.hosts[0], "acme", oauth(&endpoint)).await, Err(TenantError::Invalid(_))));
+    submit(&cluster.hosts[0], "", oauth(&endpoint)).await.unwrap();
 }
 
 // CRD-6

@@ -143,6 +143,7 @@ async fn tenant_admin_cannot_escalate() -> anyhow::Result<()> {
     host_wide.get("whoami").await;
 
     let bearer = json!({"type": "bearer", "token": "secret"});
+    let private = json!({"type": "oauth2", "token_url": "http://127.0.0.1:9", "client_id": "a", "client_secret": "s"});
     for (status, line, body) in [
         (403, "POST tokens", json!({"name": "longer", "roles": ["read"], "expires_at": "2200-01-01T00:00:00Z"})),
         (400, "POST tokens?tenant=", json!({"name": "wider", "roles": ["read"]})),
@@ -152,7 +153,7 @@ async fn tenant_admin_cannot_escalate() -> anyhow::Result<()> {
         (200, "PUT credentials/crm", bearer.clone()),
         (403, "PUT credentials/crm?shared=true", bearer),
         (403, "PUT destinations/sink/bindings/demo", json!({"url": "https://example.com"})),
-        (403, "PUT credentials/crm", json!({"type": "oauth2", "token_url": "http://127.0.0.1:9", "client_id": "a"})),
+        (422, "PUT credentials/crm", private),
         (403, "PUT destinations/shared", json!({"url": "https://example.com"})),
         (403, "POST messages", json!({"destination": "sink", "body": 1})),
         (403, "POST lanes/gate", json!({"destination": "other.crm", "gate": "closed"})),

@@ -129,6 +129,7 @@ async fn rotating_grant_survives_two_hosts_and_200_flows() -> anyhow::Result<()>
     let mut second = Harness::prepare_with_sink(Arc::clone(&first.sink), &["scripted"], &settings)?;
     first.deployment.host.intake = provider.intake;
     for host in [&mut first, &mut second] {
+        host.allow_loopback_for_tenants();
         host.deployment.add_secret("credentials.key", &"k".repeat(32))?;
         host.restart().await?;
     }

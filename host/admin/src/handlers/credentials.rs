@@ -233,12 +233,11 @@ async fn list(
     let services = deps.synced_services().await?;
     let credentials = services.tenants().credentials();
     let mut ids = match (name, account) {
-        (None, None) => credentials.ids(&page.listing(tenant)),
-        (Some(name), None) => credentials.ids_named(&name, &page.listing(tenant)),
+        (name, None) => credentials.ids(name.as_ref(), &page.listing(tenant)),
         (Some(name), Some(account)) => {
             let owner = credentials.account_owner(&name, &account);
             let is_listed = owner.is_some() && (tenant.is_none() || tenant == owner);
-            if is_listed { credentials.ids_named(&name, &page.listing(owner)) } else { Vec::new() }
+            if is_listed { credentials.ids(Some(&name), &page.listing(owner)) } else { Vec::new() }
         }
         (None, Some(_)) => return Err(ApiError::Unprocessable("`account` needs the app's `name`".to_owned())),
     };

@@ -5,9 +5,10 @@ use std::sync::LazyLock;
 use axum::Json;
 use axum::extract::State;
 use forebay_api::{self as api, convert_whole_floats};
+use forebay_core::model::destination::{API_DESTINATIONS_MAX, OWNED_DESTINATIONS_MAX};
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::names::{DestinationName, TenantName};
-use forebay_delivery::destinations::{DestinationEntry, DestinationRegistry, RawDestination};
+use forebay_delivery::destinations::{DestinationRegistry, RawDestination};
 use forebay_delivery::publish::Publisher;
 use forebay_store::{
     DestinationChange, DestinationRow, GateChange, GateOrigin, PENDING_COUNT_MAX, ResourceOp, ResourceOutcome,
@@ -92,15 +93,14 @@ struct Owner {
 }
 
 async fn list(State(deps): Deps, Query(Owner { tenant }): Query<Owner>) -> Reply<api::Destinations> {
-    let entries = deps.services()?.destinations.entries(tenant.as_ref()).await?;
-    let items = entries.into_iter().map(api::DestinationStatus::from).collect();
+    let items = deps.services()?.destinations.statuses(tenant.as_ref()).await?;
     Ok(Json(api::Destinations { items }))
 }
 
 async fn show(State(deps): Deps, Path(name): Path<DestinationName>) -> Reply<api::DestinationStatus> {
-    let entry = find(&deps.services()?.destinations, &name).await?.ok_or_else(|| not_found(&name))?;
+    let status = find(&deps.services()?.destinations, &name).await?;
     let pending = deps.store.count_pending(&name).await?;
-    Ok(Json(api::DestinationStatus { pending: Some(pending), ..api::DestinationStatus::from(entry) }))
+    Ok(Json(api::DestinationStatus { pending: Some(pending), ..status }))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -151,11 +151,11 @@ async fn set(
 ) -> Reply<api::DestinationUpdated> {
     let Services { destinations: registry, publisher, .. } = &*deps.services()?;
     if registry.is_configured(&name) {
-        return Err(ApiError::Configured(name.to_string()));
+        return Err(read_only(&name));
     }
     // The secret may just have been stored through another host.
     registry.tenants().resources().sync().await?;
-    let row = find_row(registry, &name).await?;
+    let row = find_row(deps, &name).await?;
     let live_row = row.as_ref().filter(|row| !row.removed);
     let current: Document = live_row.and_then(|row| serde_json::from_str(&row.document).ok()).unwrap_or_default();
     let mut document = update(current.clone());
@@ -177,17 +177,14 @@ async fn set(
     {
         let pending = deps.store.count_pending(&name).await?;
         if pending.messages > 0 || pending.has_more {
-            return Err(ApiError::MessagesPending(format!(
-                "{} for `{name}`, and changing `ordering` would affect their delivery order: wait for them to finish, or pass \
-                 reorder=true (--reorder) to rebuild the indexes of their shards",
-                describe_pending(pending)
-            )));
+            let advice = ", and changing `ordering` would affect their delivery order: wait for them to finish, or \
+                          pass reorder=true (--reorder) to rebuild the indexes of their shards";
+            return Err(messages_pending(&name, pending, advice));
         }
     }
     let expected = version.unwrap_or(live_row.map_or(0, |row| row.version));
     change(deps, &name, ResourceOp::Set(document), expected).await?;
-    let entry = find(registry, &name).await?.ok_or_else(|| not_found(&name))?;
-    Ok(Json(api::DestinationUpdated { destination: entry.into(), notes }))
+    Ok(Json(api::DestinationUpdated { destination: find(registry, &name).await?, notes }))
 }
 
 /// Returns a note on the stored keys that have taken precedence over a preset, if there are any.
@@ -226,8 +223,8 @@ async fn remove(
 ) -> Reply<api::DestinationRemoved> {
     let registry = &deps.services()?.destinations;
     let configured = registry.is_configured(&name);
-    let row = find_row(registry, &name).await?;
-    let row = row.ok_or_else(|| if configured { ApiError::Configured(name.to_string()) } else { not_found(&name) })?;
+    let row = find_row(&deps, &name).await?;
+    let row = row.ok_or_else(|| if configured { read_only(&name) } else { not_found(&name) })?;
     let pending = deps.store.count_pending(&name).await?;
     // A destination that is also in the configuration file remains usable after its row is removed.
     let has_pending = !configured && (pending.messages > 0 || pending.has_more);
@@ -237,11 +234,9 @@ async fn remove(
         (true, true) => return Err(not_found(&name)),
         (true, false) if options.pending.is_some() => ResourceOp::Remove,
         (true, false) => {
-            return Err(ApiError::MessagesPending(format!(
-                "{} for `{name}`: wait for delivery, cancel them, or pass pending=wait (--pending wait) to keep them until the \
-                 destination is set again",
-                describe_pending(pending)
-            )));
+            let advice = ": wait for delivery, cancel them, or pass pending=wait (--pending wait) to keep them until \
+                          the destination is set again";
+            return Err(messages_pending(&name, pending, advice));
         }
     };
     let expected = options.version.unwrap_or(if row.removed { 0 } else { row.version });
@@ -258,13 +253,14 @@ async fn remove(
     Ok(Json(api::DestinationRemoved { name, version, pending }))
 }
 
-async fn find(registry: &DestinationRegistry, name: &DestinationName) -> Result<Option<DestinationEntry>, ApiError> {
-    Ok(registry.entries(name.owner().as_ref()).await?.into_iter().find(|entry| entry.name == *name))
+async fn find(registry: &DestinationRegistry, name: &DestinationName) -> Result<api::DestinationStatus, ApiError> {
+    let statuses = registry.statuses(name.owner().as_ref()).await?;
+    statuses.into_iter().find(|status| status.name == *name).ok_or_else(|| not_found(name))
 }
 
 /// Returns the destination's database row, if it has one.
-async fn find_row(registry: &DestinationRegistry, name: &DestinationName) -> Result<Option<DestinationRow>, ApiError> {
-    Ok(find(registry, name).await?.and_then(|entry| entry.stored))
+async fn find_row(deps: &AdminDeps, name: &DestinationName) -> Result<Option<DestinationRow>, ApiError> {
+    Ok(deps.store.destinations(name.owner().as_ref()).await?.into_iter().find(|row| row.name == *name))
 }
 
 async fn change(
@@ -281,28 +277,42 @@ async fn change(
             Ok(version)
         }
         ResourceOutcome::NoTenant => Err(ApiError::NotFound(format!("the tenant of destination `{name}`"))),
-        ResourceOutcome::Stale(0) => Err(ApiError::VersionConflict(format!("destination `{name}` is not set"))),
         ResourceOutcome::Stale(version) => {
-            Err(ApiError::VersionConflict(format!("destination `{name}` is now at version {version}")))
+            let state = if version == 0 { "not set".to_owned() } else { format!("now at version {version}") };
+            Err(ApiError::new(codes::VERSION_CONFLICT, format!("update rejected: destination `{name}` is {state}")))
         }
         ResourceOutcome::NotFound => Err(not_found(name)),
         ResourceOutcome::Taken => unreachable!("destinations have no unique key"),
-        ResourceOutcome::TooMany => Err(ApiError::TooManyDestinations),
+        ResourceOutcome::TooMany => Err(ApiError::new(
+            codes::TOO_MANY_DESTINATIONS,
+            format!(
+                "the limit of {API_DESTINATIONS_MAX} shared destinations, or {OWNED_DESTINATIONS_MAX} per tenant, has \
+                 been reached: remove an unused one first"
+            ),
+        )),
     }
+}
+
+fn read_only(name: &DestinationName) -> ApiError {
+    ApiError::new(
+        codes::CONFIGURED,
+        format!("destination `{name}` is defined in this host's configuration file: edit the file and restart"),
+    )
 }
 
 pub(super) fn not_found(name: &DestinationName) -> ApiError {
     ApiError::NotFound(format!("destination `{name}`"))
 }
 
-/// Formats a count of pending messages, for example `3 messages are pending`.
-fn describe_pending(pending: api::PendingMessages) -> String {
-    match pending {
+/// Returns an error such as ``3 messages are pending for `crm` ``, followed by `advice`.
+fn messages_pending(name: &DestinationName, pending: api::PendingMessages, advice: &str) -> ApiError {
+    let count = match pending {
         api::PendingMessages { messages: PENDING_COUNT_MAX.., .. } => {
             format!("more than {PENDING_COUNT_MAX} messages are pending")
         }
         api::PendingMessages { messages, has_more: true } => format!("at least {messages} messages are pending"),
         api::PendingMessages { messages: 1, .. } => "1 message is pending".to_owned(),
         api::PendingMessages { messages, .. } => format!("{messages} messages are pending"),
-    }
+    };
+    ApiError::new(codes::MESSAGES_PENDING, format!("{count} for `{name}`{advice}"))
 }

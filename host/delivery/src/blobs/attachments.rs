@@ -12,7 +12,7 @@ use forebay_platform::semaphore::FairPermit;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use object_store::ObjectStoreExt as _;
 
-use super::{Blobs, Unavailable};
+use super::{Blobs, Unavailable, object_path};
 
 /// The reason why a request with attachments cannot be sent.
 #[derive(Debug, PartialEq, Eq)]
@@ -66,7 +66,7 @@ impl Blobs {
         }
         pieces.push(Piece::Inline(body));
         for blob in usable.values() {
-            if self.attempt(blob.id, self.objects.head(&self.path(blob.id))).await?.size != blob.size {
+            if self.attempt(blob.id, self.objects.head(&object_path(blob.id))).await?.size != blob.size {
                 return Err(self.fail(Unavailable::Missing, format!("{} has the wrong size", blob.id)).into());
             }
         }

@@ -20,7 +20,7 @@ use object_store::{MultipartId, ObjectMeta, ObjectStoreExt as _};
 use tokio::time::timeout_at;
 use tokio_util::sync::CancellationToken;
 
-use super::{BLOBS, Backend, Blobs, OPERATION_TIMEOUT, Unavailable};
+use super::{BLOBS, Backend, Blobs, OPERATION_TIMEOUT, Unavailable, object_path};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time from startup to the first search for objects without a row. It is repeated daily.
@@ -75,7 +75,7 @@ impl Blobs {
     }
 
     pub(super) async fn delete_orphans(&self) -> Result<(), Unavailable> {
-        let mut pages = self.objects.list(Some(&self.prefix)).chunks(PAGE_OBJECTS);
+        let mut pages = self.objects.list(None).chunks(PAGE_OBJECTS);
         loop {
             let page = timeout_at(env::deadline(OPERATION_TIMEOUT), env::threaded(pages.next())).await;
             let Some(page) = page.map_err(|_| self.fail(Unavailable::Objects, "a listing timed out"))? else {
@@ -107,7 +107,7 @@ impl Blobs {
 
     /// Deletes an object and the parts of its upload, if they exist.
     pub(super) async fn delete(&self, id: BlobId, upload: Option<MultipartId>) -> Result<(), Unavailable> {
-        let path = self.path(id);
+        let path = object_path(id);
         let unless_gone = |result| match result {
             Err(object_store::Error::NotFound { .. }) => Ok(()),
             other => other,

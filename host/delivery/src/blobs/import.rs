@@ -32,10 +32,10 @@ pub async fn import(
             ObjectLocation::Directory(target) => {
                 StoredBlobs { prefix: stored.prefix.clone(), blobs: vec![blob] }.copy(&source, target)
             }
-            ObjectLocation::S3(bucket) => {
+            ObjectLocation::S3(_) => {
                 let objects = opened.take().map_or_else(|| location.open(), Ok)?;
                 let name = format!("{}/{}", stored.prefix, blob.id);
-                upload(blob, &source.join(&name), opened.insert(objects), (bucket.prefix() + &name).into()).await
+                upload(blob, &source.join(&name), opened.insert(objects), name.into()).await
             }
         };
         missing += result.map_err(|error| format!("failed to copy a blob ({error}): check `[objects]`"))?;

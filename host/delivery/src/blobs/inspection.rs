@@ -7,22 +7,20 @@
 //! A host that cannot see an older one is *isolated*. It postpones the downloads that can be repeated, and leaves
 //! deletions to the others, so that the blobs stay in one place.
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use data_encoding::HEXLOWER;
 use forebay_core::health::{Finding, abbreviate};
 use forebay_core::model::ids::HostId;
-use forebay_platform::env;
 use forebay_store::{BlobCatalog, StoreError};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::memory::InMemory;
-use object_store::path::Path as ObjectPath;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload};
-use tokio::time::timeout_at;
 
-use super::{Backend, Blobs};
-use crate::objects::{CHECK_TIMEOUT, ObjectLocation};
+use super::{Backend, Blobs, object_path};
+use crate::objects::{ObjectLocation, limit};
 
 /// Name of the findings.
 pub const OBJECTS_CHECK: &str = "object store";
@@ -31,12 +29,6 @@ pub const OBJECTS_CHECK: &str = "object store";
 const SAMPLE_BLOBS: u32 = 32;
 const CONCURRENT_REQUESTS_MAX: usize = 16;
 const IDS_LISTED_MAX: usize = 3;
-
-/// The blobs of one store in a location.
-struct View {
-    objects: Arc<dyn ObjectStore>,
-    prefix: ObjectPath,
-}
 
 /// Checks `location` without writing to it. `load` reads the catalog, as often as necessary.
 pub async fn inspect<F>(location: &ObjectLocation, catalog: BlobCatalog, load: impl Fn() -> F) -> Vec<Finding>
@@ -49,12 +41,8 @@ where
         ObjectLocation::Directory(path) if matches!(path.try_exists(), Ok(false)) => Ok(Arc::new(InMemory::new())),
         location => location.open(),
     };
-    let prefix = match &location {
-        ObjectLocation::Directory(_) => ObjectPath::default(),
-        ObjectLocation::S3(bucket) => bucket.prefix().into(),
-    };
     let absent = match objects {
-        Ok(objects) => View { objects, prefix }.absent(&catalog, load).await,
+        Ok(objects) => find_absent(&*objects, &catalog, load).await,
         Err(error) => Err(error),
     };
     absent.map_or_else(|error| vec![unusable(&error)], |absent| describe(&catalog, &absent))
@@ -67,15 +55,14 @@ impl Blobs {
     ///
     /// Fails if the database does, which says nothing about the location.
     pub async fn inspect(&self, host: HostId) -> Result<Vec<Finding>, StoreError> {
-        let view = self.view();
         if self.needs_marker()
-            && let Err(error) = limit(self.objects.put(&view.path(host), PutPayload::new())).await
+            && let Err(error) = limit(self.objects.put(&object_path(host), PutPayload::new())).await
         {
             return Ok(vec![unusable(&format!("failed to write: {error}"))]);
         }
         let load = || self.store.blob_catalog(SAMPLE_BLOBS);
         let catalog = load().await?;
-        Ok(match view.absent(&catalog, load).await {
+        Ok(match find_absent(&*self.objects, &catalog, load).await {
             Ok(absent) => {
                 self.is_isolated.store(absent.hosts.iter().any(|other| *other < host), Ordering::Relaxed);
                 describe(&catalog, &absent)
@@ -86,68 +73,56 @@ impl Blobs {
 
     /// Returns `false` if the marker of `host` is gone or cannot be read. Does not use the database.
     pub async fn has_marker(&self, host: HostId) -> bool {
-        !self.needs_marker() || matches!(self.view().size(host).await, Ok(Some(_)))
+        !self.needs_marker() || matches!(size(&*self.objects, host).await, Ok(Some(_)))
     }
 
     /// In a bucket, the marker also proves that the host may write. Startup has proved that for a directory.
     fn needs_marker(&self) -> bool {
         self.store.is_shared() || matches!(self.backend, Backend::Bucket(_))
     }
-
-    fn view(&self) -> View {
-        View { objects: Arc::clone(&self.objects), prefix: self.prefix.clone() }
-    }
 }
 
-impl View {
-    fn path(&self, id: impl ToString) -> ObjectPath {
-        self.prefix.parts().chain([id.to_string().into()]).collect()
-    }
-
-    /// Returns the size of an object, if it exists.
-    async fn size(&self, id: impl ToString) -> Result<Option<u64>, String> {
-        let path = self.path(id);
-        limit(async {
-            match self.objects.head(&path).await {
-                Err(object_store::Error::NotFound { .. }) => Ok(None),
-                result => result.map(|object| Some(object.size)),
-            }
-        })
-        .await
-    }
-
-    /// Returns the part of `catalog` that has no object here.
-    async fn absent<F>(&self, catalog: &BlobCatalog, load: impl Fn() -> F) -> Result<BlobCatalog, String>
-    where
-        F: Future<Output = Result<BlobCatalog, StoreError>>,
-    {
-        let hosts = self.absent_among(catalog.hosts.clone(), |host| (host.to_string(), 0)).await?;
-        let mut blobs = self.absent_among(catalog.blobs.clone(), |blob| (blob.id.to_string(), blob.size)).await?;
-        // Retention may have deleted a blob since the catalog was read.
-        if !blobs.is_empty()
-            && let Ok(latest) = load().await
-        {
-            blobs.retain(|blob| latest.blobs.contains(blob));
+/// Returns the size of an object, if it exists.
+async fn size(objects: &dyn ObjectStore, id: impl Display) -> Result<Option<u64>, String> {
+    let path = object_path(id);
+    limit(async {
+        match objects.head(&path).await {
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            result => result.map(|object| Some(object.size)),
         }
-        Ok(BlobCatalog { prefix: catalog.prefix, hosts, blobs })
-    }
-
-    /// Returns the `items` that have no object with the name and size that `expect` returns.
-    async fn absent_among<T>(&self, items: Vec<T>, expect: fn(&T) -> (String, u64)) -> Result<Vec<T>, String> {
-        let lookups = stream::iter(items).map(|item| async move {
-            let (name, size) = expect(&item);
-            Ok::<_, String>((self.size(name).await? != Some(size)).then_some(item))
-        });
-        let results: Vec<_> = lookups.buffered(CONCURRENT_REQUESTS_MAX).try_collect().await?;
-        Ok(results.into_iter().flatten().collect())
-    }
+    })
+    .await
 }
 
-async fn limit<T>(operation: impl Future<Output = object_store::Result<T>>) -> Result<T, String> {
-    match timeout_at(env::deadline(CHECK_TIMEOUT), env::threaded(operation)).await {
-        Ok(result) => result.map_err(|error| error.to_string()),
-        Err(_) => Err(format!("no response within {} s", CHECK_TIMEOUT.as_secs())),
+/// Returns the part of `catalog` that is not among `objects`.
+async fn find_absent<F: Future<Output = Result<BlobCatalog, StoreError>>>(
+    objects: &dyn ObjectStore,
+    catalog: &BlobCatalog,
+    load: impl Fn() -> F,
+) -> Result<BlobCatalog, String> {
+    let hosts = absent_among(objects, catalog.hosts.clone(), |host| (host.to_string(), 0)).await?;
+    let mut blobs = absent_among(objects, catalog.blobs.clone(), |blob| (blob.id.to_string(), blob.size)).await?;
+    // Retention may have deleted a blob since the catalog was read.
+    if !blobs.is_empty()
+        && let Ok(latest) = load().await
+    {
+        blobs.retain(|blob| latest.blobs.contains(blob));
     }
+    Ok(BlobCatalog { prefix: catalog.prefix, hosts, blobs })
+}
+
+/// Returns the `items` that have no object with the name and size that `expect` returns.
+async fn absent_among<T>(
+    objects: &dyn ObjectStore,
+    items: Vec<T>,
+    expect: fn(&T) -> (String, u64),
+) -> Result<Vec<T>, String> {
+    let lookups = stream::iter(items).map(|item| async move {
+        let (name, expected) = expect(&item);
+        Ok::<_, String>((size(objects, name).await? != Some(expected)).then_some(item))
+    });
+    let results: Vec<_> = lookups.buffered(CONCURRENT_REQUESTS_MAX).try_collect().await?;
+    Ok(results.into_iter().flatten().collect())
 }
 
 fn unusable(error: &str) -> Finding {

@@ -41,6 +41,7 @@ pub use inspection::{OBJECTS_CHECK, inspect};
 use metrics::{counter, describe_counter};
 use object_store::aws::AmazonS3;
 use object_store::path::Path as ObjectPath;
+use object_store::prefix::PrefixStore;
 use object_store::{ObjectStore, ObjectStoreExt as _};
 use parking_lot::Mutex;
 use tokio::time::timeout_at;
@@ -124,15 +125,13 @@ impl Unavailable {
 /// What writing needs besides [`ObjectStore`], whose own uploads leave files and parts behind after a crash.
 enum Backend {
     Directory { path: PathBuf, reserve_bytes: u64 },
-    Bucket(AmazonS3),
+    Bucket(PrefixStore<AmazonS3>),
 }
 
 /// A host's access to the blobs.
 pub struct Blobs {
     objects: Arc<dyn ObjectStore>,
     backend: Backend,
-    /// Prefix of all object paths.
-    prefix: ObjectPath,
     /// For transfers that can be repeated if they get no buffer.
     buffers: Arc<FairSemaphore>,
     /// For the responses to writes, which would be lost.
@@ -158,16 +157,13 @@ impl Blobs {
         let identity = store.original_identity().await.map_err(|error| error.to_string())?;
         let location = options.location.join(&HEXLOWER.encode(&identity));
         let objects = location.open().map_err(|error| format!("failed to open the object store: {error}"))?;
-        let (backend, prefix) = match location {
-            ObjectLocation::Directory(path) => {
-                (Backend::Directory { path, reserve_bytes: options.disk_reserve_bytes }, ObjectPath::default())
-            }
-            ObjectLocation::S3(bucket) => (Backend::Bucket(bucket.open()?), bucket.prefix().into()),
+        let backend = match location {
+            ObjectLocation::Directory(path) => Backend::Directory { path, reserve_bytes: options.disk_reserve_bytes },
+            ObjectLocation::S3(bucket) => Backend::Bucket(bucket.open()?),
         };
         Ok(Arc::new(Self {
             objects,
             backend,
-            prefix,
             buffers: FairSemaphore::new(BUFFER_BYTES_MAX, store.tenants()),
             write_response_buffers: FairSemaphore::new(BUFFER_BYTES_MAX, store.tenants()),
             is_isolated: AtomicBool::new(false),
@@ -187,7 +183,7 @@ impl Blobs {
     /// Reads a range that lies within `blob` and is not empty.
     pub async fn read(&self, blob: Blob, range: Range<u64>) -> Result<Bytes, Unavailable> {
         let length = range.end - range.start;
-        let bytes = self.attempt(blob.id, self.objects.get_range(&self.path(blob.id), range)).await?;
+        let bytes = self.attempt(blob.id, self.objects.get_range(&object_path(blob.id), range)).await?;
         if bytes.len() as u64 != length {
             return Err(self.fail(Unavailable::Missing, format_args!("{} is truncated", blob.id)));
         }
@@ -199,10 +195,6 @@ impl Blobs {
     pub fn check(&self) -> Option<Finding> {
         let (at, finding) = self.last_failure.lock().clone()?;
         (self.env.clock.monotonic() < at + FAILURE_SHOWN_FOR).then_some(finding)
-    }
-
-    fn path(&self, id: BlobId) -> ObjectPath {
-        self.prefix.parts().chain([id.to_string().into()]).collect()
     }
 
     fn part_bytes(&self) -> usize {
@@ -255,4 +247,9 @@ impl Blobs {
         *self.last_failure.lock() = Some((now, finding));
         cause
     }
+}
+
+/// Returns the path of a blob, or of a host's marker.
+fn object_path(id: impl Display) -> ObjectPath {
+    id.to_string().into()
 }

@@ -55,7 +55,7 @@ impl Harness {
         assert_eq!((self.fixture.store.discarded_blobs(None).await.unwrap(), self.blobs.buffers.held()), (vec![], 0));
         assert_eq!(self.fixture.store.counter_mismatches().await.unwrap(), []);
         let usage = self.fixture.store.usage(&[tenant()]).await.unwrap().get(&tenant());
-        (self.blobs.objects.list(Some(&self.blobs.prefix)).count().await, usage.blob_bytes)
+        (self.blobs.objects.list(None).count().await, usage.blob_bytes)
     }
 }
 
@@ -225,7 +225,7 @@ async fn attachment_must_be_a_range_of_an_intact_blob() {
     }
     assert_eq!(blobs.check(), None);
 
-    blobs.objects.put(&blobs.path(blob.id), "cont".into()).await.unwrap();
+    blobs.objects.put(&object_path(blob.id), "cont".into()).await.unwrap();
     for _ in ["truncated", "missing"] {
         assert_eq!(blobs.read(blob, 0..7).await, Err(Unavailable::Missing));
         assert_eq!(harness.splice("", &[attach(0, blob, 0..1)]).await, Err(Unavailable::Missing.into()));
@@ -242,7 +242,7 @@ async fn object_without_a_row_is_deleted_after_a_week() {
     let harness = Harness::open(None, 0).await;
     let (blobs, _known) = (&harness.blobs, harness.write(&"known".into()).await.unwrap());
     let marker = HostId::from_bytes([1; 16]).to_string();
-    for path in [blobs.path(BlobId::from_bytes([7; 16])), marker.into(), "foreign".into()] {
+    for path in [object_path(BlobId::from_bytes([7; 16])), marker.into(), "foreign".into()] {
         blobs.objects.put(&path, "lost".into()).await.unwrap();
     }
     for (days, objects) in [(6, 4), (2, 2)] {

@@ -32,7 +32,7 @@ use tokio::fs::File;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout_at;
 
-use super::{BLOBS, BUCKET_PART_BYTES, BYTES, Backend, Blobs, Unavailable};
+use super::{BLOBS, BUCKET_PART_BYTES, BYTES, Backend, Blobs, Unavailable, object_path};
 
 /// The least that a blob of unknown size reserves beyond what it needs. A larger one asks for a quarter of its size.
 const SPARE_BYTES_MIN: u64 = 4 << 20;
@@ -174,7 +174,7 @@ impl Writer<'_> {
                 self.file = Some(blobs.attempt(id, create(&path.join(id.to_string())).map_err(io_error)).await?);
             }
             Backend::Bucket(bucket) if self.written == 0 && !is_last => {
-                let upload = blobs.attempt(id, bucket.create_multipart(&blobs.path(id))).await?;
+                let upload = blobs.attempt(id, bucket.create_multipart(&object_path(id))).await?;
                 self.upload = Some((upload.clone(), Vec::new()));
                 self.record(|| blobs.store.set_blob_upload(id, &upload)).await?;
             }
@@ -249,7 +249,7 @@ impl Writer<'_> {
         match &blobs.backend {
             Backend::Directory { .. } => blobs.attempt(id, self.append(&part).map_err(io_error)).await?,
             Backend::Bucket(bucket) => {
-                let path = blobs.path(id);
+                let path = object_path(id);
                 let (upload, parts) = self.upload.as_mut().expect("the upload has been created");
                 parts.push(blobs.attempt(id, bucket.put_part(&path, upload, parts.len(), part.into())).await?);
             }
@@ -273,7 +273,7 @@ impl Writer<'_> {
     async fn finish(&mut self, part: Vec<u8>) -> Result<(), Unavailable> {
         let blobs = self.blobs;
         let id = self.id;
-        let path = self.blobs.path(self.id);
+        let path = object_path(id);
         if let (Backend::Bucket(bucket), None) = (&blobs.backend, &self.upload) {
             self.count(part.len() as u64);
             return blobs.attempt(id, bucket.put(&path, part.into())).await.map(drop);

@@ -161,14 +161,10 @@ impl RawDestination {
         // `expand_preset` has already reported a missing URL.
         let url = self.url.as_deref().map(parse_url).transpose();
         let url = url.map_err(|reason| report.reject(&path("url"), reason));
-        let secret = match self.secret.as_deref().map(str::parse::<SecretName>).transpose() {
-            Ok(secret) => Ok(secret),
-            Err(_) => {
-                let reason = "must be the name of a secret (1 to 63 characters from a-z, 0-9, `-`, `_`), not its value";
-                report.reject(&path("secret"), reason);
-                Err(())
-            }
-        };
+        let secret = self.secret.as_deref().map(str::parse::<SecretName>).transpose().map_err(|_| {
+            let reason = "must be the name of a secret (1 to 63 characters from a-z, 0-9, `-`, `_`), not its value";
+            report.reject(&path("secret"), reason);
+        });
         if self.partitions > 1 && self.ordering != RawOrdering::None {
             report
                 .reject(&path("partitions"), "must be 1 unless `ordering` is `none`: order holds only within a shard");

@@ -4,19 +4,23 @@ mod client;
 #[cfg(test)]
 pub(crate) mod fake_s3;
 
+use std::fmt::Display;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_platform::env;
 use forebay_platform::secrets::Secret;
 use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::local::LocalFileSystem;
+use object_store::prefix::PrefixStore;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload};
+use tokio::time::timeout_at;
 
 use self::client::Client;
 
 /// Timeout for the requests of a health check.
-pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A place in an object store.
 #[derive(Debug, Clone)]
@@ -32,7 +36,7 @@ pub enum ObjectLocation {
 pub struct S3Location {
     /// Bucket name.
     pub bucket: String,
-    /// Object key prefix. May be empty.
+    /// Object key prefix. May be empty, and may begin or end with a slash.
     pub prefix: String,
     /// Bucket region.
     pub region: String,
@@ -49,27 +53,17 @@ pub struct S3Location {
 impl S3Location {
     /// Checks that objects can be listed, written and deleted. The error is a message for the operator.
     pub async fn check(self) -> Result<(), String> {
-        let prefix = self.prefix().into();
-        let probe = format!("{}doctor", self.prefix()).into();
         let objects = self.open()?;
-        let requests = async {
-            objects.list_with_delimiter(Some(&prefix)).await.map_err(|error| format!("failed to list: {error}"))?;
+        let probe = "doctor".into();
+        limit(async {
+            objects.list_with_delimiter(None).await.map_err(|error| format!("failed to list: {error}"))?;
             objects.put(&probe, PutPayload::new()).await.map_err(|error| format!("failed to write: {error}"))?;
             objects.delete(&probe).await.map_err(|error| format!("failed to delete: {error}"))
-        };
-        match tokio::time::timeout(CHECK_TIMEOUT, requests).await {
-            Ok(result) => result,
-            Err(_) => Err(format!("no response within {} s", CHECK_TIMEOUT.as_secs())),
-        }
+        })
+        .await
     }
 
-    /// Returns the normalized key prefix, which is either empty or ends with a slash.
-    pub(crate) fn prefix(&self) -> String {
-        let prefix = self.prefix.trim_matches('/');
-        if prefix.is_empty() { String::new() } else { format!("{prefix}/") }
-    }
-
-    pub(crate) fn open(&self) -> Result<AmazonS3, String> {
+    pub(crate) fn open(&self) -> Result<PrefixStore<AmazonS3>, String> {
         let secret = std::str::from_utf8(self.secret_access_key.expose());
         let secret = secret.map_err(|_| "secret access key is not valid UTF-8".to_owned())?;
         let mut builder = AmazonS3Builder::new()
@@ -81,7 +75,7 @@ impl S3Location {
         if let Some(endpoint) = &self.endpoint {
             builder = builder.with_endpoint(endpoint).with_allow_http(endpoint.starts_with("http://"));
         }
-        builder.build().map_err(|error| error.to_string())
+        Ok(PrefixStore::new(builder.build().map_err(|error| error.to_string())?, self.prefix.as_str()))
     }
 }
 
@@ -91,20 +85,28 @@ impl ObjectLocation {
     pub fn join(&self, name: &str) -> Self {
         match self {
             Self::Directory(path) => Self::Directory(path.join(name)),
-            Self::S3(bucket) => Self::S3(S3Location { prefix: bucket.prefix() + name, ..bucket.clone() }),
+            Self::S3(bucket) => Self::S3(S3Location { prefix: format!("{}/{name}", bucket.prefix), ..bucket.clone() }),
         }
     }
 
-    /// Opens the directory, or the whole bucket. The caller adds a bucket's prefix to its paths.
+    /// Opens the location. The paths of objects are relative to it.
     pub(crate) fn open(&self) -> Result<Arc<dyn ObjectStore>, String> {
         match self {
             Self::Directory(path) => {
-                let with_path = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
+                let with_path = |error: &dyn Display| format!("{}: {error}", path.display());
                 std::fs::create_dir_all(path).map_err(|error| with_path(&error))?;
                 let file_system = LocalFileSystem::new_with_prefix(path).map_err(|error| with_path(&error))?;
                 Ok(Arc::new(file_system.with_automatic_cleanup(true).with_fsync(true)))
             }
             Self::S3(bucket) => Ok(Arc::new(bucket.open()?)),
         }
+    }
+}
+
+/// Runs the requests of a health check with a timeout. The error is a message for the operator.
+pub(crate) async fn limit<T, E: Display>(operation: impl Future<Output = Result<T, E>>) -> Result<T, String> {
+    match timeout_at(env::deadline(CHECK_TIMEOUT), env::threaded(operation)).await {
+        Ok(result) => result.map_err(|error| error.to_string()),
+        Err(_) => Err(format!("no response within {} s", CHECK_TIMEOUT.as_secs())),
     }
 }

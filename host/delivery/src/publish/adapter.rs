@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use forebay_core::model::destination::Destination;
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::names::{SecretName, TenantName};
-use forebay_platform::secrets::{Secret, SecretError, Secrets};
+use forebay_core::model::names::TenantName;
+use forebay_platform::secrets::{Secret, Secrets};
 use forebay_store::Payload;
 use forebay_tenants::{Access, Hold, Tenants, Traffic};
 use futures_util::FutureExt;
@@ -17,7 +17,7 @@ use super::attempt_result::{AttemptReport, AttemptResult};
 use super::http::HttpAdapter;
 use super::message::ClaimedMessage;
 use super::send_deadline::SendDeadline;
-use super::sign::sign;
+use super::sign::Signer;
 
 /// Delivers messages to one destination.
 pub(super) trait Adapter: Send + Sync {
@@ -56,41 +56,13 @@ pub(super) struct HttpDestination {
     pub(super) destination: Arc<Destination>,
 }
 
-impl HttpDestination {
-    async fn call(
-        &self,
-        message: &ClaimedMessage,
-        access: &Access,
-        payload: Payload,
-        send_deadline: &SendDeadline,
-    ) -> AttemptReport {
-        // A missing binding makes the message dead, so that decision must not rest on a stale copy.
-        if !access.is_bound()
-            && payload.headers.iter().any(|header| header.name == Access::REQUIRES_BINDING)
-            && !Box::pin(self.tenants.confirm_unbound(&message.tenant, &self.destination.name)).await
-        {
-            return AttemptResult::aborted("this host had not loaded the tenant's binding yet").into();
-        }
-        let Some(name) = &self.destination.secret else {
-            return self.http.call(&self.destination, &message.tenant, access, &[], payload, send_deadline).await;
-        };
-        match signing_secrets(&self.destination, &message.tenant, name, &self.secrets) {
-            Ok(secrets) => {
-                self.http.call(&self.destination, &message.tenant, access, &secrets, payload, send_deadline).await
-            }
-            // Never fall back to sending unsigned.
-            Err(error) => AttemptResult::misconfigured(error.to_string()).into(),
-        }
-    }
-}
-
 impl Adapter for HttpDestination {
     fn needs_payload(&self) -> bool {
         true
     }
 
     fn try_access(&self, tenant: &TenantName, run: Option<WorkItemId>) -> Result<Access, Hold> {
-        self.tenants.try_access_as(run, tenant, &self.destination, Traffic::Messages)
+        self.tenants.try_access(run, tenant, &self.destination, Traffic::Messages)
     }
 
     fn attempt<'a>(
@@ -100,10 +72,23 @@ impl Adapter for HttpDestination {
         payload: Option<Payload>,
         send_deadline: &'a SendDeadline,
     ) -> BoxFuture<'a, AttemptReport> {
+        let Self { http, secrets, tenants, destination } = self;
+        let tenant = &message.tenant;
         async move {
-            match payload {
-                Some(payload) => self.call(message, access, payload, send_deadline).await,
-                None => AttemptResult::aborted("failed to load the message body").into(),
+            let Some(payload) = payload else {
+                return AttemptResult::Aborted("failed to load the message body".to_owned()).into();
+            };
+            // A missing binding makes the message dead, so that decision must not rest on a stale copy.
+            if !access.is_bound()
+                && payload.headers.iter().any(|header| header.name == Access::REQUIRES_BINDING)
+                && !Box::pin(tenants.confirm_unbound(tenant, &destination.name)).await
+            {
+                return AttemptResult::Aborted("this host had not loaded the tenant's binding yet".to_owned()).into();
+            }
+            match signing_secrets(destination, tenant, secrets) {
+                Ok(secrets) => http.call(destination, tenant, access, &secrets, payload, send_deadline).await,
+                // Never fall back to sending unsigned.
+                Err(error) => AttemptResult::Misconfigured(error).into(),
             }
         }
         .boxed()
@@ -115,22 +100,19 @@ impl Adapter for HttpDestination {
     }
 }
 
-/// A tenant chooses the secret's name for its own destinations, so those must not sign with the operator's files.
-fn signing_secrets(
-    destination: &Destination,
-    tenant: &TenantName,
-    name: &SecretName,
-    secrets: &Secrets,
-) -> Result<Arc<[Secret]>, SecretError> {
-    if destination.name.is_owned() { secrets.get_stored(tenant, name) } else { secrets.get(tenant, name) }
+/// Returns the secrets that sign the requests of `tenant`. There are none if the destination names no secret.
+fn signing_secrets(destination: &Destination, tenant: &TenantName, secrets: &Secrets) -> Result<Arc<[Secret]>, String> {
+    let Some(name) = &destination.secret else { return Ok(Arc::default()) };
+    // A tenant chooses the secret's name for its own destinations, so those must not sign with the operator's files.
+    let found = if destination.name.is_owned() { secrets.get_stored(tenant, name) } else { secrets.get(tenant, name) };
+    found.map_err(|error| error.to_string())
 }
 
 /// Checks that `tenant` has a valid signing secret for `destination`, if the destination requires one.
 pub fn check_secret(destination: &Destination, tenant: &TenantName, secrets: &Secrets) -> Result<(), String> {
     let Some(name) = &destination.secret else { return Ok(()) };
-    let secrets = signing_secrets(destination, tenant, name, secrets).map_err(|error| error.to_string())?;
-    let signature = sign(&secrets, "", 0, b"");
-    signature.map(drop).map_err(|error| format!("secret `{name}` for tenant `{tenant}`: {error}"))
+    let signer = Signer::new(&signing_secrets(destination, tenant, secrets)?, "", 0);
+    signer.map(drop).map_err(|error| format!("secret `{name}` for tenant `{tenant}`: {error}"))
 }
 
 /// Adapter that hands an action to its pack's flow.
@@ -152,7 +134,11 @@ impl Adapter for TimerAdapter {
         _: &'a SendDeadline,
     ) -> BoxFuture<'a, AttemptReport> {
         let is_timer = message.destination.is_timer();
-        let result = if is_timer { AttemptResult::HandedOff } else { AttemptResult::aborted("message is not a timer") };
+        let result = if is_timer {
+            AttemptResult::HandedOff
+        } else {
+            AttemptResult::Aborted("message is not a timer".to_owned())
+        };
         async move { result.into() }.boxed()
     }
 }

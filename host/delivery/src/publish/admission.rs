@@ -107,20 +107,13 @@ impl AdmissionQueue {
 
     /// Settles the queued claims of `lease` that match `predicate` as [`ClaimResult::Recalled`].
     pub(super) fn recall(&self, lease: ShardLease, predicate: impl Fn(&ClaimedMessage, Duration) -> bool) {
-        let mut recalled = Vec::new();
-        {
-            let mut queues = self.queues.lock();
-            let key = (lease.shard, lease.epoch);
-            let Some(queue) = queues.get_mut(&key) else { return };
-            for entry in std::mem::take(queue) {
-                if predicate(&entry.claim.message, entry.claim.claimed_at) {
-                    recalled.push(entry.claim);
-                } else {
-                    queue.push_back(entry);
-                }
-            }
-        }
-        recalled.into_iter().for_each(|claim| claim.settle(ClaimResult::Recalled));
+        let mut queues = self.queues.lock();
+        let Some(queue) = queues.get_mut(&(lease.shard, lease.epoch)) else { return };
+        let is_recalled = |entry: &QueuedClaim| predicate(&entry.claim.message, entry.claim.claimed_at);
+        let (recalled, kept): (VecDeque<_>, _) = queue.drain(..).partition(is_recalled);
+        *queue = kept;
+        drop(queues);
+        recalled.into_iter().for_each(|entry| entry.claim.settle(ClaimResult::Recalled));
     }
 }
 

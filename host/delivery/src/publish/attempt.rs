@@ -48,8 +48,7 @@ pub(super) struct Attempt<'a> {
 
 impl Attempt<'_> {
     pub(super) fn exchange(&self) -> Result<Exchange<'_>, AttemptResult> {
-        let mut headers =
-            request::sender_headers(self.payload).map_err(|error| AttemptResult::from_build_error(&error))?;
+        let mut headers = request::sender_headers(self.payload)?;
         if let Some(StepCall { method, path, options, .. }) = &self.payload.step {
             let redirects = if options.manual_redirect { Redirects::Manual } else { Redirects::All };
             return Ok(Exchange {
@@ -62,8 +61,9 @@ impl Attempt<'_> {
         }
         // No API client builds a message, so this is not a placeholder.
         if let Some(name) = headers.keys().find(|name| self.access.is_credential_header(name)) {
-            let error = format!("header `{name}` is reserved for the destination's credential");
-            return Err(AttemptResult::Permanent { status: None, error });
+            return Err(AttemptResult::invalid(format!(
+                "header `{name}` is reserved for the destination's credential"
+            )));
         }
         let base = self.access.base_url(self.destination);
         let target = headers.remove(QUERY_HEADER).map(|query| forwarded(base, query.as_bytes())).unwrap_or_default();
@@ -86,7 +86,7 @@ impl Attempt<'_> {
     ) -> Result<(), Box<AttemptReport>> {
         let fail = |result: AttemptResult, hop: &Hop| Box::new(AttemptReport::from(result).at(hop));
         let signer = self.identity.add_to(headers, hop, self.payload, env.now());
-        let mut signer = signer.map_err(|error| fail(AttemptResult::from_build_error(&error), hop))?;
+        let mut signer = signer.map_err(|result| fail(result, hop))?;
         let is_hashed = if upload.is_some() { self.access.needs_digest(hop) } else { self.access.signs(hop) };
         let mut hasher = is_hashed.then(Sha256::new);
         let passes = signer.as_ref().map_or(0, |_| self.identity.secrets.len()) + usize::from(is_hashed);
@@ -113,12 +113,12 @@ impl Attempt<'_> {
             headers.insert(WEBHOOK_SIGNATURE, signer.finish());
         }
         let signed = self.access.sign(hop, headers, body);
-        signed.map_err(|error| fail(AttemptResult::Permanent { status: None, error }, hop))
+        signed.map_err(|error| fail(AttemptResult::invalid(error), hop))
     }
 
     /// Checks the attachments of a step before anything is sent.
     pub(super) async fn attach(&self, call: &StepCall) -> Result<Upload, Box<AttemptReport>> {
-        let invalid = |error| Box::new(AttemptResult::Permanent { status: None, error }.into());
+        let invalid = |error: String| Box::new(AttemptResult::invalid(error).into());
         let (blobs, run) =
             self.blobs.zip(self.payload.work_item_id).ok_or_else(|| invalid("there are no blobs".into()))?;
         let _pause = self.timer.pause();
@@ -177,7 +177,7 @@ impl Attempt<'_> {
     /// The attempt is refunded, and so needs a backoff of its own. The destination's longest delay caps it.
     pub(super) fn postponed(&self, cause: Unavailable) -> Box<AttemptReport> {
         let delay = Duration::from_secs(2_u32.saturating_pow(self.payload.failed_attempts).into());
-        Box::new(AttemptReport { delay: Some(delay), ..AttemptResult::aborted(cause.to_string()).into() })
+        Box::new(AttemptReport { delay: Some(delay), ..AttemptResult::Aborted(cause.to_string()).into() })
     }
 
     /// Returns the report for an incomplete upload. It is repeated only if that cannot be mistaken for a second write.

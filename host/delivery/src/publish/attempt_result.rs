@@ -41,8 +41,6 @@ use forebay_platform::outbound::ConnectError;
 use forebay_tenants::MatchedRule;
 
 use super::message::ClaimedMessage;
-use super::request::BuildRequestError;
-use super::send_deadline::DeadlineExceeded;
 
 /// `410 Gone` (RFC 9110, 15.5.11).
 const GONE: u16 = 410;
@@ -179,7 +177,8 @@ pub(super) enum AttemptResult {
     Denied(String),
     /// A local problem, such as a missing secret, blocks the destination until an operator fixes it.
     Misconfigured(String),
-    /// The host aborted the attempt before sending, for a transient reason.
+    /// The host aborted the attempt before sending, for a transient reason such as its send deadline. Any retry is made
+    /// by the shard's owner at that time.
     Aborted(String),
 }
 
@@ -211,47 +210,25 @@ impl AttemptResult {
 
     /// Classifies a connection failure.
     pub(super) fn from_connect_error(error: &ConnectError) -> Self {
-        let text = failure::truncate_message(error.to_string());
         match error {
-            ConnectError::Denied(_) => AttemptResult::Denied(text),
-            _ => AttemptResult::not_sent(text),
+            ConnectError::Denied(_) => AttemptResult::Denied(error.to_string()),
+            _ => AttemptResult::not_sent(error.to_string()),
         }
     }
 
     /// Returns the result for a destination that failed before the request was sent.
     pub(super) fn not_sent(error: impl Into<String>) -> Self {
-        AttemptResult::Failed { status: None, error: failure::truncate_message(error.into()) }
+        AttemptResult::Failed { status: None, error: error.into() }
     }
 
     /// Returns the result for a request that was at least partly sent but got no response.
     pub(super) fn no_response(error: impl Into<String>) -> Self {
-        AttemptResult::Unknown { status: None, error: failure::truncate_message(error.into()) }
+        AttemptResult::Unknown { status: None, error: error.into() }
     }
 
-    /// Classifies a failure to build the request.
-    pub(super) fn from_build_error(error: &BuildRequestError) -> Self {
-        match error {
-            BuildRequestError::Message(_) => {
-                AttemptResult::Permanent { status: None, error: failure::truncate_message(error.to_string()) }
-            }
-            BuildRequestError::Secret(_) => AttemptResult::misconfigured(error.to_string()),
-        }
-    }
-
-    /// Returns the result for a send deadline that passed before sending. Any retry is made by the shard's owner at
-    /// that time.
-    pub(super) fn deadline_exceeded(reason: DeadlineExceeded) -> Self {
-        AttemptResult::Aborted(reason.to_string())
-    }
-
-    /// Creates [`AttemptResult::Misconfigured`], truncating the error.
-    pub(super) fn misconfigured(error: impl Into<String>) -> Self {
-        AttemptResult::Misconfigured(failure::truncate_message(error.into()))
-    }
-
-    /// Creates [`AttemptResult::Aborted`], truncating the error.
-    pub(super) fn aborted(error: impl Into<String>) -> Self {
-        AttemptResult::Aborted(failure::truncate_message(error.into()))
+    /// Returns the result for a request that can never be sent.
+    pub(super) fn invalid(error: impl Into<String>) -> Self {
+        AttemptResult::Permanent { status: None, error: error.into() }
     }
 
     /// Returns the outcome for the message.
@@ -286,7 +263,7 @@ impl AttemptResult {
         }
     }
 
-    /// Returns the error message, unless the attempt succeeded.
+    /// Returns the truncated error message, unless the attempt succeeded.
     pub(super) fn error(&self) -> Option<String> {
         match self {
             AttemptResult::Accepted(_) | AttemptResult::HandedOff => None,

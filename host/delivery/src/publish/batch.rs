@@ -170,14 +170,8 @@ impl Engine {
         }
         let admissions = match self.request_admission(lease, &requests, latest).await {
             Ok(admissions) => admissions,
-            Err(AdmissionError::Failed(error)) => {
-                tracing::debug!(messages = claims.len(), %error, "publish admission failed");
-                claims.into_iter().for_each(|claim| claim.settle(ClaimResult::NotAdmitted));
-                return Vec::new();
-            }
-            // The dropped claims settle as `Unrecorded`, which makes the shard recover them.
-            Err(AdmissionError::Unconfirmed(error)) => {
-                tracing::warn!(messages = claims.len(), %error, "publish admission could not be confirmed");
+            Err(result) => {
+                claims.into_iter().for_each(|claim| claim.settle(result));
                 return Vec::new();
             }
         };
@@ -198,13 +192,13 @@ impl Engine {
         admitted
     }
 
-    /// Requests admission from the store, retrying if a commit is unconfirmed.
+    /// Requests admission from the store, retrying if a commit is unconfirmed. The error is the result of all claims.
     async fn request_admission(
         &self,
         lease: ShardLease,
         requests: &[AdmissionRequest],
         latest: TimeUpperBound,
-    ) -> Result<Vec<Admission>, AdmissionError> {
+    ) -> Result<Vec<Admission>, ClaimResult> {
         let mut retry = StoreRetry::new(lease.shard);
         let mut unconfirmed = false;
         loop {
@@ -219,10 +213,13 @@ impl Engine {
             };
             unconfirmed |= matches!(error, StoreError::Unknown(_));
             if !unconfirmed {
-                return Err(AdmissionError::Failed(error));
+                tracing::debug!(messages = requests.len(), %error, "publish admission failed");
+                return Err(ClaimResult::NotAdmitted);
             }
             if !retry.wait(&error).await {
-                return Err(AdmissionError::Unconfirmed(error));
+                tracing::warn!(messages = requests.len(), %error, "publish admission could not be confirmed");
+                // The admissions may have been committed, so the shard has to recover the messages.
+                return Err(ClaimResult::Unrecorded);
             }
         }
     }
@@ -314,7 +311,7 @@ impl Engine {
             },
             // The lease or the message expired during admission or payload loading. In the latter case a retry would be
             // too late as well, so `after_attempt` expires the message.
-            Err(reason) => AttemptResult::deadline_exceeded(reason).into(),
+            Err(reason) => AttemptResult::Aborted(reason.to_string()).into(),
         };
         drop((sending, send_deadline));
         let elapsed = self.env.clock.monotonic().saturating_sub(started_at);
@@ -389,12 +386,4 @@ impl Engine {
             }
         }
     }
-}
-
-/// Failure to admit a batch.
-enum AdmissionError {
-    /// Nothing was committed.
-    Failed(StoreError),
-    /// The admissions may have been committed.
-    Unconfirmed(StoreError),
 }

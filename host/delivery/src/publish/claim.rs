@@ -62,38 +62,15 @@ pub(super) struct Claim {
     pub(super) send_deadline: SendDeadline,
     /// Monotonic time of the claim.
     pub(super) claimed_at: Duration,
-    result: ClaimResult,
-    settlements: mpsc::Sender<Settlement>,
+    /// What the claim reports when it is dropped.
+    pub(super) result: ClaimResult,
+    pub(super) settlements: mpsc::Sender<Settlement>,
     /// `None` once the step's successor has taken its place.
     pub(super) permit: Option<InFlightPermit>,
-    _drain_token: TaskTrackerToken,
+    pub(super) _drain_token: TaskTrackerToken,
 }
 
 impl Claim {
-    /// Creates a claim that settles as [`ClaimResult::NotAdmitted`] unless another result is set.
-    pub(super) fn new(
-        (message, permit): (ClaimedMessage, InFlightPermit),
-        route: Arc<Route>,
-        send_deadline: SendDeadline,
-        claimed_at: Duration,
-        settlements: mpsc::Sender<Settlement>,
-        drain_token: TaskTrackerToken,
-    ) -> Self {
-        let result = ClaimResult::NotAdmitted;
-        let permit = Some(permit);
-        Self {
-            message,
-            route,
-            access: Access::default(),
-            send_deadline,
-            claimed_at,
-            result,
-            settlements,
-            permit,
-            _drain_token: drain_token,
-        }
-    }
-
     /// Sets the result that the claim reports if it is dropped.
     pub(super) fn settle_on_drop(&mut self, result: ClaimResult) {
         self.result = result;

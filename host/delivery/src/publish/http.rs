@@ -21,13 +21,11 @@ use forebay_core::http::Hop;
 use forebay_core::model::destination::Destination;
 use forebay_core::model::names::TenantName;
 use forebay_platform::env::{self, Env};
-use forebay_platform::outbound::{
-    Channels, ConnectError, DecodedBody, Dialer, Pool, PoolLimits, find_cause, root_cause,
-};
+use forebay_platform::outbound::{ConnectError, DecodedBody, Dialer, Pool, PoolLimits, find_cause, root_cause};
 use forebay_platform::secrets::Secret;
 use forebay_store::Payload;
 use forebay_tenants::{Access, ExchangeError, Judgement};
-use http::{HeaderMap, Response, Uri};
+use http::{HeaderMap, Response};
 use http_body_util::{Either, Full};
 use hyper_util::client::legacy::Error;
 use hyper_util::client::legacy::connect::{CaptureConnection, capture_connection};
@@ -55,7 +53,8 @@ pub(super) struct HttpAdapter {
     /// For destinations that do not retry uncertain attempts. A request on a stale keep-alive connection cannot be told
     /// from one that was processed, so it would be held or dropped although the destination is healthy.
     single_use: Pool<DeadlineBody>,
-    dialer: Dialer,
+    /// Has the address guard, and counts the open connections.
+    pub(super) dialer: Dialer,
     /// The client for requests outside the base URL, unless that is this one.
     outside: Option<Arc<HttpAdapter>>,
     blobs: Option<Arc<Blobs>>,
@@ -87,16 +86,6 @@ impl HttpAdapter {
             single_use: self.single_use.with_connections_max(connections_max),
             ..self
         }
-    }
-
-    /// Checks a URL against the address guard, without resolving DNS names.
-    pub(super) fn check(&self, url: &Uri) -> Result<(), ConnectError> {
-        self.dialer.check(url)
-    }
-
-    /// Returns the counter of open connections.
-    pub(super) fn channels(&self) -> Channels {
-        self.dialer.channels()
     }
 
     /// Makes one attempt, which must start sending before `send_deadline`. The request is unsigned if `secrets` is
@@ -135,7 +124,7 @@ impl HttpAdapter {
         let mut reply =
             match exchange.run(destination, access, |hop, headers| self.send_hop(&attempt, hop, headers)).await {
                 Ok(reply) => reply,
-                Err(ExchangeError::Invalid(error)) => return AttemptResult::Permanent { status: None, error }.into(),
+                Err(ExchangeError::Invalid(error)) => return AttemptResult::invalid(error).into(),
                 Err(ExchangeError::Send(report)) => return *report,
             };
         let _unfinished_body = attempt.upload.take().map(Upload::finish);
@@ -198,11 +187,11 @@ impl HttpAdapter {
                 // because a tenant must not be able to tell which (ACC-11).
                 let is_unresolved = find_cause::<ConnectError>(&error).is_some_and(|error| error.detail().is_some());
                 let is_hopeless =
-                    || payload.failed_attempts + 1 >= UNRESOLVED_ATTEMPTS_MAX || client.check(&hop.url).is_err();
+                    || payload.failed_attempts + 1 >= UNRESOLVED_ATTEMPTS_MAX || client.dialer.check(&hop.url).is_err();
                 let is_last = hop.is_outside && is_unresolved && is_hopeless();
                 AttemptReport { is_last, ..classify_error(&error, &connection).into() }
             }
-            Ok(Err(reason)) => AttemptResult::deadline_exceeded(reason).into(),
+            Ok(Err(reason)) => AttemptResult::Aborted(reason.to_string()).into(),
             Err(_elapsed) if was_sent(&connection) => attempt.timed_out(None),
             Err(_elapsed) => {
                 AttemptResult::not_sent(format!("no connection within {} ms", attempt.timer.timeout.as_millis())).into()
@@ -245,7 +234,7 @@ async fn with_send_deadline<T>(
 /// Classifies a request that failed without a response.
 fn classify_error(error: &Error, connection: &CaptureConnection) -> AttemptResult {
     if let Some(reason) = find_cause::<DeadlineExceeded>(error) {
-        return AttemptResult::deadline_exceeded(*reason);
+        return AttemptResult::Aborted(reason.to_string());
     }
     if let Some(error) = find_cause::<ConnectError>(error) {
         return AttemptResult::from_connect_error(error);

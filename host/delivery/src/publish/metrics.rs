@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use forebay_core::model::message::{MessageKind, Outcome};
 use forebay_platform::traffic::{Count, Latency};
-use metrics::{
-    Counter, Gauge, Histogram, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
-};
+use metrics::{Counter, Histogram, counter, describe_counter, describe_gauge, describe_histogram, histogram};
 
 use super::attempt_result::AttemptResult;
 
@@ -15,9 +13,9 @@ const SECONDS: &str = "forebay_publish_seconds";
 const DENIED: &str = "forebay_publish_denied_total";
 /// Destination label shared by all timers, since packs can be installed at any time.
 const TIMER: &str = "timer";
-const ADMISSION_WAIT: &str = "forebay_publish_admission_wait_seconds";
-const DIRECT_STEPS: &str = "forebay_direct_steps_total";
-const IN_FLIGHT: &str = "forebay_publish_in_flight";
+pub(super) const ADMISSION_WAIT: &str = "forebay_publish_admission_wait_seconds";
+pub(super) const DIRECT_STEPS: &str = "forebay_direct_steps_total";
+pub(super) const IN_FLIGHT: &str = "forebay_publish_in_flight";
 
 /// Registers the descriptions of the publisher's metrics.
 pub fn describe() {
@@ -27,21 +25,6 @@ pub fn describe() {
     describe_gauge!(IN_FLIGHT, "Messages between claim and outcome");
     describe_histogram!(ADMISSION_WAIT, metrics::Unit::Seconds, "Time from claim to Publish Admission");
     describe_counter!(DIRECT_STEPS, "Steps that were admitted as they were stored, and sent without queueing");
-}
-
-/// Returns the counter of steps that were attempted directly.
-pub(super) fn direct_steps() -> Counter {
-    counter!(DIRECT_STEPS)
-}
-
-/// Returns the histogram of the time from claim to admission.
-pub(super) fn admission_wait() -> Histogram {
-    histogram!(ADMISSION_WAIT)
-}
-
-/// Returns the gauge of messages between claim and outcome.
-pub(super) fn in_flight() -> Gauge {
-    gauge!(IN_FLIGHT)
 }
 
 /// Metric handles of one destination, cached to avoid a registry lookup per message.
@@ -119,7 +102,7 @@ mod tests {
             let sink = DestinationMetrics::new("sink");
             let results = [
                 AttemptResult::no_response("private"),
-                AttemptResult::aborted("private"),
+                AttemptResult::Aborted("private".to_owned()),
                 AttemptResult::Denied("private".to_owned()),
             ];
             results

@@ -43,6 +43,7 @@ mod tests;
 
 use std::sync::{Arc, OnceLock};
 
+use ::metrics::{counter, gauge, histogram};
 use aborts::Aborts;
 pub use adapter::check_secret;
 use adapter::{Adapter, HttpDestination};
@@ -62,7 +63,7 @@ use forebay_platform::outbound::{self, ClientOptions, Dialer, Guard, PoolLimits}
 use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_platform::secrets::Secrets;
 use forebay_store::{ShardId, ShardLease, Store};
-use forebay_tenants::Tenants;
+use forebay_tenants::{Access, Tenants};
 use http::HttpAdapter;
 pub use message::{ClaimKind, ClaimResult, ClaimedMessage};
 pub use metrics::describe;
@@ -130,7 +131,7 @@ impl Publisher {
         secrets: Secrets,
         tenants: Tenants,
         env: Env,
-    ) -> Result<Self, PublishError> {
+    ) -> Result<Self, String> {
         Self::with_adapter(options, destinations, store, env, move |http, destination| {
             Box::new(HttpDestination { http, secrets: secrets.clone(), tenants: tenants.clone(), destination })
         })
@@ -142,15 +143,13 @@ impl Publisher {
         store: Store,
         env: Env,
         adapter: impl Fn(Arc<HttpAdapter>, Arc<Destination>) -> Box<dyn Adapter> + Send + Sync + 'static,
-    ) -> Result<Self, PublishError> {
+    ) -> Result<Self, String> {
         let ClientOptions { allow_networks, ca_file, deny_addresses, pool, proxy } = &options.outbound;
-        let tls = outbound::client_config("publish.ca_file", ca_file.as_deref()).map_err(PublishError)?;
-        let client = |networks: &[String]| {
-            let guard = Guard::new(networks, deny_addresses).map_err(PublishError)?;
+        let tls = outbound::client_config("publish.ca_file", ca_file.as_deref())?;
+        let client = |networks: &[String]| -> Result<_, String> {
+            let guard = Guard::new(networks, deny_addresses)?;
             let dialer = Dialer::new(guard, proxy.clone());
-            Ok::<_, PublishError>(
-                HttpAdapter::new(dialer, tls.clone(), *pool, env.clone()).with_blobs(options.blobs.clone()),
-            )
+            Ok(HttpAdapter::new(dialer, tls.clone(), *pool, env.clone()).with_blobs(options.blobs.clone()))
         };
         let owned = Arc::new(client(&options.tenant_networks)?.with_connections_max(options.tenant_connections_max));
         let shared = Arc::new(client(allow_networks)?.with_outside(Arc::clone(&owned)));
@@ -162,25 +161,21 @@ impl Publisher {
         let routes = Routes::new(destinations, Box::new(make_adapter));
         let in_flight_limits = InFlightLimits { messages: options.in_flight_max, bytes: options.in_flight_bytes_max };
         set_partitions(&store, destinations);
-        let outcomes = OutcomeRecorder::new(store.clone());
-        let permit_pool = PermitPool::new(in_flight_limits, Arc::clone(&env.clock), metrics::in_flight());
-        let admission_queues = SizeClass::ALL.map(|_| AdmissionQueue::new());
-        let admission_wait = metrics::admission_wait();
         Ok(Self {
+            permit_pool: PermitPool::new(in_flight_limits, Arc::clone(&env.clock), gauge!(metrics::IN_FLIGHT)),
             engine: Arc::new(Engine {
                 aborts: Aborts::new(store.clone()),
+                outcomes: OutcomeRecorder::new(store.clone()),
                 store,
                 env,
-                outcomes,
-                admission_queues,
-                admission_wait,
+                admission_queues: SizeClass::ALL.map(|_| AdmissionQueue::new()),
+                admission_wait: histogram!(metrics::ADMISSION_WAIT),
                 routes,
                 runs: OnceLock::new(),
                 runtime: Handle::current(),
-                direct_steps: metrics::direct_steps(),
+                direct_steps: counter!(metrics::DIRECT_STEPS),
                 failure_log: RateLimitedLog::default(),
             }),
-            permit_pool,
             http,
             tenant_http,
             in_flight_max: in_flight_limits.messages,
@@ -197,12 +192,12 @@ impl Publisher {
 
     /// Checks a URL against the address guard, without resolving DNS names.
     pub fn check(&self, url: &::http::Uri) -> Result<(), String> {
-        self.http.check(url).map_err(|error| error.explain())
+        self.http.dialer.check(url).map_err(|error| error.explain())
     }
 
     /// Like [`Publisher::check`], for a URL that a tenant has chosen.
     pub fn check_for_tenant(&self, url: &::http::Uri) -> Result<(), String> {
-        self.tenant_http.check(url).map_err(|error| error.explain())
+        self.tenant_http.dialer.check(url).map_err(|error| error.explain())
     }
 
     /// Returns a shard's handle for acquiring permits. A shard must have only one handle at a time.
@@ -261,14 +256,17 @@ impl Publisher {
                 claim::send_settlement(settlements, &message, ClaimResult::Recalled, Some(permit));
                 return None;
             };
-            Some(Claim::new(
-                (message, permit),
+            Some(Claim {
+                message,
                 route,
-                send_deadline.clone(),
-                now,
-                settlements.clone(),
-                self.unsettled.token(),
-            ))
+                access: Access::default(),
+                send_deadline: send_deadline.clone(),
+                claimed_at: now,
+                result: ClaimResult::NotAdmitted,
+                settlements: settlements.clone(),
+                permit: Some(permit),
+                _drain_token: self.unsettled.token(),
+            })
         };
         batch.into_iter().filter_map(open).collect()
     }
@@ -304,7 +302,7 @@ impl Publisher {
         // Tenants can fill their pool with connections to former URLs, however few destinations they have now.
         let channels_max =
             channels_max(self.in_flight_max, self.engine.routes.shared_count()) + self.tenant_connections_max;
-        let channels = self.http.channels().open() + self.tenant_http.channels().open();
+        let channels = self.http.dialer.channels().open() + self.tenant_http.dialer.channels().open();
         PublishLoad { channels, channels_max, outcomes_waiting }
     }
 
@@ -323,8 +321,3 @@ fn set_partitions(store: &Store, destinations: &Destinations) {
 pub fn channels_max(in_flight_max: usize, destinations: usize) -> usize {
     in_flight_max.saturating_add(destinations.saturating_mul(PoolLimits::DEFAULT.idle_connections_max))
 }
-
-/// Error caused by invalid publisher options.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct PublishError(pub String);

@@ -5,7 +5,6 @@
 //! the message since. A message that expired during the stall must not be sent either.
 
 use std::error::Error;
-use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -60,12 +59,6 @@ impl SendDeadline {
         let message_remaining =
             self.expires.map_or(Ok(Duration::MAX), |expires| remaining(expires).ok_or(DeadlineExceeded::Expiry))?;
         remaining(deadline).ok_or(DeadlineExceeded::Lease).map(|lease_remaining| lease_remaining.min(message_remaining))
-    }
-}
-
-impl fmt::Debug for SendDeadline {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("SendDeadline").finish_non_exhaustive()
     }
 }
 

@@ -44,13 +44,6 @@ impl Signer {
     }
 }
 
-/// Returns the `webhook-signature` of `body`.
-pub(super) fn sign(secrets: &[Secret], id: &str, seconds: i64, body: &[u8]) -> Result<HeaderValue, InvalidSecret> {
-    let mut signer = Signer::new(secrets, id, seconds)?;
-    signer.update(body);
-    Ok(signer.finish())
-}
-
 fn key(secret: &Secret) -> Result<Vec<u8>, InvalidSecret> {
     let text = secret.expose();
     let key =
@@ -68,6 +61,12 @@ mod tests {
     const SECONDS: i64 = 1_649_367_553;
     const BODY: &[u8] = br#"{"email":"test@example.com","username":"test_user"}"#;
     const SIGNATURE: &str = "v1,tZ1I4/hDygAJgO5TYxiSd6Sd0kDW6hPenDe+bTa3Kkw=";
+
+    fn sign(secrets: &[Secret], id: &str, seconds: i64, body: &[u8]) -> Result<HeaderValue, InvalidSecret> {
+        let mut signer = Signer::new(secrets, id, seconds)?;
+        signer.update(body);
+        Ok(signer.finish())
+    }
 
     #[test]
     fn matches_reference_vector() {

@@ -5,6 +5,7 @@
 //! - Once a body is verified, its enqueue runs to completion regardless of disconnects and deadlines. The client may
 //!   get a `503` for a stored webhook. Its retry is then deduplicated if the route has a dedup key.
 
+mod callback;
 mod distribute;
 
 use std::borrow::Borrow;
@@ -15,7 +16,7 @@ use bytes::Bytes;
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::names::{SecretName, TenantName};
 use forebay_core::model::pack::AckResponse;
-use forebay_core::model::signal::{CALLBACK_PATH, CallbackToken};
+use forebay_core::model::signal::CALLBACK_PATH;
 use forebay_core::model::step::StepResponse;
 use forebay_platform::env::{self, Env};
 use forebay_platform::listener::{self, Connection, Handler, Listener};
@@ -29,6 +30,7 @@ use http::request::Parts;
 use http::{Method, Request, Response, Uri};
 use http_body_util::Full;
 use hyper::body::{Body, Incoming};
+use metrics::gauge;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -38,12 +40,10 @@ use super::answers::{Answers, Fallback};
 use super::apps::Apps;
 use super::body;
 use super::budget::{Budget, RequestPermit};
-use super::callbacks::{Callbacks, OpenCallback};
 use super::handshake;
-use super::metrics::IntakeMetrics;
+use super::metrics::{BYTES_IN_FLIGHT, IN_FLIGHT, IntakeMetrics, UPLOAD_BYTES, WAITING};
 use super::rejections::RejectionLog;
-use super::response::HandshakeReply;
-use super::response::{self, Accepted, DedupStatus, Distribution, Rejection};
+use super::response::{self, Accepted, DedupStatus, HandshakeReply, Rejection};
 use super::routes::{RouteEntry, RouteTable};
 use super::uploads::{Upload, Uploads};
 use super::validate::{IdEntropy, Submission, ValidatedRequest, resolve_aliases};
@@ -58,7 +58,8 @@ pub(super) struct Intake {
     pub(super) budget: Budget,
     uploads: Arc<Uploads>,
     answers: Answers,
-    callbacks: Callbacks,
+    /// Limits the lookups of callback tokens.
+    lookups: Semaphore,
     pub(super) apps: Apps,
     /// Limits the writes that park events.
     parking: Arc<Semaphore>,
@@ -80,28 +81,21 @@ pub(super) struct Intake {
 
 /// Result of admitting a request.
 enum Outcome {
-    /// The webhook is durable.
+    /// The webhook is durable, and its route says how to respond.
     Accepted(Accepted, Arc<RouteEntry>),
-    /// All events of a request to an app's route are durable.
-    Distributed(Distribution, Arc<RouteEntry>),
-    /// The request to a callback URL is durable.
-    Callback(Accepted),
-    /// The request was a provider's URL verification handshake.
-    Handshake(HandshakeReply),
+    /// The response is known, and has been counted.
+    Answered(Response<Full<Bytes>>),
 }
 
 impl Intake {
     /// Creates the shared state. Metric handles bind to the currently installed recorder.
     pub(super) fn new(options: IntakeOptions, deps: IntakeDeps) -> Arc<Self> {
         let IntakeDeps { store, routes, secrets, apps, rejections, env } = deps;
-        let metrics = IntakeMetrics::new();
-        let in_flight = metrics.in_flight.clone();
-        let bytes_in_flight = metrics.bytes_in_flight.clone();
         Arc::new(Self {
-            budget: Budget::new(&options, in_flight, bytes_in_flight),
-            uploads: Uploads::new(options.upload_bytes_max, metrics.upload_bytes.clone()),
-            answers: Answers::new(&options, store.clone(), metrics.waiting.clone()),
-            callbacks: Callbacks::new(store.clone(), routes.clone(), options.tenants.clone()),
+            budget: Budget::new(&options, gauge!(IN_FLIGHT), gauge!(BYTES_IN_FLIGHT)),
+            uploads: Uploads::new(options.upload_bytes_max, gauge!(UPLOAD_BYTES)),
+            answers: Answers::new(&options, store.clone(), gauge!(WAITING)),
+            lookups: Semaphore::new(callback::LOOKUPS_MAX),
             apps,
             parking: Arc::new(Semaphore::new(distribute::WRITES_MAX)),
             claiming: Semaphore::new(distribute::WRITES_MAX),
@@ -113,7 +107,7 @@ impl Intake {
             routes,
             secrets,
             env,
-            metrics,
+            metrics: IntakeMetrics::new(),
             store_log: RateLimitedLog::default(),
             secret_log: RateLimitedLog::default(),
         })
@@ -167,23 +161,18 @@ impl Intake {
             && let Some((_, token)) = parts.uri.path().rsplit_once(CALLBACK_PATH)
         {
             let token = token.parse().map_err(|_| Rejection::CallbackUnknown)?;
-            return Box::pin(self.admit_callback(token, parts, body, connection, started)).await.map(Outcome::Callback);
+            return Box::pin(self.admit_callback(token, parts, body, connection, started)).await;
         }
-        if entry
-            .as_ref()
-            .and_then(|entry| entry.tenant.as_ref())
-            .is_some_and(|name| self.options.tenants.is_disabled(name))
-        {
-            return Err(Rejection::TenantDisabled);
-        }
-        if let Some(entry) = &entry
-            && let Some(challenge) = entry
-                .route
-                .handshake
-                .as_ref()
-                .and_then(|kind| handshake::parse_challenge(kind, &parts.method, &parts.uri))
-        {
-            return handshake::reply(challenge, &self.handshake_secrets(entry)?).map(Outcome::Handshake);
+        if let Some(entry) = &entry {
+            if entry.tenant.as_ref().is_some_and(|tenant| self.options.tenants.is_disabled(tenant)) {
+                return Err(Rejection::TenantDisabled);
+            }
+            if let Some(kind) = &entry.route.handshake
+                && let Some(challenge) = handshake::parse_challenge(kind, &parts.method, &parts.uri)
+            {
+                let reply = handshake::reply(kind, challenge, &parts.uri, &self.handshake_secrets(entry)?)?;
+                return Ok(self.answer_handshake(reply));
+            }
         }
         if parts.method != Method::POST {
             return Err(Rejection::Method);
@@ -207,7 +196,7 @@ impl Intake {
             entropy: self.id_entropy(),
         };
         match self.validate(submission, upload, deadline).await? {
-            ValidatedRequest::Handshake(reply) => Ok(Outcome::Handshake(reply)),
+            ValidatedRequest::Handshake(reply) => Ok(self.answer_handshake(reply)),
             ValidatedRequest::Webhook(webhook) => {
                 connection.authenticate(&webhook.tenant);
                 let span = self.start_span(parts, &webhook, started, received);
@@ -221,33 +210,9 @@ impl Intake {
         }
     }
 
-    async fn admit_callback(
-        &self,
-        token: CallbackToken,
-        parts: &Parts,
-        body: &mut Incoming,
-        connection: &Connection,
-        started: Duration,
-    ) -> Result<Accepted, Rejection> {
-        if !matches!(parts.method, Method::POST | Method::PUT) {
-            return Err(Rejection::CallbackMethod);
-        }
-        let deadline = env::deadline(self.options.deadline);
-        let verified = timeout_at(deadline, self.callbacks.verify(&token, connection)).await;
-        let OpenCallback { recipient, body_bytes_max } = verified.map_err(|_| Rejection::StoreBusy)??;
-        connection.authenticate(&recipient.tenant);
-        let bytes_max = body_bytes_max.min(self.options.body_bytes_max);
-        let (bytes, _) = match self.receive(body, bytes_max, Some(&recipient.tenant), connection, deadline).await {
-            Err(Rejection::TooLarge) => Err(Rejection::CallbackTooLarge),
-            result => result,
-        }?;
-        let body_bytes = bytes.len();
-        let received = self.monotonic();
-        let webhook = recipient.callback(&token, parts, bytes, &self.env);
-        let span = self.start_span(parts, &webhook, started, received);
-        let accepted = self.accept(webhook, body_bytes, span, deadline).await?;
-        // Another request may have used the URL since it was verified.
-        if accepted.dedup == DedupStatus::New { Ok(accepted) } else { Err(Rejection::CallbackUsed) }
+    fn answer_handshake(&self, reply: HandshakeReply) -> Outcome {
+        self.metrics.handshakes.increment(1);
+        Outcome::Answered(response::handshake(reply))
     }
 
     /// Stores a verified request under a permit.
@@ -402,7 +367,7 @@ impl Intake {
             Ok(Ok(result)) => result.map_err(|error| self.store_rejection(&error))?,
         };
         let (receipt_id, events, counts, dedup) = match enqueued {
-            EnqueueOutcome::Stored { events, counts } => (receipt_id, events, counts, DedupStatus::New),
+            EnqueueOutcome::Stored { events, counts } => (receipt_id, events, counts, DedupStatus::Stored),
             EnqueueOutcome::Duplicate { receipt_id, events, counts } => {
                 (receipt_id, events, counts, DedupStatus::Duplicate)
             }
@@ -516,16 +481,7 @@ impl Handler for Intake {
                 self.metrics.record_accepted(accepted.dedup, response.status());
                 response
             }
-            Ok(Outcome::Distributed(distribution, entry)) => self.acknowledge_distribution(distribution, &entry),
-            Ok(Outcome::Callback(accepted)) => {
-                let response = response::accepted(&accepted);
-                self.metrics.record_accepted(accepted.dedup, response.status());
-                response
-            }
-            Ok(Outcome::Handshake(reply)) => {
-                self.metrics.handshakes.increment(1);
-                response::handshake(reply)
-            }
+            Ok(Outcome::Answered(response)) => response,
             Err(rejection) => {
                 // A client that is waiting for `100 Continue` has no body in transit to discard.
                 if !expects_continue {
@@ -546,7 +502,7 @@ impl Handler for Intake {
 fn conclude_span(span: &mut Span, result: &Result<Accepted, Rejection>) {
     match result {
         Ok(Accepted { receipt_id, events, dedup, .. }) => {
-            span.set("forebay.outcome", if matches!(dedup, DedupStatus::New) { "stored" } else { "duplicate" });
+            span.set("forebay.outcome", <&str>::from(dedup));
             span.set("forebay.receipt.id", receipt_id);
             span.set_number("forebay.events", events.len());
         }

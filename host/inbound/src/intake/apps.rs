@@ -31,7 +31,7 @@ use sha2::{Digest, Sha256};
 
 use super::keys::{self, Extent};
 use super::metrics::PARKING;
-use super::routes::{PUBLIC_URL_UNSET, RouteEntry, RouteTable};
+use super::routes::{RouteEntry, RouteTable};
 use super::split::COMPANION_HEADER;
 use super::validate::{IdEntropy, derive_entropy};
 use super::verify;
@@ -94,13 +94,13 @@ impl Apps {
         self.routes.app_routes().into_iter().filter_map(check).collect()
     }
 
-    /// Checks that a route can verify requests, if it belongs to an app. The error is a message for the operator.
+    /// Checks that a route can verify requests. The error is a message for the operator.
     pub fn check_route(&self, entry: &RouteEntry, secrets: &Secrets, public_url: Option<&str>) -> Result<(), String> {
         let route = &entry.route;
-        let Some(app) = route.app.as_ref().map(|app| &app.name) else { return Ok(()) };
-        if public_url.is_none() && route.verification.signs_uri() {
-            return Err(PUBLIC_URL_UNSET.to_owned());
-        }
+        let Some(app) = app_of(entry) else {
+            return entry.check_secrets(secrets, public_url).into_iter().try_for_each(|(_, result)| result);
+        };
+        entry.check_public_url(public_url)?;
         let values = self.secrets(app, route).map_err(|error| error.to_string())?;
         verify::check_secrets(&route.verification, &values)
             .map_err(|expected| format!("a webhook secret of app `{app}` is not a valid key: expected {expected}"))?;

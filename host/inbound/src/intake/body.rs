@@ -28,22 +28,30 @@ pub(super) async fn collect<B>(body: &mut B, bytes_max: usize, upload: &mut Uplo
 where
     B: Body<Data = Bytes> + Unpin,
 {
-    let content_length = match body.size_hint().exact() {
-        Some(bytes) => {
-            Some(usize::try_from(bytes).ok().filter(|&bytes| bytes <= bytes_max).ok_or(Rejection::TooLarge)?)
-        }
-        None => None,
-    };
-    let mut buffer = Buffer { bytes: Vec::new(), bytes_max: content_length.unwrap_or(bytes_max) };
+    let content_length = body.size_hint().exact().map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
+    if content_length > Some(bytes_max) {
+        return Err(Rejection::TooLarge);
+    }
+    let bytes_max = content_length.unwrap_or(bytes_max);
+    let mut buffer = Vec::new();
     while let Some(data) = next_chunk(body).await? {
         if content_length == Some(data.len()) {
             // Fast path: the whole body is in the connection's buffer, and needs no copy or reservation.
             return Ok(data);
         }
-        buffer.append(&data, upload)?;
+        let needed = buffer.len() + data.len();
+        if needed > bytes_max {
+            return Err(Rejection::TooLarge);
+        }
+        if needed > buffer.capacity() {
+            let capacity = (needed * 2).min(bytes_max);
+            upload.grow(capacity - buffer.capacity())?;
+            buffer.reserve_exact(capacity - buffer.len());
+        }
+        buffer.extend_from_slice(&data);
     }
     // The admission budget counts only the length.
-    Ok(buffer.bytes.into_boxed_slice().into())
+    Ok(buffer.into_boxed_slice().into())
 }
 
 /// Discards the rest of a rejected body, within the size and time limits.
@@ -75,27 +83,6 @@ where
         }
     }
     Ok(None)
-}
-
-struct Buffer {
-    bytes: Vec<u8>,
-    bytes_max: usize,
-}
-
-impl Buffer {
-    fn append(&mut self, data: &[u8], upload: &mut Upload) -> Result<(), Rejection> {
-        let needed = self.bytes.len() + data.len();
-        if needed > self.bytes_max {
-            return Err(Rejection::TooLarge);
-        }
-        if needed > self.bytes.capacity() {
-            let capacity = (needed * 2).min(self.bytes_max);
-            upload.grow(capacity - self.bytes.capacity())?;
-            self.bytes.reserve_exact(capacity - self.bytes.len());
-        }
-        self.bytes.extend_from_slice(data);
-        Ok(())
-    }
 }
 
 #[cfg(test)]

@@ -6,8 +6,6 @@
 //! - A signed handshake gets a response only if its signature is valid.
 //! - The host is not a signing oracle: a token signed for an unauthenticated caller is never a valid webhook body.
 
-use std::borrow::Cow;
-
 use data_encoding::{BASE64, HEXLOWER};
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::verification::SignatureHash;
@@ -25,62 +23,47 @@ const CHALLENGE_BYTES_MAX: usize = 4_096;
 /// Maximum length of a token signed for an unauthenticated caller, in bytes.
 const SIGNED_TOKEN_BYTES_MAX: usize = 256;
 
-/// A handshake challenge parsed from the query string.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum Challenge {
-    /// Echo the value.
-    Echo(String),
-    /// Echo `challenge` if `token` matches a configured verify token.
-    EchoForToken { token: String, challenge: String },
-    /// Return the HMAC of the value under the route's secret.
-    Sign(String),
-}
-
-/// Parses the challenge in the query string. Returns `None` if the request is not this handshake.
-pub(super) fn parse_challenge(handshake: &Handshake, method: &Method, uri: &Uri) -> Option<Challenge> {
-    let query = uri.query().unwrap_or_default();
-    let param = |name: &str| {
-        form_urlencoded::parse(query.as_bytes())
-            .find(|(key, _)| key == name)
-            .map(|(_, decoded)| Cow::into_owned(decoded))
-    };
-    match handshake {
-        Handshake::Dropbox if method == Method::GET => param("challenge").map(Challenge::Echo),
-        Handshake::Meta { .. } if method == Method::GET => {
-            let challenge = param("hub.challenge").filter(|_| param("hub.mode").as_deref() == Some("subscribe"))?;
-            Some(Challenge::EchoForToken { token: param("hub.verify_token").unwrap_or_default(), challenge })
-        }
-        Handshake::MicrosoftGraph if method == Method::POST => param("validationToken").map(Challenge::Echo),
-        Handshake::Head if method == Method::HEAD => Some(Challenge::Echo(String::new())),
-        Handshake::X if method == Method::GET => param("crc_token").map(Challenge::Sign),
-        Handshake::Dropbox
-        | Handshake::Meta { .. }
-        | Handshake::MicrosoftGraph
-        | Handshake::X
-        | Handshake::Slack
-        | Handshake::Zoom
-        | Handshake::Head
-        | Handshake::Discord => None,
+/// Returns the challenge in the query string, or `None` if the request is not this handshake.
+pub(super) fn parse_challenge(handshake: &Handshake, method: &Method, uri: &Uri) -> Option<String> {
+    match (handshake, method.as_str()) {
+        (Handshake::Dropbox, "GET") => param(uri, "challenge"),
+        (Handshake::Meta { .. }, "GET") if param(uri, "hub.mode")? == "subscribe" => param(uri, "hub.challenge"),
+        (Handshake::MicrosoftGraph, "POST") => param(uri, "validationToken"),
+        (Handshake::Head, "HEAD") => Some(String::new()),
+        (Handshake::X, "GET") => param(uri, "crc_token"),
+        _ => None,
     }
 }
 
 /// Responds to a query challenge. `secrets` are the verify tokens or the route's secrets, depending on the handshake.
-pub(super) fn reply(request: Challenge, secrets: &[Secret]) -> Result<HandshakeReply, Rejection> {
-    match request {
-        Challenge::Echo(challenge) => check_length(challenge).map(HandshakeReply::Text),
-        Challenge::EchoForToken { token, challenge } => {
-            verify::verify_token(token.as_bytes(), secrets).map_err(|_| Rejection::HandshakeDenied)?;
-            check_length(challenge).map(HandshakeReply::Text)
+///
+/// X gets the HMAC of its challenge, and the others an echo. Meta must first present one of the verify tokens.
+pub(super) fn reply(
+    handshake: &Handshake,
+    challenge: String,
+    uri: &Uri,
+    secrets: &[Secret],
+) -> Result<HandshakeReply, Rejection> {
+    if *handshake == Handshake::X {
+        if !is_token(challenge.as_bytes()) {
+            return Err(Rejection::HandshakeMalformed);
         }
-        Challenge::Sign(token) => {
-            if !is_token(token.as_bytes()) {
-                return Err(Rejection::HandshakeMalformed);
-            }
-            // The request does not identify which secret the provider has, so use the newest.
-            let signature = BASE64.encode(&sign(&token, secrets.first())?);
-            Ok(HandshakeReply::Json(json!({ "response_token": format!("sha256={signature}") }).to_string()))
-        }
+        // The request does not identify which secret the provider has, so use the newest.
+        let signature = BASE64.encode(&sign(&challenge, secrets.first())?);
+        return Ok(HandshakeReply::Json(json!({ "response_token": format!("sha256={signature}") }).to_string()));
     }
+    if let Handshake::Meta { .. } = handshake {
+        let token = param(uri, "hub.verify_token").unwrap_or_default();
+        verify::verify_token(token.as_bytes(), secrets).map_err(|_| Rejection::HandshakeDenied)?;
+    }
+    if challenge.len() > CHALLENGE_BYTES_MAX {
+        return Err(Rejection::HandshakeMalformed);
+    }
+    Ok(HandshakeReply::Text(challenge))
+}
+
+fn param(uri: &Uri, name: &str) -> Option<String> {
+    form_urlencoded::parse(uri.query()?.as_bytes()).find(|(key, _)| key == name).map(|(_, value)| value.into_owned())
 }
 
 /// Responds to a handshake in a verified body, or returns `None` if the body is an ordinary webhook.
@@ -138,10 +121,6 @@ fn is_token(bytes: &[u8]) -> bool {
 /// Returns whether `byte` is in the base64 or base64url alphabet. Without a dot, a token cannot be a JWT.
 fn is_token_byte(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/' | b'=' | b'-' | b'_')
-}
-
-fn check_length(value: String) -> Result<String, Rejection> {
-    if value.len() <= CHALLENGE_BYTES_MAX { Ok(value) } else { Err(Rejection::HandshakeMalformed) }
 }
 
 /// Returns the HMAC-SHA-256 of `message`.

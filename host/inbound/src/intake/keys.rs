@@ -45,13 +45,9 @@ pub(super) enum Extent {
 
 /// Extracts the keys of one event. The body is parsed only if a rule needs it, and usually only once.
 pub(super) fn extract(route: &Route, headers: &HeaderMap, body: &[u8], extent: Extent) -> Keys {
-    let source_rule = match (route.ordering, route.coalescing) {
-        _ if route.signal.is_some() => route.source_key.as_ref(),
-        (Ordering::Source | Ordering::Route, _) | (Ordering::None, Coalescing::SourceProjection) => {
-            route.source_key.as_ref()
-        }
-        (Ordering::None, Coalescing::None | Coalescing::LatestBySource) => None,
-    };
+    let needs_source =
+        route.signal.is_some() || route.ordering != Ordering::None || route.coalescing == Coalescing::SourceProjection;
+    let source_rule = route.source_key.as_ref().filter(|_| needs_source);
     let class_rule = match &route.queue_class {
         QueueClassRule::Fixed(_) => None,
         QueueClassRule::ByValue { location, .. } => Some(location),
@@ -120,7 +116,7 @@ impl Fields<'_> {
                 Some(index) => self.values.as_ref().ok()?[index].clone(),
                 None => pointer::find(self.json, [Some(pointer)]).ok().and_then(|[value]| value),
             },
-            KeyRule::Pointers(pointers) => composite(pointers, self.json).ok().flatten(),
+            KeyRule::Pointers(pointers) => composite(pointers, self.json),
             KeyRule::Body => Some(hash_key(self.body)),
             KeyRule::BodyExcept(names) => hash_except(names, self.json),
             KeyRule::Field(name) => form::field(self.body, name),
@@ -143,14 +139,12 @@ fn truncate_type(mut name: String) -> Option<String> {
 }
 
 /// Joins several values into one key, or returns `None` if any is missing. Length prefixes make it unambiguous.
-fn composite(pointers: &[String], body: &[u8]) -> Result<Option<String>, NotJson> {
-    let mut key = String::new();
-    for pointer in pointers {
-        let [found] = pointer::find(body, [Some(pointer.as_str())])?;
-        let Some(value) = found.filter(|value| !value.is_empty()) else { return Ok(None) };
-        key.push_str(&format!("{}:{value},", value.len()));
-    }
-    Ok(Some(key))
+fn composite(pointers: &[String], body: &[u8]) -> Option<String> {
+    let part = |pointer: &String| {
+        let [found] = pointer::find(body, [Some(pointer.as_str())]).ok()?;
+        found.filter(|value| !value.is_empty()).map(|value| format!("{}:{value},", value.len()))
+    };
+    pointers.iter().map(part).collect()
 }
 
 fn queue_class(rule: &QueueClassRule, value: Option<String>) -> QueueClass {

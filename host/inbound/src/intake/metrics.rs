@@ -8,7 +8,7 @@ use forebay_platform::traffic::{Count, Latency};
 use forebay_store::EnqueueCounts;
 use http::StatusCode;
 use metrics::{
-    Counter, Gauge, Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
+    Counter, Histogram, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
 };
 use strum::VariantArray as _;
 
@@ -16,15 +16,15 @@ use super::answers::Fallback;
 use super::response::{DedupStatus, Rejection};
 
 const RESPONSES: &str = "forebay_intake_responses_total";
-const IN_FLIGHT: &str = "forebay_intake_in_flight";
-const BYTES_IN_FLIGHT: &str = "forebay_intake_bytes_in_flight";
+pub(super) const IN_FLIGHT: &str = "forebay_intake_in_flight";
+pub(super) const BYTES_IN_FLIGHT: &str = "forebay_intake_bytes_in_flight";
 pub(super) const SENDS_IN_FLIGHT: &str = "forebay_send_in_flight";
 pub(super) const SEND_BYTES_IN_FLIGHT: &str = "forebay_send_bytes_in_flight";
-const UPLOAD_BYTES: &str = "forebay_intake_upload_bytes";
+pub(super) const UPLOAD_BYTES: &str = "forebay_intake_upload_bytes";
 const CONNECTIONS: &str = "forebay_intake_connections";
 const EVICTED: &str = "forebay_intake_connections_evicted_total";
 const DURATION: &str = "forebay_intake_seconds";
-const WAITING: &str = "forebay_intake_waiting_callers";
+pub(super) const WAITING: &str = "forebay_intake_waiting_callers";
 const ANSWER_DURATION: &str = "forebay_intake_answer_seconds";
 const FALLBACKS: &str = "forebay_intake_fallbacks_total";
 const HANDSHAKES: &str = "forebay_intake_handshakes_total";
@@ -68,14 +68,10 @@ const COMMON_SUCCESS_STATUSES: [StatusCode; 3] = [StatusCode::OK, StatusCode::AC
 /// Cached metric handles.
 pub(super) struct IntakeMetrics {
     rejections: Vec<Counter>,
-    stored: [Counter; COMMON_SUCCESS_STATUSES.len()],
-    duplicate: [Counter; COMMON_SUCCESS_STATUSES.len()],
-    pub(super) in_flight: Gauge,
-    pub(super) bytes_in_flight: Gauge,
-    pub(super) upload_bytes: Gauge,
+    /// Indexed by [`DedupStatus`].
+    accepted: [[Counter; COMMON_SUCCESS_STATUSES.len()]; 2],
     pub(super) connections: ConnectionMetrics,
     duration: Histogram,
-    pub(super) waiting: Gauge,
     pub(super) answer_duration: Histogram,
     fallbacks: Vec<Counter>,
     anomalies: [Counter; Anomaly::ALL.len()],
@@ -90,18 +86,14 @@ impl IntakeMetrics {
             Rejection::ALL.iter().map(|rejection| response_counter(rejection.status(), rejection.reason())).collect();
         Self {
             rejections,
-            stored: COMMON_SUCCESS_STATUSES.map(|status| response_counter(status, reason(DedupStatus::New))),
-            duplicate: COMMON_SUCCESS_STATUSES.map(|status| response_counter(status, reason(DedupStatus::Duplicate))),
-            in_flight: gauge!(IN_FLIGHT),
-            bytes_in_flight: gauge!(BYTES_IN_FLIGHT),
-            upload_bytes: gauge!(UPLOAD_BYTES),
+            accepted: [DedupStatus::Stored, DedupStatus::Duplicate]
+                .map(|dedup| COMMON_SUCCESS_STATUSES.map(|status| response_counter(status, dedup.into()))),
             connections: ConnectionMetrics {
                 open: gauge!(CONNECTIONS),
                 evicted: counter!(EVICTED),
                 malformed: counter!(MALFORMED),
             },
             duration: histogram!(DURATION),
-            waiting: gauge!(WAITING),
             answer_duration: histogram!(ANSWER_DURATION),
             fallbacks: Fallback::VARIANTS
                 .iter()
@@ -122,14 +114,10 @@ impl IntakeMetrics {
 
     pub(super) fn record_accepted(&self, dedup: DedupStatus, status: StatusCode) {
         Count::Accepted.increment();
-        let handles = match dedup {
-            DedupStatus::New => &self.stored,
-            DedupStatus::Duplicate => &self.duplicate,
-        };
         match COMMON_SUCCESS_STATUSES.iter().position(|&common| common == status) {
-            Some(index) => handles[index].increment(1),
+            Some(index) => self.accepted[dedup as usize][index].increment(1),
             // Uncommon statuses fall back to a lookup.
-            None => response_counter(status, reason(dedup)).increment(1),
+            None => response_counter(status, dedup.into()).increment(1),
         }
     }
 
@@ -154,13 +142,6 @@ impl IntakeMetrics {
 
 fn response_counter(status: StatusCode, reason: &'static str) -> Counter {
     counter!(RESPONSES, "status" => status.as_str().to_owned(), "reason" => reason)
-}
-
-fn reason(dedup: DedupStatus) -> &'static str {
-    match dedup {
-        DedupStatus::New => "stored",
-        DedupStatus::Duplicate => "duplicate",
-    }
 }
 
 #[cfg(test)]

@@ -14,7 +14,8 @@
 //!          response ◄──┘
 //! ```
 //!
-//! A request to a callback URL has no route. `callbacks` verifies its token, and it then takes the same path from `body` on.
+//! A request to a callback URL has no route. `admit::callback` verifies its token, and it then takes the same path from
+//! `body` on.
 //! A browser's request for a link (`/connect/…`) is no webhook, and goes straight to `tenants`.
 //!
 //! A request to the route of an app has no tenant. `validate` groups its events by account, and `admit::distribute` stores
@@ -36,7 +37,6 @@ mod answers;
 mod apps;
 mod body;
 mod budget;
-mod callbacks;
 mod form;
 mod hand_over;
 mod handshake;
@@ -69,7 +69,7 @@ pub use metrics::describe;
 pub use recipient::Recipient;
 pub use rejections::RejectionLog;
 pub use response::retry_after;
-pub use routes::{ActiveGeneration, RouteConflict, RouteEntry, RouteSecret, RouteTable};
+pub use routes::{ActiveGeneration, RouteConflict, RouteEntry, RouteTable};
 pub use sample::Sample;
 pub use send::{SendAdmission, SendPermit, SendRejection};
 use tokio_util::sync::CancellationToken;

@@ -1,11 +1,12 @@
-//! Builds the Events that arrive on no route: flows and signals from the API, the requests to callback URLs, and the
-//! flows of connections.
+//! Builds the Events that arrive on no route: flows and signals from the API, the requests to callback URLs, the
+//! flows of connections and the ticks of schedules.
 //!
 //! A caller can act on an error, so a key that it reuses with other content is refused instead of stored.
 
 use bytes::Bytes;
 use forebay_core::model::anomaly::{Anomalies, Anomaly};
 use forebay_core::model::event::{API_KEY_PREFIX, CONNECTION_KEY_PREFIX, CONTENT_TYPE_BYTES_MAX};
+use forebay_core::model::flow::tick_body;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::message::fold_header;
@@ -15,6 +16,7 @@ use forebay_core::model::pack::{Coalescing, GenerationNumber, Ordering, ReusedKe
 use forebay_core::model::query::is_credential_name;
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::signal::{CallbackToken, SignalAddress};
+use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
 use forebay_store::{NewEvent, Webhook, WebhookKind};
 use http::HeaderMap;
@@ -70,6 +72,18 @@ impl Recipient {
         let dedup_key = format!("{CONNECTION_KEY_PREFIX}{}:{phase}", self.pack);
         let webhook = self.webhook(WebhookKind::Connection, flow, dedup_key, Some(source_key), input, env);
         Webhook { ordering: Ordering::Source, reused_key: ReusedKey::Variant, ..webhook }
+    }
+
+    /// Returns the Event of a schedule's tick at the time `at`. Every host may submit it.
+    pub fn tick(self, schedule: RouteName, at: Timestamp, env: &Env) -> Webhook {
+        // Keys are unique per route, and two packs may use the same name for a schedule.
+        let dedup_key = format!("{}@{}", self.pack, at.as_millis());
+        let source_key = Some(schedule.to_string());
+        let body = tick_body(&schedule, at);
+        let mut webhook = self.webhook(WebhookKind::Tick, schedule, dedup_key, source_key, body, env);
+        webhook.events[0].event_type = Some("tick".to_owned());
+        let coalescing = Coalescing::LatestBySource;
+        Webhook { ordering: Ordering::Source, coalescing, reused_key: ReusedKey::NewEvent, ..webhook }
     }
 
     /// Returns the Event of a signal.

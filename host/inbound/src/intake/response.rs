@@ -207,18 +207,21 @@ pub(super) fn distributed(Distribution { stored, duplicates, parked, dropped }: 
     json(StatusCode::ACCEPTED, counts)
 }
 
-/// Whether a webhook is new or a duplicate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Whether a webhook is new or a duplicate. The name is the outcome in metrics and spans.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub(super) enum DedupStatus {
     /// Stored by this request.
-    New,
+    Stored,
     /// Stored by an earlier request.
     Duplicate,
 }
 
 /// Builds the default response to a durable webhook (ADM-3, ADM-5).
-pub(super) fn accepted(accepted: &Accepted) -> Response<Full<Bytes>> {
-    json(StatusCode::ACCEPTED, receipt(accepted))
+pub(super) fn accepted(Accepted { receipt_id, events, dedup, .. }: &Accepted) -> Response<Full<Bytes>> {
+    let events = Vec::from_iter(events.iter().map(|event| format!(r#""{event}""#))).join(",");
+    let duplicate = *dedup == DedupStatus::Duplicate;
+    json(StatusCode::ACCEPTED, format!(r#"{{"receipt":"{receipt_id}","events":[{events}],"duplicate":{duplicate}}}"#))
 }
 
 /// Builds a response that a manifest or a flow has chosen (ANS-1). It was validated then.
@@ -275,31 +278,15 @@ pub(super) fn rejected(rejection: Rejection, entropy: &dyn Entropy) -> Response<
     if rejection.status() == StatusCode::SERVICE_UNAVAILABLE {
         headers.insert(RETRY_AFTER, retry_after(entropy));
     }
-    match rejection {
-        Rejection::Method => {
-            headers.insert(ALLOW, HeaderValue::from_static("POST"));
-        }
-        Rejection::CallbackMethod => {
-            headers.insert(ALLOW, HeaderValue::from_static("POST, PUT"));
-        }
-        Rejection::ContentEncoding => {
-            headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
-        }
-        Rejection::Stopping | Rejection::ConnectionsFull | Rejection::BodyTimeout => {
-            headers.insert(CONNECTION, HeaderValue::from_static("close"));
-        }
-        _ => {}
-    }
-    response
-}
-
-fn receipt(accepted: &Accepted) -> String {
-    let events: Vec<String> = accepted.events.iter().map(|event| format!(r#""{event}""#)).collect();
-    let duplicate = match accepted.dedup {
-        DedupStatus::New => false,
-        DedupStatus::Duplicate => true,
+    let (name, value) = match rejection {
+        Rejection::Method => (ALLOW, "POST"),
+        Rejection::CallbackMethod => (ALLOW, "POST, PUT"),
+        Rejection::ContentEncoding => (ACCEPT_ENCODING, "identity"),
+        Rejection::Stopping | Rejection::ConnectionsFull | Rejection::BodyTimeout => (CONNECTION, "close"),
+        _ => return response,
     };
-    format!(r#"{{"receipt":"{}","events":[{}],"duplicate":{duplicate}}}"#, accepted.receipt_id, events.join(","))
+    headers.insert(name, HeaderValue::from_static(value));
+    response
 }
 
 fn json(status: StatusCode, body: impl Into<Bytes>) -> Response<Full<Bytes>> {

@@ -13,11 +13,10 @@ use std::sync::Arc;
 use forebay_core::health::{self, Finding};
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::ids::ReceiptId;
-use forebay_core::model::names::{PackName, RouteName, SecretName, TenantName};
+use forebay_core::model::names::{PackName, SecretName, TenantName};
 use forebay_core::model::pack::{GenerationNumber, Manifest, Route};
 use forebay_core::model::tenant::{TenantDirectory, TenantState};
 use forebay_core::model::time::Timestamp;
-use forebay_core::model::verification::Verification;
 use forebay_platform::secrets::Secrets;
 use forebay_store::{NewEvent, Webhook, WebhookKind};
 use parking_lot::RwLock;
@@ -26,8 +25,6 @@ use super::verify;
 
 /// Prefix of every intake path.
 const PREFIX: &str = "/in/";
-/// The problem of a route that cannot verify requests without `intake.public_url`.
-pub(super) const PUBLIC_URL_UNSET: &str = "the signature covers the webhook URL: set `intake.public_url`";
 /// Maximum number of tenants created at runtime that [`RouteTable::check_secrets`] looks at.
 const CHECKED_TENANTS_MAX: usize = 100;
 
@@ -41,34 +38,21 @@ pub struct RouteTable {
 #[derive(Default)]
 struct RouteMap {
     tenants: TenantDirectory,
-    by_path: HashMap<String, PackRoute>,
+    /// The entries have no tenant.
+    by_path: HashMap<String, RouteEntry>,
     by_pack: HashMap<PackName, ActiveGeneration>,
 }
 
-struct PackRoute {
-    pack: PackName,
-    generation: GenerationNumber,
-    route: Arc<Route>,
-    is_forward: bool,
-}
-
-impl PackRoute {
-    fn entry(&self, tenant: Option<TenantName>) -> RouteEntry {
-        RouteEntry { tenant, pack: self.pack.clone(), generation: self.generation, route: Arc::clone(&self.route) }
-    }
-}
-
 impl RouteMap {
+    /// Returns the active generation of `pack`, if it has one and `tenant` may give it work.
+    fn generation(&self, tenant: &TenantName, pack: &PackName) -> Option<&ActiveGeneration> {
+        self.by_pack.get(pack).filter(|active| self.tenants.grants(tenant, pack, active.manifest.forward.is_some()))
+    }
+
     /// Returns the route at which `tenant` receives the events of `path`, which it may share with other tenants.
     fn entry(&self, tenant: TenantName, path: &str) -> Option<RouteEntry> {
-        let route = self.by_path.get(path)?;
-        let is_served = self.tenants.grants(&tenant, &route.pack, route.is_forward);
-        is_served.then(|| route.entry(route.route.app.is_none().then_some(tenant)))
-    }
-
-    /// Returns the routes of one tenant, in no particular order.
-    fn entries(&self, tenant: &TenantName) -> impl Iterator<Item = RouteEntry> {
-        self.by_path.keys().filter_map(|path| self.entry(tenant.clone(), path))
+        let entry = self.by_path.get(path).filter(|entry| self.generation(&tenant, &entry.pack).is_some())?;
+        Some(RouteEntry { tenant: entry.route.app.is_none().then_some(tenant), ..entry.clone() })
     }
 }
 
@@ -131,85 +115,42 @@ impl RouteEntry {
             trace: None,
         }
     }
-}
 
-/// A reference to a secret that an active route needs.
-#[derive(Debug, Clone)]
-pub struct RouteSecret {
-    /// The tenant in which the secret is looked up.
-    tenant: TenantName,
-    pack: PackName,
-    route: String,
-    name: SecretName,
-    /// `None` for a handshake token.
-    verification: Option<Verification>,
-}
+    /// Checks that `public_url` is set if the route's signature covers the URL.
+    pub(super) fn check_public_url(&self, public_url: Option<&str>) -> Result<(), String> {
+        if public_url.is_none() && self.route.verification.signs_uri() {
+            return Err("the signature covers the webhook URL: set `intake.public_url`".to_owned());
+        }
+        Ok(())
+    }
 
-impl RouteSecret {
-    /// Returns the route's verification secret and handshake token, if it has them and belongs to a tenant.
-    pub fn for_route(entry: &RouteEntry) -> impl Iterator<Item = Self> {
-        let secret_ref = |name: &SecretName, verification: Option<&Verification>| {
-            Some(Self {
-                tenant: entry.tenant.clone()?,
-                pack: entry.pack.clone(),
-                route: entry.route.path.to_string(),
-                name: name.clone(),
-                verification: verification.cloned(),
+    /// Checks the route's verification secret and handshake token, if it has them and belongs to a tenant.
+    ///
+    /// Returns a description of what needs each of them, and a message for the operator if it is not usable.
+    pub(super) fn check_secrets(&self, secrets: &Secrets, public_url: Option<&str>) -> Vec<(String, SecretCheck)> {
+        let Some(tenant) = &self.tenant else { return Vec::new() };
+        let Route { path, verification, handshake, .. } = &*self.route;
+        let consumer = format!("route `{path}` of pack `{}`", self.pack);
+        let get = |name: &SecretName| secrets.get(tenant, name).map_err(|error| error.to_string());
+        let check_key = |name: &SecretName| {
+            self.check_public_url(public_url)?;
+            verify::check_secrets(verification, &get(name)?).map_err(|expected| {
+                format!("secret `{name}` for tenant `{tenant}` is not a valid key: expected {expected}")
             })
         };
-        let verification = &entry.route.verification;
-        let signing_secret = verification.secret().and_then(|name| secret_ref(name, Some(verification)));
-        let token = entry.route.handshake.as_ref().and_then(Handshake::secret).and_then(|name| secret_ref(name, None));
-        signing_secret.into_iter().chain(token)
-    }
-
-    /// Describes what needs the secret.
-    fn consumer(&self) -> String {
-        let prefix = if self.verification.is_none() { "the handshake of " } else { "" };
-        format!("{prefix}route `{}` of pack `{}`", self.route, self.pack)
-    }
-
-    /// Checks that the secret exists and is a valid key for the scheme, and that `public_url` is set if the scheme signs
-    /// it. The error is a message for the operator.
-    pub fn check(&self, secrets: &Secrets, public_url: Option<&str>) -> Result<(), String> {
-        if public_url.is_none() && self.verification.as_ref().is_some_and(Verification::signs_uri) {
-            return Err(PUBLIC_URL_UNSET.to_owned());
-        }
-        let tenant = &self.tenant;
-        let name = &self.name;
-        let values = secrets.get(tenant, name).map_err(|error| error.to_string())?;
-        let Some(verification) = &self.verification else { return Ok(()) };
-        verify::check_secrets(verification, &values).map_err(|expected| {
-            format!("secret `{name}` for tenant `{tenant}` is not a valid key: expected {expected}")
-        })
+        let key = verification.secret().map(|name| (consumer.clone(), check_key(name)));
+        let token = handshake.as_ref().and_then(Handshake::secret);
+        let token = token.map(|name| (format!("the handshake of {consumer}"), get(name).map(drop)));
+        key.into_iter().chain(token).collect()
     }
 }
 
-/// Error returned when two routes cannot both be served.
+type SecretCheck = Result<(), String>;
+
+/// Error returned when two routes cannot both be served, because they share a path or a secret (ADM-9).
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RouteConflict {
-    /// Two packs declare the same route path.
-    #[error("packs `{first}` and `{second}` both declare the route `{path}`: rename one, or serve only one of them")]
-    Path {
-        /// The first pack that declares the path.
-        first: PackName,
-        /// The second pack that declares the path.
-        second: PackName,
-        /// The conflicting path.
-        path: String,
-    },
-    /// A handshake would sign with a secret that has another purpose (ADM-9).
-    #[error(
-        "the handshake of route `{signer}` signs with the secret that route `{other}` uses for something else: give it \
-         a `secret` or an `app` of its own"
-    )]
-    Secret {
-        /// The route whose handshake signs.
-        signer: RouteName,
-        /// The route that would accept those signatures.
-        other: RouteName,
-    },
-}
+#[error("{0}")]
+pub struct RouteConflict(String);
 
 /// Checks that a secret with which a handshake signs is used only by routes that have the same handshake.
 fn check_purposes(routes: &[&Route]) -> Result<(), RouteConflict> {
@@ -221,7 +162,11 @@ fn check_purposes(routes: &[&Route]) -> Result<(), RouteConflict> {
             other.handshake != signer.handshake && (verifies || is_token)
         };
         if let Some(other) = routes.iter().find(has_other_purpose) {
-            return Err(RouteConflict::Secret { signer: signer.path.clone(), other: other.path.clone() });
+            return Err(RouteConflict(format!(
+                "the handshake of route `{}` signs with the secret that route `{}` uses for something else: give it a \
+                 `secret` or an `app` of its own",
+                signer.path, other.path
+            )));
         }
     }
     Ok(())
@@ -242,18 +187,13 @@ impl RouteTable {
         let mut by_path = HashMap::new();
         for ActiveGeneration { pack, number, manifest } in active {
             for route in &manifest.routes {
-                let entry = PackRoute {
-                    pack: pack.clone(),
-                    generation: *number,
-                    route: Arc::new(route.clone()),
-                    is_forward: manifest.forward.is_some(),
-                };
+                let entry =
+                    RouteEntry { tenant: None, pack: pack.clone(), generation: *number, route: route.clone().into() };
                 if let Some(first) = by_path.insert(route.path.to_string(), entry) {
-                    return Err(RouteConflict::Path {
-                        first: first.pack,
-                        second: pack.clone(),
-                        path: route.path.to_string(),
-                    });
+                    return Err(RouteConflict(format!(
+                        "packs `{}` and `{pack}` both declare the route `{}`: rename one, or serve only one of them",
+                        first.pack, route.path
+                    )));
                 }
             }
         }
@@ -269,47 +209,40 @@ impl RouteTable {
 
     /// Returns the active generation of `pack`, if it has one and `tenant` may give it work.
     pub fn active_generation(&self, tenant: &TenantName, pack: &PackName) -> Option<ActiveGeneration> {
-        let map = self.entries.read();
-        map.by_pack
-            .get(pack)
-            .filter(|active| map.tenants.grants(tenant, pack, active.manifest.forward.is_some()))
-            .cloned()
+        self.entries.read().generation(tenant, pack).cloned()
     }
 
     /// Returns `true` if `pack` is active, and a forward.
     pub fn is_forward(&self, pack: &PackName) -> bool {
-        self.entries.read().by_path.values().any(|route| route.pack == *pack && route.is_forward)
+        self.entries.read().by_pack.get(pack).is_some_and(|active| active.manifest.forward.is_some())
     }
 
     /// Checks each secret that a route needs, in all configured tenants.
     ///
     /// If none has it, the route may be meant for tenants created at runtime, so some of those are asked too.
     pub fn check_secrets(&self, secrets: &Secrets, public_url: Option<&str>) -> Vec<Finding> {
-        let mut by_consumer: BTreeMap<String, Vec<RouteSecret>> = BTreeMap::new();
-        let map = self.entries.read();
-        let tenants = map.tenants.clone();
+        let tenants = self.entries.read().tenants.clone();
         let mut sample = tenants.page(Some(TenantState::Active), Bound::Unbounded, CHECKED_TENANTS_MAX);
         sample.retain(|tenant| !tenants.is_configured(tenant));
-        for tenant in tenants.configured().iter().chain(&sample) {
-            for entry in map.entries(tenant) {
-                for secret in RouteSecret::for_route(&entry) {
-                    by_consumer.entry(secret.consumer()).or_default().push(secret);
+        let mut by_consumer: BTreeMap<String, Vec<_>> = BTreeMap::new();
+        let configured = tenants.configured();
+        for tenant in configured.iter().chain(&sample) {
+            // The lookups read files, which must not happen under the lock.
+            let entries = self.list(tenant);
+            for (consumer, result) in entries.iter().flat_map(|entry| entry.check_secrets(secrets, public_url)) {
+                let lookups = by_consumer.entry(consumer).or_default();
+                if result.is_ok() || tenants.is_configured(tenant) {
+                    lookups.push((tenant, result));
                 }
             }
         }
-        // The lookups read files, which must not happen under the lock.
-        drop(map);
-        let check = |(consumer, references): (String, Vec<RouteSecret>)| {
-            let lookups = references.iter().map(|secret| (&secret.tenant, secret.check(secrets, public_url)));
-            let lookups = lookups.filter(|(tenant, result)| result.is_ok() || tenants.is_configured(tenant));
-            health::check_secret(consumer, lookups)
-        };
-        by_consumer.into_iter().map(check).collect()
+        by_consumer.into_iter().map(|(consumer, lookups)| health::check_secret(consumer, lookups)).collect()
     }
 
     /// Returns the routes of one tenant, sorted by path.
     pub fn list(&self, tenant: &TenantName) -> Vec<RouteEntry> {
-        let mut entries: Vec<RouteEntry> = self.entries.read().entries(tenant).collect();
+        let map = self.entries.read();
+        let mut entries = Vec::from_iter(map.by_path.keys().filter_map(|path| map.entry(tenant.clone(), path)));
         entries.sort_by(|a, b| a.route.path.cmp(&b.route.path));
         entries
     }
@@ -317,15 +250,14 @@ impl RouteTable {
     /// Returns the routes of all apps, sorted by path.
     pub(super) fn app_routes(&self) -> Vec<RouteEntry> {
         let map = self.entries.read();
-        let routes = map.by_path.values().filter(|route| route.route.app.is_some());
-        let mut entries = Vec::from_iter(routes.map(|route| route.entry(None)));
+        let mut entries = Vec::from_iter(map.by_path.values().filter(|entry| entry.route.app.is_some()).cloned());
         entries.sort_by(|a, b| a.route.path.cmp(&b.route.path));
         entries
     }
 
     /// Returns the route called `path`, if it belongs to an app.
     pub(super) fn app_route(&self, path: &str) -> Option<RouteEntry> {
-        self.entries.read().by_path.get(path).filter(|route| route.route.app.is_some()).map(|route| route.entry(None))
+        self.entries.read().by_path.get(path).filter(|entry| entry.route.app.is_some()).cloned()
     }
 
     /// Looks up the route for a request path.

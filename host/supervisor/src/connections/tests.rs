@@ -7,7 +7,7 @@ use forebay_platform::outbound::Client;
 use forebay_platform::secrets::Secrets;
 use forebay_store::testing::{Fixture, done};
 use forebay_store::{ClaimRequest, InstallMode};
-use forebay_tenants::{Removal, TenantUpdate, Tenants};
+use forebay_tenants::{Author, Change, Removal, TenantUpdate, Tenants};
 use serde_json::json;
 
 use super::*;
@@ -48,7 +48,10 @@ impl Cluster {
         let grant = json!({"type": "connection", "access_token": "token", "account": "7"});
         for (tenant, spec) in [(None, app), (cluster.id.tenant.clone(), grant)] {
             let id = CredentialId { tenant, ..cluster.id.clone() };
-            credentials.set(&id, &serde_json::from_value(spec).unwrap()).await.unwrap();
+            credentials
+                .submit(&id, Change::Replace(&serde_json::from_value(spec).unwrap()), Author::Operator { force: false })
+                .await
+                .unwrap();
         }
         credentials.remove(&cluster.id, Removal::Orderly).await.unwrap();
         cluster

@@ -53,33 +53,12 @@ pub enum Author {
 }
 
 impl Credentials {
-    /// Creates or replaces a credential for a trusted caller. Unlike [`Self::submit`], it does not try the address guard.
-    pub async fn set(&self, id: &CredentialId, spec: &CredentialSpec) -> Result<(), TenantError> {
-        self.apply(id, Change::Replace(spec), Author::Operator { force: false }, |_| Ok(())).await
-    }
-
     /// Applies a change that was requested through the API.
     ///
     /// A credential's own grant survives if its client ID and token endpoint are unchanged. The connections and webhook
     /// secrets of an app survive if its client ID is. Nothing survives if an operator replaces what a tenant has set,
     /// or the reverse.
     pub async fn submit(&self, id: &CredentialId, change: Change<'_>, author: Author) -> Result<(), TenantError> {
-        let check = |spec: &CredentialSpec| {
-            if author == Author::Tenant {
-                self.check_tenant_may_set(id, spec)?;
-            }
-            spec.oauth2().map_or(Ok(()), |client| self.check_addresses(&id.key(), client))
-        };
-        self.apply(id, change, author, check).await
-    }
-
-    async fn apply(
-        &self,
-        id: &CredentialId,
-        change: Change<'_>,
-        author: Author,
-        check: impl Fn(&CredentialSpec) -> Result<(), TenantError>,
-    ) -> Result<(), TenantError> {
         self.keyring.generate_if_missing(&self.resources);
         let key = id.key();
         let decide = |entry: Option<&Entry>| {
@@ -95,7 +74,8 @@ impl Credentials {
             };
             // A tenant that rotates a secret has not chosen the rest.
             if is_tenant_defined || author != Author::Tenant {
-                check(&spec)?;
+                check_may_set(author, &spec)?;
+                spec.oauth2().map_or(Ok(()), |client| self.check_addresses(&key, client))?;
             }
             let document = match &spec {
                 CredentialSpec::Connection(grant) => {
@@ -116,20 +96,6 @@ impl Credentials {
             self.seal(&key, &document).map(Some)
         };
         self.resources.update(&key, decide).await
-    }
-
-    fn check_tenant_may_set(&self, id: &CredentialId, spec: &CredentialSpec) -> Result<(), TenantError> {
-        let is_configured = id.tenant.iter().all(|tenant| self.resources.tenants().is_configured(tenant));
-        let action = match spec {
-            CredentialSpec::Connection(_) => "import a grant: connect with a link",
-            // The token requests of such a tenant may reach `publish.allow_networks`.
-            CredentialSpec::Oauth2(_) if is_configured => {
-                "choose a token endpoint, because the tenant is in the configuration file"
-            }
-            CredentialSpec::Oauth2(client) if !client.return_urls.is_empty() => "set `return_urls`",
-            _ => return Ok(()),
-        };
-        Err(forbidden(action))
     }
 
     /// Reports an endpoint that the address guard would deny, so that the mistake shows before the first token request.
@@ -268,6 +234,15 @@ impl Credentials {
         };
         self.reveal(key, client, &mut document, revealed)?;
         Ok(document)
+    }
+}
+
+fn check_may_set(author: Author, spec: &CredentialSpec) -> Result<(), TenantError> {
+    match spec {
+        _ if author != Author::Tenant => Ok(()),
+        CredentialSpec::Connection(_) => Err(forbidden("import a grant: connect with a link")),
+        CredentialSpec::Oauth2(client) if !client.return_urls.is_empty() => Err(forbidden("set `return_urls`")),
+        _ => Ok(()),
     }
 }
 

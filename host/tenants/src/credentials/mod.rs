@@ -75,9 +75,9 @@ impl CredentialId {
 
 /// The HTTP clients that call token endpoints.
 pub struct TokenClients {
-    /// For shared credentials and those of configured tenants.
+    /// For shared credentials, and for the connections to them.
     pub operator: Client,
-    /// For tenants created at runtime, which must not reach the operator's networks.
+    /// For a tenant's own credentials, which must not reach the operator's networks (TEN-3).
     pub tenant: Client,
 }
 
@@ -214,17 +214,11 @@ impl Credentials {
         })
     }
 
-    /// Lists the identities of credentials.
-    pub fn ids(&self, listing: &Listing) -> Vec<CredentialId> {
-        let id = |key: &ResourceKey| Some(CredentialId { tenant: key.tenant.clone(), name: key.name.parse().ok()? });
-        self.resources.page(CREDENTIAL_KIND, listing, |entry| id(&entry.resource.key))
-    }
-
-    /// Like [`Self::ids`], for the credentials of one name. Those of an app's name include its connections.
-    pub fn ids_named(&self, name: &CredentialName, listing: &Listing) -> Vec<CredentialId> {
+    /// Lists the identities of all credentials, or of those with one name. An app's name is also its connections'.
+    pub fn ids(&self, name: Option<&CredentialName>, listing: &Listing) -> Vec<CredentialId> {
         self.resources.page(CREDENTIAL_KIND, listing, |entry| {
-            let key = &entry.resource.key;
-            (key.name == name.as_str()).then(|| CredentialId { tenant: key.tenant.clone(), name: name.clone() })
+            let key = Some(&entry.resource.key).filter(|key| name.is_none_or(|name| key.name == name.as_str()))?;
+            Some(CredentialId { tenant: key.tenant.clone(), name: key.name.parse().ok()? })
         })
     }
 
@@ -283,8 +277,7 @@ impl Credentials {
 
     /// Returns the HTTP client for the endpoints that the credential `key` itself names.
     fn own_client(&self, key: &ResourceKey) -> &Client {
-        let is_trusted = key.tenant.as_ref().is_none_or(|tenant| self.resources.tenants().is_configured(tenant));
-        if is_trusted { &self.clients.operator } else { &self.clients.tenant }
+        if key.tenant.is_none() { &self.clients.operator } else { &self.clients.tenant }
     }
 
     fn entry(&self, id: &CredentialId) -> Result<Arc<Entry>, TenantError> {

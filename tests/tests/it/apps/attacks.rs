@@ -89,7 +89,11 @@ struct Scene {
 
 impl Scene {
     async fn start() -> anyhow::Result<Self> {
-        let (host, provider) = (Host::start_with_route(ROUTES).await?, Sink::start(token_response).await);
+        Self::on(Host::start_with_route(ROUTES).await?).await
+    }
+
+    async fn on(host: Host) -> anyhow::Result<Self> {
+        let provider = Sink::start(token_response).await;
         let token = host.cli("token create application --role connect", "").await?;
         let scene = Self { host, provider, token };
         for name in ["crm", "chat"] {
@@ -293,7 +297,9 @@ async fn neither_browser_nor_token_can_be_sent_elsewhere() -> anyhow::Result<()>
 // APP-6, APP-9, APP-15
 #[tokio::test(flavor = "multi_thread")]
 async fn tenant_cannot_claim_anothers_account() -> anyhow::Result<()> {
-    let scene = Scene::start().await?;
+    let mut harness = Host::prepare_with_route(ROUTES).await?;
+    harness.allow_loopback_for_tenants();
+    let scene = Scene::on(Host::start_prepared(harness).await?).await?;
     let (host, before) = (&scene.host, scene.credentials().await?);
     for account in [json!("42"), json!(42)] {
         assert_eq!(outcome(&scene.consent("crm", "mallory").await?.finish(&code(account)).await?), "account_taken");
@@ -333,7 +339,7 @@ async fn tenant_cannot_claim_anothers_account() -> anyhow::Result<()> {
     let patch = json!({"account": "9"});
     scene.assert_refused(&admin, "PATCH credentials/chat?tenant=mallory", patch, (409, "no keys of its own")).await?;
 
-    // A tenant's own credential of the app's name claims nothing. Only `demo` may use a local endpoint.
+    // A tenant's own credential of the app's name claims nothing.
     let mut own = scene.client();
     own["return_urls"] = json!([RETURN_URL]);
     own["client_secret"] = "the-secret-of-a-tenant".into();

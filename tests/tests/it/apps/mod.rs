@@ -33,14 +33,18 @@ impl Host {
         Self::start_prepared(Harness::prepare_without_destinations(packs).await?).await
     }
 
-    /// Starts a host whose only pack is the example `github`, with a further `route`.
-    async fn start_with_route(route: &str) -> anyhow::Result<Self> {
+    /// Prepares a host whose only pack is the example `github`, with a further `route`.
+    async fn prepare_with_route(route: &str) -> anyhow::Result<Harness> {
         let mut harness = Harness::prepare(&[], "").await?;
         let (pack, file) =
             (PackFile::parse(&fs::read(paths::pack("github"))?)?, harness.deployment.path().join("a.fpk"));
         fs::write(&file, PackFile::encode(&(pack.manifest_text + route), &pack.component)?)?;
         harness.deployment.host.packs.push(file);
-        Self::start_prepared(harness).await
+        Ok(harness)
+    }
+
+    async fn start_with_route(route: &str) -> anyhow::Result<Self> {
+        Self::start_prepared(Self::prepare_with_route(route).await?).await
     }
 
     async fn start_prepared(mut harness: Harness) -> anyhow::Result<Self> {

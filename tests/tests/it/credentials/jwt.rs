@@ -31,7 +31,9 @@ impl Setup {
         let settings = format!(
             "[intake]\npublic_url = 'http://localhost'\n[destinations.api]\nurl = '{issuer}/api'\ncredential = 'api'\n"
         );
-        let host = Harness::start_with(&["scripted"], &settings).await?;
+        let mut host = Harness::prepare(&["scripted"], &settings).await?;
+        host.allow_loopback_for_tenants();
+        host.restart().await?;
         let keys = wait::until("the provider starts", async || get(address, "/keys").await?.json(), |_| true).await?;
         Ok(Some(Self { host, issuer, keys, _server: server }))
     }

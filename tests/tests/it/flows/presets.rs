@@ -33,6 +33,7 @@ async fn token_that_expires_in_a_200_is_replaced_once() -> anyhow::Result<()> {
     .await?;
     // This makes room for a destination `api` that is set at runtime.
     edit_config(&env.harness, |text| text.replace("[destinations.api]", "[destinations.unused]\npreset = 'marketo'"))?;
+    env.harness.allow_loopback_for_tenants();
     env.harness.restart().await?;
     let address = server.address;
     let keys = "retry_initial_ms=500 retry_max_ms=500";

@@ -4,6 +4,7 @@ use http::header::RETRY_AFTER;
 use http::{HeaderMap, HeaderValue, StatusCode};
 
 use super::*;
+use crate::publish::send_deadline::DeadlineExceeded;
 
 const NOW: Timestamp = Timestamp::from_millis(784_111_777_000); // Sun, 06 Nov 1994 08:49:37 GMT
 const RETRY: RetryPolicy =
@@ -90,25 +91,25 @@ fn unsent_is_retriable_and_no_response_is_unknown() {
 #[test]
 fn host_failures_consume_no_attempt() {
     for result in [
-        AttemptResult::misconfigured("no secret"),
-        AttemptResult::deadline_exceeded(DeadlineExceeded::Expiry),
-        AttemptResult::deadline_exceeded(DeadlineExceeded::Lease),
-        AttemptResult::aborted("no body"),
+        AttemptResult::Misconfigured("no secret".to_owned()),
+        AttemptResult::Aborted(DeadlineExceeded::Expiry.to_string()),
+        AttemptResult::Aborted(DeadlineExceeded::Lease.to_string()),
+        AttemptResult::Aborted("no body".to_owned()),
     ] {
         assert_eq!(result.outcome(), Outcome::Retriable { retry_after: None }, "{result:?}");
         assert!(!result.consumes_attempt(), "{result:?}");
     }
     assert_eq!(
-        AttemptResult::misconfigured("no secret").health(1),
+        AttemptResult::Misconfigured("no secret".to_owned()).health(1),
         lanes::AttemptHealth::Failed,
         "should open the circuit"
     );
-    assert_eq!(AttemptResult::deadline_exceeded(DeadlineExceeded::Lease).health(1), lanes::AttemptHealth::NotCalled);
+    assert_eq!(AttemptResult::Aborted(DeadlineExceeded::Lease.to_string()).health(1), lanes::AttemptHealth::NotCalled);
 }
 
 #[test]
 fn error_messages_are_truncated() {
-    let text = AttemptResult::misconfigured("x".repeat(10_000)).error().unwrap();
+    let text = AttemptResult::Misconfigured("x".repeat(10_000)).error().unwrap();
     assert!(text.len() <= failure::FAILURE_MESSAGE_BYTES_MAX);
 }
 

@@ -12,7 +12,7 @@ use forebay_platform::env::{Clock, ManualClock};
 use forebay_platform::outbound::testing::{Sink, SinkRequest, SinkResponse};
 use forebay_platform::outbound::{Guard, client_config};
 use hmac::{Hmac, KeyInit, Mac};
-use http::{HeaderMap, Method, StatusCode};
+use http::{HeaderMap, Method, StatusCode, Uri};
 use sha2::Sha256;
 
 use super::*;
@@ -272,7 +272,7 @@ async fn private_addresses_are_denied_in_any_notation() {
     ] {
         let destination = destination(&format!("http://{host}:{port}/"));
         let adapter = adapter_with_guard(Guard::new(&[], &[]).unwrap());
-        let is_malformed = matches!(adapter.check(&destination.url), Err(ConnectError::Host(_)));
+        let is_malformed = matches!(adapter.dialer.check(&destination.url), Err(ConnectError::Host(_)));
         let result = adapter.send(&destination, &[], payload(), &no_deadline()).await;
         assert!(is_malformed || matches!(result, AttemptResult::Denied(_)), "{host}: {result:?}");
         assert_eq!(result.outcome(), Outcome::Retriable { retry_after: None }, "the DNS record may be corrected");

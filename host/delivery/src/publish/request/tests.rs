@@ -5,6 +5,7 @@ use forebay_core::model::message::RESERVED_HEADERS;
 use http::Method;
 
 use super::*;
+use crate::publish::sign::InvalidSecret;
 
 const NOW: Timestamp = Timestamp::from_millis(1_649_367_553_999);
 
@@ -26,7 +27,7 @@ fn payload(headers: &[(&str, &[u8])]) -> Payload {
     }
 }
 
-fn build(payload: &Payload, secrets: &[Secret]) -> Result<HeaderMap, BuildRequestError> {
+fn build(payload: &Payload, secrets: &[Secret]) -> Result<HeaderMap, AttemptResult> {
     let scope = Scope { base: &"http://sink.example/".parse().unwrap(), hosts: &[], redirects: Redirects::Repeating };
     let identity =
         Identity { tenant: &"acme".parse().unwrap(), idempotency_header: &"x-key".parse().unwrap(), secrets };
@@ -35,7 +36,7 @@ fn build(payload: &Payload, secrets: &[Secret]) -> Result<HeaderMap, BuildReques
     Ok(headers)
 }
 
-fn build_one(payload: Payload) -> Result<HeaderMap, BuildRequestError> {
+fn build_one(payload: Payload) -> Result<HeaderMap, AttemptResult> {
     build(&payload, &[])
 }
 
@@ -58,7 +59,7 @@ fn reserved_headers_are_rejected_in_any_case() {
     {
         for name in [reserved.to_owned(), reserved.to_uppercase()] {
             let result = build_one(payload(&[(&name, b"x")]));
-            assert!(matches!(result, Err(BuildRequestError::Message(_))), "{name}: {result:?}");
+            assert!(matches!(result, Err(AttemptResult::Permanent { status: None, .. })), "{name}: {result:?}");
         }
     }
 }
@@ -67,7 +68,10 @@ fn reserved_headers_are_rejected_in_any_case() {
 fn header_count_is_limited() {
     let headers = |count| vec![("x-a", b"1".as_slice()); count];
     assert!(build_one(payload(&headers(HEADERS_MAX))).is_ok());
-    assert!(matches!(build_one(payload(&headers(HEADERS_MAX + 1))), Err(BuildRequestError::Message(_))));
+    assert!(matches!(
+        build_one(payload(&headers(HEADERS_MAX + 1))),
+        Err(AttemptResult::Permanent { status: None, .. })
+    ));
     assert!(build_one(payload(&headers(100_000))).is_err());
 }
 
@@ -85,8 +89,8 @@ fn header_injection_is_rejected_without_leaking_values() {
     ];
     for result in results {
         let error = result.unwrap_err();
-        assert!(matches!(error, BuildRequestError::Message(_)));
-        assert!(!error.to_string().contains("secret"), "{error}");
+        assert!(matches!(error, AttemptResult::Permanent { status: None, .. }));
+        assert!(!error.error().unwrap().contains("secret"), "{error:?}");
     }
 }
 
@@ -94,5 +98,5 @@ fn header_injection_is_rejected_without_leaking_values() {
 fn invalid_secret_fails_instead_of_sending_unsigned() {
     let secrets = [Secret::new(b"whsec_not base64".to_vec())];
     let result = build(&payload(&[]), &secrets);
-    assert_eq!(result.unwrap_err(), BuildRequestError::Secret(InvalidSecret));
+    assert_eq!(result.unwrap_err(), AttemptResult::Misconfigured(InvalidSecret.to_string()));
 }

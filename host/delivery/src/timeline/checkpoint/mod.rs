@@ -37,9 +37,9 @@ use std::time::Duration;
 use data_encoding::HEXLOWER;
 pub(super) use error::{CheckpointError, CheckpointRejection};
 use forebay_platform::env::{self, Env};
-use forebay_store::{CheckpointRow, ShardId, ShardLease, Store, StoreError};
+use forebay_store::{CheckpointRow, ShardId, ShardLease, Store};
 use futures_util::TryStreamExt as _;
-pub(super) use limiter::describe;
+pub(super) use limiter::{CONNECTIONS_MAX, describe};
 use object_store::path::Path as ObjectPath;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload};
 use sha2::{Digest as _, Sha256};
@@ -47,7 +47,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use self::limiter::{Purpose, RequestLimiter};
+use self::limiter::{PermitPool, RequestLimiter};
 use self::manifest::{MANIFEST_BYTES_MAX, Manifest, ManifestFile};
 use super::database::{Database, IndexError};
 use super::keys::{self, ColumnFamily};
@@ -63,9 +63,6 @@ const CONCURRENCY: usize = 1;
 const PART_BYTES: usize = 8 << 20;
 /// Limit on objects listed per shard. Reached only if something else writes under the same prefix.
 const OBJECTS_MAX: usize = 65_536;
-
-/// Maximum number of connections to the object store.
-pub(super) const CONNECTIONS_MAX: usize = limiter::requests_max();
 
 /// Checkpoint configuration.
 #[derive(Debug, Clone)]
@@ -135,10 +132,7 @@ impl Checkpoints {
         store: Store,
         env: Env,
     ) -> Self {
-        let root = match &options.location {
-            ObjectLocation::Directory(_) => HEXLOWER.encode(&identity),
-            ObjectLocation::S3(location) => format!("{}{}", location.prefix(), HEXLOWER.encode(&identity)),
-        };
+        let root = HEXLOWER.encode(&identity);
         let permits = Semaphore::new(CONCURRENCY);
         let limiter = RequestLimiter::new();
         Self { objects, root, interval: options.interval, retained: options.retained, permits, limiter, store, env }
@@ -167,7 +161,7 @@ impl Checkpoints {
         let mut sizes = HashMap::new();
         let mut objects = self.objects.list(Some(&self.shard_prefix(shard).into()));
         while sizes.len() < OBJECTS_MAX
-            && let Some(object) = self.limiter.run(Purpose::Backup, objects.try_next()).await?
+            && let Some(object) = self.limiter.backup.run(objects.try_next()).await?
         {
             sizes.insert(object.location, object.size);
         }
@@ -177,7 +171,7 @@ impl Checkpoints {
     /// Deletes objects, stopping at the first error. The next cleanup retries the rest.
     async fn remove(&self, paths: impl Iterator<Item = &ObjectPath>) {
         for path in paths {
-            if let Err(error) = self.limiter.run(Purpose::Backup, self.objects.delete(path)).await {
+            if let Err(error) = self.limiter.backup.run(self.objects.delete(path)).await {
                 tracing::warn!(%path, %error, "failed to delete obsolete checkpoint object");
                 return;
             }
@@ -232,7 +226,7 @@ impl Checkpoints {
         let document = manifest.encode();
         let digest = manifest::digest(&document);
         let path = self.manifest_path(lease.shard, lease.epoch, number);
-        env::threaded(self.limiter.run(Purpose::Backup, self.objects.put(&path, PutPayload::from(document)))).await?;
+        env::threaded(self.limiter.backup.run(self.objects.put(&path, PutPayload::from(document)))).await?;
         let row = CheckpointRow {
             shard: lease.shard,
             epoch: lease.epoch,
@@ -258,7 +252,7 @@ impl Checkpoints {
             return Ok(HashMap::new());
         };
         // Nothing can be reused if the manifest is unreadable or in another host's directory.
-        let Ok(manifest) = env::threaded(self.fetch_manifest(&newest, Purpose::Backup)).await else {
+        let Ok(manifest) = env::threaded(self.fetch_manifest(&newest, &self.limiter.backup)).await else {
             return Ok(HashMap::new());
         };
         let exists = |file: &ManifestFile| {
@@ -292,23 +286,23 @@ impl Checkpoints {
         let mut file = tokio::fs::File::open(path).await?;
         let first = read_part(&mut file).await?;
         if first.len() < PART_BYTES {
-            self.limiter.run(Purpose::Backup, self.objects.put(object, PutPayload::from(first))).await?;
+            self.limiter.backup.run(self.objects.put(object, PutPayload::from(first))).await?;
             return Ok(());
         }
-        let mut upload = self.limiter.run(Purpose::Backup, self.objects.put_multipart(object)).await?;
+        let mut upload = self.limiter.backup.run(self.objects.put_multipart(object)).await?;
         let mut part = first;
         let upload_parts = async {
             while !part.is_empty() {
-                self.limiter.run(Purpose::Backup, upload.put_part(PutPayload::from(part))).await?;
+                self.limiter.backup.run(upload.put_part(PutPayload::from(part))).await?;
                 part = read_part(&mut file).await?;
             }
-            self.limiter.run(Purpose::Backup, upload.complete()).await
+            self.limiter.backup.run(upload.complete()).await
         };
         match upload_parts.await {
             Ok(_) => Ok(()),
             Err(error) => {
                 // Best effort. If the abort fails, the object store has to expire the parts.
-                let _ = self.limiter.run(Purpose::Backup, upload.abort()).await;
+                let _ = self.limiter.backup.run(upload.abort()).await;
                 Err(error)
             }
         }
@@ -321,7 +315,7 @@ impl Checkpoints {
         let mut protected_through = None;
         for row in retained {
             referenced.insert(self.manifest_path(row.shard, row.epoch, row.number));
-            match self.fetch_manifest(row, Purpose::Backup).await {
+            match self.fetch_manifest(row, &self.limiter.backup).await {
                 Ok(manifest) => {
                     let paths = manifest.files.iter().map(|file| self.file_path(row.shard, file.epoch, &file.sha256));
                     referenced.extend(paths);
@@ -343,19 +337,11 @@ impl Checkpoints {
         self.remove(existing.keys().filter(is_deletable).filter(|path| !referenced.contains(path))).await;
     }
 
-    /// Returns the shard's recorded checkpoints, newest first.
-    pub(super) async fn recorded(&self, shard: ShardId) -> Result<Vec<CheckpointRow>, StoreError> {
-        self.store.shard_checkpoints(shard).await
-    }
-
     /// Downloads and verifies a checkpoint, then moves it to `path`. Never leaves a partial download there.
     pub(super) async fn fetch(&self, row: &CheckpointRow, path: &Path) -> Result<(), CheckpointRejection> {
         let download_dir = path.with_extension("download");
         let download = env::threaded(self.fetch_into(row, &download_dir)).await;
-        let result = match download {
-            Ok(()) => install(&download_dir, path).map_err(CheckpointRejection::from),
-            Err(rejection) => Err(rejection),
-        };
+        let result = download.and_then(|()| Ok(install(&download_dir, path)?));
         if result.is_err()
             && let Err(error) = Database::destroy(&download_dir)
         {
@@ -365,7 +351,7 @@ impl Checkpoints {
     }
 
     async fn fetch_into(&self, row: &CheckpointRow, dir: &Path) -> Result<(), CheckpointRejection> {
-        let manifest = self.fetch_manifest(row, Purpose::Restore).await?;
+        let manifest = self.fetch_manifest(row, &self.limiter.restore).await?;
         if manifest.index_version != keys::VERSION {
             return Err(CheckpointRejection::Outdated);
         }
@@ -378,13 +364,13 @@ impl Checkpoints {
     }
 
     /// Downloads a manifest and verifies it against its row.
-    async fn fetch_manifest(&self, row: &CheckpointRow, purpose: Purpose) -> Result<Manifest, CheckpointRejection> {
+    async fn fetch_manifest(&self, row: &CheckpointRow, pool: &PermitPool) -> Result<Manifest, CheckpointRejection> {
         let path = self.manifest_path(row.shard, row.epoch, row.number);
-        let object = self.limiter.run(purpose, self.objects.get(&path)).await?;
+        let object = pool.run(self.objects.get(&path)).await?;
         if object.meta.size > MANIFEST_BYTES_MAX {
             return Err(CheckpointRejection::Corrupt);
         }
-        let document = self.limiter.run(purpose, object.bytes()).await?;
+        let document = pool.run(object.bytes()).await?;
         if manifest::digest(&document) != row.digest {
             return Err(CheckpointRejection::Corrupt);
         }
@@ -400,7 +386,7 @@ impl Checkpoints {
         dir: &Path,
     ) -> Result<(), CheckpointRejection> {
         let path = self.file_path(row.shard, file.epoch, &file.sha256);
-        let object = self.limiter.run(Purpose::Restore, self.objects.get(&path)).await?;
+        let object = self.limiter.restore.run(self.objects.get(&path)).await?;
         if object.meta.size != file.bytes {
             return Err(CheckpointRejection::Corrupt);
         }
@@ -408,7 +394,7 @@ impl Checkpoints {
         let mut output = tokio::fs::File::create_new(dir.join(&file.name)).await?;
         let mut hasher = Sha256::new();
         let mut remaining = file.bytes;
-        while let Some(chunk) = self.limiter.run(Purpose::Restore, stream.try_next()).await? {
+        while let Some(chunk) = self.limiter.restore.run(stream.try_next()).await? {
             remaining = remaining.checked_sub(chunk.len() as u64).ok_or(CheckpointRejection::Corrupt)?;
             hasher.update(&chunk);
             output.write_all(&chunk).await?;

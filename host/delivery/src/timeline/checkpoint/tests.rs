@@ -100,7 +100,7 @@ impl Harness {
     }
 
     async fn rows(&self) -> Vec<CheckpointRow> {
-        self.checkpoints.recorded(SHARD).await.unwrap()
+        self.fixture.store.shard_checkpoints(SHARD).await.unwrap()
     }
 
     async fn fetch(&self, row: &CheckpointRow) -> Result<(), CheckpointRejection> {
@@ -217,7 +217,7 @@ async fn foreign_or_outdated_manifest_is_rejected() {
     let harness = Harness::new().await;
     let row = harness.create(1).await.row;
     let path = harness.checkpoints.manifest_path(SHARD, row.epoch, row.number);
-    let manifest = harness.checkpoints.fetch_manifest(&row, Purpose::Backup).await.unwrap();
+    let manifest = harness.checkpoints.fetch_manifest(&row, &harness.checkpoints.limiter.backup).await.unwrap();
     for foreign in [
         manifest::Manifest { store: "another".to_owned(), ..manifest.clone() },
         manifest::Manifest { shard: ShardId(1), ..manifest.clone() },
@@ -258,7 +258,7 @@ async fn cleanup_keeps_only_retained_checkpoints() {
     let mut referenced = std::collections::BTreeSet::new();
     for row in &rows {
         referenced.insert(harness.checkpoints.manifest_path(SHARD, row.epoch, row.number));
-        let manifest = harness.checkpoints.fetch_manifest(row, Purpose::Backup).await.unwrap();
+        let manifest = harness.checkpoints.fetch_manifest(row, &harness.checkpoints.limiter.backup).await.unwrap();
         referenced
             .extend(manifest.files.iter().map(|file| harness.checkpoints.file_path(SHARD, file.epoch, &file.sha256)));
     }
@@ -369,7 +369,7 @@ async fn moto_multipart_upload_and_cleanup() {
 
 async fn check_upload_and_cleanup(endpoint: String) {
     let location = fake_s3::location(endpoint);
-    assert_eq!(location.prefix(), "forebay/");
+    let bucket = S3Location { prefix: String::new(), ..location.clone() }.open().unwrap();
     let location = ObjectLocation::S3(location);
     let objects = location.open().unwrap();
     let mut harness = Harness::with_location(location, objects).await;
@@ -392,7 +392,8 @@ async fn check_upload_and_cleanup(endpoint: String) {
     assert_eq!(count_values(&index), harness.value_count);
     let manifests = harness.paths().await.iter().filter(|path| path.as_ref().ends_with(".manifest")).count();
     assert_eq!(manifests, 2, "obsolete manifests should be deleted");
-    assert!(harness.paths().await.iter().all(|path| path.as_ref().starts_with("forebay/")));
+    let keys = futures_util::TryStreamExt::try_collect::<Vec<_>>(bucket.list(None)).await.unwrap();
+    assert!(!keys.is_empty() && keys.iter().all(|object| object.location.as_ref().starts_with("forebay/")));
     harness.objects.delete(&harness.checkpoints.manifest_path(SHARD, rows[0].epoch, 4)).await.unwrap();
     assert_eq!(harness.fetch(&rows[0]).await, Err(CheckpointRejection::Missing));
 }

@@ -108,7 +108,7 @@ impl DestinationTransport {
     ) -> Result<Access, ReadCallError> {
         let give_up_at = env::partial_deadline(deadline, 1, 2).min(env::deadline(WAIT_MAX));
         loop {
-            match self.tenants.try_access_as(call.connection_run, call.tenant, destination, Traffic::Reads) {
+            match self.tenants.try_access(call.connection_run, call.tenant, destination, Traffic::Reads) {
                 Ok(access) => return Ok(access),
                 Err(Hold { reason: HoldReason::Unusable(reason), .. }) => {
                     return Err(ReadCallError::transient(CallOutcome::NoCredential, call.reader, None, reason));

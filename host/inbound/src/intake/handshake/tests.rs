@@ -10,7 +10,7 @@ fn meta() -> Handshake {
 
 fn query_reply(handshake: &Handshake, method: Method, query: &str) -> Option<Result<HandshakeReply, Rejection>> {
     let uri: Uri = format!("/in/acme/p?{query}").parse().unwrap();
-    parse_challenge(handshake, &method, &uri).map(|challenge| reply(challenge, &secrets()))
+    parse_challenge(handshake, &method, &uri).map(|challenge| reply(handshake, challenge, &uri, &secrets()))
 }
 
 fn text_reply(body: &str) -> Option<Result<HandshakeReply, Rejection>> {

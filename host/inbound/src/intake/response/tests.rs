@@ -67,7 +67,7 @@ async fn receipt_lists_events_in_order() {
         receipt_id: ReceiptId::new(Timestamp::from_millis(5), [5; 10]),
         events: vec![event_id(1)],
         new_run: None,
-        dedup: DedupStatus::New,
+        dedup: DedupStatus::Stored,
     };
     expect![[r#"{"receipt":"rcp_00000000000575058505050505050505","events":["evt_00000000000171018101010101010101"],"duplicate":false}"#]]
         .assert_eq(&body_text(accepted(&webhook)).await);

@@ -14,7 +14,7 @@ use forebay_platform::outbound::Client;
 use forebay_platform::secrets::Secrets;
 use forebay_store::testing::{GENERATION, pack};
 use forebay_store::{PARKED_PAGE_MAX, PageRequest};
-use forebay_tenants::{CredentialId, Removal, Tenants};
+use forebay_tenants::{Author, Change, CredentialId, Removal, Tenants};
 use serde_json::{Value, json};
 
 use super::client::{Reply, request};
@@ -64,7 +64,8 @@ impl Hosts {
 
     async fn set(&self, tenant: Option<TenantName>, spec: Value) {
         let id = CredentialId { tenant, name: app() };
-        self.other.credentials().set(&id, &serde_json::from_value(spec).unwrap()).await.unwrap();
+        let spec = serde_json::from_value(spec).unwrap();
+        self.other.credentials().submit(&id, Change::Replace(&spec), Author::Operator { force: false }).await.unwrap();
     }
 
     async fn connect(&self, tenant: &str, account: &str) {

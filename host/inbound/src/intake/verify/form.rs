@@ -1,6 +1,6 @@
 //! Form canonicalization for Twilio signatures. See <https://www.twilio.com/docs/usage/security#validating-requests>.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use data_encoding::HEXLOWER_PERMISSIVE;
 use sha2::{Digest, Sha256};
@@ -36,16 +36,6 @@ pub(super) fn signed_bytes(uri: &str, body: &[u8]) -> Result<Vec<u8>, Rejection>
 
 /// Concatenates the distinct name-value pairs of a form body in sorted order.
 pub fn fields(body: &[u8]) -> Vec<u8> {
-    let mut fields: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-    for (name, value) in form_urlencoded::parse(body) {
-        fields.entry(name.into_owned()).or_default().insert(value.into_owned());
-    }
-    let mut message = Vec::with_capacity(body.len());
-    for (name, values) in &fields {
-        for value in values {
-            message.extend_from_slice(name.as_bytes());
-            message.extend_from_slice(value.as_bytes());
-        }
-    }
-    message
+    let fields = BTreeSet::from_iter(form_urlencoded::parse(body));
+    String::from_iter(fields.into_iter().flat_map(|(name, value)| [name, value])).into_bytes()
 }

@@ -2,23 +2,11 @@
 
 use std::borrow::Cow;
 
+use data_encoding::HEXLOWER_PERMISSIVE;
 use forebay_core::model::verification::{SignatureScheme, SignedPart, UriForm};
 
-/// The percent-escapes that HubSpot decodes before signing a URL.
-const HUBSPOT_ESCAPES: [(&str, char); 12] = [
-    ("3A", ':'),
-    ("2F", '/'),
-    ("3F", '?'),
-    ("40", '@'),
-    ("21", '!'),
-    ("24", '$'),
-    ("27", '\''),
-    ("28", '('),
-    ("29", ')'),
-    ("2A", '*'),
-    ("2C", ','),
-    ("3B", ';'),
-];
+/// The characters whose percent-escapes HubSpot decodes before signing a URL.
+const HUBSPOT_DECODED: &[u8] = b":/?@!$'()*,;";
 
 /// Returns the one or two forms of `uri` that the provider may have signed.
 pub(super) fn candidates<'request>(scheme: &SignatureScheme, uri: &'request str) -> Vec<Cow<'request, str>> {
@@ -37,29 +25,21 @@ pub(super) fn candidates<'request>(scheme: &SignatureScheme, uri: &'request str)
     }
 }
 
-/// Decodes only the percent-escapes in [`HUBSPOT_ESCAPES`].
+/// Decodes only the percent-escapes of [`HUBSPOT_DECODED`].
 ///
 /// See <https://developers.hubspot.com/docs/apps/legacy-apps/authentication/validating-requests>.
 fn hubspot_decode(uri: &str) -> String {
-    let mut decoded = String::with_capacity(uri.len());
-    let mut rest = uri;
-    while let Some((before, after)) = rest.split_once('%') {
-        decoded.push_str(before);
-        let escaped = after.get(..2).and_then(|hex| {
-            HUBSPOT_ESCAPES.into_iter().find(|(code, _)| code.eq_ignore_ascii_case(hex)).map(|(_, character)| character)
-        });
-        match escaped {
-            Some(character) => {
-                decoded.push(character);
-                rest = &after[2..];
+    let mut parts = uri.split('%');
+    let mut decoded = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        match part.get(..2).and_then(|hex| HEXLOWER_PERMISSIVE.decode(hex.as_bytes()).ok()).as_deref() {
+            Some(&[byte]) if HUBSPOT_DECODED.contains(&byte) => {
+                decoded.push(byte.into());
+                decoded.push_str(&part[2..]);
             }
-            None => {
-                decoded.push('%');
-                rest = after;
-            }
+            _ => decoded.extend(["%", part]),
         }
     }
-    decoded.push_str(rest);
     decoded
 }
 

@@ -169,9 +169,9 @@ impl World {
     async fn request(&self, tenant: &str) -> String {
         let (host, tenant) = (&self.hosts[1], tenant.parse().unwrap());
         host.resources.sync().await.unwrap();
-        drop(host.try_access(&tenant, &self.destination, Traffic::Messages));
+        drop(host.try_access(None, &tenant, &self.destination, Traffic::Messages));
         host.credentials.drain().await;
-        let access = match host.try_access(&tenant, &self.destination, Traffic::Messages) {
+        let access = match host.try_access(None, &tenant, &self.destination, Traffic::Messages) {
             Ok(access) => access,
             Err(hold) => return hold.reason.to_string(),
         };
@@ -627,7 +627,8 @@ async fn rejected_token_that_cannot_be_refreshed_is_reported_but_still_sent() {
     world.connect("ada", &permanent("a1")).await;
     world.connect("bob", &tokens("b1", "2")).await;
     let host = &world.hosts[0];
-    let access = |tenant: &str| host.try_access(&tenant.parse().unwrap(), &world.destination, Traffic::Reads).unwrap();
+    let access =
+        |tenant: &str| host.try_access(None, &tenant.parse().unwrap(), &world.destination, Traffic::Reads).unwrap();
     let state_after = async |tenant: &str, verdicts: &[Verdict]| {
         verdicts.iter().for_each(|verdict| assert!(!access(tenant).report(*verdict)));
         host.credentials.drain().await;

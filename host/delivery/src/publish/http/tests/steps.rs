@@ -5,7 +5,7 @@ use forebay_core::model::tenant::TenantDirectory;
 use forebay_platform::outbound::Client;
 use forebay_platform::secrets::Secrets;
 use forebay_store::testing::{Fixture, tenant};
-use forebay_tenants::{CredentialId, Tenants, Traffic};
+use forebay_tenants::{Author, Change, CredentialId, Tenants, Traffic};
 use futures_util::future::join_all;
 use serde_json::json;
 
@@ -25,10 +25,10 @@ async fn access_with_credential(sink: &Sink) -> Access {
     let tenants = Tenants::new(fixture.store, TenantDirectory::default(), secrets, clients, fixture.env);
     let id = CredentialId { tenant: Some(tenant()), name: "api".parse().unwrap() };
     let spec = serde_json::from_value(json!({"type": "bearer", "token": "t".repeat(1_000)})).unwrap();
-    tenants.credentials().set(&id, &spec).await.unwrap();
+    tenants.credentials().submit(&id, Change::Replace(&spec), Author::Operator { force: false }).await.unwrap();
     let (_, mut destination) = setup(sink.address);
     destination.access.credential = Some(id.name);
-    tenants.try_access(&tenant(), &destination, Traffic::Messages).unwrap()
+    tenants.try_access(None, &tenant(), &destination, Traffic::Messages).unwrap()
 }
 
 /// Makes one attempt, and returns the response if it ends the step.

@@ -9,7 +9,7 @@ use forebay_platform::outbound::Client;
 use forebay_platform::outbound::testing::{Sink, SinkResponse};
 use forebay_platform::secrets::Secrets;
 use forebay_store::testing::Fixture;
-use forebay_tenants::{CredentialId, Tenants};
+use forebay_tenants::{Author, Change, CredentialId, Tenants};
 
 use super::*;
 
@@ -165,7 +165,13 @@ async fn destination_supplies_base_url_credential_and_rate_limit() {
     let call = |path| call(&transport, &reader, path);
     assert_eq!(call("/a").await.unwrap_err().outcome, CallOutcome::NoCredential);
     let id = CredentialId { tenant: "acme".parse().ok(), name: "api".parse().unwrap() };
-    transport.tenants.credentials().set(&id, &CredentialSpec::Bearer { token: TOKEN.to_owned() }).await.unwrap();
+    let spec = CredentialSpec::Bearer { token: TOKEN.to_owned() };
+    transport
+        .tenants
+        .credentials()
+        .submit(&id, Change::Replace(&spec), Author::Operator { force: false })
+        .await
+        .unwrap();
     assert_eq!(call("/a").await.unwrap().body, "************");
     let received = sink.next().await;
     assert_eq!(received.request_line, "POST /proxy/a HTTP/1.1");

@@ -90,7 +90,7 @@ async fn refused_result_restores_the_previous_grant() {
         let (host, [own, other]) = (&world.hosts[1], [1, 2].map(|byte| WorkItemId::from_bytes([byte; 16])));
         host.credentials.record_runs(&id("ada"), &phase.id, &[own]).await.unwrap();
         assert_eq!(world.request("ada").await, HoldReason::Connecting.to_string());
-        let read = |run| host.try_access_as(Some(run), &"ada".parse().unwrap(), &world.destination, Traffic::Reads);
+        let read = |run| host.try_access(Some(run), &"ada".parse().unwrap(), &world.destination, Traffic::Reads);
         assert_eq!(read(other).err().map(|hold| hold.reason), Some(HoldReason::Connecting));
         let mut headers = HeaderMap::new();
         read(own).unwrap().authenticate(&mut headers);
