@@ -37,13 +37,9 @@ pub enum PressureLevel {
 }
 
 impl PressureLevel {
-    /// Returns the gauge value used in metrics.
+    /// Returns the gauge value used in metrics: 0, 1 or 2, in the order of the variants.
     pub const fn code(self) -> u32 {
-        match self {
-            PressureLevel::Normal => 0,
-            PressureLevel::Tight => 1,
-            PressureLevel::Exhausted => 2,
-        }
+        self as u32
     }
 
     /// Like [`Self::from_free`], but caps `floor` at a quarter of the total so that a small resource is not permanently

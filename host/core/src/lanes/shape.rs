@@ -12,9 +12,10 @@
 //! - Every layout has an executor that serves all classes, so any ready item can be claimed.
 //! - A shape waits for at most one turn of each other shape ([`Rotation`]).
 
-use strum::{IntoStaticStr, VariantArray};
+use macro_rules_attribute::apply;
 
 use crate::model::queue::{QueueClass, QueueClasses};
+use crate::named_enum;
 
 const LATENCY_CLASSES: QueueClasses = QueueClasses::from_slice(&[QueueClass::Interactive, QueueClass::Default]);
 const BULK_CLASSES: QueueClasses = QueueClasses::from_slice(&[QueueClass::Bulk]);
@@ -22,9 +23,8 @@ const BULK_CLASSES: QueueClasses = QueueClasses::from_slice(&[QueueClass::Bulk])
 /// Each dedicated shape gets `1 / RESERVED_DIVISOR` of the executors.
 const RESERVED_DIVISOR: u32 = 4;
 
-/// The queue classes that an executor serves and prefers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
-#[strum(serialize_all = "snake_case")]
+/// The queue classes that an executor serves and prefers. The variants are in rotation order.
+#[apply(named_enum!)]
 pub enum Shape {
     /// Interactive and default work only, so that a bulk backlog cannot delay it.
     Latency,
@@ -38,10 +38,7 @@ pub enum Shape {
 
 impl Shape {
     /// Number of variants.
-    pub const COUNT: usize = 4;
-
-    /// All variants, in rotation order.
-    pub const ALL: [Self; Self::VARIANTS.len()] = *Self::VARIANTS.as_array().unwrap();
+    pub const COUNT: usize = Self::ALL.len();
 
     /// Returns the classes that this shape may claim.
     pub const fn classes(self) -> QueueClasses {
@@ -63,11 +60,6 @@ impl Shape {
     /// Returns the index in [`Shape::ALL`].
     pub const fn index(self) -> usize {
         self as usize
-    }
-
-    /// Returns the label used in metrics.
-    pub fn as_str(self) -> &'static str {
-        self.into()
     }
 }
 

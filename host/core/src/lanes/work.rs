@@ -49,21 +49,6 @@ pub enum WorkClass {
     Checkpoint,
 }
 
-impl WorkClass {
-    /// Returns `true` if the shard cannot make progress without this class.
-    const fn needs_reserve(self) -> bool {
-        match self {
-            WorkClass::LeaseFence
-            | WorkClass::OutcomeAndControl
-            | WorkClass::SourceApply
-            | WorkClass::Expiry
-            | WorkClass::DueScheduler
-            | WorkClass::Gc => true,
-            WorkClass::Query | WorkClass::Checkpoint => false,
-        }
-    }
-}
-
 /// An amount of work. Records and bytes are limited independently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Amount {
@@ -113,38 +98,8 @@ pub struct WorkPlan {
 
 /// Error for a [`WorkPlan`] that could stall a shard.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum WorkPlanError {
-    /// A class would get no turns, or could do no work in them.
-    #[error("work class {class}: {setting} must be greater than 0")]
-    Starved {
-        /// Name of the class.
-        class: &'static str,
-        /// The setting that is zero.
-        setting: &'static str,
-    },
-    /// A class's reserve exceeds its queue capacity.
-    #[error("work class {class}: reserve of {reserve} {dimension} exceeds the queue capacity of {queue}")]
-    ReserveExceedsQueue {
-        /// Name of the class.
-        class: &'static str,
-        /// `records` or `bytes`.
-        dimension: &'static str,
-        /// Reserved amount.
-        reserve: usize,
-        /// Queue capacity.
-        queue: usize,
-    },
-    /// The sum of the reserves exceeds the shard's capacity.
-    #[error("work class reserves total {reserves} {dimension}, exceeding the shard capacity of {capacity}")]
-    Overcommitted {
-        /// `records` or `bytes`.
-        dimension: &'static str,
-        /// Sum of all reserves.
-        reserves: usize,
-        /// The shard's capacity.
-        capacity: usize,
-    },
-}
+#[error("{0}")]
+pub struct WorkPlanError(String);
 
 impl WorkPlan {
     /// Validates `shares` for a shard whose queues may hold `capacity` in total.
@@ -156,7 +111,9 @@ impl WorkPlan {
         let reserves = shares.iter().fold(Amount::default(), add);
         for ((dimension, reserves), (_, capacity)) in reserves.dimensions().into_iter().zip(capacity.dimensions()) {
             if reserves > capacity {
-                return Err(WorkPlanError::Overcommitted { dimension, reserves, capacity });
+                return Err(WorkPlanError(format!(
+                    "work class reserves total {reserves} {dimension}, exceeding the shard capacity of {capacity}"
+                )));
             }
         }
         Ok(Self { shares, capacity })
@@ -203,20 +160,22 @@ impl WorkShare {
     }
 
     fn check(&self, class: WorkClass) -> Result<(), WorkPlanError> {
-        let needs_reserve = class.needs_reserve();
+        // The shard can make progress without these two.
+        let needs_reserve = !matches!(class, WorkClass::Query | WorkClass::Checkpoint);
         let checks = [
             ("weight", self.weight == 0),
             ("queue", self.queue.records == 0 || self.queue.bytes == 0),
             ("turn", self.turn.records == 0 || self.turn.bytes == 0 || self.turn_time.is_zero()),
             ("reserve", needs_reserve && (self.reserve.records == 0 || self.reserve.bytes == 0)),
         ];
-        let class = class.as_str();
         if let Some((setting, _)) = checks.into_iter().find(|(_, is_zero)| *is_zero) {
-            return Err(WorkPlanError::Starved { class, setting });
+            return Err(WorkPlanError(format!("work class {class}: {setting} must be greater than 0")));
         }
         for ((dimension, reserve), (_, queue)) in self.reserve.dimensions().into_iter().zip(self.queue.dimensions()) {
             if reserve > queue {
-                return Err(WorkPlanError::ReserveExceedsQueue { class, dimension, reserve, queue });
+                return Err(WorkPlanError(format!(
+                    "work class {class}: reserve of {reserve} {dimension} exceeds the queue capacity of {queue}"
+                )));
             }
         }
         Ok(())

@@ -114,7 +114,7 @@ impl Actor {
     /// Withdraws from the shard if the store is shared. Returns `true` if the actor should keep running.
     async fn give_up(&mut self, reason: String) -> bool {
         let shard = &self.shard;
-        if shard.ctx.placement.is_shared() && !shard.ctx.stop.is_cancelled() {
+        if shard.ctx.store.is_shared() && !shard.ctx.stop.is_cancelled() {
             self.report_fault(&reason, FaultRecovery::Withdrawn);
             let message = format!("shard actor panicked {} times: {reason}", self.panics);
             if shard.withdraw(shard.resources.lease(), &message).await {
@@ -142,7 +142,7 @@ impl Actor {
         let shard = self.shard.id;
         let panics = self.panics;
         let reason = reason.to_owned();
-        self.shard.status.set_fault(ShardFault { shard, panics, reason, recovery });
+        *self.shard.status.fault.lock() = Some(ShardFault { shard, panics, reason, recovery });
     }
 }
 

@@ -99,20 +99,10 @@ pub(super) struct PendingClaim {
     pub message: ClaimedMessage,
     in_flight_permit: InFlightPermit,
     claim: NewClaim,
-    eligible_at: Timestamp,
-    service_gap: Duration,
-}
-
-impl PendingClaim {
-    /// Returns how long the lane waited for service. Zero except for the first message of a visit.
-    pub(super) fn service_gap(&self) -> Duration {
-        self.service_gap
-    }
-
-    /// Returns the time at which the message became eligible.
-    pub(super) fn eligible_at(&self) -> Timestamp {
-        self.eligible_at
-    }
+    /// The time at which the message became eligible.
+    pub eligible_at: Timestamp,
+    /// How long the lane waited for service. Zero except for the first message of a visit.
+    pub service_gap: Duration,
 }
 
 /// Action to take on a message's index entry when its claim finishes.
@@ -280,14 +270,7 @@ impl Claims {
                     batch.delete_entry(row.id);
                 }
                 // The newer row resolves the unresolved claim.
-                Some(claim) => {
-                    let epoch = claim.epoch;
-                    self.claims.remove(&key);
-                    self.unresolved -= 1;
-                    schedule.finish_claim(existing.lane);
-                    batch.finish(epoch, &existing);
-                    batch.mark_dirty(existing.lane);
-                }
+                Some(_) => self.finish(batch, schedule, key, Disposition::Remove),
                 None => batch.remove(&existing)?,
             }
         }
@@ -364,10 +347,11 @@ impl Claims {
         summary: &mut SettlementSummary,
     ) -> Option<(LaneNumber, Option<Permit>)> {
         let claim = self.claims.get_mut(&key)?;
-        let Claim { entry, epoch, superseded, .. } = *claim;
+        let Claim { entry, superseded, .. } = *claim;
         let ClaimState::Active(permit) = std::mem::replace(&mut claim.state, ClaimState::Unresolved) else {
             return None;
         };
+        self.unresolved += 1;
         let disposition = match result {
             // A newer row has been applied, so there is nothing to resolve.
             ClaimResult::Unrecorded | ClaimResult::Stale if superseded => Disposition::Remove,
@@ -375,7 +359,6 @@ impl Claims {
             // committed and its response was lost, so the claim has to be resolved against the store.
             ClaimResult::Unrecorded | ClaimResult::Stale => {
                 summary.has_stale |= result == ClaimResult::Stale;
-                self.unresolved += 1;
                 return Some((entry.lane, permit));
             }
             ClaimResult::Outcome { after, .. } => Disposition::from(after),
@@ -387,9 +370,7 @@ impl Claims {
             ClaimResult::Postponed => Disposition::RequeueAt(now + Hold::CONNECTING_WAIT),
             ClaimResult::MaybeExpired => Disposition::AwaitExpiry,
         };
-        self.claims.remove(&key);
-        schedule.finish_claim(entry.lane);
-        finish_claim(batch, &entry, epoch, superseded, disposition);
+        self.finish(batch, schedule, key, disposition);
         Some((entry.lane, permit))
     }
 
@@ -416,7 +397,6 @@ impl Claims {
         let rows: HashMap<_, _> = rows.iter().map(|row| (row.id, row)).collect();
         for key in keys {
             let Some(claim) = self.claims.get(key) else { continue };
-            let Claim { entry, epoch, superseded, .. } = *claim;
             let disposition = match rows.get(&key.id) {
                 Some(row) if row.generation == key.generation => match row.state {
                     // The outcome is still unrecorded. Try again later.
@@ -431,31 +411,31 @@ impl Claims {
                     | MessageState::HandedOff => Disposition::Remove,
                 },
                 // An operator's retry keeps its place. Hold the lane until the feed delivers it.
-                Some(row) if !superseded && entry.order == Some(row.position) => continue,
+                Some(row) if !claim.superseded && claim.entry.order == Some(row.position) => continue,
                 // Rescheduled or deleted. The feed delivers any new generation.
                 Some(_) | None => Disposition::Remove,
             };
-            self.claims.remove(key);
-            self.unresolved -= 1;
-            schedule.finish_claim(entry.lane);
-            batch.mark_dirty(entry.lane);
-            finish_claim(batch, &entry, epoch, superseded, disposition);
+            self.finish(batch, schedule, *key, disposition);
         }
     }
-}
 
-/// Removes a claim from the index and, unless it is superseded, applies `disposition` to its message.
-fn finish_claim(batch: &mut IndexBatch<'_>, entry: &Entry, epoch: u64, superseded: bool, disposition: Disposition) {
-    if superseded {
-        return batch.delete_claim(epoch, entry.claim_key());
-    }
-    match disposition {
-        // An uncertain message blocks its successors in an ordered lane.
-        Disposition::Uncertain if entry.order.is_some() => batch.requeue(epoch, &entry.as_unresolved(), Timestamp::MAX),
-        Disposition::Remove | Disposition::Uncertain => batch.finish(epoch, entry),
-        Disposition::RequeueAt(at) => batch.requeue(epoch, entry, at),
-        Disposition::RetryAt(at) => batch.requeue(epoch, &Entry { retried: true, ..*entry }, at),
-        Disposition::AwaitExpiry => batch.finish_as_expiring(epoch, entry),
+    /// Removes a claim that is no longer active and, unless it is superseded, applies `disposition` to its message.
+    fn finish(&mut self, batch: &mut IndexBatch<'_>, schedule: &mut Schedule, key: ClaimKey, disposition: Disposition) {
+        let Claim { entry, epoch, superseded, .. } = self.claims.remove(&key).expect("the caller has found the claim");
+        self.unresolved -= 1;
+        schedule.finish_claim(entry.lane);
+        batch.mark_dirty(entry.lane);
+        match disposition {
+            _ if superseded => batch.delete_claim(epoch, key),
+            // An uncertain message blocks its successors in an ordered lane.
+            Disposition::Uncertain if entry.order.is_some() => {
+                batch.requeue(epoch, &entry.as_unresolved(), Timestamp::MAX);
+            }
+            Disposition::Remove | Disposition::Uncertain => batch.finish(epoch, &entry),
+            Disposition::RequeueAt(at) => batch.requeue(epoch, &entry, at),
+            Disposition::RetryAt(at) => batch.requeue(epoch, &Entry { retried: true, ..entry }, at),
+            Disposition::AwaitExpiry => batch.finish_as_expiring(epoch, &entry),
+        }
     }
 }
 
@@ -539,7 +519,7 @@ impl Claims {
                 continue;
             }
             // Poll last, so that lanes that just became ready compete for the permits that were just released.
-            claim_turn.schedule.poll_permits(claim_turn.permits);
+            claim_turn.schedule.endpoints.poll_permits(claim_turn.permits);
             if claim_turn.schedule.is_idle() {
                 break;
             }

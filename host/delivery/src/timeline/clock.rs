@@ -15,6 +15,7 @@
 //!   latest   = sample.latest   + elapsed + divergence       divergence = elapsed x DRIFT
 //! ```
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::model::time::Timestamp;
@@ -73,8 +74,9 @@ pub(super) enum TimeSource {
 pub(super) struct Sample(Interval);
 
 /// A wall clock with jump detection and bounded uncertainty.
-#[derive(Debug)]
 pub(super) struct TrustedClock {
+    /// The host's own clocks.
+    local: Arc<dyn Clock>,
     source: TimeSource,
     width_max: Duration,
     anchor: Option<Anchor>,
@@ -125,62 +127,67 @@ pub(super) async fn watch_database(
 
 impl TrustedClock {
     /// Creates a clock that is untrusted while its interval is wider than `width_max`.
-    pub(super) fn new(source: TimeSource, width_max: Duration) -> Self {
-        Self { source, width_max, anchor: None, last_trusted: None }
+    pub(super) fn new(local: Arc<dyn Clock>, source: TimeSource, width_max: Duration) -> Self {
+        Self { local, source, width_max, anchor: None, last_trusted: None }
+    }
+
+    pub(super) fn monotonic(&self) -> Duration {
+        self.local.monotonic()
     }
 
     /// Returns bounds on the current time, taking a new sample if one is due or available.
-    pub(super) fn read(&mut self, clock: &dyn Clock) -> Result<Interval, ClockUntrusted> {
+    pub(super) fn read(&mut self) -> Result<Interval, ClockUntrusted> {
         let sample = match &mut self.source {
-            TimeSource::System => self.is_sample_due(clock).then(|| self.sample(clock)),
+            TimeSource::System => self.is_sample_due().then(|| self.sample()),
             TimeSource::Database(samples) if samples.has_changed().unwrap_or(false) => *samples.borrow_and_update(),
             TimeSource::Database(_) => None,
         };
         if let Some(sample) = sample {
             self.observe(sample);
         }
-        let interval = self.interval(clock.monotonic());
+        let interval = self.interval(self.monotonic());
         if interval.is_ok() {
             self.last_trusted = self.anchor.map(|anchor| anchor.sample);
         }
         interval
     }
 
-    /// Returns an estimate of the earliest current time, even while the clock is untrusted.
+    /// Returns an estimate of the earliest current time, even while the clock is untrusted. It is meant for lane
+    /// bookkeeping: never use it to publish.
     ///
     /// While untrusted, extrapolates from the last trusted sample, or from the anchor if none was trusted yet. Never
     /// falls back to a different time source.
-    pub(super) fn estimate(&mut self, clock: &dyn Clock) -> Timestamp {
-        match self.read(clock) {
+    pub(super) fn estimate(&mut self) -> Timestamp {
+        match self.read() {
             Ok(interval) => interval.earliest,
             Err(_) => {
                 let sample = self.last_trusted.or(self.anchor.map(|anchor| anchor.sample));
-                sample.map_or(Timestamp::from_millis(0), |sample| sample.extrapolate(clock.monotonic()).earliest)
+                sample.map_or(Timestamp::from_millis(0), |sample| sample.extrapolate(self.monotonic()).earliest)
             }
         }
     }
 
-    /// Returns `true` if the clock is trusted at `monotonic`, without taking a new sample.
-    pub(super) fn is_trusted(&self, monotonic: Duration) -> bool {
-        self.interval(monotonic).is_ok()
+    /// Returns `true` if the clock is trusted, without taking a new sample.
+    pub(super) fn is_trusted(&self) -> bool {
+        self.interval(self.monotonic()).is_ok()
     }
 
-    fn is_sample_due(&self, clock: &dyn Clock) -> bool {
-        let now = clock.monotonic();
+    fn is_sample_due(&self) -> bool {
+        let now = self.monotonic();
         self.anchor.is_none_or(|Anchor { sample, stable_from, .. }| {
             let is_unconfirmed = sample.0.at < stable_from && now >= stable_from;
-            let was_set_back = clock.now() < sample.extrapolate(now).earliest;
+            let was_set_back = self.local.now() < sample.extrapolate(now).earliest;
             is_unconfirmed || was_set_back || now.saturating_sub(sample.0.at) >= SAMPLE_INTERVAL
         })
     }
 
     /// Reads the wall clock between two monotonic readings, whose difference is the sample's uncertainty.
-    fn sample(&self, clock: &dyn Clock) -> Sample {
+    fn sample(&self) -> Sample {
         let mut tries = 1;
         loop {
-            let before = clock.monotonic();
-            let wall = clock.now();
-            let at = clock.monotonic();
+            let before = self.monotonic();
+            let wall = self.local.now();
+            let at = self.monotonic();
             let elapsed = at.saturating_sub(before);
             if elapsed <= self.width_max / 2 || tries == SAMPLE_TRIES_MAX {
                 return Sample::between(before, wall, at);

@@ -88,31 +88,6 @@ pub(super) struct Subscriptions {
     pub wake: watch::Receiver<u64>,
 }
 
-impl Subscriptions {
-    /// Returns `true` while all watchers are running. Their values must not be used afterwards.
-    pub(super) fn is_live(&self) -> bool {
-        self.gates.has_changed().is_ok()
-            && self.pressure.has_changed().is_ok()
-            && self.feed_poller.has_changed().is_ok()
-    }
-
-    /// Returns `true` if there are unseen gate or destination changes.
-    pub(super) fn has_changes(&self) -> bool {
-        self.gates.has_changed().unwrap_or(false) || self.destinations.has_changed().unwrap_or(false)
-    }
-
-    /// Waits for a wakeup or for a gate or destination change. Changes remain marked as unseen.
-    pub(super) async fn changed(&mut self) {
-        tokio::select! {
-            biased;
-            Ok(()) = self.wake.changed() => {}
-            Ok(()) = self.gates.changed() => self.gates.mark_changed(),
-            Ok(()) = self.destinations.changed() => self.destinations.mark_changed(),
-            else => std::future::pending().await,
-        }
-    }
-}
-
 /// Spawns the feed poller. The returned channel closes if it exits.
 pub(super) fn poll_feeds(
     store: &Store,

@@ -18,7 +18,7 @@ use rocksdb::{
 };
 
 use super::frame;
-use super::keys::ColumnFamily;
+use super::keys::{self, ColumnFamily};
 #[cfg(test)]
 use super::tests::failpoint;
 
@@ -208,6 +208,11 @@ impl Database {
         Scan { iterator, family }
     }
 
+    /// Scans all keys that have `tag`.
+    pub(super) fn scan_all(&self, family: ColumnFamily, tag: u8) -> Scan<'_> {
+        self.scan(family, &keys::start(tag), keys::start(tag + 1))
+    }
+
     /// Scans the key range `first..=from` backwards, with [`Scan::retreat`].
     pub(super) fn scan_back(&self, family: ColumnFamily, from: &[u8], first: Vec<u8>) -> Scan<'_> {
         let mut options = ReadOptions::default();
@@ -320,6 +325,20 @@ impl Scan<'_> {
             Some(value) => Ok(Some(value)),
             None => Err(IndexError::Corrupt { family: self.family }),
         }
+    }
+
+    /// Decodes the remaining keys and payloads, reading no further than the iterator is driven.
+    pub(super) fn items<T>(
+        mut self,
+        decode: impl Fn(&[u8], &[u8]) -> Option<T>,
+    ) -> impl Iterator<Item = Result<T, IndexError>> {
+        let mut has_started = false;
+        std::iter::from_fn(move || {
+            if std::mem::replace(&mut has_started, true) {
+                self.advance();
+            }
+            self.peek(&decode).transpose()
+        })
     }
 
     /// Moves to the next key.

@@ -39,13 +39,13 @@ impl ServiceEvidence {
 
     /// Adds the claims of one turn to the shard's window.
     pub(super) fn record(&self, shard: ShardId, claims: &[PendingClaim], now: Timestamp) {
-        let Some(longest) = claims.iter().max_by_key(|claim| claim.service_gap()) else { return };
+        let Some(longest) = claims.iter().max_by_key(|claim| claim.service_gap) else { return };
         self.merge(ServiceWindow {
             shard,
             started_at: now,
             ended_at: now,
             claims: claims.len() as u64,
-            gap_max_ms: longest.service_gap().as_millis() as u64,
+            gap_max_ms: longest.service_gap.as_millis() as u64,
             tenant: longest.message.tenant.clone(),
             destination: longest.message.destination.clone(),
         });

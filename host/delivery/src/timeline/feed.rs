@@ -18,7 +18,7 @@ pub(super) const PAGE_ROWS_MAX: u32 = 512;
 /// Typical in-memory size of a row.
 pub(super) const ROW_BYTES: usize = size_of::<MessageEntry>() + 256;
 /// In-memory size limit of a page. A single row with a long ordering key may exceed it.
-pub(super) const PAGE_BYTES_MAX: usize = PAGE_ROWS_MAX as usize * ROW_BYTES;
+const PAGE_BYTES_MAX: usize = PAGE_ROWS_MAX as usize * ROW_BYTES;
 /// Capacity of the page channel.
 pub(super) const PAGES_MAX: usize = 1;
 const RETRY_DELAY: Duration = Duration::from_millis(200);

@@ -74,8 +74,8 @@ impl<'a> FieldReader<'a> {
         std::str::from_utf8(head).ok()
     }
 
-    pub(super) fn rest(self) -> &'a [u8] {
-        self.0
+    pub(super) fn rest(&mut self) -> &'a [u8] {
+        std::mem::take(&mut self.0)
     }
 
     /// Returns `Some` if all input has been consumed.

@@ -29,7 +29,8 @@ mod overflow;
 mod queue;
 mod untried;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::convert::Infallible;
 use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
@@ -49,7 +50,7 @@ pub(super) use untried::Search;
 
 use self::lanes::Lanes;
 use self::queue::LaneQueue;
-use super::database::{Database, IndexError, MemoryBudget, Scan};
+use super::database::{Database, IndexError, MemoryBudget};
 use super::keys::{self, ClaimKey, ColumnFamily, LaneNumber, OverflowKey, Position};
 use super::values::{Backlog, Entry, ShardState, StoredLane, decode_lane, decode_order};
 
@@ -140,24 +141,6 @@ impl Index {
         owner: Owner,
         feed: FeedBounds,
     ) -> Result<Self, RebuildReason> {
-        let (database, state) = Self::open_database(path, memory, owner, feed)?;
-        if state.epoch >= owner.epoch {
-            return Err(RebuildReason::EpochMismatch);
-        }
-        let clean_epoch =
-            database.get(ColumnFamily::Meta, &keys::clean_marker(), decode_epoch).map_err(rebuild_reason)?;
-        let mut index = Self::load(database, state).map_err(rebuild_reason)?;
-        index.is_clean = clean_epoch == Some(state.epoch) && index.is_from_previous_epoch(owner.epoch);
-        Ok(index)
-    }
-
-    /// Opens the database and checks its version, shard and feed position.
-    fn open_database(
-        path: &Path,
-        memory: &MemoryBudget,
-        owner: Owner,
-        feed: FeedBounds,
-    ) -> Result<(Arc<Database>, ShardState), RebuildReason> {
         if !path.exists() {
             return Err(RebuildReason::Missing);
         }
@@ -175,7 +158,14 @@ impl Index {
         if state.applied < feed.trimmed {
             return Err(RebuildReason::Trimmed);
         }
-        Ok((Arc::new(database), state))
+        if state.epoch >= owner.epoch {
+            return Err(RebuildReason::EpochMismatch);
+        }
+        let clean_epoch =
+            database.get(ColumnFamily::Meta, &keys::clean_marker(), decode_epoch).map_err(rebuild_reason)?;
+        let mut index = Self::load(database, state).map_err(rebuild_reason)?;
+        index.is_clean = clean_epoch == Some(state.epoch) && index.is_from_previous_epoch(owner.epoch);
+        Ok(index)
     }
 
     /// Creates an empty index at `path`, deleting any existing one.
@@ -184,19 +174,19 @@ impl Index {
         std::fs::create_dir_all(path)?;
         let database = Database::open(path, memory)?;
         let Owner { shard, epoch } = owner;
-        let mut index = Self::load(Arc::new(database), ShardState { shard, epoch, applied: 0 })?;
+        let mut index = Self::load(database, ShardState { shard, epoch, applied: 0 })?;
         index.set_epoch(epoch)?;
         Ok(index)
     }
 
-    fn load(database: Arc<Database>, state: ShardState) -> Result<Self, IndexError> {
+    fn load(database: Database, state: ShardState) -> Result<Self, IndexError> {
+        let database = Arc::new(database);
         let expiry_start = Timestamp::from_millis(i64::MIN);
         let mut index = Self { database, state, is_clean: false, lanes: Lanes::new(), expiry_start, witness: None };
-        let mut scan = index.database.scan(ColumnFamily::Meta, &keys::lane_start(), keys::lane_end());
-        while let Some((number, StoredLane { name, pending, members, is_vacant })) =
-            scan.peek(|key, value| Some((keys::decode_lane(key)?, decode_lane(value)?)))?
-        {
-            if number != index.lanes.lanes.next_number() {
+        let lanes = index.database.scan_all(ColumnFamily::Meta, keys::LANE);
+        for lane in lanes.items(|key, value| Some((keys::decode_lane(key)?, decode_lane(value)?))) {
+            let (number, StoredLane { name, pending, members, is_vacant }) = lane?;
+            if number.index() != index.lanes.lanes.len() {
                 return Err(IndexError::Corrupt { family: ColumnFamily::Meta });
             }
             if is_vacant {
@@ -211,25 +201,16 @@ impl Index {
             let queue = index.load_queue(number, pending)?;
             let persisted = Some([pending, members]);
             index.lanes.lanes.push(Lane { queue, members, persisted, is_vacant, ..Lane::new(name) });
-            scan.advance();
         }
-        drop(scan);
-        let mut scan = index.database.scan(ColumnFamily::Meta, &keys::order_start(), keys::order_end());
-        while let Some((destination, ordering)) =
-            scan.peek(|key, value| Some((keys::decode_order(key)?, decode_order(value)?)))?
-        {
-            index.lanes.orderings.insert(destination, ordering);
-            scan.advance();
+        let orderings = index.database.scan_all(ColumnFamily::Meta, keys::ORDER);
+        let orderings = orderings.items(|key, value| Some((keys::decode_order(key)?, decode_order(value)?)));
+        index.lanes.orderings = orderings.collect::<Result<_, _>>()?;
+        let claims = index.database.scan_all(ColumnFamily::InFlight, keys::IN_FLIGHT);
+        for claim in claims.items(|key, value| Some((keys::decode_in_flight(key)?.1, OverflowKey::decode(value)))) {
+            if let (claim, Some(key)) = claim? {
+                index.lanes.key_claims.insert(claim, key);
+            }
         }
-        drop(scan);
-        let mut scan = index.database.scan(ColumnFamily::InFlight, &keys::in_flight_start(), keys::in_flight_end());
-        while let Some(((_, claim), key)) =
-            scan.peek(|key, value| Some((keys::decode_in_flight(key)?, OverflowKey::decode(value))))?
-        {
-            key.into_iter().for_each(|key| index.lanes.key_claims.insert(claim, key));
-            scan.advance();
-        }
-        drop(scan);
         Ok(index)
     }
 
@@ -281,7 +262,7 @@ impl Index {
         for (_, claim) in self.in_flight().map_err(rebuild_reason)? {
             busy.extend(self.entry(claim.id).map_err(rebuild_reason)?.map(|entry| entry.lane));
         }
-        let lanes = (0..).map(LaneNumber).zip(self.lanes.lanes.as_slice());
+        let lanes = (0..).map(LaneNumber).zip(self.lanes());
         let mut affected =
             lanes.filter_map(|(number, lane)| Some((number, lane, changed_orderings.get(&lane.name.destination)?)));
         Ok(affected.any(|(number, lane, previous_ordering)| {
@@ -316,7 +297,7 @@ impl Index {
 
     /// Returns all lanes, ordered by number.
     pub(super) fn lanes(&self) -> &[Lane] {
-        self.lanes.lanes.as_slice()
+        &self.lanes.lanes
     }
 
     pub(super) fn lane(&self, number: LaneNumber) -> &Lane {
@@ -328,12 +309,23 @@ impl Index {
     }
 
     pub(super) fn lane_numbers_from(&self, from: LaneNumber) -> impl Iterator<Item = LaneNumber> + use<> {
-        self.lanes.lanes.numbers_from(from)
+        (from.index()..self.lanes.lanes.len()).map(LaneNumber::from_index)
     }
 
     /// Starts an atomic batch of changes.
     pub(super) fn begin(&mut self) -> IndexBatch<'_> {
-        IndexBatch::new(&self.database, &mut self.state, &mut self.lanes, &mut self.expiry_start, self.witness.as_mut())
+        IndexBatch {
+            database: &self.database,
+            state: &mut self.state,
+            lanes: &mut self.lanes,
+            expiry_start: &mut self.expiry_start,
+            witness: self.witness.as_mut(),
+            dirty_lanes: Vec::new(),
+            has_enqueued: false,
+            dequeued_early: HashSet::new(),
+            changed_keys: HashMap::new(),
+            writes: WriteBatch::new(),
+        }
     }
 
     /// Returns up to `items_max` lanes after `cursor` that are ready at or before `until`.
@@ -343,19 +335,8 @@ impl Index {
         until: Timestamp,
         items_max: usize,
     ) -> ScanPage<(Timestamp, LaneNumber)> {
-        let mut candidates = self.lanes.ready.range((Bound::Excluded(cursor), Bound::Unbounded)).copied();
-        let mut page = ScanPage { items: Vec::new(), has_more: false, next_at: None };
-        for (at, number) in candidates.by_ref() {
-            if at > until {
-                page.next_at = Some(at);
-                break;
-            }
-            if page.items.len() == items_max {
-                page.has_more = true;
-                break;
-            }
-            page.items.push((at, number));
-        }
+        let candidates = self.lanes.ready.range((Bound::Excluded(cursor), Bound::Unbounded)).copied();
+        let Ok(page) = collect_page(candidates.map(Ok::<_, Infallible>), until, items_max);
         page
     }
 
@@ -370,8 +351,8 @@ impl Index {
             return Ok(ScanPage { items: Vec::new(), has_more: false, next_at });
         }
         let from = keys::expiry_start(self.expiry_start);
-        let mut scan = self.database.scan(ColumnFamily::Timeline, &from, keys::expiry_end());
-        let page = collect_expiring(&mut scan, until, items_max)?;
+        let scan = self.database.scan(ColumnFamily::Timeline, &from, keys::expiry_end());
+        let page = collect_page(scan.items(|key, _| keys::decode_expiry(key)), until, items_max)?;
         self.expiry_start = match page.items.first() {
             Some((first, _)) => *first,
             None => page.next_at.unwrap_or(Timestamp::MAX),
@@ -396,15 +377,8 @@ impl Index {
             Some(position) => keys::successor(keys::due(number, position)),
             None => keys::due(number, Position::FIRST),
         };
-        let mut scan = self.database.scan(ColumnFamily::Timeline, &from, keys::due_end(number));
-        let mut entries = Vec::new();
-        while entries.len() < items_max
-            && let Some(entry) = scan.peek(|key, value| Entry::decode_due(number, keys::decode_due(key)?.id, value))?
-        {
-            entries.push(entry);
-            scan.advance();
-        }
-        Ok(entries)
+        let scan = self.database.scan(ColumnFamily::Timeline, &from, keys::due_end(number));
+        scan.items(|key, value| Entry::decode_due(number, keys::decode_due(key)?.id, value)).take(items_max).collect()
     }
 
     /// Returns up to `items_max` members of an overflow lane, starting after the [member position] `after`.
@@ -417,40 +391,28 @@ impl Index {
         items_max: usize,
     ) -> Result<Vec<Entry>, IndexError> {
         let from = keys::successor(keys::member(number, after.unwrap_or(Position::FIRST)));
-        let mut scan = self.database.scan(ColumnFamily::Timeline, &from, keys::member_end(number));
-        let mut entries = Vec::new();
-        while entries.len() < items_max
-            && let Some(entry) = scan.peek(|key, value| Entry::decode_member(number, key, value))?
-        {
-            entries.push(entry);
-            scan.advance();
-        }
-        Ok(entries)
+        let scan = self.database.scan(ColumnFamily::Timeline, &from, keys::member_end(number));
+        scan.items(|key, value| Entry::decode_member(number, key, value)).take(items_max).collect()
     }
 
     /// Returns the first of the queued messages that `entry` is ordered with, which may be `entry` itself.
     ///
     /// In an overflow lane, there is none while the key has a claim.
-    pub(super) fn head_of(&mut self, entry: &Entry) -> Result<Option<Entry>, IndexError> {
+    pub(super) fn head_id(&mut self, entry: &Entry) -> Result<Option<MessageId>, IndexError> {
         match entry.overflow_key() {
             Some(key) => {
                 let record = overflow::read_record(&self.database, key)?;
-                Ok(record.filter(|record| record.is_offered).map(|record| record.first))
+                Ok(record.filter(|record| record.is_offered).map(|record| record.first.id))
             }
-            None if entry.is_serial() => self.head(entry.lane),
-            None => Ok(Some(*entry)),
+            None if entry.is_serial() => Ok(self.head(entry.lane)?.map(|head| head.id)),
+            None => Ok(Some(entry.id)),
         }
     }
 
     /// Returns all persisted claims with their epochs, including those left by previous owners.
     pub(super) fn in_flight(&self) -> Result<Vec<(u64, ClaimKey)>, IndexError> {
-        let mut claims = Vec::new();
-        let mut scan = self.database.scan(ColumnFamily::InFlight, &keys::in_flight_start(), keys::in_flight_end());
-        while let Some(claim) = scan.peek(|key, _| keys::decode_in_flight(key))? {
-            claims.push(claim);
-            scan.advance();
-        }
-        Ok(claims)
+        let scan = self.database.scan_all(ColumnFamily::InFlight, keys::IN_FLIGHT);
+        scan.items(|key, _| keys::decode_in_flight(key)).collect()
     }
 
     /// Looks up a message by id.
@@ -466,11 +428,6 @@ impl Index {
     /// Returns a shared handle to the underlying database.
     pub(super) fn database(&self) -> Arc<Database> {
         Arc::clone(&self.database)
-    }
-
-    /// Flushes memtables to speed up the next open.
-    pub(super) fn flush(&self) -> Result<(), IndexError> {
-        self.database.flush()
     }
 
     /// Syncs the index and writes the clean shutdown marker.
@@ -495,7 +452,7 @@ impl Index {
         lanes_max: usize,
         is_idle: impl Fn(LaneNumber) -> bool,
     ) -> Result<(usize, LaneNumber), IndexError> {
-        let mut numbers = self.lanes.lanes.numbers_from(from);
+        let mut numbers = self.lane_numbers_from(from);
         let visited: Vec<LaneNumber> = numbers.by_ref().take(lanes_max).collect();
         let mut batch = self.begin();
         for number in &visited {
@@ -508,14 +465,15 @@ impl Index {
     }
 }
 
-/// Collects up to `items_max` EXPIRY keys with times at or before `until`.
-fn collect_expiring(
-    scan: &mut Scan<'_>,
+/// Collects up to `items_max` of `items`, which are sorted by time, that are at or before `until`.
+fn collect_page<T, E>(
+    items: impl Iterator<Item = Result<(Timestamp, T), E>>,
     until: Timestamp,
     items_max: usize,
-) -> Result<ScanPage<(Timestamp, MessageId)>, IndexError> {
+) -> Result<ScanPage<(Timestamp, T)>, E> {
     let mut page = ScanPage { items: Vec::new(), has_more: false, next_at: None };
-    while let Some(item) = scan.peek(|key, _| keys::decode_expiry(key))? {
+    for item in items {
+        let item = item?;
         if item.0 > until {
             page.next_at = Some(item.0);
             break;
@@ -525,7 +483,6 @@ fn collect_expiring(
             break;
         }
         page.items.push(item);
-        scan.advance();
     }
     Ok(page)
 }

@@ -16,6 +16,8 @@
 //! | meta     | ORDER `destination`                         | ordering mode                               |
 //! | meta     | CLEAN                                       | epoch of the last clean shutdown            |
 
+use std::ops::{Index, IndexMut};
+
 use strum::{IntoStaticStr, VariantArray};
 
 use forebay_core::model::ids::MessageId;
@@ -23,7 +25,6 @@ use forebay_core::model::names::DestinationName;
 use forebay_core::model::time::Timestamp;
 
 use super::frame::{FieldReader, encode_time};
-use super::index_vec::Idx;
 
 /// Format version of all keys and values. An index with a different version is rebuilt.
 pub(super) const VERSION: u8 = 8;
@@ -31,11 +32,11 @@ pub(super) const VERSION: u8 = 8;
 const DUE: u8 = 1;
 const EXPIRY: u8 = 3;
 const ENTRY: u8 = 4;
-const IN_FLIGHT: u8 = 5;
+pub(super) const IN_FLIGHT: u8 = 5;
 const STATE: u8 = 6;
-const LANE: u8 = 7;
+pub(super) const LANE: u8 = 7;
 const CLEAN: u8 = 8;
-const ORDER: u8 = 9;
+pub(super) const ORDER: u8 = 9;
 const WITNESS: u8 = 10;
 const MEMBER: u8 = 11;
 const KEY: u8 = 13;
@@ -63,17 +64,31 @@ impl ColumnFamily {
     }
 }
 
-/// Shard-local lane identifier, assigned sequentially.
+/// Shard-local lane identifier, assigned sequentially. It indexes the vectors that have an item per lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub(super) struct LaneNumber(pub u32);
 
-impl Idx for LaneNumber {
-    fn from_index(index: usize) -> Self {
+impl LaneNumber {
+    pub(super) fn from_index(index: usize) -> Self {
         Self(u32::try_from(index).expect("lane count fits in u32"))
     }
 
-    fn index(self) -> usize {
+    pub(super) fn index(self) -> usize {
         self.0 as usize
+    }
+}
+
+impl<T> Index<LaneNumber> for Vec<T> {
+    type Output = T;
+
+    fn index(&self, number: LaneNumber) -> &T {
+        &self[number.index()]
+    }
+}
+
+impl<T> IndexMut<LaneNumber> for Vec<T> {
+    fn index_mut(&mut self, number: LaneNumber) -> &mut T {
+        &mut self[number.index()]
     }
 }
 
@@ -122,6 +137,11 @@ impl OverflowKey {
         let key = Self { lane: LaneNumber(fields.u32()?), fingerprint: i64::from_be_bytes(fields.bytes()?) };
         fields.finish().map(|()| key)
     }
+}
+
+/// Returns the lower bound of the keys that have `tag`.
+pub(super) fn start(tag: u8) -> Vec<u8> {
+    key(tag, &[])
 }
 
 pub(super) fn due(lane: LaneNumber, position: Position) -> Vec<u8> {
@@ -210,14 +230,6 @@ pub(super) fn in_flight(epoch: u64, claim: ClaimKey) -> Vec<u8> {
     key(IN_FLIGHT, &[&epoch.to_be_bytes(), claim.id.as_bytes(), &generation, &seq])
 }
 
-pub(super) fn in_flight_start() -> Vec<u8> {
-    key(IN_FLIGHT, &[])
-}
-
-pub(super) fn in_flight_end() -> Vec<u8> {
-    key(IN_FLIGHT + 1, &[])
-}
-
 pub(super) fn decode_in_flight(key: &[u8]) -> Option<(u64, ClaimKey)> {
     let mut fields = field_reader(IN_FLIGHT, key)?;
     let epoch = fields.u64()?;
@@ -246,14 +258,6 @@ pub(super) fn lane(lane: LaneNumber) -> Vec<u8> {
     key(LANE, &[&lane.0.to_be_bytes()])
 }
 
-pub(super) fn lane_start() -> Vec<u8> {
-    key(LANE, &[])
-}
-
-pub(super) fn lane_end() -> Vec<u8> {
-    key(LANE + 1, &[])
-}
-
 pub(super) fn decode_lane(key: &[u8]) -> Option<LaneNumber> {
     let mut fields = field_reader(LANE, key)?;
     let lane = LaneNumber(fields.u32()?);
@@ -263,14 +267,6 @@ pub(super) fn decode_lane(key: &[u8]) -> Option<LaneNumber> {
 
 pub(super) fn order(destination: &DestinationName) -> Vec<u8> {
     key(ORDER, &[destination.as_str().as_bytes()])
-}
-
-pub(super) fn order_start() -> Vec<u8> {
-    key(ORDER, &[])
-}
-
-pub(super) fn order_end() -> Vec<u8> {
-    key(ORDER + 1, &[])
 }
 
 pub(super) fn decode_order(key: &[u8]) -> Option<DestinationName> {

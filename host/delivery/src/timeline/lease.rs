@@ -17,75 +17,65 @@ const OFFER_FRACTION: f64 = 1.0 / 2.0;
 /// Delay between attempts to acquire a lease, as a fraction of the lease duration.
 const RETRY_FRACTION: f64 = 1.0 / 20.0;
 
-/// Acquires and keeps the leases of one shard.
-pub(super) struct LeaseManager {
-    pub ctx: Arc<ShardContext>,
-    /// Notified when the clock may have advanced.
-    pub wake: watch::Receiver<u64>,
-}
-
-impl LeaseManager {
-    /// Waits until the shard is assigned to this host and its lease is acquired. Returns `None` on shutdown.
-    ///
-    /// While waiting, records in `status` whether another host owns the shard.
-    pub(super) async fn acquire(mut self, shard: ShardId, status: &ShardStatus) -> Option<HeldLease> {
-        let ctx = &*self.ctx;
-        let mut placement = ctx.placement.clone();
-        let mut is_failing = false;
-        loop {
-            if !ctx.placement.is_local(shard) {
-                status.set_remote(ctx.placement.is_known());
-                tokio::select! {
-                    () = placement.changed() => continue,
-                    () = ctx.stop.cancelled() => return None,
-                }
-            }
-            let requested_at = ctx.env.clock.monotonic();
-            match ctx.store.acquire_shard(shard, ctx.host_id, ctx.options.lease, ctx.env.now()).await {
-                Ok(Some(lease)) => {
-                    status.set_remote(false);
-                    return Some(HeldLease::new(lease, ctx.options.lease, requested_at));
-                }
-                Ok(None) => {
-                    status.set_remote(true);
-                    is_failing = false;
-                }
-                Err(error) => {
-                    status.set_remote(false);
-                    if !std::mem::replace(&mut is_failing, true) {
-                        tracing::warn!(shard = shard.0, %error, "failed to acquire shard lease; retrying");
-                    }
-                }
-            }
+/// Waits until the shard is assigned to this host and its lease is acquired. Returns `None` on shutdown.
+///
+/// While waiting, records in `status` whether another host owns the shard. `wake` is notified when the clock may have
+/// advanced.
+pub(super) async fn acquire(
+    ctx: &ShardContext,
+    mut wake: watch::Receiver<u64>,
+    shard: ShardId,
+    status: &ShardStatus,
+) -> Option<HeldLease> {
+    let mut placement = ctx.placement.clone();
+    let mut is_failing = false;
+    loop {
+        if !ctx.placement.is_local(shard) {
+            status.set_remote(ctx.placement.is_known());
             tokio::select! {
-                () = env::sleep(self.fraction(RETRY_FRACTION)) => {}
-                Ok(()) = self.wake.changed() => {}
-                () = placement.changed() => {}
+                () = placement.changed() => continue,
                 () = ctx.stop.cancelled() => return None,
             }
         }
-    }
-
-    /// Has the lease renewed until it is lost or all receivers are dropped.
-    pub(super) async fn keep(self, lease_state: watch::Sender<LeaseState>) {
-        let lapse = self.fraction(OFFER_FRACTION);
-        loop {
-            let LeaseState::Held(HeldLease { lease, deadline }) = *lease_state.borrow() else { return };
-            let renewals = &self.ctx.renewals;
-            let is_new = renewals.offer(lease.shard, &lease_state, lapse);
-            if is_new && deadline < self.ctx.env.clock.monotonic() + lapse {
-                renewals.overdue.notify_one();
+        let requested_at = ctx.env.clock.monotonic();
+        match ctx.store.acquire_shard(shard, ctx.host_id, ctx.options.lease, ctx.env.now()).await {
+            Ok(Some(lease)) => {
+                status.set_remote(false);
+                return Some(HeldLease::new(lease, ctx.options.lease, requested_at));
             }
-            tokio::select! {
-                () = env::sleep(lapse / 3) => {}
-                () = lease_state.closed() => return,
+            Ok(None) => {
+                status.set_remote(true);
+                is_failing = false;
+            }
+            Err(error) => {
+                status.set_remote(false);
+                if !std::mem::replace(&mut is_failing, true) {
+                    tracing::warn!(shard = shard.0, %error, "failed to acquire shard lease; retrying");
+                }
             }
         }
+        tokio::select! {
+            () = env::sleep(ctx.options.lease.mul_f64(RETRY_FRACTION)) => {}
+            Ok(()) = wake.changed() => {}
+            () = placement.changed() => {}
+            () = ctx.stop.cancelled() => return None,
+        }
     }
+}
 
-    /// Returns the given fraction of the lease duration.
-    fn fraction(&self, fraction: f64) -> Duration {
-        self.ctx.options.lease.mul_f64(fraction)
+/// Has the lease renewed until it is lost or all receivers are dropped.
+pub(super) async fn keep(ctx: Arc<ShardContext>, lease_state: watch::Sender<LeaseState>) {
+    let lapse = ctx.options.lease.mul_f64(OFFER_FRACTION);
+    loop {
+        let LeaseState::Held(HeldLease { lease, deadline }) = *lease_state.borrow() else { return };
+        let is_new = ctx.renewals.offer(lease.shard, &lease_state, lapse);
+        if is_new && deadline < ctx.env.clock.monotonic() + lapse {
+            ctx.renewals.heartbeat_now.notify_one();
+        }
+        tokio::select! {
+            () = env::sleep(lapse / 3) => {}
+            () = lease_state.closed() => return,
+        }
     }
 }
 

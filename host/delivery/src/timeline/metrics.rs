@@ -156,9 +156,9 @@ impl ShardMetrics {
 
     /// Records the lateness and service gap of a claim.
     pub(super) fn record_claim(&self, claim: &PendingClaim, now: Timestamp) {
-        self.lateness.record(now.since(claim.eligible_at()).as_secs_f64());
-        if !claim.service_gap().is_zero() {
-            self.service_gap.record(claim.service_gap().as_secs_f64());
+        self.lateness.record(now.since(claim.eligible_at).as_secs_f64());
+        if !claim.service_gap.is_zero() {
+            self.service_gap.record(claim.service_gap.as_secs_f64());
         }
     }
 
@@ -242,7 +242,7 @@ impl ShardMetrics {
 
     /// Sets all gauges that are aggregated over lanes.
     pub(super) fn set_lane_totals(&self, totals: LaneTotals) {
-        self.oldest_retry.set(totals.failing_for().as_secs_f64());
+        self.oldest_retry.set(totals.failing_for.as_secs_f64());
         self.set_endpoints(&totals.by_endpoint());
         self.set_state_counts(&totals);
     }

@@ -34,7 +34,6 @@ mod frame;
 mod gates;
 mod index;
 mod index_stats;
-mod index_vec;
 mod keys;
 mod lease;
 mod metrics;
@@ -49,7 +48,6 @@ mod session;
 mod shard;
 mod status;
 mod step_lanes;
-mod step_request;
 mod values;
 mod watchdog;
 mod watchers;
@@ -240,12 +238,12 @@ impl Timeline {
 
     /// Returns `true` if a shard publishes nothing because the clock is not trusted.
     pub fn is_clock_untrusted(&self) -> bool {
-        self.shards.iter().any(|shard| shard.status.backpressure().1 == Some(BlockReason::ClockUntrusted))
+        self.shards.iter().any(|shard| shard.status.backpressure.lock().1 == Some(BlockReason::ClockUntrusted))
     }
 
     /// Returns the stall that the watchdog has found in `shard`, if any.
     pub fn stall(&self, shard: ShardId) -> Option<Overdue> {
-        self.shards.get(usize::from(shard.0))?.status.stall()
+        self.shards.get(usize::from(shard.0))?.status.stall.lock().clone()
     }
 
     /// Names each exhausted resource that stops the claims of a shard (TL-11).
@@ -253,7 +251,7 @@ impl Timeline {
     /// Only a full disk makes the host unready. Load can exhaust the others, and must not take hosts out of service.
     pub fn backpressure(&self) -> Vec<Finding> {
         let mut levels = vec![*self.pressure.borrow()];
-        levels.extend(self.shards.iter().map(|shard| shard.status.backpressure().0));
+        levels.extend(self.shards.iter().map(|shard| shard.status.backpressure.lock().0));
         let is_exhausted =
             |resource: &Resource| levels.iter().any(|at| at.level(*resource) == PressureLevel::Exhausted);
         let describe = |resource| {
@@ -273,13 +271,13 @@ impl Timeline {
 
     /// Returns the latest fault of each shard whose actor has panicked since startup.
     pub fn faults(&self) -> Vec<ShardFault> {
-        self.shards.iter().filter_map(|shard| shard.status.fault()).collect()
+        self.shards.iter().filter_map(|shard| shard.status.fault.lock().clone()).collect()
     }
 
     /// Returns the faults of shards that are still down and have no other owner.
     pub fn active_faults(&self) -> Vec<ShardFault> {
         let down = self.shards.iter().filter(|shard| !shard.status.is_owned());
-        let faults = down.filter_map(|shard| shard.status.fault());
+        let faults = down.filter_map(|shard| shard.status.fault.lock().clone());
         faults.filter(|fault| fault.recovery != FaultRecovery::Restarted).collect()
     }
 

@@ -16,7 +16,7 @@ use forebay_core::model::ids::HostId;
 use forebay_platform::env::{self, Env};
 use forebay_store::{Heartbeat, Membership, ShardId, Store};
 use futures_util::future::{join_all, try_join_all};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::timeline::renewals::{HeldLease, LeaseState, Renewals};
@@ -38,8 +38,6 @@ const WITHDRAWAL_INTERVAL: Duration = Duration::from_secs(3);
 #[derive(Clone)]
 pub(super) struct Placement {
     shards: watch::Receiver<AssignedShards>,
-    /// Triggers an immediate recomputation. `None` on a standalone host.
-    refresh: Option<Arc<Notify>>,
 }
 
 /// `None` until the first assignment is computed.
@@ -63,22 +61,8 @@ impl Placement {
     pub(super) fn start(heartbeat: HostHeartbeat, stop: &CancellationToken) -> Self {
         let is_shared = heartbeat.store.is_shared();
         let initial = (!is_shared).then(|| (0..heartbeat.store.shard_count()).map(ShardId).collect());
-        let refresh = Arc::new(Notify::new());
-        let task_refresh = Arc::clone(&refresh);
-        let task = move |assignment_tx, stop| heartbeat.clone().run(assignment_tx, Arc::clone(&task_refresh), stop);
-        Self { shards: spawn_watcher("shard placement", initial, stop, task), refresh: is_shared.then_some(refresh) }
-    }
-
-    /// Returns `true` if other hosts can own shards.
-    pub(super) fn is_shared(&self) -> bool {
-        self.refresh.is_some()
-    }
-
-    /// Requests an immediate recomputation.
-    pub(super) fn refresh(&self) {
-        if let Some(refresh) = &self.refresh {
-            refresh.notify_one();
-        }
+        let task = move |assignment_tx, stop| heartbeat.clone().run(assignment_tx, stop);
+        Self { shards: spawn_watcher("shard placement", initial, stop, task) }
     }
 
     /// Returns `true` if the shard is assigned to this host.
@@ -155,12 +139,7 @@ impl HostHeartbeat {
     }
 
     /// Runs until `stop` is cancelled and the shards have drained.
-    async fn run(
-        mut self,
-        assignment_tx: watch::Sender<AssignedShards>,
-        refresh: Arc<Notify>,
-        stop: CancellationToken,
-    ) {
+    async fn run(mut self, assignment_tx: watch::Sender<AssignedShards>, stop: CancellationToken) {
         let mut outage = OutageGrace::default();
         let mut is_failing = false;
         loop {
@@ -204,8 +183,7 @@ impl HostHeartbeat {
                     biased;
                     _ = join_all(holders.iter().map(watch::Sender::closed)), if is_leaving => return,
                     () = stop.cancelled(), if !is_leaving => break,
-                    () = refresh.notified() => break,
-                    () = self.renewals.overdue.notified() => break,
+                    () = self.renewals.heartbeat_now.notified() => break,
                     () = self.store.pause_between(earliest.saturating_sub(now), latest.saturating_sub(now)) => {}
                     Ok(()) = self.wake.changed() => {}
                 }

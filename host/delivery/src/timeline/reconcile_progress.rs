@@ -15,7 +15,6 @@ use std::collections::VecDeque;
 
 use forebay_core::model::time::Timestamp;
 
-use super::index_vec::IndexVec;
 use super::keys::{LaneNumber, Position};
 
 /// Reconciliation state of one queue.
@@ -32,18 +31,16 @@ enum QueueState {
 /// Reconciliation state of a shard's queues. Lanes created later are filled from the feed and count as complete.
 #[derive(Debug)]
 pub(super) struct ReconcileProgress {
-    queues: IndexVec<LaneNumber, QueueState>,
+    queues: Vec<QueueState>,
     /// Lanes awaiting reconciliation, in request order.
     requested: VecDeque<LaneNumber>,
-    /// Number of queues that are not complete.
-    incomplete: usize,
     /// In unordered lanes, messages eligible after this time cannot have been attempted.
-    horizon: Timestamp,
+    pub horizon: Timestamp,
 }
 
 impl Default for ReconcileProgress {
     fn default() -> Self {
-        Self { queues: IndexVec::new(), requested: VecDeque::new(), incomplete: 0, horizon: Timestamp::MAX }
+        Self { queues: Vec::new(), requested: VecDeque::new(), horizon: Timestamp::MAX }
     }
 }
 
@@ -51,30 +48,23 @@ impl ReconcileProgress {
     /// Creates a tracker from one staleness flag per lane, in lane order.
     pub(super) fn new(stale_flags: impl Iterator<Item = bool>, horizon: Timestamp) -> Self {
         let pending = QueueState::Pending { position: None, requested: false };
-        let queues: IndexVec<LaneNumber, QueueState> =
-            stale_flags.map(|is_stale| if is_stale { pending } else { QueueState::Complete }).collect();
-        let incomplete = queues.as_slice().iter().filter(|queue| **queue != QueueState::Complete).count();
-        Self { queues, requested: VecDeque::new(), incomplete, horizon }
-    }
-
-    /// Returns the latest eligibility time that needs reconciling in unordered lanes.
-    pub(super) fn horizon(&self) -> Timestamp {
-        self.horizon
+        let queues = stale_flags.map(|is_stale| if is_stale { pending } else { QueueState::Complete }).collect();
+        Self { queues, requested: VecDeque::new(), horizon }
     }
 
     /// Returns `true` if every queue is fully reconciled.
     pub(super) fn is_complete(&self) -> bool {
-        self.incomplete == 0
+        self.queues.iter().all(|queue| *queue == QueueState::Complete)
     }
 
     /// Returns `true` if the lane's next message must be reconciled before it can be served.
     pub(super) fn is_pending(&self, number: LaneNumber) -> bool {
-        matches!(self.queues.get(number), Some(QueueState::Pending { .. }))
+        matches!(self.queues.get(number.index()), Some(QueueState::Pending { .. }))
     }
 
     /// Returns `true` if the queue is reconciled up to `head`. Otherwise marks it as pending.
     pub(super) fn check_head(&mut self, number: LaneNumber, head: Position) -> bool {
-        let Some(state) = self.queues.get_mut(number) else { return true };
+        let Some(state) = self.queues.get_mut(number.index()) else { return true };
         match *state {
             QueueState::Complete => true,
             QueueState::Through(position) if head <= position => true,
@@ -88,7 +78,7 @@ impl ReconcileProgress {
 
     /// Requests reconciliation of a pending lane. Idempotent.
     pub(super) fn request(&mut self, number: LaneNumber) {
-        if let Some(QueueState::Pending { requested: requested @ false, .. }) = self.queues.get_mut(number) {
+        if let Some(QueueState::Pending { requested: requested @ false, .. }) = self.queues.get_mut(number.index()) {
             *requested = true;
             self.requested.push_back(number);
         }
@@ -96,7 +86,7 @@ impl ReconcileProgress {
 
     /// Requests the next page of a lane, if it has one, even though the lane is not about to be served.
     pub(super) fn request_next(&mut self, number: LaneNumber) {
-        match self.queues.get(number) {
+        match self.queues.get(number.index()) {
             Some(&QueueState::Through(position)) => self.resume_after(number, position),
             Some(_) | None => self.request(number),
         }
@@ -129,9 +119,9 @@ impl ReconcileProgress {
     }
 
     pub(super) fn mark_complete(&mut self, number: LaneNumber) {
-        let Some(state) = self.queues.get_mut(number) else { return };
-        let state = std::mem::replace(state, QueueState::Complete);
-        self.incomplete -= usize::from(state != QueueState::Complete);
+        if let Some(state) = self.queues.get_mut(number.index()) {
+            *state = QueueState::Complete;
+        }
     }
 }
 

@@ -36,19 +36,18 @@ pub(super) async fn recover_attempts(
     mut rows: Vec<MessageEntry>,
     now: Interval,
 ) -> Result<Vec<MessageEntry>, StoreError> {
-    let uncertain: Vec<usize> =
-        (0..rows.len()).filter(|index| rows[*index].state == MessageState::Publishing).collect();
+    let uncertain: Vec<_> = rows.iter_mut().filter(|row| row.state == MessageState::Publishing).collect();
     if uncertain.is_empty() {
         return Ok(rows);
     }
-    let outcomes: Vec<_> = uncertain.iter().map(|index| outcome(&rows[*index], destinations, now.latest)).collect();
+    let outcomes: Vec<_> = uncertain.iter().map(|row| outcome(row, destinations, now.latest)).collect();
     let transitions: Vec<_> = outcomes.iter().map(|outcome| outcome.after).collect();
     let recorded = store.record_outcomes(lease, outcomes, now.latest).await?;
-    for ((index, transition), recorded) in uncertain.into_iter().zip(transitions).zip(recorded) {
+    for ((row, transition), recorded) in uncertain.into_iter().zip(transitions).zip(recorded) {
         if recorded {
-            rows[index].state = transition.state();
+            row.state = transition.state();
             if let AfterAttempt::RetryAt(eligible_at) = transition {
-                rows[index].eligible_at = eligible_at;
+                row.eligible_at = eligible_at;
             }
         }
     }
@@ -68,13 +67,10 @@ fn outcome(row: &MessageEntry, destinations: &Destinations, now: Timestamp) -> O
     let attempt = row.attempt.max(1);
     let transition = after_attempt(row.id, attempt, row.expire_at, &outcome, &retry, policy, now);
     let error = Some("the host stopped during this attempt or failed to record its outcome".to_owned());
-    let id = row.id;
-    let generation = row.generation;
-    let attempt = row.attempt;
     OutcomeRecord {
-        id,
-        generation,
-        attempt,
+        id: row.id,
+        generation: row.generation,
+        attempt: row.attempt,
         after: transition,
         uncertain,
         refunded: false,

@@ -44,8 +44,8 @@ impl HeldLease {
 #[derive(Default)]
 pub(super) struct Renewals {
     offers: Mutex<BTreeMap<ShardId, (watch::Sender<LeaseState>, Instant)>>,
-    /// Notified when a lease has missed a heartbeat.
-    pub overdue: Notify,
+    /// Notified when a lease has missed a heartbeat, or when the assignment must be recomputed at once.
+    pub heartbeat_now: Notify,
 }
 
 impl Renewals {

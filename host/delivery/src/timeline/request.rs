@@ -1,7 +1,7 @@
-//! Operator requests to a locally owned shard, and their responses.
+//! Requests to a locally owned shard from operators, the watchdog and runs, and their responses.
 //!
-//! The session serves requests in a dedicated work class, visiting a limited number of lanes per turn. Each view is a
-//! consistent snapshot, but different views may be taken at different times.
+//! The session serves a [`ShardRequest`] in a dedicated work class, visiting a limited number of lanes per turn. Each
+//! view is a consistent snapshot, but different views may be taken at different times.
 
 use forebay_api::{LaneView, ShardView};
 use forebay_core::lanes::BlockReason;
@@ -10,8 +10,22 @@ use forebay_core::model::message::MessageEntry;
 use forebay_store::CheckpointRow;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::publish::{ClaimedMessage, ClaimedSteps, Place};
+
 /// Capacity of a session's request channel.
 pub(super) const REQUESTS_MAX: usize = 16;
+/// Number of steps that a run can claim at once. Further ones become messages.
+pub(super) const STEPS_MAX: usize = 256;
+
+/// A request to claim those of a run's new steps that belong to one shard.
+pub(super) struct StepRequest {
+    /// At least one.
+    pub steps: Vec<ClaimedMessage>,
+    /// The run's answered steps, in any shard. There are none if it executes under a claim.
+    pub places: Vec<Place>,
+    /// Dropped if nothing is claimed.
+    pub reply: oneshot::Sender<ClaimedSteps>,
+}
 
 /// A request to a session, with its reply channel.
 #[derive(Debug)]

@@ -24,7 +24,6 @@ use forebay_core::model::destination::{DeliveryPolicy, Destinations, LaneLimits,
 use forebay_core::model::destination_lane::{Gate, LaneName, Ordering};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{MESSAGE_BYTES_MAX, MessageEntry};
-use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
 
@@ -32,7 +31,6 @@ use self::endpoints::{Endpoints, Key};
 use super::database::IndexError;
 use super::gates::Gates;
 use super::index::{Index, IndexBatch, RELEASED};
-use super::index_vec::IndexVec;
 use super::keys::{LaneNumber, Position};
 use super::reconcile_progress::ReconcileProgress;
 use super::values::{Entry, belongs_in_queue};
@@ -84,8 +82,6 @@ struct ScheduledLane {
     lane: DestinationLane,
     endpoint: EndpointNumber,
     is_released: bool,
-    /// Whether the lane has queued or in-flight messages.
-    has_messages: bool,
     /// Time of activation or last service. `None` while inactive.
     unserved_since: Option<Timestamp>,
     /// Start of the current run of failures within this session.
@@ -102,8 +98,8 @@ struct ScheduledLane {
 
 /// In-memory scheduling state of a shard.
 pub(super) struct Schedule {
-    lanes: IndexVec<LaneNumber, ScheduledLane>,
-    endpoints: Endpoints,
+    lanes: Vec<ScheduledLane>,
+    pub endpoints: Endpoints,
     pub reconciliation: ReconcileProgress,
     /// Latest gate snapshot, applied to new lanes on registration.
     gates: Arc<Gates>,
@@ -121,7 +117,7 @@ impl Schedule {
     pub(super) fn new(tenants: TenantDirectory) -> Self {
         let start = (Timestamp::from_millis(i64::MIN), LaneNumber(0));
         Self {
-            lanes: IndexVec::new(),
+            lanes: Vec::new(),
             endpoints: Endpoints::new(),
             reconciliation: ReconcileProgress::default(),
             gates: Arc::default(),
@@ -291,7 +287,7 @@ impl Schedule {
 
     /// Returns `true` if a claim turn could achieve something before the next message or endpoint is due.
     pub(super) fn has_work(&self) -> bool {
-        !self.is_idle() || self.has_waiters() || !self.deferred.is_empty()
+        !self.is_idle() || self.endpoints.has_waiters() || !self.deferred.is_empty()
     }
 
     fn acquire(
@@ -315,11 +311,6 @@ impl Schedule {
             return None;
         };
         Some((permit, in_flight_permit))
-    }
-
-    /// Unparks endpoints that were granted in-flight permits.
-    pub(super) fn poll_permits(&mut self, permits: &ShardPermits) {
-        self.endpoints.poll_permits(permits);
     }
 
     /// Releases a lane permit and reports the attempt result to the circuit. The message remains claimed.
@@ -393,30 +384,6 @@ impl Schedule {
         self.resume_deferred(now);
     }
 
-    /// Returns the earliest time at which a suspended endpoint resumes.
-    pub(super) fn next_resume_at(&self) -> Option<Timestamp> {
-        self.endpoints.next_resume_at()
-    }
-
-    /// Returns `true` if any endpoint has requested in-flight permits.
-    pub(super) fn has_waiters(&self) -> bool {
-        self.endpoints.has_waiters()
-    }
-
-    /// Returns the endpoints that became blocked since the last call, whose claims should be recalled.
-    pub(super) fn take_pending_recalls(&mut self) -> Vec<(TenantName, DestinationName)> {
-        self.endpoints.take_pending_recalls()
-    }
-
-    /// Stops claiming for a destination for the rest of the session.
-    pub(super) fn close(&mut self, destination: &DestinationName) {
-        self.endpoints.close(destination);
-    }
-
-    pub(super) fn lane_destination(&self, number: LaneNumber) -> &DestinationName {
-        self.endpoints.destination(self.lane_endpoint(number))
-    }
-
     pub(super) fn lane_endpoint(&self, number: LaneNumber) -> EndpointNumber {
         self.lanes[number].endpoint
     }
@@ -458,7 +425,7 @@ impl Schedule {
     ///
     /// A lane with an unknown destination stays blocked until the destination is defined.
     pub(super) fn register(&mut self, number: LaneNumber, name: &LaneName, destinations: &Destinations) {
-        match self.lanes.get(number) {
+        match self.lanes.get(number.index()) {
             Some(state) if state.is_released => _ = self.remove_lane(number),
             Some(_) => return,
             None => {}
@@ -488,7 +455,7 @@ impl Schedule {
             // The lane will never be served, so nothing else would remove its stale entries.
             self.reconciliation.request_next(number);
         }
-        if state.is_released || state.has_messages || state.lane.is_busy() || !lane.is_empty() {
+        if state.is_released || state.lane.is_busy() || !lane.is_empty() {
             return;
         }
         let is_healthy =
@@ -538,7 +505,6 @@ impl Schedule {
             lane,
             endpoint,
             is_released: *name == *RELEASED,
-            has_messages: false,
             unserved_since: None,
             failing_since: None,
             progressed_at: None,
@@ -546,9 +512,12 @@ impl Schedule {
             deferred_head: None,
             tenant_id: self.tenants.id(&name.tenant),
         };
-        match self.lanes.get_mut(number) {
+        match self.lanes.get_mut(number.index()) {
             Some(slot) => *slot = state,
-            None => assert_eq!(self.lanes.push(state), number, "lanes must be registered in order"),
+            None => {
+                assert_eq!(self.lanes.len(), number.index(), "lanes must be registered in order");
+                self.lanes.push(state);
+            }
         }
     }
 
@@ -556,12 +525,7 @@ impl Schedule {
     pub(super) fn refresh(&mut self, batch: &mut IndexBatch<'_>, now: Timestamp) -> Result<(), IndexError> {
         batch.update_offers()?;
         for number in batch.dirty_lanes() {
-            let ScheduledLane { lane, endpoint, has_messages, deferred_head, .. } = &mut self.lanes[number];
-            deferred_head.take_if(|head| batch.lane(number).head_id() != Some(*head));
-            let has_messages_now = batch.lane(number).pending() > 0 || lane.is_busy();
-            if std::mem::replace(has_messages, has_messages_now) != has_messages_now {
-                self.endpoints.track_lane_occupancy(*endpoint, has_messages_now);
-            }
+            self.lanes[number].deferred_head.take_if(|head| batch.lane(number).head_id() != Some(*head));
             let blocked = self.lane_block_reason(number);
             let next = match blocked {
                 // These reasons clear only when the lane changes, not with time.
@@ -656,10 +620,10 @@ impl PendingChanges {
 impl Schedule {
     /// In-memory equivalent of [`Index::has_ordering_conflict`].
     pub(super) fn has_ordering_conflict(&self, index: &Index, destinations: &Destinations) -> bool {
+        let has_messages = |number| index.lane(number).pending() > 0 || !self.is_idle_lane(number);
         index.changed_orderings(destinations).any(|(destination, previous_ordering)| {
-            self.endpoints
-                .destination_has_messages(destination)
-                .is_some_and(|has_messages| has_messages || *previous_ordering == Ordering::None)
+            let mut lanes = self.endpoints.of_destination(destination).flat_map(|number| self.endpoints.lanes(number));
+            lanes.any(|number| *previous_ordering == Ordering::None || has_messages(*number))
         })
     }
 

@@ -60,7 +60,6 @@ use self::queues::Queues;
 use self::reconcile::Reconciler;
 use self::resolve::Resolver;
 use self::sweep::Sweep;
-use self::time::SessionClock;
 use self::view::{Inspection, QUERY_BATCH_MAX, TotalsScan};
 use self::work::record_bytes;
 use super::clock::{ClockUntrusted, Interval, TrustedClock};
@@ -69,9 +68,8 @@ use super::database::IndexError;
 use super::index::Index;
 use super::metrics::ShardMetrics;
 use super::recovery;
-use super::request::{Audit, REQUESTS_MAX, ShardRequest};
+use super::request::{Audit, REQUESTS_MAX, STEPS_MAX, ShardRequest};
 use super::status::ShardStatus;
-use super::step_request::STEPS_MAX;
 use crate::publish::{ClaimedMessage, Settlement};
 
 /// Attempt duration after which a destination counts as slow.
@@ -113,7 +111,7 @@ pub(super) struct Session<'s> {
     lease: SessionLease,
     config: LiveConfig,
     inbox: Inbox,
-    clock: SessionClock,
+    clock: TrustedClock,
 
     queues: Queues,
     /// Chooses the next work class.
@@ -146,10 +144,10 @@ impl<'s> Session<'s> {
         checkpointer: Checkpointer,
         inbox: Inbox,
     ) -> Result<Self, IndexError> {
-        let trusted = TrustedClock::new(ctx.time.clone(), ctx.options.clock_uncertainty_max);
-        let mut clock = SessionClock::new(Arc::clone(&ctx.env.clock), trusted);
-        let queues = Queues::load(restored.index, &ctx.options, config.destinations(), clock.now())?;
-        let claimer = Claimer::new(lease.lease().shard, ctx, metrics, inbox.settlement_tx().clone());
+        let mut clock =
+            TrustedClock::new(Arc::clone(&ctx.env.clock), ctx.time.clone(), ctx.options.clock_uncertainty_max);
+        let queues = Queues::load(restored.index, &ctx.options, config.destinations(), clock.estimate())?;
+        let claimer = Claimer::new(lease.lease().shard, ctx, metrics, inbox.settlement_tx.clone());
         Ok(Self {
             ctx,
             status,
@@ -181,12 +179,11 @@ impl<'s> Session<'s> {
     pub(super) async fn recover(&mut self, may_be_stale: bool) -> Result<(), SessionEnd> {
         let lease = self.lease.lease();
         if may_be_stale {
-            self.reconciler.start(&mut self.queues, &self.ctx.env).await.map_err(SessionEnd::Store)?;
+            self.reconciler.start(&mut self.queues, &self.ctx.env).await?;
         }
         let mut cursor = None;
         loop {
-            let page = self.ctx.store.publishing_entries(lease.shard, cursor, recovery::ROWS_MAX).await;
-            let rows = page.map_err(SessionEnd::Store)?;
+            let rows = self.ctx.store.publishing_entries(lease.shard, cursor, recovery::ROWS_MAX).await?;
             let Some(last) = rows.last() else { break };
             cursor = Some(last.id);
             tracing::info!(
@@ -197,18 +194,18 @@ impl<'s> Session<'s> {
             let now = self.trusted_time().await?;
             let store = &self.ctx.store;
             let destinations = self.config.destinations();
-            let rows = recovery::recover_attempts(store, lease, destinations, rows, now).await;
-            self.queues.apply(&rows.map_err(SessionEnd::Store)?, None, destinations, self.clock.now())?;
+            let rows = recovery::recover_attempts(store, lease, destinations, rows, now).await?;
+            self.queues.apply(&rows, None, destinations, self.clock.estimate())?;
         }
-        while self.queues.claims().unresolved() > 0 {
-            let unresolved_before = self.queues.claims().unresolved();
+        while self.queues.claims.unresolved() > 0 {
+            let unresolved_before = self.queues.claims.unresolved();
             let now = self.trusted_time().await?;
             self.resolver.resolve(&mut self.queues, self.config.destinations(), &mut self.clock, lease, now).await?;
-            if self.queues.claims().unresolved() == unresolved_before {
+            if self.queues.claims.unresolved() == unresolved_before {
                 break;
             }
         }
-        Ok(self.queues.set_epoch(lease.epoch)?)
+        Ok(self.queues.index.set_epoch(lease.epoch)?)
     }
 
     /// Waits until the clock is trusted, which is required for recovering a previous owner's attempts.
@@ -248,13 +245,13 @@ impl<'s> Session<'s> {
             | SessionEnd::TaskExited => end,
         };
         self.status.set_active(false);
-        self.status.set_backpressure(ResourcePressure::default(), None);
+        *self.status.backpressure.lock() = (ResourcePressure::default(), None);
         self.drain(end).await
     }
 
     async fn tick(&mut self) -> Result<NextAction, SessionEnd> {
         let held = self.lease.current()?;
-        if !self.lease.is_renewing() || !self.inbox.is_feed_open() || !self.config.is_live() {
+        if !self.lease.is_renewing() || self.inbox.pages.is_closed() || !self.config.is_live() {
             return Err(SessionEnd::TaskExited);
         }
         let monotonic = self.clock.monotonic();
@@ -281,7 +278,7 @@ impl<'s> Session<'s> {
         self.blocked = match time {
             Err(_) => Some(BlockReason::ClockUntrusted),
             Ok(_) if !(is_lease_valid && self.is_up_to_date()) => Some(BlockReason::Recovering),
-            Ok(_) if self.claimer.is_at_capacity(self.queues.claims(), &self.backpressure.pressure, monotonic) => {
+            Ok(_) if self.claimer.is_at_capacity(&self.queues.claims, &self.backpressure.pressure, monotonic) => {
                 Some(BlockReason::Capacity)
             }
             Ok(_) => None,
@@ -291,26 +288,26 @@ impl<'s> Session<'s> {
 
     /// Returns `true` once the feed has caught up and all lanes have their gates.
     fn is_up_to_date(&self) -> bool {
-        self.catch_up.is_done && self.config.gates_loaded()
+        self.catch_up.is_done && self.config.gates_loaded
     }
 
     /// Returns the next class that has work. Claiming, expiry and sweeping run only if `may_publish` is set.
     fn next_class(&mut self, may_publish: bool) -> Option<WorkClass> {
         let monotonic = self.clock.monotonic();
         let needs_store =
-            self.resolver.is_due(self.queues.claims(), &self.clock) || self.reconciler.is_due(&self.queues, monotonic);
+            self.resolver.is_due(&self.queues.claims, &self.clock) || self.reconciler.is_due(&self.queues, monotonic);
         let control = self.config.has_changes() || needs_store;
-        let outcomes = self.inbox.has_settlements() || self.inbox.has_steps();
+        let outcomes = self.inbox.has_settlements() || !self.inbox.steps.is_empty();
         // During catch-up the feed is the only source of writes, so RocksDB's own throttling is sufficient.
         let can_apply_feed = !self.catch_up.is_done || self.backpressure.pressure.index_accepts_new();
-        let feed = self.inbox.has_page() && can_apply_feed;
+        let feed = !self.inbox.pages.is_empty() && can_apply_feed;
         let expiry = may_publish && self.expirer.timer.is_ready(monotonic);
         let due = may_publish && self.claimer.timer.is_ready(monotonic);
-        let query = self.inbox.has_request() || self.inspection.is_requested() || self.totals.is_due(monotonic);
+        let query = !self.inbox.requests.is_empty() || self.inspection.is_requested() || self.totals.is_due(monotonic);
         let lease = self.lease.has_changed();
         // Pending configuration changes refer to lanes and endpoints by number.
-        let gc = may_publish && !self.config.has_changes() && self.sweep.is_due(self.queues.index(), monotonic);
-        let batches = self.queues.index().database().batches_written();
+        let gc = may_publish && !self.config.has_changes() && self.sweep.is_due(&self.queues.index, monotonic);
+        let batches = self.queues.index.database().batches_written();
         let has_disk = self.backpressure.has_disk_for_checkpoints();
         let checkpoint = self.checkpointer.is_done()
             || (self.catch_up.is_done && self.checkpointer.should_start(batches, monotonic, has_disk));
@@ -327,6 +324,8 @@ impl<'s> Session<'s> {
     }
 
     /// Runs one turn of `class`. `now` must be `Some` for claiming, expiry and sweeping.
+    ///
+    /// A renewal or a feed page can make messages claimable or expirable. A control turn knows whether it has.
     async fn run_turn(&mut self, class: WorkClass, lease: ShardLease, now: Option<Interval>) -> Result<(), SessionEnd> {
         let started_at = self.clock.monotonic();
         let amount = |records| Amount::from_records(records, record_bytes(class));
@@ -334,15 +333,19 @@ impl<'s> Session<'s> {
             (WorkClass::LeaseFence, _) => {
                 // Every tick already checks the lease, so the renewal only needs to be acknowledged.
                 self.lease.mark_seen();
+                self.wake_timers();
                 amount(1)
             }
             (WorkClass::Gc, Some(now)) => {
                 let destinations = self.config.destinations();
-                let permits = self.claimer.permits();
+                let permits = &self.claimer.permits;
                 amount(self.sweep.turn(&mut self.queues, destinations, permits, now, started_at)?)
             }
             (WorkClass::OutcomeAndControl, _) => amount(self.control_turn(lease, now).await?),
-            (WorkClass::SourceApply, _) => self.apply_next_page()?,
+            (WorkClass::SourceApply, _) => {
+                self.wake_timers();
+                self.apply_next_page()?
+            }
             (WorkClass::Expiry, Some(now)) => {
                 amount(self.expirer.turn(&mut self.queues, self.config.destinations(), &self.clock, lease, now).await?)
             }
@@ -352,7 +355,7 @@ impl<'s> Session<'s> {
             }
             (WorkClass::Query, _) => amount(self.query_turn()?),
             (WorkClass::Checkpoint, _) => {
-                self.checkpointer.turn(lease, self.queues.index().database(), self.metrics, started_at).await;
+                self.checkpointer.turn(lease, self.queues.index.database(), self.metrics, started_at).await;
                 amount(1)
             }
             (WorkClass::Expiry | WorkClass::DueScheduler | WorkClass::Gc, None) => {
@@ -361,16 +364,6 @@ impl<'s> Session<'s> {
         };
         if class == WorkClass::DueScheduler {
             self.claimed += processed.records as u64;
-        }
-        match class {
-            // These classes can make messages claimable or expirable. A control turn knows whether it has.
-            WorkClass::LeaseFence | WorkClass::SourceApply => self.wake_timers(),
-            WorkClass::OutcomeAndControl
-            | WorkClass::Expiry
-            | WorkClass::DueScheduler
-            | WorkClass::Gc
-            | WorkClass::Query
-            | WorkClass::Checkpoint => {}
         }
         let is_within_budget = self.work.record_turn(class, processed);
         let elapsed = self.clock.monotonic().saturating_sub(started_at);
@@ -384,18 +377,18 @@ impl<'s> Session<'s> {
     /// due.
     async fn control_turn(&mut self, lease: ShardLease, now: Option<Interval>) -> Result<usize, SessionEnd> {
         // A run that arrives later waits for the next turn, and thus for the settlements that arrived before it.
-        let runs = self.inbox.waiting_runs();
+        let runs = self.inbox.steps.len();
         let mut records = self.apply_settlements()?;
         if self.config.has_changes() {
-            records += self.config.turn(&mut self.queues, self.clock.now())?;
+            records += self.config.turn(&mut self.queues, self.clock.estimate())?;
             self.recall_blocked();
             self.wake_timers();
         }
         records += self.claim_steps(runs, lease, now)?;
-        if self.queues.schedule().has_work() {
+        if self.queues.schedule.has_work() {
             self.claimer.timer.wake_now();
         }
-        if self.resolver.is_due(self.queues.claims(), &self.clock) {
+        if self.resolver.is_due(&self.queues.claims, &self.clock) {
             records += self.resolver.turn(&mut self.queues, self.config.destinations(), &mut self.clock, lease).await?;
             self.wake_timers();
         }
@@ -414,7 +407,7 @@ impl<'s> Session<'s> {
         let mut records = 0;
         while arrived.len() < runs
             && records < STEPS_MAX
-            && let Some(request) = self.inbox.take_steps()
+            && let Some(request) = self.inbox.steps.take()
         {
             records += request.steps.len();
             arrived.push(request);
@@ -435,7 +428,7 @@ impl<'s> Session<'s> {
         if settlements.is_empty() {
             return Ok(0);
         }
-        let now = self.clock.now();
+        let now = self.clock.estimate();
         let summary =
             self.queues.update(now, |batch, schedule, claims| Ok(claims.settle(batch, schedule, &settlements, now)))?;
         self.recall_blocked();
@@ -455,7 +448,7 @@ impl<'s> Session<'s> {
 
     /// Recalls the claims of newly blocked endpoints, unless admission has started.
     fn recall_blocked(&mut self) {
-        let endpoints = self.queues.schedule_mut().take_pending_recalls();
+        let endpoints = self.queues.schedule.endpoints.take_pending_recalls();
         if !endpoints.is_empty() {
             let belongs_to = |message: &ClaimedMessage, (tenant, destination): &(TenantName, DestinationName)| {
                 message.destination == *destination && message.tenant == *tenant
@@ -468,25 +461,25 @@ impl<'s> Session<'s> {
 
     /// Applies the next feed page and returns its size.
     fn apply_next_page(&mut self) -> Result<Amount, SessionEnd> {
-        let Some(page) = self.inbox.take_page() else { return Ok(Amount::default()) };
+        let Some(page) = self.inbox.pages.take() else { return Ok(Amount::default()) };
         if page.has_gap {
             return Err(SessionEnd::Trimmed);
         }
         let amount = Amount { records: page.rows.len(), bytes: page.bytes() };
         self.metrics.set_applied_lag(page.lag + page.unsequenced);
         self.catch_up.record_page(&page);
-        self.queues.apply(&page.rows, Some(page.through), self.config.destinations(), self.clock.now())?;
+        self.queues.apply(&page.rows, Some(page.through), self.config.destinations(), self.clock.estimate())?;
         Ok(amount)
     }
 
     /// Handles new requests and advances the reports. Returns the number of requests and lanes processed.
     fn query_turn(&mut self) -> Result<usize, IndexError> {
         let lease = self.lease.lease();
-        let now = self.clock.now();
+        let now = self.clock.estimate();
         let monotonic = self.clock.monotonic();
         let mut processed = self.handle_requests(now)?;
         processed += self.inspection.advance(&self.queues, lease.shard, self.blocked, now, QUERY_BATCH_MAX - processed);
-        if self.inspection.is_complete() {
+        if self.inspection.is_complete {
             self.inspection.reply(&self.shard_view());
         }
         let (visited, totals) =
@@ -502,7 +495,7 @@ impl<'s> Session<'s> {
     fn handle_requests(&mut self, now: Timestamp) -> Result<usize, IndexError> {
         let mut handled = 0;
         while handled < REQUESTS_MAX
-            && let Some(request) = self.inbox.take_request()
+            && let Some(request) = self.inbox.requests.take()
         {
             handled += 1;
             // Send errors are ignored because the caller may have timed out.
@@ -510,7 +503,7 @@ impl<'s> Session<'s> {
                 ShardRequest::Inspect(reply) if !self.inspection.has_started() => self.inspection.request(reply),
                 // An inspection is already in progress. Wait for the next one, so that no view predates the request.
                 ShardRequest::Inspect(reply) => {
-                    self.inbox.requeue_request(ShardRequest::Inspect(reply));
+                    self.inbox.requests.put_back(ShardRequest::Inspect(reply));
                     break;
                 }
                 ShardRequest::Checkpoint(reply) => self.checkpointer.request(reply),
@@ -530,33 +523,32 @@ impl<'s> Session<'s> {
         let verdicts = if is_serving { Some(verdicts.collect::<Result<_, _>>()?) } else { None };
         Ok(Audit {
             epoch: self.lease.lease().epoch,
-            applied: self.queues.index().applied(),
+            applied: self.queues.index.applied(),
             is_feed_paused: self.catch_up.is_done && !self.backpressure.pressure.index_accepts_new(),
-            idle_after: (self.queues.claims().active_count() + self.queues.claims().unresolved() == 0)
-                .then_some(self.claimed),
+            idle_after: (self.queues.claims.len() == 0).then_some(self.claimed),
             verdicts,
         })
     }
 
     fn update_shard_gauges(&self, now: Timestamp) {
-        let oldest = self.queues.claims().oldest_unresolved().map_or(Duration::ZERO, |since| now.since(since));
+        let oldest = self.queues.claims.oldest_unresolved().map_or(Duration::ZERO, |since| now.since(since));
         let metrics = self.metrics;
         metrics.set_clock_untrusted(self.blocked == Some(BlockReason::ClockUntrusted));
-        metrics.set_capacity(self.blocked == Some(BlockReason::Capacity), self.queues.claims().unresolved(), oldest);
-        self.status.set_backpressure(self.backpressure.pressure, self.blocked);
+        metrics.set_capacity(self.blocked == Some(BlockReason::Capacity), self.queues.claims.unresolved(), oldest);
+        *self.status.backpressure.lock() = (self.backpressure.pressure, self.blocked);
         metrics.set_pressure(&self.backpressure.pressure, &self.backpressure.stats);
-        let newest = self.checkpointer.newest();
+        let newest = self.checkpointer.newest.as_ref();
         metrics.set_newest_checkpoint(newest.map(|row| (self.ctx.env.now().since(row.created_at), row.bytes)));
     }
 
     fn shard_view(&self) -> ShardView {
-        let lanes = self.queues.index().lanes();
+        let lanes = self.queues.index.lanes();
         ShardView {
             shard: self.lease.lease().shard,
-            applied: self.queues.index().applied(),
+            applied: self.queues.index.applied(),
             lag: self.catch_up.lag,
             pending: lanes.iter().map(|lane| lane.pending()).sum(),
-            in_flight: self.queues.claims().active_count() as u64 + self.queues.claims().unresolved() as u64,
+            in_flight: self.queues.claims.len() as u64,
             lanes: lanes.iter().filter(|lane| !lane.is_vacant).count() as u64,
             blocked_by: self.blocked,
             pressure: self
@@ -566,7 +558,7 @@ impl<'s> Session<'s> {
                 .map(|(resource, level)| ShardPressure { resource, level })
                 .collect(),
             restored_from: self.catch_up.restored_from,
-            rows_read: self.catch_up.rows_read + self.reconciler.rows_read(),
+            rows_read: self.catch_up.rows_read + self.reconciler.rows_read,
             waits: WorkClass::ALL
                 .map(|class| WorkWait {
                     class,
@@ -583,12 +575,11 @@ impl<'s> Session<'s> {
         self.expirer.timer.wake_now();
     }
 
-    /// Returns the time until the next timer fires, capped at the poll interval.
+    /// Returns the time until the next timer fires, or the poll interval if none is set.
     fn idle_timeout(&self, earliest: Timestamp) -> Duration {
         let monotonic = self.clock.monotonic();
-        let poll = self.ctx.options.poll;
         let delays = [&self.claimer.timer, &self.expirer.timer].map(|timer| timer.ready_in(earliest, monotonic));
-        delays.into_iter().flatten().min().unwrap_or(poll).min(poll)
+        delays.into_iter().flatten().min().unwrap_or(self.ctx.options.poll)
     }
 
     async fn wait(&mut self, next: NextAction, stop: &CancellationToken) {
@@ -603,7 +594,7 @@ impl<'s> Session<'s> {
             () = self.lease.changed() => {}
             () = self.inbox.recv_any() => {
                 // A run's steps usually leave the queues as they are, and then need no turn for claiming or expiry.
-                if self.inbox.has_settlements() || self.inbox.has_steps() {
+                if self.inbox.has_settlements() || !self.inbox.steps.is_empty() {
                     return;
                 }
             }
@@ -621,18 +612,17 @@ impl<'s> Session<'s> {
         let stop = &self.ctx.stop;
         let deadline = env::deadline(DRAIN_TIMEOUT);
         let mut slow_deadline = env::deadline(SLOW_AFTER);
-        let mut active = self.queues.claims().active();
+        let mut active = self.queues.claims.active();
         loop {
-            active = &active & &self.queues.claims().active();
+            active = &active & &self.queues.claims.active();
             if active.is_empty() || env::has_passed(deadline) || stop.is_cancelled() {
                 return end;
             }
             if env::has_passed(slow_deadline) {
                 for (_, lane) in &active {
-                    let destination = self.queues.schedule().lane_destination(*lane).clone();
-                    self.queues.schedule_mut().close(&destination);
+                    self.queues.schedule.endpoints.close(&self.queues.index.lane(*lane).name.destination);
                 }
-                (active, slow_deadline) = (self.queues.claims().active(), env::deadline(SLOW_AFTER));
+                (active, slow_deadline) = (self.queues.claims.active(), env::deadline(SLOW_AFTER));
             }
             match self.tick().await {
                 Ok(next) => self.wait(next, stop).await,
@@ -648,11 +638,11 @@ impl<'s> Session<'s> {
     async fn drain(mut self, mut end: SessionEnd) -> SessionEnd {
         // Leave claims that have not started admission to the next owner.
         self.ctx.publisher.recall(self.lease.lease(), |_| true);
-        self.inbox.close_steps();
+        self.inbox.steps.close();
         self.claimer.cancel_waits();
         let deadline = env::sleep(if matches!(end, SessionEnd::Fenced) { FENCED_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT });
         tokio::pin!(deadline);
-        let mut remaining = self.queues.claims().active_count();
+        let mut remaining = self.queues.claims.active_count();
         while remaining > 0 {
             let received = tokio::select! {
                 received = self.inbox.recv_settlements() => received,
@@ -666,7 +656,7 @@ impl<'s> Session<'s> {
             } else if let Err(SessionEnd::Index(error)) = self.apply_settlements() {
                 end = SessionEnd::Index(error);
             } else {
-                remaining = self.queues.claims().active_count();
+                remaining = self.queues.claims.active_count();
             }
         }
         if remaining > 0 {

@@ -22,16 +22,16 @@ use forebay_core::model::destination::Destinations;
 use forebay_core::model::retry::Backoff;
 use forebay_platform::env;
 use forebay_store::{ShardId, ShardLease};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::actor_resources::ActorResources;
 use super::checkpoint::CheckpointRejection;
 use super::context::{ShardContext, Subscriptions};
-use super::database::{Database, IndexError};
-use super::feed::{FeedReader, Page};
+use super::database::Database;
+use super::feed::FeedReader;
 use super::index::{FeedBounds, Index, Owner, RebuildReason};
-use super::lease::LeaseManager;
+use super::lease;
 use super::metrics::ShardMetrics;
 use super::quarantine;
 use super::renewals::{HeldLease, LeaseState};
@@ -71,13 +71,6 @@ struct Failures {
     index_errors: u32,
 }
 
-/// Action to take after a session ends.
-enum Restart {
-    Immediately,
-    AfterBackoff,
-    Never,
-}
-
 impl Failures {
     fn new() -> Self {
         Self { backoff: Backoff::new(RESTART_BACKOFF, RESTART_BACKOFF_MAX), index_errors: 0 }
@@ -100,80 +93,65 @@ impl Shard {
     /// Acquires the shard and runs sessions in a loop until shutdown.
     pub(super) async fn run(&self) {
         let mut failures = Failures::new();
-        while let Some(held) = self.lease_manager().acquire(self.id, &self.status).await {
+        while let Some(held) = lease::acquire(&self.ctx, self.subscriptions.wake.clone(), self.id, &self.status).await {
             let started_at = self.ctx.env.clock.monotonic();
             let end = self.run_with_lease(held).await;
             if self.ctx.env.clock.monotonic() - started_at > RESTART_BACKOFF_MAX {
                 failures = Failures::new();
             }
-            self.report_session_end(&end);
-            match self.handle_session_end(&end, held.lease, &mut failures).await {
-                Restart::Immediately => {}
-                Restart::AfterBackoff => tokio::select! {
-                    () = env::sleep(failures.backoff.next_delay()) => {}
-                    () = self.ctx.stop.cancelled() => break,
-                },
-                Restart::Never => break,
+            self.metrics.record_exit(end.as_str());
+            self.metrics.reset();
+            if self.handle_session_end(end, held.lease, &mut failures).await {
+                self.ctx.stop.run_until_cancelled(env::sleep(failures.backoff.next_delay())).await;
+            }
+            if self.ctx.stop.is_cancelled() {
+                break;
             }
         }
     }
 
-    /// Releases or withdraws from the shard if `end` requires it, and decides when to restart.
-    async fn handle_session_end(&self, end: &SessionEnd, lease: ShardLease, failures: &mut Failures) -> Restart {
-        let restart = match end {
+    /// Reports `end`, and releases or withdraws from the shard if it requires that. Returns `true` if the next session
+    /// must wait for a backoff.
+    async fn handle_session_end(&self, end: SessionEnd, lease: ShardLease, failures: &mut Failures) -> bool {
+        let shard = self.id.0;
+        match end {
             SessionEnd::Stopped => {
                 self.release(lease).await;
                 if !self.ctx.stop.is_cancelled() && !self.ctx.placement.is_local(self.id) {
-                    tracing::info!(shard = self.id.0, "shard reassigned; lease released");
+                    tracing::info!(shard, "shard reassigned; lease released");
                 }
-                Restart::Immediately
+                return false;
             }
-            SessionEnd::OrderingChanged | SessionEnd::Trimmed => {
+            SessionEnd::OrderingChanged => {
+                tracing::warn!(
+                    shard,
+                    "ordering changed for a destination with indexed messages; rebuilding shard index"
+                );
                 self.release(lease).await;
-                Restart::Immediately
+                return false;
             }
-            SessionEnd::Index(error) => {
-                failures.index_errors += 1;
-                let should_withdraw = failures.index_errors >= INDEX_ERRORS_MAX && self.ctx.placement.is_shared();
-                if should_withdraw && self.withdraw(Some(lease), &error.to_string()).await {
-                    *failures = Failures::new();
-                    Restart::Immediately
-                } else {
-                    Restart::AfterBackoff
-                }
-            }
-            SessionEnd::Fenced | SessionEnd::Store(_) | SessionEnd::TaskExited => Restart::AfterBackoff,
-        };
-        if self.ctx.stop.is_cancelled() { Restart::Never } else { restart }
-    }
-
-    fn report_session_end(&self, end: &SessionEnd) {
-        self.metrics.record_exit(end.as_str());
-        self.metrics.reset();
-        match end {
-            SessionEnd::Stopped => {}
-            SessionEnd::OrderingChanged => tracing::warn!(
-                shard = self.id.0,
-                "ordering changed for a destination with indexed messages; rebuilding shard index"
-            ),
             SessionEnd::Trimmed => {
-                tracing::warn!(shard = self.id.0, "feed was trimmed past the applied position; rebuilding shard index")
+                tracing::warn!(shard, "feed was trimmed past the applied position; rebuilding shard index");
+                self.release(lease).await;
+                return false;
             }
-            SessionEnd::Fenced => tracing::warn!(shard = self.id.0, "shard lease lost"),
-            SessionEnd::TaskExited => {
-                tracing::error!(shard = self.id.0, "background task exited unexpectedly; restarting shard");
-            }
-            SessionEnd::Store(error) => tracing::warn!(shard = self.id.0, %error, "failed to restore shard"),
             SessionEnd::Index(error) => {
                 // Attribute the upcoming rebuild to this error rather than to a missing index.
-                self.metrics.record_index_failure(if error.is_corruption() {
-                    RebuildReason::Corrupt
-                } else {
-                    RebuildReason::Io
-                });
-                tracing::error!(shard = self.id.0, %error, "shard index failed; rebuilding");
+                let reason = if error.is_corruption() { RebuildReason::Corrupt } else { RebuildReason::Io };
+                self.metrics.record_index_failure(reason);
+                tracing::error!(shard, %error, "shard index failed; rebuilding");
+                failures.index_errors += 1;
+                let should_withdraw = failures.index_errors >= INDEX_ERRORS_MAX && self.ctx.store.is_shared();
+                if should_withdraw && self.withdraw(Some(lease), &error.to_string()).await {
+                    *failures = Failures::new();
+                    return false;
+                }
             }
+            SessionEnd::Fenced => tracing::warn!(shard, "shard lease lost"),
+            SessionEnd::TaskExited => tracing::error!(shard, "background task exited unexpectedly; restarting shard"),
+            SessionEnd::Store(error) => tracing::warn!(shard, %error, "failed to restore shard"),
         }
+        true
     }
 
     pub(super) async fn release(&self, lease: ShardLease) {
@@ -186,7 +164,7 @@ impl Shard {
     ///
     /// Returns `false` if the withdrawal could not be recorded.
     pub(super) async fn withdraw(&self, lease: Option<ShardLease>, reason: &str) -> bool {
-        let ShardContext { host_id, store, env, placement, stop, .. } = &*self.ctx;
+        let ShardContext { host_id, store, env, placement, renewals, stop, .. } = &*self.ctx;
         if let Err(error) = store.withdraw(self.id, *host_id, WITHDRAWAL_TTL, reason.to_owned(), env.now()).await {
             tracing::warn!(shard = self.id.0, %error, "failed to record shard withdrawal");
             return false;
@@ -196,7 +174,7 @@ impl Shard {
         if let Some(lease) = lease {
             self.release(lease).await;
         }
-        placement.refresh();
+        renewals.heartbeat_now.notify_one();
         // If every host has withdrawn, the shard stays assigned here. Retry after a timeout.
         tokio::select! {
             () = placement.clone().reassigned(self.id) => {}
@@ -211,7 +189,7 @@ impl Shard {
         self.resources.track_lease(held.lease);
         let (lease_tx, lease_rx) = watch::channel(LeaseState::Held(held));
         // Renewal continues until the session drops its receivers, which covers restore and drain.
-        let renewal = self.resources.tasks.track_future(self.lease_manager().keep(lease_tx));
+        let renewal = self.resources.tasks.track_future(lease::keep(Arc::clone(&self.ctx), lease_tx));
         let renewal_task = env::spawn("shard lease", renewal);
         let stop = self.ctx.stop.child_token();
         let reassigned = self.ctx.placement.clone().reassigned(self.id);
@@ -223,71 +201,53 @@ impl Shard {
         };
         let session = self.run_session(held.lease, lease_rx, &stop);
         tokio::pin!(session);
-        let end = tokio::select! {
+        let (Ok(end) | Err(end)) = tokio::select! {
             end = &mut session => end,
             () = interrupted => {
                 stop.cancel();
                 session.await
             }
         };
-        if let SessionEnd::Index(error) = &end {
-            self.discard(held.lease, error).await;
+        match &end {
+            SessionEnd::Index(error) if error.is_corruption() => self.quarantine(held.lease).await,
+            SessionEnd::Index(_) => self.delete_index(),
+            _ => {}
         }
         self.status.set_request_sender(None);
         if self.status.take_repair() == Some(Repair::Rebuild) {
-            self.discard_with_checkpoints(held.lease).await;
+            // The index disagrees with SQL, and so do the checkpoints that were made from it.
+            self.delete_index();
+            self.clear_checkpoints(held.lease).await;
         }
         let _ = renewal_task.await;
         end
     }
 
-    /// Restores the index and runs the session together with its feed reader.
+    /// Opens the index, recovers attempts without an outcome, and runs the session together with its feed reader.
+    ///
+    /// Returns an error if the session ended before it started to run.
     async fn run_session(
         &self,
         lease: ShardLease,
         lease_rx: watch::Receiver<LeaseState>,
         stop: &CancellationToken,
-    ) -> SessionEnd {
-        let (session, reader, pages) = match self.restore(lease, lease_rx, stop).await {
-            Ok(restored) => restored,
-            Err(end) => return end,
-        };
-        let tasks = &self.resources.tasks;
-        let reader_task = env::spawn("shard feed", tasks.track_future(reader.run(pages)));
-        let end = session.run(stop).await;
-        self.status.set_request_sender(None);
-        let _ = reader_task.await;
-        end
-    }
-
-    fn lease_manager(&self) -> LeaseManager {
-        LeaseManager { ctx: Arc::clone(&self.ctx), wake: self.subscriptions.wake.clone() }
-    }
-
-    /// Opens the index and recovers attempts without an outcome. The caller must start the returned feed reader.
-    async fn restore(
-        &self,
-        lease: ShardLease,
-        lease_rx: watch::Receiver<LeaseState>,
-        stop: &CancellationToken,
-    ) -> Result<(Session<'_>, FeedReader, mpsc::Sender<Page>), SessionEnd> {
+    ) -> Result<SessionEnd, SessionEnd> {
         let ShardContext { store, checkpoints, options, env, .. } = &*self.ctx;
-        let feed_end = store.feed_end(self.id).await.map_err(SessionEnd::Store)?;
-        let trimmed = store.feed_trimmed(self.id).await.map_err(SessionEnd::Store)?;
+        let feed_end = store.feed_end(self.id).await?;
+        let trimmed = store.feed_trimmed(self.id).await?;
         let feed = FeedBounds { trimmed, end: feed_end };
         // Use one snapshot of the destinations both to validate the index and to run the session.
         let config = LiveConfig::new(self.subscriptions.clone());
         let destinations = config.destinations();
-        let owner = Owner { shard: self.id, epoch: lease.epoch };
         let mut restored = tokio::select! {
-            restored = self.open_index(lease, owner, destinations, feed) => restored?,
+            restored = self.open_index(lease, destinations, feed) => restored?,
             () = stop.cancelled() => return Err(SessionEnd::Stopped),
         };
         restored.index.follow(store.subscribe_witness());
         let restored_from = restored.source;
         let is_consistent = restored_from == RestoredFrom::Store || restored.index.is_clean();
         let cursor = restored.index.applied();
-        let newest = checkpoints.recorded(self.id).await.map_err(SessionEnd::Store)?.into_iter().next();
+        let newest = store.shard_checkpoints(self.id).await?.into_iter().next();
         let checkpointer = Checkpointer::new(
             Arc::clone(checkpoints),
             self.path.with_extension(STAGING_EXTENSION),
@@ -296,8 +256,8 @@ impl Shard {
             self.resources.tasks.clone(),
         );
         let (inbox, pages, requests) = Inbox::new(options.claimed_max);
-        self.resources.track_settlements(inbox.settlement_tx());
-        self.status.set_step_sender(inbox.step_sender());
+        self.resources.track_settlements(&inbox.settlement_tx);
+        *self.status.step_sender.lock() = Some(inbox.step_tx.clone());
         let deps = SessionDeps { ctx: &self.ctx, status: &self.status, metrics: &self.metrics };
         let mut session =
             Session::new(deps, SessionLease::new(lease, lease_rx), config, restored, checkpointer, inbox)?;
@@ -309,16 +269,20 @@ impl Shard {
         }
         let rebuild_through = if restored_from == RestoredFrom::Store { feed_end } else { 0 };
         let reader = FeedReader { store: store.clone(), shard: self.id, cursor, rebuild_through };
-        Ok((session, reader, pages))
+        let reader_task = env::spawn("shard feed", self.resources.tasks.track_future(reader.run(pages)));
+        let end = session.run(stop).await;
+        self.status.set_request_sender(None);
+        let _ = reader_task.await;
+        Ok(end)
     }
 
     async fn open_index(
         &self,
         lease: ShardLease,
-        owner: Owner,
         destinations: &Destinations,
         feed: FeedBounds,
     ) -> Result<RestoredIndex, SessionEnd> {
+        let owner = Owner { shard: self.id, epoch: lease.epoch };
         let open_local = || self.open_validated(owner, destinations, feed);
         // Feed position of a valid local index that is skipped in favor of a newer checkpoint.
         let mut local_applied = None;
@@ -389,7 +353,7 @@ impl Shard {
             Err(_) => None,
         };
         let Some(witness) = witness else { return Ok(local) };
-        let is_valid = self.ctx.store.contains(&witness).await.map_err(SessionEnd::Store)?;
+        let is_valid = self.ctx.store.contains(&witness).await?;
         Ok(if is_valid { local } else { Err(RebuildReason::Rewound) })
     }
 
@@ -398,7 +362,7 @@ impl Shard {
         if index.is_from_previous_epoch(owner.epoch) {
             return Ok(true);
         }
-        let newest = self.ctx.checkpoints.recorded(self.id).await.map_err(SessionEnd::Store)?.into_iter().next();
+        let newest = self.ctx.store.shard_checkpoints(self.id).await?.into_iter().next();
         Ok(newest.is_none_or(|row| row.applied <= index.applied()))
     }
 
@@ -409,7 +373,7 @@ impl Shard {
         destinations: &Destinations,
         feed: FeedBounds,
     ) -> Result<Option<Index>, SessionEnd> {
-        let rows = self.ctx.checkpoints.recorded(self.id).await.map_err(SessionEnd::Store)?;
+        let rows = self.ctx.store.shard_checkpoints(self.id).await?;
         for row in rows.iter().take(CHECKPOINT_ATTEMPTS_MAX) {
             let result = if row.applied < feed.trimmed {
                 // Skip the download, since the index would fail validation.
@@ -437,21 +401,13 @@ impl Shard {
         Ok(None)
     }
 
-    /// Deletes a failed index, or quarantines it if it is corrupt.
-    async fn discard(&self, lease: ShardLease, cause: &IndexError) {
-        if cause.is_corruption() {
-            return self.quarantine(lease).await;
-        }
+    fn delete_index(&self) {
         if let Err(error) = Database::destroy(&self.path) {
             tracing::error!(shard = self.id.0, %error, "failed to delete unusable shard index");
         }
     }
 
-    /// Deletes an index that disagrees with SQL, and invalidates the checkpoints that were made from it.
-    async fn discard_with_checkpoints(&self, lease: ShardLease) {
-        if let Err(error) = Database::destroy(&self.path) {
-            tracing::error!(shard = self.id.0, %error, "failed to delete unusable shard index");
-        }
+    async fn clear_checkpoints(&self, lease: ShardLease) {
         if let Err(error) = self.ctx.store.clear_checkpoints(lease).await {
             tracing::warn!(shard = self.id.0, %error, "failed to invalidate checkpoints of unusable shard index");
         }
@@ -470,8 +426,6 @@ impl Shard {
             }
             Err(error) => tracing::error!(shard = self.id.0, %error, "failed to quarantine corrupt shard index"),
         }
-        if let Err(error) = self.ctx.store.clear_checkpoints(lease).await {
-            tracing::warn!(shard = self.id.0, %error, "failed to invalidate checkpoints of corrupt shard index");
-        }
+        self.clear_checkpoints(lease).await;
     }
 }

@@ -13,8 +13,7 @@ use tokio::time::Instant;
 
 use forebay_platform::env;
 
-use super::request::RequestSender;
-use super::step_request::StepRequest;
+use super::request::{RequestSender, StepRequest};
 
 /// Time that a shard may take to move between hosts or to recover before it counts as stalled.
 const TRANSITION_TIME_MAX: Duration = Duration::from_secs(30);
@@ -44,11 +43,13 @@ pub(super) struct ShardStatus {
     transition_deadline: Mutex<Option<Instant>>,
     request_sender: Mutex<RequestSender>,
     /// The channel of the latest session, which closes it when it stops claiming.
-    step_sender: Mutex<Option<mpsc::Sender<StepRequest>>>,
-    fault: Mutex<Option<ShardFault>>,
+    pub step_sender: Mutex<Option<mpsc::Sender<StepRequest>>>,
+    /// The actor's latest panic since startup.
+    pub fault: Mutex<Option<ShardFault>>,
     /// The session's pressure levels, and the reason why it claims nothing.
-    backpressure: Mutex<(ResourcePressure, Option<BlockReason>)>,
-    stall: Mutex<Option<Overdue>>,
+    pub backpressure: Mutex<(ResourcePressure, Option<BlockReason>)>,
+    /// The stall that the watchdog found in its latest round.
+    pub stall: Mutex<Option<Overdue>>,
     /// Set until the session has ended.
     repair: watch::Sender<Option<Repair>>,
 }
@@ -101,37 +102,6 @@ impl ShardStatus {
     /// Returns the channel for claiming new steps, if the shard is active.
     pub(super) fn step_sender(&self) -> Option<mpsc::Sender<StepRequest>> {
         self.is_active().then(|| self.step_sender.lock().clone())?
-    }
-
-    pub(super) fn set_step_sender(&self, step_sender: mpsc::Sender<StepRequest>) {
-        *self.step_sender.lock() = Some(step_sender);
-    }
-
-    /// Returns the actor's latest panic since startup, if any.
-    pub(super) fn fault(&self) -> Option<ShardFault> {
-        self.fault.lock().clone()
-    }
-
-    pub(super) fn set_fault(&self, fault: ShardFault) {
-        *self.fault.lock() = Some(fault);
-    }
-
-    /// Returns the session's pressure levels, and the reason that blocks the entire shard.
-    pub(super) fn backpressure(&self) -> (ResourcePressure, Option<BlockReason>) {
-        *self.backpressure.lock()
-    }
-
-    pub(super) fn set_backpressure(&self, pressure: ResourcePressure, blocked: Option<BlockReason>) {
-        *self.backpressure.lock() = (pressure, blocked);
-    }
-
-    /// Returns the stall that the watchdog found in its latest round.
-    pub(super) fn stall(&self) -> Option<Overdue> {
-        self.stall.lock().clone()
-    }
-
-    pub(super) fn set_stall(&self, stall: Option<Overdue>) {
-        *self.stall.lock() = stall;
     }
 
     /// Ends the session gracefully, so that the shard can be repaired.

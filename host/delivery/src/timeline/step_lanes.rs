@@ -14,8 +14,8 @@ use forebay_store::{Payload, ShardId, Store};
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
+use super::request::{STEPS_MAX, StepRequest};
 use super::status::ShardStatus;
-use super::step_request::{STEPS_MAX, StepRequest};
 use crate::publish::{Answer, ClaimKind, ClaimedMessage, StepPermit};
 
 /// The longest time for which a busy lane holds back a run.

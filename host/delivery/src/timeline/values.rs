@@ -62,10 +62,10 @@ pub(super) fn belongs_in_queue(state: MessageState, is_ordered: bool) -> bool {
 }
 
 impl Entry {
-    /// Creates a queued entry for `message`, regardless of its state.
-    pub(super) fn new(message: &MessageEntry, lane: LaneNumber, name: &LaneName) -> Self {
+    /// Returns the entry that corresponds to a store row, or `None` if the message does not belong in a queue.
+    pub(super) fn from_row(message: &MessageEntry, lane: LaneNumber, name: &LaneName) -> Option<Self> {
         let overflow_key = message.ordering_key.as_deref().filter(|_| name.ordering == OrderingDomain::Overflow);
-        Self {
+        let entry = Self {
             id: message.id,
             lane,
             seq: message.seq,
@@ -77,12 +77,7 @@ impl Entry {
             fingerprint: overflow_key.map(OrderingDomain::fingerprint),
             state: EntryState::Queued,
             retried: message.state == MessageState::RetryWait,
-        }
-    }
-
-    /// Returns the entry that corresponds to a store row, or `None` if the message does not belong in a queue.
-    pub(super) fn from_row(message: &MessageEntry, lane: LaneNumber, name: &LaneName) -> Option<Self> {
-        let entry = Self::new(message, lane, name);
+        };
         match message.state {
             _ if !belongs_in_queue(message.state, name.ordering.is_ordered()) => None,
             MessageState::Uncertain => Some(entry.as_unresolved()),
@@ -288,26 +283,14 @@ pub(super) fn decode_lane(value: &[u8]) -> Option<StoredLane> {
     let destination = DestinationName::from_str(fields.string()?).ok()?;
     let kind = fields.u8()?;
     let ordering = match kind {
-        VACANT => {
-            fields.finish()?;
-            OrderingDomain::Key(String::new())
-        }
-        UNORDERED => {
-            fields.finish()?;
-            OrderingDomain::Unordered
-        }
-        OVERFLOW => {
-            fields.finish()?;
-            OrderingDomain::Overflow
-        }
-        HASH => {
-            let number = u16::from_be_bytes(fields.bytes()?);
-            fields.finish()?;
-            OrderingDomain::Hash(number)
-        }
+        VACANT => OrderingDomain::Key(String::new()),
+        UNORDERED => OrderingDomain::Unordered,
+        OVERFLOW => OrderingDomain::Overflow,
+        HASH => OrderingDomain::Hash(u16::from_be_bytes(fields.bytes()?)),
         KEY => OrderingDomain::Key(String::from_utf8(fields.rest().to_vec()).ok()?),
         _ => return None,
     };
+    fields.finish()?;
     Some(StoredLane { name: LaneName { tenant, destination, ordering }, pending, members, is_vacant: kind == VACANT })
 }
 

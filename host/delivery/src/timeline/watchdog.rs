@@ -247,7 +247,7 @@ impl Check<'_> {
             self.round.next_due = Some(self.now);
         }
         let stalls = self.round.overdue.iter().filter(|overdue| overdue.is_stall());
-        self.status.set_stall(stalls.max_by_key(|stall| stall.age).cloned());
+        *self.status.stall.lock() = stalls.max_by_key(|stall| stall.age).cloned();
         Ok(self.round)
     }
 

@@ -18,6 +18,8 @@ pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const BACKUP_REQUESTS_MAX: usize = 2;
 /// Concurrent restore requests per host.
 const RESTORE_REQUESTS_MAX: usize = 4;
+/// Maximum number of connections to the object store.
+pub(in crate::timeline) const CONNECTIONS_MAX: usize = BACKUP_REQUESTS_MAX + RESTORE_REQUESTS_MAX;
 
 const OPERATIONS: &str = "forebay_timeline_object_store_operations";
 
@@ -26,34 +28,21 @@ pub(in crate::timeline) fn describe() {
     describe_gauge!(OPERATIONS, "In-flight requests to the checkpoint object store, by purpose");
 }
 
-/// Returns the maximum number of concurrent requests.
-pub(super) const fn requests_max() -> usize {
-    BACKUP_REQUESTS_MAX + RESTORE_REQUESTS_MAX
-}
-
-/// Selects the permit pool for a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
-    /// Creating a checkpoint or deleting an old one.
-    Backup,
-    /// Restoring a shard.
-    Restore,
-}
-
 /// Limits concurrent object store requests.
 pub(super) struct RequestLimiter {
-    backup: PermitPool,
-    restore: PermitPool,
+    /// For creating a checkpoint or deleting an old one.
+    pub backup: PermitPool,
+    /// For restoring a shard.
+    pub restore: PermitPool,
 }
 
-struct PermitPool {
-    semaphore: Semaphore,
-    in_flight: Gauge,
-}
-
-impl PermitPool {
-    fn new(count: usize, purpose: &'static str) -> Self {
-        Self { semaphore: Semaphore::new(count), in_flight: gauge!(OPERATIONS, "purpose" => purpose) }
+impl RequestLimiter {
+    pub(super) fn new() -> Self {
+        let pool = |count, purpose: &'static str| PermitPool {
+            semaphore: Semaphore::new(count),
+            in_flight: gauge!(OPERATIONS, "purpose" => purpose),
+        };
+        Self { backup: pool(BACKUP_REQUESTS_MAX, "backup"), restore: pool(RESTORE_REQUESTS_MAX, "restore") }
     }
 }
 
@@ -66,27 +55,21 @@ impl Drop for InFlightGuard<'_> {
     }
 }
 
-impl RequestLimiter {
-    pub(super) fn new() -> Self {
-        Self {
-            backup: PermitPool::new(BACKUP_REQUESTS_MAX, "backup"),
-            restore: PermitPool::new(RESTORE_REQUESTS_MAX, "restore"),
-        }
-    }
+/// The permits for the requests of one purpose.
+pub(super) struct PermitPool {
+    semaphore: Semaphore,
+    in_flight: Gauge,
+}
 
+impl PermitPool {
     /// Acquires a permit, then runs `request` with a timeout.
     pub(super) async fn run<T>(
         &self,
-        purpose: Purpose,
         request: impl Future<Output = object_store::Result<T>>,
     ) -> Result<T, CheckpointError> {
-        let pool = match purpose {
-            Purpose::Backup => &self.backup,
-            Purpose::Restore => &self.restore,
-        };
-        let _permit = pool.semaphore.acquire().await.expect("semaphore is never closed");
-        pool.in_flight.increment(1);
-        let _guard = InFlightGuard(&pool.in_flight);
+        let _permit = self.semaphore.acquire().await.expect("semaphore is never closed");
+        self.in_flight.increment(1);
+        let _guard = InFlightGuard(&self.in_flight);
         match tokio::time::timeout_at(env::deadline(REQUEST_TIMEOUT), request).await {
             Ok(result) => Ok(result?),
             Err(_elapsed) => Err(CheckpointError::Timeout(REQUEST_TIMEOUT)),
@@ -115,16 +98,16 @@ mod tests {
                         release.notified().await;
                         Ok(())
                     };
-                    limiter.run(Purpose::Backup, request).await
+                    limiter.backup.run(request).await
                 })
             })
             .collect();
         while limiter.backup.semaphore.available_permits() > 0 {
             tokio::task::yield_now().await;
         }
-        let mut extra = Box::pin(limiter.run(Purpose::Backup, async { Ok(()) }));
+        let mut extra = Box::pin(limiter.backup.run(async { Ok(()) }));
         assert!(futures_util::poll!(&mut extra).is_pending(), "backup pool should be exhausted");
-        limiter.run(Purpose::Restore, async { Ok(()) }).await.unwrap();
+        limiter.restore.run(async { Ok(()) }).await.unwrap();
         // Finishing an upload releases its permit.
         release.notify_one();
         extra.await.unwrap();

@@ -16,7 +16,7 @@ const NAME_BYTES_MAX: usize = 64;
 #[serde(deny_unknown_fields)]
 pub(super) struct Manifest {
     pub(super) format: u32,
-    /// The store's root path in the object store.
+    /// The store's identity in hexadecimal, without the prefix of the location.
     pub(super) store: String,
     pub(super) shard: ShardId,
     pub(super) epoch: u64,

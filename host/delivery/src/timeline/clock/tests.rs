@@ -7,12 +7,12 @@ use super::*;
 const WIDTH_MAX: Duration = Duration::from_millis(100);
 const START: Timestamp = Timestamp::from_millis(1_700_000_000_000);
 
-fn stable() -> (ManualClock, TrustedClock) {
-    let clock = ManualClock::at(START);
-    let mut trusted = TrustedClock::new(TimeSource::System, WIDTH_MAX);
-    assert!(matches!(trusted.read(&clock), Err(ClockUntrusted::Stabilizing { .. })));
+fn stable() -> (Arc<ManualClock>, TrustedClock) {
+    let clock = Arc::new(ManualClock::at(START));
+    let mut trusted = TrustedClock::new(clock.clone(), TimeSource::System, WIDTH_MAX);
+    assert!(matches!(trusted.read(), Err(ClockUntrusted::Stabilizing { .. })));
     clock.advance(STABILIZATION);
-    assert!(trusted.read(&clock).is_ok());
+    assert!(trusted.read().is_ok());
     (clock, trusted)
 }
 
@@ -22,7 +22,7 @@ fn interval_is_narrow_and_contains_true_time() {
     let (clock, mut trusted) = stable();
     for _ in 0..1_000 {
         clock.advance(Duration::from_millis(7));
-        let interval = trusted.read(&clock).unwrap();
+        let interval = trusted.read().unwrap();
         assert!(interval.earliest <= clock.now() && clock.now() < interval.latest);
         assert!(interval.latest.since(interval.earliest) <= Duration::from_millis(4), "{interval:?}");
     }
@@ -35,11 +35,11 @@ fn jump_gates_clock_until_stable() {
         let (clock, mut trusted) = stable();
         clock.jump_to(Timestamp::from_millis(clock.now().as_millis() + offset_ms));
         clock.advance(SAMPLE_INTERVAL);
-        assert!(matches!(trusted.read(&clock), Err(ClockUntrusted::Stabilizing { .. })), "{offset_ms}");
+        assert!(matches!(trusted.read(), Err(ClockUntrusted::Stabilizing { .. })), "{offset_ms}");
         clock.advance(STABILIZATION - Duration::from_millis(1));
-        assert!(trusted.read(&clock).is_err(), "{offset_ms}");
+        assert!(trusted.read().is_err(), "{offset_ms}");
         clock.advance(Duration::from_millis(1));
-        let interval = trusted.read(&clock).unwrap();
+        let interval = trusted.read().unwrap();
         assert!(interval.earliest <= clock.now() && clock.now() < interval.latest, "{offset_ms}");
     }
 }
@@ -55,7 +55,7 @@ fn accumulated_small_steps_gate_clock() {
             true_time = true_time + SAMPLE_INTERVAL;
             clock.jump_to(Timestamp::from_millis(clock.now().as_millis() + offset_ms));
             clock.advance(SAMPLE_INTERVAL);
-            match trusted.read(&clock) {
+            match trusted.read() {
                 Ok(Interval { earliest, .. }) if !untrusted => {
                     let error_ms = earliest.as_millis().abs_diff(true_time.as_millis());
                     assert!(error_ms <= 50, "clock is trusted while {error_ms} ms off");
@@ -76,7 +76,7 @@ fn normal_slew_is_tolerated() {
         // 400 ppm.
         clock.jump_to(Timestamp::from_millis(clock.now().as_millis() + i64::from(round % 25 == 0) * 2));
         clock.advance(SAMPLE_INTERVAL);
-        let interval = trusted.read(&clock).unwrap_or_else(|untrusted| panic!("{untrusted:?} at {round}"));
+        let interval = trusted.read().unwrap_or_else(|untrusted| panic!("{untrusted:?} at {round}"));
         assert!(interval.earliest <= clock.now() && clock.now() < interval.latest);
     }
 }
@@ -86,7 +86,7 @@ fn normal_slew_is_tolerated() {
 fn backward_jump_between_samples_gates_clock() {
     let (clock, mut trusted) = stable();
     clock.jump_to(clock.now() - Duration::from_secs(1));
-    assert!(matches!(trusted.read(&clock), Err(ClockUntrusted::Stabilizing { .. })));
+    assert!(matches!(trusted.read(), Err(ClockUntrusted::Stabilizing { .. })));
 }
 
 // TL-3
@@ -96,7 +96,7 @@ fn forward_jump_between_samples_is_ignored() {
     let before = clock.now();
     clock.jump_to(before + Duration::from_secs(3_600));
     clock.advance(SAMPLE_INTERVAL / 2);
-    let interval = trusted.read(&clock).unwrap();
+    let interval = trusted.read().unwrap();
     assert!(interval.earliest <= before + SAMPLE_INTERVAL / 2);
 }
 
@@ -106,8 +106,8 @@ fn brief_forward_jumps_are_never_trusted() {
     let seed = SysRng.try_next_u64().unwrap();
     println!("seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
-    let clock = ManualClock::at(START);
-    let mut trusted = TrustedClock::new(TimeSource::System, WIDTH_MAX);
+    let clock = Arc::new(ManualClock::at(START));
+    let mut trusted = TrustedClock::new(clock.clone(), TimeSource::System, WIDTH_MAX);
     let mut true_time = START;
     for _ in 0..5_000 {
         let step = Duration::from_millis(rng.random_range(1..400));
@@ -116,16 +116,16 @@ fn brief_forward_jumps_are_never_trusted() {
         // Jump ahead by up to a day, for less than the stabilization period.
         if rng.random_bool(0.05) {
             clock.jump_to(true_time + Duration::from_secs(rng.random_range(1..86_400)));
-            let _ = trusted.read(&clock);
+            let _ = trusted.read();
             let jump_duration = Duration::from_millis(rng.random_range(1..STABILIZATION.as_millis() as u64 - 1));
             true_time = true_time + jump_duration;
             clock.advance(jump_duration);
-            if let Ok(interval) = trusted.read(&clock) {
+            if let Ok(interval) = trusted.read() {
                 assert!(interval.earliest <= true_time);
             }
             clock.jump_to(true_time);
         }
-        if let Ok(interval) = trusted.read(&clock) {
+        if let Ok(interval) = trusted.read() {
             assert!(interval.earliest <= true_time, "{interval:?} at {true_time:?}");
         }
     }
@@ -134,11 +134,11 @@ fn brief_forward_jumps_are_never_trusted() {
 // TL-3
 #[test]
 fn wide_interval_gates_clock() {
-    let clock = ManualClock::at(START);
-    let mut trusted = TrustedClock::new(TimeSource::System, Duration::from_micros(500));
-    let _ = trusted.read(&clock);
+    let clock = Arc::new(ManualClock::at(START));
+    let mut trusted = TrustedClock::new(clock.clone(), TimeSource::System, Duration::from_micros(500));
+    let _ = trusted.read();
     clock.advance(STABILIZATION);
-    assert_eq!(trusted.read(&clock), Err(ClockUntrusted::Uncertain), "the limit is below the 1 ms resolution");
+    assert_eq!(trusted.read(), Err(ClockUntrusted::Uncertain), "the limit is below the 1 ms resolution");
 }
 
 // TL-3
@@ -152,21 +152,22 @@ fn stale_sample_gates_clock() {
 /// A simulated database clock that the test samples manually.
 struct DatabaseClock {
     samples: watch::Sender<Option<Sample>>,
-    clock: ManualClock,
+    clock: Arc<ManualClock>,
     trusted: TrustedClock,
 }
 
 impl DatabaseClock {
     fn new() -> Self {
         let (samples, receiver) = watch::channel(None);
-        let trusted = TrustedClock::new(TimeSource::Database(receiver), WIDTH_MAX);
-        Self { samples, clock: ManualClock::at(START), trusted }
+        let clock = Arc::new(ManualClock::at(START));
+        let trusted = TrustedClock::new(clock.clone(), TimeSource::Database(receiver), WIDTH_MAX);
+        Self { samples, clock, trusted }
     }
 
     /// Returns a clock that has already stabilized.
     fn stable() -> Self {
         let mut database = Self::new();
-        assert_eq!(database.trusted.read(&database.clock), Err(ClockUntrusted::Uncertain), "no sample has been taken");
+        assert_eq!(database.trusted.read(), Err(ClockUntrusted::Uncertain), "no sample has been taken");
         for _ in 0..10 {
             database.sample(Duration::from_millis(4));
         }
@@ -175,7 +176,7 @@ impl DatabaseClock {
     }
 
     fn read(&mut self) -> Result<Interval, ClockUntrusted> {
-        self.trusted.read(&self.clock)
+        self.trusted.read()
     }
 
     /// Advances by one interval and takes a sample, which the database reads halfway through `round_trip`.
@@ -268,25 +269,25 @@ fn unreachable_database_gates_clock() {
 #[test]
 fn estimate_extrapolates_from_last_trusted_sample() {
     const HOUR: Duration = Duration::from_secs(3_600);
-    let manual = ManualClock::at(Timestamp::from_millis(1_700_000_000_000));
-    let mut clock = TrustedClock::new(TimeSource::System, Duration::from_millis(100));
+    let manual = Arc::new(ManualClock::at(Timestamp::from_millis(1_700_000_000_000)));
+    let mut clock = TrustedClock::new(manual.clone(), TimeSource::System, Duration::from_millis(100));
     for _ in 0..10 {
-        let _ = clock.read(&manual);
+        let _ = clock.read();
         manual.advance(Duration::from_millis(100));
     }
-    let trusted = clock.read(&manual).unwrap().earliest;
+    let trusted = clock.read().unwrap().earliest;
     for jump in [HOUR, 2 * HOUR] {
         manual.jump_to(manual.now() + jump);
         manual.advance(Duration::from_millis(300));
-        assert!(clock.read(&manual).is_err());
+        assert!(clock.read().is_err());
     }
-    let estimate = clock.estimate(&manual);
+    let estimate = clock.estimate();
     assert!(estimate >= trusted && estimate <= trusted + Duration::from_millis(600), "{estimate:?}");
     // Once the new time is trusted, the estimate follows it.
     for _ in 0..20 {
-        let _ = clock.read(&manual);
+        let _ = clock.read();
         manual.advance(Duration::from_millis(100));
     }
-    assert_eq!(clock.estimate(&manual), clock.read(&manual).unwrap().earliest);
-    assert!(clock.estimate(&manual) > trusted + 2 * HOUR);
+    assert_eq!(clock.estimate(), clock.read().unwrap().earliest);
+    assert!(clock.estimate() > trusted + 2 * HOUR);
 }

@@ -22,13 +22,13 @@ use crate::timeline::values::{Entry, EntryState, ShardState, encode_lane, encode
 /// with uncommitted changes leaves the two inconsistent, and the index must not be used afterwards.
 pub(in crate::timeline) struct IndexBatch<'a> {
     pub(super) database: &'a Database,
-    state: &'a mut ShardState,
+    pub(super) state: &'a mut ShardState,
     pub(super) lanes: &'a mut Lanes,
-    expiry_start: &'a mut Timestamp,
-    witness: Option<&'a mut watch::Receiver<Witness>>,
-    dirty_lanes: Vec<LaneNumber>,
+    pub(super) expiry_start: &'a mut Timestamp,
+    pub(super) witness: Option<&'a mut watch::Receiver<Witness>>,
+    pub(super) dirty_lanes: Vec<LaneNumber>,
     /// Whether this batch has enqueued a message.
-    has_enqueued: bool,
+    pub(super) has_enqueued: bool,
     /// Messages that this batch took from behind the head of a queue. Scans still see them.
     pub(super) dequeued_early: HashSet<MessageId>,
     pub(super) changed_keys: HashMap<OverflowKey, KeyChanges>,
@@ -44,27 +44,6 @@ pub(super) struct KeyChanges {
 }
 
 impl<'a> IndexBatch<'a> {
-    pub(super) fn new(
-        database: &'a Database,
-        state: &'a mut ShardState,
-        lanes: &'a mut Lanes,
-        expiry_start: &'a mut Timestamp,
-        witness: Option<&'a mut watch::Receiver<Witness>>,
-    ) -> Self {
-        Self {
-            database,
-            state,
-            lanes,
-            expiry_start,
-            witness,
-            dirty_lanes: Vec::new(),
-            has_enqueued: false,
-            dequeued_early: HashSet::new(),
-            changed_keys: HashMap::new(),
-            writes: WriteBatch::new(),
-        }
-    }
-
     /// Returns the number of the named lane, creating and persisting the lane if necessary.
     ///
     /// Beyond its tenant's share of lanes, a new ordering key maps to its endpoint's overflow lane. It stays there
@@ -92,7 +71,8 @@ impl<'a> IndexBatch<'a> {
         if let Some(number) = self.reuse_vacant(name, &RELEASED) {
             return number;
         }
-        let number = self.lanes.lanes.push(Lane::new(name.clone()));
+        let number = LaneNumber::from_index(self.lanes.lanes.len());
+        self.lanes.lanes.push(Lane::new(name.clone()));
         self.lanes.numbers.insert(name.clone(), number);
         self.mark_dirty(number);
         number
@@ -396,9 +376,8 @@ impl<'a> QueueCursor<'a> {
         let queue = &mut batch.lanes.get_mut(self.number).queue;
         if queue.head().is_none() && !queue.is_empty() {
             let scan = self.scan.get_or_insert_with(|| {
-                let from = queue
-                    .start()
-                    .map_or_else(|| keys::due(self.number, Position::FIRST), |start| start.key(self.number));
+                let from =
+                    queue.start.map_or_else(|| keys::due(self.number, Position::FIRST), |start| start.key(self.number));
                 self.database.scan(ColumnFamily::Timeline, &from, keys::due_end(self.number))
             });
             let mut entries = Vec::with_capacity(CACHED_MAX);

@@ -10,7 +10,6 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::share::Ledger;
 
 use super::queue::LaneQueue;
-use crate::timeline::index_vec::IndexVec;
 use crate::timeline::keys::{ClaimKey, LaneNumber, OverflowKey};
 use crate::timeline::values::{Backlog, Entry};
 
@@ -49,7 +48,7 @@ impl Lane {
 
     /// Returns the backlogs of the queue and of the members.
     pub(super) fn backlogs(&self) -> [Backlog; 2] {
-        [self.queue.backlog(), self.members]
+        [self.queue.backlog, self.members]
     }
 
     /// Returns the first message of the queue, if it is cached.
@@ -64,12 +63,12 @@ impl Lane {
 
     /// Returns the number of queued messages.
     pub(in crate::timeline) fn pending(&self) -> u64 {
-        self.queue.backlog().messages.max(self.members.messages)
+        self.queue.backlog.messages.max(self.members.messages)
     }
 
     /// Returns the total size of the queued messages.
     pub(in crate::timeline) fn pending_bytes(&self) -> u64 {
-        self.queue.backlog().bytes.max(self.members.bytes)
+        self.queue.backlog.bytes.max(self.members.bytes)
     }
 
     /// Returns `true` if the head's outcome is unknown, which blocks the rest of the queue.
@@ -106,7 +105,7 @@ pub(super) struct Lanes {
     /// Per-key lanes by tenant, including vacant ones that have not been released.
     pub(super) key_lanes: Ledger<TenantName>,
     pub(super) key_claims: KeyClaims,
-    pub(super) lanes: IndexVec<LaneNumber, Lane>,
+    pub(super) lanes: Vec<Lane>,
     pub(super) numbers: HashMap<LaneName, LaneNumber>,
     /// The ready set: lanes ordered by the time of their next visit.
     pub(super) ready: BTreeSet<(Timestamp, LaneNumber)>,
@@ -121,7 +120,7 @@ impl Lanes {
         Self {
             key_lanes: Ledger::new(KEY_LANES_MAX),
             key_claims: KeyClaims::default(),
-            lanes: IndexVec::new(),
+            lanes: Vec::new(),
             numbers: HashMap::new(),
             ready: BTreeSet::new(),
             orderings: BTreeMap::new(),

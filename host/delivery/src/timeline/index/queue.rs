@@ -18,13 +18,12 @@ pub(super) const CACHED_MAX: usize = 8;
 /// In-memory state of a lane's queue.
 #[derive(Debug, Default)]
 pub(super) struct LaneQueue {
-    len: u64,
-    bytes: u64,
-    /// `None` until the queue has had an entry.
-    start: Option<ScanStart>,
+    pub(super) backlog: Backlog,
+    /// `None` until the queue has had an entry. A scan then starts at the lane's first key.
+    pub(super) start: Option<ScanStart>,
     cache: VecDeque<Entry>,
     /// Where the last search for untried messages stopped.
-    cursors: Option<Box<Cursors>>,
+    pub(super) cursors: Option<Box<Cursors>>,
 }
 
 /// Lower bound for scans. All earlier entries are deleted, so seeking here skips their tombstones.
@@ -55,23 +54,14 @@ impl ScanStart {
 }
 
 impl LaneQueue {
-    /// Creates a queue of `len` entries that starts with `head`.
-    pub(super) fn new(Backlog { messages: len, bytes }: Backlog, head: Option<Entry>) -> Self {
-        Self {
-            len,
-            bytes,
-            start: head.as_ref().map(ScanStart::inclusive),
-            cache: head.into_iter().collect(),
-            cursors: None,
-        }
-    }
-
-    pub(super) fn backlog(&self) -> Backlog {
-        Backlog { messages: self.len, bytes: self.bytes }
+    /// Creates a queue with `backlog` that starts with `head`.
+    pub(super) fn new(backlog: Backlog, head: Option<Entry>) -> Self {
+        let start = head.as_ref().map(ScanStart::inclusive);
+        Self { backlog, start, cache: head.into_iter().collect(), cursors: None }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.len == 0
+        self.backlog.messages == 0
     }
 
     /// Returns a lower bound on the next eligibility time, or `None` if the queue is empty.
@@ -88,19 +78,6 @@ impl LaneQueue {
         self.cache.front()
     }
 
-    /// Returns the lower bound for a scan, or `None` to scan from the lane's first key.
-    pub(super) fn start(&self) -> Option<ScanStart> {
-        self.start
-    }
-
-    pub(super) fn cursors(&self) -> Option<Cursors> {
-        self.cursors.as_deref().copied()
-    }
-
-    pub(super) fn set_cursors(&mut self, cursors: Cursors) {
-        self.cursors = Some(Box::new(cursors));
-    }
-
     /// Fills the empty cache with up to [`CACHED_MAX`] entries scanned from the start of the queue.
     pub(super) fn fill_cache(&mut self, entries: impl IntoIterator<Item = Entry>) {
         debug_assert!(self.cache.is_empty(), "cache must be empty before it is refilled");
@@ -112,7 +89,7 @@ impl LaneQueue {
 
     /// Records an insertion, caching the entry if the cache stays contiguous.
     pub(super) fn insert(&mut self, entry: &Entry) {
-        let is_fully_cached = self.cache.len() as u64 == self.len;
+        let is_fully_cached = self.cache.len() as u64 == self.backlog.messages;
         let start = ScanStart::inclusive(entry);
         self.start = match self.start {
             Some(previous) if !self.is_empty() => Some(previous.min(start)),
@@ -126,16 +103,16 @@ impl LaneQueue {
         if let Some(cursors) = self.cursors.as_mut().filter(|_| !entry.retried) {
             cursors.include(entry.position());
         }
-        self.len += 1;
-        self.bytes += u64::from(entry.bytes);
+        self.backlog.messages += 1;
+        self.backlog.bytes += u64::from(entry.bytes);
     }
 
     /// Records a removal. Returns `false` if the queue was already empty.
     #[must_use]
     pub(super) fn remove(&mut self, entry: &Entry) -> bool {
-        let Some(len) = self.len.checked_sub(1) else { return false };
-        self.len = len;
-        self.bytes = self.bytes.saturating_sub(u64::from(entry.bytes));
+        let Some(len) = self.backlog.messages.checked_sub(1) else { return false };
+        self.backlog.messages = len;
+        self.backlog.bytes = self.backlog.bytes.saturating_sub(u64::from(entry.bytes));
         let position = entry.position();
         if let Ok(index) = self.cache.binary_search_by_key(&position, Entry::position) {
             self.cache.remove(index);

@@ -41,9 +41,13 @@ impl IndexBatch<'_> {
                 .map_or(Search::Exhausted, Search::Found));
         }
         let queue = &self.lane(number).queue;
-        let Some(start) = queue.start().filter(|_| !queue.is_empty()) else { return Ok(Search::Exhausted) };
-        let mut cursors =
-            queue.cursors().filter(|cursors| cursors.since == since).unwrap_or_else(|| Cursors::new(since));
+        let Some(start) = queue.start.filter(|_| !queue.is_empty()) else { return Ok(Search::Exhausted) };
+        let mut cursors = queue
+            .cursors
+            .as_deref()
+            .copied()
+            .filter(|cursors| cursors.since == since)
+            .unwrap_or_else(|| Cursors::new(since));
         // Everything before this key has been dequeued, though perhaps not committed yet.
         let first = start.key(number);
         let mut search = Search::Exhausted;
@@ -58,7 +62,7 @@ impl IndexBatch<'_> {
             let scan = self.database.scan_back(ColumnFamily::Timeline, &from, first);
             (search, cursors.backlog) = self.skip_retries(number, scan, Scan::retreat, now)?;
         }
-        self.lanes.get_mut(number).queue.set_cursors(cursors);
+        self.lanes.get_mut(number).queue.cursors = Some(Box::new(cursors));
         Ok(search)
     }
 

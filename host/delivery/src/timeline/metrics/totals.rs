@@ -21,7 +21,8 @@ pub(in crate::timeline) struct LaneTotals {
     other: Option<MessageCounts>,
     pub(super) reasons: BTreeMap<BlockReason, BlockedCounts>,
     pub(super) circuits: BTreeMap<&'static str, u32>,
-    failing_for: Duration,
+    /// The longest time that any lane has been failing without a success.
+    pub(super) failing_for: Duration,
 }
 
 /// Number of lanes blocked for one primary reason, and of all messages queued in them.
@@ -75,8 +76,7 @@ impl LaneTotals {
         let backoff_reason = lane.is_head_in_backoff(now).then_some(BlockReason::RetryBackoff);
         let is_eligible = lane.eligible_from().is_some_and(|from| from <= now);
         if is_eligible || head_reason.is_some() || backoff_reason.is_some() {
-            let reasons =
-                [schedule.block_reason(number, now), head_reason, blocked, backoff_reason, Some(BlockReason::Fairness)];
+            let reasons = [schedule.block_reason(number, now), head_reason, blocked, backoff_reason];
             let primary = reasons.into_iter().flatten().min().unwrap_or(BlockReason::Fairness);
             let reason_counts = self.reasons.entry(primary).or_default();
             reason_counts.lanes += 1;
@@ -106,11 +106,6 @@ impl LaneTotals {
             counts: MessageCounts::default(),
         });
         &mut labeled.counts
-    }
-
-    /// Returns the longest time that any lane has been failing without a success.
-    pub(super) fn failing_for(&self) -> Duration {
-        self.failing_for
     }
 
     /// Returns message counts by tenant and destination. Unlabeled endpoints are combined as `other`.

@@ -45,13 +45,11 @@ struct ScheduledEndpoint {
     lanes: Vec<LaneNumber>,
     /// Lanes that have lately received a message, latest last.
     recent_lanes: VecDeque<LaneNumber>,
-    /// Number of lanes with queued or in-flight messages.
-    nonempty_lanes: usize,
 }
 
 /// All endpoints of a shard.
-pub(super) struct Endpoints {
-    pub drr: Drr<Key>,
+pub(in crate::timeline) struct Endpoints {
+    pub(super) drr: Drr<Key>,
     endpoints: Slab<ScheduledEndpoint>,
     tenants: HashMap<TenantName, usize>,
     next_tenant: usize,
@@ -115,7 +113,6 @@ impl Endpoints {
                 resumed_at: Timestamp::from_millis(i64::MIN),
                 lanes: Vec::new(),
                 recent_lanes: VecDeque::new(),
-                nonempty_lanes: 0,
             });
         }
         self.endpoints[number.0].lanes.push(lane);
@@ -163,17 +160,6 @@ impl Endpoints {
 
     pub(super) fn recent_lanes(&mut self, number: EndpointNumber) -> &mut VecDeque<LaneNumber> {
         &mut self.endpoints[number.0].recent_lanes
-    }
-
-    /// Records that one of the endpoint's lanes gained its first message or lost its last one.
-    pub(super) fn track_lane_occupancy(&mut self, number: EndpointNumber, has_messages: bool) {
-        let nonempty_lanes = &mut self.endpoints[number.0].nonempty_lanes;
-        *nonempty_lanes = if has_messages { *nonempty_lanes + 1 } else { *nonempty_lanes - 1 };
-    }
-
-    /// Returns whether a destination has queued or in-flight messages, or `None` if it has no lanes.
-    pub(super) fn destination_has_messages(&self, destination: &DestinationName) -> Option<bool> {
-        self.of_destination(destination).map(|number| self.endpoints[number.0].nonempty_lanes > 0).max()
     }
 
     pub(super) fn all(&self) -> impl Iterator<Item = EndpointNumber> {
@@ -226,7 +212,7 @@ impl Endpoints {
     }
 
     /// Frees requests and streams that are no longer needed, and unparks endpoints that were granted permits.
-    pub(super) fn poll_permits(&mut self, permits: &ShardPermits) {
+    pub(in crate::timeline) fn poll_permits(&mut self, permits: &ShardPermits) {
         if self.idle.len() > IDLE_STREAMS_MAX {
             for number in std::mem::take(&mut self.idle) {
                 self.endpoints[number.0].stream = None;
@@ -295,11 +281,13 @@ impl Endpoints {
         self.pending_recalls.push(number);
     }
 
-    pub(super) fn has_waiters(&self) -> bool {
+    /// Returns `true` if any endpoint has requested in-flight permits.
+    pub(in crate::timeline) fn has_waiters(&self) -> bool {
         !self.requesters.is_empty()
     }
 
-    pub(super) fn next_resume_at(&self) -> Option<Timestamp> {
+    /// Returns the earliest time at which a suspended endpoint resumes.
+    pub(in crate::timeline) fn next_resume_at(&self) -> Option<Timestamp> {
         self.resume_times.first().map(|(resume_at, _)| *resume_at)
     }
 
@@ -319,14 +307,15 @@ impl Endpoints {
     }
 
     /// Stops claiming for a destination for the rest of the session.
-    pub(super) fn close(&mut self, destination: &DestinationName) {
+    pub(in crate::timeline) fn close(&mut self, destination: &DestinationName) {
         for number in Vec::from_iter(self.of_destination(destination)) {
             self.closed.insert(destination.clone());
             self.sync_parking(number);
         }
     }
 
-    pub(super) fn take_pending_recalls(&mut self) -> Vec<(TenantName, DestinationName)> {
+    /// Returns the endpoints that became blocked since the last call, whose claims should be recalled.
+    pub(in crate::timeline) fn take_pending_recalls(&mut self) -> Vec<(TenantName, DestinationName)> {
         let mut pending_recalls = std::mem::take(&mut self.pending_recalls);
         pending_recalls.sort_unstable();
         pending_recalls.dedup();

@@ -17,8 +17,8 @@ pub(super) fn verdict(
     blocked: Option<BlockReason>,
     now: Timestamp,
 ) -> Result<Verdict, IndexError> {
-    let Some(entry) = queues.index().entry(row.id)? else { return Ok(Verdict::Unknown) };
-    if queues.claims().contains(&entry.claim_key()) {
+    let Some(entry) = queues.index.entry(row.id)? else { return Ok(Verdict::Unknown) };
+    if queues.claims.contains(&entry.claim_key()) {
         return Ok(Verdict::Claimed);
     }
     // An entry may be due before its row, because outcomes are reconciled lazily, but never after it, unless it
@@ -32,12 +32,12 @@ pub(super) fn verdict(
     if entry.state == EntryState::Expiring || entry.eligible_at > row.eligible_at.max(now) {
         return Ok(Verdict::Blocked);
     }
-    let reason = blocked.or(queues.schedule().block_reason(entry.lane, now));
+    let reason = blocked.or(queues.schedule.block_reason(entry.lane, now));
     // A lane is reconciled only once its head is due, so until then it waits for that head and not for its recovery.
     if entry.order.is_some()
         && matches!(reason, None | Some(BlockReason::Recovering))
-        && let Some(head) = queues.head_id(&entry)?
-        && queues.index().entry(head)?.is_some_and(|head| head.eligible_at > now)
+        && let Some(head) = queues.index.head_id(&entry)?
+        && queues.index.entry(head)?.is_some_and(|head| head.eligible_at > now)
     {
         return Ok(Verdict::Behind(head));
     }

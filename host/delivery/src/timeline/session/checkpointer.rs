@@ -24,7 +24,7 @@ pub(in crate::timeline) struct Checkpointer {
     /// Directory that holds the index snapshot during upload.
     staging: PathBuf,
     /// Most recent recorded checkpoint.
-    newest: Option<CheckpointRow>,
+    pub(super) newest: Option<CheckpointRow>,
     /// Number of the next checkpoint within this epoch.
     next_number: u64,
     /// Monotonic time at which the next periodic checkpoint is due.
@@ -117,10 +117,6 @@ impl Checkpointer {
             // The result is irrelevant: an unrecorded checkpoint is never used.
             let _ = task.await;
         }
-    }
-
-    pub(super) fn newest(&self) -> Option<&CheckpointRow> {
-        self.newest.as_ref()
     }
 
     /// Handles a finished checkpoint or starts a new one.

@@ -17,8 +17,8 @@ use crate::timeline::clock::Interval;
 use crate::timeline::context::ShardContext;
 use crate::timeline::database::IndexError;
 use crate::timeline::metrics::ShardMetrics;
+use crate::timeline::request::StepRequest;
 use crate::timeline::schedule::Discovery;
-use crate::timeline::step_request::StepRequest;
 
 /// Estimated memory per claim, including publisher state but not the message body.
 pub(super) const CLAIM_BYTES: usize = 1_024;
@@ -32,7 +32,7 @@ pub(super) struct Claimer<'s> {
     ctx: &'s ShardContext,
     metrics: &'s ShardMetrics,
     settlement_tx: mpsc::Sender<Settlement>,
-    permits: ShardPermits,
+    pub(super) permits: ShardPermits,
     pub(super) held_runs: HeldRuns,
     /// Whether the last turn left requests for in-flight permits.
     has_waiters: bool,
@@ -73,15 +73,15 @@ impl<'s> Claimer<'s> {
         now: Interval,
     ) -> Result<Amount, IndexError> {
         self.activate_due_lanes(queues, now);
-        queues.set_claim_limit(self.limit(queues.claims(), pressure));
-        if queues.schedule().is_idle() && !queues.schedule().has_waiters() {
+        queues.claims.set_limit(self.limit(&queues.claims, pressure));
+        if queues.schedule.is_idle() && !queues.schedule.endpoints.has_waiters() {
             return Ok(Amount::default());
         }
         let ctx = self.ctx;
         let metrics = self.metrics;
         if !std::mem::replace(&mut self.has_claimed, true) {
             // Start at a random lane, so that frequent ownership changes do not favor the same lanes.
-            queues.schedule_mut().randomize_start(u64::from(ctx.env.id_entropy()[0]));
+            queues.schedule.randomize_start(u64::from(ctx.env.id_entropy()[0]));
         }
         let clock = &*ctx.env.clock;
         let deadline = clock.monotonic() + ctx.work.share(WorkClass::DueScheduler).turn_time;
@@ -94,7 +94,7 @@ impl<'s> Claimer<'s> {
         if end == TurnEnd::Preempted {
             self.timer.wake_now();
         }
-        self.has_waiters = queues.schedule().has_waiters();
+        self.has_waiters = queues.schedule.endpoints.has_waiters();
         if self.has_waiters {
             // Releases notify the shard, but cancelled requests and expired grants are only detected by polling.
             self.timer.wake_by(now.earliest + POLL_INTERVAL);
@@ -104,7 +104,7 @@ impl<'s> Claimer<'s> {
         if claimed.records > 0 {
             pending.iter().for_each(|pending| metrics.record_claim(pending, now.earliest));
             ctx.evidence.record(lease.shard, &pending, now.earliest);
-            let messages = queues.activate_claims(pending);
+            let messages = queues.claims.activate(pending);
             let latest = TimeUpperBound::new(now.latest, now.at);
             ctx.publisher.publish(lease, lease_deadline, messages, latest, self.settlement_tx.clone());
         }
@@ -122,7 +122,7 @@ impl<'s> Claimer<'s> {
         now: Interval,
     ) -> Result<usize, IndexError> {
         let ShardContext { publisher, evidence, .. } = self.ctx;
-        queues.set_claim_limit(self.limit(queues.claims(), pressure));
+        queues.claims.set_limit(self.limit(&queues.claims, pressure));
         let (replies, mut pending) = queues.update(now.earliest, |batch, schedule, claims| {
             let mut turn = ClaimTurn::new(batch, schedule, &self.permits, now);
             let replies = self.held_runs.serve(&mut turn, claims, destinations, arrived);
@@ -133,7 +133,7 @@ impl<'s> Claimer<'s> {
         evidence.record(lease.shard, &pending, now.earliest);
         let latest = TimeUpperBound::new(now.latest, now.at);
         for (reply, count) in replies {
-            let steps = queues.activate_claims(pending.drain(..count).collect());
+            let steps = queues.claims.activate(pending.drain(..count).collect());
             // If the run has stopped waiting, the claims are dropped, which releases them.
             _ = reply.send(publisher.hold_steps(lease, lease_deadline, steps, latest, &self.settlement_tx));
         }
@@ -142,12 +142,13 @@ impl<'s> Claimer<'s> {
 
     /// Activates the lanes that are due at `now` and schedules the next claim turn.
     fn activate_due_lanes(&mut self, queues: &mut Queues, now: Interval) {
-        let discovery = queues.discover(now.earliest, self.metrics);
-        queues.schedule_mut().wake(now.earliest);
+        let discovery =
+            queues.schedule.discover(&queues.index, now.earliest, |delay| self.metrics.record_discovery(delay));
+        queues.schedule.wake(now.earliest);
         match discovery {
             Discovery::Partial => self.timer.wake_now(),
             Discovery::Complete { next_at } => {
-                self.timer.wake_at([next_at, queues.schedule().next_resume_at()].into_iter().flatten().min());
+                self.timer.wake_at([next_at, queues.schedule.endpoints.next_resume_at()].into_iter().flatten().min());
             }
         }
     }
@@ -170,10 +171,6 @@ impl<'s> Claimer<'s> {
     pub(super) fn cancel_waits(&mut self) {
         self.held_runs = HeldRuns::default();
         self.permits.cancel_waits();
-    }
-
-    pub(super) fn permits(&self) -> &ShardPermits {
-        &self.permits
     }
 
     /// Returns `true` if the shard, the host or the store cannot accept another claim.

@@ -22,7 +22,7 @@ pub(in crate::timeline) struct LiveConfig {
     changes: PendingChanges,
     subscriptions: Subscriptions,
     /// Whether gates have been applied to all lanes at least once.
-    gates_loaded: bool,
+    pub(super) gates_loaded: bool,
     /// Whether the first gate snapshot has arrived.
     has_gates: bool,
 }
@@ -38,29 +38,34 @@ impl LiveConfig {
 
     /// Returns `true` if gate or destination changes are waiting to be applied.
     pub(super) fn has_changes(&self) -> bool {
-        !self.changes.is_empty() || self.subscriptions.has_changes()
+        let Subscriptions { gates, destinations, .. } = &self.subscriptions;
+        !self.changes.is_empty() || gates.has_changed().unwrap_or(false) || destinations.has_changed().unwrap_or(false)
     }
 
     pub(in crate::timeline) fn destinations(&self) -> &Destinations {
         &self.destinations
     }
 
-    pub(super) fn gates_loaded(&self) -> bool {
-        self.gates_loaded
-    }
-
     pub(super) fn host_pressure(&self) -> ResourcePressure {
         *self.subscriptions.pressure.borrow()
     }
 
-    /// Returns `true` while the watchers are running.
+    /// Returns `true` while all watchers are running. Their values must not be used afterwards.
     pub(super) fn is_live(&self) -> bool {
-        self.subscriptions.is_live()
+        let Subscriptions { gates, pressure, feed_poller, .. } = &self.subscriptions;
+        gates.has_changed().is_ok() && pressure.has_changed().is_ok() && feed_poller.has_changed().is_ok()
     }
 
-    /// Waits for a wakeup or for a gate or destination change.
+    /// Waits for a wakeup or for a gate or destination change. Changes remain marked as unseen.
     pub(super) async fn changed(&mut self) {
-        self.subscriptions.changed().await;
+        let Subscriptions { wake, gates, destinations, .. } = &mut self.subscriptions;
+        tokio::select! {
+            biased;
+            Ok(()) = wake.changed() => {}
+            Ok(()) = gates.changed() => gates.mark_changed(),
+            Ok(()) = destinations.changed() => destinations.mark_changed(),
+            else => std::future::pending().await,
+        }
     }
 
     /// Waits for a wakeup only.
@@ -79,25 +84,25 @@ impl LiveConfig {
         if subscriptions.gates.has_changed().unwrap_or(false)
             && let Some(gates) = subscriptions.gates.borrow_and_update().clone()
         {
-            queues.schedule_mut().set_gates(changes, gates);
+            queues.schedule.set_gates(changes, gates);
             self.has_gates = true;
         }
         if subscriptions.destinations.has_changed().unwrap_or(false) {
             let mut latest = Arc::clone(&subscriptions.destinations.borrow_and_update());
-            let has_conflict = queues.schedule().has_ordering_conflict(queues.index(), &latest);
+            let has_conflict = queues.schedule.has_ordering_conflict(&queues.index, &latest);
             if has_conflict {
                 // For the rest of the session, keep the old ordering of the affected destinations and stop claiming for
                 // them.
                 let mut pinned = Destinations::clone(&latest);
-                let changed = queues.index().changed_orderings(&latest);
+                let changed = queues.index.changed_orderings(&latest);
                 let changed: Vec<_> = changed.map(|(name, ordering)| (name.clone(), *ordering)).collect();
                 for (destination, previous_ordering) in changed {
                     pinned.override_ordering(&destination, previous_ordering);
-                    queues.schedule_mut().close(&destination);
+                    queues.schedule.endpoints.close(&destination);
                 }
                 latest = Arc::new(pinned);
             }
-            queues.schedule_mut().queue_changes(changes, destinations, &latest);
+            queues.schedule.queue_changes(changes, destinations, &latest);
             *destinations = latest;
             if has_conflict {
                 return Err(SessionEnd::OrderingChanged);

@@ -39,3 +39,9 @@ impl From<IndexError> for SessionEnd {
         SessionEnd::Index(error)
     }
 }
+
+impl From<StoreError> for SessionEnd {
+    fn from(error: StoreError) -> Self {
+        SessionEnd::Store(error)
+    }
+}

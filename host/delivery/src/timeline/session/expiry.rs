@@ -12,26 +12,14 @@ use forebay_core::model::message::{MessageEntry, MessageState};
 use forebay_store::{AdmissionRequest, ShardLease, Store, StoreError};
 
 use super::queues::Queues;
-use super::time::{RETRY_DELAY, SessionClock, WorkTimer, with_timeout};
-use crate::timeline::clock::Interval;
+use super::time::{RETRY_DELAY, WorkTimer, with_timeout};
+use crate::timeline::clock::{Interval, TrustedClock};
 use crate::timeline::database::IndexError;
 use crate::timeline::keys::ColumnFamily;
 use crate::timeline::metrics::ShardMetrics;
 use crate::timeline::values::Entry;
 
 pub(super) const EXPIRY_BATCH_MAX: usize = 256;
-
-/// Result of trying to expire one message.
-enum ExpiryOutcome {
-    /// The message is terminal, or has changed and will arrive through the feed.
-    Removed,
-    /// The message was admitted, but the admission response was lost.
-    InFlight,
-    /// The message is still queued, so its expiry must be retried.
-    StillQueued,
-    /// The message is uncertain and, in an ordered lane, blocks its successors.
-    Uncertain(Box<MessageEntry>),
-}
 
 /// Schedules and runs expiry turns.
 pub(super) struct Expirer<'s> {
@@ -50,7 +38,7 @@ impl<'s> Expirer<'s> {
         &mut self,
         queues: &mut Queues,
         destinations: &Destinations,
-        clock: &SessionClock,
+        clock: &TrustedClock,
         lease: ShardLease,
         now: Interval,
     ) -> Result<usize, IndexError> {
@@ -58,7 +46,7 @@ impl<'s> Expirer<'s> {
             self.schedule_retry(clock.monotonic());
             return Ok(0);
         }
-        let page = queues.expiring(now.earliest, EXPIRY_BATCH_MAX)?;
+        let page = queues.index.expiring(now.earliest, EXPIRY_BATCH_MAX)?;
         if page.has_more {
             self.timer.wake_now();
         } else {
@@ -69,44 +57,49 @@ impl<'s> Expirer<'s> {
         }
         let mut entries = Vec::with_capacity(page.items.len());
         for (_, id) in page.items {
-            let entry = queues.index().entry(id)?;
+            let entry = queues.index.entry(id)?;
             entries.push(entry.ok_or(IndexError::Corrupt { family: ColumnFamily::Id })?);
         }
         let request = self.expire_in_store(lease, &entries, now);
-        let outcomes = match with_timeout(request).await {
-            Ok(outcomes) => outcomes,
+        let rejected = match with_timeout(request).await {
+            Ok(rejected) => rejected,
             Err(error) => {
                 tracing::warn!(%error, "failed to expire messages");
                 self.schedule_retry(clock.monotonic());
                 return Ok(0);
             }
         };
-        if outcomes.iter().any(|outcome| matches!(outcome, ExpiryOutcome::StillQueued)) {
-            self.schedule_retry(clock.monotonic());
-        }
         queues.update(now.earliest, |batch, schedule, claims| {
-            for (entry, outcome) in entries.iter().zip(&outcomes) {
-                match outcome {
-                    ExpiryOutcome::Removed => batch.remove(entry)?,
-                    ExpiryOutcome::InFlight => claims.adopt_admitted(batch, schedule, entry)?,
-                    ExpiryOutcome::StillQueued => {}
-                    ExpiryOutcome::Uncertain(row) => {
+            for entry in &entries {
+                let is_unchanged = |row: &&MessageEntry| (row.seq, row.generation) == (entry.seq, entry.generation);
+                match rejected.get(&entry.id).filter(is_unchanged) {
+                    Some(row) if matches!(row.state, MessageState::Scheduled | MessageState::RetryWait) => {
+                        self.schedule_retry(clock.monotonic());
+                    }
+                    // The message was admitted, but the admission response was lost.
+                    Some(row) if row.state == MessageState::Publishing => {
+                        claims.adopt_admitted(batch, schedule, entry)?;
+                    }
+                    // In an ordered lane, the message blocks its successors.
+                    Some(row) if row.state == MessageState::Uncertain => {
                         let lane = schedule.assign_lane(batch, row, destinations);
                         claims.apply(batch, schedule, row, lane)?;
                     }
+                    // The message is terminal, or has changed and will arrive through the feed.
+                    Some(_) | None => batch.remove(entry)?,
                 }
             }
             Ok(entries.len())
         })
     }
 
-    /// Expires `entries` in the store and returns one outcome per entry.
+    /// Expires `entries` in the store and returns the rows of those that it rejected.
     async fn expire_in_store(
         &self,
         lease: ShardLease,
         entries: &[Entry],
         now: Interval,
-    ) -> Result<Vec<ExpiryOutcome>, StoreError> {
+    ) -> Result<HashMap<MessageId, MessageEntry>, StoreError> {
         let request = |entry: &Entry| AdmissionRequest { id: entry.id, generation: entry.generation };
         let store = self.store;
         let expired = store.expire(lease, entries.iter().map(request).collect(), now.earliest).await?;
@@ -114,21 +107,7 @@ impl<'s> Expirer<'s> {
         let rejected = entries.iter().zip(&expired).filter(|(_, expired)| !**expired);
         let rejected: Vec<MessageId> = rejected.map(|(entry, _)| entry.id).collect();
         let rows = if rejected.is_empty() { Vec::new() } else { store.witnessed_entries(&rejected).await? };
-        let rows: HashMap<MessageId, MessageEntry> = rows.into_iter().map(|row| (row.id, row)).collect();
-        let outcome = |(entry, expired): (&Entry, bool)| match rows.get(&entry.id) {
-            Some(row) if !expired && (row.seq, row.generation) == (entry.seq, entry.generation) => match row.state {
-                MessageState::Scheduled | MessageState::RetryWait => ExpiryOutcome::StillQueued,
-                MessageState::Publishing => ExpiryOutcome::InFlight,
-                MessageState::Uncertain => ExpiryOutcome::Uncertain(Box::new(row.clone())),
-                MessageState::Published
-                | MessageState::HandedOff
-                | MessageState::Cancelled
-                | MessageState::Expired
-                | MessageState::Dead => ExpiryOutcome::Removed,
-            },
-            Some(_) | None => ExpiryOutcome::Removed,
-        };
-        Ok(entries.iter().zip(expired).map(outcome).collect())
+        Ok(rows.into_iter().map(|row| (row.id, row)).collect())
     }
 
     fn schedule_retry(&mut self, monotonic: Duration) {

@@ -5,27 +5,74 @@ use tokio::sync::mpsc;
 use crate::publish::Settlement;
 use crate::timeline::claims::OVERDRAFT_MAX;
 use crate::timeline::feed::{PAGES_MAX, Page};
-use crate::timeline::request::{REQUESTS_MAX, ShardRequest};
-use crate::timeline::step_request::StepRequest;
+use crate::timeline::request::{REQUESTS_MAX, ShardRequest, StepRequest};
 
 /// Maximum number of settlements applied per turn.
 pub(super) const SETTLEMENTS_MAX: usize = 256;
 /// Number of runs that can wait for their steps to be claimed. The steps of further ones queue.
 const STEP_REQUESTS_MAX: usize = 1_024;
 
+/// A channel whose next item can be awaited without being taken.
+pub(super) struct Peekable<T> {
+    receiver: mpsc::Receiver<T>,
+    front: Option<T>,
+}
+
+impl<T> Peekable<T> {
+    fn new(receiver: mpsc::Receiver<T>) -> Self {
+        Self { receiver, front: None }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        usize::from(self.front.is_some()) + self.receiver.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.front.is_none() && self.receiver.is_empty()
+    }
+
+    /// Returns `true` once all senders are gone.
+    pub(super) fn is_closed(&self) -> bool {
+        self.receiver.is_closed()
+    }
+
+    /// Returns the next item without waiting.
+    pub(super) fn take(&mut self) -> Option<T> {
+        self.front.take().or_else(|| self.receiver.try_recv().ok())
+    }
+
+    /// Returns the item that was just taken to the front of the queue.
+    pub(super) fn put_back(&mut self, item: T) {
+        self.front = Some(item);
+    }
+
+    /// Drops the items that are waiting, and refuses all later ones.
+    pub(super) fn close(&mut self) {
+        self.receiver.close();
+        while self.take().is_some() {}
+    }
+
+    /// Waits for an item and buffers it. Returns `None` at once if one is buffered already, or if none can arrive.
+    async fn fill(&mut self) -> Option<()> {
+        if self.front.is_some() {
+            return None;
+        }
+        self.front = Some(self.receiver.recv().await?);
+        Some(())
+    }
+}
+
 /// Input channels of a session. Items received while waiting are buffered until a turn takes them.
 pub(in crate::timeline) struct Inbox {
-    page_rx: mpsc::Receiver<Page>,
-    buffered_page: Option<Page>,
-    request_rx: mpsc::Receiver<ShardRequest>,
-    buffered_request: Option<ShardRequest>,
+    pub(super) pages: Peekable<Page>,
+    pub(super) requests: Peekable<ShardRequest>,
+    /// One item per run that waits for its steps to be claimed.
+    pub(super) steps: Peekable<StepRequest>,
+    pub step_tx: mpsc::Sender<StepRequest>,
     settlement_rx: mpsc::Receiver<Settlement>,
     /// Cloned for each claim. Also keeps the channel open.
-    settlement_tx: mpsc::Sender<Settlement>,
+    pub settlement_tx: mpsc::Sender<Settlement>,
     settlements: Vec<Settlement>,
-    step_rx: mpsc::Receiver<StepRequest>,
-    step_tx: mpsc::Sender<StepRequest>,
-    buffered_steps: Option<StepRequest>,
 }
 
 impl Inbox {
@@ -38,78 +85,19 @@ impl Inbox {
         let (settlement_tx, settlement_rx) = mpsc::channel(claimed_max * OVERDRAFT_MAX);
         let (step_tx, step_rx) = mpsc::channel(STEP_REQUESTS_MAX);
         let inbox = Self {
-            page_rx,
-            buffered_page: None,
-            request_rx,
-            buffered_request: None,
+            pages: Peekable::new(page_rx),
+            requests: Peekable::new(request_rx),
+            steps: Peekable::new(step_rx),
+            step_tx,
             settlement_rx,
             settlement_tx,
             settlements: Vec::new(),
-            step_rx,
-            step_tx,
-            buffered_steps: None,
         };
         (inbox, page_tx, request_tx)
     }
 
-    pub(in crate::timeline) fn settlement_tx(&self) -> &mpsc::Sender<Settlement> {
-        &self.settlement_tx
-    }
-
-    pub(in crate::timeline) fn step_sender(&self) -> mpsc::Sender<StepRequest> {
-        self.step_tx.clone()
-    }
-
-    pub(super) fn has_steps(&self) -> bool {
-        self.buffered_steps.is_some() || !self.step_rx.is_empty()
-    }
-
-    /// Returns the number of runs that wait for their steps to be claimed.
-    pub(super) fn waiting_runs(&self) -> usize {
-        usize::from(self.buffered_steps.is_some()) + self.step_rx.len()
-    }
-
-    /// Returns the next run's steps without waiting.
-    pub(super) fn take_steps(&mut self) -> Option<StepRequest> {
-        self.buffered_steps.take().or_else(|| self.step_rx.try_recv().ok())
-    }
-
-    /// Refuses the steps that are waiting, and all later ones.
-    pub(super) fn close_steps(&mut self) {
-        self.step_rx.close();
-        while self.take_steps().is_some() {}
-    }
-
-    /// Returns `true` while the feed reader is running.
-    pub(super) fn is_feed_open(&self) -> bool {
-        !self.page_rx.is_closed()
-    }
-
-    pub(super) fn has_page(&self) -> bool {
-        self.buffered_page.is_some() || !self.page_rx.is_empty()
-    }
-
-    pub(super) fn has_request(&self) -> bool {
-        self.buffered_request.is_some() || !self.request_rx.is_empty()
-    }
-
     pub(super) fn has_settlements(&self) -> bool {
         !self.settlements.is_empty() || !self.settlement_rx.is_empty()
-    }
-
-    /// Returns the next page without waiting.
-    pub(super) fn take_page(&mut self) -> Option<Page> {
-        self.buffered_page.take().or_else(|| self.page_rx.try_recv().ok())
-    }
-
-    /// Returns the next request without waiting.
-    pub(super) fn take_request(&mut self) -> Option<ShardRequest> {
-        self.buffered_request.take().or_else(|| self.request_rx.try_recv().ok())
-    }
-
-    /// Returns a request to the front of the queue.
-    pub(super) fn requeue_request(&mut self, request: ShardRequest) {
-        self.buffered_request = Some(request);
     }
 
     /// Returns the available settlements, up to the per-turn limit.
@@ -126,11 +114,9 @@ impl Inbox {
         tokio::select! {
             biased;
             _ = self.settlement_rx.recv_many(&mut self.settlements, SETTLEMENTS_MAX) => {}
-            Some(steps) = self.step_rx.recv(), if self.buffered_steps.is_none() => self.buffered_steps = Some(steps),
-            Some(page) = self.page_rx.recv(), if self.buffered_page.is_none() => self.buffered_page = Some(page),
-            Some(request) = self.request_rx.recv(), if self.buffered_request.is_none() => {
-                self.buffered_request = Some(request);
-            }
+            Some(()) = self.steps.fill() => {}
+            Some(()) = self.pages.fill() => {}
+            Some(()) = self.requests.fill() => {}
         }
     }
 
@@ -162,7 +148,7 @@ mod tests {
         let (id, result) = (MessageId::from_bytes([0; 16]), ClaimResult::Recalled);
         assert!(
             inbox
-                .settlement_tx()
+                .settlement_tx
                 .try_send(Settlement { id, kind: ClaimKind::Queued { generation: 1, seq: 1 }, result, permit: None })
                 .is_ok()
         );

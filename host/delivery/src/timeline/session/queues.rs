@@ -3,29 +3,26 @@
 use std::collections::HashSet;
 
 use forebay_core::model::destination::Destinations;
-use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::MessageEntry;
 use forebay_core::model::time::Timestamp;
 use forebay_store::UNSEQUENCED;
 
-use crate::publish::{ClaimedMessage, InFlightPermit, ShardPermits};
-use crate::timeline::claims::{Claims, PendingClaim};
+use crate::publish::ShardPermits;
+use crate::timeline::claims::Claims;
 use crate::timeline::clock::Interval;
 use crate::timeline::context::TimelineOptions;
 use crate::timeline::database::IndexError;
-use crate::timeline::index::{Index, IndexBatch, ScanPage, VACATE_THRESHOLD};
-use crate::timeline::keys::{ClaimKey, LaneNumber};
-use crate::timeline::metrics::ShardMetrics;
-use crate::timeline::schedule::{Discovery, Schedule};
-use crate::timeline::values::Entry;
+use crate::timeline::index::{Index, IndexBatch, VACATE_THRESHOLD};
+use crate::timeline::keys::LaneNumber;
+use crate::timeline::schedule::Schedule;
 
 /// A shard's queued and claimed messages, and the schedule derived from them.
 ///
-/// Messages change only through [`Self::update`], which keeps the three consistent.
+/// Messages must change only through [`Self::update`], which keeps the three consistent.
 pub(super) struct Queues {
-    index: Index,
-    schedule: Schedule,
-    claims: Claims,
+    pub index: Index,
+    pub schedule: Schedule,
+    pub claims: Claims,
 }
 
 impl Queues {
@@ -48,23 +45,6 @@ impl Queues {
             Ok(())
         })?;
         Ok(queues)
-    }
-
-    pub(super) fn index(&self) -> &Index {
-        &self.index
-    }
-
-    pub(super) fn schedule(&self) -> &Schedule {
-        &self.schedule
-    }
-
-    /// Returns the schedule, for changes that do not involve the index.
-    pub(super) fn schedule_mut(&mut self) -> &mut Schedule {
-        &mut self.schedule
-    }
-
-    pub(super) fn claims(&self) -> &Claims {
-        &self.claims
     }
 
     /// Runs `change` in an index batch, reschedules the affected lanes and commits.
@@ -108,40 +88,6 @@ impl Queues {
         })
     }
 
-    /// Activates the lanes that are due at `now`.
-    pub(super) fn discover(&mut self, now: Timestamp, metrics: &ShardMetrics) -> Discovery {
-        self.schedule.discover(&self.index, now, |delay| metrics.record_discovery(delay))
-    }
-
-    /// See [`Claims::set_limit`].
-    pub(super) fn set_claim_limit(&mut self, limit: usize) {
-        self.claims.set_limit(limit);
-    }
-
-    /// Activates claims whose batch has committed, and returns them for the publisher.
-    pub(super) fn activate_claims(&mut self, pending: Vec<PendingClaim>) -> Vec<(ClaimedMessage, InFlightPermit)> {
-        self.claims.activate(pending)
-    }
-
-    /// See [`Claims::next_unresolved`].
-    pub(super) fn next_unresolved(&mut self, keys_max: usize) -> Vec<ClaimKey> {
-        self.claims.next_unresolved(keys_max)
-    }
-
-    /// See [`Index::expiring`].
-    pub(super) fn expiring(
-        &mut self,
-        until: Timestamp,
-        items_max: usize,
-    ) -> Result<ScanPage<(Timestamp, MessageId)>, IndexError> {
-        self.index.expiring(until, items_max)
-    }
-
-    /// See [`Index::head_of`].
-    pub(super) fn head_id(&mut self, entry: &Entry) -> Result<Option<MessageId>, IndexError> {
-        Ok(self.index.head_of(entry)?.map(|head| head.id))
-    }
-
     /// Releases the unused lanes among up to `lanes_max` starting at `from`. See [`Schedule::release_if_unused`].
     pub(super) fn release(
         &mut self,
@@ -173,16 +119,11 @@ impl Queues {
         self.index.vacate(from, lanes_max, |number| is_crowded && self.schedule.is_idle_lane(number))
     }
 
-    /// See [`Index::set_epoch`].
-    pub(super) fn set_epoch(&mut self, epoch: u64) -> Result<(), IndexError> {
-        self.index.set_epoch(epoch)
-    }
-
     /// Flushes the index and marks it clean if it is fully reconciled.
     ///
     /// Outstanding claims stay in the index for the next owner to resolve.
     pub(super) fn close(&self) -> Result<(), IndexError> {
-        self.index.flush()?;
+        self.index.database().flush()?;
         if self.schedule.reconciliation.is_complete() { self.index.mark_clean() } else { Ok(()) }
     }
 }

@@ -28,7 +28,8 @@ use forebay_platform::env::Env;
 use forebay_store::{Store, StoreError};
 
 use super::queues::Queues;
-use super::time::{RETRY_DELAY, SessionClock, with_timeout};
+use super::time::{RETRY_DELAY, with_timeout};
+use crate::timeline::clock::TrustedClock;
 use crate::timeline::database::IndexError;
 use crate::timeline::index::Index;
 use crate::timeline::keys::{LaneNumber, Position};
@@ -65,7 +66,8 @@ pub(super) struct Reconciler<'s> {
     store: &'s Store,
     /// Earliest monotonic time for the next store request.
     retry_at: Duration,
-    rows_read: u64,
+    /// Number of store rows read so far.
+    pub(super) rows_read: u64,
 }
 
 impl<'s> Reconciler<'s> {
@@ -73,25 +75,20 @@ impl<'s> Reconciler<'s> {
         Self { store, retry_at: Duration::ZERO, rows_read: 0 }
     }
 
-    /// Returns the number of store rows read so far.
-    pub(super) fn rows_read(&self) -> u64 {
-        self.rows_read
-    }
-
     /// Marks the queues that may be stale as needing reconciliation.
     pub(super) async fn start(&self, queues: &mut Queues, env: &Env) -> Result<(), StoreError> {
         let horizon = env.now().max(self.database_now(env).await?) + CLOCK_SKEW_MARGIN;
-        let stale_flags = queues.index().lanes().iter().map(|lane| {
+        let stale_flags = queues.index.lanes().iter().map(|lane| {
             let is_eligible = lane.eligible_from().is_some_and(|from| from <= horizon);
             lane.pending() > 0 && (lane.name.ordering.is_ordered() || is_eligible)
         });
-        queues.schedule_mut().reconciliation = ReconcileProgress::new(stale_flags, horizon);
+        queues.schedule.reconciliation = ReconcileProgress::new(stale_flags, horizon);
         Ok(())
     }
 
     /// Returns `true` if a lane is waiting for reconciliation and no retry delay is in effect.
     pub(super) fn is_due(&self, queues: &Queues, monotonic: Duration) -> bool {
-        queues.schedule().reconciliation.has_requests() && monotonic >= self.retry_at
+        queues.schedule.reconciliation.has_requests() && monotonic >= self.retry_at
     }
 
     /// Reconciles one batch of entries from the requested lanes and returns the budget used.
@@ -99,12 +96,12 @@ impl<'s> Reconciler<'s> {
         &mut self,
         queues: &mut Queues,
         destinations: &Destinations,
-        clock: &mut SessionClock,
+        clock: &mut TrustedClock,
     ) -> Result<usize, IndexError> {
         let mut pages = Vec::new();
         let mut budget = RECONCILE_BATCH_MAX;
         while budget > 0
-            && let Some((number, after)) = queues.schedule_mut().reconciliation.pop_request()
+            && let Some((number, after)) = queues.schedule.reconciliation.pop_request()
         {
             let page = read_queue_page(queues, number, after, budget)?;
             // Charge at least one unit per lane, so that empty pages are bounded too.
@@ -117,7 +114,7 @@ impl<'s> Reconciler<'s> {
             Ok(rows) => rows,
             Err(error) => {
                 tracing::warn!(%error, "failed to reconcile shard index with the store");
-                pages.iter().for_each(|page| queues.schedule_mut().reconciliation.request(page.number));
+                pages.iter().for_each(|page| queues.schedule.reconciliation.request(page.number));
                 self.retry_at = clock.monotonic() + RETRY_DELAY;
                 return Ok(RECONCILE_BATCH_MAX - budget);
             }
@@ -128,8 +125,18 @@ impl<'s> Reconciler<'s> {
         for page in &pages {
             diff_page(queues, page, &mut rows, &mut diff);
         }
-        apply_diff(queues, diff, &pages, destinations, clock.now())?;
-        Ok(RECONCILE_BATCH_MAX - budget)
+        let now = clock.estimate();
+        if !diff.changed.is_empty() {
+            tracing::debug!(messages = diff.changed.len(), "correcting stale index entries");
+            queues.apply(&diff.changed, None, destinations, now)?;
+        }
+        queues.update(now, |batch, _, _| {
+            for entry in &diff.deleted {
+                batch.remove(entry)?;
+            }
+            pages.iter().for_each(|page| batch.mark_dirty(page.number));
+            Ok(RECONCILE_BATCH_MAX - budget)
+        })
     }
 
     async fn database_now(&self, env: &Env) -> Result<Timestamp, StoreError> {
@@ -148,10 +155,10 @@ fn read_queue_page(
     after: Option<Position>,
     budget: usize,
 ) -> Result<QueuePage, IndexError> {
-    let ordering = &queues.index().lane(number).name.ordering;
-    let horizon = queues.schedule().reconciliation.horizon();
+    let ordering = &queues.index.lane(number).name.ordering;
+    let horizon = queues.schedule.reconciliation.horizon;
     if *ordering == OrderingDomain::Overflow {
-        let mut entries = queues.index().members_after(number, after, budget)?;
+        let mut entries = queues.index.members_after(number, after, budget)?;
         let last_member = entries.last().map(Entry::member_position);
         let is_last = entries.len() < budget;
         entries.retain(|entry| entry.eligible_at <= horizon || *entry == entry.as_unresolved());
@@ -159,7 +166,7 @@ fn read_queue_page(
     }
     let ordered = ordering.is_ordered();
     let rows_max = if ordered { budget.min(ORDERED_ROWS_MAX) } else { budget };
-    let mut entries = queues.index().entries_after(number, after, rows_max)?;
+    let mut entries = queues.index.entries_after(number, after, rows_max)?;
     if !ordered {
         let eligible = entries.iter().take_while(|entry| entry.eligible_at <= horizon).count();
         entries.truncate(eligible);
@@ -174,14 +181,14 @@ fn diff_page(queues: &mut Queues, page: &QueuePage, rows: &mut HashMap<MessageId
         match rows.remove(&entry.id) {
             None => diff.deleted.push(*entry),
             // The feed will deliver this change.
-            Some(row) if row.seq > queues.index().applied() => {}
+            Some(row) if row.seq > queues.index.applied() => {}
             // Admission will be rejected, after which the claim is resolved against the store.
             Some(row) if row.state == MessageState::Publishing => all_differ = false,
-            Some(row) if matches_row(queues.index(), entry, &row) => all_differ = false,
+            Some(row) if matches_row(&queues.index, entry, &row) => all_differ = false,
             Some(row) => diff.changed.push(row),
         }
     }
-    let progress = &mut queues.schedule_mut().reconciliation;
+    let progress = &mut queues.schedule.reconciliation;
     if let Some(position) = page.last_member.filter(|_| !page.is_last) {
         return progress.resume_after(page.number, position);
     }
@@ -190,26 +197,6 @@ fn diff_page(queues: &mut Queues, page: &QueuePage, rows: &mut HashMap<MessageId
         Some(position) if !page.ordered && !page.is_last => progress.mark_through(page.number, position),
         Some(_) | None => progress.mark_complete(page.number),
     }
-}
-
-fn apply_diff(
-    queues: &mut Queues,
-    IndexDiff { changed, deleted }: IndexDiff,
-    pages: &[QueuePage],
-    destinations: &Destinations,
-    now: Timestamp,
-) -> Result<(), IndexError> {
-    if !changed.is_empty() {
-        tracing::debug!(messages = changed.len(), "correcting stale index entries");
-        queues.apply(&changed, None, destinations, now)?;
-    }
-    queues.update(now, |batch, _, _| {
-        for entry in &deleted {
-            batch.remove(entry)?;
-        }
-        pages.iter().for_each(|page| batch.mark_dirty(page.number));
-        Ok(())
-    })
 }
 
 fn matches_row(index: &Index, entry: &Entry, row: &MessageEntry) -> bool {

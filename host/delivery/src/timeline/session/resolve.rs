@@ -10,9 +10,9 @@ use forebay_core::model::destination::Destinations;
 use forebay_store::{ShardLease, Store, StoreError};
 
 use super::queues::Queues;
-use super::time::{RETRY_DELAY, SessionClock, with_timeout};
+use super::time::{RETRY_DELAY, with_timeout};
 use crate::timeline::claims::Claims;
-use crate::timeline::clock::Interval;
+use crate::timeline::clock::{Interval, TrustedClock};
 use crate::timeline::database::IndexError;
 use crate::timeline::recovery;
 
@@ -39,7 +39,7 @@ impl<'s> Resolver<'s> {
         self.may_have_orphans = true;
     }
 
-    pub(super) fn is_due(&self, claims: &Claims, clock: &SessionClock) -> bool {
+    pub(super) fn is_due(&self, claims: &Claims, clock: &TrustedClock) -> bool {
         (claims.unresolved() > 0 || self.may_have_orphans) && clock.monotonic() >= self.retry_at && clock.is_trusted()
     }
 
@@ -48,12 +48,12 @@ impl<'s> Resolver<'s> {
         &mut self,
         queues: &mut Queues,
         destinations: &Destinations,
-        clock: &mut SessionClock,
+        clock: &mut TrustedClock,
         lease: ShardLease,
     ) -> Result<usize, IndexError> {
         let Ok(now) = clock.read() else { return Ok(0) };
         if self.may_have_orphans {
-            let adopted = with_timeout(self.adopt_orphans(queues.claims(), lease, now)).await;
+            let adopted = with_timeout(self.adopt_orphans(&queues.claims, lease, now)).await;
             let adopted = adopted.inspect_err(|error| tracing::warn!(%error, "failed to recover direct attempts"));
             self.may_have_orphans = !adopted.as_ref().is_ok_and(|count| *count < recovery::ROWS_MAX as usize);
             // The messages that this has made are resolved without the usual delay.
@@ -62,7 +62,7 @@ impl<'s> Resolver<'s> {
             }
         }
         self.retry_at = clock.monotonic() + RETRY_DELAY;
-        let records = queues.claims().unresolved().min(recovery::ROWS_MAX as usize);
+        let records = queues.claims.unresolved().min(recovery::ROWS_MAX as usize);
         self.resolve(queues, destinations, clock, lease, now).await?;
         Ok(records)
     }
@@ -88,11 +88,11 @@ impl<'s> Resolver<'s> {
         &self,
         queues: &mut Queues,
         destinations: &Destinations,
-        clock: &mut SessionClock,
+        clock: &mut TrustedClock,
         lease: ShardLease,
         now: Interval,
     ) -> Result<(), IndexError> {
-        let keys = queues.next_unresolved(recovery::ROWS_MAX as usize);
+        let keys = queues.claims.next_unresolved(recovery::ROWS_MAX as usize);
         let ids = Vec::from_iter(keys.iter().map(|key| key.id).collect::<BTreeSet<_>>());
         let request = async {
             let rows = self.store.witnessed_entries(&ids).await?;
@@ -105,7 +105,7 @@ impl<'s> Resolver<'s> {
                 return Ok(());
             }
         };
-        queues.update(clock.now(), |batch, schedule, claims| {
+        queues.update(clock.estimate(), |batch, schedule, claims| {
             claims.resolve(batch, schedule, &keys, &rows);
             Ok(())
         })

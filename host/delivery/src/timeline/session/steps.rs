@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use crate::publish::ClaimedSteps;
 use crate::timeline::claims::{ClaimTurn, Claims};
 use crate::timeline::keys::LaneNumber;
-use crate::timeline::step_request::StepRequest;
+use crate::timeline::request::StepRequest;
 
 /// Number of times that each of a lane's permits may pass from one step of a run to the next while another run is first
 /// in line. That run then queues its step, which nothing overtakes.

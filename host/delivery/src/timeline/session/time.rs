@@ -1,14 +1,11 @@
-//! Clock access and timers of a session.
+//! Timers and timeouts of a session.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::model::time::Timestamp;
-use forebay_platform::env::{self, Clock};
+use forebay_platform::env;
 use forebay_store::StoreError;
 use tokio::time::timeout_at;
-
-use crate::timeline::clock::{ClockUntrusted, Interval, TrustedClock};
 
 /// Timeout for store requests within a turn.
 pub(super) const STORE_TURN_TIME: Duration = Duration::from_secs(2);
@@ -83,37 +80,6 @@ impl WorkTimer {
     /// Defers the work until the monotonic time `until`, after a failure.
     pub(super) fn defer(&mut self, until: Duration) {
         self.not_before = until;
-    }
-}
-
-/// The host's clock, together with this session's checks of it.
-pub(super) struct SessionClock {
-    source: Arc<dyn Clock>,
-    trusted: TrustedClock,
-}
-
-impl SessionClock {
-    pub(super) fn new(source: Arc<dyn Clock>, trusted: TrustedClock) -> Self {
-        Self { source, trusted }
-    }
-
-    pub(super) fn monotonic(&self) -> Duration {
-        self.source.monotonic()
-    }
-
-    /// Returns bounds on the current time, unless the clock is untrusted.
-    pub(super) fn read(&mut self) -> Result<Interval, ClockUntrusted> {
-        self.trusted.read(&*self.source)
-    }
-
-    pub(super) fn is_trusted(&self) -> bool {
-        self.trusted.is_trusted(self.monotonic())
-    }
-
-    /// Returns an estimated time for lane bookkeeping. Available while the clock is untrusted, so never use it to
-    /// publish.
-    pub(super) fn now(&mut self) -> Timestamp {
-        self.trusted.estimate(&*self.source)
     }
 }
 

@@ -30,7 +30,7 @@ pub(super) struct Inspection {
     views: Vec<LaneView>,
     /// Next lane to visit.
     cursor: LaneNumber,
-    is_complete: bool,
+    pub(super) is_complete: bool,
 }
 
 impl Inspection {
@@ -46,10 +46,6 @@ impl Inspection {
         self.cursor != LaneNumber(0)
     }
 
-    pub(super) fn is_complete(&self) -> bool {
-        self.is_complete
-    }
-
     /// Inspects up to `lanes_max` more lanes if a request is waiting. Returns the number visited.
     pub(super) fn advance(
         &mut self,
@@ -62,8 +58,8 @@ impl Inspection {
         if !self.is_requested() {
             return 0;
         }
-        let (visited, next) = visit_lanes(queues.index(), self.cursor, lanes_max, |number, lane| {
-            self.views.push(lane_view(queues.schedule(), shard, number, lane, blocked, now));
+        let (visited, next) = visit_lanes(&queues.index, self.cursor, lanes_max, |number, lane| {
+            self.views.push(lane_view(&queues.schedule, shard, number, lane, blocked, now));
         });
         self.cursor = next.unwrap_or_default();
         self.is_complete = next.is_none();
@@ -107,8 +103,8 @@ impl TotalsScan {
         if !self.is_due(monotonic) {
             return (0, None);
         }
-        let (visited, next) = visit_lanes(queues.index(), self.cursor, lanes_max, |number, lane| {
-            self.partial.add(number, lane, queues.schedule(), blocked, now);
+        let (visited, next) = visit_lanes(&queues.index, self.cursor, lanes_max, |number, lane| {
+            self.partial.add(number, lane, &queues.schedule, blocked, now);
         });
         self.cursor = next.unwrap_or_default();
         if next.is_some() {
@@ -182,24 +178,22 @@ pub(super) fn block_reason(
     blocked: Option<BlockReason>,
     now: Timestamp,
 ) -> Result<BlockReason, IndexError> {
-    let entry = match queues.index().entry(message.id)? {
+    let Some(entry) = queues.index.entry(message.id)? else {
         // The message has not arrived through the feed yet.
-        None => return Ok(blocked.unwrap_or(BlockReason::Recovering)),
-        Some(entry) => entry,
+        return Ok(blocked.unwrap_or(BlockReason::Recovering));
     };
-    if queues.claims().contains(&entry.claim_key()) {
+    if queues.claims.contains(&entry.claim_key()) {
         // A claimed message is waiting for admission or resolution, not for its lane.
         return Ok(blocked.unwrap_or(BlockReason::Capacity));
     }
-    let lane_reason = queues.schedule().block_reason(entry.lane, now);
-    let is_behind_head = queues.head_id(&entry)? != Some(message.id);
+    let lane_reason = queues.schedule.block_reason(entry.lane, now);
+    let is_behind_head = queues.index.head_id(&entry)? != Some(message.id);
     let is_in_backoff = message.state == MessageState::RetryWait && message.eligible_at > now;
     let reasons = [
         lane_reason,
         is_behind_head.then_some(BlockReason::OrderingHead),
         blocked,
         is_in_backoff.then_some(BlockReason::RetryBackoff),
-        Some(BlockReason::Fairness),
     ];
-    Ok(reasons.into_iter().flatten().min().expect("the last reason is always present"))
+    Ok(reasons.into_iter().flatten().min().unwrap_or(BlockReason::Fairness))
 }

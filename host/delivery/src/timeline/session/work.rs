@@ -13,13 +13,12 @@ use super::sweep::SWEEP_BATCH_MAX;
 use super::time::STORE_TURN_TIME;
 use super::view::QUERY_BATCH_MAX;
 use crate::publish::Settlement;
-use crate::timeline::feed::{PAGE_BYTES_MAX, PAGE_ROWS_MAX, PAGES_MAX, ROW_BYTES};
+use crate::timeline::feed::{PAGE_ROWS_MAX, PAGES_MAX, ROW_BYTES};
 use crate::timeline::keys::LaneNumber;
 use crate::timeline::recovery;
 use crate::timeline::renewals::LeaseState;
-use crate::timeline::request::{REQUESTS_MAX, ShardRequest};
+use crate::timeline::request::{REQUESTS_MAX, STEPS_MAX, ShardRequest};
 use crate::timeline::schedule::{self, TURN_BYTES, TURN_MESSAGES_MAX};
-use crate::timeline::step_request::STEPS_MAX;
 use crate::timeline::values::Entry;
 
 /// Outcomes get double weight because they release the capacity that other classes wait for.
@@ -33,54 +32,43 @@ const INDEX_TURN_TIME: Duration = Duration::from_millis(50);
 ///
 /// The plan reserves space for the settlement of every claim.
 pub(in crate::timeline) fn plan(claimed_max: usize, queue_bytes: usize) -> Result<WorkPlan, WorkPlanError> {
-    let reserved =
-        |weight, queue: Amount, turn, turn_time| WorkShare { weight, queue, turn, turn_time, reserve: queue };
-    // For classes with fixed-size records.
-    let amount = |class, records| Amount::from_records(records, record_bytes(class));
-    let page = PAGE_ROWS_MAX as usize;
-    let due = TURN_MESSAGES_MAX as usize;
-    let claims = Amount::from_records(claimed_max, CLAIM_BYTES);
-    let lease_fence = reserved(
-        LOW_WEIGHT,
-        Amount::from_records(1, size_of::<LeaseState>()),
-        amount(WorkClass::LeaseFence, 1),
-        INDEX_TURN_TIME,
-    );
-    let outcomes = Amount::from_records(claimed_max, size_of::<Settlement>());
-    let control = recovery::ROWS_MAX as usize + RECONCILE_BATCH_MAX + RECONFIGURE_BATCH_MAX;
-    let control = amount(WorkClass::OutcomeAndControl, SETTLEMENTS_MAX + 2 * STEPS_MAX + control);
-    let outcomes = reserved(OUTCOME_WEIGHT, outcomes, control, STORE_TURN_TIME);
-    // One page buffered in the inbox, plus those in the channel.
-    let pages = Amount::from_records((1 + PAGES_MAX) * page, ROW_BYTES);
-    let source_apply =
-        reserved(DEFAULT_WEIGHT, pages, Amount { records: page, bytes: PAGE_BYTES_MAX }, INDEX_TURN_TIME);
-    let expiry_batch = amount(WorkClass::Expiry, EXPIRY_BATCH_MAX);
-    let expiry = reserved(DEFAULT_WEIGHT, expiry_batch, expiry_batch, STORE_TURN_TIME);
-    let due_scheduler = WorkShare {
-        weight: DEFAULT_WEIGHT,
-        queue: claims,
-        turn: Amount { records: due, bytes: TURN_BYTES },
-        turn_time: schedule::TURN_TIME_MAX,
-        reserve: Amount::from_records(due.min(claimed_max), CLAIM_BYTES),
-    };
-    let sweep_batch = amount(WorkClass::Gc, SWEEP_BATCH_MAX);
-    let gc = reserved(LOW_WEIGHT, sweep_batch, sweep_batch, INDEX_TURN_TIME);
-    let query = WorkShare {
-        reserve: Amount::default(),
-        ..reserved(
-            LOW_WEIGHT,
-            amount(WorkClass::Query, REQUESTS_MAX),
-            amount(WorkClass::Query, QUERY_BATCH_MAX),
-            INDEX_TURN_TIME,
-        )
-    };
-    let checkpoint = WorkShare {
-        reserve: Amount::default(),
-        ..reserved(LOW_WEIGHT, amount(WorkClass::Checkpoint, 1), amount(WorkClass::Checkpoint, 1), INDEX_TURN_TIME)
-    };
-    let shares = [lease_fence, outcomes, source_apply, expiry, due_scheduler, gc, query, checkpoint];
+    let shares = WorkClass::ALL.map(|class| share(class, claimed_max));
     let records = shares.iter().map(|share| share.queue.records).fold(0, usize::saturating_add);
     WorkPlan::new(shares, Amount { records, bytes: queue_bytes })
+}
+
+/// Returns the share of `class`. Unless stated otherwise, its whole queue is reserved.
+fn share(class: WorkClass, claimed_max: usize) -> WorkShare {
+    let amount = |records| Amount::from_records(records, record_bytes(class));
+    let reserved = |weight, queue, turn, turn_time| {
+        let queue = amount(queue);
+        WorkShare { weight, queue, turn: amount(turn), turn_time, reserve: queue }
+    };
+    let unreserved =
+        |queue, turn| WorkShare { reserve: amount(0), ..reserved(LOW_WEIGHT, queue, turn, INDEX_TURN_TIME) };
+    match class {
+        WorkClass::LeaseFence => reserved(LOW_WEIGHT, 1, 1, INDEX_TURN_TIME),
+        WorkClass::OutcomeAndControl => {
+            let control = recovery::ROWS_MAX as usize + RECONCILE_BATCH_MAX + RECONFIGURE_BATCH_MAX;
+            reserved(OUTCOME_WEIGHT, claimed_max, SETTLEMENTS_MAX + 2 * STEPS_MAX + control, STORE_TURN_TIME)
+        }
+        WorkClass::SourceApply => {
+            let page = PAGE_ROWS_MAX as usize;
+            // One page buffered in the inbox, plus those in the channel.
+            reserved(DEFAULT_WEIGHT, (1 + PAGES_MAX) * page, page, INDEX_TURN_TIME)
+        }
+        WorkClass::Expiry => reserved(DEFAULT_WEIGHT, EXPIRY_BATCH_MAX, EXPIRY_BATCH_MAX, STORE_TURN_TIME),
+        WorkClass::DueScheduler => WorkShare {
+            weight: DEFAULT_WEIGHT,
+            queue: amount(claimed_max),
+            turn: Amount { records: TURN_MESSAGES_MAX as usize, bytes: TURN_BYTES },
+            turn_time: schedule::TURN_TIME_MAX,
+            reserve: amount(claimed_max.min(TURN_MESSAGES_MAX as usize)),
+        },
+        WorkClass::Gc => reserved(LOW_WEIGHT, SWEEP_BATCH_MAX, SWEEP_BATCH_MAX, INDEX_TURN_TIME),
+        WorkClass::Query => unreserved(REQUESTS_MAX, QUERY_BATCH_MAX),
+        WorkClass::Checkpoint => unreserved(1, 1),
+    }
 }
 
 /// Returns the size of one record of `class`. For feed rows and claims this is an estimate.
