@@ -23,7 +23,7 @@ use forebay_wasm::LoadedGeneration;
 use tokio::runtime::Handle;
 
 use super::error::RolloutError;
-use super::loader::{GenerationKey, GenerationLoadError, Loader};
+use super::loader::{GenerationKey, Loader};
 use super::{SuperviseOptions, SupervisorDeps};
 
 /// Time after which a partial result is returned.
@@ -128,11 +128,10 @@ impl<'a> GenerationCache<'a> {
             }
             let entry = match self.loader.load_stored(&key).await {
                 Ok(loaded) => Ok(loaded),
-                Err(GenerationLoadError::Store(error)) => return Err(error.into()),
-                Err(GenerationLoadError::Interrupted(reason)) => return Err(RolloutError::Interrupted(reason)),
-                Err(GenerationLoadError::Permanent(reason)) => {
+                Err(RolloutError::Rejected(reason)) => {
                     Err(format!("generation {} of pack `{}` cannot be run: {reason}", key.1, key.0))
                 }
+                Err(error) => return Err(error),
             };
             self.entries.insert(key.clone(), entry);
         }

@@ -52,6 +52,7 @@ mod wind_down;
 use parking_lot::Mutex;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 pub use self::start::CONFIGURED_VERSION;
@@ -71,10 +72,10 @@ use forebay_inbound::service::WorkItemService;
 use forebay_platform::env::{self, Env};
 use forebay_store::{Store, StoreError};
 use forebay_tenants::{Credentials, ResourceCache};
-use forebay_wasm::{GuestHost, LoadError, PackFile, generation_label};
+use forebay_wasm::{GuestHost, PackFile, generation_label};
 use metrics::{describe_counter, describe_gauge, gauge};
 pub use pool::Pool;
-pub use preview::{PreviewBaseline, REPORTED_DIFFERENCES_MAX};
+pub use preview::PreviewBaseline;
 pub use recording::Recording;
 pub use rehearsal::{ReplayForecast, repeated_anew};
 pub use retention::{CompletedPass, RetentionOptions, RetentionProgress, RetentionTask};
@@ -90,7 +91,7 @@ use self::loader::Loader;
 use self::pools::Pools;
 use self::reconciler::Reconciler;
 use self::routes::Routes;
-use self::schedules::{ScheduleHandle, ScheduleRunner};
+use self::schedules::ScheduleRunner;
 use self::start::Staged;
 use self::sweeper::Sweeper;
 use self::tasks::TaskSet;
@@ -100,6 +101,12 @@ const STALL_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Timeout for each of the periodic store queries.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Awaits a periodic store query, which the next tick repeats. Returns `None` if it fails or times out.
+async fn probe<T>(what: &str, query: impl Future<Output = Result<T, StoreError>>) -> Option<T> {
+    let result = timeout(PROBE_TIMEOUT, query).await.inspect_err(|_| tracing::debug!("{what} timed out")).ok()?;
+    result.inspect_err(|error| tracing::debug!(%error, "{what} failed")).ok()
+}
 
 /// Registers descriptions for this module's metrics.
 pub fn describe() {
@@ -192,9 +199,6 @@ pub enum SuperviseError {
     /// Two routes conflict.
     #[error(transparent)]
     Conflict(#[from] RouteConflict),
-    /// A pack could not be read.
-    #[error(transparent)]
-    Load(#[from] LoadError),
     /// A file in the data directory could not be read or written.
     #[error("failed to access {}: {error}", path.display())]
     File {
@@ -225,7 +229,10 @@ struct Shared {
     dry_runner: DryRunner,
     /// Notified to run a tick before the reconcile interval elapses.
     wakeup: Notify,
-    schedules: ScheduleHandle,
+    /// The number of batches of ticks that have been handled, for the [`Watchdog`].
+    tick_batches: Arc<AtomicU64>,
+    /// Notified to replace the [`ScheduleRunner`] with one that remembers nothing.
+    restart_schedules: Notify,
     sweeper: Sweeper,
     probes: PressureProbes,
     state: Mutex<State>,
@@ -309,7 +316,8 @@ impl Supervisor {
             rollouts,
             dry_runner,
             wakeup: Notify::new(),
-            schedules: ScheduleHandle::default(),
+            tick_batches: Arc::default(),
+            restart_schedules: Notify::new(),
             sweeper: Sweeper::new(),
             probes,
             state: Mutex::default(),
@@ -389,14 +397,14 @@ impl Supervisor {
         loop {
             tokio::select! {
                 () = self.poll_schedules() => {}
-                () = self.shared.schedules.restart.notified() => {}
+                () = self.shared.restart_schedules.notified() => {}
             }
         }
     }
 
     async fn poll_schedules(&self) {
-        let Shared { options, deps, routes, schedules: handle, .. } = &*self.shared;
-        let mut runner = ScheduleRunner::new(deps.store.clone(), deps.env.clone()).reporting_to(handle);
+        let Shared { options, deps, routes, tick_batches, .. } = &*self.shared;
+        let mut runner = ScheduleRunner::new(deps.store.clone(), deps.env.clone(), Arc::clone(tick_batches));
         loop {
             if let Err(error) = runner.poll(&routes.scheduled(), &options.tenants).await {
                 tracing::warn!(%error, "failed to enqueue scheduled events; will retry");
@@ -408,10 +416,10 @@ impl Supervisor {
 
     /// Makes the generations, the pools and the schedules read their state from the store again.
     fn reconcile_everything(&self) {
-        let Shared { wakeup, pools, schedules, .. } = &*self.shared;
+        let Shared { wakeup, pools, restart_schedules, .. } = &*self.shared;
         wakeup.notify_one();
         pools.packs().iter().for_each(|pack| pools.wake_or_start(pack));
-        schedules.restart.notify_one();
+        restart_schedules.notify_one();
     }
 
     /// Runs one supervision cycle: probes the store, reports pressure to the pools, restarts dead tasks, sweeps lanes
@@ -437,14 +445,23 @@ impl Supervisor {
 
     async fn maintain_pools(&self) {
         let store_error = self.shared.deps.store.check_reachable().await.err();
-        let probe = if store_error.is_none() { ProbeStatus::Succeeded } else { ProbeStatus::Failed };
+        let status = if store_error.is_none() { ProbeStatus::Succeeded } else { ProbeStatus::Failed };
         self.record_store_probe(store_error);
-        self.shared.pools.maintain(self.shared.probes.measure(probe));
-        if probe == ProbeStatus::Succeeded {
-            self.check_preconditions().await;
-            self.record_stale_rows().await;
-            self.sweep().await;
-            self.record_legacy_completions().await;
+        let Shared { deps: SupervisorDeps { store, env, .. }, pools, probes, sweeper, .. } = &*self.shared;
+        pools.maintain(probes.measure(status));
+        if status == ProbeStatus::Failed {
+            return;
+        }
+        self.check_preconditions().await;
+        // These are the work items whose lease has expired, and that are waiting to be reclaimed.
+        for pack in pools.packs() {
+            if let Some(rows) = probe("count of stale runs", store.processing_rows(&pack, env.now())).await {
+                gauge!("forebay_stale_rows", "pack" => pack.to_string()).set(rows.stale as f64);
+            }
+        }
+        probe("lane sweep", sweeper.tick(store)).await;
+        for pack in pools.preconditions().legacy_packs() {
+            probe("recording of legacy completions", store.record_legacy_completions(&pack, env)).await;
         }
     }
 
@@ -453,33 +470,6 @@ impl Supervisor {
         self.shared.pools.check_preconditions().await;
         if self.shared.pools.preconditions().has_pending_scan() {
             self.shared.wakeup.notify_one();
-        }
-    }
-
-    async fn record_legacy_completions(&self) {
-        let SupervisorDeps { store, env, .. } = &self.shared.deps;
-        for pack in self.shared.pools.preconditions().legacy_packs() {
-            if let Ok(Err(error)) = timeout(PROBE_TIMEOUT, store.record_legacy_completions(&pack, env)).await {
-                tracing::debug!(%pack, %error, "failed to record the events that legacy workers completed");
-            }
-        }
-    }
-
-    async fn sweep(&self) {
-        match timeout(PROBE_TIMEOUT, self.shared.sweeper.tick(&self.shared.deps.store)).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::debug!(%error, "lane sweep failed"),
-            Err(_) => tracing::debug!("lane sweep timed out"),
-        }
-    }
-
-    /// Updates the gauge of work items whose lease has expired and that are waiting to be reclaimed.
-    async fn record_stale_rows(&self) {
-        for pack in self.shared.pools.packs() {
-            let now = self.shared.deps.env.now();
-            if let Ok(Ok(rows)) = timeout(PROBE_TIMEOUT, self.shared.deps.store.processing_rows(&pack, now)).await {
-                gauge!("forebay_stale_rows", "pack" => pack.to_string()).set(rows.stale as f64);
-            }
         }
     }
 

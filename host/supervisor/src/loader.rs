@@ -3,9 +3,11 @@
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_store::{Store, StoreError};
-use forebay_wasm::{GenerationError, GuestHost, LoadError, LoadedGeneration, PackFile, parse_manifest};
+use forebay_wasm::{GenerationError, GuestHost, LoadedGeneration, PackFile, parse_manifest};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
+
+use super::error::RolloutError;
 
 /// Maximum number of components that are read from the store and not loaded yet. The limit applies separately to those
 /// that need compiling, so that the others never wait for a compilation.
@@ -16,42 +18,6 @@ const UNNUMBERED: GenerationNumber = GenerationNumber(0);
 
 /// Identifies a generation by pack and number.
 pub(super) type GenerationKey = (PackName, GenerationNumber);
-
-/// Error loading a stored generation.
-pub(super) enum GenerationLoadError {
-    /// Permanent failure. Retrying would give the same result.
-    Permanent(String),
-    /// Transient store failure. The next reconciliation retries the load.
-    Store(StoreError),
-    /// The compilation was interrupted, through no fault of the pack.
-    Interrupted(String),
-}
-
-impl From<GenerationError> for GenerationLoadError {
-    fn from(error: GenerationError) -> Self {
-        match error {
-            GenerationError::Rejected(error) => error.into(),
-            GenerationError::Interrupted(_) => GenerationLoadError::Interrupted(error.to_string()),
-        }
-    }
-}
-
-impl From<LoadError> for GenerationLoadError {
-    fn from(error: LoadError) -> Self {
-        GenerationLoadError::Permanent(error.to_string())
-    }
-}
-
-impl From<StoreError> for GenerationLoadError {
-    fn from(error: StoreError) -> Self {
-        match error {
-            StoreError::InvalidState(reason) | StoreError::Rejected(reason) | StoreError::Unstorable(reason) => {
-                GenerationLoadError::Permanent(reason)
-            }
-            error => GenerationLoadError::Store(error),
-        }
-    }
-}
 
 /// Compiles generations without registering them for execution. Clones share the concurrency limit.
 #[derive(Clone)]
@@ -69,23 +35,37 @@ impl Loader {
     }
 
     /// Reads a generation from the store and loads it into the guest engine.
+    ///
+    /// # Errors
+    ///
+    /// [`RolloutError::Rejected`] if retrying would give the same result. Any other error is transient.
     pub(super) async fn load_stored(
         &self,
         (pack, number): &GenerationKey,
-    ) -> Result<Arc<LoadedGeneration>, GenerationLoadError> {
-        let Some(generation) = self.store.generation(pack, *number).await? else {
-            return Err(GenerationLoadError::Permanent("generation not found in the store".to_owned()));
+    ) -> Result<Arc<LoadedGeneration>, RolloutError> {
+        let Some(generation) = self.store.generation(pack, *number).await.map_err(classify)? else {
+            return Err(RolloutError::Rejected("generation not found in the store".to_owned()));
         };
         let manifest = Arc::new(parse_manifest(&generation.manifest)?);
         let is_cached = manifest.forward.is_some() || self.guests.is_compiled(&generation.component_digest);
         let permits = if is_cached { &self.cached_loads } else { &self.compiling_loads };
         let _permit = permits.acquire().await.expect("the semaphore is never closed");
-        let component = self.store.component(&generation).await?;
+        let component = self.store.component(&generation).await.map_err(classify)?;
         Ok(self.guests.load(generation.number, manifest, component).await?)
     }
 
     /// Loads a pack file that is not installed. The caller's upload permit bounds concurrency.
     pub(super) async fn load_file(&self, file: &PackFile) -> Result<Arc<LoadedGeneration>, GenerationError> {
         self.guests.load(UNNUMBERED, Arc::new(file.manifest.clone()), file.component.clone()).await
+    }
+}
+
+/// Tells a stored generation that can never be read from a store that is unavailable.
+fn classify(error: StoreError) -> RolloutError {
+    match error {
+        StoreError::InvalidState(reason) | StoreError::Rejected(reason) | StoreError::Unstorable(reason) => {
+            RolloutError::Rejected(reason)
+        }
+        error => error.into(),
     }
 }

@@ -69,10 +69,10 @@ impl Pools {
         self.apply_verdicts();
     }
 
-    /// Wakes the pack's pool, or starts one if its preconditions are met.
+    /// Wakes the pack's pool after a change that the queue does not signal, or starts one if its preconditions are met.
     pub(super) fn wake_or_start(&self, pack: &PackName) {
         if let Some(pool) = self.state.lock().pools.get(pack) {
-            return pool.wake();
+            return pool.handle.wake();
         }
         self.apply_verdicts();
     }
@@ -82,7 +82,7 @@ impl Pools {
         let mut state = self.state.lock();
         state.pressure = pressure;
         for pool in state.pools.values_mut() {
-            pool.set_pressure(pressure);
+            pool.handle.set_host_pressure(pressure);
             pool.ensure_running(&self.options.claim);
         }
     }
@@ -94,7 +94,7 @@ impl Pools {
         id: WorkItemId,
         class: QueueClass,
     ) -> Option<ManualClaimResult> {
-        let reply = self.state.lock().pools.get(pack)?.run_next(id, class)?;
+        let reply = self.state.lock().pools.get(pack)?.handle.request_claim(id, class)?;
         match timeout(RUN_NEXT_TIMEOUT, reply).await {
             Ok(Ok(result)) => Some(result),
             // The scheduler stopped, or no executor became free before the timeout.
@@ -167,7 +167,7 @@ impl Pools {
             let idle = !state.pools.contains_key(&pack) && !state.stopping.contains_key(&pack);
             if idle && self.preconditions.verdict(&pack) == Verdict::Met {
                 let pool = Pool::start(self.options.claim.clone(), self.executor_deps(&pack));
-                pool.set_pressure(state.pressure);
+                pool.handle.set_host_pressure(state.pressure);
                 state.pools.insert(pack, pool);
             }
         }

@@ -17,7 +17,7 @@ use forebay_store::{CoverageScan, Store};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use super::PROBE_TIMEOUT;
+use super::{PROBE_TIMEOUT, probe};
 
 /// Maximum number of coverage scans per tick. Progress is saved after each scan, so a later failure does not lose it.
 const COVERAGE_SCANS_MAX: usize = 5;
@@ -69,14 +69,11 @@ impl Preconditions {
             self.state.lock().claims = ClaimCheck::Failed(finding.with_remedy("use one that does"));
             return;
         }
-        match timeout(PROBE_TIMEOUT, store.check_claims()).await {
-            Ok(Ok(None)) => self.state.lock().claims = ClaimCheck::Passed,
-            Ok(Ok(Some(gap))) => self.state.lock().claims = ClaimCheck::Failed(gap),
-            Ok(Err(error)) => tracing::debug!(%error, "claim prerequisite check failed"),
-            Err(_) => tracing::debug!("claim prerequisite check timed out"),
+        if let Some(gap) = probe("claim prerequisite check", store.check_claims()).await {
+            self.state.lock().claims = gap.map_or(ClaimCheck::Passed, ClaimCheck::Failed);
         }
         let was_failing = std::mem::take(&mut self.state.lock().scan_failed);
-        if let Ok(Ok(packs)) = timeout(PROBE_TIMEOUT, store.legacy_packs()).await {
+        if let Some(packs) = probe("check for legacy packs", store.legacy_packs()).await {
             self.state.lock().legacy_packs = Some(packs);
         }
         for _ in 0..COVERAGE_SCANS_MAX {

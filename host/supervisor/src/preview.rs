@@ -22,7 +22,7 @@ use super::playback::{Playback, Played};
 use super::rollout::{UploadPermit, parse_pack_file, require_generation};
 
 /// Maximum number of differences reported in detail. The rest are only counted.
-pub const REPORTED_DIFFERENCES_MAX: usize = 100;
+const REPORTED_DIFFERENCES_MAX: usize = 100;
 /// Maximum number of concurrent flows. Kept low to leave capacity for live events.
 const CONCURRENT_FLOWS_MAX: usize = 2;
 

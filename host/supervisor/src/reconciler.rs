@@ -11,7 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::SupervisorDeps;
-use super::loader::{GenerationKey, GenerationLoadError, Loader};
+use super::error::RolloutError;
+use super::loader::{GenerationKey, Loader};
 use super::pools::Pools;
 use super::routes::Routes;
 use super::tasks::TaskSet;
@@ -96,11 +97,7 @@ impl Reconciler {
     }
 
     /// Loads and registers a generation unless it is already loaded.
-    pub(super) async fn ensure_loaded(
-        &self,
-        pack: &PackName,
-        number: GenerationNumber,
-    ) -> Result<(), GenerationLoadError> {
+    pub(super) async fn ensure_loaded(&self, pack: &PackName, number: GenerationNumber) -> Result<(), RolloutError> {
         if self.generations.get(pack, number).is_none() {
             let loaded = self.loader.load_stored(&(pack.clone(), number)).await?;
             self.register_generation(pack, number, loaded);
@@ -183,20 +180,18 @@ impl Reconciler {
     }
 
     async fn load(self: Arc<Self>, key: GenerationKey) {
+        let generation = generation_label(&key.0, key.1);
         match self.loader.load_stored(&key).await {
-            Ok(generation) => self.register_generation(&key.0, key.1, generation),
-            Err(GenerationLoadError::Permanent(reason)) => {
-                tracing::error!(generation = %generation_label(&key.0, key.1), reason, "failed to load generation");
+            Ok(loaded) => self.register_generation(&key.0, key.1, loaded),
+            Err(RolloutError::Rejected(reason)) => {
+                tracing::error!(%generation, reason, "failed to load generation");
                 self.state.lock().unloadable.insert(key.clone(), reason);
             }
-            Err(GenerationLoadError::Interrupted(reason)) => {
-                let generation = generation_label(&key.0, key.1);
+            Err(RolloutError::Interrupted(reason)) => {
                 tracing::warn!(%generation, reason, "failed to compile generation; will retry");
                 env::sleep(RECOMPILE_DELAY).await;
             }
-            Err(GenerationLoadError::Store(error)) => {
-                tracing::warn!(generation = %generation_label(&key.0, key.1), %error, "failed to read generation from the store; will retry");
-            }
+            Err(error) => tracing::warn!(%generation, %error, "failed to read generation from the store; will retry"),
         }
         self.state.lock().loading.remove(&key);
     }

@@ -66,14 +66,10 @@ pub struct RetentionOptions {
 /// Deletes terminal rows past their retention period. Clones share the same state.
 #[derive(Clone)]
 pub struct RetentionTask {
-    shared: Arc<Shared>,
-}
-
-struct Shared {
     options: RetentionOptions,
     store: Store,
     env: Env,
-    state: Mutex<State>,
+    state: Arc<Mutex<State>>,
 }
 
 #[derive(Debug, Default)]
@@ -116,12 +112,12 @@ pub struct RetentionProgress {
 impl RetentionTask {
     /// Creates the task. Call [`run`](Self::run) to start it.
     pub fn new(options: RetentionOptions, store: Store, env: Env) -> Self {
-        Self { shared: Arc::new(Shared { options, store, env, state: Mutex::default() }) }
+        Self { options, store, env, state: Arc::default() }
     }
 
     /// Returns the configured retention periods.
     pub fn policy(&self) -> &RetentionPeriods {
-        &self.shared.options.policy
+        &self.options.policy
     }
 
     /// Runs until `stop` is cancelled.
@@ -140,17 +136,17 @@ impl RetentionTask {
 
     /// Processes one page if one is due, and returns the time to wait before the next call.
     pub async fn tick(&self) -> Duration {
-        if self.shared.store.tenants().is_on_hold() {
+        if self.store.tenants().is_on_hold() {
             return RETRY_DELAY;
         }
-        let monotonic = self.shared.env.clock.monotonic();
+        let monotonic = self.env.clock.monotonic();
         let (category, cursor) = match self.next_page(monotonic) {
             Ok(position) => position,
             Err(pause) => return pause,
         };
         match self.purge(category, cursor).await {
             Ok(page) => {
-                let elapsed = self.shared.env.clock.monotonic().saturating_sub(monotonic);
+                let elapsed = self.env.clock.monotonic().saturating_sub(monotonic);
                 if page.is_some_and(|page| self.record_page(category, &page)) {
                     self.record_oldest_ages().await;
                     if let Err(error) = self.discard_unused_blobs().await {
@@ -172,12 +168,12 @@ impl RetentionTask {
     /// Deletes one page. A pass begins with source state, the audit log, parked events, rate buckets, used
     /// signatures, the steps of deleted runs and the counters of old generations, for which this returns `None`.
     async fn purge(&self, category: usize, cursor: Option<RetentionCursor>) -> Result<Option<PurgePage>, StoreError> {
-        let store = &self.shared.store;
-        let now = self.shared.env.now();
+        let store = &self.store;
+        let now = self.env.now();
         if (category, cursor) == (0, None) {
             let states = store.purge_states(now).await?;
             counter!(REMOVED, "kind" => "states").increment(states as u64);
-            let entries = store.purge_audit(self.shared.options.audit, now).await?;
+            let entries = store.purge_audit(self.options.audit, now).await?;
             counter!(REMOVED, "kind" => "audit_entries").increment(entries as u64);
             let parked = store.purge_parked(self.policy().events, now).await?;
             counter!(REMOVED, "kind" => "parked_events").increment(parked as u64);
@@ -193,11 +189,11 @@ impl RetentionTask {
 
     /// Ends a pass by discarding the blobs of the runs that are gone, and those that attempts have left behind.
     async fn discard_unused_blobs(&self) -> Result<(), StoreError> {
-        let clock = &self.shared.env.clock;
+        let clock = &self.env.clock;
         let mut cursor = None;
         loop {
             let started_at = clock.monotonic();
-            cursor = self.shared.store.discard_unused_blobs(cursor).await?;
+            cursor = self.store.discard_unused_blobs(cursor).await?;
             if cursor.is_none() {
                 return Ok(());
             }
@@ -207,8 +203,8 @@ impl RetentionTask {
 
     /// Returns the current phase and counters.
     pub fn progress(&self) -> RetentionProgress {
-        let monotonic = self.shared.env.clock.monotonic();
-        let state = self.shared.state.lock();
+        let monotonic = self.env.clock.monotonic();
+        let state = self.state.lock();
         let phase = if state.clocks.is_none() || self.time_until_stable(&state, monotonic).is_some() {
             RetentionPhase::Waiting
         } else if state.position.is_some() {
@@ -221,7 +217,7 @@ impl RetentionTask {
 
     /// Returns the policy, the store's backlog and the task's progress.
     pub async fn status(&self) -> Result<Retention, StoreError> {
-        let retained = self.shared.store.retention_stats(self.policy(), self.shared.env.now()).await?;
+        let retained = self.store.retention_stats(self.policy(), self.env.now()).await?;
         let RetentionPeriods { events, messages, failed } = *self.policy();
         let days = |period: Duration| period.as_secs() / DAY.as_secs();
         let days = RetentionDays { events: days(events), messages: days(messages), failed: failed.map(days) };
@@ -232,8 +228,8 @@ impl RetentionTask {
 
     /// Returns the category index and cursor of the next page, or `Err` with the time to wait.
     fn next_page(&self, monotonic: Duration) -> Result<(usize, Option<RetentionCursor>), Duration> {
-        let mut state = self.shared.state.lock();
-        state.detect_clock_jump(self.shared.env.now(), monotonic);
+        let mut state = self.state.lock();
+        state.detect_clock_jump(self.env.now(), monotonic);
         if let Some(pause) = self.time_until_stable(&state, monotonic) {
             return Err(pause);
         }
@@ -249,7 +245,7 @@ impl RetentionTask {
     /// Returns how much longer the clock must stay stable, or `None` if deletion may proceed.
     fn time_until_stable(&self, state: &State, monotonic: Duration) -> Option<Duration> {
         let stable_for = monotonic.saturating_sub(state.stable_since);
-        self.shared.options.start_after.checked_sub(stable_for).filter(|remaining| !remaining.is_zero())
+        self.options.start_after.checked_sub(stable_for).filter(|remaining| !remaining.is_zero())
     }
 
     /// Records the result of a page and advances the cursor. Returns `true` if the pass is complete.
@@ -258,7 +254,7 @@ impl RetentionTask {
         for (kind, rows) in [("events", events), ("runs", runs), ("messages", messages)] {
             counter!(REMOVED, "kind" => kind).increment(rows);
         }
-        let mut state = self.shared.state.lock();
+        let mut state = self.state.lock();
         state.removed += page.deleted;
         state.pass.scanned += page.scanned;
         state.pass.removed += page.deleted;
@@ -267,8 +263,8 @@ impl RetentionTask {
         if state.position.is_some() {
             return false;
         }
-        state.next_pass_at = self.shared.env.clock.monotonic() + PASS_INTERVAL;
-        state.last_pass = Some(CompletedPass { at: self.shared.env.now(), pass: state.pass });
+        state.next_pass_at = self.env.clock.monotonic() + PASS_INTERVAL;
+        state.last_pass = Some(CompletedPass { at: self.env.now(), pass: state.pass });
         let RetentionPass { scanned, removed: DeletedRows { events, runs, messages } } = state.pass;
         if scanned > 0 {
             tracing::info!(scanned, events, runs, messages, "retention pass completed");
@@ -286,8 +282,8 @@ impl RetentionTask {
         ];
         for (category, kind) in kinds {
             // On error, leave the gauge for the next pass to update.
-            let Ok(oldest) = self.shared.store.oldest_finished_at(category).await else { continue };
-            let age = oldest.map_or(Duration::ZERO, |oldest| self.shared.env.now().since(oldest));
+            let Ok(oldest) = self.store.oldest_finished_at(category).await else { continue };
+            let age = oldest.map_or(Duration::ZERO, |oldest| self.env.now().since(oldest));
             gauge!(OLDEST, "kind" => kind).set(age.as_secs_f64());
         }
     }

@@ -23,7 +23,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::dry_run::DryRunner;
 use super::error::RolloutError;
-use super::loader::{GenerationLoadError, Loader};
+use super::loader::Loader;
 use super::reconciler::Reconciler;
 use super::routes::Routes;
 
@@ -79,11 +79,11 @@ impl Rollouts {
     pub async fn install(&self, bytes: Bytes, _permit: &UploadPermit) -> Result<InstalledPack, RolloutError> {
         let file = parse_pack_file(bytes).await?;
         self.loader.load_file(&file).await?;
-        self.stage(file, InstallMode::Staged).await
+        Ok(self.stage(file, InstallMode::Staged).await?)
     }
 
     /// Stores a pack file as a generation.
-    pub(super) async fn stage(&self, file: PackFile, mode: InstallMode) -> Result<InstalledPack, RolloutError> {
+    pub(super) async fn stage(&self, file: PackFile, mode: InstallMode) -> Result<InstalledPack, StoreError> {
         let PackFile { manifest, manifest_text, component, digest } = file;
         let pack = manifest.name.clone();
         let now = self.env.now();
@@ -105,12 +105,7 @@ impl Rollouts {
         let rollouts = self.clone();
         let pack = pack.clone();
         let task = env::spawn("activation", async move { rollouts.switch_to(pack, number, expected).await });
-        match task.await {
-            Ok(switch) => switch,
-            Err(_) => Err(RolloutError::Store(StoreError::Unknown(
-                "the activation task panicked or was cancelled".to_owned(),
-            ))),
-        }
+        task.await.map_err(|_| StoreError::Unknown("the activation task panicked or was cancelled".to_owned()))?
     }
 
     async fn switch_to(
@@ -121,16 +116,12 @@ impl Rollouts {
     ) -> Result<Activation, RolloutError> {
         let generation = require_generation(&self.store, &pack, number).await?;
         self.check_route_conflicts(&generation).await?;
-        match self.reconciler.ensure_loaded(&pack, number).await {
-            Ok(()) => {}
-            Err(GenerationLoadError::Store(error)) => return Err(error.into()),
-            Err(GenerationLoadError::Interrupted(reason)) => return Err(RolloutError::Interrupted(reason)),
-            Err(GenerationLoadError::Permanent(reason)) => {
-                return Err(RolloutError::Rejected(format!(
-                    "failed to load generation {number} of pack `{pack}`; the active generation is unchanged: {reason}"
-                )));
-            }
-        }
+        self.reconciler.ensure_loaded(&pack, number).await.map_err(|error| match error {
+            RolloutError::Rejected(reason) => RolloutError::Rejected(format!(
+                "failed to load generation {number} of pack `{pack}`; the active generation is unchanged: {reason}"
+            )),
+            error => error,
+        })?;
         let now = self.env.now();
         let result = self.store.activate(&pack, Some(number), expected, now).await?;
         self.finish_switch(pack, Some(number), result).await

@@ -6,26 +6,20 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{self, AtomicU64};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use forebay_core::model::anomaly::Anomalies;
-use forebay_core::model::flow::tick_body;
-use forebay_core::model::ids::{EventId, ReceiptId, WorkItemId};
 use forebay_core::model::names::{PackName, TenantName};
-use forebay_core::model::pack::{Coalescing, GenerationNumber, Ordering, ReusedKey};
-use forebay_core::model::queue::QueueClass;
+use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::storage::QuotaLevel;
 use forebay_core::model::tenant::{TenantDirectory, TenantState};
 use forebay_core::model::time::Timestamp;
-use forebay_inbound::intake::ActiveGeneration;
+use forebay_inbound::intake::{ActiveGeneration, Recipient};
 use forebay_platform::env::Env;
 use forebay_platform::trace::{Span, SpanKind};
-use forebay_store::{NewEvent, RecordedTick, ScheduleId, ScheduleStatus, Store, StoreError, Webhook};
+use forebay_store::{RecordedTick, ScheduleId, ScheduleStatus, Store, StoreError, Webhook};
 use forebay_wasm::latest_tick;
 use futures_util::future::try_join_all;
-use sha2::{Digest, Sha256};
-use tokio::sync::Notify;
 
 /// Interval between checks for due ticks: half the shortest interval that a manifest can set.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -35,21 +29,6 @@ const BATCH_MAX: usize = 64;
 
 /// A recorded tick further ahead than this came from a wrong clock, and must not suspend the schedule until then.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(300);
-
-/// Lets the watchdog observe and restart a host's [`ScheduleRunner`].
-#[derive(Default)]
-pub(super) struct ScheduleHandle {
-    batches: Arc<AtomicU64>,
-    /// Notified to replace the runner with one that remembers nothing.
-    pub(super) restart: Notify,
-}
-
-impl ScheduleHandle {
-    /// Returns the number of batches of ticks that have been handled.
-    pub(super) fn batches(&self) -> u64 {
-        self.batches.load(atomic::Ordering::Relaxed)
-    }
-}
 
 /// Enqueues due ticks. It queries the store only when there are some.
 pub(super) struct ScheduleRunner {
@@ -96,13 +75,9 @@ pub(super) fn gets_ticks(tenants: &TenantDirectory, name: &TenantName, pack: &Pa
 }
 
 impl ScheduleRunner {
-    pub(super) fn new(store: Store, env: Env) -> Self {
-        Self { store, env, handled: HashMap::new(), settled: None, batches: Arc::default() }
-    }
-
-    /// Counts the runner's progress in `handle`.
-    pub(super) fn reporting_to(self, handle: &ScheduleHandle) -> Self {
-        Self { batches: Arc::clone(&handle.batches), ..self }
+    /// Creates a runner that counts the batches of ticks that it has handled in `batches`.
+    pub(super) fn new(store: Store, env: Env, batches: Arc<AtomicU64>) -> Self {
+        Self { store, env, handled: HashMap::new(), settled: None, batches }
     }
 
     /// Enqueues the latest tick of each schedule in each tenant, unless some host already has.
@@ -134,7 +109,7 @@ impl ScheduleRunner {
         }
         for batch in due.chunks(BATCH_MAX) {
             self.enqueue(batch).await?;
-            self.batches.fetch_add(1, atomic::Ordering::Relaxed);
+            self.batches.fetch_add(1, Ordering::Relaxed);
             for Tick { schedule, generation, at, .. } in batch {
                 self.handled.entry(schedule.tenant.clone()).or_default().insert(schedule.clone(), (*generation, *at));
             }
@@ -185,40 +160,12 @@ impl ScheduleRunner {
 
     fn webhook(&self, tick: &Tick) -> Webhook {
         let ScheduleId { tenant, pack, name } = tick.schedule.clone();
-        let now = self.env.now();
-        let body = tick_body(&name, tick.at);
-        let event = NewEvent {
-            id: EventId::new(now, self.env.id_entropy()),
-            work_item_id: WorkItemId::new(now, self.env.id_entropy()),
-            // Keys are unique per route, and two packs may use the same name for a schedule.
-            dedup_key: format!("{pack}@{}", tick.at.as_millis()),
-            source_key: Some(name.to_string()),
-            event_type: Some("tick".to_owned()),
-            anomalies: Anomalies::default(),
-            queue_class: QueueClass::Default,
-            payload_digest: Sha256::digest(&body).into(),
-            body,
-        };
         let mut span = Span::entry("schedule", SpanKind::Producer, None, Duration::ZERO);
         span.set("forebay.tenant", &tenant);
         span.set("forebay.pack", &pack);
         span.set("forebay.route", &name);
-        Webhook {
-            receipt_id: ReceiptId::new(now, self.env.id_entropy()),
-            tenant,
-            pack,
-            generation: tick.generation,
-            route: name,
-            content_type: "application/json".to_owned(),
-            headers: Vec::new(),
-            received_at: now,
-            ordering: Ordering::Source,
-            coalescing: Coalescing::LatestBySource,
-            reused_key: ReusedKey::NewEvent,
-            kind: forebay_store::WebhookKind::Tick,
-            trace: span.context(),
-            events: vec![event],
-        }
+        let recipient = Recipient { tenant, pack, generation: tick.generation };
+        Webhook { trace: span.context(), ..recipient.tick(name, tick.at, &self.env) }
     }
 }
 
@@ -238,7 +185,8 @@ mod tests {
         let active = [ActiveGeneration { pack: pack(), number: GenerationNumber(1), manifest }];
         let tenants = TenantDirectory::from_iter(["acme", "other"].map(|name| (name.parse().unwrap(), 1)));
         fixture.store.ensure_tenants(&tenants.configured(), fixture.now()).await.unwrap();
-        let mut hosts = [(); 3].map(|()| ScheduleRunner::new(fixture.store.clone(), fixture.env.clone()));
+        let mut hosts =
+            [(); 3].map(|()| ScheduleRunner::new(fixture.store.clone(), fixture.env.clone(), Arc::default()));
         try_join_all(hosts.iter_mut().map(|host| host.poll(&active, &tenants))).await.unwrap();
         fixture.store.stats().await.unwrap().work_items.values().sum()
     }

@@ -20,7 +20,6 @@ use forebay_store::{InstallMode, ServingGeneration, Store};
 use forebay_wasm::{PackFile, generation_label, parse_manifest};
 
 use super::SuperviseError;
-use super::error::RolloutError;
 use super::rollout::Rollouts;
 use super::routes::Routes;
 
@@ -139,9 +138,6 @@ async fn install_if_new(
     // The built-in flow cannot fail to load, so it needs no staging.
     let replaces = serving.filter(|_| !is_configured);
     let mode = if replaces.is_some() { InstallMode::Staged } else { InstallMode::Active };
-    let installation = rollouts.stage(file, mode).await.map_err(|error| match error {
-        RolloutError::Store(error) => SuperviseError::Store(error),
-        other => SuperviseError::Load(forebay_wasm::LoadError(other.to_string())),
-    })?;
+    let installation = rollouts.stage(file, mode).await?;
     Ok(replaces.map(|replaces| Staged { pack, number: installation.installed.number, replaces }))
 }

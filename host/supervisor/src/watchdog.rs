@@ -8,6 +8,7 @@
 //! [`STALL_AFTER`]: forebay_core::watchdog::STALL_AFTER
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use forebay_core::health::Finding;
@@ -25,7 +26,7 @@ use tokio::time::{Instant, timeout};
 
 use super::preconditions::Verdict;
 use super::schedules::gets_ticks;
-use super::{PROBE_TIMEOUT, Supervisor};
+use super::{Supervisor, probe};
 
 const OVERDUE: &str = "forebay_overdue_seconds";
 const REPAIRS: &str = "forebay_watchdog_repairs_total";
@@ -245,13 +246,13 @@ impl Watchdog {
         if first.is_none() {
             self.ticks_after = page.last().map(|last| last.schedule.tenant.clone());
         }
-        Ok(self.ticks.observe(first.map(|first| (first, shared.schedules.batches()))))
+        Ok(self.ticks.observe(first.map(|first| (first, shared.tick_batches.load(Ordering::Relaxed)))))
     }
 
     /// Measures how long read connections have missed a change of a gate or resource.
     async fn check_reads(&mut self, overview: &Overview) -> Duration {
         // A busy read pool proves nothing.
-        let version = timeout(PROBE_TIMEOUT, self.store.version_for_reads()).await.ok().and_then(Result::ok);
+        let version = probe("check of the read connections", self.store.version_for_reads()).await;
         self.reads.observe(version.filter(|version| *version < overview.version))
     }
 

@@ -5,16 +5,17 @@
 //! first thing that can depend on it: a later step, or the result of the run. [`Cursor`] makes these decisions.
 
 mod cursor;
+mod open;
 #[cfg(test)]
 mod tests;
 mod timer;
+mod unsent;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use sha2::{Digest, Sha256};
 
 pub use self::cursor::{Cursor, Next, Origin, StartError};
 pub use self::timer::HELD;
@@ -22,19 +23,15 @@ use super::header::Header;
 use super::ids::{MessageId, WorkItemId};
 use super::keys::RunKeys;
 use super::lineage::FamilyLimits;
-use super::message::{Lifecycle, MessageState, NewMessage};
+use super::message::{Lifecycle, MessageState};
 use super::names::{DestinationName, PackName};
 use super::pack::{DeclaredDestination, GuestLimits};
 use super::reading::Reading;
-use super::signal::{CallbackToken, SignalAddress};
-use super::step::{
-    ChildRun, Operation, Relation, Retries, StepCall, StepError, StepErrorKind, StepKind, StepRequest, StepResponse,
-    StepTag,
-};
+use super::signal::SignalAddress;
+use super::step::{ChildRun, Operation, StepError, StepErrorKind, StepKind, StepResponse};
 use super::time::{Due, Timestamp};
 use super::trace::TraceContext;
-use super::url;
-use super::url_mapping::{self, BaseUrls};
+use super::url_mapping::BaseUrls;
 
 /// Maximum number of steps in one page of a journal.
 pub const PAGE_STEPS: u32 = 256;
@@ -277,14 +274,6 @@ pub struct StepContext<'a> {
     pub now: Timestamp,
 }
 
-/// When a step's message is due.
-#[derive(Debug, Clone, Copy, Default)]
-struct Pacing {
-    delay: Duration,
-    /// Whether the whole lane waits that long.
-    throttles_lane: bool,
-}
-
 impl JournalUpdate {
     /// Makes the changes that the store makes, to all steps of a journal. The effects are left to the caller.
     pub fn apply(&self, steps: &mut Vec<Step>) {
@@ -371,136 +360,6 @@ impl Finished {
 
     fn succeeded(&self) -> bool {
         self.status.is_some_and(|status| status < 400)
-    }
-}
-
-impl StepContext<'_> {
-    fn message_id(self, number: u32, retries: u32) -> MessageId {
-        let digest = Sha256::new()
-            .chain_update(self.work_item.as_bytes())
-            .chain_update(number.to_be_bytes())
-            .chain_update(retries.to_be_bytes())
-            .finalize();
-        MessageId::new(self.now, std::array::from_fn(|index| digest[index]))
-    }
-
-    /// Gives a request for an absolute URL its destination, or else returns the error that ends its step.
-    fn resolve(self, operation: &mut Operation) -> Result<(), StepError> {
-        if let Operation::Request(StepRequest { destination, path, .. }) = operation
-            && url::is_absolute(path)
-        {
-            let resolved = url_mapping::resolve(self.destinations, self.base_urls, destination.as_ref(), path)
-                .map_err(|error| StepError { kind: StepErrorKind::Refused, message: error.to_string() })?;
-            *destination = Some(resolved.clone());
-        }
-        Ok(())
-    }
-
-    /// Returns the outcome of an operation that ends as soon as it is stored.
-    fn immediate_outcome(self, number: u32, operation: &Operation) -> Option<StepOutcome> {
-        match operation {
-            Operation::Callback => Some(match self.public_url {
-                Some(base) => Ok(StepResponse::ok(CallbackToken::new(self.work_item, number, &self.entropy).url(base))),
-                None => Err(StepError {
-                    kind: StepErrorKind::Refused,
-                    message: "a callback URL needs the host's address: set `intake.public_url`".to_owned(),
-                }),
-            }),
-            Operation::Signal { .. }
-            | Operation::Respond(_)
-            | Operation::Child(ChildRun { relation: Relation::Successor, .. }) => {
-                Some(Ok(StepResponse::ok(Bytes::new())))
-            }
-            Operation::Timer(_) => Some(timer_outcome(StepKind::Timer)),
-            Operation::Request(_)
-            | Operation::Sleep(_)
-            | Operation::Wait { .. }
-            | Operation::Child(_)
-            | Operation::Records { .. } => None,
-        }
-    }
-
-    fn effect(self, step: &Step) -> Option<Effect> {
-        let number = step.number;
-        Some(match &step.operation {
-            Operation::Wait { address, timeout } => {
-                let bytes_max = self.limits.response_bytes;
-                Effect::Wait { number, address: address.clone(), timeout: *timeout, bytes_max }
-            }
-            Operation::Child(child) => Effect::Child {
-                number,
-                id: child_id(step.idempotency_key),
-                replay_id: child_id(step.message),
-                child: child.clone(),
-                limits: self.limits.into(),
-                trace: None,
-            },
-            Operation::Signal { address, body } => {
-                Effect::Signal { id: step.idempotency_key, address: address.clone(), body: body.clone(), trace: None }
-            }
-            Operation::Respond(_) => Effect::Respond(number),
-            Operation::Records { body, .. } => {
-                Effect::Records { number, id: step.message, call: body.clone(), bytes_max: self.limits.response_bytes }
-            }
-            Operation::Request(_) | Operation::Sleep(_) | Operation::Callback | Operation::Timer(_) => return None,
-        })
-    }
-
-    /// Returns the message that carries the step's request, or is its timer.
-    fn message(self, step: &Step, pacing: Pacing) -> Option<NewMessage> {
-        match step.operation.request() {
-            Some(request) => Some(self.request_message(step, request.clone(), pacing)),
-            None => step.operation.kind().has_timer().then(|| self.timer_message(step)),
-        }
-    }
-
-    fn request_message(
-        self,
-        step: &Step,
-        request: StepRequest,
-        Pacing { delay, throttles_lane }: Pacing,
-    ) -> NewMessage {
-        let StepRequest { destination, method, path, content_type, headers, body, report_uncertain, mut options } =
-            request;
-        let destination = destination.expect("a request without a destination is refused");
-        if let Some(declared) = self.destinations.iter().find(|declared| declared.name == destination) {
-            options.timeout = options.timeout.or(declared.timeout);
-            options.retries = options.retries.or(&declared.retries);
-            options.hosts.clone_from(&declared.hosts);
-        }
-        if self.overridden.contains(&destination) {
-            options.retries = Retries::default();
-        }
-        let expire_at = options.retries.time.map_or(self.expire_at, |time| self.expire_at.min(self.now + delay + time));
-        let response_bytes_max = self.limits.response_bytes;
-        let blob_bytes_max = self.limits.blob_bytes;
-        let tag = StepTag { number: step.number, report_uncertain, throttles_lane, is_timer: false };
-        NewMessage {
-            id: step.message,
-            destination,
-            body,
-            content_type,
-            headers,
-            ordering_key: None,
-            idempotency_key: Some(step.idempotency_key.to_string()),
-            due_at: self.now + delay,
-            due_after: Some(delay),
-            expire_at: Some(expire_at),
-            action: None,
-            step: Some(StepCall { tag, method, path, response_bytes_max, blob_bytes_max, options }),
-            trace: None,
-        }
-    }
-
-    fn timer_message(self, step: &Step) -> NewMessage {
-        let due = step.operation.due().unwrap_or(Due::At(self.expire_at));
-        let tag = StepTag { number: step.number, is_timer: true, ..StepTag::default() };
-        NewMessage {
-            due_at: due.at(self.now),
-            due_after: due.delay(),
-            step: Some(StepCall { tag, ..StepCall::default() }),
-            ..NewMessage::new(step.message, DestinationName::for_timers(self.pack), "", Bytes::new(), self.now)
-        }
     }
 }
 

@@ -113,7 +113,7 @@ pub(super) async fn run(runner: &FlowRunner, recorder: &Recorder, resident: Arc<
     let Some(run) = guard.run.as_mut().filter(|run| !run.is_ahead) else { return };
     let cursor = run.execution.cursor_mut();
     answers.retain(|answer| cursor.awaits(answer.number, answer.outcome.record.id));
-    let journal = StoredJournal::new(recorder.store.clone(), run.item.id);
+    let journal = StoredJournal::new(runner.deps.service.repository.clone(), run.item.id);
     if answers.is_empty() || !journal.read_earlier_outcomes(cursor, answers.len()).await {
         return;
     }

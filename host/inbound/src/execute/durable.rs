@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::event::Event;
-use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::failure::{Failure, FailureClass, truncate_message};
 use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::journal::{
     Cursor, JournalHead, JournalUpdate, Origin, PAGE_STEPS, RecordedInput, StepContext,
@@ -23,15 +23,17 @@ use forebay_core::model::time::Timestamp;
 use forebay_core::model::url_mapping;
 use forebay_core::model::work_item::ClaimedWorkItem;
 use forebay_platform::env::Entropy;
+use forebay_store::Disposition;
 use forebay_tenants::Settings;
 use forebay_wasm::{
     Deadline, Invocation, JournalSource, LogBuffer, RandomSeed, Run, RunOutcome, StateChange, describe_operation,
+    ignored_digest,
 };
 
 use super::flow::Flow;
 use super::input::Input;
 use super::occupancy::OccupiedSlot;
-use super::outcome::{ExecutionOutcome, OutputKeys};
+use super::outcome::{Emitter, OutputKeys, without_output};
 use super::reads::ReadTransport;
 
 /// A run stays in memory for a sleep or timeout of at most this length.
@@ -47,7 +49,8 @@ pub(super) struct Start {
     seed: RandomSeed,
     seen: RecordedInput,
     began_at: Timestamp,
-    is_resumed: bool,
+    /// Whether the flow has suspended before, in which case its input and reads are already recorded.
+    pub(super) is_resumed: bool,
     cursor: Cursor,
     log: LogBuffer,
 }
@@ -102,13 +105,14 @@ pub(super) fn final_input(seen: &RecordedInput) -> Option<RecordedInput> {
 }
 
 impl Start {
-    /// Prepares an execution, and takes the first page of the journal out of `input`.
+    /// Prepares an execution that collects its log lines in `log`, and takes the first page of the journal out of `input`.
     pub(super) fn new(
         item: &ClaimedWorkItem,
         input: &mut Input,
         flow: Arc<dyn Flow>,
         seed: RandomSeed,
         settings: Option<Arc<Settings>>,
+        log: LogBuffer,
         now: Timestamp,
     ) -> Result<Self, Failure> {
         let page = std::mem::take(&mut input.journal.steps);
@@ -126,12 +130,7 @@ impl Start {
         let seen = seen_input(input, flow.manifest(), settings, now);
         let began_at = input.journal.began_at.unwrap_or(now);
         let cursor = Cursor::new(origin, page, began_at).with_cancellation(item.cancellation);
-        Ok(Self { flow, seed, seen, began_at, is_resumed, cursor, log: LogBuffer::default() })
-    }
-
-    /// Makes the execution collect its log lines in `log`.
-    pub(super) fn with_log(self, log: LogBuffer) -> Self {
-        Self { log, ..self }
+        Ok(Self { flow, seed, seen, began_at, is_resumed, cursor, log })
     }
 
     /// Returns the arguments for the guest.
@@ -147,11 +146,6 @@ impl Start {
             log: Some(&self.log),
             ..Invocation::new(&input.event, item.attempt)
         }
-    }
-
-    /// Returns `true` if the flow has suspended before, in which case its input and reads are already recorded.
-    pub(super) fn is_resumed(&self) -> bool {
-        self.is_resumed
     }
 
     /// Calls `prepare`, and returns the keys to read.
@@ -219,14 +213,14 @@ impl Execution {
         self.run.park();
     }
 
-    /// Determines what to commit once the run has advanced as far as it can.
+    /// Determines what to commit once the run has advanced as far as it can: a suspension, or that it is done.
     pub(super) async fn conclude(
         &mut self,
         item: &ClaimedWorkItem,
         event: &Event,
         journal: &dyn JournalSource,
         host: HostContext<'_>,
-    ) -> Result<ExecutionOutcome, Failure> {
+    ) -> Result<Disposition, Failure> {
         let manifest = Arc::clone(&self.manifest);
         let limits = manifest.limits;
         // A retry that the flow requests is stored like a new step.
@@ -254,7 +248,7 @@ impl Execution {
         if self.run.cursor.needs_entropy() {
             host.entropy.fill(&mut context.entropy);
         }
-        let failure = match self.progress(event, journal, context).await {
+        let failure = match self.progress(item, event, journal, context).await {
             Err(failure) if failure.class != FailureClass::NotRun => failure,
             result => return result,
         };
@@ -269,9 +263,7 @@ impl Execution {
         let has_outstanding = cursor.outstanding().any(|kind| kind == StepKind::Request);
         let unseen = cursor.started();
         if has_outstanding || (is_recorded && has_unfinished_request(journal, unseen).await?) {
-            let messages = Vec::new();
-            let changes = FlowChanges::default();
-            return Ok(ExecutionOutcome::Suspended { messages, reads: RecordedReads::NONE, changes });
+            return Ok(Disposition::Wait { messages: Vec::new(), reads: RecordedReads::NONE, changes: Box::default() });
         }
         // Once the flow knows of its cancellation, any other failure is one of its compensation, and must be seen.
         let is_cancelled = if cursor.knows_cancellation() {
@@ -282,7 +274,14 @@ impl Execution {
         if !is_cancelled {
             return Err(failure);
         }
-        Ok(ExecutionOutcome::Cancelled { reason: failure.message, journal: self.run.cursor.abandonment() })
+        let journal = Some(cursor.abandonment());
+        let changes = FlowChanges { journal, cancellation: Some(Cancellation::Completed), ..FlowChanges::default() };
+        Ok(without_output(failure.message, false, changes))
+    }
+
+    /// Returns the source of the idempotency keys of the run's output.
+    pub(super) fn output_keys(&self) -> OutputKeys {
+        OutputKeys { run: self.keys, is_forward: self.manifest.forward.is_some() }
     }
 
     /// Returns `true` if a new step has an absolute URL that the tenant's current base URLs leave without a destination.
@@ -338,10 +337,11 @@ impl Execution {
     /// Returns the suspension or completion that the guest asks for.
     async fn progress(
         &mut self,
+        item: &ClaimedWorkItem,
         event: &Event,
         journal: &dyn JournalSource,
         context: StepContext<'_>,
-    ) -> Result<ExecutionOutcome, Failure> {
+    ) -> Result<Disposition, Failure> {
         let output = match self.run.outcome().cloned().transpose()? {
             None | Some(RunOutcome::Unanswered) => None,
             Some(RunOutcome::Cancelled { reason }) => return Err(Failure::new(FailureClass::Rejected, reason)),
@@ -359,19 +359,21 @@ impl Execution {
             return Err(repeated_write(journal, number, &instead).await);
         }
         match output.and_then(|output| Some((output, cursor.completion(context)?))) {
-            Some((output, (update, steps))) => self.complete(output, update, steps, event, context.now),
+            Some((output, (update, steps))) => self.complete(output, update, steps, item, event, context.now),
             None => Ok(self.suspend(context)),
         }
     }
 
+    /// `steps` are the timers of the steps that the flow started and did not wait for.
     fn complete(
         &self,
         outcome: RunOutcome,
         update: JournalUpdate,
         steps: Vec<NewMessage>,
+        item: &ClaimedWorkItem,
         event: &Event,
         now: Timestamp,
-    ) -> Result<ExecutionOutcome, Failure> {
+    ) -> Result<Disposition, Failure> {
         // A flow that has finished without learning of its cancellation has succeeded.
         let is_cancelled = self.run.cursor.knows_cancellation();
         let mut changes = FlowChanges {
@@ -382,16 +384,21 @@ impl Execution {
         };
         let reads = self.unrecorded.clone().map_or(RecordedReads::NONE, RecordedReads::new);
         match outcome {
-            RunOutcome::Ignored { reason } => Ok(ExecutionOutcome::Ignored { reason, steps, reads, changes }),
+            RunOutcome::Ignored { reason } => {
+                let record = RunRecord { output_digest: ignored_digest(&reason), reads };
+                let note = Some(truncate_message(reason));
+                Ok(Disposition::Done { note, ignored: true, messages: steps, record, changes: changes.boxed() })
+            }
             RunOutcome::Completed(output) => {
-                let record = Box::new(RunRecord { output_digest: output.digest(), reads });
+                let record = RunRecord { output_digest: output.digest(), reads };
                 changes.state = state_change(output.state, event, &self.manifest, now)?;
                 changes.result = output.result;
-                let note = output.note;
-                let messages = output.messages;
-                let timers = output.timers;
-                let keys = OutputKeys { run: self.keys, is_forward: self.manifest.forward.is_some() };
-                Ok(ExecutionOutcome::Completed { note, messages, timers, keys, steps, record, changes })
+                let emitter = Emitter::new(item, event, record.output_digest);
+                let mut messages = emitter.messages(output.messages, now);
+                messages.extend(emitter.timers(output.timers, self.keys, &mut changes, now));
+                messages.extend(steps);
+                let note = output.note.map(truncate_message);
+                Ok(Disposition::Done { note, ignored: false, messages, record, changes: changes.boxed() })
             }
             RunOutcome::Cancelled { .. } | RunOutcome::Unanswered | RunOutcome::RetryStep { .. } => {
                 unreachable!("the flow has an output")
@@ -399,14 +406,14 @@ impl Execution {
         }
     }
 
-    fn suspend(&self, context: StepContext<'_>) -> ExecutionOutcome {
+    fn suspend(&self, context: StepContext<'_>) -> Disposition {
         let (mut update, messages) = self.run.cursor.suspension(context);
         let records = self.unrecorded.iter().flatten().flat_map(|reading| &reading.value);
         update.bytes += records.map(|value| value.len() as u64).sum::<u64>().cast_signed();
         let input = self.unrecorded.as_ref().map(|_| self.seen.clone());
         let reads = self.unrecorded.clone().map_or(RecordedReads::NONE, RecordedReads::Retained);
         let changes = FlowChanges { input, journal: Some(update), ..FlowChanges::default() };
-        ExecutionOutcome::Suspended { messages, reads, changes }
+        Disposition::Wait { messages, reads, changes: Box::new(changes) }
     }
 }
 

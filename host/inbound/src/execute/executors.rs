@@ -39,7 +39,7 @@ use super::heartbeat::WorkLeaseRenewer;
 use super::input::Input;
 use super::journal::StoredJournal;
 use super::leases::LeaseTable;
-use super::loader::{InputLoader, Inputs, LoadError, SMALL_BODY_BYTES, journal_memory};
+use super::loader::{InputLoader, Inputs, LoadError, SMALL_BODY_BYTES, journal_memory, size_hint};
 use super::metrics::{DrainProgress, ExecutorMetrics, StageTimes};
 use super::occupancy::Occupancy;
 use super::reads::{BatchReader, ReadBatcher, ReadTransport};
@@ -112,16 +112,6 @@ struct Shared {
     release: CancellationToken,
 }
 
-/// Result of waiting for a body permit.
-enum AcquireResult {
-    /// The row now has its permit.
-    Acquired(ClaimedRow),
-    /// The host is shutting down, so the row must be released.
-    ShuttingDown(ClaimedRow),
-    /// The lease was lost during the wait, so nothing may be recorded.
-    LeaseLost,
-}
-
 impl Executors {
     /// Creates executors with all slots free.
     pub fn new(deps: ExecutorDeps) -> Self {
@@ -145,8 +135,6 @@ impl Executors {
         let shares = Shape::ALL.map(|_| TenantShares::new(&tenants));
         let batch_reader =
             Arc::new(BatchReader::new(&deps.pack, Arc::clone(&deps.transport), tenants, deps.env.clone()));
-        let leases = LeaseTable::default();
-        let inputs = InputLoader::new(&deps);
         let deps = Arc::new(deps);
         let runner = FlowRunner {
             deps: Arc::clone(&deps),
@@ -154,21 +142,15 @@ impl Executors {
             metrics: metrics.clone(),
             release: release.clone(),
         };
-        let recorder = Recorder {
-            store: deps.service.repository.clone(),
-            lanes: deps.lanes.clone(),
-            env: deps.env.clone(),
-            retry: deps.options.retry,
-            metrics: metrics.clone(),
-        };
+        let recorder = Recorder { deps: Arc::clone(&deps), metrics: metrics.clone() };
         Self {
             shared: Arc::new_cyclic(|shared| Shared {
                 slots,
                 shares,
                 overdraft_shares,
                 body_budget,
-                leases,
-                inputs,
+                leases: LeaseTable::default(),
+                inputs: InputLoader { deps: Arc::clone(&deps) },
                 streaks: StreakLoader::new(),
                 runner,
                 recorder,
@@ -193,40 +175,20 @@ impl Executors {
         &self.shared.deps.service
     }
 
-    /// Returns the total number of slots.
-    pub fn slots(&self) -> u32 {
-        self.shared.slots.total()
-    }
-
-    /// Returns the number of free slots.
-    pub fn free_slots(&self) -> u32 {
-        self.shared.slots.free()
+    /// Returns the slots, which a scheduler reserves before it claims.
+    pub fn slots(&self) -> &Slots {
+        &self.shared.slots
     }
 
     /// Returns the current division of slots into shapes, based on the classes that loaded generations admit.
     pub fn layout(&self) -> Layout {
         let deps = &self.shared.deps;
-        Layout::new(deps.options.profile, self.slots(), deps.generations.queue_classes(&deps.pack))
-    }
-
-    /// Returns the number of free slots of `shape`.
-    pub fn free_slots_for(&self, layout: &Layout, shape: Shape) -> u32 {
-        self.shared.slots.free_for(layout, shape)
+        Layout::new(deps.options.profile, self.slots().total(), deps.generations.queue_classes(&deps.pack))
     }
 
     /// Returns the state that divides the slots of `shape` between tenants.
     pub fn shares(&self, shape: Shape) -> TenantShares {
         self.shared.shares[shape.index()].clone()
-    }
-
-    /// Returns the number of rows that occupy a slot or are waiting for their outcome to be recorded.
-    pub fn rows_in_flight(&self) -> u32 {
-        self.shared.slots.in_use()
-    }
-
-    /// Returns the maximum number of in-flight rows.
-    pub fn rows_in_flight_max(&self) -> u32 {
-        self.shared.slots.in_use_max()
     }
 
     /// Returns the pack's loaded generations.
@@ -244,36 +206,9 @@ impl Executors {
         &self.shared.metrics.progress
     }
 
-    /// Reserves `count` slots of `shape`, or returns `None` if fewer are free. Must not be called concurrently.
-    pub fn reserve(&self, layout: &Layout, shape: Shape, count: u32) -> Option<Reservation> {
-        self.shared.slots.reserve(layout, shape, count)
-    }
-
-    /// Returns the number of free overdraft slots, or `None` if the host has only one tenant.
-    pub(crate) fn free_overdraft_slots(&self) -> Option<u32> {
-        self.shared.slots.overdraft_free()
-    }
-
     /// Returns the state that confines a claim for overdraft slots to tenants below their share.
     pub(crate) fn overdraft_shares(&self) -> &TenantShares {
         &self.shared.overdraft_shares
-    }
-
-    /// Reserves `count` overdraft slots, or returns `None` if fewer are free.
-    pub(crate) fn reserve_overdraft(&self, count: u32) -> Option<Reservation> {
-        self.shared.slots.reserve_overdraft(count)
-    }
-
-    /// Like [`Self::slot_released`], but ignores slots that were only reserved, and finishing permits.
-    pub(crate) async fn execution_ended(&self) {
-        self.shared.slots.execution_ended().await;
-    }
-
-    /// Waits until a slot has been released since the previous call.
-    ///
-    /// May wake spuriously. Supports only one waiter at a time.
-    pub async fn slot_released(&self) {
-        self.shared.slots.released().await;
     }
 
     /// Sets the function that returns how many fresh rows an occupied slot may take on at this moment (PRS-1). It bounds
@@ -399,8 +334,11 @@ impl Shared {
         let acquisitions: FuturesUnordered<_> =
             rows.into_iter().zip(sizes).map(|(row, bytes)| self.acquire_body_permit(bytes, row)).collect();
         let mut chunks = acquisitions.ready_chunks(count);
-        while let Some(results) = chunks.next().await {
-            self.start_acquired(results).await;
+        while let Some(rows) = chunks.next().await {
+            let (ready, interrupted): (Vec<_>, Vec<_>) =
+                rows.into_iter().flatten().partition(|row| row.body_permit.is_some());
+            self.release_rows(interrupted).await;
+            self.load(ready).await;
         }
     }
 
@@ -410,7 +348,7 @@ impl Shared {
         let mut remaining = Vec::new();
         for row in rows {
             let tenant = Some(&row.item.tenant);
-            match self.inputs.size_hint(&row.item).and_then(|bytes| self.body_budget.try_acquire(tenant, bytes)) {
+            match size_hint(&row.item).and_then(|bytes| self.body_budget.try_acquire(tenant, bytes)) {
                 Some(permit) => ready.push(ClaimedRow { body_permit: Some(permit), ..row }),
                 None => remaining.push(row),
             }
@@ -433,59 +371,34 @@ impl Shared {
         large.into_iter().map(|row| ClaimedRow { body_permit: None, ..row }).chain(remaining).collect()
     }
 
-    async fn acquire_body_permit(&self, bytes: u64, row: ClaimedRow) -> AcquireResult {
+    /// Returns the row with its permit, or without one if the host is shutting down and the row must be released.
+    ///
+    /// Returns `None` if the lease was lost during the wait, so that nothing may be recorded.
+    async fn acquire_body_permit(&self, bytes: u64, row: ClaimedRow) -> Option<ClaimedRow> {
         if let Some(permit) = self.body_budget.try_acquire(Some(&row.item.tenant), bytes) {
-            return AcquireResult::Acquired(ClaimedRow { body_permit: Some(permit), ..row });
+            return Some(ClaimedRow { body_permit: Some(permit), ..row });
         }
         self.metrics.body_budget_waits.increment(1);
-        let permit = tokio::select! {
+        let body_permit = tokio::select! {
             biased;
-            () = row.lease.lost() => return AcquireResult::LeaseLost,
-            () = self.release.cancelled() => return AcquireResult::ShuttingDown(row),
-            permit = self.body_budget.acquire(Some(&row.item.tenant), bytes) => permit,
+            () = row.lease.lost() => return None,
+            () = self.release.cancelled() => None,
+            permit = self.body_budget.acquire(Some(&row.item.tenant), bytes) => Some(permit),
         };
-        AcquireResult::Acquired(ClaimedRow { body_permit: Some(permit), ..row })
+        Some(ClaimedRow { body_permit, ..row })
     }
 
-    /// Loads the rows that acquired a permit and releases those interrupted by shutdown.
-    async fn start_acquired(self: &Arc<Self>, results: Vec<AcquireResult>) {
-        let mut ready = Vec::new();
-        let mut to_release = Vec::new();
-        for result in results {
-            match result {
-                AcquireResult::Acquired(row) => ready.push(row),
-                AcquireResult::ShuttingDown(row) => to_release.push(row),
-                AcquireResult::LeaseLost => {}
-            }
-        }
-        self.release_rows(to_release).await;
-        if !ready.is_empty() {
-            self.load(ready).await;
-        }
-    }
-
-    /// Loads and starts the rows as a batch, or one by one if any of them is corrupt.
+    /// Loads and starts the rows as a batch, or one by one if any of them is corrupt, so that only that one fails.
     async fn load(self: &Arc<Self>, rows: Vec<ClaimedRow>) {
-        match self.inputs.load(&items(&rows)).await {
-            Ok(inputs) => self.execute_all(rows, inputs),
-            Err(LoadError::Unavailable) => self.release_rows(rows).await,
-            Err(LoadError::Corrupt) => {
-                for row in rows {
-                    self.load_one(row).await;
+        let mut batches = vec![rows];
+        while let Some(mut rows) = batches.pop().filter(|rows| !rows.is_empty()) {
+            match self.inputs.load(&items(&rows)).await {
+                Ok(inputs) => self.execute_all(rows, inputs),
+                Err(LoadError::Unavailable) => self.release_rows(rows).await,
+                Err(LoadError::Corrupt) if rows.len() > 1 => {
+                    batches.extend(rows.into_iter().rev().map(|row| vec![row]))
                 }
-            }
-        }
-    }
-
-    /// Loads and starts a single row, so that a corrupt Event fails only its own work item.
-    async fn load_one(self: &Arc<Self>, row: ClaimedRow) {
-        match self.inputs.load(&[&row.item]).await {
-            Ok(inputs) => self.execute_all(vec![row], inputs),
-            Err(LoadError::Unavailable) => self.release_rows(vec![row]).await,
-            Err(LoadError::Corrupt) => {
-                let shared = Arc::clone(self);
-                let task = shared.fail_without_input(row, "failed to decode the stored event");
-                drop(env::spawn_on(&self.deps.runtime, "executor", task));
+                Err(LoadError::Corrupt) => self.fail_without_input(rows.remove(0), "failed to decode the stored event"),
             }
         }
     }
@@ -494,11 +407,10 @@ impl Shared {
     fn execute_all(self: &Arc<Self>, rows: Vec<ClaimedRow>, mut inputs: Inputs) {
         let runtime = &self.deps.runtime;
         let mut ready = Vec::new();
-        let mut missing = Vec::new();
         for row in rows {
             match inputs.take(&row.item) {
                 Ok(input) => ready.push((row, input)),
-                Err(reason) => missing.push((row, reason)),
+                Err(reason) => self.fail_without_input(row, reason),
             }
         }
         let items_max = self.fresh_rows_max();
@@ -507,9 +419,6 @@ impl Shared {
         self.spawn_executions(alone);
         if !heads.is_empty() {
             drop(env::spawn_on(runtime, "executor streaks", Arc::clone(self).start_streaks(heads, items_max)));
-        }
-        for (row, reason) in missing {
-            drop(env::spawn_on(runtime, "executor", Arc::clone(self).fail_without_input(row, reason)));
         }
     }
 
@@ -557,15 +466,18 @@ impl Shared {
         join_all(rows.into_iter().map(|row| self.record(row, Disposition::Release, FailedHeadPolicy::DEFAULT))).await;
     }
 
-    /// Records a host failure for a row whose input could not be loaded.
-    async fn fail_without_input(self: Arc<Self>, row: ClaimedRow, reason: &'static str) {
+    /// Records a host failure, in the background, for a row whose input could not be loaded.
+    fn fail_without_input(self: &Arc<Self>, row: ClaimedRow, reason: &'static str) {
         let failure = Failure::new(FailureClass::Host, reason);
         self.metrics.record_failure(failure.class);
         let retry = &self.deps.options.retry;
         let now = self.deps.env.now();
         let failed_head = FailedHeadPolicy::DEFAULT;
         let disposition = outcome::failure_disposition(failure, &row.item, failed_head, retry, now);
-        self.record(row, disposition, failed_head).await;
+        let shared = Arc::clone(self);
+        env::spawn_on(&self.deps.runtime, "executor", async move {
+            shared.record(row, disposition, failed_head).await;
+        });
     }
 
     /// Executes one loaded row and its followers, and records their outcomes. `guard` is the row's entry if it is resident.

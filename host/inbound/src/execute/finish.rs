@@ -3,22 +3,22 @@
 //! Retries resend the same finish, so it applies at most once. After an unconfirmed commit, `LeaseLost` is ambiguous:
 //! either the earlier attempt committed or the row was reclaimed. The rows are then read to tell which.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::pack::FailedHeadPolicy;
-use forebay_core::model::retry::{Backoff, RetryPolicy};
+use forebay_core::model::retry::Backoff;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
 use forebay_delivery::publish::{Answer, StepPermit};
-use forebay_delivery::timeline::StepLanes;
-use forebay_platform::env::{self, Env};
+use forebay_platform::env;
 use forebay_store::{Continuation, Disposition, Finish, FinishOutcome, Store, StoreError, SuccessorLease};
 
 use super::leases::LeaseGuard;
 use super::metrics::ExecutorMetrics;
-use super::outcome;
 use super::row::ClaimedRow;
+use super::{ExecutorDeps, outcome};
 
 /// Delay before the first retry. Doubles up to [`BACKOFF_MAX`].
 const BACKOFF_INITIAL: Duration = Duration::from_millis(10);
@@ -46,10 +46,7 @@ pub(super) enum RecordResult {
 
 /// Records the outcomes of one pack's rows.
 pub(super) struct Recorder {
-    pub(super) store: Store,
-    pub(super) lanes: Option<StepLanes>,
-    pub(super) env: Env,
-    pub(super) retry: RetryPolicy,
+    pub(super) deps: Arc<ExecutorDeps>,
     pub(super) metrics: ExecutorMetrics,
 }
 
@@ -61,7 +58,7 @@ impl Recorder {
         disposition: &Disposition,
         answers: &[Answer],
     ) -> Vec<StepPermit> {
-        match (&self.lanes, disposition) {
+        match (&self.deps.lanes, disposition) {
             (Some(lanes), Disposition::Wait { messages, .. }) => {
                 lanes.acquire(&item.tenant, item.id, messages, answers).await
             }
@@ -94,7 +91,8 @@ impl Recorder {
         let RecordResult::Unstorable(reason) = &result else { return result };
         let failure = Failure::new(FailureClass::Host, format!("flow output cannot be stored: {reason}"));
         self.metrics.record_failure(failure.class);
-        let fallback = outcome::failure_disposition(failure, item, failed_head, &self.retry, self.env.now());
+        let fallback =
+            outcome::failure_disposition(failure, item, failed_head, &self.deps.options.retry, self.deps.env.now());
         match self.send(item, Some(lease), self.finish(item, fallback), Vec::new()).await {
             RecordResult::Applied { .. } => RecordResult::Replaced,
             result => result,
@@ -127,7 +125,7 @@ impl Recorder {
         mut finish: Finish,
         mut permits: Vec<StepPermit>,
     ) -> RecordResult {
-        let Self { store, env, metrics, .. } = self;
+        let store = &self.deps.service.repository;
         let mut backoff = Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX);
         let mut maybe_committed = false;
         for _ in 0..ATTEMPTS_MAX {
@@ -157,9 +155,9 @@ impl Recorder {
                 }
                 Err(StoreError::Unknown(_) | StoreError::Busy { .. } | StoreError::Unavailable(_)) => {}
             }
-            metrics.finish_retries.increment(1);
+            self.metrics.finish_retries.increment(1);
             env::sleep(backoff.next_delay()).await;
-            if lease.is_some_and(|lease| !lease.is_valid(env.clock.monotonic())) {
+            if lease.is_some_and(|lease| !lease.is_valid(self.deps.env.clock.monotonic())) {
                 break;
             }
         }
@@ -180,7 +178,8 @@ impl Recorder {
             Ok(FinishOutcome::Admitted(admitted)) => Some(admitted.clone()),
             Ok(FinishOutcome::LeaseLost) if maybe_committed && !permits.is_empty() => {
                 tracing::trace!("an unconfirmed commit may have admitted steps");
-                self.store.admitted_attempts(permits.iter().map(StepPermit::attempt).collect()).await.ok()
+                let attempts = permits.iter().map(StepPermit::attempt).collect();
+                self.deps.service.repository.admitted_attempts(attempts).await.ok()
             }
             Err(_) if maybe_committed => None,
             Ok(_) | Err(_) => Some(Vec::new()),
@@ -198,7 +197,7 @@ impl Recorder {
             successor: None,
             continuation: None,
             admissions: Vec::new(),
-            now: self.env.now(),
+            now: self.deps.env.now(),
         }
     }
 
@@ -220,7 +219,7 @@ impl Recorder {
             }
         };
         row.streak.results[..followers].iter().for_each(|(_, disposition)| self.metrics.record_outcome(disposition));
-        (0..=followers).for_each(|_| self.metrics.progress.record_finish(self.env.clock.monotonic()));
+        (0..=followers).for_each(|_| self.metrics.progress.record_finish(self.deps.env.clock.monotonic()));
         1 + followers
     }
 }

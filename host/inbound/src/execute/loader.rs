@@ -1,26 +1,21 @@
 //! Reads the Events, actions, journals and state of claimed work items, retrying transient failures.
 
 use std::collections::HashMap;
-use std::future::Future;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::model::event::Event;
 use forebay_core::model::ids::{EventId, WorkItemId};
-use forebay_core::model::names::PackName;
-use forebay_core::model::pack::Manifest;
 use forebay_core::model::record::RecordId;
 use forebay_core::model::retry::Backoff;
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
-use forebay_platform::env::{self, Env};
-use forebay_store::{FlowQuery, Follower, Store, StoreError};
+use forebay_platform::env;
+use forebay_store::{FlowQuery, Follower, StoreError};
 use futures_util::FutureExt;
 
 use super::ExecutorDeps;
-use super::catalog::Generations;
 use super::input::Input;
-use crate::service::EventLoader;
 
 /// Bodies up to this size, which covers most webhooks, are loaded without a size query.
 pub(super) const SMALL_BODY_BYTES: u32 = 16 * 1_024;
@@ -41,34 +36,15 @@ pub(super) enum LoadError {
 
 /// Loads the inputs of one pack's work items.
 pub(super) struct InputLoader {
-    pack: PackName,
-    store: Store,
-    events: Arc<dyn EventLoader>,
-    generations: Generations,
-    env: Env,
+    pub(super) deps: Arc<ExecutorDeps>,
 }
 
 impl InputLoader {
-    pub(super) fn new(deps: &ExecutorDeps) -> Self {
-        Self {
-            pack: deps.pack.clone(),
-            store: deps.service.repository.clone(),
-            events: Arc::clone(&deps.service.loader),
-            generations: deps.generations.clone(),
-            env: deps.env.clone(),
-        }
-    }
-
-    /// Returns the bytes to reserve for [`Self::load_small`], or `None` for an action whose size must be queried.
-    pub(super) fn size_hint(&self, item: &ClaimedWorkItem) -> Option<u64> {
-        (item.work_type == WorkType::ConnectorEvent).then(|| u64::from(SMALL_BODY_BYTES) + journal_memory(item))
-    }
-
     /// Returns the input size in bytes of each item, in order. A missing input counts as empty.
     pub(super) async fn sizes(&self, items: &[&ClaimedWorkItem]) -> Result<Vec<u64>, LoadError> {
         let events = event_ids(items);
         let actions = action_ids(items);
-        let store = &self.store;
+        let store = &self.deps.service.repository;
         let sizes =
             query_with_retry(|| async { Ok((store.event_sizes(&events).await?, store.action_sizes(&actions).await?)) });
         let (events, actions) = sizes.await?;
@@ -81,7 +57,7 @@ impl InputLoader {
 
     /// Returns up to `limit` followers for each head, or an empty list if the query fails.
     pub(super) async fn followers(&self, heads: &[&ClaimedWorkItem], limit: u32) -> Vec<Vec<Follower>> {
-        let query = AssertUnwindSafe(self.store.followers(heads, limit));
+        let query = AssertUnwindSafe(self.deps.service.repository.followers(heads, limit));
         query.catch_unwind().await.ok().and_then(Result::ok).unwrap_or_default()
     }
 
@@ -100,15 +76,17 @@ impl InputLoader {
 
     /// Reads the inputs of `items`. Makes no query for what none of them has.
     async fn fetch(&self, items: &[&ClaimedWorkItem], body_bytes_max: Option<u32>) -> Result<Inputs, StoreError> {
+        let ExecutorDeps { pack, service, generations, env, .. } = &*self.deps;
         let events =
-            if items.is_empty() { Vec::new() } else { self.events.load(&event_ids(items), body_bytes_max).await? };
+            if items.is_empty() { Vec::new() } else { service.loader.load(&event_ids(items), body_bytes_max).await? };
         let events: HashMap<EventId, Event> = events.into_iter().map(|event| (event.id, event)).collect();
-        let mut actions = self.store.load_actions(&action_ids(items)).await?;
+        let mut actions = service.repository.load_actions(&action_ids(items)).await?;
         let mut query =
             FlowQuery { timers: actions.values().map(|action| action.id).collect(), ..FlowQuery::default() };
         for item in items {
             let Some(event) = events.get(&item.event_id) else { continue };
-            if self.manifest_allows(item, |manifest| manifest.state.is_some()) {
+            // A missing generation may be loaded by the time the item runs.
+            if generations.get(pack, item.generation).is_none_or(|flow| flow.manifest().state.is_some()) {
                 query.sources.extend(RecordId::state_of(event));
             }
             if item.journal_bytes > 0 {
@@ -117,7 +95,7 @@ impl InputLoader {
         }
         query.sources.sort_unstable();
         query.sources.dedup();
-        let mut flows = self.store.load_flows(query, self.env.now()).await?;
+        let mut flows = service.repository.load_flows(query, env.now()).await?;
         let mut inputs = Inputs(HashMap::with_capacity(items.len()));
         for item in items {
             // Cloned because several actions can share one Event.
@@ -129,11 +107,11 @@ impl InputLoader {
         }
         Ok(inputs)
     }
+}
 
-    /// Also returns `true` for a missing generation, which may be loaded by the time the item runs.
-    fn manifest_allows(&self, item: &ClaimedWorkItem, predicate: impl FnOnce(&Manifest) -> bool) -> bool {
-        self.generations.get(&self.pack, item.generation).is_none_or(|flow| predicate(flow.manifest()))
-    }
+/// Returns the bytes to reserve for [`InputLoader::load_small`], or `None` for an action whose size must be queried.
+pub(super) fn size_hint(item: &ClaimedWorkItem) -> Option<u64> {
+    (item.work_type == WorkType::ConnectorEvent).then(|| u64::from(SMALL_BODY_BYTES) + journal_memory(item))
 }
 
 /// Returns the memory to reserve for an item's journal, in bytes.

@@ -32,7 +32,8 @@ use forebay_wasm::{Deadline, LoadedGeneration, LogBuffer};
 
 use self::effects::Signals;
 use self::run::HostedRun;
-use super::{Flow, FlowTrace, ReadTransport, Rerun, RunInput, read_all};
+use super::reads::read_all;
+use super::{Flow, FlowTrace, ReadTransport, Rerun, RunInput};
 
 /// The position of a run among those of its host, in the order of their creation.
 pub type RunIndex = usize;

@@ -45,25 +45,17 @@ pub(super) struct ExecutorMetrics {
     suspended: Counter,
     pub(super) released: Counter,
     messages: Counter,
-    stages: Arc<StageHistograms>,
+    /// In the order of [`StageTimes::by_name`].
+    stages: [Histogram; 7],
     pack: PackName,
-}
-
-struct StageHistograms {
-    queued: Histogram,
-    claim: Histogram,
-    load: Histogram,
-    prepare: Histogram,
-    read: Histogram,
-    run: Histogram,
-    finish: Histogram,
 }
 
 /// Time an event spent in each processing stage.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct StageTimes {
-    /// Wall-clock time from admission to claim.
-    pub(super) queued: Duration,
+    /// Wall-clock time from admission to claim. Only a run's first execution has it: a later one would add the time
+    /// that the run has spent on its steps, its backoff or before its replay.
+    pub(super) queued: Option<Duration>,
     /// Duration of the claim request.
     pub(super) claim: Duration,
     /// Time from claim to loaded input, including waits for memory and for a thread.
@@ -76,6 +68,21 @@ pub(super) struct StageTimes {
     pub(super) run: Duration,
     /// Time taken to make the outcome durable.
     pub(super) finish: Duration,
+}
+
+impl StageTimes {
+    /// Returns the label and the duration of each stage, in order.
+    fn by_name(&self) -> [(&'static str, Option<Duration>); 7] {
+        [
+            ("queued", self.queued),
+            ("claim", Some(self.claim)),
+            ("load", Some(self.load)),
+            ("prepare", Some(self.prepare)),
+            ("read", self.read),
+            ("run", Some(self.run)),
+            ("finish", Some(self.finish)),
+        ]
+    }
 }
 
 /// What the metrics count of a [`Disposition`].
@@ -132,15 +139,7 @@ impl ExecutorMetrics {
             suspended: executions("suspended"),
             released: executions("released"),
             messages: counter!("forebay_messages_emitted_total", "pack" => name()),
-            stages: Arc::new(StageHistograms {
-                queued: stage("queued"),
-                claim: stage("claim"),
-                load: stage("load"),
-                prepare: stage("prepare"),
-                read: stage("read"),
-                run: stage("run"),
-                finish: stage("finish"),
-            }),
+            stages: StageTimes::default().by_name().map(|(name, _)| stage(name)),
             pack: pack.clone(),
         }
     }
@@ -173,21 +172,19 @@ impl ExecutorMetrics {
 
     /// Records one event's stage durations, and logs them if `log` is set.
     pub(super) fn record_stages(&self, event: EventId, times: &StageTimes, log: bool) {
-        self.stages.queued.record(times.queued);
-        Latency::Queue.record(times.queued);
-        self.stages.claim.record(times.claim);
-        self.stages.load.record(times.load);
-        self.stages.prepare.record(times.prepare);
-        if let Some(read) = times.read {
-            self.stages.read.record(read);
+        if let Some(queued) = times.queued {
+            Latency::Queue.record(queued);
         }
-        self.stages.run.record(times.run);
-        self.stages.finish.record(times.finish);
+        for (histogram, (_, duration)) in self.stages.iter().zip(times.by_name()) {
+            if let Some(duration) = duration {
+                histogram.record(duration);
+            }
+        }
         if log {
             tracing::debug!(
                 pack = %self.pack,
                 %event,
-                queued = ?times.queued,
+                queued = ?times.queued.unwrap_or_default(),
                 claim = ?times.claim,
                 load = ?times.load,
                 prepare = ?times.prepare,

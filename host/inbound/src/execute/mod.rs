@@ -68,14 +68,12 @@ use forebay_core::model::work_item::WorkType;
 pub use heartbeat::{WorkLeaseRenewer, WorkRenewalResult};
 pub use journal::StoredJournal;
 pub use metrics::DrainProgress;
-pub use reads::{
-    CallOutcome, DestinationTransport, ReadCallError, ReadTransport, ReaderCall, SuspectedCause, read_all,
-};
+pub use reads::{CallOutcome, DestinationTransport, ReadCallError, ReadTransport, ReaderCall, SuspectedCause};
 pub use report::{FlowTrace, StepResult, TracedStep, result_to_json};
 pub use rerun::{Commit, Ending, PUBLIC_URL, Rerun, RunInput};
 pub use residents::ResidencyOptions;
 pub use row::ClaimTimes;
-pub use slots::{Reservation, rows_in_flight_max};
+pub use slots::{Reservation, Slots, rows_in_flight_max};
 pub use streak::STREAK_ITEMS_MAX;
 
 /// Registers this module's metric descriptions.

@@ -1,109 +1,27 @@
-//! Converts an execution's outcome into a [`Disposition`]. Performs no I/O.
+//! Builds the parts of an execution's [`Disposition`]. Performs no I/O.
 //!
 //! Flow output becomes messages. A failure becomes a retry or a dead work item.
 
-use forebay_core::model::cancellation::Cancellation;
 use forebay_core::model::event::Event;
-use forebay_core::model::failure::{Failure, truncate_message};
+use forebay_core::model::failure::Failure;
 use forebay_core::model::flow::{FlowChanges, TimerKey};
 use forebay_core::model::ids::{MessageId, WorkItemId};
-use forebay_core::model::journal::JournalUpdate;
 use forebay_core::model::keys::{Occurrences, RunKeys};
 use forebay_core::model::message::{NewAction, NewMessage, TYPE_HEADER, type_header};
 use forebay_core::model::names::{DestinationName, MessageType};
 use forebay_core::model::pack::{Coalescing, FailedHeadPolicy, GenerationNumber, Manifest};
-use forebay_core::model::reading::{RecordedReads, RunRecord};
+use forebay_core::model::reading::RunRecord;
 use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{AfterFailure, ClaimedWorkItem, after_failure};
 use forebay_store::Disposition;
-use forebay_wasm::{EmittedMessage, TimerChange, ignored_digest};
+use forebay_wasm::{EmittedMessage, TimerChange};
 use sha2::{Digest, Sha256};
 
-/// Outcome of one execution.
-#[derive(Debug)]
-pub(super) enum ExecutionOutcome {
-    /// The flow ignored the event.
-    Ignored { reason: String, steps: Vec<NewMessage>, reads: RecordedReads, changes: FlowChanges },
-    /// The flow succeeded. `changes` does not include `timers` yet.
-    Completed {
-        note: Option<String>,
-        messages: Vec<EmittedMessage>,
-        timers: Vec<TimerChange>,
-        keys: OutputKeys,
-        /// The timers of steps that it started and did not wait for.
-        steps: Vec<NewMessage>,
-        record: Box<RunRecord>,
-        changes: FlowChanges,
-    },
-    /// The flow awaits a step. `messages` are those that it has newly started.
-    Suspended { messages: Vec<NewMessage>, reads: RecordedReads, changes: FlowChanges },
-    /// The run was cancelled, and its flow has ended without an output.
-    Cancelled { reason: String, journal: JournalUpdate },
-    /// The item's timer was cancelled or replaced, so the flow did not run.
-    ObsoleteTimer,
-    /// The execution failed.
-    Failed(Failure),
-    /// The host skipped or interrupted the execution. The row is released without consuming an attempt.
-    Released,
-    /// The lease was lost, so nothing may be recorded.
-    LeaseLost,
-}
-
-/// Returns the disposition to record, or `None` if the lease was lost.
-pub(super) fn disposition(
-    outcome: ExecutionOutcome,
-    item: &ClaimedWorkItem,
-    event: &Event,
-    failed_head: FailedHeadPolicy,
-    retry: &RetryPolicy,
-    now: Timestamp,
-) -> Option<Disposition> {
-    Some(match outcome {
-        ExecutionOutcome::Ignored { reason, steps, reads, changes } => {
-            let record = RunRecord { output_digest: ignored_digest(&reason), reads };
-            let note = Some(truncate_message(reason));
-            let changes = changes.boxed();
-            Disposition::Done { note, ignored: true, messages: steps, record, changes }
-        }
-        ExecutionOutcome::Cancelled { reason, journal } => {
-            let changes = FlowChanges {
-                journal: Some(journal),
-                cancellation: Some(Cancellation::Completed),
-                ..FlowChanges::default()
-            };
-            let note = Some(reason);
-            let changes = changes.boxed();
-            Disposition::Done { note, ignored: false, messages: Vec::new(), record: RunRecord::empty(), changes }
-        }
-        ExecutionOutcome::ObsoleteTimer => {
-            let note = Some("the timer was cancelled or replaced".to_owned());
-            Disposition::Done { note, ignored: true, messages: Vec::new(), record: RunRecord::empty(), changes: None }
-        }
-        ExecutionOutcome::Completed { note, messages, timers, keys, steps, record, mut changes } => {
-            let emitter =
-                Emitter { event, generation: item.generation, id_salt: id_salt(item), output: record.output_digest };
-            let mut messages = emitter.messages(messages, now);
-            let mut names = Occurrences::default();
-            for timer in timers {
-                let (TimerChange::Set { name, .. } | TimerChange::Cancel { name }) = &timer;
-                let id = keys.run.id(names.add_parts([name.as_bytes()]), event.received_at);
-                let (key, action) = emitter.timer(timer, id, now);
-                changes.timers.push((key, action.as_ref().map(|action| action.id)));
-                messages.extend(action);
-            }
-            messages.extend(steps);
-            let note = note.map(truncate_message);
-            let changes = changes.boxed();
-            Disposition::Done { note, ignored: false, messages, record: *record, changes }
-        }
-        ExecutionOutcome::Suspended { messages, reads, changes } => {
-            Disposition::Wait { messages, reads, changes: Box::new(changes) }
-        }
-        ExecutionOutcome::Failed(failure) => failure_disposition(failure, item, failed_head, retry, now),
-        ExecutionOutcome::Released => Disposition::Release,
-        ExecutionOutcome::LeaseLost => return None,
-    })
+/// Returns the disposition of a run that is done without an output of its flow.
+pub(super) fn without_output(note: String, ignored: bool, changes: FlowChanges) -> Disposition {
+    let changes = changes.boxed();
+    Disposition::Done { note: Some(note), ignored, messages: Vec::new(), record: RunRecord::empty(), changes }
 }
 
 /// Gives the messages of a run's output their idempotency keys (STP-14).
@@ -191,24 +109,24 @@ impl RouteLanePolicy {
     }
 }
 
-/// Returns the id that distinguishes the messages of a replay or action from the event's earlier messages.
-fn id_salt(item: &ClaimedWorkItem) -> Option<WorkItemId> {
-    item.replay.then_some(item.id)
-}
-
 /// Builds messages with deterministic ids from a flow's output.
-struct Emitter<'e> {
+pub(super) struct Emitter<'e> {
     event: &'e Event,
     /// The generation that was executed.
     generation: GenerationNumber,
-    /// Mixed into message ids if the WorkItem is not the event's original one.
+    /// Mixed into message ids if the WorkItem is a replay or an action, to tell them from the event's earlier ones.
     id_salt: Option<WorkItemId>,
     /// Digest of the flow's whole output.
     output: [u8; 32],
 }
 
-impl Emitter<'_> {
-    fn messages(&self, emitted: Vec<EmittedMessage>, now: Timestamp) -> Vec<NewMessage> {
+impl<'e> Emitter<'e> {
+    /// Creates an emitter for the output that has the digest `output`.
+    pub(super) fn new(item: &ClaimedWorkItem, event: &'e Event, output: [u8; 32]) -> Self {
+        Self { event, generation: item.generation, id_salt: item.replay.then_some(item.id), output }
+    }
+
+    pub(super) fn messages(&self, emitted: Vec<EmittedMessage>, now: Timestamp) -> Vec<NewMessage> {
         let with_position = (0_u32..).zip(emitted);
         with_position
             .map(|(position, message)| NewMessage {
@@ -229,6 +147,26 @@ impl Emitter<'_> {
             .collect()
     }
 
+    /// Records the timers in `changes`, and returns the messages that will fire them.
+    pub(super) fn timers(
+        &self,
+        timers: Vec<TimerChange>,
+        keys: RunKeys,
+        changes: &mut FlowChanges,
+        now: Timestamp,
+    ) -> Vec<NewMessage> {
+        let mut names = Occurrences::default();
+        let mut actions = Vec::new();
+        for timer in timers {
+            let (TimerChange::Set { name, .. } | TimerChange::Cancel { name }) = &timer;
+            let id = keys.id(names.add_parts([name.as_bytes()]), self.event.received_at);
+            let (key, action) = self.timer(timer, id, now);
+            changes.timers.push((key, action.as_ref().map(|action| action.id)));
+            actions.extend(action);
+        }
+        actions
+    }
+
     /// Returns a timer's key and, unless it is cancelled, the message to the pack's own flow that will fire it.
     fn timer(&self, timer: TimerChange, id: MessageId, now: Timestamp) -> (TimerKey, Option<NewMessage>) {
         let (TimerChange::Set { name, .. } | TimerChange::Cancel { name }) = &timer;
@@ -236,19 +174,10 @@ impl Emitter<'_> {
         let pack = &self.event.pack;
         let TimerChange::Set { name, body, due } = timer else { return (key, None) };
         let action = NewMessage {
-            id,
-            destination: DestinationName::for_timers(pack),
-            body,
-            content_type: String::new(),
-            headers: Vec::new(),
-            ordering_key: None,
-            idempotency_key: None,
             due_at: due.at(now),
             due_after: due.delay(),
-            expire_at: None,
             action: Some(NewAction { name, pack: pack.clone(), generation: self.generation }),
-            step: None,
-            trace: None,
+            ..NewMessage::new(id, DestinationName::for_timers(pack), "", body, now)
         };
         (key, Some(action))
     }

@@ -24,7 +24,7 @@ use forebay_core::model::flow::FlowChanges;
 use forebay_core::model::ids::{LeaseToken, WorkItemId};
 use forebay_core::model::journal::{Cursor, Finished, JournalHead, JournalUpdate, Reception, Step};
 use forebay_core::model::message::{DueAction, NewMessage};
-use forebay_core::model::pack::{FailedHeadPolicy, GuestLimits};
+use forebay_core::model::pack::GuestLimits;
 use forebay_core::model::queue::{QueueClass, QueueClasses};
 use forebay_core::model::reading::{Reading, RecordedReads, RequestedRead};
 use forebay_core::model::step::{StepErrorKind, StepKind};
@@ -41,7 +41,7 @@ use super::ExecuteOptions;
 use super::durable::{Execution, HostContext, Start};
 use super::input::Input;
 use super::occupancy::{Occupancy, OccupiedSlot};
-use super::outcome::{RouteLanePolicy, disposition};
+use super::outcome::RouteLanePolicy;
 use super::reads::ReadTransport;
 
 /// The beginning of the callback URLs that a [`Rerun`] creates.
@@ -215,17 +215,12 @@ impl Rerun {
             Err(failure) => return dead(failure.clone()),
         };
         let host = HostContext { now, public_url: Some(PUBLIC_URL), entropy: &NoEntropy, transport: &*self.transport };
-        let outcome = match execution.conclude(&item, event, journal, host).await {
-            Ok(outcome) => outcome,
+        let (messages, mut changes, is_done) = match execution.conclude(&item, event, journal, host).await {
+            Ok(Disposition::Wait { messages, changes, .. }) => (messages, *changes, false),
+            Ok(Disposition::Done { messages, changes, .. }) => (messages, *changes.unwrap_or_default(), true),
+            Ok(_) => unreachable!("`conclude` returns failures as errors"),
             Err(failure) => return dead(failure),
         };
-        let retry = ExecuteOptions::default().retry;
-        let (messages, mut changes, is_done) =
-            match disposition(outcome, &item, event, FailedHeadPolicy::DEFAULT, &retry, now) {
-                Some(Disposition::Wait { messages, changes, .. }) => (messages, *changes, false),
-                Some(Disposition::Done { messages, changes, .. }) => (messages, *changes.unwrap_or_default(), true),
-                _ => unreachable!("`conclude` returns failures as errors"),
-            };
         let mut update = changes.journal.take();
         for step in update.iter_mut().flat_map(|update| &mut update.steps) {
             if answers(step, &messages) && step.operation.kind() != StepKind::Timer {
@@ -350,8 +345,8 @@ impl Rerun {
         }
         let item = self.item();
         let mut input = Input { event, action: timer, is_obsolete: false, state, journal };
-        let start = Start::new(&item, &mut input, Arc::clone(&self.flow) as _, seed, settings, now)?;
-        Ok((start.with_log(self.log.clone()), item, input))
+        let start = Start::new(&item, &mut input, Arc::clone(&self.flow) as _, seed, settings, self.log.clone(), now)?;
+        Ok((start, item, input))
     }
 
     fn item(&self) -> ClaimedWorkItem {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use forebay_core::model::event::{CONNECTION_KEY_PREFIX, Event};
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::flow::FlowChanges;
+use forebay_core::model::message::NewMessage;
 use forebay_core::model::pack::{Coalescing, GuestLimits};
 use forebay_core::model::reading::{Reading, RequestedRead};
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
@@ -26,14 +27,14 @@ use super::leases::LeaseGuard;
 use super::loader::query_with_retry;
 use super::metrics::{ExecutorMetrics, StageTimes};
 use super::occupancy::{Occupancy, OccupiedSlot};
-use super::outcome::{self, ExecutionOutcome, RouteLanePolicy};
+use super::outcome::{self, OutputKeys, RouteLanePolicy};
 use super::reads::{BatchTicket, EventReads};
 use super::row::ClaimedRow;
 use super::{ExecutorDeps, span};
 
 type LoadedFlow = (Arc<dyn Flow>, RouteLanePolicy);
-/// An outcome, and the execution unless it was interrupted.
-type Concluded = (ExecutionOutcome, Option<Execution>);
+/// What to record or the failure of the attempt, and the execution unless it was interrupted.
+type Concluded = (Result<Disposition, Failure>, Option<Execution>);
 
 /// Extra time for a flow to report its own timeout, which is more informative than the executor's.
 const DEADLINE_GRACE: Duration = Duration::from_millis(100);
@@ -84,8 +85,9 @@ impl FlowRunner {
     ) -> Option<Executed> {
         let row = if let Warrant::Claim(row) = warrant { Some(row) } else { None };
         let queued_at = input.action.as_ref().map_or(input.event.received_at, |action| action.due_at);
+        let is_first = item.attempt == 1 && item.journal_bytes == 0 && !item.replay;
         let mut times = row.map_or_else(StageTimes::default, |ClaimedRow { claim, .. }| StageTimes {
-            queued: claim.sent_at.since(queued_at),
+            queued: is_first.then(|| claim.sent_at.since(queued_at)),
             claim: claim.completed.saturating_sub(claim.sent),
             load: self.monotonic().saturating_sub(claim.completed),
             ..StageTimes::default()
@@ -93,19 +95,30 @@ impl FlowRunner {
         let mut span = span::start(item, &input.event, &times);
         let mut log = LogBuffer::default();
         let ((outcome, execution), policy) = match self.flow_for(item, &input.event) {
-            Err(failure) => ((ExecutionOutcome::Failed(failure), None), RouteLanePolicy::DEFAULT),
-            Ok(None) => ((ExecutionOutcome::Released, None), RouteLanePolicy::DEFAULT),
-            Ok(Some((_, policy))) if input.is_obsolete => ((ExecutionOutcome::ObsoleteTimer, None), policy),
+            Err(failure) => ((Err(failure), None), RouteLanePolicy::DEFAULT),
+            Ok(None) => ((Ok(Disposition::Release), None), RouteLanePolicy::DEFAULT),
+            Ok(Some((_, policy))) if input.is_obsolete => {
+                let note = "the timer was cancelled or replaced".to_owned();
+                ((Ok(outcome::without_output(note, true, FlowChanges::default())), None), policy)
+            }
             Ok(Some((flow, policy))) => {
                 log = match &entry {
                     Entry::Start(_) => LogBuffer::new(flow.manifest()),
                     Entry::Resident(execution) => execution.log.clone(),
                 };
                 let flow_run = self.run_flow(&flow, item, input, (warrant, entry), &log, &mut times);
-                (self.isolate(item, row.map(|row| &row.lease), flow_run).await, policy)
+                (self.isolate(item, row.map(|row| &row.lease), flow_run).await?, policy)
             }
         };
-        let mut disposition = self.disposition(outcome, item, &input.event, policy).await?;
+        let ExecutorDeps { options, env, .. } = &*self.deps;
+        let fail = |failure| outcome::failure_disposition(failure, item, policy.failed_head, &options.retry, env.now());
+        let mut disposition = outcome.unwrap_or_else(fail);
+        let keys = execution.as_ref().map(Execution::output_keys);
+        if let (Disposition::Done { messages, .. }, Some(keys)) = (&mut disposition, keys)
+            && !self.address(messages, keys, &input.event).await
+        {
+            disposition = Disposition::Release;
+        }
         if let Disposition::Dead { changes, .. } = &mut disposition {
             *changes = self.unrecorded_input(item, input);
         }
@@ -120,31 +133,19 @@ impl FlowRunner {
         self.occupancy.occupy(item, self.deps.generations.queue_classes(&self.deps.pack)).await
     }
 
-    /// Turns an outcome into what the store records. Returns `None` if the lease was lost.
-    async fn disposition(
-        &self,
-        outcome: ExecutionOutcome,
-        item: &ClaimedWorkItem,
-        event: &Event,
-        policy: RouteLanePolicy,
-    ) -> Option<Disposition> {
-        let retry = &self.deps.options.retry;
-        let now = self.deps.env.now();
-        let keys = if let ExecutionOutcome::Completed { keys, .. } = &outcome { Some(*keys) } else { None };
-        let mut disposition = outcome::disposition(outcome, item, event, policy.failed_head, retry, now)?;
-        if let (Disposition::Done { messages, .. }, Some(resources)) = (&mut disposition, &self.deps.resources)
+    /// Gives a run's output its subscribers and idempotency keys. Returns `false` if the subscribers cannot be read.
+    async fn address(&self, messages: &mut Vec<NewMessage>, keys: OutputKeys, event: &Event) -> bool {
+        if let Some(resources) = &self.deps.resources
             && messages.iter().any(|message| message.destination.message_type().is_some())
         {
             // A host that is behind would silently skip a new subscriber.
-            match Box::pin(resources.sync()).await {
-                Ok(()) => outcome::fan_out(messages, |message_type| resources.subscribers(&event.tenant, message_type)),
-                Err(_) => disposition = Disposition::Release,
+            if Box::pin(resources.sync()).await.is_err() {
+                return false;
             }
+            outcome::fan_out(messages, |message_type| resources.subscribers(&event.tenant, message_type));
         }
-        if let (Disposition::Done { messages, .. }, Some(keys)) = (&mut disposition, keys) {
-            keys.assign(messages);
-        }
-        Some(disposition)
+        keys.assign(messages);
+        true
     }
 
     /// Returns what this host contributes to new steps at this moment.
@@ -186,22 +187,24 @@ impl FlowRunner {
     }
 
     /// Awaits a flow, aborting on lease loss or shutdown. A panic fails only this row.
+    ///
+    /// Returns `None` if the lease was lost, so that nothing may be recorded.
     async fn isolate(
         &self,
         item: &ClaimedWorkItem,
         lease: Option<&LeaseGuard>,
         flow_run: impl Future<Output = Result<Concluded, Failure>>,
-    ) -> Concluded {
+    ) -> Option<Concluded> {
         let result = tokio::select! {
             biased;
-            Some(()) = OptionFuture::from(lease.map(LeaseGuard::lost)) => return (ExecutionOutcome::LeaseLost, None),
-            () = self.release.cancelled() => return (ExecutionOutcome::Released, None),
+            Some(()) = OptionFuture::from(lease.map(LeaseGuard::lost)) => return None,
+            () = self.release.cancelled() => return Some((Ok(Disposition::Release), None)),
             result = AssertUnwindSafe(flow_run).catch_unwind() => result,
         };
         let failure = match result {
-            Ok(Ok(concluded)) => return concluded,
+            Ok(Ok(concluded)) => return Some(concluded),
             // Host overload is not the event's fault, so it does not consume an attempt.
-            Ok(Err(failure)) if failure.class == FailureClass::NotRun => return (ExecutionOutcome::Released, None),
+            Ok(Err(failure)) if failure.class == FailureClass::NotRun => return Some((Ok(Disposition::Release), None)),
             Ok(Err(failure)) => failure,
             Err(_) => {
                 // The panic message may contain payload data, so it is left to the panic hook and not stored.
@@ -210,7 +213,7 @@ impl FlowRunner {
                 Failure::new(FailureClass::Host, "host panicked while executing this event")
             }
         };
-        (ExecutionOutcome::Failed(failure), None)
+        Some((Err(failure), None))
     }
 
     /// Runs the flow until it ends or must suspend.
@@ -233,8 +236,9 @@ impl FlowRunner {
             Entry::Start(ticket) => {
                 let seed = self.seed(item, input).await?;
                 let settings = self.settings(&input.event)?;
-                let start = Start::new(item, input, Arc::clone(flow), seed, settings, self.deps.env.now())?;
-                self.start(&slot, start.with_log(log.clone()), item, input, ticket, times).await?
+                let start =
+                    Start::new(item, input, Arc::clone(flow), seed, settings, log.clone(), self.deps.env.now())?;
+                self.start(&slot, start, item, input, ticket, times).await?
             }
             Entry::Resident(execution) => *execution,
         };
@@ -244,18 +248,18 @@ impl FlowRunner {
         times.run += self.monotonic().saturating_sub(run_start);
         // A retry reads the stored outcome.
         if !has_claim && matches!(execution.run().outcome(), Some(Ok(RunOutcome::RetryStep { .. }))) {
-            return Ok((ExecutionOutcome::Released, Some(execution)));
+            return Ok((Ok(Disposition::Release), Some(execution)));
         }
         // A refusal is final, and this host may not have seen a new binding yet.
         if let Some(resources) = &self.deps.resources
             && execution.has_unresolved_url(&input.event, self.host())
             && Box::pin(resources.sync()).await.is_err()
         {
-            return Ok((ExecutionOutcome::Released, None));
+            return Ok((Ok(Disposition::Release), None));
         }
         match execution.conclude(item, &input.event, &journal, self.host()).await {
             Err(failure) if failure.class == FailureClass::NotRun => Err(failure),
-            outcome => Ok((outcome.unwrap_or_else(ExecutionOutcome::Failed), Some(execution))),
+            outcome => Ok((outcome, Some(execution))),
         }
     }
 
@@ -274,7 +278,7 @@ impl FlowRunner {
         let deadline = Deadline::after(limit);
         let execution = async {
             let prepare_start = self.monotonic();
-            let readings = if start.is_resumed() {
+            let readings = if start.is_resumed {
                 drop(ticket);
                 self.metrics.resumed_by_replay.increment(1);
                 std::mem::take(&mut input.journal.readings)

@@ -24,7 +24,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 const FINISHING_PER_SLOT: u32 = 2;
 
 /// The slots of one pack.
-pub(super) struct Slots {
+pub struct Slots {
     total: u32,
     free: Arc<Semaphore>,
     overdraft_free: Arc<Semaphore>,
@@ -82,28 +82,30 @@ impl Slots {
         }
     }
 
-    pub(super) fn total(&self) -> u32 {
+    /// Returns the total number of slots.
+    pub fn total(&self) -> u32 {
         self.total
     }
 
-    pub(super) fn free(&self) -> u32 {
+    /// Returns the number of free slots.
+    pub fn free(&self) -> u32 {
         available(&self.free)
     }
 
     /// Returns the number of free slots of `shape`.
-    pub(super) fn free_for(&self, layout: &Layout, shape: Shape) -> u32 {
+    pub fn free_for(&self, layout: &Layout, shape: Shape) -> u32 {
         let in_use = self.usage.in_use[shape.index()].load(Ordering::Acquire);
         layout.count(shape).saturating_sub(in_use).min(self.free())
     }
 
-    /// Returns the number of slots and finishing permits in use.
-    pub(super) fn in_use(&self) -> u32 {
+    /// Returns the number of rows in flight: those that occupy a slot or wait for their outcome to be recorded.
+    pub fn in_use(&self) -> u32 {
         let slots = 2 * self.total - self.free() - available(&self.overdraft_free);
         slots + self.finishing_total - available(&self.finishing_free)
     }
 
     /// Returns the number of free overdraft slots, or `None` if the host has no tenant to protect from another.
-    pub(super) fn overdraft_free(&self) -> Option<u32> {
+    pub(crate) fn overdraft_free(&self) -> Option<u32> {
         (self.usage.tenants.count() > 1).then(|| available(&self.overdraft_free))
     }
 
@@ -118,12 +120,12 @@ impl Slots {
     }
 
     /// Returns the limit that the scheduler keeps [`Self::in_use`] to.
-    pub(super) fn in_use_max(&self) -> u32 {
+    pub fn in_use_max(&self) -> u32 {
         rows_in_flight_max(self.total)
     }
 
     /// Reserves `count` slots of `shape`, or returns `None` if fewer are free. Must not be called concurrently.
-    pub(super) fn reserve(&self, layout: &Layout, shape: Shape, count: u32) -> Option<Reservation> {
+    pub fn reserve(&self, layout: &Layout, shape: Shape, count: u32) -> Option<Reservation> {
         if self.free_for(layout, shape) < count {
             return None;
         }
@@ -133,7 +135,7 @@ impl Slots {
     }
 
     /// Reserves `count` overdraft slots, or returns `None` if fewer are free.
-    pub(super) fn reserve_overdraft(&self, count: u32) -> Option<Reservation> {
+    pub(crate) fn reserve_overdraft(&self, count: u32) -> Option<Reservation> {
         Some(Reservation(self.slot(Arc::clone(&self.overdraft_free).try_acquire_many_owned(count).ok()?, None)))
     }
 
@@ -148,13 +150,15 @@ impl Slots {
         self.slot(permit, None)
     }
 
-    /// Waits until a permit has been released since the previous call. Supports only one waiter at a time.
-    pub(super) async fn released(&self) {
+    /// Waits until a permit has been released since the previous call.
+    ///
+    /// May wake spuriously. Supports only one waiter at a time.
+    pub(crate) async fn released(&self) {
         self.usage.scheduler.notified().await;
     }
 
     /// Like [`Self::released`], but only for slots that have executed a row.
-    pub(super) async fn execution_ended(&self) {
+    pub(crate) async fn execution_ended(&self) {
         self.usage.execution_ended.notified().await;
     }
 

@@ -271,8 +271,8 @@ impl Harness {
     /// Like [`Self::claim_into`], but for the given generations, whether or not they are loaded.
     pub async fn claim_for(&self, executors: &Executors, generations: Vec<GenerationNumber>, rows_max: u32) -> usize {
         // The shape is irrelevant to these tests.
-        let layout = Layout::all_shared(executors.slots());
-        let slots = executors.reserve(&layout, Shape::Shared, rows_max).expect("enough slots should be free");
+        let layout = Layout::all_shared(executors.slots().total());
+        let slots = executors.slots().reserve(&layout, Shape::Shared, rows_max).expect("enough slots should be free");
         let (now, sent) = (self.now(), self.env.clock.monotonic());
         let request = ClaimRequest {
             generations,

@@ -12,15 +12,17 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use super::open::{CompletionOrder, OpenSteps, UNPLACED};
 use super::timer::{HELD, Timer};
+use super::unsent::{Key, Pacing, Unsent};
 use super::{
-    Completion, Effect, Finished, JournalUpdate, PAGE_STEPS, Pacing, Reception, Step, StepContext, StepEntry,
-    StepOutcome, operation_bytes, outcome_bytes,
+    Completion, Effect, Finished, JournalUpdate, PAGE_STEPS, Reception, Step, StepContext, StepEntry, StepOutcome,
+    operation_bytes, outcome_bytes,
 };
 use crate::model::cancellation::Cancellation;
 use crate::model::failure::{Failure, FailureClass};
 use crate::model::ids::MessageId;
-use crate::model::keys::{Occurrence, Occurrences, spends_key};
+use crate::model::keys::{Occurrences, spends_key};
 use crate::model::message::NewMessage;
 use crate::model::pack::GuestLimits;
 use crate::model::retry::RetryPolicy;
@@ -42,15 +44,14 @@ const COMMIT_BYTES_MAX: u64 = 4 << 20;
 const COMMIT_RECORD_CALLS_MAX: usize = 16;
 /// Number of outstanding requests that a timer looks at. They are the newest, which are the last to be sent.
 const CHECKED_REQUESTS_MAX: usize = 64;
-/// Total size of the outcomes that are kept until the guest asks for them. Others are read again.
-const HELD_BYTES_MAX: u64 = 4 << 20;
 /// Allowance for the bookkeeping of one step.
 const STEP_OVERHEAD_BYTES: u64 = 512;
 
 /// Where the stored steps come from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Origin {
     /// The run recorded them itself, so it must make the same requests in the same order.
+    #[default]
     Own,
     /// They were copied from the dead run that this one replays. Those that the flow has not asked for when it first
     /// suspends are discarded, and the rest become its own.
@@ -92,7 +93,7 @@ pub enum Next {
 }
 
 /// An execution's place in its journal. It decides what the guest receives, and what has to be stored.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct Cursor {
     origin: Origin,
     /// Stored steps that the guest has not started yet.
@@ -116,11 +117,7 @@ pub struct Cursor {
     /// The same for its outstanding requests, if that has been read since it last suspended.
     outstanding_sent_at: Option<Timestamp>,
     /// Stored steps that it has started and not received.
-    open: BTreeMap<u32, StepEntry>,
-    /// The finished ones among them, in the order in which it will receive them.
-    available: BTreeSet<CompletionOrder>,
-    /// Total size of the outcomes in `open`.
-    held_bytes: u64,
+    open: OpenSteps,
     /// The latest completions, whose positions may not be stored.
     recent: VecDeque<Received>,
     /// The completions from the first response on after which nothing but sleeps has been stored.
@@ -129,7 +126,6 @@ pub struct Cursor {
     reversal: Option<(u32, Vec<u32>)>,
     /// Steps that it has started, and that are not stored.
     unsent: VecDeque<Unsent>,
-    unsent_bytes: u64,
     /// How often it has started each operation.
     occurrences: Occurrences,
     /// Size of the requests that it has started and of the outcomes that it has received.
@@ -154,23 +150,9 @@ pub struct Cursor {
     knows_cancellation: bool,
 }
 
-/// A stored position comes first. Other outcomes follow in the order of their arrival, but cancellations last.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct CompletionOrder {
-    position: u32,
-    is_cancelled: bool,
-    /// For a wait, this is the arrival of its signal, which may precede the step.
-    at: Timestamp,
-    signal: Option<i64>,
-    number: u32,
-}
-
 /// A step that ends as it is stored takes the time until the guest resumes, or a loop of them would never time out.
 /// Beyond this, the host is just slow.
 const IMMEDIATE_STEP_MAX: Duration = Duration::from_millis(100);
-
-/// The position of an outcome that has no stored one.
-const UNPLACED: u32 = u32::MAX;
 
 #[derive(Debug, Clone)]
 struct Received {
@@ -192,93 +174,14 @@ struct Reversible {
 /// Tells an outcome from another one of the same step: its message, time, status and size.
 type Arrival = (MessageId, Timestamp, Option<u16>, u64);
 
-#[derive(Debug, Clone)]
-struct Unsent {
-    number: u32,
-    started_after: u32,
-    operation: Operation,
-    key: Key,
-    retries: u32,
-    pacing: Pacing,
-    is_shielded: bool,
-    /// Set if the step ends without being sent.
-    error: Option<StepError>,
-    /// Set for a timer, which the guest receives as it becomes a step.
-    reception: Option<Reception>,
-}
-
-/// The idempotency key of a step that is not stored.
-#[derive(Debug, Clone, Copy)]
-enum Key {
-    New(Occurrence),
-    /// That of an earlier message, which carried the same request.
-    Kept(MessageId),
-}
-
-impl Unsent {
-    /// Returns `true` if this is a request that will be sent.
-    fn is_sent(&self) -> bool {
-        self.operation.kind() == StepKind::Request && self.error.is_none()
-    }
-
-    /// Returns `true` if the guest will not receive the step, because it has done so already or has aborted it.
-    fn is_closed(&self) -> bool {
-        self.reception.is_some() || self.error.as_ref().is_some_and(|error| error.kind == StepErrorKind::Withdrawn)
-    }
-
-    /// Returns the ID of the step's message, and its idempotency key.
-    fn ids(&self, context: StepContext<'_>) -> (MessageId, MessageId) {
-        let message = context.message_id(self.number, self.retries);
-        match self.key {
-            Key::Kept(key) => (message, key),
-            Key::New(occurrence) if self.operation.request().is_some() => (message, context.keys.key(occurrence)),
-            Key::New(occurrence) if self.operation.kind().is_child() => {
-                let id = context.keys.id(occurrence, context.now);
-                (id, id)
-            }
-            Key::New(_) => (message, message),
-        }
-    }
-}
-
 impl Cursor {
     /// Creates a cursor at the beginning of a journal, given its first page and the guest's clock.
     pub fn new(origin: Origin, page: Vec<StepEntry>, clock: Timestamp) -> Self {
-        let mut cursor = Self {
-            origin,
-            ahead: VecDeque::new(),
-            has_more: false,
-            started: 0,
-            received: 0,
-            settled: 0,
-            clock,
-            timer: None,
-            finished_sent_at: clock,
-            outstanding_sent_at: None,
-            open: BTreeMap::new(),
-            available: BTreeSet::new(),
-            held_bytes: 0,
-            recent: VecDeque::new(),
-            reversible: Vec::new(),
-            reversal: None,
-            unsent: VecDeque::new(),
-            unsent_bytes: 0,
-            occurrences: Occurrences::default(),
-            total_bytes: 0,
-            started_bytes: 0,
-            size_change: match origin {
-                Origin::Own => 0,
-                Origin::Inherited { bytes, .. } => -bytes.cast_signed(),
-            },
-            withdrawn: BTreeMap::new(),
-            aborted: BTreeSet::new(),
-            is_shielded: false,
-            has_responded: false,
-            replaced_write: None,
-            cancellation: Cancellation::None,
-            knows_cancellation: false,
-            has_timers: false,
+        let size_change = match origin {
+            Origin::Own => 0,
+            Origin::Inherited { bytes, .. } => -bytes.cast_signed(),
         };
+        let mut cursor = Self { origin, clock, finished_sent_at: clock, size_change, ..Self::default() };
         cursor.add_page(page);
         cursor
     }
@@ -321,19 +224,20 @@ impl Cursor {
 
     /// Returns the kinds of the stored steps that the guest has started, and that have no outcome.
     pub fn outstanding(&self) -> impl Iterator<Item = StepKind> {
-        self.open.values().filter(|entry| entry.finished.is_none()).map(|entry| entry.kind)
+        self.open.outstanding().map(|entry| entry.kind)
     }
 
     /// Returns the numbers of those steps, in order.
     pub fn outstanding_numbers(&self) -> Vec<u32> {
-        self.open.values().filter(|entry| entry.finished.is_none()).map(|entry| entry.number).collect()
+        self.open.outstanding().map(|entry| entry.number).collect()
     }
 
     /// Returns the memory in use, in bytes.
     pub fn memory_bytes(&self) -> u64 {
-        let steps = self.open.len() + self.recent.len() + self.unsent.len();
+        let steps = self.open.entries().len() + self.recent.len() + self.unsent.len();
         let bookkeeping = steps as u64 * STEP_OVERHEAD_BYTES + size_of_val(&self.reversible[..]) as u64;
-        self.held_bytes + self.unsent_bytes + self.occurrences.memory_bytes() + bookkeeping
+        let unsent_bytes: u64 = self.unsent().map(|(_, operation)| operation_bytes(operation)).sum();
+        self.open.held_bytes() + unsent_bytes + self.occurrences.memory_bytes() + bookkeeping
     }
 
     /// Sets whether the steps that the guest starts from now on are carried out even if the run is cancelled.
@@ -385,7 +289,6 @@ impl Cursor {
                     && !self.is_shielded;
                 // The guest has ended, so it will not receive the refusal of its successor.
                 self.knows_cancellation |= is_refused && operation.kind() == StepKind::Continue;
-                self.unsent_bytes += bytes;
                 self.unsent.push_back(Unsent {
                     number,
                     started_after: self.received,
@@ -416,10 +319,10 @@ impl Cursor {
     pub fn withdraw(&mut self, number: u32) -> bool {
         let unsent = self.unsent.binary_search_by_key(&number, |unsent| unsent.number).ok();
         let unsent_kind = unsent.map(|index| self.unsent[index].operation.kind());
-        match self.open.get(&number).map(|entry| entry.kind).or(unsent_kind) {
+        match self.open.entries().get(&number).map(|entry| entry.kind).or(unsent_kind) {
             Some(StepKind::Request) => self.abort(number, unsent),
             Some(kind) if kind.has_timer() => {
-                if self.remove(number).is_some_and(|entry| entry.error_kind() == Some(StepErrorKind::Withdrawn)) {
+                if self.open.remove(number).is_some_and(|entry| entry.error_kind() == Some(StepErrorKind::Withdrawn)) {
                     self.settle();
                     self.reversible.clear();
                 } else {
@@ -437,8 +340,8 @@ impl Cursor {
         if let Some(index) = unsent {
             self.unsent[index].error = Some(StepError::aborted(0));
             self.settle();
-        } else if self.open[&number].finished.is_some() {
-            self.remove(number);
+        } else if self.open.entries()[&number].finished.is_some() {
+            self.open.remove(number);
         } else if self.aborted.insert(number) {
             self.withdrawn.insert(number, (self.received, Effect::Abort(number)));
         }
@@ -497,14 +400,14 @@ impl Cursor {
         if let Some((delay, reception)) = delay.zip(self.recorded_timer()) {
             return self.fire(delay, reception.at, limits);
         }
-        let first = self.available.first().copied();
+        let first = self.open.first_available();
         if let Some(number) = self.replaying()
             && first.is_none_or(|first| first.position != self.received)
         {
             return Next::Diverged(number);
         }
         let is_closed = |unsent: &Unsent| unsent.is_closed() || self.withdrawn.contains_key(&unsent.number);
-        if self.open.len() == self.aborted.len() && self.unsent.iter().all(is_closed) {
+        if self.open.entries().len() == self.aborted.len() && self.unsent.iter().all(is_closed) {
             return Next::Failed(Failure::new(FailureClass::BadOutput, "the flow waits, but has started no step"));
         }
         let first = first.filter(|first| first.position == self.received || self.can_receive(first));
@@ -529,10 +432,10 @@ impl Cursor {
             self.outstanding_sent_at = None;
             return Next::Suspend;
         };
-        if self.open[&number].finished.as_ref().is_some_and(|finished| finished.outcome.is_none()) {
+        if self.open.entries()[&number].finished.as_ref().is_some_and(|finished| finished.outcome.is_none()) {
             return Next::Load(number);
         }
-        let entry = self.remove(number).expect("an available step is open");
+        let entry = self.open.remove(number).expect("an available step is open");
         let arrival = arrival(&entry).expect("an available step has finished");
         let outcome = entry.finished.and_then(|finished| finished.outcome).expect("the outcome is in memory");
         self.total_bytes += outcome_bytes(&outcome);
@@ -567,7 +470,7 @@ impl Cursor {
         // A new wait may find a signal that has arrived earlier.
         let may_be_overtaken =
             first.signal.is_some() && self.unsent().any(|(_, operation)| operation.kind() == StepKind::Wait);
-        let must_wait = may_be_overtaken || reveals_cancellation && self.open.values().any(is_under_way);
+        let must_wait = may_be_overtaken || reveals_cancellation && self.open.entries().values().any(is_under_way);
         !must_wait && self.commit_len() == self.unsent.len()
     }
 
@@ -588,7 +491,7 @@ impl Cursor {
         if let Some(sent_at) = self.unsent.iter().any(Unsent::is_sent).then_some(HELD).or(self.outstanding_sent_at) {
             return Ok(timer(sent_at));
         }
-        let outstanding = self.open.values().rev().filter(|entry| entry.finished.is_none());
+        let outstanding = self.open.outstanding().rev();
         let requests = outstanding.filter(|entry| entry.kind == StepKind::Request).map(|entry| entry.number);
         let awaited =
             Vec::from_iter(requests.filter(|number| !self.aborted.contains(number)).take(CHECKED_REQUESTS_MAX));
@@ -607,9 +510,7 @@ impl Cursor {
 
     /// Gives an outstanding step the reception that it had in a past run. This is for a playback.
     pub fn place(&mut self, number: u32, reception: Option<Reception>) {
-        if let Some(entry) = self.open.get_mut(&number).filter(|entry| entry.finished.is_none()) {
-            entry.reception = reception;
-        }
+        self.open.place(number, reception);
     }
 
     /// Makes a step of the guest's timer, and returns its completion.
@@ -621,7 +522,7 @@ impl Cursor {
             Err(StartError::Limit(failure)) => return Next::Failed(failure),
         }
         let reception = self.receive(at, delay);
-        if self.remove(number).is_none() {
+        if self.open.remove(number).is_none() {
             self.unsent.back_mut().expect("a step that is not reused is unsent").reception = Some(reception);
         }
         self.timer = None;
@@ -637,22 +538,18 @@ impl Cursor {
 
     /// Supplies the outcome that [`Next::Load`] asked for.
     pub fn load(&mut self, number: u32, outcome: StepOutcome) {
-        if let Some(finished) = self.open.get_mut(&number).and_then(|entry| entry.finished.as_mut())
-            && finished.outcome.replace(outcome).is_none()
-        {
-            self.held_bytes += finished.bytes;
-        }
+        self.open.load(number, outcome);
     }
 
     /// Returns `true` if `message` carries an outstanding step with this number.
     pub fn awaits(&self, number: u32, message: MessageId) -> bool {
-        self.open.get(&number).is_some_and(|entry| entry.message == message && entry.finished.is_none())
+        self.open.entries().get(&number).is_some_and(|entry| entry.message == message && entry.finished.is_none())
     }
 
     /// Adds the outcome of a step that the cursor [awaits](Self::awaits). It need not be stored yet.
     pub fn finish(&mut self, number: u32, finished: Finished) {
         let outcome = finished.outcome.clone();
-        if let Some((entry, outcome)) = self.remove(number).zip(outcome) {
+        if let Some((entry, outcome)) = self.open.remove(number).zip(outcome) {
             self.insert(StepEntry { finished: Some(finished), ..entry });
             self.load(number, outcome);
         }
@@ -670,7 +567,7 @@ impl Cursor {
     /// Returns what [`Self::refresh`] needs: the numbers of stored steps that can still change, and the first step of
     /// the page that follows all stored steps.
     pub fn unsettled(&self) -> (Vec<u32>, u32) {
-        let numbers = self.recent.iter().map(|received| received.number).chain(self.open.keys().copied());
+        let numbers = self.recent.iter().map(|received| received.number).chain(self.open.entries().keys().copied());
         (numbers.collect(), self.unsent.front().map_or(self.started, |unsent| unsent.number))
     }
 
@@ -679,7 +576,7 @@ impl Cursor {
     /// Returns `false` if the guest has seen something that contradicts it. The cursor is then unusable.
     pub fn refresh(&mut self, unsettled: Vec<StepEntry>, page: Vec<StepEntry>) -> bool {
         // Another execution may have received a step that this one has withdrawn.
-        if unsettled.len() != self.recent.len() + self.open.len() || !self.withdrawn.is_empty() {
+        if unsettled.len() != self.recent.len() + self.open.entries().len() || !self.withdrawn.is_empty() {
             return false;
         }
         let mut entries: BTreeMap<u32, StepEntry> = unsettled.into_iter().map(|entry| (entry.number, entry)).collect();
@@ -692,7 +589,7 @@ impl Cursor {
             received.stored = entry.reception;
         }
         for (number, entry) in entries {
-            if self.remove(number).is_none() || entry.position().is_some_and(|position| position < self.received) {
+            if self.open.remove(number).is_none() || entry.position().is_some_and(|position| position < self.received) {
                 return false;
             }
             self.insert(entry);
@@ -707,7 +604,6 @@ impl Cursor {
             if !is_same || entry.position().is_some_and(|position| position < self.received) {
                 return false;
             }
-            self.unsent_bytes -= operation_bytes(&unsent.operation);
             self.forget_reversible(entry.number, entry.kind);
             self.insert(entry);
         }
@@ -718,7 +614,7 @@ impl Cursor {
     /// stored depend on its outcome.
     pub fn can_retry(&self, number: u32) -> bool {
         let response = self.reversible.iter().find(|completion| completion.number == number);
-        response.is_some_and(|response| self.open.range(response.started..).next().is_none())
+        response.is_some_and(|response| self.open.entries().range(response.started..).next().is_none())
     }
 
     /// Sends a step that it [can retry](Self::can_retry) again, because the flow found its response retryable. A `delay`
@@ -741,7 +637,6 @@ impl Cursor {
         let outcome = step.finished.as_ref().map_or(0, |(outcome, _)| outcome_bytes(outcome));
         self.size_change -= (bytes + outcome).cast_signed();
         self.reverse(step.number);
-        self.unsent_bytes += bytes;
         self.unsent.push_front(Unsent {
             number: step.number,
             started_after: step.started_after,
@@ -761,7 +656,6 @@ impl Cursor {
         let Reversible { position, started, started_bytes, .. } = undone.next().expect("the step can be retried");
         let unsent = self.unsent.split_off(self.unsent.partition_point(|unsent| unsent.number < started));
         let unsent_bytes: u64 = unsent.iter().map(|unsent| operation_bytes(&unsent.operation)).sum();
-        self.unsent_bytes -= unsent_bytes;
         self.size_change -= (self.started_bytes - started_bytes - unsent_bytes).cast_signed();
         self.withdrawn.retain(|_, (received, _)| *received <= position);
         self.recent.retain(|received| received.reception.position < position);
@@ -825,7 +719,7 @@ impl Cursor {
         let is_available = |(step, unsent): (&Step, &Unsent)| step.finished.is_some() && !unsent.is_closed();
         update.can_continue = is_partial || update.steps.iter().zip(&self.unsent).any(is_available);
         // A signal that was kept back for new waits can follow as soon as they are stored.
-        update.can_continue |= count > 0 && self.available.first().is_some_and(|first| first.signal.is_some());
+        update.can_continue |= count > 0 && self.open.first_available().is_some_and(|first| first.signal.is_some());
         // A guest that has ended to ask for a retry must be replayed at once, so that its timer sees the new attempt.
         update.can_continue |= self.reversal.is_some() && self.has_timers;
         let wake_after = self.timer.map(|timer| timer.wake_after(context.now));
@@ -861,7 +755,7 @@ impl Cursor {
         }
         if self.origin != Origin::Own {
             update.truncate = Some(self.started);
-            let stale = self.open.values().filter(|entry| entry.reception.is_some());
+            let stale = self.open.entries().values().filter(|entry| entry.reception.is_some());
             update.receptions.extend(stale.map(|entry| (entry.number, None)));
         }
         if let Some((length, unreceived)) = &self.reversal {
@@ -878,32 +772,7 @@ impl Cursor {
         let mut update = self.placement(settled);
         let mut messages = Vec::with_capacity(count);
         for unsent in self.unsent.iter().take(count) {
-            let (message, idempotency_key) = unsent.ids(context);
-            let mut operation = unsent.operation.clone();
-            let refusal = context.resolve(&mut operation).err();
-            let error = unsent.error.clone().or(refusal);
-            let takes_effect = error.is_none();
-            let outcome = error.map(Err).or_else(|| context.immediate_outcome(unsent.number, &operation));
-            update.bytes += (operation_bytes(&operation) + outcome.as_ref().map_or(0, outcome_bytes)).cast_signed();
-            let step = Step {
-                number: unsent.number,
-                started_after: unsent.started_after,
-                reception: unsent.reception,
-                message,
-                idempotency_key,
-                retries: unsent.retries,
-                inherited: false,
-                is_shielded: unsent.is_shielded,
-                operation,
-                started_at: context.now,
-                sent_at: None,
-                finished: outcome.map(|outcome| (outcome, context.now)),
-            };
-            if takes_effect {
-                messages.extend(context.message(&step, unsent.pacing));
-                update.effects.extend(context.effect(&step));
-            }
-            update.steps.push(step);
+            messages.extend(unsent.add_to(&mut update, context));
         }
         (update, messages)
     }
@@ -912,7 +781,6 @@ impl Cursor {
     pub fn confirm(&mut self, update: &JournalUpdate) {
         for step in &update.steps {
             let is_closed = self.unsent.pop_front().is_some_and(|unsent| unsent.is_closed());
-            self.unsent_bytes -= operation_bytes(&step.operation);
             self.forget_reversible(step.number, step.operation.kind());
             if !is_closed && !self.withdrawn.contains_key(&step.number) {
                 self.insert(step.entry());
@@ -955,46 +823,16 @@ impl Cursor {
         self.unsent.iter().take(COMMIT_STEPS_MAX).take_while(has_room).count()
     }
 
-    fn insert(&mut self, mut entry: StepEntry) {
+    fn insert(&mut self, entry: StepEntry) {
         if entry.finished.is_some() && self.aborted.remove(&entry.number) {
-            self.open.remove(&entry.number);
+            self.open.remove(entry.number);
             return;
         }
-        self.available.extend(completion_order(&entry));
         if let Some(sent_at) = entry.finished.as_ref().and_then(|finished| finished.sent_at) {
             self.finished_sent_at = self.finished_sent_at.max(sent_at);
         }
-        if let Some(finished) = entry.finished.as_mut().filter(|finished| finished.outcome.is_some()) {
-            // An error always stays, because its kind determines its place in `available`.
-            if finished.status.is_some() && self.held_bytes + finished.bytes > HELD_BYTES_MAX {
-                finished.outcome = None;
-            } else {
-                self.held_bytes += finished.bytes;
-            }
-        }
-        self.open.insert(entry.number, entry);
+        self.open.insert(entry);
     }
-
-    fn remove(&mut self, number: u32) -> Option<StepEntry> {
-        let entry = self.open.remove(&number)?;
-        if let Some(order) = completion_order(&entry) {
-            self.available.remove(&order);
-        }
-        let held = entry.finished.as_ref().filter(|finished| finished.outcome.is_some());
-        self.held_bytes -= held.map_or(0, |finished| finished.bytes);
-        Some(entry)
-    }
-}
-
-fn completion_order(entry: &StepEntry) -> Option<CompletionOrder> {
-    let Finished { at, signal, .. } = entry.finished.as_ref()?;
-    Some(CompletionOrder {
-        position: entry.position().unwrap_or(UNPLACED),
-        is_cancelled: entry.error_kind() == Some(StepErrorKind::RunCancelled),
-        at: signal.map_or(*at, |(arrived_at, _)| arrived_at),
-        signal: signal.map(|(_, ordinal)| ordinal),
-        number: entry.number,
-    })
 }
 
 fn arrival(entry: &StepEntry) -> Option<Arrival> {

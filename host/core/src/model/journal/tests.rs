@@ -9,7 +9,9 @@ use http::Method;
 
 use super::cursor::{COMMIT_STEPS_MAX, FLOW_RETRY, FLOW_RETRY_DELAY_MAX};
 use super::*;
+use crate::model::message::NewMessage;
 use crate::model::pack::GuestLimits;
+use crate::model::step::{Relation, StepRequest};
 
 const NOW: Timestamp = Timestamp::from_millis(1_000_000);
 const LIMITS: GuestLimits = GuestLimits::DEFAULT;

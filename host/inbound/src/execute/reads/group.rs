@@ -178,7 +178,7 @@ impl ReadMetrics {
 
     fn record_call(&self, reader: &ReaderName, outcome: CallOutcome, keys: usize, elapsed: Duration) {
         let [pack, name] = self.labels(reader);
-        let labels = [pack, name, ("outcome", outcome.as_str().to_owned())];
+        let labels = [pack, name, ("outcome", <&str>::from(outcome).to_owned())];
         counter!("forebay_read_calls_total", &labels).increment(1);
         counter!("forebay_read_keys_total", &self.labels(reader)).increment(keys as u64);
         histogram!("forebay_read_seconds", &self.labels(reader)).record(elapsed);

@@ -23,8 +23,7 @@ mod transport;
 
 use metrics::{describe_counter, describe_histogram};
 
-pub use self::batcher::read_all;
-pub(super) use self::batcher::{BatchTicket, EventReads, ReadBatcher};
+pub(super) use self::batcher::{BatchTicket, EventReads, ReadBatcher, read_all};
 pub use self::bisect::SuspectedCause;
 pub use self::destination::DestinationTransport;
 pub(super) use self::group::BatchReader;

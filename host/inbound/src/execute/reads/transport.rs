@@ -98,13 +98,6 @@ pub struct ReadCallError {
     pub cause: SuspectedCause,
 }
 
-impl CallOutcome {
-    /// Returns the `outcome` metric label.
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
-}
-
 impl ReadCallError {
     /// Creates an error that is not worth retrying.
     pub fn permanent(outcome: CallOutcome, reader: &Reader, reason: impl std::fmt::Display) -> Self {

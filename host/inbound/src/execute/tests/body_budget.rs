@@ -115,7 +115,7 @@ async fn drain_releases_rows_waiting_for_memory() {
         let row = harness.detail(id).await;
         assert_eq!((row.state, row.failures, row.attempt), (WorkState::Ready, 0, 0), "a release consumes no attempt");
     }
-    assert_eq!((executors.free_slots(), executors.progress().finishes()), (3, 0));
+    assert_eq!((executors.slots().free(), executors.progress().finishes()), (3, 0));
 }
 
 #[tokio::test]

@@ -184,7 +184,7 @@ async fn responses_take_a_run_to_its_end_without_a_claim() {
     let env = TestEnv::new("1").await;
     let host = env.host();
     env.claim(&host).await;
-    assert_eq!(host.executors.rows_in_flight(), 0);
+    assert_eq!(host.executors.slots().in_use(), 0);
     for (number, body) in [(0, "a"), (1, "b"), (2, "done")] {
         assert!(env.respond(&host, number, body).await);
     }
