@@ -17,6 +17,7 @@ use subtle::ConstantTimeEq;
 
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
+use crate::error_codes as codes;
 use crate::operation::Class;
 use crate::scope::Caller;
 use crate::throttle::Throttle;
@@ -149,7 +150,13 @@ fn check_local(headers: &HeaderMap, is_public: bool) -> Result<(), ApiError> {
     let is_same_origin = origin_host.is_none_or(|origin| host.is_some_and(|host| host.eq_ignore_ascii_case(origin)));
     // Any site may link to a public path.
     let is_allowed_site = is_public || matches!(site, None | Some(b"same-origin" | b"none"));
-    if is_local && is_same_origin && is_allowed_site { Ok(()) } else { Err(ApiError::ForbiddenOrigin) }
+    if is_local && is_same_origin && is_allowed_site {
+        return Ok(());
+    }
+    Err(ApiError::new(
+        codes::FORBIDDEN_ORIGIN,
+        "no admin token is configured, so only same-origin requests to localhost or a loopback address are allowed",
+    ))
 }
 
 /// Disables MIME sniffing and cross-origin embedding. Also sets `no-store` unless the handler set `Cache-Control`.

@@ -10,8 +10,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use axum::extract::Query;
-use forebay_api::AuditEntry;
-use forebay_api::BATCH_IDS_MAX;
+use forebay_api::{AuditEntry, BATCH_IDS_MAX};
 use forebay_core::model::ids::AuditId;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::redact::quotable;

@@ -43,81 +43,11 @@ struct File {
     bytes: &'static [u8],
 }
 
-macro_rules! files {
-    ($($name:literal),* $(,)?) => {
-        &[$(File {
-            name: $name,
-            bytes: include_bytes!(concat!(env!("CARGO_MANIFEST_DIR"), "/console/", $name)),
-        }),*]
-    };
-}
-
 /// Template for the console page.
 const INDEX: &str = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/console/index.html"));
 
-/// All assets that the page may load.
-const FILES: &[File] = files![
-    "icon.svg",
-    "css/tokens.css",
-    "css/base.css",
-    "css/layout.css",
-    "css/components.css",
-    "css/dashboard.css",
-    "css/tables.css",
-    "css/dialogs.css",
-    "css/run.css",
-    "js/actions/bulk.js",
-    "js/actions/common.js",
-    "js/actions/credentials.js",
-    "js/actions/destinations.js",
-    "js/actions/lanes.js",
-    "js/actions/messages.js",
-    "js/actions/packs.js",
-    "js/actions/shards.js",
-    "js/actions/tenants.js",
-    "js/actions/tokens.js",
-    "js/actions/work.js",
-    "js/api.js",
-    "js/charts.js",
-    "js/components.js",
-    "js/dialog.js",
-    "js/dom.js",
-    "js/fields.js",
-    "js/format.js",
-    "js/layout.js",
-    "js/lists.js",
-    "js/main.js",
-    "js/navigation.js",
-    "js/refresh.js",
-    "js/router.js",
-    "js/session.js",
-    "js/states.js",
-    "js/views/access.js",
-    "js/views/alerts.js",
-    "js/views/credentials.js",
-    "js/views/destinations.js",
-    "js/views/event.js",
-    "js/views/events.js",
-    "js/views/failures.js",
-    "js/views/lanes.js",
-    "js/views/message.js",
-    "js/views/messages.js",
-    "js/views/overview.js",
-    "js/views/packs.js",
-    "js/views/parked.js",
-    "js/views/queue.js",
-    "js/views/records.js",
-    "js/views/rejections.js",
-    "js/views/rewinds.js",
-    "js/views/routes.js",
-    "js/views/run.js",
-    "js/views/runs.js",
-    "js/views/search.js",
-    "js/views/shards.js",
-    "js/views/steps.js",
-    "js/views/tenants.js",
-    "js/views/traffic.js",
-];
+/// All assets that the page may load, which the build script has listed.
+const FILES: &[File] = include!(concat!(env!("OUT_DIR"), "/assets.rs"));
 
 /// The rendered console page and its cache validators.
 struct Console {

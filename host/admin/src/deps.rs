@@ -19,6 +19,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::sync::watch;
 
 use crate::error::ApiError;
+use crate::error_codes as codes;
 use crate::intake_routes::IntakeRoutes;
 
 /// Dependencies shared by all handlers.
@@ -106,7 +107,9 @@ impl AdminDeps {
             RowId::WorkItem(id) => (format!("run {id}"), policy.events, "retention.events_days"),
             RowId::Message(id) => (format!("message {id}"), policy.messages, "retention.messages_days"),
         };
-        ApiError::NotFoundOrDeleted { resource, days: period.as_secs() / DAY.as_secs(), key }
+        let days = period.as_secs() / DAY.as_secs();
+        let reason = format!("it never existed or was deleted after the retention period of {days} days ({key})");
+        ApiError::new(codes::NOT_FOUND, format!("{resource} not found: {reason}"))
     }
 }
 

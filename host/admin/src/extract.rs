@@ -284,11 +284,13 @@ pub(crate) async fn read_json(body: Body) -> Result<Bytes, ApiError> {
     // Buffering fails only if the body is too large or the client disconnected, in which case the response is not seen.
     let too_large = |_| ApiError::TooLarge(REQUEST_BYTES_MAX);
     let json = to_bytes(body, REQUEST_BYTES_MAX).await.map_err(too_large)?;
-    // Serde would also read a struct from an array of its fields, which the audit log could not record.
-    if json.trim_ascii_start().starts_with(b"[") {
-        return Err(ApiError::invalid("the request body must be a JSON object"));
-    }
-    Ok(json)
+    reject_array(&json).map(|()| json)
+}
+
+/// Fails for an array. Serde would read a struct from one that lists its fields, which the audit log could not record.
+pub(crate) fn reject_array(json: &[u8]) -> Result<(), ApiError> {
+    let is_array = json.trim_ascii_start().starts_with(b"[");
+    if is_array { Err(ApiError::invalid("the request body must be a JSON object")) } else { Ok(()) }
 }
 
 /// A request body that is a pack file, and has not been read yet.

@@ -14,6 +14,7 @@ use forebay_platform::rate_limited_log::RateLimitedLog;
 use metrics::counter;
 
 use crate::error::ApiError;
+use crate::error_codes as codes;
 
 pub(crate) const TOKEN_FAILURES: &str = "forebay_admin_token_failures_total";
 
@@ -64,6 +65,9 @@ impl Throttle {
             () = env::sleep(DELAY) => {}
             () = connection.evicted() => {}
         }
-        ApiError::TooManyFailures
+        ApiError::new(
+            codes::TOO_MANY_FAILURES,
+            "the token is unknown, revoked or expired, and too many requests have had such a token: use a valid one",
+        )
     }
 }

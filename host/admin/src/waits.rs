@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use crate::access::denied;
 use crate::deps::{AdminDeps, Stage};
 use crate::error::ApiError;
+use crate::error_codes as codes;
 use crate::scope::Caller;
 
 /// Number of requests that read at once.
@@ -37,7 +38,8 @@ impl Waits {
 
     /// Counts a request that is going to wait, until the permit is dropped.
     pub(crate) fn admit(&self, caller: &Caller) -> Result<Permit, ApiError> {
-        self.callers.acquire(caller.tenant.as_ref(), 1).map_err(|_| denied(ApiError::TooManyWaits))
+        let message = "too many requests are waiting for runs: retry in a second, or leave out `wait_ms`";
+        self.callers.acquire(caller.tenant.as_ref(), 1).map_err(|_| denied(ApiError::new(codes::BUSY, message)))
     }
 
     /// Waits for the caller's turn to read.

@@ -9,6 +9,7 @@ use std::io::{self, IsTerminal, Write};
 use clap::Args;
 use forebay_api as api;
 use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::message::MessageState;
 use forebay_store::PAGE_ROWS_MAX;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -130,8 +131,7 @@ impl Bulk {
         options: ReplayOptions,
         resume: Option<WorkItemId>,
     ) -> Result<(), CliError> {
-        let status = filter.status.get_or_insert_with(|| api::RunStatus::Failed.to_string());
-        if !status.parse().is_ok_and(api::RunStatus::is_terminal) {
+        if !filter.status.get_or_insert(api::RunStatus::Failed).is_terminal() {
             return Err(CliError::Usage("--status must be that of a run that has ended".to_owned()));
         }
         if options.generation.is_some() && filter.pack.is_none() {
@@ -167,15 +167,17 @@ impl Bulk {
 
     /// Redrives the matching failed messages.
     pub(super) async fn redrive(&self, mut filter: MessageFilter) -> Result<(), CliError> {
-        check_state(filter.state.get_or_insert_with(|| "failed".to_owned()), &["failed"])?;
+        if *filter.state.get_or_insert(MessageState::Dead) != MessageState::Dead {
+            return Err(CliError::Usage("--state must be failed for this command".to_owned()));
+        }
         let targets = self.select(filter.into_query(), |message| [message_target(&message)]).await?;
         self.apply("/api/v1/messages/redrive", &targets, "messages", "redriven").await
     }
 
     /// Cancels the matching unfinished messages. Those in flight or uncertain are reported as skipped.
     pub(super) async fn cancel(&self, filter: MessageFilter) -> Result<(), CliError> {
-        if let Some(state) = &filter.state {
-            check_state(state, &["scheduled", "retrying"])?;
+        if !matches!(filter.state, None | Some(MessageState::Scheduled | MessageState::RetryWait)) {
+            return Err(CliError::Usage("--state must be scheduled or retrying for this command".to_owned()));
         }
         // One search per state would miss a message that changes state in between.
         let unfinished =
@@ -186,7 +188,7 @@ impl Bulk {
 
     /// Cancels the unfinished runs of the matching events.
     pub(super) async fn cancel_runs(&self, filter: EventFilter, operation: &Query) -> Result<(), CliError> {
-        if filter.status.as_ref().is_some_and(|status| status.parse().is_ok_and(api::RunStatus::is_terminal)) {
+        if filter.status.is_some_and(api::RunStatus::is_terminal) {
             return Err(CliError::Usage("--status must be that of a run that has not ended".to_owned()));
         }
         let unfinished = |api::EventSummary { queued_for, finished_at, position, run_ids, .. }| {
@@ -266,13 +268,6 @@ impl Bulk {
 
 fn message_target(message: &api::MessageSummary) -> Target {
     Target { position: message.position, id: message.id.to_string() }
-}
-
-fn check_state(state: &str, allowed: &[&str]) -> Result<(), CliError> {
-    if allowed.contains(&state) {
-        return Ok(());
-    }
-    Err(CliError::Usage(format!("--state must be {} for this command", allowed.join(" or "))))
 }
 
 /// Prints a line on standard error. A failure to do so must not stop the operation.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use forebay_api::ErrorBody;
+use forebay_api::{ErrorBody, Readiness};
 use http::{Method, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Limited};
 use reqwest::Certificate;
@@ -108,9 +108,17 @@ impl Client {
         self.request(Method::GET, path, Bytes::new()).await
     }
 
-    /// Sends a GET request and returns the response regardless of its status.
-    pub(super) async fn get_any_status(&self, path: &str) -> Result<ApiResponse, CliError> {
-        Ok(self.request_any_status(Method::GET, path, Bytes::new()).await?.1)
+    /// Like [`Self::get`], but returns `None` if the resource does not exist.
+    pub(super) async fn find(&self, path: &str) -> Result<Option<ApiResponse>, CliError> {
+        match self.get(path).await {
+            Err(CliError::NotFound(_)) => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    /// Returns the host's readiness, which is also the body of a `503`.
+    pub(super) async fn readiness(&self) -> Result<Readiness, CliError> {
+        self.request_any_status(Method::GET, "/readyz", Bytes::new()).await?.1.json()
     }
 
     /// Sends a POST request with an empty body.

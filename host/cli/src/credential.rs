@@ -16,7 +16,7 @@ use serde_json::Value;
 
 use crate::client::{ApiResponse, Client, HostArguments, Query};
 use crate::exit::CliError;
-use crate::output::{NONE, Table, display_or, format_fields, join, optional, print_as};
+use crate::output::{NONE, Table, display_or, format_fields, join_any, optional, print_as};
 use crate::search;
 
 pub(super) const HELP: &str = "\
@@ -117,10 +117,7 @@ impl Target {
 
     /// Returns the credential's status, if it exists.
     async fn find(&self, client: &Client) -> Result<Option<ApiResponse>, CliError> {
-        match client.get(self.query("").as_str()).await {
-            Err(CliError::NotFound(_)) => Ok(None),
-            result => result.map(Some),
-        }
+        client.find(self.query("").as_str()).await
     }
 }
 
@@ -220,7 +217,7 @@ fn format_credential(credential: Credential) -> String {
         Some(key) => format!("verified with {key}"),
         None => "refused: set webhook_secrets".to_owned(),
     });
-    let runs = Some(join(&credential.runs, ", ")).filter(|runs| !runs.is_empty());
+    let runs = join_any(&credential.runs, ", ");
     let options = credential.options.iter();
     let options = Vec::from_iter(options.map(|(key, value)| (key.as_str(), format_option(value))));
     let mut fields: Vec<(&str, Option<&dyn Display>)> = vec![

@@ -1,6 +1,6 @@
 //! `forebay destination`: inspects, sets and deletes destinations at runtime.
 
-use std::fmt::{Display, Write};
+use std::fmt::Display;
 
 use clap::{Args, Subcommand, ValueEnum};
 use forebay_api::{
@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
-use super::output::{NONE, Table, display_or, format_fields, join, optional, plural, sanitize};
+use super::output::{NONE, Table, display_or, format_fields, join_any, optional, plural, sanitize};
 use super::search;
 
 /// Subcommands of `forebay destination`.
@@ -21,7 +21,19 @@ use super::search;
 pub(super) enum Command {
     /// List destinations, or show one with its pending message count or its bindings
     #[command(after_help = SHOW_HELP)]
-    Show(ShowArguments),
+    Show {
+        /// Destination name, or TENANT.NAME for a tenant's own; omit it to list destinations
+        #[arg(conflicts_with = "tenant")]
+        name: Option<DestinationName>,
+        /// List the destination's bindings
+        #[arg(long, requires = "name", conflicts_with = "tenant")]
+        bindings: bool,
+        /// List this tenant's own destinations instead of the shared ones
+        #[arg(long, value_name = "NAME")]
+        tenant: Option<TenantName>,
+        #[command(flatten)]
+        host: HostArguments,
+    },
     /// Create or update a destination on all hosts, without a restart
     #[command(after_help = SET_HELP)]
     Set(SetArguments),
@@ -87,21 +99,6 @@ Examples:
   forebay destination bind shop --tenant acme
   forebay destination bind shop --tenant acme --url https://acme.shop.example/api
   forebay destination bind shop --tenant acme --delete";
-
-#[derive(Debug, Args)]
-pub(super) struct ShowArguments {
-    /// Destination name, or TENANT.NAME for a tenant's own; omit it to list destinations
-    #[arg(conflicts_with = "tenant")]
-    name: Option<DestinationName>,
-    /// List the destination's bindings
-    #[arg(long, requires = "name", conflicts_with = "tenant")]
-    bindings: bool,
-    /// List this tenant's own destinations instead of the shared ones
-    #[arg(long, value_name = "NAME")]
-    tenant: Option<TenantName>,
-    #[command(flatten)]
-    host: HostArguments,
-}
 
 #[derive(Debug, Args)]
 pub(super) struct TargetArguments {
@@ -177,18 +174,18 @@ fn parse_setting(text: &str) -> Result<(String, Value), String> {
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
-        Command::Show(ShowArguments { name: None, tenant, host, .. }) => {
+        Command::Show { name: None, tenant, host, .. } => {
             let query = Query::new("/api/v1/destinations").param("tenant", tenant);
             Client::new(&host)?
                 .get(query.as_str())
                 .await?
                 .print(&host, |list: Destinations| destination_table(&list.items))
         }
-        Command::Show(ShowArguments { name: Some(name), bindings: false, host, .. }) => {
+        Command::Show { name: Some(name), bindings: false, host, .. } => {
             let response = Client::new(&host)?.get(&format!("/api/v1/destinations/{name}")).await?;
             response.print(&host, |destination| format_destination(&destination))
         }
-        Command::Show(ShowArguments { name: Some(name), bindings: true, host, .. }) => {
+        Command::Show { name: Some(name), bindings: true, host, .. } => {
             search::list_all(&host, Query::new(format!("/api/v1/destinations/{name}/bindings")), binding_table).await
         }
         Command::Set(args) => set(args).await,
@@ -271,9 +268,8 @@ fn format_pending(pending: PendingMessages) -> String {
 
 fn format_destination(destination: &DestinationStatus) -> String {
     let settings = destination.settings.as_ref();
-    let subscribe = settings.map(|settings| join(&settings.subscribe, ", ")).filter(|list| !list.is_empty());
-    let permanent_statuses =
-        settings.map(|settings| settings.permanent_statuses.join(", ")).filter(|list| !list.is_empty());
+    let subscribe = settings.and_then(|settings| join_any(&settings.subscribe, ", "));
+    let permanent_statuses = settings.and_then(|settings| join_any(&settings.permanent_statuses, ", "));
     let rules = settings.map(|settings| &settings.response_rules).filter(|rules| !rules.is_empty());
     let headers = settings.map(|settings| &settings.headers).filter(|headers| !headers.is_empty());
     let rules = rules.map(|rules| plural(rules.len() as u64, "rule"));
@@ -321,14 +317,8 @@ fn format_destination(destination: &DestinationStatus) -> String {
 
 /// Formats the destination's configuration and secret errors, one per line.
 fn format_problems(destination: &DestinationStatus) -> String {
-    let mut text = String::new();
-    if let Some(problem) = &destination.error {
-        let _ = writeln!(text, "{}: {}", destination.name, sanitize(problem));
-    }
-    for missing_secret in &destination.missing_secrets {
-        let _ = writeln!(text, "{}: {}", destination.name, sanitize(&missing_secret.reason));
-    }
-    text
+    let problems = destination.error.iter().chain(destination.missing_secrets.iter().map(|missing| &missing.reason));
+    problems.map(|problem| format!("{}: {}\n", destination.name, sanitize(problem))).collect()
 }
 
 #[cfg(test)]

@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use forebay_api::Readiness;
 use forebay_core::health::{Finding, Severity};
 use forebay_server::{Config, LaunchOptions, Sources, checks};
 use forebay_store::DATABASE_LOCK_CHECK;
@@ -11,7 +10,7 @@ use http::Uri;
 
 use super::client::Client;
 use super::exit::CliError;
-use super::output::{format_fields, print_as};
+use super::output::{format_fields, plural, print_as};
 
 const HELP: &str = "\
 Checks that a host can start, decrypt its credentials and find its blobs, and says what a database failover can lose. \
@@ -66,22 +65,20 @@ pub(super) async fn run(args: Arguments) -> Result<(), CliError> {
     print_as(args.json, &serde_json::json!({ "findings": findings }), &format_table(&findings))?;
     match findings.iter().filter(|finding| finding.severity >= Severity::Failure).count() {
         0 => Ok(()),
-        1 => Err(CliError::Failed("1 check failed".to_owned())),
-        count => Err(CliError::Failed(format!("{count} checks failed"))),
+        count => Err(CliError::Failed(format!("{} failed", plural(count, "check")))),
     }
 }
 
 /// Checks that a running host is reachable and ready.
 async fn check_host(admin: &Uri, ca_file: Option<&Path>) -> Result<Vec<Finding>, CliError> {
-    let response = match Client::with_url(admin, ca_file)?.get_any_status("/readyz").await {
-        Ok(response) => response,
+    let readiness = match Client::with_url(admin, ca_file)?.readiness().await {
+        Ok(readiness) => readiness,
         Err(CliError::Unreachable(text)) => {
             let remedy = "check that the host is running and that --admin points to its admin listener";
             return Ok(vec![Finding::failure("host", text).with_remedy(remedy)]);
         }
         Err(error) => return Err(error),
     };
-    let readiness: Readiness = response.json()?;
     let reachable =
         Finding::ok("host", format_args!("{} is reachable", admin.authority().map_or("", |host| host.as_str())));
     let ready = readiness.ready.then(|| Finding::ok("readiness", "accepting and processing webhooks"));

@@ -7,9 +7,8 @@ mod verify;
 use std::fmt::Write;
 use std::str::FromStr;
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use forebay_api as api;
-use forebay_core::model::anomaly::Anomaly;
 use forebay_core::model::ids::{EventId, WorkItemId};
 
 use super::bulk::{Bulk, ReplayOptions, apply_one, check_skipped};
@@ -18,7 +17,7 @@ use super::conflict::format_conflict;
 use super::exit::CliError;
 use super::message::message_table;
 use super::output::{
-    NONE, Table, display_or, format_fields, format_generation, format_headers_and_body, join, optional, print_as,
+    NONE, Table, display_or, format_fields, format_generation, format_headers_and_body, join_any, optional, print_as,
 };
 use super::run::{format_progress, format_run, format_signal};
 use super::search::{self, EventFilter};
@@ -35,13 +34,45 @@ Examples:
 pub(super) enum Command {
     /// List events, newest first, or show one with its runs, messages and body
     #[command(after_help = SHOW_HELP)]
-    Show(ShowArguments),
+    Show {
+        /// Event ID; omit it to list events
+        #[arg(value_name = "ID", conflicts_with_all = ["filter", "page"])]
+        id: Option<EventId>,
+        #[command(flatten)]
+        filter: EventFilter,
+        #[command(flatten)]
+        page: search::Page,
+        #[command(flatten)]
+        host: HostArguments,
+    },
     /// Run an event ahead of the rest of the queue
     #[command(after_help = PRIORITIZE_HELP)]
-    Prioritize(PrioritizeArguments),
+    Prioritize {
+        /// Event ID
+        #[arg(value_name = "ID")]
+        id: EventId,
+        #[command(flatten)]
+        host: HostArguments,
+    },
     /// Replay one finished event or run, or all events that match the filters
     #[command(after_help = REPLAY_HELP)]
-    Replay(ReplayArguments),
+    Replay {
+        /// Event ID or run ID; omit it to select events with filters
+        #[arg(value_name = "ID", required_unless_present = "filter", conflicts_with = "filter")]
+        id: Option<EventOrRun>,
+        #[command(flatten)]
+        filter: EventFilter,
+        /// Count the matches, and those that could repeat a write, without changing anything
+        #[arg(long)]
+        dry_run: bool,
+        #[command(flatten)]
+        options: ReplayOptions,
+        /// Continue an interrupted replay, using the token that it printed
+        #[arg(long, value_name = "TOKEN", conflicts_with = "id")]
+        resume: Option<WorkItemId>,
+        #[command(flatten)]
+        host: HostArguments,
+    },
     /// Repeat finished runs with the same inputs and generation, and compare the outputs
     #[command(after_help = verify::HELP)]
     Verify(verify::Arguments),
@@ -93,49 +124,8 @@ Examples:
 
 Exit code 4: the run cannot be claimed now; the error explains why.";
 
-#[derive(Debug, Args)]
-pub(super) struct ShowArguments {
-    /// Event ID; omit it to list events
-    #[arg(value_name = "ID", conflicts_with_all = ["filter", "page"])]
-    id: Option<EventId>,
-    #[command(flatten)]
-    filter: EventFilter,
-    #[command(flatten)]
-    page: search::Page,
-    #[command(flatten)]
-    host: HostArguments,
-}
-
-#[derive(Debug, Args)]
-pub(super) struct PrioritizeArguments {
-    /// Event ID
-    #[arg(value_name = "ID")]
-    id: EventId,
-    #[command(flatten)]
-    host: HostArguments,
-}
-
-#[derive(Debug, Args)]
-pub(super) struct ReplayArguments {
-    /// Event ID or run ID; omit it to select events with filters
-    #[arg(value_name = "ID", required_unless_present = "filter", conflicts_with = "filter")]
-    id: Option<EventOrRun>,
-    #[command(flatten)]
-    filter: EventFilter,
-    /// Count the matches, and those that could repeat a write, without changing anything
-    #[arg(long)]
-    dry_run: bool,
-    #[command(flatten)]
-    options: ReplayOptions,
-    /// Continue an interrupted replay, using the token that it printed
-    #[arg(long, value_name = "TOKEN", conflicts_with = "id")]
-    resume: Option<WorkItemId>,
-    #[command(flatten)]
-    host: HostArguments,
-}
-
 #[derive(Debug, Clone, Copy)]
-enum EventOrRun {
+pub(super) enum EventOrRun {
     Event(EventId),
     Run(WorkItemId),
 }
@@ -151,20 +141,18 @@ impl FromStr for EventOrRun {
 
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
-        Command::Show(ShowArguments { id: None, filter, page, host }) => {
+        Command::Show { id: None, filter, page, host } => {
             search::list(&host, filter.into_query(), page, event_table).await
         }
-        Command::Show(ShowArguments { id: Some(id), host, .. }) => {
+        Command::Show { id: Some(id), host, .. } => {
             Client::new(&host)?.get(&format!("/api/v1/events/{id}")).await?.print(&host, |event| format_event(&event))
         }
-        Command::Prioritize(PrioritizeArguments { id, host }) => {
+        Command::Prioritize { id, host } => {
             let response = Client::new(&host)?.post(&format!("/api/v1/events/{id}/prioritize")).await?;
             response.print(&host, |run| format_run(&run))
         }
-        Command::Replay(ReplayArguments { id: Some(id), options, dry_run, host, .. }) => {
-            replay(id, options, dry_run, &host).await
-        }
-        Command::Replay(ReplayArguments { id: None, filter, dry_run, options, resume, host }) => {
+        Command::Replay { id: Some(id), options, dry_run, host, .. } => replay(id, options, dry_run, &host).await,
+        Command::Replay { id: None, filter, dry_run, options, resume, host } => {
             Bulk::new(&host, dry_run)?.replay(filter, options, resume).await
         }
         Command::Fixture(args) => fixture::export(args).await,
@@ -246,14 +234,10 @@ fn event_table(events: &[api::EventSummary]) -> String {
             &event.attempt,
             &event.body_bytes,
             &event.dedup_key,
-            &display_or(&format_anomalies(&event.anomalies), NONE),
+            &display_or(&join_any(&event.anomalies, ","), NONE),
         ]);
     }
     table.render()
-}
-
-fn format_anomalies(anomalies: &[Anomaly]) -> Option<String> {
-    (!anomalies.is_empty()).then(|| join(anomalies, ","))
 }
 
 fn format_event(event: &api::EventDetail) -> String {
@@ -268,7 +252,7 @@ fn format_event(event: &api::EventDetail) -> String {
         ("signal", optional(&event.signal.as_ref().map(format_signal))),
         ("dedup key", Some(&event.dedup_key)),
         ("duplicates", Some(&event.duplicates)),
-        ("anomalies", optional(&format_anomalies(&event.anomalies))),
+        ("anomalies", optional(&join_any(&event.anomalies, ","))),
         ("source", optional(&event.source_key)),
         ("content-type", Some(&event.content_type)),
         ("sha256", Some(&event.payload_sha256)),

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::str::FromStr;
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use forebay_api as api;
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::names::{DestinationName, ParseNameError, TenantName};
@@ -11,7 +11,7 @@ use forebay_core::model::names::{DestinationName, ParseNameError, TenantName};
 use super::choice::one_of;
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
-use super::output::{NONE, Table, display_or, format_fields, optional, plural, sanitize};
+use super::output::{NONE, Table, display_or, format_fields, join_any, optional, plural, sanitize};
 
 pub(super) const HELP: &str = "\
 Examples:
@@ -26,10 +26,42 @@ const FILTERS: [&str; 4] = ["lane", "tenant", "destination", "degraded"];
 pub(super) enum Command {
     /// List the lanes on this host's shards and all paused or closed gates, or show one in detail
     #[command(after_help = SHOW_HELP)]
-    Show(ShowArguments),
+    Show {
+        /// TENANT/DESTINATION, or DESTINATION for all tenants; omit it to list lanes
+        #[arg(conflicts_with_all = ["tenant", "destination", "degraded"])]
+        lane: Option<LaneSelector>,
+        /// Filter by tenant
+        #[arg(long, value_name = "NAME")]
+        tenant: Option<TenantName>,
+        /// Filter by destination
+        #[arg(long, value_name = "NAME")]
+        destination: Option<DestinationName>,
+        /// Show only lanes that are paused, closed or throttled, or whose circuit has tripped
+        #[arg(long)]
+        degraded: bool,
+        /// List the longest waits of ready lanes for service instead, per shard and minute, from all hosts
+        #[arg(long, conflicts_with_all = FILTERS)]
+        gaps: bool,
+        /// How far to look back for gaps; they are kept for seven days
+        #[arg(long, value_name = "N", default_value_t = 24, requires = "gaps", conflicts_with_all = FILTERS)]
+        hours: u16,
+        #[command(flatten)]
+        host: HostArguments,
+    },
     /// Pause, close or reopen a lane; its pending messages are kept
     #[command(after_help = SET_HELP)]
-    Set(SetArguments),
+    Set {
+        /// TENANT/DESTINATION, or DESTINATION for all tenants
+        lane: LaneSelector,
+        /// New state of the lane's gate
+        #[arg(value_parser = one_of(Gate::ALL))]
+        gate: Gate,
+        /// Reason to display in `forebay lane show`
+        #[arg(long, value_name = "TEXT")]
+        reason: Option<String>,
+        #[command(flatten)]
+        host: HostArguments,
+    },
 }
 
 const SHOW_HELP: &str = "\
@@ -67,56 +99,24 @@ impl FromStr for LaneSelector {
     }
 }
 
-#[derive(Debug, Args)]
-pub(super) struct ShowArguments {
-    /// TENANT/DESTINATION, or DESTINATION for all tenants; omit it to list lanes
-    #[arg(conflicts_with_all = ["tenant", "destination", "degraded"])]
-    lane: Option<LaneSelector>,
-    /// Filter by tenant
-    #[arg(long, value_name = "NAME")]
-    tenant: Option<TenantName>,
-    /// Filter by destination
-    #[arg(long, value_name = "NAME")]
-    destination: Option<DestinationName>,
-    /// Show only lanes that are paused, closed or throttled, or whose circuit has tripped
-    #[arg(long)]
-    degraded: bool,
-    /// List the longest waits of ready lanes for service instead, per shard and minute, from all hosts
-    #[arg(long, conflicts_with_all = FILTERS)]
-    gaps: bool,
-    /// How far to look back for gaps; they are kept for seven days
-    #[arg(long, value_name = "N", default_value_t = 24, requires = "gaps", conflicts_with_all = FILTERS)]
-    hours: u16,
-    #[command(flatten)]
-    host: HostArguments,
-}
-
-#[derive(Debug, Args)]
-pub(super) struct SetArguments {
-    /// TENANT/DESTINATION, or DESTINATION for all tenants
-    lane: LaneSelector,
-    /// New state of the lane's gate
-    #[arg(value_parser = one_of(Gate::ALL))]
-    gate: Gate,
-    /// Reason to display in `forebay lane show`
-    #[arg(long, value_name = "TEXT")]
-    reason: Option<String>,
-    #[command(flatten)]
-    host: HostArguments,
-}
-
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
-        Command::Show(ShowArguments { lane: Some(lane), host, .. }) => show(lane, &host).await,
-        Command::Show(ShowArguments { gaps: true, hours, host, .. }) => {
+        Command::Show { lane: Some(lane), host, .. } => show(lane, &host).await,
+        Command::Show { gaps: true, hours, host, .. } => {
             let query = Query::new("/api/v1/shards").param("gap_hours", Some(hours));
             Client::new(&host)?.get(query.as_str()).await?.field("gaps")?.print(&host, |gaps| gap_table(&gaps))
         }
-        Command::Show(ShowArguments { tenant, destination, degraded, host, .. }) => {
+        Command::Show { tenant, destination, degraded, host, .. } => {
             let query = query(tenant, destination).param("degraded", degraded.then_some(true));
             Client::new(&host)?.get(query.as_str()).await?.print(&host, |lanes: api::Lanes| lane_table(&lanes))
         }
-        Command::Set(args) => set_gate(args).await,
+        Command::Set { lane: LaneSelector { tenant, destination }, gate, reason, host } => {
+            let request = api::SetGate { destination, tenant, gate, reason };
+            let response = Client::new(&host)?.post_json("/api/v1/lanes/gate", &request).await?;
+            response.print(&host, |result: api::SetGate| {
+                format!("{} is {}\n", lane_name(result.tenant.as_ref(), &result.destination), result.gate)
+            })
+        }
     }
 }
 
@@ -201,20 +201,10 @@ fn footer(lanes: &api::Lanes) -> String {
         let line = format!("{name} is {} since {}{reason}", gate.gate, gate.changed_at);
         let _ = writeln!(text, "{}", sanitize(&line));
     }
-    if !lanes.remote_shards.is_empty() {
-        let shards: Vec<String> = lanes.remote_shards.iter().map(|shard| shard.0.to_string()).collect();
-        let _ = writeln!(text, "not shown: lanes on shards {}, which other hosts own", shards.join(", "));
+    if let Some(shards) = join_any(lanes.remote_shards.iter().map(|shard| shard.0), ", ") {
+        let _ = writeln!(text, "not shown: lanes on shards {shards}, which other hosts own");
     }
     text
-}
-
-async fn set_gate(args: SetArguments) -> Result<(), CliError> {
-    let SetArguments { lane: LaneSelector { tenant, destination }, gate, reason, host } = args;
-    let request = api::SetGate { destination, tenant, gate, reason };
-    let response = Client::new(&host)?.post_json("/api/v1/lanes/gate", &request).await?;
-    response.print(&host, |result: api::SetGate| {
-        format!("{} is {}\n", lane_name(result.tenant.as_ref(), &result.destination), result.gate)
-    })
 }
 
 /// Formats `TENANT/DESTINATION`, or `DESTINATION` for all tenants.

@@ -33,22 +33,55 @@ pub(super) enum Command {
     Send(Box<send::Arguments>),
     /// List messages, newest first, or show one with its attempts
     #[command(after_help = SHOW_HELP)]
-    Show(ShowArguments),
+    Show {
+        /// Message ID; omit it to list messages
+        #[arg(value_name = "ID", conflicts_with_all = ["filter", "page"])]
+        id: Option<MessageId>,
+        #[command(flatten)]
+        filter: MessageFilter,
+        #[command(flatten)]
+        page: search::Page,
+        #[command(flatten)]
+        host: HostArguments,
+    },
     /// Cancel one pending message, or all that match the filters
     #[command(after_help = CANCEL_HELP)]
     Cancel(SelectionArguments),
     /// Change the due time of a pending message
     #[command(after_help = RESCHEDULE_HELP)]
-    Reschedule(RescheduleArguments),
+    Reschedule {
+        /// Message ID
+        #[arg(value_name = "ID")]
+        id: MessageId,
+        #[command(flatten)]
+        due: DueTime,
+        #[command(flatten)]
+        host: HostArguments,
+    },
     /// Explain why a message has not been sent, and suggest a fix
     #[command(after_help = why_help())]
-    Why(TargetArguments),
+    Why {
+        /// Message ID
+        #[arg(value_name = "ID")]
+        id: MessageId,
+        #[command(flatten)]
+        host: HostArguments,
+    },
     /// Resend one failed message, or all that match the filters, with the same idempotency keys
     #[command(after_help = REDRIVE_HELP)]
     Redrive(SelectionArguments),
     /// Record the outcome of an uncertain message
     #[command(after_help = RESOLVE_HELP)]
-    Resolve(ResolveArguments),
+    Resolve {
+        /// Message ID
+        #[arg(value_name = "ID")]
+        id: MessageId,
+        /// Outcome to record
+        #[arg(long = "as", value_name = "OUTCOME", value_parser = one_of(Resolution::ALL))]
+        resolution: Resolution,
+        #[command(flatten)]
+        host: HostArguments,
+    },
 }
 
 const SHOW_HELP: &str = "\
@@ -116,53 +149,8 @@ pub(super) struct SelectionArguments {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct ResolveArguments {
-    /// Message ID
-    #[arg(value_name = "ID")]
-    id: MessageId,
-    /// Outcome to record
-    #[arg(long = "as", value_name = "OUTCOME", value_parser = one_of(Resolution::ALL))]
-    resolution: Resolution,
-    #[command(flatten)]
-    host: HostArguments,
-}
-
-#[derive(Debug, Args)]
-pub(super) struct ShowArguments {
-    /// Message ID; omit it to list messages
-    #[arg(value_name = "ID", conflicts_with_all = ["filter", "page"])]
-    id: Option<MessageId>,
-    #[command(flatten)]
-    filter: MessageFilter,
-    #[command(flatten)]
-    page: search::Page,
-    #[command(flatten)]
-    host: HostArguments,
-}
-
-#[derive(Debug, Args)]
-pub(super) struct TargetArguments {
-    /// Message ID
-    #[arg(value_name = "ID")]
-    id: MessageId,
-    #[command(flatten)]
-    host: HostArguments,
-}
-
-#[derive(Debug, Args)]
-pub(super) struct RescheduleArguments {
-    /// Message ID
-    #[arg(value_name = "ID")]
-    id: MessageId,
-    #[command(flatten)]
-    due: DueTime,
-    #[command(flatten)]
-    host: HostArguments,
-}
-
-#[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
-struct DueTime {
+pub(super) struct DueTime {
     /// New due time (RFC 3339)
     #[arg(long, value_name = "TIME")]
     at: Option<Timestamp>,
@@ -174,10 +162,10 @@ struct DueTime {
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
         Command::Send(args) => send::run(*args).await,
-        Command::Show(ShowArguments { id: None, filter, page, host }) => {
+        Command::Show { id: None, filter, page, host } => {
             search::list(&host, filter.into_query(), page, message_table).await
         }
-        Command::Show(ShowArguments { id: Some(id), host, .. }) => {
+        Command::Show { id: Some(id), host, .. } => {
             let response = Client::new(&host)?.get(&format!("/api/v1/messages/{id}")).await?;
             response.print(&host, format_message)
         }
@@ -188,13 +176,13 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
             let response = Client::new(&host)?.post(&format!("/api/v1/messages/{id}/cancel")).await?;
             response.print(&host, format_message)
         }
-        Command::Reschedule(RescheduleArguments { id, due, host }) => {
+        Command::Reschedule { id, due, host } => {
             let request = api::Reschedule { due_at: due.at, delay_ms: due.delay_ms };
             let response =
                 Client::new(&host)?.post_json(&format!("/api/v1/messages/{id}/reschedule"), &request).await?;
             response.print(&host, format_message)
         }
-        Command::Why(TargetArguments { id, host }) => {
+        Command::Why { id, host } => {
             let response = Client::new(&host)?.get(&format!("/api/v1/messages/{id}?why=true")).await?;
             response.field("diagnosis")?.print(&host, |diagnosis| format_diagnosis(&diagnosis))
         }
@@ -206,7 +194,7 @@ pub(super) async fn run(command: Command) -> Result<(), CliError> {
         Command::Redrive(SelectionArguments { id: None, filter, dry_run, host }) => {
             Bulk::new(&host, dry_run)?.redrive(filter).await
         }
-        Command::Resolve(ResolveArguments { id, resolution, host }) => {
+        Command::Resolve { id, resolution, host } => {
             let request = api::Resolve { resolution };
             let response = Client::new(&host)?.post_json(&format!("/api/v1/messages/{id}/resolve"), &request).await?;
             response.print(&host, format_message)

@@ -105,11 +105,6 @@ pub(super) fn format_generation(pack: &PackName, number: GenerationNumber) -> St
     format!("{pack}@{number}")
 }
 
-/// Returns a pagination hint, or an empty string on the last page.
-pub(super) fn next_page_hint(next: Option<&str>) -> String {
-    next.map(|next| format!("\nmore: add --after {}\n", sanitize(next))).unwrap_or_default()
-}
-
 /// Replaces control characters with U+FFFD.
 pub(super) fn sanitize(text: &str) -> String {
     text.chars().map(|character| if is_control(character) { '\u{fffd}' } else { character }).collect()
@@ -139,6 +134,11 @@ pub(super) fn display_or(value: &Option<impl Display>, absent: &str) -> String {
 }
 
 /// Formats values with `separator` between them.
-pub(super) fn join(values: &[impl Display], separator: &str) -> String {
-    values.iter().map(ToString::to_string).collect::<Vec<_>>().join(separator)
+pub(super) fn join(values: impl IntoIterator<Item: Display>, separator: &str) -> String {
+    Vec::from_iter(values.into_iter().map(|value| value.to_string())).join(separator)
+}
+
+/// Like [`join`], but returns `None` instead of an empty string.
+pub(super) fn join_any(values: impl IntoIterator<Item: Display>, separator: &str) -> Option<String> {
+    Some(join(values, separator)).filter(|text| !text.is_empty())
 }

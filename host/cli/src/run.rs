@@ -1,10 +1,9 @@
 //! `forebay run`: starts, signals, cancels and inspects runs.
 
 mod control;
-
 mod show;
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use forebay_api as api;
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::PackName;
@@ -39,7 +38,25 @@ Examples:
 pub(super) enum Command {
     /// List a pack's next runs and why each is waiting, or show one run with its result, steps, children and log
     #[command(after_help = SHOW_HELP)]
-    Show(ShowArguments),
+    Show {
+        /// Run ID
+        #[arg(conflicts_with_all = ["pack", "limit"])]
+        id: Option<WorkItemId>,
+        /// Show 100 steps from this one on, instead of the last and the unfinished ones
+        #[arg(long, value_name = "N", requires = "id", conflicts_with = "pack")]
+        from_step: Option<u32>,
+        /// Show 100 children from this step on
+        #[arg(long, value_name = "N", requires = "id", conflicts_with = "pack")]
+        from_child: Option<u32>,
+        /// List the queue of this pack
+        #[arg(long, value_name = "NAME")]
+        pack: Option<PackName>,
+        /// Maximum number of runs
+        #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+        limit: u32,
+        #[command(flatten)]
+        host: HostArguments,
+    },
     /// Start a flow, and optionally wait for its result
     #[command(after_help = control::START_HELP)]
     Start(control::StartArguments),
@@ -59,39 +76,18 @@ pub(super) enum Command {
     },
 }
 
-#[derive(Debug, Args)]
-pub(super) struct ShowArguments {
-    /// Run ID
-    #[arg(conflicts_with_all = ["pack", "limit"])]
-    id: Option<WorkItemId>,
-    /// Show 100 steps from this one on, instead of the last and the unfinished ones
-    #[arg(long, value_name = "N", requires = "id", conflicts_with = "pack")]
-    from_step: Option<u32>,
-    /// Show 100 children from this step on
-    #[arg(long, value_name = "N", requires = "id", conflicts_with = "pack")]
-    from_child: Option<u32>,
-    /// List the queue of this pack
-    #[arg(long, value_name = "NAME")]
-    pack: Option<PackName>,
-    /// Maximum number of runs
-    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=1_000))]
-    limit: u32,
-    #[command(flatten)]
-    host: HostArguments,
-}
-
 pub(super) async fn run(command: Command) -> Result<(), CliError> {
     match command {
-        Command::Show(ShowArguments { id: Some(id), from_step, from_child, host, .. }) => {
+        Command::Show { id: Some(id), from_step, from_child, host, .. } => {
             let query =
                 Query::new(format!("/api/v1/runs/{id}")).param("from_step", from_step).param("from_child", from_child);
             Client::new(&host)?.get(query.as_str()).await?.print(&host, |run| format_detail(&run))
         }
-        Command::Show(ShowArguments { pack: Some(pack), limit, host, .. }) => {
+        Command::Show { pack: Some(pack), limit, host, .. } => {
             let query = Query::new(format!("/api/v1/packs/{pack}/queue")).param("limit", Some(limit));
             Client::new(&host)?.get(query.as_str()).await?.print(&host, |queue| format_queue(&pack, &queue))
         }
-        Command::Show(_) => Err(CliError::Usage("pass a run ID, or --pack to list a pack's queue".to_owned())),
+        Command::Show { .. } => Err(CliError::Usage("pass a run ID, or --pack to list a pack's queue".to_owned())),
         Command::Start(args) => control::start(args).await,
         Command::Signal(args) => control::signal(args).await,
         Command::Cancel(args) => control::cancel(args).await,

@@ -1,7 +1,6 @@
 //! Search filters and pagination, shared by the commands that list and the bulk operations.
 
 use clap::Args;
-use clap::builder::PossibleValuesParser;
 use forebay_api::{List, RunStatus, SignalState};
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::{EventId, WorkItemId};
@@ -11,9 +10,10 @@ use forebay_core::model::time::Timestamp;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::choice::one_of;
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
-use super::output::{next_page_hint, print_as};
+use super::output::{print_as, sanitize};
 use super::time::parse_time_or_age;
 
 /// Maximum number of pages that [`list`] requests before it prints a cursor. Covers two million rows.
@@ -66,26 +66,20 @@ pub(super) struct EventFilter {
     #[arg(long, help_heading = FILTERS, value_name = "KEY")]
     key: Option<String>,
     /// Filter by the status of the latest run
-    #[arg(long, help_heading = FILTERS, value_name = "STATUS")]
-    #[arg(value_parser = PossibleValuesParser::new(RunStatus::ALL.map(RunStatus::as_str)))]
-    pub(super) status: Option<String>,
+    #[arg(long, help_heading = FILTERS, value_name = "STATUS", value_parser = one_of(RunStatus::ALL))]
+    pub(super) status: Option<RunStatus>,
     /// Filter by the class of its most recent failure
-    #[arg(long, help_heading = FILTERS, value_name = "CLASS", value_parser = failure_classes())]
-    failure: Option<String>,
+    #[arg(long, help_heading = FILTERS, value_name = "CLASS", value_parser = one_of(FailureClass::stored()))]
+    failure: Option<FailureClass>,
     /// Select the children of this run
     #[arg(long, help_heading = FILTERS, value_name = "ID")]
     parent: Option<WorkItemId>,
     /// Select signals in this state
-    #[arg(long, help_heading = FILTERS, value_name = "STATE")]
-    #[arg(value_parser = PossibleValuesParser::new(SignalState::ALL.map(SignalState::as_str)))]
-    signal: Option<String>,
+    #[arg(long, help_heading = FILTERS, value_name = "STATE", value_parser = one_of(SignalState::ALL))]
+    signal: Option<SignalState>,
     /// Select runs that had not ended before this time or age
     #[arg(long, help_heading = FILTERS, value_name = "TIME", value_parser = parse_time_or_age)]
     active_since: Option<Timestamp>,
-}
-
-fn failure_classes() -> PossibleValuesParser {
-    PossibleValuesParser::new(FailureClass::stored().into_iter().map(FailureClass::as_str))
 }
 
 impl EventFilter {
@@ -125,13 +119,11 @@ pub(super) struct MessageFilter {
     #[arg(long, help_heading = FILTERS, value_name = "KEY")]
     key: Option<String>,
     /// Filter by kind: messages of their own, or the requests or timers of steps
-    #[arg(long, help_heading = FILTERS, value_name = "KIND")]
-    #[arg(value_parser = PossibleValuesParser::new(MessageKind::ALL.map(MessageKind::as_str)))]
-    kind: Option<String>,
+    #[arg(long, help_heading = FILTERS, value_name = "KIND", value_parser = one_of(MessageKind::ALL))]
+    kind: Option<MessageKind>,
     /// Filter by state
-    #[arg(long, help_heading = FILTERS, value_name = "STATE")]
-    #[arg(value_parser = PossibleValuesParser::new(MessageState::ALL.map(MessageState::as_str)))]
-    pub(super) state: Option<String>,
+    #[arg(long, help_heading = FILTERS, value_name = "STATE", value_parser = one_of(MessageState::ALL))]
+    pub(super) state: Option<MessageState>,
     /// Filter by the result of the last attempt: a status (404), a class (5xx) or no_response
     #[arg(long, help_heading = FILTERS, value_name = "CLASS")]
     failure: Option<String>,
@@ -191,7 +183,8 @@ pub(super) async fn list<T: DeserializeOwned + Serialize>(
             break;
         }
     }
-    Ok(print_as(host.json, &found, &(table(&found.items) + &next_page_hint(found.next.as_deref())))?)
+    let hint = found.next.as_ref().map(|next| format!("\nmore: add --after {}\n", sanitize(next)));
+    Ok(print_as(host.json, &found, &(table(&found.items) + &hint.unwrap_or_default()))?)
 }
 
 /// Fetches all pages of a list and prints them.

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
 use forebay_api::{Erasure, Tenant, TenantSettings, TenantStorage};
 use forebay_core::model::names::{ParseNameError, TenantName};
 use forebay_core::model::tenant::TenantState;
 use forebay_platform::env;
 
+use crate::choice::one_of;
 use crate::client::{Client, HostArguments, Query};
 use crate::exit::CliError;
 use crate::output::{NONE, Table, format_fields, join, optional, print_as};
@@ -63,7 +63,7 @@ pub(super) enum Command {
         args: SetArguments,
         /// Suspension holds the tenant's deliveries, timers and schedules. Disabling also holds its runs, and refuses
         /// its webhooks, sends and tokens
-        #[arg(long, value_parser = PossibleValuesParser::new(["active", "suspended", "disabled"]).try_map(|name| name.parse::<TenantState>()))]
+        #[arg(long, value_parser = one_of([TenantState::Active, TenantState::Suspended, TenantState::Disabled]))]
         state: Option<TenantState>,
     },
     /// Delete a tenant and erase all of its data, including undelivered messages
@@ -123,10 +123,7 @@ impl Target {
     }
 
     async fn find(&self) -> Result<Option<Tenant>, CliError> {
-        match self.client()?.get(&self.path()).await {
-            Err(CliError::NotFound(_)) => Ok(None),
-            response => response?.json().map(Some),
-        }
+        self.client()?.find(&self.path()).await?.map(|response| response.json()).transpose()
     }
 }
 

@@ -88,8 +88,11 @@ async fn submit(deps: &AdminDeps, ids: Vec<WorkItemId>, mode: CancelMode) -> Res
 fn check(deps: &AdminDeps, id: WorkItemId, outcome: CancelRunOutcome) -> Result<(), ApiError> {
     match outcome {
         CancelRunOutcome::Cancelled | CancelRunOutcome::Cancelling => Ok(()),
-        CancelRunOutcome::TooLate => Err(ApiError::AlreadyEnded),
-        CancelRunOutcome::Fenced => Err(ApiError::HeldByLegacy),
+        CancelRunOutcome::TooLate => Err(ApiError::new(codes::ALREADY_ENDED, "too late to cancel: the run has ended")),
+        CancelRunOutcome::Fenced => Err(ApiError::new(
+            codes::CONFLICT,
+            "a legacy worker holds the run's event, or has finished it: see `forebay cutover`",
+        )),
         CancelRunOutcome::NotFound => Err(deps.not_found(RowId::WorkItem(id))),
     }
 }

@@ -157,45 +157,41 @@ async fn export_fixture(
 }
 
 async fn prioritize(State(deps): Deps, Path(id): Path<EventId>) -> Reply<api::Run> {
-    let target = unfinished_work_item(&deps, id).await?;
-    if target.state == WorkState::Blocked {
-        return Err(not_claimable(&target));
+    let Some(target) = find(&deps, id).await?.work_items.pop() else {
+        return Err(ApiError::NotFound(format!("run of event {id} (see `forebay doctor`)")));
+    };
+    if target.state.is_terminal() || target.state == WorkState::Blocked {
+        return Err(not_claimable(&target, &obstacle(&target)));
     }
     if deps.store.tenants().holds_runs(&target.tenant, target.work_type) {
-        let reason = "all work is on hold, or its tenant is disabled or far over its storage quota".to_owned();
-        return Err(ApiError::NotClaimable { status: target.status, reason });
+        let reason = "all work is on hold, or its tenant is disabled or far over its storage quota";
+        return Err(not_claimable(&target, reason));
     }
     let result = deps.services()?.supervisor.run_next(&target.pack, target.id, target.queue_class).await;
     let item = super::runs::find(&deps, target.id).await?;
-    match result {
-        Some(ManualClaimResult::Claimed) => Ok(Json(item)),
-        Some(ManualClaimResult::NotClaimable) => Err(not_claimable(&item)),
-        Some(ManualClaimResult::Denied(reason)) => Err(ApiError::ClaimUnavailable(format!(
-            "the claim limiter of pack `{}` denied the claim ({reason})",
-            item.pack
-        ))),
-        Some(ManualClaimResult::Failed) => Err(ApiError::ClaimUnavailable("the store operation failed".to_owned())),
-        None => Err(ApiError::ClaimUnavailable(format!(
-            "this host does not serve pack `{}`, or too many such requests are pending",
-            item.pack
-        ))),
-    }
-}
-
-/// Returns the Event's latest WorkItem, or an error if it is missing or terminal.
-async fn unfinished_work_item(deps: &AdminDeps, id: EventId) -> Result<api::Run, ApiError> {
-    let Some(last) = find(deps, id).await?.work_items.pop() else {
-        return Err(ApiError::NotFound(format!("run of event {id} (see `forebay doctor`)")));
-    };
-    if last.state.is_terminal() { Err(not_claimable(&last)) } else { Ok(last) }
-}
-
-fn not_claimable(item: &api::Run) -> ApiError {
-    let reason = match item.state {
-        WorkState::Blocked => "an earlier run blocks its lane".to_owned(),
-        WorkState::Delayed => {
-            format!("its last attempt failed and will be retried at {}", item.run_after)
+    let pack = &item.pack;
+    let reason = match result {
+        Some(ManualClaimResult::Claimed) => return Ok(Json(item)),
+        Some(ManualClaimResult::NotClaimable) => return Err(not_claimable(&item, &obstacle(&item))),
+        Some(ManualClaimResult::Denied(reason)) => {
+            format!("the claim limiter of pack `{pack}` denied the claim ({reason})")
         }
+        Some(ManualClaimResult::Failed) => "the store operation failed".to_owned(),
+        None => format!("this host does not serve pack `{pack}`, or too many such requests are pending"),
+    };
+    Err(ApiError::new(codes::CLAIM_UNAVAILABLE, format!("failed to claim the run: {reason}; retry later")))
+}
+
+fn not_claimable(api::Run { status, .. }: &api::Run, reason: &str) -> ApiError {
+    let message = format!("the run is {status} and cannot be claimed now: {reason}");
+    ApiError::in_state(codes::NOT_CLAIMABLE, status.as_str(), message)
+}
+
+/// Says what in its own state keeps a run from being claimed.
+fn obstacle(item: &api::Run) -> String {
+    match item.state {
+        WorkState::Blocked => "an earlier run blocks its lane".to_owned(),
+        WorkState::Delayed => format!("its last attempt failed and will be retried at {}", item.run_after),
         WorkState::Processing => match item.lease_until {
             Some(until) => format!("it is already running, with a lease until {until}"),
             None => "it is already running".to_owned(),
@@ -203,6 +199,5 @@ fn not_claimable(item: &api::Run) -> ApiError {
         WorkState::Waiting => "it is waiting for a step; see `forebay event show`".to_owned(),
         WorkState::Ready => format!("this host has not loaded {}@{}", item.pack, item.generation),
         WorkState::Done | WorkState::Dead => "it has finished; use `forebay event replay` to run it again".to_owned(),
-    };
-    ApiError::NotClaimable { status: item.status, reason }
+    }
 }

@@ -139,7 +139,10 @@ async fn skip(State(deps): Deps, caller: Caller, Path(id): Path<WorkItemId>) -> 
     let skipped = deps.store.skip_dead(id).await?;
     let mut item = find(&deps, id).await?;
     if !skipped {
-        return Err(ApiError::NotSkippable(item.status));
+        let status = item.status.as_str();
+        let message =
+            format!("only a failed run that blocks its lane can be skipped, and this one's status is `{status}`");
+        return Err(ApiError::in_state(codes::NOT_SKIPPABLE, status, message));
     }
     redact::run(&deps, &caller, &mut item);
     Ok(Json(item))
@@ -197,22 +200,45 @@ async fn replay(
             ReplayForecast::Stops(conflict) => ReplayOutcome::WouldRepeat(conflict.step),
             ReplayForecast::Decided(outcome) => outcome,
         };
-        match outcome {
+        let (code, message) = match outcome {
             ReplayOutcome::Replayed(run_id) | ReplayOutcome::AlreadyReplayed(run_id) => {
                 let already_replayed = outcome == ReplayOutcome::AlreadyReplayed(run_id);
                 replays.push(api::Replay { replay_of: id, run_id, already_replayed });
-                Ok(())
+                return Ok(());
             }
-            ReplayOutcome::NotFinished(_) => Err(ApiError::NotFinished),
-            ReplayOutcome::Fenced(at) => Err(ApiError::LegacyReplay(at)),
-            ReplayOutcome::NoGeneration => {
-                Err(generation.map_or(ApiError::NoActiveGeneration, ApiError::UnknownGeneration))
+            ReplayOutcome::OverQuota => return Err(ApiError::QuotaExceeded),
+            ReplayOutcome::NotFound => return Err(deps.not_found(RowId::WorkItem(id))),
+            ReplayOutcome::NotFinished(_) => {
+                (codes::NOT_FINISHED, "the run has not ended, so it cannot be replayed".to_owned())
             }
-            ReplayOutcome::OverQuota => Err(ApiError::QuotaExceeded),
-            ReplayOutcome::WouldRepeat(step) => Err(ApiError::WouldRepeat(step)),
-            ReplayOutcome::Signal => Err(ApiError::NotReplayable),
-            ReplayOutcome::NotFound => Err(deps.not_found(RowId::WorkItem(id))),
-        }
+            ReplayOutcome::Fenced(at) => (
+                codes::LEGACY_REPLAY,
+                format!(
+                    "the event was replayed under the legacy protocol at {at}, so its runs cannot be replayed again"
+                ),
+            ),
+            ReplayOutcome::NoGeneration => (
+                codes::NO_GENERATION,
+                match generation {
+                    Some(number) => format!("the pack has no generation {number}: see `forebay pack show`"),
+                    None => "the pack has no active generation: activate one, or name the generation to replay on"
+                        .to_owned(),
+                },
+            ),
+            ReplayOutcome::WouldRepeat(step) => (
+                codes::WOULD_REPEAT,
+                format!(
+                    "the replay could repeat step {step}, a write that has succeeded, and every later step: if that is \
+                     safe, pass `allow_repeats` (--allow-repeats)"
+                ),
+            ),
+            ReplayOutcome::Signal => (
+                codes::NOT_REPLAYABLE,
+                "the event is a signal, which has no flow to replay: send a new one with `forebay run signal`"
+                    .to_owned(),
+            ),
+        };
+        Err(ApiError::new(code, message))
     });
     Ok(Json(api::Replays { result, replays, conflicts, unchecked }))
 }

@@ -122,7 +122,9 @@ async fn accept(
     let parse = move |json| Sender { tenant: own_tenant, services: own_services, now: env.now(), env }.parse(json);
     let (mut request, permit) = receive(deps, caller, &tenant, headers, body, parse).await?;
     require_bindings(&services, caller, &mut request)?;
-    let mut span = start_span(&mut request, headers, deps.env.clock.monotonic().saturating_sub(started));
+    let mut span = start_span(deps, &tenant, headers, started);
+    span.set_number("forebay.messages", request.rows());
+    request.items.iter_mut().flat_map(|item| &mut item.messages).for_each(|message| message.trace = span.context());
     let _stage = span.begin("store", SpanKind::Internal);
     let outcome = services.sends.store(request, permit).await.map_err(ApiError::from);
     outcome.and_then(to_response).inspect_err(|error| span.fail(error.code().name))
@@ -181,20 +183,22 @@ fn require_bindings(services: &Services, caller: &Caller, request: &mut SendRequ
     Ok(())
 }
 
-/// Opens the span of a request that took `elapsed` to receive, and makes it the parent of its messages.
-fn start_span(request: &mut SendRequest, headers: &HeaderMap, elapsed: Duration) -> Span {
+/// Opens the span of a request that has been received, which began at the monotonic time `started`.
+pub(super) fn start_span(deps: &AdminDeps, tenant: &TenantName, headers: &HeaderMap, started: Duration) -> Span {
+    let elapsed = deps.env.clock.monotonic().saturating_sub(started);
     let mut span = Span::entry("send", SpanKind::Server, trace::extract(headers), elapsed);
-    span.set("forebay.tenant", &request.tenant);
-    span.set_number("forebay.messages", request.rows());
+    span.set("forebay.tenant", tenant);
     span.stage("receive", elapsed);
-    request.items.iter_mut().flat_map(|item| &mut item.messages).for_each(|message| message.trace = span.context());
     span
 }
 
 fn to_response(outcome: SendOutcome) -> Result<api::SendResponse, ApiError> {
     match outcome {
         SendOutcome::Accepted(items) => Ok(api::SendResponse { items }),
-        SendOutcome::KeyConflict { index } => Err(ApiError::IdempotencyConflict(index)),
+        SendOutcome::KeyConflict { index } => Err(ApiError::new(
+            codes::IDEMPOTENCY_CONFLICT,
+            format!("messages[{index}]: the idempotency key was already used for a different message; use a new key"),
+        )),
         SendOutcome::OverQuota => Err(ApiError::QuotaExceeded),
     }
 }

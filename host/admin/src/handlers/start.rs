@@ -18,7 +18,7 @@ use forebay_core::model::pack::Manifest;
 use forebay_core::model::signal::{CALLBACK_SIGNAL, SignalAddress};
 use forebay_inbound::intake::{Recipient, RouteTable};
 use forebay_platform::env::Env;
-use forebay_platform::trace::{self, Span, SpanKind};
+use forebay_platform::trace::SpanKind;
 use forebay_store::{EnqueueOutcome, RowId, Webhook};
 use http::{HeaderMap, StatusCode};
 use serde::de::DeserializeOwned;
@@ -31,7 +31,7 @@ use crate::audit::AuditDetails;
 use crate::deps::AdminDeps;
 use crate::error::ApiError;
 use crate::error_codes as codes;
-use crate::extract::{Deps, Query, WaitTime};
+use crate::extract::{Deps, Query, WaitTime, reject_array};
 use crate::operation::{Class, JsonContent, Operation, post};
 use crate::scope::{Caller, Role, Scope};
 use crate::waits::{Waits, wait_for_end};
@@ -156,17 +156,17 @@ async fn store(
     let route = webhook.route.clone();
     let run = webhook.events[0].work_item_id;
 
-    let elapsed = deps.env.clock.monotonic().saturating_sub(started);
-    let mut span = Span::entry("send", SpanKind::Server, trace::extract(headers), elapsed);
-    span.set("forebay.tenant", &tenant);
+    let mut span = send::start_span(deps, &tenant, headers, started);
     span.set("forebay.pack", &pack);
     span.set("forebay.route", &route);
-    span.stage("receive", elapsed);
     let _stage = span.begin("store", SpanKind::Internal);
     let stored = match services.sends.enqueue(Webhook { trace: span.context(), ..webhook }, permit).await {
         Ok(EnqueueOutcome::Stored { events, .. }) => Ok((events[0], Some(run))),
         Ok(EnqueueOutcome::Duplicate { events, .. }) => Ok((events[0], None)),
-        Ok(EnqueueOutcome::Conflict) => Err(ApiError::KeyReused),
+        Ok(EnqueueOutcome::Conflict) => Err(ApiError::new(
+            codes::IDEMPOTENCY_CONFLICT,
+            "the idempotency key was already used for a different request: use a new key",
+        )),
         Ok(EnqueueOutcome::OverQuota) => Err(ApiError::QuotaExceeded),
         Err(rejection) => Err(rejection.into()),
     };
@@ -183,7 +183,9 @@ impl Parser {
         self.check_offered(&flow, &manifest.api.flows, "api.flows")?;
         if !manifest.flows.contains(&flow) {
             let declared = Vec::from_iter(manifest.flows.iter().map(RouteName::as_str)).join(", ");
-            return Err(ApiError::UnknownFlow { pack: recipient.pack, flow, declared });
+            let pack = recipient.pack;
+            let message = format!("pack `{pack}` has no flow `{flow}`: the `flows` of its manifest are [{declared}]");
+            return Err(ApiError::new(codes::NOT_FOUND, message));
         }
         if source_key.as_ref().is_some_and(|key| !(1..=KEY_BYTES_MAX).contains(&key.len())) {
             return Err(ApiError::Unprocessable(format!("`source_key` must have 1 to {KEY_BYTES_MAX} bytes")));
@@ -204,8 +206,11 @@ impl Parser {
             return Err(ApiError::Unprocessable(format!("`key` must have at most {KEY_BYTES_MAX} bytes")));
         }
         let body = json_bytes(body);
-        if body.len() as u64 > manifest.limits.response_bytes {
-            return Err(ApiError::SignalTooLarge(manifest.limits.response_bytes));
+        let limit = manifest.limits.response_bytes;
+        if body.len() as u64 > limit {
+            let message =
+                format!("the signal exceeds {limit} bytes: send less, or raise the pack's `limits.response_kib`");
+            return Err(ApiError::new(codes::TOO_LARGE, message));
         }
         let idempotency_key =
             idempotency_key.map(check_idempotency_key).transpose().map_err(ApiError::Unprocessable)?;
@@ -226,16 +231,18 @@ impl Parser {
         let tenant = self.tenant.clone();
         match self.routes.active_generation(&tenant, &pack) {
             Some(active) => Ok((Recipient { tenant, pack, generation: active.number }, active.manifest)),
-            None => Err(ApiError::InactivePack { tenant, pack }),
+            None => Err(ApiError::new(
+                codes::NOT_FOUND,
+                format!(
+                    "tenant `{tenant}` has no active pack `{pack}`: see `forebay pack show` and `forebay tenant show`"
+                ),
+            )),
         }
     }
 }
 
 fn parse_object<T: DeserializeOwned>(json: &[u8]) -> Result<T, ApiError> {
-    // Serde would also read a struct from an array of its fields.
-    if json.trim_ascii_start().starts_with(b"[") {
-        return Err(ApiError::invalid("the request body must be a JSON object"));
-    }
+    reject_array(json)?;
     serde_json::from_slice(json).map_err(|error| ApiError::Invalid(format!("malformed request body: {error}")))
 }
 

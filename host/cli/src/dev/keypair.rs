@@ -10,49 +10,31 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, bail};
 use data_encoding::BASE64;
-use forebay_core::model::verification::{Algorithm, Verification};
+use forebay_core::model::verification::Algorithm;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair};
 
 /// Directory for private keys, a sibling of the secrets directory.
 const KEYS_DIR: &str = "signing-keys";
 
-/// Returns the route's signature algorithm if it is asymmetric.
-pub(super) fn asymmetric_algorithm(verification: &Verification) -> Option<Algorithm> {
-    match verification {
-        Verification::Signature { scheme, .. } => match scheme.algorithm {
-            Algorithm::Hmac { .. } => None,
-            Algorithm::EcdsaP256 | Algorithm::Ed25519 => Some(scheme.algorithm),
-        },
-        Verification::Plain | Verification::SharedToken { .. } | Verification::Basic { .. } => None,
-    }
-}
-
 /// Generates a key pair, saves the private key, and returns the base64-encoded public key.
 pub(super) fn generate(algorithm: Algorithm, secrets: &Path, name: &str) -> io::Result<String> {
     let rng = SystemRandom::new();
     let rng_error = |_| io::Error::other("failed to generate key pair: system RNG unavailable");
-    let private = match algorithm {
-        Algorithm::Ed25519 => Ed25519KeyPair::generate_pkcs8(&rng).map_err(rng_error)?,
-        Algorithm::EcdsaP256 | Algorithm::Hmac { .. } => {
-            EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, &rng).map_err(rng_error)?
-        }
+    let (private, public) = if matches!(algorithm, Algorithm::Ed25519) {
+        let private = Ed25519KeyPair::generate_pkcs8(&rng).map_err(rng_error)?;
+        let pair = Ed25519KeyPair::from_pkcs8(private.as_ref()).map_err(io::Error::other)?;
+        (private, BASE64.encode(pair.public_key().as_ref()))
+    } else {
+        let curve = &ECDSA_P256_SHA256_ASN1_SIGNING;
+        let private = EcdsaKeyPair::generate_pkcs8(curve, &rng).map_err(rng_error)?;
+        let pair = EcdsaKeyPair::from_pkcs8(curve, private.as_ref(), &rng).map_err(io::Error::other)?;
+        (private, BASE64.encode(pair.public_key().as_ref()))
     };
+    DirBuilder::new().recursive(true).mode(0o700).create(secrets.with_file_name(KEYS_DIR))?;
     let path = key_path(secrets, name);
-    if let Some(dir) = path.parent() {
-        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    }
-    OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&path)?.write_all(private.as_ref())?;
-    let public = match algorithm {
-        Algorithm::Ed25519 => {
-            Ed25519KeyPair::from_pkcs8(private.as_ref()).map(|pair| BASE64.encode(pair.public_key().as_ref()))
-        }
-        Algorithm::EcdsaP256 | Algorithm::Hmac { .. } => {
-            EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, private.as_ref(), &rng)
-                .map(|pair| BASE64.encode(pair.public_key().as_ref()))
-        }
-    };
-    public.map_err(io::Error::other)
+    OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)?.write_all(private.as_ref())?;
+    Ok(public)
 }
 
 /// Signs `message` with the private key for the secret `name`.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use data_encoding::BASE64;
 use forebay_core::model::pack::Manifest;
-use forebay_core::model::verification::Verification;
+use forebay_core::model::verification::{Algorithm, Verification};
 use forebay_platform::env::Env;
 
 use super::keypair;
@@ -24,41 +24,38 @@ pub(super) fn create_data_dir(dir: &Path) -> io::Result<PathBuf> {
     dir.canonicalize()
 }
 
-pub(super) fn create_private_dir(dir: &Path) -> io::Result<()> {
+pub(crate) fn create_private_dir(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)
 }
 
-/// Generates any missing secrets for the pack's routes. Returns the names of the new files.
-pub(crate) fn generate_secrets(manifest: &Manifest, dir: &Path, env: &Env) -> io::Result<Vec<String>> {
+/// Generates any missing secrets for the pack's routes.
+pub(crate) fn generate_secrets(manifest: &Manifest, dir: &Path, env: &Env) -> io::Result<()> {
     let route_secrets = manifest.routes.iter().flat_map(|route| {
         let signing_secret = route.verification.secret().map(|name| (name.to_string(), Some(&route.verification)));
         let token =
             route.handshake.as_ref().and_then(|handshake| handshake.secret()).map(|name| (name.to_string(), None));
         signing_secret.into_iter().chain(token)
     });
-    let mut created = Vec::new();
     for (name, verification) in route_secrets {
         if dir.join(TENANT).join(&name).exists() {
             continue;
         }
-        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(dir.join(&name));
-        match file {
-            Ok(mut file) => {
-                writeln!(file, "{}", new_secret(verification, dir, &name, env)?)?;
-                created.push(name);
-            }
+        match OpenOptions::new().write(true).create_new(true).mode(0o600).open(dir.join(&name)) {
+            Ok(mut file) => writeln!(file, "{}", new_secret(verification, dir, &name, env)?)?,
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             Err(error) => return Err(error),
         }
     }
-    Ok(created)
+    Ok(())
 }
 
 /// Generates a public key for asymmetric schemes, or `user:password` for basic auth. All other schemes accept a secret
 /// in Standard Webhooks format.
 fn new_secret(verification: Option<&Verification>, dir: &Path, name: &str, env: &Env) -> io::Result<String> {
-    if let Some(algorithm) = verification.and_then(keypair::asymmetric_algorithm) {
-        return keypair::generate(algorithm, dir, name);
+    if let Some(Verification::Signature { scheme, .. }) = verification
+        && !matches!(scheme.algorithm, Algorithm::Hmac { .. })
+    {
+        return keypair::generate(scheme.algorithm, dir, name);
     }
     let mut key = [0; 24];
     env.entropy.fill(&mut key);
@@ -79,9 +76,10 @@ mod tests {
         let manifest = parse_manifest(text).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let env = Env::system();
-        assert_eq!(generate_secrets(&manifest, dir.path(), &env).unwrap(), ["one"]);
+        generate_secrets(&manifest, dir.path(), &env).unwrap();
         let secret = std::fs::read(dir.path().join("one")).unwrap();
-        assert!(generate_secrets(&manifest, dir.path(), &env).unwrap().is_empty());
+        generate_secrets(&manifest, dir.path(), &env).unwrap();
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
         assert_eq!(std::fs::read(dir.path().join("one")).unwrap(), secret);
     }
 }

@@ -24,21 +24,6 @@ pub(super) struct FixtureName {
     pub(super) name: String,
 }
 
-/// An input to the state machine.
-#[derive(Debug)]
-pub(super) enum DevEvent<'h> {
-    /// A source file of the pack was saved.
-    SourceSaved(PackIndex),
-    /// A fixture's request file was saved.
-    FixtureSaved(FixtureName),
-    /// A build succeeded and was activated.
-    Activated(PackIndex),
-    /// A build or its installation failed.
-    BuildFailed(PackIndex),
-    /// The user entered a line. Also carries the currently available fixtures.
-    Input(&'h str, &'h [FixtureName]),
-}
-
 /// An action for the caller to perform.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Action {
@@ -83,30 +68,31 @@ impl DevState {
         (0..self.packs.len()).flat_map(|pack| self.build(pack)).collect()
     }
 
-    /// Applies an event and returns the resulting actions.
-    pub(super) fn handle(&mut self, event: DevEvent<'_>) -> Vec<Action> {
-        match event {
-            DevEvent::SourceSaved(pack) => self.build(pack),
-            DevEvent::FixtureSaved(fixture) => {
-                self.last_fixture = Some(fixture.clone());
-                let PackState { building, active, .. } = self.packs[fixture.pack];
-                // If a build is running, the fixture is sent when it finishes.
-                if active && !building { vec![Action::Send(fixture)] } else { Vec::new() }
-            }
-            DevEvent::Activated(pack) => {
-                self.packs[pack].active = true;
-                let rebuild = self.finish_build(pack);
-                if !rebuild.is_empty() {
-                    return rebuild;
-                }
-                self.last_fixture.iter().filter(|last| last.pack == pack).cloned().map(Action::Send).collect()
-            }
-            DevEvent::BuildFailed(pack) => self.finish_build(pack),
-            DevEvent::Input(line, fixtures) => self.handle_input(line.trim(), fixtures),
-        }
+    /// Returns `true` if one of the pack's builds has been activated.
+    pub(super) fn is_active(&self, pack: PackIndex) -> bool {
+        self.packs[pack].active
     }
 
-    fn build(&mut self, index: PackIndex) -> Vec<Action> {
+    /// Handles the saving of a fixture's request file.
+    pub(super) fn fixture_saved(&mut self, fixture: FixtureName) -> Vec<Action> {
+        self.last_fixture = Some(fixture.clone());
+        let PackState { building, active, .. } = self.packs[fixture.pack];
+        // If a build is running, the fixture is sent when it finishes.
+        if active && !building { vec![Action::Send(fixture)] } else { Vec::new() }
+    }
+
+    /// Handles a build that has succeeded and was activated.
+    pub(super) fn activated(&mut self, pack: PackIndex) -> Vec<Action> {
+        self.packs[pack].active = true;
+        let rebuild = self.finish_build(pack);
+        if !rebuild.is_empty() {
+            return rebuild;
+        }
+        self.last_fixture.iter().filter(|last| last.pack == pack).cloned().map(Action::Send).collect()
+    }
+
+    /// Asks for a build, as when a source file of the pack was saved.
+    pub(super) fn build(&mut self, index: PackIndex) -> Vec<Action> {
         let pack = &mut self.packs[index];
         if pack.building {
             pack.dirty = true;
@@ -116,13 +102,16 @@ impl DevState {
         vec![Action::Build(index)]
     }
 
-    fn finish_build(&mut self, index: PackIndex) -> Vec<Action> {
+    /// Ends a build. This is all that happens if it or its installation has failed.
+    pub(super) fn finish_build(&mut self, index: PackIndex) -> Vec<Action> {
         let pack = &mut self.packs[index];
         pack.building = false;
         if std::mem::take(&mut pack.dirty) { self.build(index) } else { Vec::new() }
     }
 
-    fn handle_input(&mut self, line: &str, fixtures: &[FixtureName]) -> Vec<Action> {
+    /// Handles a line that the user has entered, given the fixtures that are available now.
+    pub(super) fn handle_input(&mut self, line: &str, fixtures: &[FixtureName]) -> Vec<Action> {
+        let line = line.trim();
         let number = |line: &str| line.parse::<usize>().ok().and_then(|number| fixtures.get(number.checked_sub(1)?));
         let selected = match line {
             "q" | "quit" => return vec![Action::Stop],
@@ -158,9 +147,9 @@ mod tests {
         let greeting = fixture(0, "greeting");
         let mut state = DevState::new(1, Some(greeting.clone()));
         assert_eq!(state.start(), [Action::Build(0)]);
-        assert_eq!(state.handle(DevEvent::Activated(0)), [Action::Send(greeting.clone())]);
-        assert_eq!(state.handle(DevEvent::SourceSaved(0)), [Action::Build(0)]);
-        assert_eq!(state.handle(DevEvent::Activated(0)), [Action::Send(greeting)]);
+        assert_eq!(state.activated(0), [Action::Send(greeting.clone())]);
+        assert_eq!(state.build(0), [Action::Build(0)]);
+        assert_eq!(state.activated(0), [Action::Send(greeting)]);
     }
 
     #[test]
@@ -168,12 +157,12 @@ mod tests {
         let mut state = DevState::new(2, Some(fixture(0, "one")));
         assert_eq!(state.start(), [Action::Build(0), Action::Build(1)]);
         for _ in 0..3 {
-            assert_eq!(state.handle(DevEvent::SourceSaved(0)), []);
+            assert_eq!(state.build(0), []);
         }
         // This build is already stale, so no fixture is sent.
-        assert_eq!(state.handle(DevEvent::Activated(0)), [Action::Build(0)]);
-        assert_eq!(state.handle(DevEvent::Activated(0)), [Action::Send(fixture(0, "one"))]);
-        assert_eq!(state.handle(DevEvent::Activated(1)), [], "the fixture belongs to another pack");
+        assert_eq!(state.activated(0), [Action::Build(0)]);
+        assert_eq!(state.activated(0), [Action::Send(fixture(0, "one"))]);
+        assert_eq!(state.activated(1), [], "the fixture belongs to another pack");
     }
 
     #[test]
@@ -181,24 +170,24 @@ mod tests {
         let mut state = DevState::new(1, None);
         state.start();
         let fixtures = [fixture(0, "one")];
-        state.handle(DevEvent::BuildFailed(0));
-        let actions = state.handle(DevEvent::Input("one", &fixtures));
+        state.finish_build(0);
+        let actions = state.handle_input("one", &fixtures);
         assert!(matches!(&actions[..], [Action::Print(text)] if text.contains("failed to build")), "{actions:?}");
-        assert_eq!(state.handle(DevEvent::SourceSaved(0)), [Action::Build(0)]);
-        state.handle(DevEvent::Activated(0));
-        state.handle(DevEvent::SourceSaved(0));
-        state.handle(DevEvent::BuildFailed(0));
-        assert_eq!(state.handle(DevEvent::Input("one", &fixtures)), [Action::Send(fixture(0, "one"))]);
+        assert_eq!(state.build(0), [Action::Build(0)]);
+        state.activated(0);
+        state.build(0);
+        state.finish_build(0);
+        assert_eq!(state.handle_input("one", &fixtures), [Action::Send(fixture(0, "one"))]);
     }
 
     #[test]
     fn saved_fixture_waits_for_running_build() {
         let mut state = DevState::new(1, None);
         state.start();
-        assert_eq!(state.handle(DevEvent::FixtureSaved(fixture(0, "new"))), []);
-        assert_eq!(state.handle(DevEvent::Activated(0)), [Action::Send(fixture(0, "new"))]);
-        assert_eq!(state.handle(DevEvent::FixtureSaved(fixture(0, "old"))), [Action::Send(fixture(0, "old"))]);
-        assert_eq!(state.handle(DevEvent::Input("", &[])), [Action::Send(fixture(0, "old"))]);
+        assert_eq!(state.fixture_saved(fixture(0, "new")), []);
+        assert_eq!(state.activated(0), [Action::Send(fixture(0, "new"))]);
+        assert_eq!(state.fixture_saved(fixture(0, "old")), [Action::Send(fixture(0, "old"))]);
+        assert_eq!(state.handle_input("", &[]), [Action::Send(fixture(0, "old"))]);
     }
 
     #[test]
@@ -206,9 +195,9 @@ mod tests {
         let fixtures = [fixture(0, "one"), fixture(1, "two")];
         let mut state = DevState::new(2, None);
         state.start();
-        state.handle(DevEvent::Activated(0));
-        state.handle(DevEvent::Activated(1));
-        let enter = |state: &mut DevState, line: &str| state.handle(DevEvent::Input(line, &fixtures));
+        state.activated(0);
+        state.activated(1);
+        let enter = |state: &mut DevState, line: &str| state.handle_input(line, &fixtures);
         assert_eq!(enter(&mut state, ""), [Action::Send(fixture(0, "one"))]);
         assert_eq!(enter(&mut state, " two "), [Action::Send(fixture(1, "two"))]);
         assert_eq!(enter(&mut state, "1"), [Action::Send(fixture(0, "one"))]);

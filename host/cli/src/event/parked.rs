@@ -6,7 +6,9 @@ use forebay_core::model::names::CredentialName;
 
 use crate::client::{Client, HostArguments, Query};
 use crate::exit::CliError;
-use crate::output::{NONE, Table, display_or, format_fields, format_headers_and_body, join, plural, print_as};
+use crate::output::{
+    NONE, Table, display_or, format_fields, format_headers_and_body, join, join_any, optional, plural, print_as,
+};
 use crate::search;
 
 pub(super) const HELP: &str = "\
@@ -85,17 +87,16 @@ fn account_table(accounts: &[api::ParkedAccount]) -> String {
 
 fn format_events(events: &[api::ParkedEvent]) -> String {
     let format = |event: &api::ParkedEvent| {
-        let anomalies = join(&event.anomalies, ", ");
         let fields = format_fields(&[
             ("route", Some(&event.route)),
             ("received", Some(&event.received_at)),
             ("dedup key", Some(&event.dedup_key)),
-            ("anomalies", if anomalies.is_empty() { None } else { Some(&anomalies) }),
+            ("anomalies", optional(&join_any(&event.anomalies, ", "))),
         ]);
         fields + &format_headers_and_body(&event.headers, &event.body)
     };
     if events.is_empty() {
         return "no matching events are parked\n".to_owned();
     }
-    events.iter().map(format).collect::<Vec<_>>().join("\n")
+    join(events.iter().map(format), "\n")
 }

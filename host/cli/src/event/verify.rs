@@ -3,8 +3,7 @@
 use std::fmt::Write;
 
 use clap::{ArgGroup, Args};
-use forebay_api as api;
-use forebay_api::PREVIEW_EVENTS_MAX;
+use forebay_api::{self as api, PREVIEW_EVENTS_MAX};
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
 

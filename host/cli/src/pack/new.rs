@@ -53,16 +53,6 @@ enum Language {
     Rust,
 }
 
-impl Language {
-    /// Returns the path of the main source file.
-    fn source(self) -> &'static str {
-        match self {
-            Self::Rust => "src/lib.rs",
-            Self::Ts => "src/pack.ts",
-        }
-    }
-}
-
 /// Output of `--json`.
 #[derive(Serialize)]
 struct Report {
@@ -164,9 +154,9 @@ const TSCONFIG: &str = r#"{
 pub(super) fn new(args: &Arguments) -> Result<(), CliError> {
     let Arguments { name, lang, dir, json } = args;
     let dir = dir.clone().unwrap_or_else(|| PathBuf::from(name.as_str()));
-    let files = match lang {
-        Language::Rust => rust_project(name),
-        Language::Ts => ts_project(name, &std::env::current_exe().unwrap_or_default()),
+    let (files, source) = match lang {
+        Language::Rust => (rust_project(name), "src/lib.rs"),
+        Language::Ts => (ts_project(name, &std::env::current_exe().unwrap_or_default()), "src/pack.ts"),
     };
     write(&dir, &files).map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => {
@@ -177,7 +167,6 @@ pub(super) fn new(args: &Arguments) -> Result<(), CliError> {
     let files = files.into_iter().map(|(path, _)| path).collect();
     let report = Report { name: name.to_string(), dir: dir.display().to_string(), files };
     let dir = dir.display();
-    let source = lang.source();
     let text = format!("created {dir}; start editing at {dir}/{source}\nnext: cd {dir} && forebay dev\n");
     Ok(print_as(*json, &report, &text)?)
 }

@@ -3,8 +3,7 @@
 use std::fmt::Write;
 
 use clap::Args;
-use forebay_api as api;
-use forebay_api::PREVIEW_EVENTS_MAX;
+use forebay_api::{self as api, PREVIEW_EVENTS_MAX};
 
 use super::diff::diff;
 use super::{GenerationName, read_file};

@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use forebay_api as api;
 
-use crate::output::{NONE, Table, display_or, sanitize};
+use crate::output::{NONE, Table, display_or, join_any, sanitize};
 
 pub(super) fn shard_table(shards: &[api::Shard]) -> String {
     let mut table = Table::new([
@@ -54,6 +54,5 @@ pub(super) fn shard_table(shards: &[api::Shard]) -> String {
 fn format_blocked(local: Option<&api::ShardView>) -> String {
     let Some(local) = local else { return NONE.to_owned() };
     let pressure = local.pressure.iter().map(|entry| format!("{} {}", entry.resource, entry.level));
-    let reasons: Vec<String> = local.blocked_by.iter().map(ToString::to_string).chain(pressure).collect();
-    if reasons.is_empty() { NONE.to_owned() } else { reasons.join(", ") }
+    display_or(&join_any(local.blocked_by.iter().map(ToString::to_string).chain(pressure), ", "), NONE)
 }
