@@ -206,6 +206,10 @@ async fn steps_return_responses_and_retry_transient_failures() -> anyhow::Result
 
     let item = env.finished(&event, 0).await?;
     assert!(item["attempt"] == 2 && item["failures"] == 1, "{item}");
+    // The time that a run spends on its steps and its backoff is no queue latency.
+    let queued = r#"forebay_stage_seconds_count{pack="scripted",stage="queued"}"#;
+    env.harness.admin().wait_for_metric(queued, 1.0).await?;
+    assert_eq!(env.harness.admin().metric(queued).await?, Some(1.0));
     let path = format!("/api/v1/runs/{}?journal=true", item["id"].as_str().unwrap());
     let journal = env.harness.admin().get(&path).await?["journal"].take();
     assert_eq!(journal["steps"][1]["response"]["body"]["data"], "b");

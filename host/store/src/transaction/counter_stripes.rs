@@ -39,9 +39,11 @@ const DELETE_USAGE: &str = "
 
 const DELETE_WORK_ITEMS: &str = "
     DELETE FROM work_item_counter
-    WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND state = :state AND count = 0";
+    WHERE pack = :pack AND work_type = :work_type AND generation = :generation AND state = :state
+        AND conclusion = :conclusion AND count = 0";
 
-const DELETE_MESSAGES: &str = "DELETE FROM message_counter WHERE state = :state AND stripe = :stripe AND count = 0";
+const DELETE_MESSAGES: &str =
+    "DELETE FROM message_counter WHERE state = :state AND kind = :kind AND stripe = :stripe AND count = 0";
 
 /// Returns the start of a range of stripes that no other host is likely to use. A collision would only cause waiting.
 pub(crate) fn random(env: &Env) -> i64 {
@@ -81,7 +83,7 @@ async fn fold_work_items(connection: &mut Connection<'_>, generations: Generatio
         let add =
             |(stripe, count)| query!(COUNT_WORK_ITEMS, pack, work_type, generation, state, conclusion, stripe, count);
         connection.buffer(changes.into_iter().map(add));
-        connection.buffer(query!(DELETE_WORK_ITEMS, pack, work_type, generation, state));
+        connection.buffer(query!(DELETE_WORK_ITEMS, pack, work_type, generation, state, conclusion));
     }
     Ok(is_full)
 }
@@ -95,7 +97,7 @@ pub(crate) async fn fold(tx: &mut Transaction<'_>) -> Result<(), SqlError> {
     for (state, kind, stripe, count) in messages.all::<(i64, i64, i64, i64)>(columns!(state, kind, stripe, count))? {
         let add = |stripe: i64, count: i64| query!(COUNT_MESSAGES, state, kind, stripe, count);
         connection.buffer([add(0, count), add(stripe, -count)]);
-        connection.buffer(query!(DELETE_MESSAGES, state, stripe));
+        connection.buffer(query!(DELETE_MESSAGES, state, kind, stripe));
     }
     for (ref tenant, stripe, amount) in stored.all::<(TenantName, i64, Usage)>(columns!(tenant, stripe, usage))? {
         connection.buffer([usage::add(tenant, 0, amount), usage::add(tenant, stripe, -amount)]);
