@@ -105,7 +105,7 @@ async fn messages_are_cancelled_and_redriven_by_filter() -> anyhow::Result<()> {
     assert_eq!(forebay(&harness, "message redrive --destination timer:hostile").await?.0["applied"], 2);
     harness.settle().await?;
     let stats = harness.admin().stats().await?;
-    assert_eq!((count(&stats, "messages", "cancelled"), count(&stats, "messages", "handed_off")), (1, 2));
+    assert_eq!((count(&stats, "messages", "cancelled"), count(&stats, "messages", "scheduled")), (1, 2), "not yet due");
     Ok(())
 }
 

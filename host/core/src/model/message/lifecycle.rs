@@ -159,11 +159,12 @@ impl Lifecycle {
         Ok(self.start_generation(due_at))
     }
 
-    /// Makes a dead message due again and returns its new generation.
+    /// Makes a dead message due again and returns its new generation. One that was ended before it was due, as by a
+    /// drain, keeps its due time (TL-3).
     pub fn redrive(&mut self, now: Timestamp) -> Result<u32, RedriveRejection> {
         match (self.state, self.expire_at) {
             (MessageState::Dead, Some(expire_at)) if expire_at <= now => Err(RedriveRejection::Expired(expire_at)),
-            (MessageState::Dead, _) => Ok(self.start_generation(now)),
+            (MessageState::Dead, _) => Ok(self.start_generation(now.max(self.due_at))),
             (state, _) => Err(RedriveRejection::NotDead(state)),
         }
     }

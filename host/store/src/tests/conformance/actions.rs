@@ -155,5 +155,9 @@ async fn pending_action_pins_its_generation() {
     let drained = fixture.store.drain_generation(&pack(), first, DrainTarget::DeadLetter, NOW).await.unwrap();
     assert_eq!((drained.rows, drained.remaining), (1, 0));
     assert_eq!(fixture.message_state(dead_lettered.id).await, MessageState::Dead);
+    // TL-3
+    fixture.store.redrive(vec![dead_lettered.id], NOW).await.unwrap();
+    let redriven = fixture.store.message(dead_lettered.id).await.unwrap().unwrap().entry;
+    assert_eq!((redriven.state, redriven.due_at), (MessageState::Scheduled, NOW + LEASE));
     fixture.assert_counters_match().await;
 }
