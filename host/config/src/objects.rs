@@ -80,6 +80,10 @@ impl RawObjects {
         if !is_name(bucket) {
             report.reject("objects.location", "must name a bucket, as in `s3://BUCKET`");
         }
+        // The host would otherwise send its objects to AWS instead of the endpoint.
+        if prefix.contains(['&', '=']) {
+            report.reject("objects.location", "must have a `?` before its first parameter");
+        }
         let mut require = |key, value: Option<String>| {
             if value.is_none() {
                 report.reject(key, "is required for a bucket");

@@ -316,7 +316,8 @@ impl LogConfig {
             Some((module, level)) => is_module(module) && (is_level(level) || level == "off"),
             None => is_level(directive),
         };
-        if !self.level.split(',').all(is_valid) {
+        // Without a general level, all other modules would be silent.
+        if !self.level.split(',').all(is_valid) || !self.level.split(',').any(is_level) {
             let reason = "must be one of error, warn, info, debug, trace, or a list such as `info,guest=debug`";
             report.reject("log.level", reason);
         }

@@ -114,7 +114,7 @@ fn variables_override_the_keys_of_a_forward() {
 
 #[test]
 fn rejects_what_the_log_filter_or_the_guard_would_misread() {
-    for level in ["inf", "guest", "info,", "=debug", "guest=loud", " "] {
+    for level in ["inf", "guest", "info,", "=debug", "guest=loud", "guest=debug", " "] {
         let error = load("", &[("FOREBAY_LOG_LEVEL", level)]).expect_err(level).to_string();
         assert!(error.contains("`log.level` must be one of"), "{error}");
     }
@@ -426,6 +426,7 @@ fn mistyped_bucket_url_is_not_a_directory() {
         let error = error(location, &keys);
         assert!(error.contains("must name a bucket") && !error.contains("letters"), "{error}");
     }
+    assert!(error("s3://backups/a&endpoint=http://s3", &keys).contains("must have a `?`"));
     load("[objects]\nlocation = './backups:daily'\n", &[]).unwrap();
 }
 
