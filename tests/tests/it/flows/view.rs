@@ -217,6 +217,7 @@ async fn console_folds_a_long_run_and_follows_it_to_its_end() -> anyhow::Result<
     browser.click("//a[.='First']").await?;
     browser.wait_for_text("Steps 0 to 99").await?;
 
+    browser.run("window.scrollTo(0, 0)").await?;
     browser.click_button("Send signal…").await?;
     browser.fill("body", "12345678901234567890").await?;
     browser.click_dialog_button("Send signal").await?;

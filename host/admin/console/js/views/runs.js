@@ -4,7 +4,7 @@ import { aside, badge, clip, idLink, table, time } from "../components.js";
 import { h } from "../dom.js";
 import { count, elapsed, plural, relative } from "../format.js";
 import { TENANT_FILTER, TIME_FILTERS } from "../lists.js";
-import { ownTenant } from "../session.js";
+import { can, ownTenant } from "../session.js";
 import { RUN_STATUSES, stateLabel } from "../states.js";
 import { eventList } from "./events.js";
 import { waitLabel } from "./run.js";
@@ -30,7 +30,7 @@ export const hasRun = (event) => event.run_ids.length > 0;
 
 /** @param {View} view */
 export async function runs(view) {
-  const { items } = await view.get("/api/v1/packs").catch(() => ({ items: [] }));
+  const { items } = can("list_packs") ? await view.get("/api/v1/packs") : { items: [] };
   const suggestions = [...new Set(items.map(({ pack }) => pack))].sort();
   return eventList(view, {
     title: "Runs",
