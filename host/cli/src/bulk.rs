@@ -9,7 +9,7 @@ use std::io::{self, IsTerminal, Write};
 use clap::Args;
 use forebay_api as api;
 use forebay_core::model::ids::WorkItemId;
-use forebay_core::model::message::MessageState;
+use forebay_core::model::message::{MessageKind, MessageState};
 use forebay_store::PAGE_ROWS_MAX;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -174,14 +174,22 @@ impl Bulk {
         self.apply("/api/v1/messages/redrive", &targets, "messages", "redriven").await
     }
 
-    /// Cancels the matching unfinished messages. Those in flight or uncertain are reported as skipped.
+    /// Cancels the matching unfinished messages. Those in flight or uncertain are reported as skipped, and a dry run
+    /// does not count them.
     pub(super) async fn cancel(&self, filter: MessageFilter) -> Result<(), CliError> {
         if !matches!(filter.state, None | Some(MessageState::Scheduled | MessageState::RetryWait)) {
             return Err(CliError::Usage("--state must be scheduled or retrying for this command".to_owned()));
         }
+        if filter.kind == Some(MessageKind::Timer) {
+            return Err(CliError::Usage(
+                "the timer of a step cannot be cancelled: use `forebay run cancel`".to_owned(),
+            ));
+        }
         // One search per state would miss a message that changes state in between.
-        let unfinished =
-            |message: api::MessageSummary| (!message.state.is_terminal()).then(|| message_target(&message));
+        let unfinished = |message: api::MessageSummary| {
+            let is_selected = if self.dry_run { message.state.is_pending() } else { !message.state.is_terminal() };
+            (is_selected && message.kind != MessageKind::Timer).then(|| message_target(&message))
+        };
         let targets = self.select(filter.into_query(), unfinished).await?;
         self.apply("/api/v1/messages/cancel", &targets, "messages", "cancelled").await
     }

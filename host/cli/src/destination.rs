@@ -263,7 +263,8 @@ async fn delete(args: DeleteArguments) -> Result<(), CliError> {
 
 fn format_pending(pending: PendingMessages) -> String {
     let PendingMessages { messages, has_more } = pending;
-    format!("{}{}", if has_more { "at least " } else { "" }, plural(messages, "message"))
+    let noun = if messages == 1 { "message or request" } else { "messages and requests" };
+    format!("{}{messages} {noun}", if has_more { "at least " } else { "" })
 }
 
 fn format_destination(destination: &DestinationStatus) -> String {

@@ -11,7 +11,7 @@ use forebay_core::model::names::{DestinationName, ParseNameError, TenantName};
 use super::choice::one_of;
 use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
-use super::output::{NONE, Table, display_or, format_fields, join_any, optional, plural, sanitize};
+use super::output::{NONE, Table, display_or, format_fields, join_any, optional, sanitize};
 
 pub(super) const HELP: &str = "\
 Examples:
@@ -181,8 +181,8 @@ fn format_lane(lane: &api::LaneView) -> String {
         ("circuit", Some(&lane.circuit)),
         ("circuit open until", optional(&lane.circuit_until)),
         ("throttled until", optional(&lane.throttled_until)),
-        ("pending", Some(&format!("{}, {} bytes", plural(lane.pending, "message"), lane.pending_bytes))),
-        ("in flight", Some(&format!("{}, {} bytes", plural(lane.in_flight_messages, "message"), lane.in_flight_bytes))),
+        ("pending", Some(&format!("{}, with {} bytes", lane.pending, lane.pending_bytes))),
+        ("in flight", Some(&format!("{}, with {} bytes", lane.in_flight_messages, lane.in_flight_bytes))),
         ("eligible from", optional(&lane.eligible_from)),
         ("blocked", optional(&lane.blocked_by)),
     ]);

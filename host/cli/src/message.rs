@@ -118,7 +118,7 @@ For messages that are uncertain or waiting for a retry after an uncertain attemp
 
 Outcomes:
   published  delivered: mark the message as published
-  failed     not delivered: mark the message as failed
+  failed     not delivered: mark the message as failed, or fail the step whose request it is
   retry      not delivered: resend it now, with the same idempotency key
 
 Examples:

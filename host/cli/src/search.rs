@@ -120,7 +120,7 @@ pub(super) struct MessageFilter {
     key: Option<String>,
     /// Filter by kind: messages of their own, or the requests or timers of steps
     #[arg(long, help_heading = FILTERS, value_name = "KIND", value_parser = one_of(MessageKind::ALL))]
-    kind: Option<MessageKind>,
+    pub(super) kind: Option<MessageKind>,
     /// Filter by state
     #[arg(long, help_heading = FILTERS, value_name = "STATE", value_parser = one_of(MessageState::ALL))]
     pub(super) state: Option<MessageState>,

@@ -138,7 +138,7 @@ groups:
       - alert: ForebayDestinationFailing
         expr: |
           sum by (job, destination) (
-            rate(forebay_publish_attempts_total{outcome=~"retriable|permanent|unknown"}[15m])
+            rate(forebay_publish_attempts_total{outcome=~"retriable|permanent|uncertain"}[15m])
           ) / sum by (job, destination) (rate(forebay_publish_attempts_total[15m])) > 0.25
         for: 15m
         labels: {severity: warning}

@@ -113,7 +113,7 @@ pub fn describe() {
     describe_gauge!("forebay_guest_generations", "Generations whose compiled code is in memory");
     describe_gauge!("forebay_guest_instances", "Guest instances currently executing a call");
     describe_gauge!("forebay_guest_calls_waiting", "Guest calls waiting for an instance");
-    describe_gauge!("forebay_stale_rows", "Processing runs with an expired lease, across all hosts");
+    describe_gauge!("forebay_stale_rows", "Running runs whose lease has expired, across all hosts");
     describe_gauge!("forebay_failed_preconditions", "Failed schema, privilege or coverage checks that block claims");
     describe_counter!("forebay_pools_stopped_total", "Executor pools stopped by a failed precondition");
     describe_gauge!("forebay_stalls", "Current reasons why work is not being processed or delivered");

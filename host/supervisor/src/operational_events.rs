@@ -151,7 +151,9 @@ fn body(incidents: &mut [Incident<'_>], rewinds: &[Rewind], now: Timestamp) -> V
     let (title, field, command) = match kind {
         IncidentKind::DeadWorkItem => ("Failed runs", "pack", "event show --status failed"),
         IncidentKind::DeadMessage => ("Failed messages", "destination", "message show --state failed"),
-        IncidentKind::UncertainMessage => ("Uncertain messages", "destination", "message show --state uncertain"),
+        IncidentKind::UncertainMessage => {
+            ("Uncertain messages and requests", "destination", "message show --state uncertain")
+        }
         IncidentKind::OpenCircuit => ("Open circuits", "destination", "lane show"),
         IncidentKind::BlockedDestination => ("Unknown or gone destinations", "destination", "lane show"),
         IncidentKind::LostAuthorization => ("Credentials to reconnect", "credential", "credential show"),

@@ -292,7 +292,7 @@ async fn dev_signs_requests_and_mocks_destinations() -> anyhow::Result<()> {
     let session = Session::start(dir.path(), &[])?;
     session.wait_for_output("succeeded: hello, world", 1).await?;
     session.wait_for_output("-> warehouse now: \"world\"", 1).await?;
-    session.wait_for_output("delivered to warehouse: \"world\"", 1).await?;
+    session.wait_for_output("published to warehouse: \"world\"", 1).await?;
     session.interrupt().await?;
     Ok(())
 }

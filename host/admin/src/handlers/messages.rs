@@ -29,7 +29,7 @@ use crate::scope::{Caller, Role, Scope};
 /// Maximum delay. Guards against values given in the wrong unit.
 const DELAY_MAX: Duration = Duration::from_secs(10 * 366 * 86_400);
 const TOO_FAR: &str = "the time must be less than ten years in the future";
-const STEP_TIMER: &str = "this is the timer of a step, which cannot be changed: cancel its run or send it a signal";
+const STEP_TIMER: &str = "this is the timer of a step, which cannot be changed: cancel its run instead";
 const ONE_DUE_TIME: &str = "specify exactly one of `due_at` and `delay_ms`";
 
 pub(super) fn operations() -> Vec<Operation> {

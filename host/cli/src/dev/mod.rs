@@ -470,7 +470,7 @@ fn stdin_lines() -> io::Result<mpsc::Receiver<String>> {
 
 async fn print_delivery(uri: Uri, body: Bytes) {
     let body = String::from_utf8_lossy(&body);
-    print_line(&format!("  delivered to {}: {}", uri.path().trim_start_matches('/'), body.trim_end()));
+    print_line(&format!("  published to {}: {}", uri.path().trim_start_matches('/'), body.trim_end()));
 }
 
 /// Prints a sanitized line, ignoring write errors.

@@ -48,7 +48,8 @@ Examples:
 
 pub(super) const DRAIN_HELP: &str = "\
 Use this when a generation keeps failing or can no longer be loaded. Running work is not affected. The target \
-generation must declare the same routes and flows. Runs that `--fail` has ended can be replayed.
+generation must declare the same routes and flows. After `--fail`, replay the runs with `forebay event replay`, and \
+redrive the timers with `forebay message redrive`.
 
 A run that has steps is first checked against the target. If that starts the same steps, the run moves as it is. If not, \
 it is replayed there, unless it could repeat a write that has succeeded: then it stays, and the difference is shown.
@@ -204,7 +205,7 @@ fn format_drain(pack: &PackName, request: &api::Drain, report: &api::DrainReport
     let mut text: String = report.conflicts.iter().map(|conflict| format_conflict(conflict) + "\n").collect();
     let from = format_generation(pack, request.generation);
     let would_be = if request.dry_run { "would be " } else { "" };
-    let rows = plural(report.rows, "run");
+    let rows = format!("{} {}", report.rows, if report.rows == 1 { "run or timer" } else { "runs and timers" });
     text += &match request.to {
         Some(to) => format!("{rows} {would_be}moved to {pack}@{to}"),
         None => format!("{rows} {would_be}marked as failed"),

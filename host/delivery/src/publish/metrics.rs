@@ -50,7 +50,7 @@ impl DestinationMetrics {
             handed_off: attempts("handed_off"),
             retriable: attempts("retriable"),
             permanent: attempts("permanent"),
-            unknown: attempts("unknown"),
+            unknown: attempts("uncertain"),
             denied: counter!(DENIED, "destination" => destination()),
             seconds: histogram!(SECONDS, "destination" => destination()),
             is_traffic: true,
@@ -111,7 +111,7 @@ mod tests {
             recorder.handle().render()
         });
         for line in [
-            "forebay_publish_attempts_total{destination=\"sink\",outcome=\"unknown\"} 1",
+            "forebay_publish_attempts_total{destination=\"sink\",outcome=\"uncertain\"} 1",
             "forebay_publish_attempts_total{destination=\"sink\",outcome=\"retriable\"} 2",
             "forebay_publish_attempts_total{destination=\"sink\",outcome=\"permanent\"} 0",
             "forebay_publish_attempts_total{destination=\"sink\",outcome=\"published\"} 0",

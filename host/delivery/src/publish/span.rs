@@ -45,7 +45,7 @@ impl AttemptSpan {
                 Outcome::Published | Outcome::HandedOff => {}
                 Outcome::Retriable { .. } => span.fail("retriable"),
                 Outcome::Permanent => span.fail("permanent"),
-                Outcome::Unknown => span.fail("unknown"),
+                Outcome::Unknown => span.fail("uncertain"),
             }
         }
         self.stage = self.attempt.begin("record", SpanKind::Internal);
