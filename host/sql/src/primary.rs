@@ -14,7 +14,7 @@
 //! notices a server that has become read-only, or that a pooler has exchanged.
 //!
 //! A firewall or a proxy may stop forwarding on all open connections without closing them. When a transaction fails, each
-//! connection that has been silent for [`SILENCE`] is therefore given up, instead of costing a timeout of its own. The
+//! connection that has been silent for `SILENCE` is therefore given up, instead of costing a timeout of its own. The
 //! server does not notice that either, so the next connection ends the sessions that were left behind (SQL-15).
 
 use std::sync::{Arc, Weak};
