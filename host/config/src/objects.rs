@@ -1,5 +1,6 @@
 //! The `[objects]` section, which says where blobs and checkpoints are stored, and the `[checkpoints]` section.
 
+use std::collections::HashSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -99,9 +100,12 @@ impl RawObjects {
             secret_access_key: Secret::new(require("objects.secret_access_key", self.secret_access_key).into_bytes()),
             ca_file,
         };
+        let mut names = HashSet::new();
         for parameter in parameters.split_terminator('&') {
             if let Err(reason) = set_parameter(&mut location, parameter) {
                 report.reject("objects.location", reason);
+            } else if !names.insert(parameter.split('=').next()) {
+                report.reject("objects.location", "must not repeat a parameter");
             }
         }
         Some(ObjectLocation::S3(location))

@@ -427,6 +427,9 @@ fn mistyped_bucket_url_is_not_a_directory() {
         assert!(error.contains("must name a bucket") && !error.contains("letters"), "{error}");
     }
     assert!(error("s3://backups/a&endpoint=http://s3", &keys).contains("must have a `?`"));
+    for query in ["region=eu&region=us", "endpoint=http://a&region=eu&endpoint=http://b"] {
+        assert!(error(&format!("s3://backups?{query}"), &keys).contains("must not repeat a parameter"), "{query}");
+    }
     load("[objects]\nlocation = './backups:daily'\n", &[]).unwrap();
 }
 
