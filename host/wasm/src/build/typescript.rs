@@ -76,11 +76,17 @@ impl TypeCheck {
     /// Waits for the check, passes its diagnostics to `progress`, and returns whether the types are correct.
     pub(super) fn wait(mut self, progress: &mut dyn FnMut(&str)) -> Result<bool, LoadError> {
         let io_error = access_error(self.work_dir.path());
-        if self.compiler.wait().map_err(io_error)?.success() {
+        let status = self.compiler.wait().map_err(io_error)?;
+        if status.success() {
             return Ok(true);
         }
         let output = std::fs::read(self.work_dir.path().join(OUTPUT_FILE)).map_err(io_error)?;
-        String::from_utf8_lossy(&output).lines().for_each(progress);
+        let output = String::from_utf8_lossy(&output);
+        output.lines().for_each(progress);
+        // Ctrl-C, or a lack of memory, says nothing about the types.
+        if !output.contains("error TS") {
+            return Err(LoadError(format!("the TypeScript compiler ended early ({status})")));
+        }
         Ok(false)
     }
 
@@ -188,6 +194,17 @@ export default connector({
         let error = check.unwrap().finish(&mut |line| output.extend([line, "\n"])).unwrap_err();
         assert!(error.0.contains("`build.check_types = false`"), "{error}");
         output
+    }
+
+    #[test]
+    fn compiler_that_ends_without_diagnostics_has_found_no_type_error() {
+        for (script, status) in [("kill -KILL $$", "SIGKILL"), ("exit 130", "130")] {
+            let work_dir = tempfile::tempdir().unwrap();
+            File::create(work_dir.path().join(OUTPUT_FILE)).unwrap();
+            let compiler = Command::new("sh").args(["-c", script]).spawn().unwrap();
+            let error = TypeCheck { compiler, work_dir }.wait(&mut |_| {}).unwrap_err();
+            assert!(error.0.contains("ended early") && error.0.contains(status), "{error}");
+        }
     }
 
     // GST-11
