@@ -143,10 +143,7 @@ impl Follower {
             // This is refused if the run has just ended.
             if self.client.post(&format!("/api/v1/runs/{}/cancel?force=true", run.id)).await.is_ok() {
                 let code = format_generation(&later.pack, later.generation);
-                print_line(&format!(
-                    "  {code} has replaced the code of {}, which is in the way of {}",
-                    run.id, later.id
-                ));
+                print_line(&format!("  cancelled {}, which is in the way of {} on {code}", run.id, later.id));
             }
         }
     }

@@ -240,7 +240,7 @@ fn format_destinations(destinations: &[api::DeclaredDestination]) -> String {
         match &destination.create_with {
             Some(command) => text += &format!("\n  destination {description} does not exist yet: {command}"),
             None if description == destination.name.as_str() => {}
-            None => text += &format!("\n  destination {description}"),
+            None => text += &format!("\n  declares the destination {description}"),
         }
     }
     text
