@@ -14,6 +14,14 @@ use crate::http::Connection;
 
 const CONTROLLER: &str = "patroni_raft_controller";
 const LAUNCH: &str = "echo $$ > patroni.pid; exec patroni patroni.yml";
+/// The interpreter for which Debian installs Patroni.
+const PYTHON: &str = "/usr/bin/python3";
+/// The arguments of the public `delete_leader` differ between versions of Patroni.
+const DELETE_LEADER_KEY: &str = "
+import patroni.config, patroni.dcs
+store = patroni.dcs.get_dcs(patroni.config.Config('patroni.yml'))
+store._sync_obj.delete(store.leader_path, prevValue=store._name)
+";
 /// Long, so that a slow machine causes no failover of its own.
 const LEADER_TTL_SECONDS: u32 = 120;
 
@@ -121,10 +129,9 @@ impl Replicator for Patroni {
         postgres::catch_up(node, primary)
     }
 
-    /// Leaves Patroni stopped, so that it neither restarts PostgreSQL nor gives up the leader key. When it is
-    /// terminated later, it deletes the key, which saves waiting for the key to expire.
+    /// Kills Patroni first, so that it neither restarts PostgreSQL nor gives up the leader key.
     fn kill(&self, node: &mut Node) -> anyhow::Result<()> {
-        kill_process(node.server.home.read_pid("patroni.pid")?, Signal::STOP)?;
+        kill_process(node.server.home.read_pid("patroni.pid")?, Signal::KILL)?;
         kill_process(node.server.home.read_pid("data/postmaster.pid")?, Signal::QUIT)?;
         wait_until(|| {
             ensure!(!node.server.data_dir().join("postmaster.pid").exists(), "PostgreSQL is still running");
@@ -132,8 +139,10 @@ impl Replicator for Patroni {
         })
     }
 
+    /// Deletes the dead primary's leader key, which saves waiting for it to expire.
     fn promote(&self, node: &Node, primary: &mut Node) -> anyhow::Result<()> {
         primary.server.kill();
+        primary.server.home.run(Path::new(PYTHON), &["-c".to_owned(), DELETE_LEADER_KEY.to_owned()])?;
         node.wait_for("SELECT pg_is_in_recovery()", "f")
     }
 
