@@ -255,7 +255,9 @@ impl Cursor {
         self.has_responded |= operation.kind() == StepKind::Respond;
         let digest = operation.digest();
         let stored = self.ahead.pop_front().map(|entry| (entry.digest == digest, entry));
-        let mut key = Key::New(self.occurrences.add(digest));
+        // A run has one successor, which keeps its keys after a rewind even if its input differs (STP-14).
+        let identity = if operation.kind() == StepKind::Continue { [0; 32] } else { digest };
+        let mut key = Key::New(self.occurrences.add(identity));
         let reused = match (self.origin, stored) {
             (Origin::Own, Some((true, entry))) => Some(entry),
             (Origin::Own, Some((false, _))) => return Err(StartError::Diverged(number)),

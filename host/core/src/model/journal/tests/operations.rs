@@ -224,6 +224,21 @@ fn resident_run_completes_once_it_has_read_the_end_of_its_aborted_request() {
     assert!(cursor.completion(context(1)).is_some());
 }
 
+// STP-14
+#[test]
+fn identity_depends_on_the_input_for_a_child_but_not_for_a_successor() {
+    let id = |relation, input: &'static str| {
+        let Operation::Child(child) = call() else { unreachable!() };
+        let mut cursor = open(Origin::Own, &[]);
+        cursor.start(&Operation::Child(ChildRun { relation, input: input.into(), ..child }), &LIMITS).unwrap();
+        let (update, _) = cursor.completion(context(1)).unwrap();
+        let [Effect::Child { id, .. }] = update.effects[..] else { panic!("{update:?}") };
+        id
+    };
+    assert_ne!(id(Relation::Detached, "1"), id(Relation::Detached, "2"));
+    assert_eq!(id(Relation::Successor, "1"), id(Relation::Successor, "2"));
+}
+
 // CHD-4
 #[test]
 fn successor_is_stored_only_with_the_completion_of_a_run_that_is_not_cancelled() {
