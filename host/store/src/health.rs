@@ -31,6 +31,10 @@ const REPORT_FOR: Duration = Duration::from_secs(15);
 /// Failures are forgotten after this long without another. A rejected finish recurs only once its lease has expired.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
 
+/// For this long after the database has failed, writes may still be waiting for their next attempt. It must outlast
+/// the backoff of an executor's finish followed by that of the publisher.
+pub(crate) const RECOVERY: Duration = Duration::from_secs(5);
+
 pub(crate) fn describe() {
     describe_counter!(ERRORS, "Store calls that failed because of the database, by operation");
     describe_counter!(wakeups::SENT, "Notifications sent to other hosts");
@@ -91,6 +95,8 @@ fn critical(detail: String) -> Finding {
 pub(crate) struct Health {
     env: Env,
     failures: Mutex<BTreeMap<&'static str, Failures>>,
+    /// The monotonic time at which the [`RECOVERY`] from the latest failure ends.
+    recovered_at: Mutex<Duration>,
 }
 
 /// Consecutive failures of one operation. Times are monotonic.
@@ -104,7 +110,7 @@ struct Failures {
 
 impl Health {
     pub(crate) fn new(env: Env) -> Self {
-        Self { env, failures: Mutex::default() }
+        Self { env, failures: Mutex::default(), recovered_at: Mutex::default() }
     }
 
     /// Records the result of a call. Logs only the start and the end of a series of failures.
@@ -124,6 +130,9 @@ impl Health {
     fn record_failure(&self, operation: &'static str, error: &StoreError) {
         counter!(ERRORS, "operation" => operation).increment(1);
         let now = self.env.clock.monotonic();
+        if matches!(error, StoreError::Unavailable(_) | StoreError::Unknown(_)) {
+            *self.recovered_at.lock() = now + RECOVERY;
+        }
         let mut failures = self.failures.lock();
         failures.retain(|_, entry| now < entry.last_at + FORGET_AFTER);
         let entry = failures.entry(operation).or_insert_with(|| {
@@ -133,6 +142,11 @@ impl Health {
         entry.count += 1;
         entry.last_at = now;
         entry.last_error = error.to_string();
+    }
+
+    /// Returns `true` if the database has failed within the last [`RECOVERY`].
+    pub(crate) fn is_recovering(&self) -> bool {
+        self.env.clock.monotonic() < *self.recovered_at.lock()
     }
 
     /// Describes each operation that keeps failing.

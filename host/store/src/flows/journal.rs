@@ -196,9 +196,14 @@ impl Store {
     /// Returns the latest start of the attempts of a run's requests `numbers`, or [`HELD`] if any is not in flight.
     ///
     /// An attempt that is older than this process has probably died with the previous one, and is not in flight.
+    /// Just after the database has failed, any attempt may have ended without being recorded yet. Holding the timer is
+    /// then safe, because the recorded times still decide whether it precedes the response.
     pub async fn sent_at(&self, id: WorkItemId, numbers: &[u32]) -> Result<Timestamp, StoreError> {
         let lookups = Vec::from_iter(numbers.iter().map(|&number| query!(ATTEMPTS, id, number)));
         let attempts: Vec<Option<Timestamp>> = self.query_all(lookups).await?;
+        if self.writer.health.is_recovering() {
+            return Ok(HELD);
+        }
         let in_flight = attempts.into_iter().map(|sent_at| sent_at.filter(|sent_at| *sent_at >= self.opened_at));
         Ok(in_flight.map(|sent_at| sent_at.unwrap_or(HELD)).max().unwrap_or(HELD))
     }

@@ -9,6 +9,8 @@ use super::execution::*;
 use super::flows::{answer, request, respond};
 use super::publishing::{admit, record};
 use super::*;
+use crate::health::RECOVERY;
+use crate::testing::CommitFault;
 
 const SECOND: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -83,6 +85,33 @@ async fn request_counts_as_sent_only_during_an_attempt_of_this_process() {
     fixture.store.record_outcomes(lease, vec![response], fixture.now()).await.unwrap();
     assert_eq!(steps(&fixture, id).await[1].sent_at, Some(START + SECOND));
     assert_eq!(fixture.into_reopened().await.store.sent_at(id, &[0]).await.unwrap(), HELD);
+}
+
+// SLP-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn timer_waits_for_a_response_that_the_database_has_failed_to_record() {
+    for (duration, winner) in [(SECOND, 0), (TIMEOUT + SECOND, 1)] {
+        let (fixture, lease) = start_with_shard().await;
+        let id = timed_run(&fixture, TIMEOUT).await;
+        let message = steps(&fixture, id).await[0].message;
+        admit(&fixture, lease, message, 1).await;
+        let trace = Some(AttemptTrace { duration_ms: duration.as_millis() as u64, response: Default::default() });
+        let response = OutcomeRecord { trace, ended_at: START + duration, ..answer(message) };
+        let record = async || fixture.store.record_outcomes(lease, vec![response.clone()], fixture.now()).await;
+        wake_after(&fixture, 2 * TIMEOUT).await;
+        fixture.store.inject_fault(CommitFault::BeforeCommit);
+        record().await.unwrap_err();
+        let mut run = Execution::resume(&fixture, id).await;
+        assert!(run.receive_within(TIMEOUT).await.is_none());
+        run.suspend().await;
+
+        fixture.advance(RECOVERY);
+        assert_eq!(fixture.store.sent_at(id, &[0]).await.unwrap(), START);
+        record().await.unwrap();
+        let mut run = Execution::resume(&fixture, id).await;
+        assert_eq!(run.receive_within(TIMEOUT).await.unwrap().number, winner);
+    }
 }
 
 // SLP-2
