@@ -44,7 +44,7 @@ const MESSAGE: &str = "
 const HAND_OVER: &str = "
     UPDATE step {index:PRIMARY}
     SET is_direct = 0, shard = NULL, expire_at = NULL, response_max = NULL, blob_max = NULL, call_options = NULL,
-        traceparent = NULL
+        traceparent = NULL, sent_at = NULL
     FROM {batch} WHERE (work_item_id = :run AND number = :number) AND message_id = :id";
 
 row_struct! {

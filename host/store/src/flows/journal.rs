@@ -50,7 +50,7 @@ pub(crate) const ENTRIES: &str = "
 
 /// Selects the start of each request's attempt, if one is in flight.
 const ATTEMPTS: &str = "
-    SELECT CASE WHEN step.shard IS NOT NULL THEN step.started_at
+    SELECT CASE WHEN step.shard IS NOT NULL THEN step.sent_at
         WHEN message.state = {message_publishing} THEN message.admitted_at END AS sent_at
     FROM {batch} {join} step {index:PRIMARY} ON step.work_item_id = :id AND step.number = :number
     LEFT JOIN message ON message.id = step.message_id";
@@ -131,8 +131,15 @@ const INHERIT: &str = "
         status, blob_id, blob_bytes, redirected_to, response_headers, response_body, signal_id, is_direct
     FROM step AS parent WHERE parent.work_item_id = :parent AND parent.number < :steps";
 
-/// The new steps that are attempted directly, each with its shard and the message that it does not need.
-pub(crate) type Admissions = HashMap<MessageId, (ShardId, NewMessage)>;
+/// The new steps that are attempted directly, by the ID of the message that they do not need.
+pub(crate) type Admissions = HashMap<MessageId, DirectAdmission>;
+
+pub(crate) struct DirectAdmission {
+    pub(crate) shard: ShardId,
+    /// Later than the start of the step if the run has waited for its lane. Timers run from here on (SLP-2).
+    pub(crate) at: Timestamp,
+    pub(crate) message: NewMessage,
+}
 
 /// What a run would pass on to a replay that takes over its steps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -337,8 +344,9 @@ fn decode_head(row: &Row) -> Result<(WorkItemId, JournalHead), SqlError> {
     Ok((row.get("id")?, JournalHead { input, began_at, readings, handled, last_write, steps: Vec::new() }))
 }
 
-fn insert_step(work_item_id: WorkItemId, admission: Option<(ShardId, NewMessage)>, step: Step) -> Query {
-    let (shard, message) = admission.unzip();
+fn insert_step(work_item_id: WorkItemId, admission: Option<DirectAdmission>, step: Step) -> Query {
+    let sent_at = admission.as_ref().map(|admission| admission.at).or(step.sent_at);
+    let (shard, message) = admission.map(|admission| (admission.shard, admission.message)).unzip();
     let call = message.as_ref().and_then(|message| message.step.as_ref());
     let operation = &step.operation;
     let request = step.operation.request();
@@ -364,7 +372,7 @@ fn insert_step(work_item_id: WorkItemId, admission: Option<(ShardId, NewMessage)
         is_write = operation.is_write(),
         is_shielded = step.is_shielded,
         started_at = step.started_at,
-        sent_at = step.sent_at,
+        sent_at,
         target = operation.target(),
         method = request.map(|request| request.method.as_str()),
         path = operation.key(),

@@ -34,7 +34,7 @@ use super::lane::LaneIds;
 use super::promotion::{Departure, LockedLanes};
 use super::readings;
 use crate::flows::direct::InFlight;
-use crate::flows::journal::{Admissions, FinishedStep};
+use crate::flows::journal::{Admissions, DirectAdmission, FinishedStep};
 use crate::flows::logs::StoredLogs;
 use crate::flows::records::LockedRecords;
 use crate::flows::{self, RunChanges, journal};
@@ -388,7 +388,7 @@ impl Plan<'_> {
             match lease {
                 Some(lease) => {
                     admitted.push(message.id);
-                    self.admissions.insert(message.id, (lease.shard, message));
+                    self.admissions.insert(message.id, DirectAdmission { shard: lease.shard, at: finish.now, message });
                 }
                 None => messages.push(message),
             }

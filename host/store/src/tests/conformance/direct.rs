@@ -434,6 +434,19 @@ async fn continuation_records_the_responses_to_direct_and_queued_steps() {
     fixture.assert_counters_match().await;
 }
 
+// SLP-2
+#[apply(all_engines)]
+#[tokio::test]
+async fn direct_attempt_counts_as_sent_only_after_the_wait_for_its_lane() {
+    let fixture = start().await;
+    let mut run = Resident::claim(&fixture).await;
+    let finish = run.suspension(&fixture, &[], 1);
+    fixture.advance(Duration::from_secs(1));
+    let outcome = run.commit(&fixture, Finish { now: fixture.now(), ..finish }).await;
+    assert_eq!(outcome, FinishOutcome::Admitted(run.steps.clone()));
+    assert_eq!(fixture.store.sent_at(run.item.id, &[0]).await.unwrap(), fixture.now());
+}
+
 // STP-15, SLP-2
 #[apply(all_engines)]
 #[tokio::test]
