@@ -267,7 +267,6 @@ impl Watchdog {
         let step = expected.map_or(Duration::ZERO, |expected| expected.since(now));
         if step > CLOCK_TOLERANCE {
             self.report_clock(format!("the clock was set back by {} s", step.as_secs()));
-            self.shards.restart_sessions();
         } else if skew > CLOCK_TOLERANCE {
             self.report_clock(format!("the clocks of this host and the database differ by {} s", skew.as_secs()));
         } else if lead > CLOCK_TOLERANCE {

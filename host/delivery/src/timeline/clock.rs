@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_core::model::time::Timestamp;
+use forebay_core::watchdog::CLOCK_TOLERANCE;
 use forebay_platform::env::{Clock, Env};
 use forebay_store::{DatabaseTime, Store};
 use tokio::sync::watch;
@@ -82,6 +83,8 @@ pub(super) struct TrustedClock {
     anchor: Option<Anchor>,
     /// Sample behind the last successful read.
     last_trusted: Option<Sample>,
+    /// The highest time that any sample has shown.
+    peak: Timestamp,
 }
 
 /// Basis for extrapolating the current time.
@@ -128,7 +131,7 @@ pub(super) async fn watch_database(
 impl TrustedClock {
     /// Creates a clock that is untrusted while its interval is wider than `width_max`.
     pub(super) fn new(local: Arc<dyn Clock>, source: TimeSource, width_max: Duration) -> Self {
-        Self { local, source, width_max, anchor: None, last_trusted: None }
+        Self { local, source, width_max, anchor: None, last_trusted: None, peak: Timestamp::from_millis(0) }
     }
 
     pub(super) fn monotonic(&self) -> Duration {
@@ -172,6 +175,11 @@ impl TrustedClock {
         self.interval(self.monotonic()).is_ok()
     }
 
+    /// Returns `true` if the clock is far behind a time that it has shown.
+    pub(super) fn was_set_back(&self) -> bool {
+        self.anchor.is_some_and(|anchor| anchor.sample.0.latest + CLOCK_TOLERANCE < self.peak)
+    }
+
     fn is_sample_due(&self) -> bool {
         let now = self.monotonic();
         self.anchor.is_none_or(|Anchor { sample, stable_from, .. }| {
@@ -197,6 +205,7 @@ impl TrustedClock {
     }
 
     fn observe(&mut self, sample: Sample) {
+        self.peak = self.peak.max(sample.0.earliest);
         let new_anchor = Anchor { sample, references: [sample; 2], stable_from: sample.0.at + STABILIZATION };
         let anchor = match self.anchor {
             None => new_anchor,

@@ -69,7 +69,7 @@ use super::index::Index;
 use super::metrics::ShardMetrics;
 use super::recovery;
 use super::request::{Audit, REQUESTS_MAX, STEPS_MAX, ShardRequest};
-use super::status::ShardStatus;
+use super::status::{Repair, ShardStatus};
 use crate::publish::{ClaimedMessage, Settlement};
 
 /// Attempt duration after which a destination counts as slow.
@@ -256,6 +256,10 @@ impl<'s> Session<'s> {
         }
         let monotonic = self.clock.monotonic();
         let time = self.clock.read();
+        if self.clock.was_set_back() {
+            // This session's circuits and backoffs end at the clock's former times (TL-12).
+            self.status.request_repair(Repair::Restart);
+        }
         let is_lease_valid = self.clock.monotonic() < held.deadline;
         self.backpressure.update(self.config.host_pressure(), &self.queues, self.ctx.options.claimed_max, monotonic)?;
         self.status.set_active(self.catch_up.is_done && time.is_ok() && is_lease_valid);

@@ -18,7 +18,7 @@ use super::request::{RequestSender, StepRequest};
 /// Time that a shard may take to move between hosts or to recover before it counts as stalled.
 const TRANSITION_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// What the watchdog can ask of a shard, from the mildest.
+/// The ways to repair a shard, from the mildest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(super) enum Repair {

@@ -181,12 +181,6 @@ impl ShardWatchdog {
         Ok(is_ahead)
     }
 
-    /// Restarts the sessions after the clock was set back, because their circuits and backoffs end at its former times.
-    pub fn restart_sessions(&self) {
-        let shards = self.timeline.shards.iter().filter(|shard| shard.status.request_sender().is_some());
-        shards.for_each(|shard| shard.status.request_repair(Repair::Restart));
-    }
-
     /// Makes the shards look for work again.
     pub fn wake(&self) {
         self.timeline.wake();

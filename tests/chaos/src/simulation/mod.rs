@@ -43,7 +43,7 @@ use crate::history::{FaultKind, now};
 /// Number of ordinary seeds in `make test`.
 const SEEDS: usize = 4;
 /// Seeds that have failed. Any change to the host shifts what a seed does, so each fault needs its own test too.
-const FAILED_SEEDS: [u64; 8] = [
+const FAILED_SEEDS: [u64; 9] = [
     1_798_515_284_301,
     1_798_515_520_190,
     1_798_521_700_048,
@@ -52,6 +52,7 @@ const FAILED_SEEDS: [u64; 8] = [
     1_798_588_179_462,
     1_798_588_179_703,
     1_798_589_202_658,
+    1_798_595_102_436,
 ];
 /// This seed has had several traces. Its checkpoints vary in their number of files.
 const UNSTEADY_SEED: u64 = 1_798_515_520_229;

@@ -253,6 +253,25 @@ async fn recovery_and_redrive_under_a_clock_that_is_ahead_do_not_wait_for_it() {
     watched.host.stop().await;
 }
 
+// TL-12
+#[tokio::test(flavor = "multi_thread")]
+async fn backoff_from_a_clock_that_was_ahead_ends_although_no_round_has_seen_that_clock() {
+    let mut harness = Harness::with_fixture(Fixture::starting_at(START + 2 * HOUR).await).await;
+    harness.add_destination("busy", "busy", |_| {});
+    let host = harness.start().await;
+    harness.emit_one("busy", harness.now()).await;
+    host.wait_for_lanes("busy", |lane| lane.throttled_until.is_some()).await;
+    harness.clock.jump_to(START);
+
+    let id = harness.emit_one("busy", START).await;
+    wait_until(async || {
+        host.advance(SECOND / 100);
+        harness.entry(id).await.attempt > 0
+    })
+    .await;
+    host.stop().await;
+}
+
 // TL-10
 #[tokio::test(flavor = "multi_thread")]
 async fn attempt_of_a_dead_host_is_retried_without_its_backoff() {
