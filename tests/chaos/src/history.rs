@@ -472,6 +472,14 @@ impl Engine {
         }
     }
 
+    pub(crate) fn nodes(self) -> usize {
+        match self {
+            Self::Sqlite | Self::Postgres | Self::Mariadb | Self::Mysql => 1,
+            Self::Patroni | Self::MariadbReplication => 2,
+            Self::Galera | Self::GroupReplication => 3,
+        }
+    }
+
     /// Returns the server of a database that is not replicated.
     pub(crate) fn product(self) -> Option<Product> {
         match self {

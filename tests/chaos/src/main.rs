@@ -21,6 +21,7 @@ mod soak;
 mod upgrade;
 mod workload;
 
+use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -50,8 +51,8 @@ enum Command {
     Run {
         #[command(flatten)]
         options: RunOptions,
-        /// Duration, of which single and replicated databases get half each. It is exceeded if that is necessary to
-        /// inject each kind of fault once
+        /// Duration, which the groups of databases share equally. It is exceeded if that is necessary to inject each
+        /// kind of fault once
         #[arg(long, default_value = "15")]
         minutes: u32,
     },
@@ -84,7 +85,7 @@ struct RunOptions {
     /// Directory for histories and logs
     #[arg(long)]
     output: PathBuf,
-    /// Databases to test: first the single ones concurrently, then the replicated ones. Each command has a default
+    /// Databases to test: those with the same number of nodes run together. Each command has a default
     #[arg(long, value_delimiter = ',')]
     engines: Vec<Engine>,
     /// Number of hosts that share a database server
@@ -144,13 +145,13 @@ async fn run_all(mut options: RunOptions, mut script: Script) -> anyhow::Result<
         skip_test(&format!("the programs for {engine:?} are not installed"));
     }
     ensure!(!options.engines.is_empty(), "no engine can be tested");
-    // Two cores cannot keep up with both groups at once.
-    let (single, replicated): (Vec<Engine>, _) = options.engines.iter().partition(|engine| engine.topology().is_none());
-    if let Script::Chaos { duration } = &mut script
-        && !single.is_empty()
-        && !replicated.is_empty()
-    {
-        *duration /= 2;
+    // Two cores can keep up with only one group at a time. Under load, Galera's nodes need most of both.
+    let mut groups = BTreeMap::<usize, Vec<Engine>>::new();
+    for &engine in &options.engines {
+        groups.entry(engine.nodes()).or_default().push(engine);
+    }
+    if let Script::Chaos { duration } = &mut script {
+        *duration /= u32::try_from(groups.len())?;
     }
     let setup = &Setup { options, script };
     let options = &setup.options;
@@ -166,7 +167,7 @@ async fn run_all(mut options: RunOptions, mut script: Script) -> anyhow::Result<
         check_file(&dir.join(run::HISTORY_FILE))
     };
     let mut results = Vec::new();
-    for group in [single, replicated] {
+    for group in groups.into_values() {
         results.extend(try_join_all(group.into_iter().map(&run)).await?);
     }
     Ok(results.into_iter().all(|passed| passed))
