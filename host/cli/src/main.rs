@@ -46,12 +46,17 @@ mod token;
 mod usage;
 
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use exit::CliError;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Idle threads take blocking work in turn. With Tokio's ten seconds, a few such tasks per second keep all the threads
+/// of a burst alive, each with a heap of several MiB.
+const IDLE_THREAD_LIFETIME: Duration = Duration::from_millis(100);
 
 /// Receive webhooks, and handle them with code that continues after a crash
 #[derive(Debug, Parser)]
@@ -143,7 +148,8 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return usage::report(&error),
     };
-    let runtime = match tokio::runtime::Builder::new_multi_thread().thread_name("host").enable_all().build() {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    let runtime = match builder.thread_name("host").thread_keep_alive(IDLE_THREAD_LIFETIME).enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return CliError::Failed(format!("failed to start async runtime: {error}")).report(),
     };
