@@ -1,6 +1,5 @@
 // The types of the contract's `steps` interface, as the engine represents them. The package does not export them.
 
-import type { HostDue } from "./duration.js";
 import type { StepErrorKind } from "./failure.js";
 import type { HttpRequest, HttpResponse } from "./http.js";
 
@@ -33,6 +32,11 @@ export interface HostRequest {
   destination: string | null;
   request: Pick<HttpRequest, "method" | "path" | "headers" | "body">;
   options: HostOptions | null;
+}
+
+export interface HostDue {
+  tag: "after" | "at";
+  val: bigint;
 }
 
 export interface Address {

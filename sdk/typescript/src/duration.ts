@@ -1,3 +1,5 @@
+import type { HostDue } from "./contract.js";
+
 /** A time, or a delay in milliseconds. */
 export type Due = Date | number;
 
@@ -13,16 +15,6 @@ export const days = (count: number): number => count * 86_400_000;
 /** @internal */
 export function checkDue(due: Due): void {
   if (!Number.isSafeInteger(Math.round(Number(due)))) throw new RangeError("expected a valid Date or milliseconds");
-}
-
-/**
- * The contract's `due`.
- *
- * @internal
- */
-export interface HostDue {
-  tag: "after" | "at";
-  val: bigint;
 }
 
 /** @internal */

@@ -9,8 +9,8 @@
 // ahead* to it. If that has no effect, the run ends at no cost. Otherwise its new steps are held back until the skipped
 // time has really passed.
 
-import type { Completion, HostErrorKind, HostResponse, Outcome, Step, StepHost } from "./contract.js";
-import { type Due, type HostDue, checkDue, minutes, toHostDue } from "./duration.js";
+import type { Completion, HostDue, HostErrorKind, HostResponse, Outcome, Step, StepHost } from "./contract.js";
+import { type Due, checkDue, minutes, toHostDue } from "./duration.js";
 import { Failure, StepError, findCancellation, unwrapFailure } from "./failure.js";
 import { Watched } from "./race.js";
 

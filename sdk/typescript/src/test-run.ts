@@ -2,8 +2,17 @@
 
 import { dispatch } from "./connector.js";
 import { Context, type Event, type Output, type Reading } from "./context.js";
-import type { Address, Child, Completion, HostErrorKind, HostOutcome as Outcome, HostRequest, Step } from "./contract.js";
-import { type HostDue, days } from "./duration.js";
+import type {
+  Address,
+  Child,
+  Completion,
+  HostDue,
+  HostErrorKind,
+  HostOutcome as Outcome,
+  HostRequest,
+  Step,
+} from "./contract.js";
+import { days } from "./duration.js";
 import { Failure, StepError } from "./failure.js";
 import { type HttpResponse, Payload, toPayload, toRequest, toResponse } from "./http.js";
 import { Execution } from "./test-execution.js";
