@@ -27,7 +27,7 @@ use crate::{POLL_INTERVAL, RECOVERY_TIMEOUT, within};
 /// The work that each host must do in each period, with the counter and label that show it.
 const WORK: [(&str, &str, &str); 3] = [
     ("webhooks accepted", "forebay_intake_responses_total", "\"202\""),
-    ("runs finished", "forebay_executions_total", "\"done\""),
+    ("runs finished", "forebay_executions_total", "\"succeeded\""),
     ("messages delivered", "forebay_publish_attempts_total", "\"published\""),
 ];
 /// How much of each kind of work ends a period.
