@@ -105,5 +105,5 @@ fn cycles_are_found() {
         ("d", "// Does not use crate::c;\nuse crate::a::e::E;"),
     ]
     .map(|(path, text)| Source { path: format!("x/src/{path}.rs"), text: text.to_owned() });
-    assert_eq!(cycles(&files), [["x/src/a/b.rs", "x/src/a/mod.rs", "x/src/c.rs"]]);
+    assert_eq!(cycles(&files), [["x/src/a/b.rs", "x/src/a.rs", "x/src/c.rs"]]);
 }

@@ -22,8 +22,8 @@ use super::output::print;
 use super::serve::ShutdownSignals;
 
 /// The built `checkout` example. `make demo-pack` rebuilds it.
-const PACK: &[u8] = include_bytes!("checkout.fpk");
-const SOURCE: &str = include_str!("../../../../guest-examples/checkout/src/lib.rs");
+const PACK: &[u8] = include_bytes!("demo/checkout.fpk");
+const SOURCE: &str = include_str!("../../../guest-examples/checkout/src/lib.rs");
 /// The tour takes seconds, so this only ends one that is stuck.
 const TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -119,9 +119,9 @@ mod tests {
 
     #[test]
     fn embedded_pack_was_built_from_the_example() {
-        let manifest = include_str!("../../../../guest-examples/checkout/pack.toml");
+        let manifest = include_str!("../../../guest-examples/checkout/pack.toml");
         assert_eq!(PackFile::parse(PACK).unwrap().manifest_text, manifest, "run `make demo-pack`");
         let source = HEXLOWER.encode(digest(&SHA256, SOURCE.as_bytes()).as_ref());
-        assert_eq!(include_str!("checkout.source.sha256").trim(), source, "run `make demo-pack`");
+        assert_eq!(include_str!("demo/checkout.source.sha256").trim(), source, "run `make demo-pack`");
     }
 }

@@ -27,7 +27,7 @@ impl Disk {
         fs::create_dir_all(&root)?;
         // Database servers may run as another user.
         let control = tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempdir()?;
-        fs::write(control.path().join("shim.c"), include_str!("shim.c"))?;
+        fs::write(control.path().join("shim.c"), include_str!("disk/shim.c"))?;
         let arguments = ["-shared", "-fPIC", "-pthread", "-o", "shim.so", "shim.c"];
         let status = Command::new("cc").args(arguments).current_dir(&control).status().context("running `cc`")?;
         ensure!(status.success(), "compiling the disk shim failed");

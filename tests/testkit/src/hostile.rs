@@ -93,7 +93,7 @@ impl HostileTenant {
 
 /// Compiles a library into `dir` that, in `LD_PRELOAD`, blocks the lookups of [`Attack::UnansweredNames`] for 90 s.
 pub fn unanswered_resolver(dir: &Path) -> anyhow::Result<PathBuf> {
-    std::fs::write(dir.join("resolver.c"), include_str!("resolver.c"))?;
+    std::fs::write(dir.join("resolver.c"), include_str!("hostile/resolver.c"))?;
     let arguments = ["-shared", "-fPIC", "-o", "resolver.so", "resolver.c", "-ldl"];
     let status = Command::new("cc").args(arguments).current_dir(dir).status().context("running `cc`")?;
     ensure!(status.success(), "compiling the resolver shim failed");
