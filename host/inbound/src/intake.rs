@@ -58,6 +58,7 @@ use std::time::Duration;
 
 use admit::Intake;
 pub use apps::Apps;
+use forebay_core::model::pack::Manifest;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::pointer;
 use forebay_platform::env::{self, Env};
@@ -110,6 +111,8 @@ pub struct IntakeDeps {
     pub secrets: Secrets,
     /// The secrets and accounts of apps, and the pages of links.
     pub apps: Apps,
+    /// Parses the manifest of a stored generation. It is passed in, because the crate that has the parser runs guests (A6).
+    pub parse_manifest: fn(&str) -> Option<Manifest>,
     /// Records rejected requests.
     pub rejections: RejectionLog,
     /// Clock and source of randomness.

@@ -347,7 +347,15 @@ impl RunningApp {
             scheme: listener.scheme(),
             address: launcher.intake.addr,
         };
-        let deps = IntakeDeps { store, routes, secrets: shared.secrets.clone(), apps, rejections, env };
+        let deps = IntakeDeps {
+            store,
+            routes,
+            secrets: shared.secrets.clone(),
+            apps,
+            parse_manifest: |text| forebay_wasm::parse_manifest(text).ok(),
+            rejections,
+            env,
+        };
         let sends = SendAdmission::new(options.clone(), self.store.clone());
         self.started.intake = Some(Service::spawn("intake", |stop| intake::serve(listener, options, deps, stop)));
         (intake, sends)

@@ -6,7 +6,6 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use forebay_api::RunStatus;
 use forebay_core::compat::{ExecutionMode, ExecutionOwner, LegacyStatus};
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::header::Header;
@@ -17,6 +16,7 @@ use forebay_core::model::lane::Blockers;
 use forebay_core::model::lineage::Lineage;
 use forebay_core::model::names::{CredentialName, DestinationName, PackName, RouteName, SignalName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
+use forebay_core::model::run_status::RunStatus;
 use forebay_core::model::step::{RecordVerb, RequestOptions, StepErrorKind};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::trace::TraceContext;

@@ -55,7 +55,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-pub use self::start::CONFIGURED_VERSION;
 pub use dry_run::DryRunner;
 pub use error::RolloutError;
 use forebay_core::health::{Finding, Severity};

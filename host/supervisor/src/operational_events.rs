@@ -18,6 +18,7 @@ use forebay_core::lanes::BlockReason;
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::message::{NewMessage, type_header};
 use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::operational_events::OperationalEventOptions;
 use forebay_core::model::time::Timestamp;
 use forebay_delivery::timeline::Timeline;
 use forebay_platform::env::{self, Env};
@@ -31,17 +32,6 @@ const ITEMS_MAX: usize = 50;
 const REPEAT_INTERVAL: Duration = Duration::from_secs(3_600);
 
 type Incident<'a> = (&'a IncidentKey, &'a Occurrences);
-
-/// Where operational events go, and how often.
-#[derive(Debug, Clone)]
-pub struct OperationalEventOptions {
-    /// Tenant that owns the messages.
-    pub tenant: TenantName,
-    /// Destination of the messages.
-    pub destination: DestinationName,
-    /// Minimum time between two reports.
-    pub interval: Duration,
-}
 
 /// The task that sends operational events.
 pub struct OperationalEvents {

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use forebay_core::model::names::PackName;
+use forebay_core::model::pack::CONFIGURED_VERSION;
 use forebay_core::model::pack::{GenerationNumber, Manifest};
 use forebay_inbound::intake::ActiveGeneration;
 use forebay_store::{InstallMode, ServingGeneration, Store};
@@ -22,9 +23,6 @@ use forebay_wasm::{PackFile, generation_label, parse_manifest};
 use super::SuperviseError;
 use super::rollout::Rollouts;
 use super::routes::Routes;
-
-/// The version that marks a forwarding pack as defined by the configuration.
-pub const CONFIGURED_VERSION: &str = "configured";
 
 /// File in the data directory that lists the forwards of the previous start, one per line.
 const FORWARDS_FILE: &str = "forwards";

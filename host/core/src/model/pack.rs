@@ -18,6 +18,9 @@ use super::url::HostPattern;
 use super::verification::{SignedPart, Verification};
 use crate::named_enum;
 
+/// The version that marks a forwarding pack as defined by the configuration.
+pub const CONFIGURED_VERSION: &str = "configured";
+
 /// Number of an installed, immutable version of a pack, starting at 1.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize, utoipa::ToSchema,

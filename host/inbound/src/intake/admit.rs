@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::names::{SecretName, TenantName};
-use forebay_core::model::pack::AckResponse;
+use forebay_core::model::pack::{AckResponse, Manifest};
 use forebay_core::model::signal::CALLBACK_PATH;
 use forebay_core::model::step::StepResponse;
 use forebay_platform::env::{self, Env};
@@ -73,6 +73,7 @@ pub(super) struct Intake {
     store: Store,
     routes: RouteTable,
     secrets: Secrets,
+    parse_manifest: fn(&str) -> Option<Manifest>,
     env: Env,
     metrics: IntakeMetrics,
     store_log: RateLimitedLog,
@@ -90,7 +91,7 @@ enum Outcome {
 impl Intake {
     /// Creates the shared state. Metric handles bind to the currently installed recorder.
     pub(super) fn new(options: IntakeOptions, deps: IntakeDeps) -> Arc<Self> {
-        let IntakeDeps { store, routes, secrets, apps, rejections, env } = deps;
+        let IntakeDeps { store, routes, secrets, apps, parse_manifest, rejections, env } = deps;
         Arc::new(Self {
             budget: Budget::new(&options, gauge!(IN_FLIGHT), gauge!(BYTES_IN_FLIGHT)),
             uploads: Uploads::new(options.upload_bytes_max, gauge!(UPLOAD_BYTES)),
@@ -106,6 +107,7 @@ impl Intake {
             store,
             routes,
             secrets,
+            parse_manifest,
             env,
             metrics: IntakeMetrics::new(),
             store_log: RateLimitedLog::default(),

@@ -98,6 +98,6 @@ impl Intake {
             return Some(active.manifest.limits.response_bytes);
         }
         let stored = self.store.generation(pack, *generation).await.ok()??;
-        Some(forebay_wasm::parse_manifest(&stored.manifest).ok()?.limits.response_bytes)
+        Some((self.parse_manifest)(&stored.manifest)?.limits.response_bytes)
     }
 }

@@ -167,7 +167,15 @@ impl Harness {
 
         let recorder = PrometheusBuilder::new().build_recorder();
         let metrics = recorder.handle();
-        let deps = IntakeDeps { store: store.clone(), routes, secrets, apps, rejections: RejectionLog::default(), env };
+        let deps = IntakeDeps {
+            store: store.clone(),
+            routes,
+            secrets,
+            apps,
+            parse_manifest: |text| forebay_wasm::parse_manifest(text).ok(),
+            rejections: RejectionLog::default(),
+            env,
+        };
         let intake = metrics::with_local_recorder(&recorder, || Intake::new(setup.options, deps));
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
