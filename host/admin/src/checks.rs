@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use forebay_api as api;
 use forebay_core::health::{Finding, SECRETS_CHECK, Severity};
-use forebay_delivery::timeline::Timeline;
+use forebay_timeline::Timeline;
 use tokio::sync::Mutex;
 
 use crate::deps::{AdminDeps, Services, Stage};

@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use forebay_admission::{RejectionLog, SendAdmission};
 use forebay_core::health::Finding;
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::retention::DAY;
-use forebay_delivery::blobs::Blobs;
-use forebay_delivery::destinations::DestinationRegistry;
-use forebay_delivery::publish::Publisher;
-use forebay_delivery::timeline::Timeline;
-use forebay_inbound::intake::{RejectionLog, SendAdmission};
 use forebay_platform::env::Env;
+use forebay_publisher::Publisher;
+use forebay_publisher::blobs::Blobs;
+use forebay_publisher::destinations::DestinationRegistry;
 use forebay_store::{RowId, Store};
 use forebay_supervisor::{RetentionTask, Supervisor};
 use forebay_tenants::{ResourceCache, Tenants};
+use forebay_timeline::Timeline;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::sync::watch;
 

@@ -2,9 +2,9 @@
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
+use forebay_admission::SendRejection;
 use forebay_api::{ErrorBody, ErrorDetail};
 use forebay_core::model::redact::quotable;
-use forebay_inbound::intake::SendRejection;
 use forebay_store::StoreError;
 use forebay_supervisor::RolloutError;
 use forebay_tenants::TenantError;

@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
+use forebay_admission::{Apps, RouteEntry, RouteTable};
 use forebay_api as api;
 use forebay_core::model::verification::Verification;
-use forebay_inbound::intake::{Apps, RouteEntry, RouteTable};
 use forebay_platform::secrets::Secrets;
 
 use crate::console;

@@ -14,9 +14,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_admission::RejectionLog;
 use forebay_core::model::retention::RetentionPeriods;
 use forebay_core::model::time::Timestamp;
-use forebay_inbound::intake::RejectionLog;
 use forebay_platform::env;
 use forebay_platform::secrets::Secret;
 use forebay_store::Store;

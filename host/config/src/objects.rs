@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use forebay_core::model::url;
-use forebay_delivery::objects::{ObjectLocation, S3Location};
 use forebay_platform::secrets::Secret;
+use forebay_publisher::objects::{ObjectLocation, S3Location};
 use forebay_settings::units::{Mib, Seconds};
 use forebay_settings::{Report, section};
 

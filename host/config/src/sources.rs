@@ -3,7 +3,7 @@
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
-use forebay_delivery::destinations::expand_preset;
+use forebay_publisher::destinations::expand_preset;
 use forebay_settings::schema::{coerce, properties};
 use forebay_settings::{Report, closest, validate};
 use serde_json::{Value, json};

@@ -3,7 +3,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use expect_test::{Expect, expect, expect_file};
-use forebay_delivery::destinations::{InFlightMax, parse_destination};
+use forebay_publisher::destinations::{InFlightMax, parse_destination};
 use forebay_settings::schema::properties;
 use forebay_settings::{Report, validate};
 use forebay_wasm::PackFile;
@@ -397,12 +397,12 @@ fn bucket_must_be_complete() {
     );
     let keys = [("FOREBAY_OBJECTS_ACCESS_KEY_ID", "key-id"), ("FOREBAY_OBJECTS_SECRET_ACCESS_KEY", "letters")];
     let config = load("[objects]\nlocation = 's3://backups/a/b'\n", &keys).unwrap();
-    let Some(forebay_delivery::objects::ObjectLocation::S3(bucket)) = &config.objects.location else {
+    let Some(forebay_publisher::objects::ObjectLocation::S3(bucket)) = &config.objects.location else {
         panic!("expected a bucket")
     };
     assert_eq!([&bucket.bucket, &bucket.prefix, &bucket.region], ["backups", "a/b", "us-east-1"]);
     let file = "objects.location = 's3://backups/a?region=eu&endpoint=http://s3:9000'\npublish.ca_file = 'ca.pem'";
-    let Some(forebay_delivery::objects::ObjectLocation::S3(bucket)) = load(file, &keys).unwrap().objects.location
+    let Some(forebay_publisher::objects::ObjectLocation::S3(bucket)) = load(file, &keys).unwrap().objects.location
     else {
         panic!("expected a bucket")
     };

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use forebay_core::model::blob::Blob;
 use forebay_core::model::ids::BlobId;
 use forebay_core::model::names::{PackName, TenantName};
-use forebay_delivery::blobs::Blobs;
+use forebay_publisher::blobs::Blobs;
 use forebay_wasm::BlobSource;
 use futures_util::future::BoxFuture;
 

@@ -13,18 +13,18 @@ pub(super) mod repeated;
 
 use std::path::PathBuf;
 
+use forebay_admission::{ActiveGeneration, RouteTable};
 use forebay_config::{Config, ConfigError, RetentionConfig};
 use forebay_core::health::{Finding, SECRETS_CHECK, Severity};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::tenant::TenantDirectory;
-use forebay_delivery::blobs::{self, OBJECTS_CHECK};
-use forebay_delivery::destinations;
-use forebay_delivery::objects::ObjectLocation;
-use forebay_inbound::intake::{ActiveGeneration, RouteTable};
 use forebay_platform::env::Env;
 use forebay_platform::listener::Certificate;
 use forebay_platform::outbound;
 use forebay_platform::secrets::Secrets;
+use forebay_publisher::blobs::{self, OBJECTS_CHECK};
+use forebay_publisher::destinations;
+use forebay_publisher::objects::ObjectLocation;
 use forebay_store::{DestinationRow, Inspection, Reader, StoreError, StoreOptions};
 use forebay_wasm::PackFile;
 

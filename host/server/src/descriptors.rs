@@ -5,8 +5,6 @@
 
 use forebay_core::health::Finding;
 use forebay_core::lanes::DESCRIPTORS_FLOOR;
-use forebay_delivery::publish;
-use forebay_delivery::timeline;
 use forebay_platform::listener;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -106,7 +104,7 @@ impl DescriptorBudget {
     /// Returns a warning if this many destinations could exhaust the limit at peak load.
     pub(super) fn check(&self, destinations: usize) -> Option<Finding> {
         let limit = self.limit?;
-        let peak = self.baseline + publish::channels_max(self.in_flight_max, destinations);
+        let peak = self.baseline + forebay_publisher::channels_max(self.in_flight_max, destinations);
         (peak as u64 > limit).then(|| {
             Finding::warning(NAME, format_args!("too few file descriptors for peak load (need {peak}, limit {limit})"))
                 .with_remedy(
@@ -168,7 +166,7 @@ impl ConnectionLimits {
 /// Returns the descriptors needed apart from client and destination connections.
 fn internal_descriptors(config: &Config) -> usize {
     forebay_store::descriptors_max(config.store.writers(), config.store.read_connections())
-        + timeline::descriptors_max(config.store.shards.unwrap_or(forebay_store::SERVER_SHARDS_DEFAULT))
+        + forebay_timeline::descriptors_max(config.store.shards.unwrap_or(forebay_store::SERVER_SHARDS_DEFAULT))
         + OVERHEAD
 }
 
@@ -212,7 +210,7 @@ mod tests {
         let config = config(&[]);
         let budget = DescriptorBudget::with_limit(&config, Some(65_536));
         let limits = ConnectionLimits::within(&config, budget.limit);
-        let channels = publish::channels_max(config.publish.in_flight_max, 0);
+        let channels = forebay_publisher::channels_max(config.publish.in_flight_max, 0);
         let peak = limits.required(&config) - reserved_channels(&config) + channels;
         let warns = |limit: usize| DescriptorBudget { limit: Some(limit as u64), ..budget }.check(0).is_some();
         assert!(warns(peak + config.publish.in_flight_max));

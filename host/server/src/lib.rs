@@ -36,14 +36,12 @@ pub use directories::DERIVED_DIRECTORIES;
 pub use forebay_config::{Config, ConfigError, FlagOverride, Sources, reference};
 use forebay_core::health::Finding;
 use forebay_core::model::ids::HostId;
-pub use forebay_delivery::blobs::import as import_blobs;
-use forebay_delivery::{publish, timeline};
-use forebay_inbound::{claim, execute, intake};
 use forebay_platform::env::Env;
 use forebay_platform::listener::{self, Certificate, Listener};
 use forebay_platform::net::Acceptor;
 use forebay_platform::recorder;
 use forebay_platform::secrets::{Secret, SecretError};
+pub use forebay_publisher::blobs::import as import_blobs;
 use forebay_store::{Store, StoreError, Witness};
 use forebay_supervisor::SuperviseError;
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -168,17 +166,17 @@ impl Launcher {
 /// Registers the metric descriptions of all components.
 fn describe_metrics() {
     forebay_admin::describe();
-    claim::describe();
-    forebay_delivery::blobs::describe();
-    execute::describe();
-    intake::describe();
+    forebay_scheduler::describe();
+    forebay_publisher::blobs::describe();
+    forebay_executor::describe();
+    forebay_admission::describe();
     listener::describe();
-    publish::describe();
+    forebay_publisher::describe();
     forebay_store::describe_metrics();
     forebay_supervisor::describe();
     forebay_tenants::describe();
     telemetry::traces::describe();
-    timeline::describe();
+    forebay_timeline::describe();
 }
 
 /// A listener and its actual address, which differs from the configured one for port 0.

@@ -5,22 +5,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use forebay_admin::{self as admin, AdminDeps, AdminOptions, Stage};
+use forebay_admission::{IntakeDeps, RejectionLog, RouteTable, SendAdmission};
 use forebay_core::health::Finding;
 use forebay_core::model::tenant::TenantDirectory;
-use forebay_delivery::blobs::Blobs;
-use forebay_delivery::destinations::DestinationRegistry;
-use forebay_delivery::publish::Publisher;
-use forebay_delivery::timeline::Timeline;
-use forebay_inbound::execute::{DestinationTransport, Residents};
-use forebay_inbound::intake::{self, IntakeDeps, RejectionLog, RouteTable, SendAdmission};
-use forebay_inbound::service::WorkItemService;
+use forebay_executor::service::WorkItemService;
+use forebay_executor::{DestinationTransport, Residents};
 use forebay_platform::outbound::Client;
 use forebay_platform::secrets::Secrets;
 use forebay_platform::{env, listener};
+use forebay_publisher::Publisher;
+use forebay_publisher::blobs::Blobs;
+use forebay_publisher::destinations::DestinationRegistry;
 use forebay_store::Store;
 use forebay_supervisor::operational_events::OperationalEvents;
 use forebay_supervisor::{RetentionTask, Supervisor, SupervisorDeps, Watchdog, history};
 use forebay_tenants::{Credentials, Tenants, TokenClients};
+use forebay_timeline::Timeline;
 use forebay_wasm::GuestHost;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -338,7 +338,7 @@ impl RunningApp {
         let store = self.store.clone();
         let env = launcher.env.clone();
         let routes = shared.routes.clone();
-        let apps = intake::Apps::new(store.clone(), routes.clone(), shared.tenants.clone(), env.clone());
+        let apps = forebay_admission::Apps::new(store.clone(), routes.clone(), shared.tenants.clone(), env.clone());
         let intake = admin::IntakeRoutes {
             apps: apps.clone(),
             table: routes.clone(),
@@ -357,7 +357,8 @@ impl RunningApp {
             env,
         };
         let sends = SendAdmission::new(options.clone(), self.store.clone());
-        self.started.intake = Some(Service::spawn("intake", |stop| intake::serve(listener, options, deps, stop)));
+        self.started.intake =
+            Some(Service::spawn("intake", |stop| forebay_admission::serve(listener, options, deps, stop)));
         (intake, sends)
     }
 

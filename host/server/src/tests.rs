@@ -1,7 +1,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use forebay_inbound::execute::SLOTS_SAFE_MAX;
+use forebay_executor::SLOTS_SAFE_MAX;
 use forebay_testkit::http;
 
 use super::*;

@@ -14,11 +14,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use forebay_admission::{ActiveGeneration, Recipient};
 use forebay_api::{ConnectionInput, Run, RunStatus};
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::names::{RouteName, TenantName};
 use forebay_core::model::tenant::{TenantDirectory, TenantState};
-use forebay_inbound::intake::{ActiveGeneration, Recipient};
 use forebay_platform::env::{self, Env};
 use forebay_platform::semaphore::FairSemaphore;
 use forebay_store::{CancelMode, EnqueueOutcome, Store, StoreError};

@@ -14,7 +14,7 @@ use forebay_api::PREVIEW_EVENTS_MAX;
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
-use forebay_inbound::execute::{ReadTransport, Rerun, RunInput};
+use forebay_executor::{ReadTransport, Rerun, RunInput};
 use forebay_platform::env::Env;
 use forebay_platform::semaphore::FairSemaphore;
 use forebay_store::{EventDetail, EventFilter, PageRequest, Store, StoreError};

@@ -1,6 +1,6 @@
 //! The error of the operations that an operator asks for.
 
-use forebay_inbound::intake::RouteConflict;
+use forebay_admission::RouteConflict;
 use forebay_store::StoreError;
 use forebay_wasm::{GenerationError, LoadError};
 

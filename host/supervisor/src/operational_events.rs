@@ -20,10 +20,10 @@ use forebay_core::model::message::{NewMessage, type_header};
 use forebay_core::model::names::{DestinationName, TenantName};
 use forebay_core::model::operational_events::OperationalEventOptions;
 use forebay_core::model::time::Timestamp;
-use forebay_delivery::timeline::Timeline;
 use forebay_platform::env::{self, Env};
 use forebay_store::{IncidentKey, IncidentKind, Occurrences, SendItem, SendRequest, Store, StoreError};
 use forebay_tenants::{Credentials, Listing};
+use forebay_timeline::Timeline;
 use serde_json::{Value, json};
 
 /// Maximum number of subjects listed in one message. The totals include the others.

@@ -18,7 +18,7 @@ use forebay_core::model::journal::{
 };
 use forebay_core::model::step::{Operation, Relation, StepError, StepErrorKind, StepKind, StepResponse};
 use forebay_core::model::time::Timestamp;
-use forebay_inbound::execute::{Commit, FlowTrace, Rerun, RunInput, StepResult, TracedStep};
+use forebay_executor::{Commit, FlowTrace, Rerun, RunInput, StepResult, TracedStep};
 use forebay_store::{Store, StoreError};
 use forebay_wasm::{Outcome, RunOutcome};
 

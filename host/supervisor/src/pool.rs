@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use forebay_core::health::Finding;
 use forebay_core::model::names::PackName;
-use forebay_inbound::claim::{CentralClaimScheduler, ClaimOptions, SchedulerHandle};
-use forebay_inbound::execute::{ExecutorDeps, Executors};
+use forebay_executor::{ExecutorDeps, Executors};
 use forebay_platform::env::{self, Env};
+use forebay_scheduler::{CentralClaimScheduler, ClaimOptions, SchedulerHandle};
 use metrics::counter;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;

@@ -12,7 +12,7 @@
 
 use forebay_core::health::Finding;
 use forebay_core::model::names::PackName;
-use forebay_inbound::service::WorkItemService;
+use forebay_executor::service::WorkItemService;
 use forebay_store::{CoverageScan, Store};
 use parking_lot::Mutex;
 use tokio::time::timeout;

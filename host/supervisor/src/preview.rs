@@ -9,7 +9,7 @@ use forebay_api::{Cost, Difference, Preview};
 use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{GenerationNumber, Route};
-use forebay_inbound::execute::RunInput;
+use forebay_executor::RunInput;
 use forebay_platform::env;
 use forebay_store::{EventDetail, StoreError};
 use forebay_wasm::LoadedGeneration;

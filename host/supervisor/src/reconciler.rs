@@ -19,7 +19,7 @@ use super::tasks::TaskSet;
 use forebay_core::health::Finding;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::GenerationNumber;
-use forebay_inbound::execute::{Flow, Generations};
+use forebay_executor::{Flow, Generations};
 use forebay_platform::env::{self, Env};
 use forebay_store::{Store, StoreError};
 use forebay_wasm::generation_label;

@@ -16,7 +16,7 @@ use forebay_core::model::step::StepKind;
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::url;
 use forebay_core::model::work_item::{WorkState, WorkType};
-use forebay_inbound::execute::RunInput;
+use forebay_executor::RunInput;
 use forebay_store::{ReplayBasis, Store, StoreError};
 use forebay_tenants::{ResourceCache, Settings};
 use forebay_wasm::RandomSeed;

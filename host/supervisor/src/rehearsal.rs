@@ -11,7 +11,7 @@ use forebay_core::model::failure::{Failure, FailureClass};
 use forebay_core::model::ids::WorkItemId;
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::step::Operation;
-use forebay_inbound::execute::{Rerun, StoredJournal, TracedStep};
+use forebay_executor::{Rerun, StoredJournal, TracedStep};
 use forebay_platform::env;
 use forebay_store::{Replay, ReplayCheck, ReplayOutcome, Store, StoreError};
 use forebay_wasm::LoadedGeneration;

@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use forebay_admission::ActiveGeneration;
 use forebay_api::{Activation, Drain, DrainReport};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{GenerationNumber, Manifest};
-use forebay_inbound::intake::ActiveGeneration;
 use forebay_platform::env::{self, Env};
 use forebay_store::{ActivateOutcome, Generation, InstallMode, InstallOutcome, Store, StoreError};
 use forebay_wasm::{LoadError, PackFile, generation_label, parse_manifest};

@@ -1,9 +1,9 @@
 //! Keeps the intake route table in sync with the active generations.
 
 use super::loader::GenerationKey;
+use forebay_admission::{ActiveGeneration, RouteConflict, RouteTable};
 use forebay_core::health::Finding;
 use forebay_core::model::tenant::TenantDirectory;
-use forebay_inbound::intake::{ActiveGeneration, RouteConflict, RouteTable};
 use forebay_store::{ServingGeneration, Store, StoreError};
 use forebay_wasm::parse_manifest;
 use parking_lot::Mutex;

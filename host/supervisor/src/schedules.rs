@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use forebay_admission::{ActiveGeneration, Recipient};
 use forebay_core::model::names::{PackName, TenantName};
 use forebay_core::model::pack::GenerationNumber;
 use forebay_core::model::storage::QuotaLevel;
 use forebay_core::model::tenant::{TenantDirectory, TenantState};
 use forebay_core::model::time::Timestamp;
-use forebay_inbound::intake::{ActiveGeneration, Recipient};
 use forebay_platform::env::Env;
 use forebay_platform::trace::{Span, SpanKind};
 use forebay_store::{RecordedTick, ScheduleId, ScheduleStatus, Store, StoreError, Webhook};

@@ -13,10 +13,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io};
 
+use forebay_admission::ActiveGeneration;
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::CONFIGURED_VERSION;
 use forebay_core::model::pack::{GenerationNumber, Manifest};
-use forebay_inbound::intake::ActiveGeneration;
 use forebay_store::{InstallMode, ServingGeneration, Store};
 use forebay_wasm::{PackFile, generation_label, parse_manifest};
 

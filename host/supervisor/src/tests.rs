@@ -9,13 +9,13 @@ mod verify;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use forebay_admission::RouteTable;
 use forebay_core::health::Finding;
 use forebay_core::model::pack::{FailedHeadPolicy, GenerationNumber, Manifest};
 use forebay_core::model::work_item::WorkState;
-use forebay_inbound::execute::stubs::{DisabledTransport, NoopFlow};
-use forebay_inbound::execute::testing::{Harness, manifest};
-use forebay_inbound::intake::RouteTable;
-use forebay_inbound::service::WorkItemService;
+use forebay_executor::service::WorkItemService;
+use forebay_executor::stubs::{DisabledTransport, NoopFlow};
+use forebay_executor::testing::{Harness, manifest};
 use forebay_store::testing::{pack, tenant};
 use forebay_wasm::{CompileLimits, GuestHost, GuestOptions, PackFile};
 use tokio::runtime::Handle;
@@ -44,7 +44,7 @@ fn deps(harness: &Harness) -> SupervisorDeps {
         routes: RouteTable::empty(),
         env: harness.env.clone(),
         caller: Arc::new(DisabledTransport),
-        residents: forebay_inbound::execute::Residents::new(Default::default(), harness.env.clone()),
+        residents: forebay_executor::Residents::new(Default::default(), harness.env.clone()),
         lanes: None,
         guest_runtime: Handle::current(),
     }

@@ -10,7 +10,7 @@ use forebay_core::model::ids::EventId;
 use forebay_core::model::names::PackName;
 use forebay_core::model::reading::{RecordedReads, RunRecord};
 use forebay_core::model::work_item::WorkState;
-use forebay_inbound::execute::{FlowTrace, StoredJournal};
+use forebay_executor::{FlowTrace, StoredJournal};
 use forebay_platform::env;
 use forebay_store::{EventDetail, StoreError};
 use forebay_wasm::{LoadedGeneration, RunOutcome};

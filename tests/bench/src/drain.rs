@@ -12,11 +12,11 @@ use forebay_core::model::pack::{
 use forebay_core::model::queue::QueueClass;
 use forebay_core::model::verification::Verification;
 use forebay_core::model::work_item::WorkState;
-use forebay_inbound::claim::ClaimOptions;
-use forebay_inbound::execute::stubs::{DisabledTransport, NoopFlow};
-use forebay_inbound::execute::{ExecuteOptions, ExecutorDeps, Generations, ResidencyOptions, Residents};
-use forebay_inbound::service::WorkItemService;
+use forebay_executor::service::WorkItemService;
+use forebay_executor::stubs::{DisabledTransport, NoopFlow};
+use forebay_executor::{ExecuteOptions, ExecutorDeps, Generations, ResidencyOptions, Residents};
 use forebay_platform::env::{self, Env};
+use forebay_scheduler::ClaimOptions;
 use forebay_supervisor::Pool;
 use serde::Serialize;
 use tokio::runtime::Handle;

@@ -19,13 +19,13 @@ use forebay_core::model::reading::RunRecord;
 use forebay_core::model::retry::RetryPolicy;
 use forebay_core::model::tenant::TenantDirectory;
 use forebay_core::model::time::Timestamp;
-use forebay_delivery::objects::ObjectLocation;
-use forebay_delivery::publish::testing::StubDestination;
-use forebay_delivery::publish::{self, ClaimedMessage, Publisher};
-use forebay_delivery::timeline::{CheckpointOptions, PANIC_RESTART_POLICY, ResourceFloors, Timeline, TimelineOptions};
 use forebay_platform::env::{self, Env};
+use forebay_publisher::objects::ObjectLocation;
+use forebay_publisher::testing::StubDestination;
+use forebay_publisher::{ClaimedMessage, Publisher};
 use forebay_store::{CLAIM_ROWS_MAX, Disposition, Finish, FinishOutcome};
 use forebay_testkit::database::DatabaseServer;
+use forebay_timeline::{CheckpointOptions, PANIC_RESTART_POLICY, ResourceFloors, Timeline, TimelineOptions};
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
@@ -241,7 +241,7 @@ impl TimelineHarness {
         let env = &self.queue.env;
         let store = self.queue.store.clone();
         let publisher =
-            publish::testing::start(self.in_flight_max, &self.destinations, store.clone(), stub, env.clone());
+            forebay_publisher::testing::start(self.in_flight_max, &self.destinations, store.clone(), stub, env.clone());
         let options = TimelineOptions {
             directory: self.index_dir(),
             lease: Duration::from_secs(15),

@@ -11,8 +11,8 @@ use clap::Args;
 use forebay_core::model::message::{MessageState, NewMessage};
 use forebay_core::model::names::DestinationName;
 use forebay_core::model::time::Timestamp;
-use forebay_delivery::timeline::CheckpointOutcome;
 use forebay_platform::env::Env;
+use forebay_timeline::CheckpointOutcome;
 use serde::Serialize;
 
 use super::outbound::{Lateness, RunningTimeline, SinkBehavior, TimelineHarness, message, resident_mib};

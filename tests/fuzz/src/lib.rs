@@ -31,9 +31,9 @@ pub mod urls;
 
 use std::time::Duration;
 
+use forebay_admission::Sample;
 use forebay_core::model::pack::{GenerationNumber, Route};
 use forebay_core::model::time::Timestamp;
-use forebay_inbound::intake::Sample;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use rustix::time::{ClockId, clock_gettime};
 

@@ -12,9 +12,9 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use data_encoding::{BASE64, HEXLOWER};
+use forebay_admission::{Sample, form_payload};
 use forebay_core::model::pack::Route;
 use forebay_core::model::verification::{Algorithm, KeyFormat, SignatureHash, SignatureScheme, Verification};
-use forebay_inbound::intake::{Sample, form_payload};
 use forebay_platform::secrets::Secret;
 use forebay_wasm::PRESETS;
 use ring::hmac;

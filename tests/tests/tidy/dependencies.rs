@@ -38,5 +38,5 @@ fn heavy_dependencies_have_one_version() {
 fn only_scheduler_calls_store_claim() {
     let claims = |text: &str| text.contains("store.claim(") || text.contains("claims.claim(");
     let callers = production_files("host/").into_iter().filter(|file| claims(file.production()));
-    assert_eq!(callers.map(|file| file.path).collect::<Vec<_>>(), ["host/inbound/src/claim/scheduler.rs"]);
+    assert_eq!(callers.map(|file| file.path).collect::<Vec<_>>(), ["host/scheduler/src/scheduler.rs"]);
 }

@@ -11,11 +11,11 @@ const ALLOWED_FILES: [&str; 7] = [
     "host/wasm/src/manifest/presets.rs",
     // Handshakes are protocols of their own: their model, their implementation and their manifest keys.
     "host/core/src/model/handshake.rs",
-    "host/inbound/src/intake/handshake.rs",
+    "host/admission/src/handshake.rs",
     "host/wasm/src/manifest/verification.rs",
     // HubSpot signs a partly decoded URL. Its preset selects that form, which is named after it.
     "host/core/src/model/verification.rs",
-    "host/inbound/src/intake/verify/url.rs",
+    "host/admission/src/verify/url.rs",
 ];
 
 /// Provider names that are also ordinary words, and are therefore allowed in identifiers.

@@ -8,8 +8,8 @@ use forebay_api::{self as api, convert_whole_floats};
 use forebay_core::model::destination::{API_DESTINATIONS_MAX, OWNED_DESTINATIONS_MAX};
 use forebay_core::model::destination_lane::Gate;
 use forebay_core::model::names::{DestinationName, TenantName};
-use forebay_delivery::destinations::{DestinationRegistry, RawDestination};
-use forebay_delivery::publish::Publisher;
+use forebay_publisher::Publisher;
+use forebay_publisher::destinations::{DestinationRegistry, RawDestination};
 use forebay_store::{
     DestinationChange, DestinationRow, GateChange, GateOrigin, PENDING_COUNT_MAX, ResourceOp, ResourceOutcome,
 };

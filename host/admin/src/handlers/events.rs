@@ -9,7 +9,7 @@ use forebay_core::model::ids::{EventId, WorkItemId};
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_core::model::work_item::{WorkState, WorkType};
-use forebay_inbound::claim::ManualClaimResult;
+use forebay_scheduler::ManualClaimResult;
 use forebay_store::{EventDetail, EventFilter, RowId};
 use forebay_supervisor::Recording;
 use http::StatusCode;

@@ -8,7 +8,7 @@ use axum::extract::State;
 use forebay_api::{self as api, ActivationKeyword, ActivationTarget};
 use forebay_core::model::names::{CredentialName, PackName};
 use forebay_core::model::pack::{DeclaredDestination, Manifest};
-use forebay_inbound::execute::SERVED_WORK_TYPES;
+use forebay_executor::SERVED_WORK_TYPES;
 use forebay_store::{GenerationStatus, PEEK_ROWS_MAX, PeekRequest};
 use forebay_supervisor::InstalledPack;
 use forebay_tenants::ApiPreset;

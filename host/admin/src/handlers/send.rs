@@ -1,6 +1,6 @@
 //! The send API: `POST /api/v1/messages`.
 //!
-//! This module validates and addresses messages. `forebay_inbound::intake` admits them, and the store deduplicates them.
+//! This module validates and addresses messages. `forebay_admission` admits them, and the store deduplicates them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +11,7 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use forebay_admission::{SendPermit, retry_after};
 use forebay_api as api;
 use forebay_core::model::header::Header;
 use forebay_core::model::ids::MessageId;
@@ -20,7 +21,6 @@ use forebay_core::model::message::limits::{
 use forebay_core::model::message::{NewMessage, TYPE_HEADER, is_privileged_header, type_header};
 use forebay_core::model::names::{DestinationName, MessageType, TenantName};
 use forebay_core::model::time::Timestamp;
-use forebay_inbound::intake::{SendPermit, retry_after};
 use forebay_platform::env::{self, Env};
 use forebay_platform::offload::INLINE_BYTES_MAX;
 use forebay_platform::trace::{self, Span, SpanKind};

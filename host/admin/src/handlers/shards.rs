@@ -6,8 +6,8 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use forebay_api as api;
-use forebay_delivery::timeline::CheckpointOutcome;
 use forebay_store::{ShardId, StoreError};
+use forebay_timeline::CheckpointOutcome;
 use serde::Deserialize;
 use utoipa::IntoParams;
 

@@ -9,6 +9,7 @@ use axum::Json;
 use axum::body::{Body, Bytes};
 use axum::extract::{Extension, State};
 use axum::response::{IntoResponse, Response};
+use forebay_admission::{Recipient, RouteTable};
 use forebay_api as api;
 use forebay_core::model::event::KEY_BYTES_MAX;
 use forebay_core::model::ids::{EventId, WorkItemId};
@@ -16,7 +17,6 @@ use forebay_core::model::message::limits::check_idempotency_key;
 use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::signal::{CALLBACK_SIGNAL, SignalAddress};
-use forebay_inbound::intake::{Recipient, RouteTable};
 use forebay_platform::env::Env;
 use forebay_platform::trace::SpanKind;
 use forebay_store::{EnqueueOutcome, RowId, Webhook};
@@ -255,9 +255,9 @@ mod tests {
     use std::fmt::Write;
 
     use expect_test::expect;
+    use forebay_admission::ActiveGeneration;
     use forebay_core::model::pack::GenerationNumber;
     use forebay_core::model::tenant::TenantDirectory;
-    use forebay_inbound::intake::ActiveGeneration;
     use serde_json::json;
 
     use super::*;

@@ -13,7 +13,6 @@ use forebay_core::model::verification::{
     Algorithm, KeyFormat, SignatureEncoding, SignatureFormat, SignatureScheme, SignedPart, TimestampLocation,
     TimestampUnit, Verification,
 };
-use forebay_inbound::intake;
 use http::HeaderValue;
 use http::header::AUTHORIZATION;
 use serde_json::Value;
@@ -138,10 +137,9 @@ fn signed_payload(scheme: &SignatureScheme, fixture: &Fixture<'_>, uri: &str, ti
     for part in &scheme.signed {
         match part {
             SignedPart::Body => payload.extend_from_slice(&fixture.body),
-            SignedPart::Payload => {
-                payload.extend_from_slice(intake::form_payload(&fixture.body).as_deref().unwrap_or(&fixture.body))
-            }
-            SignedPart::Form => payload.extend(intake::signed_form(&fixture.body)),
+            SignedPart::Payload => payload
+                .extend_from_slice(forebay_admission::form_payload(&fixture.body).as_deref().unwrap_or(&fixture.body)),
+            SignedPart::Form => payload.extend(forebay_admission::signed_form(&fixture.body)),
             SignedPart::Method => payload.extend_from_slice(b"POST"),
             // Route paths need no percent-encoding.
             SignedPart::Uri(_) => payload.extend_from_slice(uri.as_bytes()),
@@ -174,7 +172,7 @@ fn compute_signature(
             BASE64.decode(text.as_bytes()).context("the secret after `whsec_` is not valid base64")?
         }
     };
-    Ok(intake::keyed_hash(hash, &key, &[message]))
+    Ok(forebay_admission::keyed_hash(hash, &key, &[message]))
 }
 
 /// Formats the value of the signature header.

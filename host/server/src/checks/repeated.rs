@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use forebay_core::health::Finding;
 use forebay_core::model::ids::HostId;
-use forebay_delivery::blobs::Blobs;
 use forebay_platform::env;
 use forebay_platform::secrets::RECHECK_AFTER;
+use forebay_publisher::blobs::Blobs;
 use forebay_store::Store;
 use forebay_tenants::{EncryptionCheck, Tenants};
 use tokio::sync::watch;

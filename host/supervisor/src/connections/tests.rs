@@ -1,8 +1,8 @@
 //! Two hosts that disconnect a tenant. No executor runs, so the tests decide when runs end.
 
 use bytes::Bytes;
+use forebay_admission::RouteTable;
 use forebay_core::model::pack::GenerationNumber;
-use forebay_inbound::intake::RouteTable;
 use forebay_platform::outbound::Client;
 use forebay_platform::secrets::Secrets;
 use forebay_store::testing::{Fixture, done};

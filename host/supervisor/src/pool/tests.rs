@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use forebay_core::model::failure::FailureClass;
 use forebay_core::model::work_item::WorkState;
-use forebay_inbound::claim::{ClaimOptions, HostPressure, ProbeStatus};
-use forebay_inbound::execute::ExecuteOptions;
-use forebay_inbound::execute::testing::{Harness, Step, succeed};
+use forebay_executor::ExecuteOptions;
+use forebay_executor::testing::{Harness, Step, succeed};
+use forebay_scheduler::{ClaimOptions, HostPressure, ProbeStatus};
 use forebay_store::testing::pack;
 
 use super::Pool;

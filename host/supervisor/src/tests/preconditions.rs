@@ -6,9 +6,9 @@ use std::time::Duration;
 use forebay_core::compat::CutoverStep;
 use forebay_core::model::ids::HostId;
 use forebay_core::model::queue::QueueClass;
-use forebay_inbound::claim::ManualClaimResult;
-use forebay_inbound::compat::{LegacyParts, WorkItemClaims};
+use forebay_executor::compat::{LegacyParts, WorkItemClaims};
 use forebay_platform::env;
+use forebay_scheduler::ManualClaimResult;
 use forebay_store::Store;
 use forebay_store::testing::RawConnection;
 

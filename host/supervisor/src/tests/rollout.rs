@@ -1,10 +1,10 @@
 //! Tests for online rollouts, using real guests.
 
 use bytes::Bytes;
+use forebay_admission::RouteTable;
 use forebay_api::Activation;
 use forebay_core::model::names::PackName;
-use forebay_inbound::intake::RouteTable;
-use forebay_inbound::service::WorkItemService;
+use forebay_executor::service::WorkItemService;
 use forebay_store::testing::Fixture;
 use forebay_store::{EnqueueOutcome, NewEvent, Webhook};
 use forebay_wasm::testing::example;
@@ -57,8 +57,8 @@ impl TestHost {
             guests: guests.clone(),
             routes: RouteTable::empty(),
             env: fixture.env.clone(),
-            caller: Arc::new(forebay_inbound::execute::stubs::DisabledTransport),
-            residents: forebay_inbound::execute::Residents::new(Default::default(), fixture.env.clone()),
+            caller: Arc::new(forebay_executor::stubs::DisabledTransport),
+            residents: forebay_executor::Residents::new(Default::default(), fixture.env.clone()),
             lanes: None,
             guest_runtime: Handle::current(),
         };

@@ -1,0 +1,162 @@
+//! The admission budget: limits on authenticated requests that are waiting for the store (ADM-1).
+//!
+//! Invariants:
+//! - A webhook holds a permit only once it is complete and authenticated, so its client cannot prolong the hold (ADM-8).
+//! - If there are several tenants, each must leave part of the budget free for the others (ADM-8).
+//! - Events of unknown accounts have a budget of their own, so that a flood of them takes nothing from tenants (APP-18).
+//! - A permit is released on drop, and lives as long as the body it accounts for.
+//! - Admitted requests wait by tenant for the cores that process large bodies, and for the writer's queue. That queue
+//!   is served in order, so it must stay short for a small request not to wait behind large ones (SHR-4).
+
+use std::sync::Arc;
+
+use forebay_core::model::names::TenantName;
+use forebay_core::model::tenant::TenantDirectory;
+use forebay_platform::env;
+use forebay_platform::quota::{Permit, Quota, QuotaError};
+use forebay_platform::semaphore::{FairPermit, FairSemaphore};
+use metrics::Gauge;
+
+use super::IntakeOptions;
+use super::response::Rejection;
+
+/// The size of the requests that several tenants together keep in the writer's queue.
+const QUEUED_BYTES: usize = 4 << 20;
+/// What each event or message counts as in [`QUEUED_BYTES`], apart from its body.
+const ROW_BYTES: usize = 1_024;
+/// Maximum number of requests that wait to park the events of unknown accounts.
+const UNKNOWN_REQUESTS_MAX: usize = 256;
+
+/// Limits shared by all admitted requests.
+pub(super) struct Budget {
+    requests: Arc<Quota>,
+    bytes: Arc<Quota>,
+    unknown_requests: Arc<Quota>,
+    unknown_bytes: Arc<Quota>,
+    cores: Arc<FairSemaphore>,
+    queued_bytes: Arc<FairSemaphore>,
+    tenants: TenantDirectory,
+}
+
+impl Budget {
+    pub(super) fn new(options: &IntakeOptions, in_flight: Gauge, bytes_in_flight: Gauge) -> Self {
+        let tenants = options.tenants.clone();
+        Self {
+            requests: Quota::weighted(options.requests_max, tenants.clone(), in_flight),
+            bytes: Quota::weighted(options.bytes_max, tenants.clone(), bytes_in_flight),
+            unknown_requests: Quota::new(UNKNOWN_REQUESTS_MAX, Gauge::noop()),
+            unknown_bytes: Quota::new((options.bytes_max / 8).max(options.body_bytes_max), Gauge::noop()),
+            cores: FairSemaphore::strict(env::cores().div_ceil(2)),
+            queued_bytes: FairSemaphore::new(QUEUED_BYTES, tenants.clone()),
+            tenants,
+        }
+    }
+
+    /// Acquires a permit for a complete request with a body of `bytes`, without waiting.
+    pub(super) fn admit(&self, tenant: &TenantName, bytes: usize) -> Result<RequestPermit, Rejection> {
+        let mut permit = self.begin(tenant);
+        permit.complete()?;
+        permit.grow_to(bytes)?;
+        Ok(permit)
+    }
+
+    /// Like [`Self::admit`], for events whose accounts belong to no tenant.
+    pub(super) fn admit_unknown(&self, bytes: usize) -> Result<RequestPermit, Rejection> {
+        let acquire = |quota: &Arc<Quota>, amount| quota.acquire(None, amount).map_err(|_| Rejection::ParkingBusy);
+        let request = acquire(&self.unknown_requests, 1)?;
+        let bytes = acquire(&self.unknown_bytes, bytes)?;
+        Ok(RequestPermit { request, bytes, queue: None })
+    }
+
+    /// Returns a permit that holds nothing yet, for a request whose body is still arriving.
+    pub(super) fn begin(&self, tenant: &TenantName) -> RequestPermit {
+        RequestPermit {
+            request: self.requests.empty_permit(Some(tenant)),
+            bytes: self.bytes.empty_permit(Some(tenant)),
+            queue: (self.tenants.count() > 1).then(|| (tenant.clone(), Arc::clone(&self.queued_bytes))),
+        }
+    }
+
+    /// Waits for the turn of `tenant` to process a large body on the blocking pool.
+    pub(super) async fn wait_for_core(&self, tenant: Option<&TenantName>) -> FairPermit {
+        self.cores.acquire(tenant, 1).await
+    }
+}
+
+/// One request's share of the budget.
+pub(super) struct RequestPermit {
+    request: Permit,
+    bytes: Permit,
+    queue: Option<(TenantName, Arc<FairSemaphore>)>,
+}
+
+impl RequestPermit {
+    /// Counts the request, now that its client can no longer prolong it.
+    pub(super) fn complete(&mut self) -> Result<(), Rejection> {
+        self.request.grow_to(1).map_err(|error| rejection(error, Rejection::RequestsFull))
+    }
+
+    /// Raises the permit to `bytes`, by the same rules as [`Budget::admit`].
+    pub(super) fn grow_to(&mut self, bytes: usize) -> Result<(), Rejection> {
+        self.bytes.grow_to(bytes).map_err(|error| rejection(error, Rejection::BytesFull))
+    }
+
+    /// Waits until the request's `rows` may enter the writer's queue. The result must be held until the store responds.
+    pub(super) async fn wait_for_writer(&self, rows: usize) -> Option<FairPermit> {
+        let (tenant, queue) = self.queue.as_ref()?;
+        Some(queue.acquire(Some(tenant), (self.bytes.amount() + rows * ROW_BYTES) as u64).await)
+    }
+}
+
+fn rejection(error: QuotaError, if_full: Rejection) -> Rejection {
+    match error {
+        QuotaError::Full => if_full,
+        QuotaError::TenantFull => Rejection::TenantFull,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::model::tenant::{Tenant, TenantState};
+    use futures_util::FutureExt;
+
+    use super::*;
+    use crate::tests::fixture::{options, tenants};
+
+    // ADM-1, ADM-8
+    #[test]
+    fn only_a_sole_tenant_can_use_the_whole_budget() {
+        for (names, expected) in [(&["a"][..], [256, 64, 1, 0]), (&["a", "b"], [192, 48, 1, 0])] {
+            let options = IntakeOptions { requests_max: 256, bytes_max: 25_600, tenants: tenants(names), ..options() };
+            let budget = Budget::new(&options, Gauge::noop(), Gauge::noop());
+            let fill = |bytes| Vec::from_iter(std::iter::from_fn(|| budget.admit(&"a".parse().unwrap(), bytes).ok()));
+            assert_eq!([1, 400, 25_600, 25_601].map(|bytes| fill(bytes).len()), expected);
+        }
+    }
+
+    // ADM-1
+    #[test]
+    fn second_tenant_does_not_enlarge_the_share_of_the_first() {
+        let options = IntakeOptions { requests_max: 8, tenants: tenants(&["a"]), ..options() };
+        let budget = Budget::new(&options, Gauge::noop(), Gauge::noop());
+        let [a, b] = ["a", "b"].map(|name| name.parse().unwrap());
+        let held = Vec::from_iter(std::iter::from_fn(|| budget.admit(&a, 1).ok()));
+        let tenant = Tenant { id: 1, state: TenantState::Active, weight: 1, packs: None, quota: Default::default() };
+        options.tenants.set(&b, Some(tenant));
+        assert_eq!((held.len(), budget.admit(&a, 1).is_ok(), budget.admit(&b, 1).is_ok()), (8, false, true));
+    }
+
+    // SHR-4
+    #[test]
+    fn large_requests_wait_outside_the_writers_queue() {
+        let options = IntakeOptions { bytes_max: 256 << 20, tenants: tenants(&["noisy", "quiet"]), ..options() };
+        let budget = Budget::new(&options, Gauge::noop(), Gauge::noop());
+        let queue = |tenant: &str, bytes, rows| {
+            budget.admit(&tenant.parse().unwrap(), bytes).unwrap().wait_for_writer(rows).now_or_never()
+        };
+        for (bytes, rows) in [(1 << 20, 0), (0, 1_024)] {
+            let queued = Vec::from_iter(std::iter::from_fn(|| queue("noisy", bytes, rows)).take(100));
+            assert_eq!((queued.len(), queue("quiet", 1_000, 1).is_some()), (4, true));
+        }
+    }
+}

@@ -1,0 +1,167 @@
+use http::HeaderValue;
+
+use super::*;
+use crate::tests::fixture::plain_route;
+
+const DEDUP: HeaderName = HeaderName::from_static("x-dedup");
+const SOURCE: HeaderName = HeaderName::from_static("x-source");
+
+fn header(name: HeaderName) -> Option<KeyRule> {
+    Some(KeyRule::Header(name))
+}
+
+fn pointer(text: &str) -> Option<KeyRule> {
+    Some(KeyRule::Pointer(text.to_owned()))
+}
+
+fn route(dedup_key: Option<KeyRule>, source_key: Option<KeyRule>) -> Route {
+    let ordering = if source_key.is_some() { Ordering::Source } else { Ordering::None };
+    Route { dedup_key, source_key, ordering, ..plain_route("hooks") }
+}
+
+fn extract(route: &Route, headers: &HeaderMap, body: &[u8]) -> Keys {
+    super::extract(route, headers, body, Extent::Request)
+}
+
+fn keys(webhook: Option<&str>, source: Option<&str>) -> Keys {
+    Keys {
+        webhook: webhook.map(str::to_owned),
+        source: source.map(str::to_owned),
+        event_type: None,
+        queue_class: QueueClass::Default,
+        anomalies: Anomalies::default(),
+    }
+}
+
+fn flagged(anomalies: &[Anomaly]) -> Keys {
+    Keys { anomalies: anomalies.iter().copied().collect(), ..keys(None, None) }
+}
+
+fn headers(pairs: &[(HeaderName, &[u8])]) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    for (name, value) in pairs {
+        headers.append(name, HeaderValue::from_bytes(value).unwrap());
+    }
+    headers
+}
+
+#[test]
+fn extracts_keys_from_headers_and_body() {
+    let request = headers(&[(DEDUP, b"d-1"), (SOURCE, "café".as_bytes())]);
+    let body = br#"{"id": "evt_1", "object": {"id": 9007199254740993}}"#;
+    assert_eq!(extract(&route(header(DEDUP), header(SOURCE)), &request, b"not json"), keys(Some("d-1"), Some("café")));
+    assert_eq!(
+        extract(&route(pointer("/id"), pointer("/object/id")), &request, body),
+        keys(Some("evt_1"), Some("9007199254740993"))
+    );
+    assert_eq!(extract(&route(header(DEDUP), pointer("/id")), &request, body), keys(Some("d-1"), Some("evt_1")));
+    assert_eq!(extract(&route(pointer("/id"), header(SOURCE)), &request, body), keys(Some("evt_1"), Some("café")));
+}
+
+#[test]
+fn route_without_rules_requires_no_keys() {
+    assert_eq!(extract(&route(None, None), &HeaderMap::new(), b"\xff"), keys(None, None));
+}
+
+// ADM-7
+#[test]
+fn missing_dedup_key_is_flagged() {
+    let missing = flagged(&[Anomaly::DedupKeyMissing]);
+    let by_header = route(header(DEDUP), None);
+    let repeated = headers(&[(DEDUP, b"1"), (DEDUP, b"1")]);
+    for request in [headers(&[]), headers(&[(DEDUP, b"")]), headers(&[(DEDUP, b"\xff")]), repeated] {
+        assert_eq!(extract(&by_header, &request, b""), missing, "{request:?}");
+    }
+    let by_pointer = route(pointer("/id"), None);
+    for body in [r#"{}"#, r#"{"id": null}"#, r#"{"id": ""}"#, r#"{"id": {}}"#, r#"[1]"#, "7"] {
+        assert_eq!(extract(&by_pointer, &HeaderMap::new(), body.as_bytes()), missing, "{body}");
+    }
+    for body in ["", "id=1", r#"{"id": 1"#] {
+        assert_eq!(
+            extract(&by_pointer, &HeaderMap::new(), body.as_bytes()),
+            flagged(&[Anomaly::DedupKeyMissing, Anomaly::BodyNotJson]),
+            "{body}"
+        );
+    }
+}
+
+#[test]
+fn missing_source_key_is_tolerated() {
+    let request = headers(&[(DEDUP, b"d-1")]);
+    for body in [r#"{}"#, r#"{"object": {"id": true}}"#, "payload=%7B%7D", ""] {
+        let result = extract(&route(header(DEDUP), pointer("/object/id")), &request, body.as_bytes());
+        assert_eq!((result.source, result.anomalies.iter().next()), (None, Some(Anomaly::SourceKeyMissing)), "{body}");
+    }
+    assert_eq!(extract(&route(None, header(SOURCE)), &request, b""), flagged(&[Anomaly::SourceKeyMissing]));
+}
+
+#[test]
+fn unordered_route_has_no_source_key() {
+    let unordered = Route { ordering: Ordering::None, ..route(header(DEDUP), pointer("/id")) };
+    let request = headers(&[(DEDUP, b"d-1")]);
+    assert_eq!(extract(&unordered, &request, br#"{"id": 1}"#), keys(Some("d-1"), None));
+}
+
+#[test]
+fn long_keys_are_hashed_and_stay_distinct() {
+    let rule = route(header(DEDUP), None);
+    let key_for = |key: &str| extract(&rule, &headers(&[(DEDUP, key.as_bytes())]), b"").webhook.unwrap();
+    let longest = "k".repeat(KEY_BYTES_MAX);
+    assert_eq!(key_for(&longest), longest);
+    let (first, second) = (key_for(&format!("{longest}1")), key_for(&format!("{longest}2")));
+    assert!(first.starts_with("sha256:") && first.len() == 71 && first != second);
+}
+
+// QCL-1: The manifest determines the class at admission.
+#[test]
+fn queue_class_is_fixed_or_selected_by_value() {
+    let class = |rule: QueueClassRule, request: &HeaderMap, body: &[u8]| {
+        extract(&Route { queue_class: rule, ..plain_route("hooks") }, request, body).queue_class
+    };
+    assert_eq!(class(QueueClassRule::Fixed(QueueClass::Bulk), &HeaderMap::new(), b""), QueueClass::Bulk);
+    let by_value = |location| QueueClassRule::ByValue {
+        location,
+        classes: [("import".to_owned(), QueueClass::Bulk), ("7".to_owned(), QueueClass::Default)].into(),
+        otherwise: QueueClass::Interactive,
+    };
+    let by_header = |value: &[u8]| class(by_value(KeyRule::Header(SOURCE)), &headers(&[(SOURCE, value)]), b"not json");
+    assert_eq!(by_header(b"import"), QueueClass::Bulk);
+    assert_eq!(by_header(b"Import"), QueueClass::Interactive);
+    let by_pointer =
+        |body: &str| class(by_value(KeyRule::Pointer("/kind".to_owned())), &HeaderMap::new(), body.as_bytes());
+    assert_eq!(by_pointer(r#"{"kind": "import"}"#), QueueClass::Bulk);
+    assert_eq!(by_pointer(r#"{"kind": 7}"#), QueueClass::Default);
+    for body in [r#"{"kind": null}"#, "{}", "not json", ""] {
+        assert_eq!(by_pointer(body), QueueClass::Interactive, "{body}");
+    }
+}
+
+// ADM-5
+#[test]
+fn composite_key_is_unambiguous() {
+    let rule = Some(KeyRule::Pointers(vec!["/a".to_owned(), "/b".to_owned()]));
+    let key = |body: &str| extract(&route(rule.clone(), None), &HeaderMap::new(), body.as_bytes()).webhook;
+    assert_eq!(key(r#"{"a":1,"b":"x"}"#), Some("1:1,1:x,".to_owned()));
+    // Values that contain the separators must not collide.
+    assert_ne!(key(r#"{"a":"1","b":"1:x,"}"#), key(r#"{"a":"1,1:1","b":"x"}"#));
+    assert_eq!(key(r#"{"a":1}"#), None);
+    assert_eq!(key("no JSON"), None);
+    let source = extract(&route(None, rule.clone()), &HeaderMap::new(), br#"{"a":1,"b":2}"#).source;
+    assert_eq!(source.as_deref(), Some("1:1,1:2,"));
+}
+
+#[test]
+fn type_fits_its_column() {
+    let route = Route { event_type: pointer("/type"), ..plain_route("hooks") };
+    let type_of =
+        |name: &str| extract(&route, &HeaderMap::new(), format!(r#"{{"type":"{name}"}}"#).as_bytes()).event_type;
+    assert_eq!(type_of(&"€".repeat(50)), Some("€".repeat(42)));
+    assert_eq!((type_of("a "), type_of(" ")), (Some("a".to_owned()), None));
+}
+
+#[test]
+fn json_strings_are_not_form_fields() {
+    let route = route(Some(KeyRule::Field("id".to_owned())), None);
+    assert_eq!(extract(&route, &HeaderMap::new(), b"a=1&id=x+y"), keys(Some("x y"), None));
+    assert_eq!(extract(&route, &HeaderMap::new(), br#"{"text":"&id=x&"}"#).webhook, None);
+}

@@ -1,0 +1,154 @@
+//! Explains a rejection to the operator, using the route's settings and the request's header names.
+
+use forebay_core::model::names::{RouteName, SecretName, TenantName};
+use forebay_core::model::signal::CALLBACK_PATH;
+use forebay_core::model::verification::Verification;
+
+use crate::response::Rejection;
+use crate::routes::RouteEntry;
+
+/// Explains a request that resembles no route. Only valid names are quoted, since other paths may contain a token.
+pub(super) fn without_route(rejection: Rejection, path: &str) -> String {
+    if path.contains(CALLBACK_PATH) {
+        return for_callback(rejection).to_owned();
+    }
+    let names = path.strip_prefix("/in/").and_then(|rest| rest.split_once('/'));
+    match names.map(|(tenant, route)| (tenant.parse::<TenantName>(), route.parse::<RouteName>())) {
+        Some((Ok(tenant), Ok(route))) => format!(
+            "Either `{tenant}` is not a tenant, or none of its active packs declares the route `{route}`. Check \
+             the provider's URL and `forebay pack show`."
+        ),
+        _ => "The path is not /in/TENANT/ROUTE, or /in/ROUTE of a route with `app`. This is a scanner, or a proxy \
+              rewrites the path."
+            .to_owned(),
+    }
+}
+
+/// Explains the rejection of a request that was meant for `entry`.
+pub(super) fn for_route(rejection: Rejection, entry: &RouteEntry, header_names: &[String]) -> String {
+    let tenant = entry.tenant.as_ref().map_or("", TenantName::as_str);
+    let route = &entry.route;
+    let secret = route.verification.secret().map_or("", SecretName::as_str);
+    match rejection {
+        Rejection::SignatureMismatch => {
+            let alternative = match &route.verification {
+                signature if signature.signs_uri() => {
+                    " If it is correct, `intake.public_url` differs from the URL that the provider calls."
+                }
+                Verification::Signature { .. } => {
+                    " If it is correct, a proxy changes the body, or the route uses another provider's preset."
+                }
+                Verification::Plain | Verification::SharedToken { .. } | Verification::Basic { .. } => "",
+            };
+            if route.app.is_some() {
+                return format!(
+                    "The provider signs with another secret than the app `{secret}` has. Unless it signs with the \
+                     client secret, set the app's `webhook_secrets`.{alternative}"
+                );
+            }
+            format!(
+                "The secret `{secret}` differs from the provider's. Check the file `{tenant}/{secret}` in the \
+                 secrets directory, or `{secret}` if there is none. A stored secret overrides both.{alternative}"
+            )
+        }
+        Rejection::SignatureMissing => missing_signature(&route.verification, header_names),
+        Rejection::SecretInvalid if route.app.is_some() => format!(
+            "The app `{secret}` does not exist, or its webhook secret or the handshake token is missing or malformed. \
+             Run `forebay routes`."
+        ),
+        Rejection::SecretInvalid => {
+            format!("The secret `{secret}` or the handshake token is missing or malformed. Run `forebay doctor`.")
+        }
+        Rejection::QuotaExceeded => format!(
+            "The tenant has reached its storage quota. See `forebay tenant show {tenant}`. An operator can raise the \
+             quota with `forebay tenant set`."
+        ),
+        Rejection::TenantDisabled => {
+            format!("The tenant is disabled. To enable it, run `forebay tenant set {tenant} --state active`.")
+        }
+        Rejection::NoRoute => {
+            format!("The path must be exactly {}. Check its prefix, its case and any extra slashes.", entry.path())
+        }
+        _ => general_advice(rejection).to_owned(),
+    }
+}
+
+fn for_callback(rejection: Rejection) -> &'static str {
+    match rejection {
+        Rejection::CallbackUnknown => {
+            "The callback URL is forged or was changed, its run has been deleted, or its tenant no longer has the pack."
+        }
+        Rejection::CallbackMethod => "A callback URL needs a POST or a PUT. A browser or a link preview sends a GET.",
+        Rejection::CallbackUsed => "The callback URL was called again. For repeated notifications, use a signal route.",
+        Rejection::CallbackGone => "The callback arrived after its run had ended. Check the timeout of the wait.",
+        Rejection::CallbackTooLarge => {
+            "The callback's body exceeds the pack's `limits.response_kib`, or `intake.body_max_mib`."
+        }
+        Rejection::TenantDisabled => "The tenant of the callback's run is disabled. See `forebay tenant show`.",
+        Rejection::QuotaExceeded => "The tenant of the callback's run is over its quota. See `forebay tenant show`.",
+        _ => general_advice(rejection),
+    }
+}
+
+fn missing_signature(verification: &Verification, header_names: &[String]) -> String {
+    let expected = match verification {
+        Verification::Signature { scheme, .. } => scheme.header.as_str(),
+        Verification::SharedToken { header, .. } => header.as_str(),
+        Verification::Basic { .. } | Verification::Plain => "authorization",
+    };
+    if header_names.iter().any(|name| name == expected) {
+        return format!("`{expected}` is present, but a signed timestamp or id is not. Check the route's `verify`.");
+    }
+    match header_names.iter().find(|name| ["signature", "hmac", "token"].iter().any(|word| name.contains(word))) {
+        Some(found) => format!(
+            "The route expects `{expected}`, but the request has `{found}`. Set the route's `verify` to this \
+             provider's preset."
+        ),
+        None => format!("`{expected}` is missing. No secret is set at the provider, or a proxy removes the header."),
+    }
+}
+
+fn general_advice(rejection: Rejection) -> &'static str {
+    match rejection {
+        Rejection::SignatureRepeated => "A signature header was sent twice. Check whether a proxy duplicates it.",
+        Rejection::SignatureMalformed => {
+            "The signature or its timestamp has an unexpected format. Check that the route's `verify` matches the \
+             provider, and that a secret is set there."
+        }
+        Rejection::SignatureStale => {
+            "The signed timestamp is outside the route's window. This host's clock is wrong, or an old request was \
+             replayed."
+        }
+        Rejection::HandshakeMalformed => "The challenge is malformed. Check that `handshake` matches the provider.",
+        Rejection::HandshakeDenied => "The verify token entered at the provider differs from the handshake's secret.",
+        Rejection::PublicUrlUnset => "The provider signs the URL. Set `intake.public_url`.",
+        Rejection::Method => {
+            "The request was not a POST. A redirect changed the method, or the provider checks the URL and the route \
+             needs a `handshake`."
+        }
+        Rejection::TooLarge => "The body exceeds the size limit. Raise `intake.body_max_mib`.",
+        Rejection::ContentEncoding => "The body is compressed. Turn off compression at the sender or proxy.",
+        Rejection::Truncated => "The sender or a proxy closed the connection mid-body. Check their timeouts.",
+        Rejection::BodyTimeout => "The body arrived too slowly. If the sender is genuine, raise `intake.deadline_ms`.",
+        Rejection::ConnectionsFull => {
+            "Newer connections displaced this slow one. If the sender is genuine, raise `intake.requests_max`."
+        }
+        Rejection::UploadsFull => {
+            "Newer uploads displaced this slow one. If the sender is genuine, raise `memory.buffers_mib`."
+        }
+        Rejection::RequestsFull | Rejection::BytesFull | Rejection::TenantFull | Rejection::StoreBusy => {
+            "Webhooks arrive faster than the database commits them. To absorb bursts, raise `intake.requests_max` \
+             and `memory.buffers_mib`."
+        }
+        Rejection::ParkingFull => {
+            "The app has too many parked events. The other events of the request were stored. See \
+             `forebay event parked`."
+        }
+        Rejection::ParkingBusy => {
+            "Events of accounts that no tenant has connected arrive faster than the database parks them. See \
+             `forebay event parked`."
+        }
+        Rejection::Stopping => "The host was shutting down.",
+        _ => "The webhook could not be stored, or its commit is unconfirmed. Check the host's log and the database.",
+    }
+}

@@ -1,0 +1,388 @@
+//! The route of an app: one URL for all tenants, and parked events.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use forebay_core::health::Severity;
+use forebay_core::model::event::Event;
+use forebay_core::model::names::{CredentialName, TenantName};
+use forebay_core::model::pack::Route;
+use forebay_core::model::parking::{ACCOUNT_MAX, ParkedReason};
+use forebay_core::model::storage::StorageQuota;
+use forebay_core::model::tenant::{Tenant, TenantDirectory, TenantState};
+use forebay_platform::outbound::Client;
+use forebay_platform::secrets::Secrets;
+use forebay_store::testing::{GENERATION, pack};
+use forebay_store::{PARKED_PAGE_MAX, PageRequest};
+use forebay_tenants::{Author, Change, CredentialId, Removal, Tenants};
+use serde_json::{Value, json};
+
+use super::client::{Reply, request};
+use super::fixture::{Harness, NOW, SECRET, Setup, manifest, options, signature, tenants};
+use crate::validate::{Submission, resolve_aliases};
+use crate::{ActiveGeneration, IntakeOptions, RouteEntry, hand_over};
+
+const BATCHES: &str = "event_list = { pointer = '/events' }\naccount = { pointer = '/account' }\n";
+
+fn app() -> CredentialName {
+    "crm".parse().unwrap()
+}
+
+fn name(tenant: &str) -> TenantName {
+    tenant.parse().unwrap()
+}
+
+fn route(path: &str, preset: &str, keys: &str) -> Route {
+    let text =
+        format!("name = 'p'\nversion = '1'\n[[routes]]\npath = '{path}'\nverify = '{preset}'\napp = 'crm'\n{keys}");
+    forebay_wasm::parse_manifest(&text).unwrap().routes.remove(0)
+}
+
+/// An intake server, and a second host through which accounts are connected. The first has to notice that by itself.
+struct Hosts {
+    harness: Harness,
+    directory: TenantDirectory,
+    other: Tenants,
+}
+
+impl Hosts {
+    async fn start(routes: Vec<Route>) -> Self {
+        let directory = tenants(&["acme", "beta"]);
+        let options = IntakeOptions { tenants: directory.clone(), ..options() };
+        let harness = Harness::start(Setup { routes, options, ..Setup::default() }).await;
+        let (store, env) = (harness.store.clone(), harness.fixture.env.clone());
+        store.ensure_tenants(&directory.configured(), NOW).await.unwrap();
+        let secrets = Secrets::open(&harness.fixture.directory.path().join("secrets"), env.clone()).unwrap();
+        let other = Tenants::new(store, directory.clone(), secrets, Client::allowing(&[]).into(), env);
+        let hosts = Self { harness, directory, other };
+        let url = "https://crm.example/oauth";
+        let spec = json!({"type": "oauth2", "authorize_url": url, "token_url": url, "client_id": "c", "client_secret": SECRET});
+        hosts.set(None, spec).await;
+        hosts.harness.intake.apps.sync().await.unwrap();
+        hosts
+    }
+
+    async fn set(&self, tenant: Option<TenantName>, spec: Value) {
+        let id = CredentialId { tenant, name: app() };
+        let spec = serde_json::from_value(spec).unwrap();
+        self.other.credentials().submit(&id, Change::Replace(&spec), Author::Operator { force: false }).await.unwrap();
+    }
+
+    async fn connect(&self, tenant: &str, account: &str) {
+        self.set(Some(name(tenant)), json!({"type": "connection", "access_token": "token", "account": account})).await;
+    }
+
+    fn change(&self, tenant: &str, change: impl FnOnce(&mut Tenant)) {
+        let mut settings = self.directory.get(&name(tenant)).unwrap();
+        change(&mut settings);
+        self.directory.set(&name(tenant), Some(settings));
+    }
+
+    async fn post(&self, path: &str, id: &str, body: &str) -> Reply {
+        let signature = signature(body.as_bytes());
+        let headers = [("x-github-delivery", id), ("x-hub-signature-256", &signature), ("x-object", "7")];
+        self.harness.send(&request("POST", path, &headers, body.as_bytes())).await
+    }
+
+    /// Sends a batch with one event for each of `accounts`. Returns how many were stored, duplicates and parked.
+    async fn send(&self, id: &str, accounts: &[u32]) -> [u64; 3] {
+        let reply = self.post("/in/hooks", id, &batch(accounts)).await;
+        assert_eq!(reply.status, 202, "{}", reply.body);
+        ["stored", "duplicates", "parked"].map(|key| reply.json()[key].as_u64().unwrap())
+    }
+
+    async fn pass(&self) {
+        hand_over::pass(&self.harness.intake.apps, &mut BTreeSet::new()).await.unwrap();
+    }
+
+    /// Returns the events of a tenant, oldest first.
+    async fn events(&self, tenant: &str) -> Vec<Event> {
+        self.harness.events().await.into_iter().rev().filter(|event| event.tenant.as_str() == tenant).collect()
+    }
+
+    async fn keys(&self, tenant: &str) -> Vec<String> {
+        self.events(tenant).await.into_iter().map(|event| event.dedup_key).collect()
+    }
+
+    async fn parked(&self) -> Vec<(u64, ParkedReason)> {
+        let page = self.harness.store.list_parked(0, PageRequest { after: None, limit: 10 }).await.unwrap();
+        let described = page.items.into_iter().map(|parked| self.harness.intake.apps.describe(parked));
+        described.map(|parked| (parked.events, parked.reason)).collect()
+    }
+}
+
+fn batch(accounts: &[u32]) -> String {
+    let events = Vec::from_iter(accounts.iter().map(|account| json!({ "account": account })));
+    json!({ "accounts": accounts, "events": events }).to_string()
+}
+
+// APP-15, APP-16
+#[tokio::test]
+async fn each_tenant_gets_only_its_own_part_of_a_batch() {
+    let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
+    hosts.connect("acme", "9007199254740993").await;
+    hosts.connect("beta", "9007199254740992").await;
+    let body = r#"{"all":"x","events":[{"account":9007199254740992},{"account":9007199254740993},{"account":"9007199254740993"},{}]}"#;
+    let reply = hosts.post("/in/hooks", "d", body).await;
+    assert_eq!((reply.status, reply.json()), (202, json!({"stored": 3, "duplicates": 0, "parked": 1, "dropped": 0})));
+    assert_eq!(hosts.keys("acme").await, ["d#0", "d#1"], "positions would reveal the other elements");
+    let (acme, beta) = (hosts.events("acme").await, hosts.events("beta").await);
+    assert_eq!((beta.len(), &beta[0].body[..]), (1, &br#"{"account":9007199254740992}"#[..]));
+    assert_ne!(acme[0].receipt_id, beta[0].receipt_id);
+    assert!(
+        acme.iter().chain(&beta).flat_map(|event| &event.headers).all(|header| header.name.starts_with("x-github"))
+    );
+
+    // A body that cannot be split may hold anyone's events.
+    let unsplit = r#"{"account":9007199254740993,"events":{"a":{"account":9007199254740992}}}"#;
+    assert_eq!(hosts.post("/in/hooks", "e", unsplit).await.json()["parked"], 1);
+    assert_eq!(hosts.parked().await, [(2, ParkedReason::AccountMissing)]);
+}
+
+// APP-15
+#[tokio::test]
+async fn only_the_app_can_sign_and_only_at_the_shared_url() {
+    let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
+    assert_eq!(hosts.post("/in/acme/hooks", "a", &batch(&[1])).await.status, 404);
+    let rejections = hosts.harness.intake.rejections.list(None, None, 1);
+    assert!(rejections[0].likely_cause.contains("exactly /in/hooks."), "{rejections:?}");
+    assert_eq!(hosts.harness.intake.rejections.list(Some(&name("acme")), None, 1), []);
+
+    let url = "https://crm.example/oauth";
+    let spec =
+        json!({"type": "oauth2", "authorize_url": url, "token_url": url, "client_id": "c", "webhook_secrets": ["new"]});
+    hosts.set(None, spec).await;
+    hosts.harness.intake.apps.sync().await.unwrap();
+    std::fs::write(hosts.harness.fixture.directory.path().join("secrets/crm"), SECRET).unwrap();
+    assert_eq!(hosts.post("/in/hooks", "a", &batch(&[1])).await.status, 401);
+    assert_eq!(hosts.parked().await, []);
+}
+
+// APP-17, APP-19
+#[tokio::test]
+async fn parked_events_run_once_and_before_later_ones() {
+    let hosts = Hosts::start(vec![route("hooks", "github", BATCHES), route("more", "github", BATCHES)]).await;
+    hosts.connect("acme", "1").await;
+    assert_eq!(hosts.send("a", &[2, 1, 3]).await, [1, 0, 2]);
+    assert_eq!(hosts.post("/in/more", "b", &batch(&[2])).await.json()["parked"], 1);
+    assert_eq!(hosts.send("c", &[2]).await, [0, 0, 1]);
+    hosts.connect("beta", "2").await;
+    assert_eq!(hosts.send("d", &[2]).await, [1, 0, 0]);
+    assert_eq!(hosts.keys("beta").await, ["a#0", "b#0", "c#0", "d#0"]);
+    // One element was stored at once, one has been handed over, and one is still parked.
+    assert_eq!(hosts.send("a", &[2, 1, 3, 1]).await, [1, 3, 0]);
+    assert_eq!(hosts.parked().await, [(1, ParkedReason::NotConnected)]);
+}
+
+// APP-19
+#[tokio::test]
+async fn event_is_parked_behind_a_backlog_that_it_cannot_hand_over_at_once() {
+    let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
+    let backlog = PARKED_PAGE_MAX as usize + 1;
+    hosts.send("a", &vec![1; backlog]).await;
+    hosts.connect("acme", "1").await;
+    assert_eq!(hosts.send("b", &[1]).await, [0, 0, 1]);
+    hosts.pass().await;
+    let expected = (0..backlog).map(|position| format!("a#{position}")).chain(["b#0".to_owned()]);
+    assert_eq!(hosts.keys("acme").await, Vec::from_iter(expected));
+}
+
+// APP-15
+#[tokio::test]
+async fn events_follow_an_account_that_has_moved_on_another_host() {
+    let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
+    hosts.connect("acme", "1").await;
+    hosts.send("a", &[1]).await;
+    let connection = CredentialId { tenant: Some(name("acme")), name: app() };
+    hosts.other.credentials().remove(&connection, Removal::Orderly).await.unwrap();
+    hosts.connect("beta", "1").await;
+    hosts.send("b", &[1]).await;
+    assert_eq!([hosts.keys("acme").await, hosts.keys("beta").await], [["a#0"], ["b#0"]]);
+}
+
+// APP-17, APP-19
+#[tokio::test]
+async fn events_wait_for_a_tenant_that_cannot_take_them() {
+    let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
+    hosts.connect("acme", "1").await;
+    hosts.connect("beta", "2").await;
+    hosts.change("acme", |tenant| tenant.state = TenantState::Suspended);
+    assert_eq!(hosts.send("first", &[1]).await, [1, 0, 0]);
+    let original = hosts.directory.get(&name("acme")).unwrap();
+    let quota = StorageQuota { rows: Some(1), ..StorageQuota::NONE };
+    for (obstacle, reason) in [
+        (Tenant { state: TenantState::Disabled, ..original.clone() }, ParkedReason::TenantDisabled),
+        (Tenant { packs: Some(Arc::default()), ..original.clone() }, ParkedReason::PackNotUsed),
+        (Tenant { state: TenantState::Deleting, ..original.clone() }, ParkedReason::NotConnected),
+        // The store refuses the event before any host has measured the tenant's usage.
+        (Tenant { quota, ..original.clone() }, ParkedReason::HandingOver),
+    ] {
+        hosts.change("acme", |tenant| *tenant = obstacle);
+        assert_eq!(hosts.send(reason.as_str(), &[1, 2]).await, [1, 0, 1]);
+        hosts.pass().await;
+        assert_eq!(hosts.parked().await, [(1, reason)]);
+        hosts.change("acme", |tenant| *tenant = original.clone());
+        hosts.pass().await;
+        assert_eq!(hosts.parked().await, []);
+    }
+    assert_eq!(hosts.events("acme").await.len(), 5);
+}
+
+// APP-19
+#[tokio::test]
+async fn parked_events_get_the_rules_of_the_active_generation() {
+    let by_header = format!("{BATCHES}ordering = 'source'\nsource_key = {{ header = 'x-object' }}");
+    let by_body = format!("{BATCHES}ordering = 'source'\nsource_key = {{ pointer = '/account' }}");
+    let hosts = Hosts::start(vec![route("hooks", "github", &by_header)]).await;
+    let activate = |routes| {
+        let active = ActiveGeneration { pack: pack(), number: GENERATION, manifest: Arc::new(manifest("p", routes)) };
+        hosts.harness.intake.apps.routes.replace(&hosts.directory, &[active]).unwrap();
+    };
+    hosts.send("a", &[1, 2]).await;
+    hosts.connect("acme", "1").await;
+    hosts.pass().await;
+    activate(Vec::new());
+    hosts.connect("beta", "2").await;
+    hosts.pass().await;
+    assert_eq!(hosts.parked().await, [(1, ParkedReason::RouteClosed)]);
+    activate(vec![route("hooks", "github", &by_body)]);
+    hosts.pass().await;
+    for (tenant, source) in [("acme", "7"), ("beta", "2")] {
+        let event = hosts.events(tenant).await.remove(0);
+        assert_eq!(event.source_key.as_deref(), Some(source));
+        assert_eq!(
+            Vec::from_iter(event.headers.iter().map(|header| &header.name)),
+            ["x-github-delivery", "forebay-parked-at"]
+        );
+    }
+}
+
+// APP-18
+#[tokio::test]
+async fn full_account_loses_its_events_and_fails_no_request() {
+    let hosts = Hosts::start(vec![route("hooks", "github", BATCHES)]).await;
+    hosts.connect("acme", "1").await;
+    let half = vec![9; ACCOUNT_MAX.events as usize / 2];
+    for id in ["a", "b"] {
+        hosts.send(id, &half).await;
+    }
+    let reply = hosts.post("/in/hooks", "c", &batch(&[9, 1, 8])).await;
+    assert_eq!((reply.status, reply.json()), (202, json!({"stored": 1, "duplicates": 0, "parked": 1, "dropped": 1})));
+    assert_eq!(hosts.send("c", &[1, 8]).await, [0, 2, 0]);
+    assert_eq!(hosts.send("a", &[9]).await, [0, 1, 0]);
+    hosts.pass().await;
+    let findings = hosts.harness.intake.apps.findings();
+    assert_eq!(Vec::from_iter(findings.iter().map(|finding| finding.severity)), [Severity::Failure]);
+
+    // The tenant has used up its share of the budget on other routes.
+    let burst = Vec::from_iter(std::iter::from_fn(|| hosts.harness.intake.budget.admit(&name("acme"), 0).ok()));
+    assert_eq!(hosts.send("burst", &[1]).await, [1, 0, 0]);
+    drop(burst);
+
+    // A flood that has used up the budget of unknown accounts.
+    let _flood = Vec::from_iter(std::iter::from_fn(|| hosts.harness.intake.budget.admit_unknown(0).ok()));
+    assert_eq!(hosts.post("/in/hooks", "d", &batch(&[7])).await.status, 503);
+    assert_eq!(hosts.send("e", &[1]).await, [1, 0, 0]);
+}
+
+// APP-15, APP-17
+#[tokio::test]
+async fn signals_and_flow_responses_work_on_the_route_of_an_app() {
+    let signals = format!("{BATCHES}signal = 'paid'");
+    let answers = "response = { flow = { fallback = { status = 204 } } }";
+    let hosts = Hosts::start(vec![route("hooks", "github", &signals), route("ask", "github", answers)]).await;
+    assert_eq!(hosts.send("a", &[1]).await, [0, 0, 1]);
+    assert_eq!(hosts.post("/in/ask", "b", r#"{"installation":{"id":1}}"#).await.status, 204);
+    assert_eq!(hosts.harness.metric(r#"forebay_intake_fallbacks_total{reason="parked"}"#), 1.0);
+    hosts.connect("acme", "1").await;
+    hosts.pass().await;
+    assert_eq!((hosts.events("acme").await.len(), hosts.harness.fixture.claim(10).await.len()), (2, 1));
+}
+
+/// Returns the account of each event in a request, and whether it gets the companion context.
+fn accounts(preset: &str, keys: &str, body: &str) -> Vec<(String, bool)> {
+    accounts_on(route("hooks", preset, keys), body)
+}
+
+fn accounts_on(route: Route, body: &str) -> Vec<(String, bool)> {
+    let shop = ("shopify-shop-domain".parse().unwrap(), "a.myshopify.com".parse().unwrap());
+    let submission = Submission {
+        headers: resolve_aliases(&route, [shop].into_iter().collect()),
+        entry: Arc::new(RouteEntry { tenant: None, pack: pack(), generation: GENERATION, route: Arc::new(route) }),
+        uri: String::new(),
+        query: String::new(),
+        body: body.to_owned().into(),
+        secrets: Arc::new([]),
+        now: NOW,
+        entropy: Default::default(),
+    };
+    let groups = submission.to_accounts(submission.entry.route.app.as_ref().unwrap());
+    let describe = |group: forebay_store::AccountEvents| {
+        let has_companion = group.headers.iter().any(|header| header.name == "forebay-companion");
+        vec![(group.account, has_companion); group.events.len()]
+    };
+    groups.into_iter().flat_map(describe).collect()
+}
+
+// APP-15, APP-16
+#[test]
+fn accounts_are_found_where_providers_put_them() {
+    let shared_channel = r#"{"team_id":"T2","authorizations":[{"team_id":"T1","enterprise_id":"E1"}]}"#;
+    for (preset, body, expected) in [
+        ("github", r#"{"installation":{"id":5}}"#, &["5"][..]),
+        ("github", r#"{"zen":"ping"}"#, &[""]),
+        ("hubspot", r#"[{"portalId":1},{"portalId":2},{"portalId":"1"},{"portalId":null}]"#, &["1", "1", "2", ""]),
+        ("hubspot", r#"{"portalId":1}"#, &["1"]),
+        ("intercom", r#"{"app_id":"a"}"#, &["a"]),
+        ("linear", r#"{"organizationId":"o"}"#, &["o"]),
+        ("meta", r#"{"object":"page","entry":[{"id":"1"},{"id":"2"}]}"#, &["1", "2"]),
+        ("shopify", "{}", &["a.myshopify.com"]),
+        ("slack", shared_channel, &["T1"]),
+        ("slack", &shared_channel.replace(r#""T1""#, "null"), &["E1"]),
+        ("slack", "command=%2Fdeploy&team_id=T1", &["T1"]),
+        ("slack", "payload=%7B%22team%22%3A%7B%22id%22%3A%22T1%22%7D%7D", &["T1"]),
+        ("slack", r#"{"text":"&team_id=T1&"}"#, &[""]),
+        ("square", r#"{"merchant_id":"m"}"#, &["m"]),
+        ("stripe", r#"{"account":"acct_1"}"#, &["acct_1"]),
+        ("x", r#"{"for_user_id":"1"}"#, &["1"]),
+        ("zoom", r#"{"payload":{"account_id":"z"}}"#, &["z"]),
+    ] {
+        let expected = Vec::from_iter(expected.iter().map(|account| ((*account).to_owned(), preset == "meta")));
+        assert_eq!(accounts(preset, "", body), expected, "{preset}: {body}");
+    }
+    let outer = "event_list = { pointer = '/events' }\naccount = { outer = '/team' }";
+    assert_eq!(accounts("github", outer, r#"{"team":1,"events":[{"team":2}]}"#), [("1".to_owned(), true)]);
+    let remainder = accounts("hubspot", "", &json!(vec![json!({"portalId": 1}); 5_002]).to_string());
+    assert_eq!((remainder.len(), &remainder[5_000].0), (5_001, &String::new()));
+}
+
+// APP-21
+#[test]
+fn other_signed_text_cannot_name_an_account_in_an_unsigned_header() {
+    let header = "{ header = 'shopify-shop-domain' }";
+    let alternatives = format!("account = {{ first = [{{ pointer = '/shop' }}, {header}] }}");
+    let batches = format!("event_list = {{ pointer = '' }}\naccount = {header}");
+    for (preset, keys) in [("shopify", ""), ("github", &alternatives), ("github", &batches)] {
+        let account = |body| accounts(preset, keys, body).remove(0).0;
+        for foreign in [
+            "code=1&shop=mallory.myshopify.com&state=2&timestamp=3",
+            "path_prefix=/apps/ashop=mallory.myshopify.comtimestamp=3",
+            "[]=1&shop=mallory.myshopify.com",
+            "payload=%7B%7D",
+            "eyJhbGciOiJIUzI1NiJ9.eyJzdWIiOiIxIn0",
+            "1234567890",
+            "",
+        ] {
+            assert_eq!(account(foreign), "", "{keys}: {foreign}");
+        }
+        assert_eq!([account(" {}"), account("[{}]")], ["a.myshopify.com"; 2], "{keys}");
+    }
+
+    // A signature that covers the header, and a secret that signs nothing, allow any body.
+    let signed = format!("{{ scheme = 'hmac', header = 'x-mac', encoding = 'hex', signed = [{header}, 'body'] }}");
+    for verify in [&signed, "'gitlab'"] {
+        let route = format!("{{ path = 'a', verify = {verify}, app = 'crm', account = {header} }}");
+        let manifest = forebay_wasm::parse_manifest(&format!("name = 'p'\nversion = '1'\nroutes = [{route}]"));
+        assert_eq!(accounts_on(manifest.unwrap().routes.remove(0), "<order/>")[0].0, "a.myshopify.com");
+    }
+}

@@ -1,0 +1,621 @@
+//! A pack's executors, which take claimed rows through loading (`inputs`), running (`runner`) and recording (`finish`).
+//!
+//! Most bodies are small and memory is usually available. On the fast path, each row reserves enough for a small body
+//! and one query loads all their Events. For rows that are larger or got no permit, the sizes are queried first and the
+//! rows wait for memory.
+//!
+//! The rows of a batch queue for permits together, in claim order, so a later batch cannot interleave. Each tenant
+//! waits only for its own share of the memory. A waiting row is treated like a running one: its lease is renewed, and it is
+//! released on shutdown.
+
+use std::num::NonZeroU32;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use forebay_core::lanes::{Layout, Shape};
+use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::ids::LeaseToken;
+use forebay_core::model::names::PackName;
+use forebay_core::model::pack::{Coalescing, FailedHeadPolicy, GenerationNumber};
+use forebay_core::model::work_item::ClaimedWorkItem;
+use forebay_platform::env::{self, Env};
+use forebay_platform::semaphore::FairSemaphore;
+use forebay_store::{Disposition, SuccessorLease, TenantShares};
+use forebay_tenants::ResourceCache;
+use forebay_timeline::StepLanes;
+use futures_util::future::{BoxFuture, join_all};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use parking_lot::RwLock;
+use tokio::runtime::Handle;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::catalog::Generations;
+use super::continuation::{self, LiveRun, Residents, journal_update};
+use super::finish::{RecordResult, Recorder};
+use super::heartbeat::WorkLeaseRenewer;
+use super::input::Input;
+use super::journal::StoredJournal;
+use super::leases::LeaseTable;
+use super::loader::{InputLoader, Inputs, LoadError, SMALL_BODY_BYTES, journal_memory, size_hint};
+use super::metrics::{DrainProgress, ExecutorMetrics, StageTimes};
+use super::occupancy::Occupancy;
+use super::reads::{BatchReader, ReadBatcher, ReadTransport};
+use super::residents::{Continue, Resident, ResidentGuard};
+use super::row::{ClaimTimes, ClaimedRow};
+use super::runner::{Entry, Executed, FlowRunner, Warrant};
+use super::slots::{Reservation, Slots};
+use super::streak::{FOLLOWER_TIME_MAX, StreakLoader};
+use super::{ExecuteOptions, SLOTS_SAFE_MAX, outcome, span};
+use crate::service::WorkItemService;
+
+/// Maximum consecutive handoffs within one slot, so that a busy source cannot monopolize it.
+const HANDOFFS_MAX: u32 = 16;
+/// Time that a drain waits for rows to be released after it has cancelled their executions.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Dependencies of [`Executors`].
+pub struct ExecutorDeps {
+    /// The pack to execute.
+    pub pack: PackName,
+    /// Executor configuration.
+    pub options: ExecuteOptions,
+    /// The service that rows are claimed through, Events are loaded from and outcomes are written to.
+    pub service: WorkItemService,
+    /// The loaded generations.
+    pub generations: Generations,
+    /// Clock and entropy source.
+    pub env: Env,
+    /// Transport for batch reads.
+    pub transport: Arc<dyn ReadTransport>,
+    /// Source of per-tenant settings, if there are any.
+    pub resources: Option<Arc<ResourceCache>>,
+    /// Where runs stay while they wait for steps.
+    pub residents: Residents,
+    /// The lanes that may admit steps at once. Without them, every step queues on the timeline.
+    pub lanes: Option<StepLanes>,
+    /// Tokio runtime for executions, separate from the one that runs intake and the timeline.
+    pub runtime: Handle,
+}
+
+/// The executors of one pack. Clones share state.
+#[derive(Clone)]
+pub struct Executors {
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    deps: Arc<ExecutorDeps>,
+    slots: Slots,
+    /// Indexed by shape.
+    shares: [TenantShares; Shape::COUNT],
+    overdraft_shares: TenantShares,
+    /// Memory for loaded bodies, in bytes.
+    body_budget: Arc<FairSemaphore>,
+    leases: LeaseTable,
+    inputs: InputLoader,
+    streaks: StreakLoader,
+    runner: FlowRunner,
+    recorder: Recorder,
+    /// Whether the latest new run suspended. The next one is expected to do the same.
+    expects_suspension: AtomicBool,
+    continue_run: Continue<LiveRun>,
+    /// See [`Executors::set_limiter`].
+    limiter: RwLock<Box<dyn Fn() -> u32 + Send + Sync>>,
+    metrics: ExecutorMetrics,
+    batch_reader: Arc<BatchReader>,
+    /// Cancelled when a drain starts. Disables handoffs, streaks and continuations.
+    draining: CancellationToken,
+    /// Cancelled when a drain times out. Aborts executions and releases their rows.
+    release: CancellationToken,
+}
+
+impl Executors {
+    /// Creates executors with all slots free.
+    pub fn new(deps: ExecutorDeps) -> Self {
+        let slots = deps.options.slots.max(1);
+        if slots > SLOTS_SAFE_MAX {
+            tracing::warn!(
+                pack = %deps.pack,
+                slots,
+                safe_max = SLOTS_SAFE_MAX,
+                "unsafe configuration: inbound.workers_per_pack exceeds the known safe maximum; using it anyway"
+            );
+        }
+        let metrics = ExecutorMetrics::new(&deps.pack);
+        metrics.progress.record_progress(deps.env.clock.monotonic());
+        let draining = CancellationToken::new();
+        let release = CancellationToken::new();
+        let tenants = deps.options.tenants.clone();
+        let slots = Slots::new(slots, tenants.clone());
+        let body_budget = FairSemaphore::new(deps.options.bodies_bytes_max, tenants.clone());
+        let overdraft_shares = TenantShares::new(&tenants).with_limit(slots.room());
+        let shares = Shape::ALL.map(|_| TenantShares::new(&tenants));
+        let batch_reader =
+            Arc::new(BatchReader::new(&deps.pack, Arc::clone(&deps.transport), tenants, deps.env.clone()));
+        let deps = Arc::new(deps);
+        let runner = FlowRunner {
+            deps: Arc::clone(&deps),
+            occupancy: Occupancy::new(&deps.options),
+            metrics: metrics.clone(),
+            release: release.clone(),
+        };
+        let recorder = Recorder { deps: Arc::clone(&deps), metrics: metrics.clone() };
+        Self {
+            shared: Arc::new_cyclic(|shared| Shared {
+                slots,
+                shares,
+                overdraft_shares,
+                body_budget,
+                leases: LeaseTable::default(),
+                inputs: InputLoader { deps: Arc::clone(&deps) },
+                streaks: StreakLoader::new(),
+                runner,
+                recorder,
+                expects_suspension: AtomicBool::new(false),
+                continue_run: continue_run(Weak::clone(shared)),
+                limiter: RwLock::new(Box::new(|| 1)),
+                metrics,
+                batch_reader,
+                draining,
+                release,
+                deps,
+            }),
+        }
+    }
+
+    /// Returns the pack's name.
+    pub fn pack(&self) -> &PackName {
+        &self.shared.deps.pack
+    }
+
+    pub(crate) fn service(&self) -> &WorkItemService {
+        &self.shared.deps.service
+    }
+
+    /// Returns the slots, which a scheduler reserves before it claims.
+    pub fn slots(&self) -> &Slots {
+        &self.shared.slots
+    }
+
+    /// Returns the current division of slots into shapes, based on the classes that loaded generations admit.
+    pub fn layout(&self) -> Layout {
+        let deps = &self.shared.deps;
+        Layout::new(deps.options.profile, self.slots().total(), deps.generations.queue_classes(&deps.pack))
+    }
+
+    /// Returns the state that divides the slots of `shape` between tenants.
+    pub fn shares(&self, shape: Shape) -> TenantShares {
+        self.shared.shares[shape.index()].clone()
+    }
+
+    /// Returns the pack's loaded generations.
+    pub fn generations(&self) -> Vec<GenerationNumber> {
+        self.shared.deps.generations.numbers(&self.shared.deps.pack)
+    }
+
+    /// Returns the lease duration for claimed rows.
+    pub fn lease_duration(&self) -> Duration {
+        self.shared.deps.options.lease
+    }
+
+    /// Returns the counters that show whether the queue is draining.
+    pub fn progress(&self) -> &Arc<DrainProgress> {
+        &self.shared.metrics.progress
+    }
+
+    /// Returns the state that confines a claim for overdraft slots to tenants below their share.
+    pub(crate) fn overdraft_shares(&self) -> &TenantShares {
+        &self.shared.overdraft_shares
+    }
+
+    /// Sets the function that returns how many fresh rows an occupied slot may take on at this moment (PRS-1). It bounds
+    /// the length of streaks, and a result of 0 also prevents handoffs and continuations. Until it is set, a slot takes one row at a
+    /// time.
+    pub fn set_limiter(&self, limiter: impl Fn() -> u32 + Send + Sync + 'static) {
+        *self.shared.limiter.write() = Box::new(limiter);
+    }
+
+    /// Sets the drain budget, which then also bounds the runs that continue without a claim (PRS-2).
+    pub fn set_budget(&self, rows: Option<NonZeroU32>) {
+        self.shared.runner.occupancy.set_budget(rows);
+    }
+
+    /// Creates the lease renewer for these executors. Exactly one must be running.
+    pub fn lease_renewer(&self) -> WorkLeaseRenewer {
+        WorkLeaseRenewer {
+            leases: self.shared.leases.clone(),
+            store: self.shared.deps.service.repository.clone(),
+            env: self.shared.deps.env.clone(),
+            metrics: self.shared.metrics.clone(),
+            lease_duration: self.lease_duration(),
+        }
+    }
+
+    /// Starts executing `claimed` in the reserved slots and releases any unused slots. Does not block.
+    pub fn dispatch(&self, claimed: Vec<ClaimedWorkItem>, mut slots: Reservation, claim: ClaimTimes) {
+        if claimed.is_empty() {
+            return;
+        }
+        let expires_at = claim.sent + self.lease_duration();
+        let mut assign_slot = |item: ClaimedWorkItem| {
+            let lease = self.shared.leases.register(&item, expires_at);
+            let slot = slots.take_one(&item.tenant);
+            ClaimedRow::new(item, claim, lease, slot)
+        };
+        let rows: Vec<ClaimedRow> = claimed.into_iter().map(&mut assign_slot).collect();
+        let ExecutorDeps { runtime, residents, .. } = &*self.shared.deps;
+        let mut to_load = Vec::with_capacity(rows.len());
+        for row in rows {
+            match (row.item.journal_bytes > 0).then(|| residents.0.get(row.item.id)).flatten() {
+                Some(resident) => {
+                    drop(env::spawn_on(runtime, "executor", Arc::clone(&self.shared).resume(row, resident)))
+                }
+                None => to_load.push(row),
+            }
+        }
+        if !to_load.is_empty() {
+            env::spawn_on(runtime, "executor batch", Arc::clone(&self.shared).start(to_load));
+        }
+    }
+
+    /// Waits until no row is in flight.
+    pub async fn idle(&self) {
+        self.shared.slots.wait_idle().await;
+    }
+
+    /// Waits up to `grace` for in-flight rows to finish, then releases the rest.
+    ///
+    /// The caller must have stopped dispatching.
+    pub async fn drain(&self, grace: Duration) {
+        self.shared.draining.cancel();
+        if timeout(grace, self.idle()).await.is_ok() {
+            return;
+        }
+        self.shared.release.cancel();
+        if timeout(RELEASE_TIMEOUT, self.idle()).await.is_err() {
+            tracing::warn!(pack = %self.pack(), "timed out releasing rows; they will be reclaimed after lease expiry");
+        }
+    }
+}
+
+/// Returns the function that continues a resident run of these executors, unless they have stopped taking on work.
+fn continue_run(shared: Weak<Shared>) -> Continue<LiveRun> {
+    Arc::new(move |resident| {
+        let Some(shared) = shared.upgrade().filter(|shared| shared.may_continue()) else {
+            return drop(resident.take_answers());
+        };
+        env::spawn_on(&shared.deps.runtime.clone(), "continuation", async move {
+            continuation::run(&shared.runner, &shared.recorder, resident).await;
+        });
+    })
+}
+
+impl Shared {
+    /// Executes a row from where its resident guest waits, or replays it if that guest is of no use.
+    async fn resume(self: Arc<Self>, row: ClaimedRow, resident: Arc<Resident<LiveRun>>) {
+        let mut guard = tokio::select! {
+            biased;
+            () = row.lease.lost() => return,
+            () = self.release.cancelled() => return self.release_rows(vec![row]).await,
+            guard = resident.lock() => guard,
+        };
+        // This execution may have to wait for a slot.
+        resident.refuse_answers();
+        let journal = StoredJournal::new(self.deps.service.repository.clone(), row.item.id);
+        if let Some(mut run) = guard.run.take()
+            && run.catch_up(&row.item, &journal).await
+        {
+            self.metrics.resumed_by_claim.increment(1);
+            return self.execute(row, run.input, Entry::Resident(Box::new(run.execution)), Some(guard)).await;
+        }
+        tracing::trace!("a resident run is out of date, and is replayed");
+        drop(guard);
+        self.start_one(row).await;
+    }
+
+    /// Starts an execution for each row, as memory for its body becomes free.
+    async fn start(self: Arc<Self>, rows: Vec<ClaimedRow>) {
+        // A read is the only request that needs no commit first. A handoff has claimed its row in a durable one.
+        let may_read = rows.iter().any(|row| row.handoffs == 0 && self.has_readers(&row.item));
+        if may_read && self.deps.service.repository.sync_claims().await.is_err() {
+            return self.release_rows(rows).await;
+        }
+        let rows = self.start_small(rows).await;
+        if rows.is_empty() {
+            return;
+        }
+        let Ok(sizes) = self.inputs.sizes(&items(&rows)).await else {
+            return self.release_rows(rows).await;
+        };
+        let count = rows.len();
+        let acquisitions: FuturesUnordered<_> =
+            rows.into_iter().zip(sizes).map(|(row, bytes)| self.acquire_body_permit(bytes, row)).collect();
+        let mut chunks = acquisitions.ready_chunks(count);
+        while let Some(rows) = chunks.next().await {
+            let (ready, interrupted): (Vec<_>, Vec<_>) =
+                rows.into_iter().flatten().partition(|row| row.body_permit.is_some());
+            self.release_rows(interrupted).await;
+            self.load(ready).await;
+        }
+    }
+
+    /// Starts the rows that have a small body and get a permit immediately. Returns the remaining rows.
+    async fn start_small(self: &Arc<Self>, rows: Vec<ClaimedRow>) -> Vec<ClaimedRow> {
+        let mut ready = Vec::new();
+        let mut remaining = Vec::new();
+        for row in rows {
+            let tenant = Some(&row.item.tenant);
+            match size_hint(&row.item).and_then(|bytes| self.body_budget.try_acquire(tenant, bytes)) {
+                Some(permit) => ready.push(ClaimedRow { body_permit: Some(permit), ..row }),
+                None => remaining.push(row),
+            }
+        }
+        if ready.is_empty() {
+            return remaining;
+        }
+        let inputs = self.inputs.load_small(&items(&ready), SMALL_BODY_BYTES).await;
+        let (small, large): (Vec<ClaimedRow>, Vec<ClaimedRow>) =
+            ready.into_iter().partition(|row| inputs.body_bytes(&row.item).is_some());
+        let shrink_permit = |mut row: ClaimedRow| {
+            let bytes = inputs.body_bytes(&row.item).unwrap_or(0) + journal_memory(&row.item);
+            if let Some(permit) = &mut row.body_permit {
+                permit.shrink_to(bytes);
+            }
+            row
+        };
+        let small = small.into_iter().map(shrink_permit).collect();
+        self.execute_all(small, inputs);
+        large.into_iter().map(|row| ClaimedRow { body_permit: None, ..row }).chain(remaining).collect()
+    }
+
+    /// Returns the row with its permit, or without one if the host is shutting down and the row must be released.
+    ///
+    /// Returns `None` if the lease was lost during the wait, so that nothing may be recorded.
+    async fn acquire_body_permit(&self, bytes: u64, row: ClaimedRow) -> Option<ClaimedRow> {
+        if let Some(permit) = self.body_budget.try_acquire(Some(&row.item.tenant), bytes) {
+            return Some(ClaimedRow { body_permit: Some(permit), ..row });
+        }
+        self.metrics.body_budget_waits.increment(1);
+        let body_permit = tokio::select! {
+            biased;
+            () = row.lease.lost() => return None,
+            () = self.release.cancelled() => None,
+            permit = self.body_budget.acquire(Some(&row.item.tenant), bytes) => Some(permit),
+        };
+        Some(ClaimedRow { body_permit, ..row })
+    }
+
+    /// Loads and starts the rows as a batch, or one by one if any of them is corrupt, so that only that one fails.
+    async fn load(self: &Arc<Self>, rows: Vec<ClaimedRow>) {
+        let mut batches = vec![rows];
+        while let Some(mut rows) = batches.pop().filter(|rows| !rows.is_empty()) {
+            match self.inputs.load(&items(&rows)).await {
+                Ok(inputs) => self.execute_all(rows, inputs),
+                Err(LoadError::Unavailable) => self.release_rows(rows).await,
+                Err(LoadError::Corrupt) if rows.len() > 1 => {
+                    batches.extend(rows.into_iter().rev().map(|row| vec![row]))
+                }
+                Err(LoadError::Corrupt) => self.fail_without_input(rows.remove(0), "failed to decode the stored event"),
+            }
+        }
+    }
+
+    /// Spawns the executions of a batch. Their reads are batched together.
+    fn execute_all(self: &Arc<Self>, rows: Vec<ClaimedRow>, mut inputs: Inputs) {
+        let runtime = &self.deps.runtime;
+        let mut ready = Vec::new();
+        for row in rows {
+            match inputs.take(&row.item) {
+                Ok(input) => ready.push((row, input)),
+                Err(reason) => self.fail_without_input(row, reason),
+            }
+        }
+        let items_max = self.fresh_rows_max();
+        let (heads, alone): (Vec<_>, Vec<_>) =
+            ready.into_iter().partition(|(row, _)| items_max > 1 && self.may_lead_streak(&row.item));
+        self.spawn_executions(alone);
+        if !heads.is_empty() {
+            drop(env::spawn_on(runtime, "executor streaks", Arc::clone(self).start_streaks(heads, items_max)));
+        }
+    }
+
+    fn spawn_executions(self: &Arc<Self>, rows: Vec<(ClaimedRow, Input)>) {
+        let runtime = &self.deps.runtime;
+        let tickets = ReadBatcher::tickets(&self.batch_reader, runtime, rows.len());
+        for ((row, input), ticket) in rows.into_iter().zip(tickets) {
+            drop(env::spawn_on(runtime, "executor", Arc::clone(self).execute(row, input, Entry::Start(ticket), None)));
+        }
+    }
+
+    /// Returns how many fresh rows an occupied slot may take on.
+    fn fresh_rows_max(&self) -> u32 {
+        if self.draining.is_cancelled() { 0 } else { self.limiter.read()() }
+    }
+
+    /// Returns whether a response may continue its run. Only claims can keep to a budget that other hosts share.
+    fn may_continue(&self) -> bool {
+        let is_budget_shared = self.runner.occupancy.has_budget() && self.deps.service.repository.is_shared();
+        !is_budget_shared && self.fresh_rows_max() > 0
+    }
+
+    fn has_readers(&self, item: &ClaimedWorkItem) -> bool {
+        let flow = self.deps.generations.get(&self.deps.pack, item.generation);
+        flow.is_some_and(|flow| !flow.manifest().readers.is_empty())
+    }
+
+    /// Flows with readers have no streaks, because only claimed rows may cause requests (SCH-4). A head that suspends
+    /// would have loaded its followers in vain.
+    fn may_lead_streak(&self, item: &ClaimedWorkItem) -> bool {
+        item.backlog.is_some() && !self.expects_suspension.load(Ordering::Relaxed) && !self.has_readers(item)
+    }
+
+    /// Loads the followers of `heads`, and spawns their executions.
+    async fn start_streaks(self: Arc<Self>, mut heads: Vec<(ClaimedRow, Input)>, items_max: u32) {
+        let items: Vec<_> = heads.iter().map(|(row, _)| &row.item).collect();
+        let streaks = self.streaks.load(&items, items_max, &self.inputs, &self.body_budget).await;
+        heads.iter_mut().zip(streaks).for_each(|((row, _), streak)| row.streak = streak);
+        self.spawn_executions(heads);
+    }
+
+    /// Releases rows that were not executed.
+    async fn release_rows(&self, rows: Vec<ClaimedRow>) {
+        self.metrics.released.increment(rows.len() as u64);
+        join_all(rows.into_iter().map(|row| self.record(row, Disposition::Release, FailedHeadPolicy::DEFAULT))).await;
+    }
+
+    /// Records a host failure, in the background, for a row whose input could not be loaded.
+    fn fail_without_input(self: &Arc<Self>, row: ClaimedRow, reason: &'static str) {
+        let failure = Failure::new(FailureClass::Host, reason);
+        self.metrics.record_failure(failure.class);
+        let retry = &self.deps.options.retry;
+        let now = self.deps.env.now();
+        let failed_head = FailedHeadPolicy::DEFAULT;
+        let disposition = outcome::failure_disposition(failure, &row.item, failed_head, retry, now);
+        let shared = Arc::clone(self);
+        env::spawn_on(&self.deps.runtime, "executor", async move {
+            shared.record(row, disposition, failed_head).await;
+        });
+    }
+
+    /// Executes one loaded row and its followers, and records their outcomes. `guard` is the row's entry if it is resident.
+    async fn execute(
+        self: Arc<Self>,
+        mut row: ClaimedRow,
+        mut input: Input,
+        entry: Entry,
+        mut guard: Option<ResidentGuard<LiveRun>>,
+    ) {
+        let residents = &self.deps.residents;
+        let started = self.monotonic();
+        let Some(Executed { disposition, policy, times, span, execution }) =
+            self.runner.execute(Warrant::Claim(&row), &row.item, &mut input, entry).await
+        else {
+            return;
+        };
+        let has_suspended = matches!(disposition, Disposition::Wait { .. });
+        if row.item.journal_bytes == 0 {
+            self.expects_suspension.store(has_suspended, Ordering::Relaxed);
+        }
+        let execution = execution.filter(|_| has_suspended);
+        let mut run = execution.map(|execution| LiveRun::new(row.item.clone(), input, execution));
+        // The entry exists before the commit, and stays locked until after it. No response or claim can then miss it.
+        let new_entry = || residents.0.new_entry(row.item.id, row.item.tenant.clone(), Arc::clone(&self.continue_run));
+        let entry = &mut guard;
+        run.take_if(|run| !residents.keep(run, self.deps.env.now(), || entry.get_or_insert_with(new_entry)));
+        let update = run.as_ref().and_then(|_| journal_update(&disposition));
+        let kept = run.zip(guard);
+        self.metrics.record_outcome(&disposition);
+        let mut stages = vec![(row.item.event_id, times, span)];
+        while let Some((item, mut input)) = row.streak.next(&disposition, self.monotonic().saturating_sub(started))
+            && self.fresh_rows_max() > 0
+        {
+            let entry = Entry::Start(ReadBatcher::tickets(&self.batch_reader, &self.deps.runtime, 1).remove(0));
+            let execution =
+                timeout(FOLLOWER_TIME_MAX, self.runner.execute(Warrant::Claim(&row), &item, &mut input, entry)).await;
+            let Ok(Some(Executed { disposition: result, times, span, .. })) = execution else { break };
+            tracing::trace!("a streak has executed a follower");
+            row.streak.results.push((item.id, result));
+            stages.push((item.event_id, times, span));
+        }
+        self.streaks.end(&mut row.streak);
+        let finish_start = self.monotonic();
+        if let Some(shape) = row.slot.shape {
+            self.shares[shape.index()].charge(&row.item.tenant, finish_start.saturating_sub(row.claim.completed));
+        }
+        let recorded = if let Some((mut run, mut guard)) = kept {
+            let (result, recorded) = self.record(row, disposition, policy.failed_head).await;
+            if matches!(result, RecordResult::Applied { .. }) {
+                run.execution.confirm(update.as_ref());
+                *guard.run = Some(run);
+            }
+            recorded
+        } else if self.should_hand_off(&row, &disposition, policy.coalescing) {
+            Arc::clone(&self).hand_off(row, disposition, policy.failed_head).await
+        } else {
+            self.record(row, disposition, policy.failed_head).await.1
+        };
+        let finish = self.monotonic().saturating_sub(finish_start);
+        for (position, (event_id, times, mut span)) in stages.into_iter().enumerate() {
+            let times = StageTimes { finish, ..times };
+            if position == 0 || position < recorded {
+                self.metrics.record_stages(event_id, &times, self.deps.options.stage_timing);
+            }
+            if position >= recorded {
+                span.set("forebay.discarded", true);
+            }
+            span::end(span, &times);
+        }
+    }
+
+    /// Gets permits for the row's steps and frees its slot, then records its outcome while the lease is being renewed.
+    ///
+    /// Returns the result, and the number of items of its streak that were recorded.
+    async fn record(
+        &self,
+        row: ClaimedRow,
+        disposition: Disposition,
+        failed_head: FailedHeadPolicy,
+    ) -> (RecordResult, usize) {
+        let permits = self.recorder.permits(&row.item, &disposition, &[]).await;
+        let row = ClaimedRow { slot: self.slots.begin_finish(row.slot).await, ..row };
+        let released = matches!(disposition, Disposition::Release);
+        let result = self.recorder.record(&row, disposition, permits, None, failed_head).await;
+        let recorded = match result {
+            // A release returns the row to the queue and does not count as progress.
+            RecordResult::Applied { .. } if released => 1,
+            _ => self.recorder.count(&row, &result),
+        };
+        (result, recorded)
+    }
+
+    /// Returns whether the slot should continue with the latest row of the same source.
+    fn should_hand_off(&self, row: &ClaimedRow, disposition: &Disposition, coalescing: Coalescing) -> bool {
+        let succeeded = matches!(disposition, Disposition::Done { .. });
+        succeeded
+            && coalescing == Coalescing::LatestBySource
+            && row.handoffs < HANDOFFS_MAX
+            && self.fresh_rows_max() > 0
+    }
+
+    /// Like [`Self::record`], but keeps the slot for the successor claimed in the same transaction, if any.
+    async fn hand_off(
+        self: Arc<Self>,
+        row: ClaimedRow,
+        disposition: Disposition,
+        failed_head: FailedHeadPolicy,
+    ) -> usize {
+        let sent = self.monotonic();
+        let sent_at = self.deps.env.now();
+        let lease_duration = self.deps.options.lease;
+        let lease = LeaseToken::new(sent_at, self.deps.env.id_entropy());
+        let successor = Some(SuccessorLease { lease, lease_duration });
+        let result = self.recorder.record(&row, disposition, Vec::new(), successor, failed_head).await;
+        let recorded = self.recorder.count(&row, &result);
+        if let RecordResult::Continued(item) = result {
+            tracing::trace!("the slot is handed to the latest run of its source");
+            let claim = ClaimTimes { sent, sent_at, completed: self.monotonic() };
+            let lease_guard = self.leases.register(&item, sent + lease_duration);
+            let next =
+                ClaimedRow { handoffs: row.handoffs + 1, ..ClaimedRow::new(*item, claim, lease_guard, row.slot) };
+            let runtime = self.deps.runtime.clone();
+            env::spawn_on(&runtime, "executor handoff", self.start_one(next));
+        }
+        recorded
+    }
+
+    /// Starts one row. The future is boxed because handoffs make it recursive.
+    fn start_one(self: Arc<Self>, row: ClaimedRow) -> BoxFuture<'static, ()> {
+        self.start(vec![row]).boxed()
+    }
+
+    fn monotonic(&self) -> Duration {
+        self.deps.env.clock.monotonic()
+    }
+}
+
+fn items(rows: &[ClaimedRow]) -> Vec<&ClaimedWorkItem> {
+    rows.iter().map(|row| &row.item).collect()
+}

@@ -1,0 +1,233 @@
+//! Records an outcome, and sends the steps that it has admitted.
+//!
+//! Retries resend the same finish, so it applies at most once. After an unconfirmed commit, `LeaseLost` is ambiguous:
+//! either the earlier attempt committed or the row was reclaimed. The rows are then read to tell which.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use forebay_core::model::failure::{Failure, FailureClass};
+use forebay_core::model::ids::MessageId;
+use forebay_core::model::pack::FailedHeadPolicy;
+use forebay_core::model::retry::Backoff;
+use forebay_core::model::work_item::{ClaimedWorkItem, WorkState};
+use forebay_platform::env;
+use forebay_publisher::{Answer, StepPermit};
+use forebay_store::{Continuation, Disposition, Finish, FinishOutcome, Store, StoreError, SuccessorLease};
+
+use super::leases::LeaseGuard;
+use super::metrics::ExecutorMetrics;
+use super::row::ClaimedRow;
+use super::{ExecutorDeps, outcome};
+
+/// Delay before the first retry. Doubles up to [`BACKOFF_MAX`].
+const BACKOFF_INITIAL: Duration = Duration::from_millis(10);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Maximum attempts per outcome, about 30 seconds in total. Bounds the retries if renewals succeed but this write keeps
+/// failing.
+const ATTEMPTS_MAX: u32 = 40;
+
+/// Result of recording an outcome.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum RecordResult {
+    /// The outcome is durable, along with those of this many followers.
+    Applied { followers: usize },
+    /// The outcome is durable and this successor was claimed with it.
+    Continued(Box<ClaimedWorkItem>),
+    /// The row is no longer leased to this execution.
+    LeaseLost,
+    /// The outcome cannot be stored, and a failure is durable in its place.
+    Replaced,
+    /// The store can never hold this outcome, for the given reason.
+    Unstorable(String),
+    /// The outcome could not be recorded. The row is reclaimed when its lease expires.
+    Abandoned,
+}
+
+/// Records the outcomes of one pack's rows.
+pub(super) struct Recorder {
+    pub(super) deps: Arc<ExecutorDeps>,
+    pub(super) metrics: ExecutorMetrics,
+}
+
+impl Recorder {
+    /// Asks the lanes for permits for the new steps of a suspension.
+    pub(super) async fn permits(
+        &self,
+        item: &ClaimedWorkItem,
+        disposition: &Disposition,
+        answers: &[Answer],
+    ) -> Vec<StepPermit> {
+        match (&self.deps.lanes, disposition) {
+            (Some(lanes), Disposition::Wait { messages, .. }) => {
+                lanes.acquire(&item.tenant, item.id, messages, answers).await
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Records the outcome of a claimed row, or a failure if the outcome cannot be stored.
+    ///
+    /// The failure counts against the retry budget, since a rerun would produce the same output.
+    pub(super) async fn record(
+        &self,
+        row: &ClaimedRow,
+        disposition: Disposition,
+        permits: Vec<StepPermit>,
+        successor: Option<SuccessorLease>,
+        failed_head: FailedHeadPolicy,
+    ) -> RecordResult {
+        let ClaimedRow { item, lease, streak, .. } = row;
+        if !streak.results.is_empty() {
+            let finish = Finish { followers: streak.results.clone(), ..self.finish(item, disposition.clone()) };
+            match self.send(item, Some(lease), finish, Vec::new()).await {
+                // Any item of the streak may be the cause, so record the head alone.
+                RecordResult::Unstorable(_) => {}
+                result => return result,
+            }
+        }
+        let result =
+            self.send(item, Some(lease), Finish { successor, ..self.finish(item, disposition) }, permits).await;
+        let RecordResult::Unstorable(reason) = &result else { return result };
+        let failure = Failure::new(FailureClass::Host, format!("flow output cannot be stored: {reason}"));
+        self.metrics.record_failure(failure.class);
+        let fallback =
+            outcome::failure_disposition(failure, item, failed_head, &self.deps.options.retry, self.deps.env.now());
+        match self.send(item, Some(lease), self.finish(item, fallback), Vec::new()).await {
+            RecordResult::Applied { .. } => RecordResult::Replaced,
+            result => result,
+        }
+    }
+
+    /// Records the outcome of a run that went on without a claim, together with its `answers`.
+    pub(super) async fn record_answered(
+        &self,
+        item: &ClaimedWorkItem,
+        disposition: Disposition,
+        answers: Vec<Answer>,
+    ) -> RecordResult {
+        let permits = self.permits(item, &disposition, &answers).await;
+        let outcomes = answers.iter().map(|answer| answer.outcome.clone()).collect();
+        let continuation = Some(Continuation { generation: item.generation, outcomes });
+        let result = self.send(item, None, Finish { continuation, ..self.finish(item, disposition) }, permits).await;
+        if matches!(result, RecordResult::Applied { .. }) {
+            answers.into_iter().for_each(Answer::confirm);
+        }
+        result
+    }
+
+    /// Sends a finish until it is applied or refused, the lease expires or [`ATTEMPTS_MAX`] is reached. Without a lease,
+    /// it is repeated only after an unconfirmed commit.
+    async fn send(
+        &self,
+        item: &ClaimedWorkItem,
+        lease: Option<&LeaseGuard>,
+        mut finish: Finish,
+        mut permits: Vec<StepPermit>,
+    ) -> RecordResult {
+        let store = &self.deps.service.repository;
+        let mut backoff = Backoff::new(BACKOFF_INITIAL, BACKOFF_MAX);
+        let mut maybe_committed = false;
+        for _ in 0..ATTEMPTS_MAX {
+            finish.admissions = permits.iter().map(StepPermit::admission).collect();
+            let result = store.finish(finish.clone()).await;
+            maybe_committed |= matches!(result, Err(StoreError::Unknown(_)));
+            if let Some(admitted) = self.admitted(&result, maybe_committed, &permits).await {
+                permits.drain(..).for_each(|permit| permit.send_if_in(&admitted));
+            }
+            match result {
+                Ok(FinishOutcome::Continued(successor)) => return RecordResult::Continued(successor),
+                Ok(FinishOutcome::Applied | FinishOutcome::Admitted(_)) => {
+                    return RecordResult::Applied { followers: finish.followers.len() };
+                }
+                Ok(FinishOutcome::Truncated(followers)) => return RecordResult::Applied { followers },
+                Ok(FinishOutcome::LeaseLost) if maybe_committed && lease.is_none() => return RecordResult::Abandoned,
+                Ok(FinishOutcome::LeaseLost) if maybe_committed && already_applied(item, store).await => {
+                    tracing::trace!("an unconfirmed commit had recorded the outcome");
+                    return RecordResult::Applied { followers: finish.followers.len() };
+                }
+                Ok(FinishOutcome::LeaseLost) => return RecordResult::LeaseLost,
+                Err(_) if !maybe_committed && lease.is_none() => return RecordResult::LeaseLost,
+                Err(StoreError::Unstorable(reason)) => return RecordResult::Unstorable(reason),
+                Err(StoreError::Rejected(reason) | StoreError::InvalidState(reason)) => {
+                    tracing::error!(run = %item.id, %reason, "failed to record outcome");
+                    return RecordResult::Abandoned;
+                }
+                Err(StoreError::Unknown(_) | StoreError::Busy { .. } | StoreError::Unavailable(_)) => {}
+            }
+            self.metrics.finish_retries.increment(1);
+            env::sleep(backoff.next_delay()).await;
+            if lease.is_some_and(|lease| !lease.is_valid(self.deps.env.clock.monotonic())) {
+                break;
+            }
+        }
+        tracing::warn!(run = %item.id, "gave up recording outcome; the run will be reclaimed");
+        RecordResult::Abandoned
+    }
+
+    /// Returns the steps that are durably admitted after a finish, or `None` if that is not known yet.
+    ///
+    /// After a definite failure there are none. The permits are then given back, because the next attempt may be late.
+    async fn admitted(
+        &self,
+        result: &Result<FinishOutcome, StoreError>,
+        maybe_committed: bool,
+        permits: &[StepPermit],
+    ) -> Option<Vec<MessageId>> {
+        match result {
+            Ok(FinishOutcome::Admitted(admitted)) => Some(admitted.clone()),
+            Ok(FinishOutcome::LeaseLost) if maybe_committed && !permits.is_empty() => {
+                tracing::trace!("an unconfirmed commit may have admitted steps");
+                let attempts = permits.iter().map(StepPermit::attempt).collect();
+                self.deps.service.repository.admitted_attempts(attempts).await.ok()
+            }
+            Err(_) if maybe_committed => None,
+            Ok(_) | Err(_) => Some(Vec::new()),
+        }
+    }
+
+    /// Builds the request that records `disposition` for `item` alone.
+    fn finish(&self, item: &ClaimedWorkItem, disposition: Disposition) -> Finish {
+        Finish {
+            work_item_id: item.id,
+            lease: item.lease,
+            epoch: item.epoch,
+            disposition,
+            followers: Vec::new(),
+            successor: None,
+            continuation: None,
+            admissions: Vec::new(),
+            now: self.deps.env.now(),
+        }
+    }
+
+    /// Counts the result of a finish, and returns the number of items that it recorded.
+    ///
+    /// Followers are only counted here. One that was discarded has made no attempt, and counts when it runs again.
+    pub(super) fn count(&self, row: &ClaimedRow, result: &RecordResult) -> usize {
+        let followers = match result {
+            RecordResult::Applied { followers } => *followers,
+            RecordResult::Continued(_) | RecordResult::Replaced => 0,
+            RecordResult::LeaseLost => {
+                tracing::trace!("the lease was lost before the outcome was recorded");
+                self.metrics.leases_lost_at_finish.increment(1);
+                return 0;
+            }
+            RecordResult::Abandoned | RecordResult::Unstorable(_) => {
+                self.metrics.finishes_abandoned.increment(1);
+                return 0;
+            }
+        };
+        row.streak.results[..followers].iter().for_each(|(_, disposition)| self.metrics.record_outcome(disposition));
+        (0..=followers).for_each(|_| self.metrics.progress.record_finish(self.deps.env.clock.monotonic()));
+        1 + followers
+    }
+}
+
+/// Returns whether this claim's finish has committed: the attempt is unchanged and the row is no longer processing.
+async fn already_applied(item: &ClaimedWorkItem, store: &Store) -> bool {
+    match store.work_item(item.id).await {
+        Ok(Some(detail)) => detail.attempt == item.attempt && detail.state != WorkState::Processing,
+        Ok(None) | Err(_) => false,
+    }
+}

@@ -1,0 +1,390 @@
+//! Carries out what steps do: timers, signals, children and cancellation. It follows `forebay_store::runs`.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use forebay_core::model::cancellation::Cancellation;
+use forebay_core::model::event::Event;
+use forebay_core::model::failure::Failure;
+use forebay_core::model::header::Header;
+use forebay_core::model::ids::{EventId, MessageId, ReceiptId, WorkItemId};
+use forebay_core::model::journal::{Effect, JournalUpdate, Step, StepOutcome, timer_outcome};
+use forebay_core::model::lineage::FamilyLimits;
+use forebay_core::model::message::NewMessage;
+use forebay_core::model::names::SignalName;
+use forebay_core::model::record::{RecordCall, decide_writes, read_response};
+use forebay_core::model::retention::SIGNAL_LIFETIME;
+use forebay_core::model::signal::{CallbackToken, SignalAddress};
+use forebay_core::model::step::{ChildRun, Operation, Relation, StepError, StepErrorKind, StepKind, StepResponse};
+use forebay_core::model::time::Timestamp;
+use forebay_store::CancelMode;
+use forebay_wasm::{Outcome, RunOutcome};
+use sha2::{Digest, Sha256};
+
+use super::{Answer, Lane, MemoryHost, RunIndex, Scheduled, StepKey, StepResponder, Stub, TIMER, UNPLACED};
+use crate::{Ending, RunInput};
+
+/// The signals and waits of a host.
+#[derive(Default)]
+pub(super) struct Signals {
+    /// In the order of their arrival.
+    all: Vec<Signal>,
+    queues: BTreeMap<(SignalName, String), Queue>,
+    /// The signal that each step has consumed.
+    consumed: BTreeMap<StepKey, usize>,
+    /// The addresses of the callback URLs, in the order of their creation.
+    callbacks: Vec<SignalAddress>,
+}
+
+struct Signal {
+    address: SignalAddress,
+    content: StepResponse,
+    expire_at: Timestamp,
+    is_consumed: bool,
+}
+
+#[derive(Default)]
+struct Queue {
+    available: BTreeSet<usize>,
+    /// Includes steps that have ended otherwise.
+    waits: VecDeque<StepKey>,
+}
+
+impl Signals {
+    fn queue(&mut self, address: &SignalAddress) -> &mut Queue {
+        self.queues.entry((address.name.clone(), address.key.clone())).or_default()
+    }
+}
+
+impl MemoryHost {
+    /// Adds a signal. An empty `content_type` is omitted.
+    pub fn signal(&mut self, address: &SignalAddress, mut headers: Vec<Header>, content_type: &str, body: Bytes) {
+        if !content_type.is_empty() && headers.iter().all(|header| header.name != "content-type") {
+            headers.push(Header { name: "content-type".to_owned(), value: content_type.to_owned().into() });
+        }
+        let index = self.signals.all.len();
+        let content = StepResponse { headers, ..StepResponse::ok(body) };
+        let expire_at = self.now + SIGNAL_LIFETIME;
+        self.signals.all.push(Signal { address: address.clone(), content, expire_at, is_consumed: false });
+        self.signals.queue(address).available.insert(index);
+        self.pair(address);
+    }
+
+    /// Returns each signal so far, and whether a run has consumed it.
+    pub fn signals(&self) -> impl ExactSizeIterator<Item = (&SignalAddress, bool)> {
+        self.signals.all.iter().map(|signal| (&signal.address, signal.is_consumed))
+    }
+
+    /// Returns the addresses of the callback URLs that runs have created so far.
+    pub fn callbacks(&self) -> &[SignalAddress] {
+        &self.signals.callbacks
+    }
+
+    /// Cancels a run and its children. Returns `false` if it has already ended.
+    pub fn cancel(&mut self, index: RunIndex, mode: CancelMode) -> bool {
+        let index = std::iter::successors(Some(index), |run| self.runs[*run].family.successor).last().unwrap_or(index);
+        let run = &mut self.runs[index];
+        if run.has_ended() {
+            return false;
+        }
+        let can_compensate = mode == CancelMode::Compensate && !run.journal.is_empty();
+        if can_compensate && run.rerun.cancellation != Cancellation::None {
+            return true;
+        }
+        run.rerun.cancellation = Cancellation::Requested;
+        self.evict(index);
+        // A request that has a response ahead is in flight. The others have not been sent, or are being retried.
+        let in_flight = BTreeSet::from_iter(self.agenda.keys().map(|(.., step)| *step).filter(|step| step.0 == index));
+        let is_spared = |step: &Step| step.is_shielded && mode == CancelMode::Compensate;
+        let mut children = self.runs[index].family.children.clone();
+        children.retain(|number, _| !is_spared(&self.runs[index].journal[*number as usize]));
+        let fails = |step: &&Step| match step.operation.kind() {
+            _ if is_spared(step) => false,
+            StepKind::Request => !in_flight.contains(&(index, step.number)),
+            _ => can_compensate && !children.contains_key(&step.number),
+        };
+        for number in Vec::from_iter(self.runs[index].journal.iter().filter(fails).map(|step| step.number)) {
+            self.end_step((index, number), Err(StepError::run_cancelled()));
+        }
+        if can_compensate {
+            self.woken.insert(index);
+        } else {
+            self.end(index, Ok(RunOutcome::Unanswered), Ending::Cancelled);
+        }
+        for child in children.into_values() {
+            self.cancel(child, mode);
+        }
+        true
+    }
+
+    /// Stores an update, and carries out its steps unless they have stubs.
+    pub(super) fn commit_steps(
+        &mut self,
+        run: RunIndex,
+        update: JournalUpdate,
+        stubs: BTreeMap<u32, Stub>,
+        messages: &[NewMessage],
+    ) {
+        self.runs[run].apply(&update);
+        let due_times = due_times(messages);
+        let mut stubbed_signals = BTreeSet::new();
+        for step in &update.steps {
+            let key = (run, step.number);
+            let kind = step.operation.kind();
+            let due_at = due_times.get(&step.message).copied();
+            match (stubs.get(&step.number), due_at) {
+                (Some(stub), _) => self.schedule(key, stub.clone(), due_at.filter(|_| kind == StepKind::Request)),
+                (None, Some(_)) if kind == StepKind::Request => _ = self.runs[run].unstubbed.insert(step.number),
+                (None, Some(at)) => {
+                    let outcome = timer_outcome(kind);
+                    let scheduled = match step.operation.due() {
+                        Some(_) => Scheduled::End { outcome, sent_at: None, reception: None },
+                        None => Scheduled::Expiry(outcome),
+                    };
+                    self.agenda.insert((UNPLACED, at.max(self.now), key), scheduled);
+                }
+                (None, None) => {}
+            }
+            stubbed_signals.extend(stubs.contains_key(&step.number).then_some(step.idempotency_key));
+            self.signals.callbacks.extend(callback_address(step));
+        }
+        // The timer stands still while a request is held, and that of a playback fires only as recorded.
+        let hosted = &mut self.runs[run];
+        let has_timer = hosted.unstubbed.is_empty() && hosted.rerun.input.began_at.is_none();
+        hosted.wake_at = update.wake_after.filter(|_| has_timer).map(|delay| self.now + delay);
+        self.agenda.extend(hosted.wake_at.map(|at| ((UNPLACED, at, (run, TIMER)), Scheduled::Wake)));
+        for effect in update.effects {
+            match effect {
+                Effect::Child { number, .. } | Effect::Records { number, .. } | Effect::Wait { number, .. }
+                    if stubs.contains_key(&number) => {}
+                Effect::Child { id, child, .. } if child.relation == Relation::Successor => {
+                    self.start_successor(run, id, child);
+                }
+                Effect::Records { number, id, call, bytes_max } => {
+                    let outcome = self.use_records(id, &call, bytes_max);
+                    self.end_step((run, number), outcome);
+                }
+                Effect::Abort(number) => self.end_step((run, number), Err(StepError::aborted(1))),
+                Effect::Wait { number, address, .. } => {
+                    self.signals.queue(&address).waits.push_back((run, number));
+                    self.pair(&address);
+                }
+                Effect::Child { number, id, child, limits, .. } => self.start_child((run, number), id, child, limits),
+                Effect::Signal { id, address, body, .. } if !stubbed_signals.contains(&id) => {
+                    self.signal(&address, Vec::new(), "application/json", body);
+                }
+                Effect::Withdraw(number) => self.withdraw((run, number)),
+                _ => {}
+            }
+        }
+    }
+
+    /// Puts the attempts and the end of a stubbed step on the agenda. A request is first sent at `sent_at`.
+    fn schedule(&mut self, key @ (run, number): StepKey, Stub { retries, answer }: Stub, sent_at: Option<Timestamp>) {
+        self.runs[run].journal[number as usize].sent_at = sent_at;
+        self.agenda.extend(retries.iter().map(|at| ((UNPLACED, *at, key), Scheduled::Retry)));
+        if let Some(Answer { outcome, at, reception }) = answer {
+            let position = reception.map_or(UNPLACED, |reception| reception.position);
+            let sent_at = retries.last().copied().or(sent_at);
+            self.agenda.insert((position, at, key), Scheduled::End { outcome, sent_at, reception });
+        }
+    }
+
+    /// Ends a run, withdraws the steps that it still waits for, and tells its parent.
+    pub(super) fn end(&mut self, index: RunIndex, outcome: Outcome, ending: Ending) {
+        self.evict(index);
+        self.leave_lanes(index);
+        let run = &mut self.runs[index];
+        run.outcome = Some(outcome);
+        // A dead run keeps its signals for its replay.
+        let gives_back = |step: &Step| {
+            let holds_signal = self.signals.consumed.contains_key(&(index, step.number));
+            holds_signal && step.reception.is_none() && !matches!(ending, Ending::Dead(_))
+        };
+        let is_open = |step: &Step| step.finished.is_none() && step.operation.kind().has_timer();
+        let withdrawn = run.journal.iter().filter(|step| is_open(step) || gives_back(step));
+        let withdrawn = Vec::from_iter(withdrawn.map(|step| step.number));
+        let id = run.rerun.input.id;
+        let error = |kind, message| Err(StepError { kind, message });
+        let reported = match ending {
+            Ending::Done(result) => Ok(StepResponse::ok(result.unwrap_or_default())),
+            Ending::Cancelled => {
+                run.rerun.cancellation = Cancellation::Completed;
+                error(StepErrorKind::Cancelled, format!("the child {id} was cancelled"))
+            }
+            Ending::Dead(Failure { class, message }) => {
+                error(StepErrorKind::Failed, format!("the child {id} failed ({class}): {message}"))
+            }
+        };
+        if let Some(caller) = run.family.caller {
+            self.end_step(caller, reported);
+        }
+        // None of these waits may receive a signal that another one gives back.
+        withdrawn.iter().for_each(|number| self.mark_withdrawn((index, *number)));
+        withdrawn.into_iter().for_each(|number| self.withdraw((index, number)));
+    }
+
+    fn mark_withdrawn(&mut self, (run, number): StepKey) {
+        self.runs[run].journal[number as usize].finished = Some((Err(StepError::withdrawn()), self.now));
+    }
+
+    /// Ends a step that its flow will never receive, and makes its signal available again.
+    fn withdraw(&mut self, step: StepKey) {
+        self.mark_withdrawn(step);
+        if let Some(index) = self.signals.consumed.remove(&step) {
+            self.signals.all[index].is_consumed = false;
+            let address = self.signals.all[index].address.clone();
+            self.signals.queue(&address).available.insert(index);
+            self.pair(&address);
+        }
+    }
+
+    /// Gives the first signals of an address to its first waits.
+    fn pair(&mut self, address: &SignalAddress) {
+        let mut queue = std::mem::take(self.signals.queue(address));
+        while let (Some(&index), Some(&(run, number))) = (queue.available.first(), queue.waits.front()) {
+            let signal = &mut self.signals.all[index];
+            if self.runs[run].journal[number as usize].finished.is_some() {
+                queue.waits.pop_front();
+                continue;
+            }
+            queue.available.pop_first();
+            if signal.expire_at <= self.now {
+                continue;
+            }
+            signal.is_consumed = true;
+            let bytes_max = self.flow.manifest().limits.response_bytes;
+            let outcome = if signal.content.body.len() as u64 <= bytes_max {
+                Ok(signal.content.clone())
+            } else {
+                let message = format!("the signal exceeds `limits.response_kib` ({bytes_max} bytes)");
+                Err(StepError { kind: StepErrorKind::TooLarge, message })
+            };
+            self.signals.consumed.insert((run, number), index);
+            self.end_step((run, number), outcome);
+        }
+        *self.signals.queue(address) = queue;
+    }
+
+    fn start_child(&mut self, step: StepKey, id: WorkItemId, child: ChildRun, limits: FamilyLimits) {
+        let parent = &self.runs[step.0];
+        let source_key = parent.lanes.iter().find_map(|lane| match lane {
+            Lane::Source(key) => Some(key.as_str()),
+            Lane::Route(_) => None,
+        });
+        let root = parent.family.root;
+        let lineage = match parent.family.lineage.child(source_key, &child, self.runs[root].family.size, limits) {
+            Ok(lineage) => lineage,
+            Err(refusal) => return self.end_step(step, Err(refusal)),
+        };
+        let is_awaited = child.relation == Relation::Awaited;
+        let event = self.child_event(step.0, id, child);
+        let index = self.create(RunInput::new(event, None));
+        self.runs[root].family.size += 1;
+        self.runs[step.0].family.children.insert(step.1, index);
+        let family = &mut self.runs[index].family;
+        (family.lineage, family.root, family.caller) = (lineage, root, is_awaited.then_some(step));
+        if !is_awaited {
+            self.end_step(step, Ok(StepResponse::ok(id.to_string())));
+        }
+    }
+
+    /// Starts a run in the place of one that is ending.
+    fn start_successor(&mut self, run: RunIndex, id: WorkItemId, child: ChildRun) {
+        self.continuations += 1;
+        if self.is_endless() {
+            return;
+        }
+        let lanes = std::mem::take(&mut self.runs[run].lanes);
+        for lane in &lanes {
+            self.lanes.entry(lane.clone()).or_default()[0] = self.runs.len();
+        }
+        let index = self.add_run(RunInput::new(self.child_event(run, id, child), None), lanes);
+        let predecessor = &mut self.runs[run].family;
+        predecessor.successor = Some(index);
+        let lineage = predecessor.lineage.successor(id);
+        self.runs[index].family.caller = predecessor.caller.take();
+        self.runs[index].family.lineage = lineage;
+    }
+
+    fn child_event(&self, parent: RunIndex, id: WorkItemId, child: ChildRun) -> Event {
+        Event {
+            id: EventId::from_bytes(*id.as_bytes()),
+            receipt_id: ReceiptId::from_bytes(*id.as_bytes()),
+            route: child.flow,
+            source_key: child.source_key,
+            dedup_key: id.to_string(),
+            event_type: None,
+            payload_digest: Sha256::digest(&child.input).into(),
+            content_type: "application/json".to_owned(),
+            headers: Vec::new(),
+            body: child.input,
+            received_at: self.now,
+            ..self.runs[parent].rerun.input.event.clone()
+        }
+    }
+
+    /// Returns the outcome of the step on records that has this message ID.
+    fn use_records(&mut self, id: MessageId, call: &[u8], bytes_max: u64) -> StepOutcome {
+        let call: RecordCall = serde_json::from_slice(call).expect("the host has written the call");
+        let found: Vec<_> = match &call {
+            RecordCall::Get(keys) => {
+                BTreeSet::from_iter(keys).into_iter().filter_map(|key| self.records.get_key_value(key)).collect()
+            }
+            RecordCall::List { prefix, after, limit } => {
+                let range = self.records.range(after.as_ref().unwrap_or(prefix).max(prefix).clone()..);
+                let range = range.filter(|(key, _)| Some(*key) != after.as_ref());
+                range.take_while(|(key, _)| key.starts_with(prefix)).take(*limit as usize + 1).collect()
+            }
+            RecordCall::Write(writes) => {
+                let version_of = |key: &str| Some(self.records.get(key)?.version);
+                let (response, changes) = decide_writes(writes.clone(), version_of, id, self.now);
+                for (key, record) in changes {
+                    self.records.remove(&key);
+                    self.records.extend(record.map(|record| (key, record)));
+                }
+                return Ok(response);
+            }
+        };
+        let sizes = Vec::from_iter(found.iter().map(|&(key, record)| (key.clone(), record.value.len() as u64)));
+        let count = call.count_returned(&sizes, bytes_max)?;
+        let records = Vec::from_iter(found[..count].iter().map(|&(key, record)| (key.clone(), record.clone())));
+        Ok(read_response(&records, (count < found.len()).then(|| found[count - 1].0.as_str())))
+    }
+}
+
+/// Returns the stub for a new step, whose message is among `messages`.
+pub(super) fn find_stub(
+    respond: &StepResponder,
+    is_playback: bool,
+    step: &Step,
+    messages: &[NewMessage],
+    now: Timestamp,
+) -> Option<Stub> {
+    // A step that has already failed has no effect. A playback has a stub even for that, which keeps its clocks.
+    if let Some((Err(error), _)) = &step.finished {
+        let is_same = |answer: &Answer| answer.outcome.as_ref().is_err_and(|recorded| recorded.kind == error.kind);
+        let stub = is_playback.then(|| respond(&step.operation, now)).flatten();
+        return stub.filter(|stub| stub.answer.as_ref().is_some_and(is_same));
+    }
+    // Only a request that is sent again has a delay.
+    let retry = (step.retries > 0).then(|| messages.iter().find(|message| message.id == step.message)).flatten();
+    let mut stub = respond(&step.operation, retry.map_or(now, |message| message.due_at))?;
+    if let (Some(Answer { outcome: Ok(response), .. }), Some(child)) = (&mut stub.answer, step.child())
+        && step.operation.kind() == StepKind::Start
+        && response.body.is_empty()
+    {
+        response.body = child.to_string().into();
+    }
+    Some(stub)
+}
+
+fn due_times(messages: &[NewMessage]) -> BTreeMap<MessageId, Timestamp> {
+    messages.iter().map(|message| (message.id, message.due_at)).collect()
+}
+
+/// Returns the address of the callback URL that a step has created, if it has.
+fn callback_address(step: &Step) -> Option<SignalAddress> {
+    let url = &step.response().filter(|_| step.operation == Operation::Callback)?.body;
+    Some(SignalAddress::for_callback(&CallbackToken::from_url(std::str::from_utf8(url).ok()?).ok()?))
+}

@@ -1,0 +1,228 @@
+//! Executes one run of a [`MemoryHost`], and keeps its journal.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use forebay_core::model::cancellation::Cancellation;
+use forebay_core::model::failure::FailureClass;
+use forebay_core::model::journal::{Finished, JournalUpdate, Reception, Step};
+use forebay_core::model::lineage::Lineage;
+use forebay_core::model::message::NewMessage;
+use forebay_core::model::signal::CALLBACK_SIGNAL;
+use forebay_core::model::step::Operation;
+use forebay_core::model::time::Timestamp;
+use forebay_wasm::{Outcome, RunOutcome};
+
+use super::effects::find_stub;
+use super::{Lane, MemoryHost, RunIndex, RunReport, StepKey};
+use crate::{Commit, Ending, FlowTrace, Rerun, TracedStep};
+
+/// A WorkItem and its journal.
+pub(super) struct HostedRun {
+    pub(super) rerun: Rerun,
+    /// Whether its batch reads go to the readers, for lack of records.
+    pub(super) calls_readers: bool,
+    pub(super) lanes: Vec<Lane>,
+    pub(super) has_begun: bool,
+    /// Whether its timer was cancelled or replaced before it began.
+    pub(super) is_obsolete: bool,
+    pub(super) journal: Vec<Step>,
+    pub(super) family: Family,
+    created_at: Timestamp,
+    /// The numbers of its steps in the order of sending, which includes each retry that the flow requests.
+    sent: Vec<u32>,
+    /// The steps that such retries have replaced in the journal.
+    retried: BTreeMap<u32, VecDeque<Step>>,
+    /// Time at which its timer may have run out.
+    pub(super) wake_at: Option<Timestamp>,
+    /// Time at which a recorded timer has fired, until the guest has received that.
+    pub(super) fired_at: Option<Timestamp>,
+    /// Its outstanding requests that have no stub.
+    pub(super) unstubbed: BTreeSet<u32>,
+    /// Set once it has ended.
+    pub(super) outcome: Option<Outcome>,
+    replay_difference: Option<String>,
+}
+
+/// How a run is related to others.
+pub(super) struct Family {
+    pub(super) lineage: Lineage,
+    /// The ancestor that has no parent.
+    pub(super) root: RunIndex,
+    /// The number of descendants, if this is the root.
+    pub(super) size: u32,
+    /// The step that waits for this run.
+    pub(super) caller: Option<StepKey>,
+    /// The run that this one has continued as.
+    pub(super) successor: Option<RunIndex>,
+    /// The children by the number of their step. A stubbed step has none.
+    pub(super) children: BTreeMap<u32, RunIndex>,
+}
+
+impl HostedRun {
+    pub(super) fn new(index: RunIndex, rerun: Rerun, calls_readers: bool, lanes: Vec<Lane>, now: Timestamp) -> Self {
+        let lineage = Lineage::root(rerun.input.id);
+        Self {
+            rerun,
+            calls_readers,
+            lanes,
+            is_obsolete: false,
+            has_begun: false,
+            journal: Vec::new(),
+            family: Family { lineage, root: index, size: 0, caller: None, successor: None, children: BTreeMap::new() },
+            created_at: now,
+            sent: Vec::new(),
+            retried: BTreeMap::new(),
+            wake_at: None,
+            fired_at: None,
+            unstubbed: BTreeSet::new(),
+            outcome: None,
+            replay_difference: None,
+        }
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        self.outcome.is_some()
+    }
+
+    /// Records the end of a step. Returns `false` if it has already ended.
+    pub(super) fn finish(&mut self, number: u32, finished: Finished, reception: Option<Reception>) -> bool {
+        // A retry may have undone the step.
+        let Some(step) = self.journal.get_mut(number as usize).filter(|step| step.finished.is_none()) else {
+            return false;
+        };
+        step.finished = finished.outcome.clone().map(|outcome| (outcome, finished.at));
+        step.sent_at = finished.sent_at;
+        step.reception = reception;
+        self.unstubbed.remove(&number);
+        self.rerun.finish(number, finished, reception);
+        true
+    }
+
+    pub(super) fn apply(&mut self, update: &JournalUpdate) {
+        for undone in self.journal.iter().skip(update.truncate.unwrap_or(u32::MAX) as usize) {
+            self.retried.entry(undone.number).or_default().push_back(undone.clone());
+        }
+        for Step { number, .. } in &update.steps {
+            self.sent.push(*number);
+            if let Some(replaced) = self.journal.get(*number as usize) {
+                self.retried.entry(*number).or_default().push_back(replaced.clone());
+            }
+        }
+        update.apply(&mut self.journal);
+    }
+
+    /// Replays a flow that has ended, and notes how that differs.
+    async fn check_replay(&mut self, now: Timestamp) {
+        if self.journal.is_empty() {
+            return;
+        }
+        let Some((original, replayed)) = self.rerun.replay(self.journal.clone(), now).await else { return };
+        let timed_out =
+            |outcome: &Outcome| outcome.as_ref().is_err_and(|failure| failure.class == FailureClass::Deadline);
+        if replayed == original || timed_out(&original) || timed_out(&replayed) {
+            return;
+        }
+        let actual = match replayed {
+            Err(failure) => format!("fails with {failure}"),
+            Ok(RunOutcome::Unanswered) => "waits for a step that the run did not wait for".to_owned(),
+            Ok(_) => "has another result".to_owned(),
+        };
+        self.replay_difference = Some(format!("the replay of a run from its journal {actual}"));
+    }
+
+    pub(super) fn into_report(mut self) -> RunReport {
+        // A stored run that was cancelled by force has stopped in the middle of its steps.
+        let is_cancelled = self.rerun.cancellation == Cancellation::Completed || self.rerun.input.was_cancelled;
+        let waiting = (!self.has_ended()).then(|| self.describe_wait());
+        let trace_step = |number: &u32| {
+            let retried = self.retried.get_mut(number).and_then(VecDeque::pop_front);
+            TracedStep::timed(retried.unwrap_or_else(|| self.journal[*number as usize].clone()), self.created_at)
+        };
+        let steps = self.sent.iter().map(trace_step).collect();
+        let outcome = self.outcome.unwrap_or(Ok(RunOutcome::Unanswered));
+        RunReport {
+            input: self.rerun.input,
+            created_at: self.created_at,
+            trace: FlowTrace { steps, outcome, is_cancelled, waiting },
+            replay_difference: self.replay_difference,
+        }
+    }
+
+    /// Says why a run that has not ended never will.
+    fn describe_wait(&self) -> String {
+        let Some(Step { number, operation, .. }) = self.journal.iter().find(|step| step.finished.is_none()) else {
+            return "it is queued behind an earlier run that never ends".to_owned();
+        };
+        match operation {
+            Operation::Wait { address, .. } if address.name.as_str() == CALLBACK_SIGNAL => {
+                format!("step {number} waits for a callback that never arrives")
+            }
+            Operation::Wait { address, .. } => {
+                let name = &address.name;
+                let key = &address.key;
+                format!("step {number} waits for the signal `{name}` with the key `{key}`, which never arrives")
+            }
+            Operation::Child(child) => format!("step {number} waits for the child `{}`, which never ends", child.flow),
+            _ => format!("step {number} has no response"),
+        }
+    }
+}
+
+impl MemoryHost {
+    /// Executes a run for the first time, with the current state of its source.
+    pub(super) async fn begin(&mut self, index: RunIndex) {
+        let state = self.state(&self.runs[index].rerun.input.event);
+        let run = &mut self.runs[index];
+        run.has_begun = true;
+        run.rerun.input.state = state;
+        self.now = self.now.max(run.rerun.input.began_at.unwrap_or(self.now));
+        if run.is_obsolete {
+            let reason = "the timer was cancelled or replaced".to_owned();
+            return self.end(index, Ok(RunOutcome::Ignored { reason }), Ending::Done(None));
+        }
+        if run.rerun.readings.is_none() {
+            self.read(&[index]).await;
+        }
+        self.execute(index).await;
+    }
+
+    /// Executes a run until it ends or suspends, and applies what it commits.
+    pub(super) async fn execute(&mut self, index: RunIndex) {
+        let HostedRun { rerun, journal, fired_at, outcome: None, .. } = &mut self.runs[index] else { return };
+        self.parked.remove(&index);
+        rerun.advance(&*journal, self.now).await;
+        if let Some(at) = fired_at.take() {
+            rerun.fire_timer(at).await;
+            rerun.advance(&*journal, self.now).await;
+        }
+        let is_playback = rerun.input.began_at.is_some();
+        let mut stubs = BTreeMap::new();
+        let answers = |step: &Step, messages: &[NewMessage]| {
+            let stub = find_stub(&self.respond, is_playback, step, messages, self.now);
+            stubs.extend(stub.map(|stub| (step.number, stub)));
+            stubs.contains_key(&step.number)
+        };
+        let Commit { update, messages, changes, ending } = rerun.commit(&*journal, self.now, answers).await;
+        let Some(ending) = ending else {
+            if rerun.park() && self.parked.len() < Self::PARKED_MAX as usize {
+                self.parked.insert(index);
+            } else {
+                rerun.evict();
+            }
+            self.woken.extend(update.can_continue.then_some(index));
+            return self.commit_steps(index, update, stubs, &messages);
+        };
+        let outcome = rerun.outcome();
+        let event = rerun.input.event.clone();
+        self.commit_steps(index, update, stubs, &messages);
+        self.commit_output(&event, changes, &messages);
+        self.runs[index].check_replay(self.now).await;
+        self.end(index, outcome, ending);
+    }
+
+    /// Takes a run's guest out of memory.
+    pub(super) fn evict(&mut self, index: RunIndex) {
+        self.parked.remove(&index);
+        self.runs[index].rerun.evict();
+    }
+}

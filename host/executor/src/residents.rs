@@ -1,0 +1,307 @@
+//! The runs that stay in memory while they wait for steps (STP-11).
+//!
+//! This is a cache. In the store such a run is `waiting` like any other, so it can be evicted at any time, and is then
+//! replayed. One rule decides what stays within the budget: the run that is cheapest to replay gives way, if its tenant
+//! holds more than the newcomer's would, or if it is of the same tenant and costs less than half as much.
+//!
+//! The factor keeps runs of a similar cost from evicting each other at every step, as they would in an LRU cache, and
+//! makes replays rarer as they get longer. `Execution::replay_cost` is the cost.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::names::TenantName;
+use forebay_platform::env::{self, Env};
+use forebay_publisher::Answer;
+use metrics::{Gauge, Unit, describe_gauge, gauge};
+use parking_lot::Mutex;
+use tokio::sync::OwnedMutexGuard;
+
+/// A run counts as at least this large, which bounds the number of instances.
+const RUN_BYTES_MIN: u64 = 256 * 1_024;
+/// The same bound for a large budget. Each instance reserves gigabytes of address space.
+const RUNS_MAX: u64 = 4_096;
+/// A run that has waited this long is evicted.
+const IDLE_MAX: Duration = Duration::from_secs(60);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// [`ResidencyOptions::replay_percent`] applies in full up to this many steps.
+const CHECKED_STEPS: u32 = 32;
+
+pub(super) fn describe() {
+    describe_gauge!("forebay_resident_runs", "Runs that are kept in memory while they wait for steps");
+    describe_gauge!("forebay_resident_bytes", Unit::Bytes, "Memory of the resident runs");
+}
+
+/// Configuration of [`Residents`](super::Residents).
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ResidencyOptions {
+    /// Memory for the runs of all packs, in bytes (`memory.resident_mib`).
+    pub bytes_max: u64,
+    /// Share of suspensions at which a run is evicted anyway, to check its replay (`inbound.replay_percent`).
+    pub replay_percent: u8,
+}
+
+impl ResidencyOptions {
+    /// Returns the maximum number of resident runs.
+    pub fn runs_max(&self) -> u32 {
+        u32::try_from(self.bytes_max / self.run_bytes_min()).expect("the number is at most `RUNS_MAX`")
+    }
+
+    /// Returns the part of the budget that is open to further runs. The rest lets the resident ones grow.
+    fn entry_bytes_max(&self) -> u64 {
+        self.bytes_max - self.bytes_max / 16 / RUN_BYTES_MIN * RUN_BYTES_MIN
+    }
+
+    fn run_bytes_min(&self) -> u64 {
+        self.bytes_max.div_ceil(RUNS_MAX).max(RUN_BYTES_MIN)
+    }
+}
+
+/// Starts a task that takes a resident run's [answers](Resident::take_answers).
+pub(super) type Continue<R> = Arc<dyn Fn(Arc<Resident<R>>) + Send + Sync>;
+
+/// The resident runs of a host, each of which is an `R`.
+pub(super) struct Cache<R> {
+    options: ResidencyOptions,
+    env: Env,
+    state: Mutex<State<R>>,
+    runs: Gauge,
+    bytes: Gauge,
+}
+
+struct State<R> {
+    entries: HashMap<WorkItemId, Entry<R>>,
+    /// Only the tenants that hold something.
+    holdings: HashMap<TenantName, Holding>,
+    bytes: u64,
+    is_sweeping: bool,
+}
+
+struct Entry<R> {
+    resident: Arc<Resident<R>>,
+    size: RunSize,
+    /// Monotonic time of the latest suspension.
+    since: Duration,
+}
+
+/// What a run costs to keep, and to replay.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RunSize {
+    pub(super) bytes: u64,
+    pub(super) cost: u32,
+}
+
+#[derive(Default)]
+struct Holding {
+    bytes: u64,
+    by_cost: BTreeSet<(u32, WorkItemId)>,
+}
+
+/// The entry of one run.
+pub(super) struct Resident<R> {
+    id: WorkItemId,
+    tenant: TenantName,
+    cache: Weak<Cache<R>>,
+    run: Arc<tokio::sync::Mutex<Option<R>>>,
+    /// `None` while the run accepts no answers.
+    answers: Mutex<Option<Vec<Answer>>>,
+    continue_run: Continue<R>,
+}
+
+/// Exclusive access to a resident run. If `run` is empty when this is dropped, the entry is removed.
+pub(super) struct ResidentGuard<R> {
+    resident: Arc<Resident<R>>,
+    pub(super) run: OwnedMutexGuard<Option<R>>,
+}
+
+impl<R: Send + 'static> Cache<R> {
+    pub(super) fn new(options: ResidencyOptions, env: Env) -> Arc<Self> {
+        let state = State { entries: HashMap::new(), holdings: HashMap::new(), bytes: 0, is_sweeping: false };
+        let runs = gauge!("forebay_resident_runs");
+        let bytes = gauge!("forebay_resident_bytes");
+        Arc::new(Self { options, env, state: Mutex::new(state), runs, bytes })
+    }
+
+    pub(super) fn get(&self, id: WorkItemId) -> Option<Arc<Resident<R>>> {
+        self.state.lock().entries.get(&id).map(|entry| Arc::clone(&entry.resident))
+    }
+
+    /// Lets a run go on with `answer` in the background, or drops it.
+    pub(super) fn offer(&self, answer: Answer) {
+        let Some(resident) = self.get(answer.run) else { return };
+        let is_first = resident.answers.lock().as_mut().is_some_and(|answers| {
+            answers.push(answer);
+            answers.len() == 1
+        });
+        if is_first {
+            (resident.continue_run)(Arc::clone(&resident));
+        }
+    }
+
+    /// Creates a locked entry that is not in the cache until it is [kept](Self::keep).
+    pub(super) fn new_entry(
+        self: &Arc<Self>,
+        id: WorkItemId,
+        tenant: TenantName,
+        continue_run: Continue<R>,
+    ) -> ResidentGuard<R> {
+        let run = Arc::new(tokio::sync::Mutex::new(None));
+        let guard = Arc::clone(&run).try_lock_owned().expect("the lock is new");
+        let resident =
+            Resident { id, tenant, cache: Arc::downgrade(self), run, answers: Mutex::default(), continue_run };
+        ResidentGuard { resident: Arc::new(resident), run: guard }
+    }
+
+    /// Accounts for a run that is suspending. Returns `false` if it must be evicted instead.
+    pub(super) fn keep(self: &Arc<Self>, guard: &ResidentGuard<R>, size: RunSize) -> bool {
+        let size = RunSize { bytes: size.bytes.max(self.options.run_bytes_min()), ..size };
+        let resident = &guard.resident;
+        let mut evicted = Vec::new();
+        let mut state = self.state.lock();
+        // The same run can be claimed again while its previous execution is ending.
+        if state.entries.get(&resident.id).is_some_and(|entry| !Arc::ptr_eq(&entry.resident, resident)) {
+            return false;
+        }
+        let bytes_max = if state.remove(resident) { self.options.bytes_max } else { self.options.entry_bytes_max() };
+        let is_kept = state.make_room(&resident.tenant, size, bytes_max, &mut evicted);
+        if is_kept {
+            state.insert(Entry { resident: Arc::clone(resident), size, since: self.env.clock.monotonic() });
+            resident.answers.lock().get_or_insert_default();
+            if !std::mem::replace(&mut state.is_sweeping, true) {
+                env::spawn("resident sweep", Self::sweep(Arc::downgrade(self)));
+            }
+        }
+        self.report(&state);
+        is_kept
+    }
+
+    /// Decides at random whether to evict a run. The chance falls with its length, so that the cost stays linear.
+    pub(super) fn checks_replay(&self, steps: u32) -> bool {
+        let percent = u64::from(self.options.replay_percent);
+        percent > 0 && {
+            let [a, b, c, d, ..] = self.env.id_entropy();
+            let random = u64::from(u32::from_be_bytes([a, b, c, d])) % (100 * u64::from(steps.max(CHECKED_STEPS)));
+            random < percent * u64::from(CHECKED_STEPS)
+        }
+    }
+
+    /// Evicts the runs that have waited too long, until there are no runs.
+    async fn sweep(cache: Weak<Self>) {
+        loop {
+            env::sleep(SWEEP_INTERVAL).await;
+            let Some(cache) = cache.upgrade() else { return };
+            cache.evict_idle();
+            let mut state = cache.state.lock();
+            state.is_sweeping = !state.entries.is_empty();
+            if !state.is_sweeping {
+                return;
+            }
+        }
+    }
+
+    fn evict_idle(&self) {
+        let now = self.env.clock.monotonic();
+        let state = self.state.lock();
+        let idle = state.entries.values().filter(|entry| now >= entry.since + IDLE_MAX);
+        let idle: Vec<_> = idle.map(|entry| Arc::clone(&entry.resident)).collect();
+        drop(state);
+        for resident in idle {
+            if let Ok(mut run) = Arc::clone(&resident.run).try_lock_owned() {
+                *run = None;
+                drop(ResidentGuard { resident, run });
+            }
+        }
+    }
+}
+
+impl<R> Cache<R> {
+    fn report(&self, state: &State<R>) {
+        self.runs.set(state.entries.len() as f64);
+        self.bytes.set(state.bytes as f64);
+    }
+}
+
+impl<R> State<R> {
+    /// Evicts the runs that must give way to a run of `tenant`, which the caller drops outside the lock. Returns `false`
+    /// if it still does not fit.
+    fn make_room(&mut self, tenant: &TenantName, size: RunSize, bytes_max: u64, evicted: &mut Vec<R>) -> bool {
+        while self.bytes + size.bytes > bytes_max {
+            let victim = (size.bytes <= bytes_max).then(|| self.take_victim(tenant, size)).flatten();
+            let Some((resident, run)) = victim else { return false };
+            self.remove(&resident);
+            evicted.push(run);
+        }
+        true
+    }
+
+    /// Takes the cheapest run that is not executing, and that must give way to a run of `tenant`.
+    fn take_victim(&self, tenant: &TenantName, size: RunSize) -> Option<(Arc<Resident<R>>, R)> {
+        let own = self.holdings.get(tenant);
+        let wanted = own.map_or(0, |holding| holding.bytes) + size.bytes;
+        let largest = self.holdings.values().max_by_key(|holding| holding.bytes);
+        // A costly run does not take from a tenant that would be entitled to take the memory back.
+        [largest.filter(|holding| holding.bytes >= wanted), own].into_iter().flatten().find_map(|holding| {
+            let gives_way = |(cost, _): &&(u32, WorkItemId)| holding.bytes > wanted || *cost < size.cost / 2;
+            holding.by_cost.iter().take_while(gives_way).find_map(|(_, id)| {
+                let resident = &self.entries[id].resident;
+                Some((Arc::clone(resident), resident.run.try_lock().ok()?.take()?))
+            })
+        })
+    }
+
+    fn insert(&mut self, entry: Entry<R>) {
+        let holding = self.holdings.entry(entry.resident.tenant.clone()).or_default();
+        holding.bytes += entry.size.bytes;
+        holding.by_cost.insert((entry.size.cost, entry.resident.id));
+        self.bytes += entry.size.bytes;
+        self.entries.insert(entry.resident.id, entry);
+    }
+
+    /// Removes the entry of `resident`, and returns whether it had one.
+    fn remove(&mut self, resident: &Arc<Resident<R>>) -> bool {
+        let entry = self.entries.get(&resident.id).filter(|entry| Arc::ptr_eq(&entry.resident, resident));
+        let Some(size) = entry.map(|entry| entry.size) else { return false };
+        self.entries.remove(&resident.id);
+        self.bytes -= size.bytes;
+        let holding = self.holdings.get_mut(&resident.tenant).expect("a tenant with an entry has a holding");
+        holding.bytes -= size.bytes;
+        holding.by_cost.remove(&(size.cost, resident.id));
+        if holding.by_cost.is_empty() {
+            self.holdings.remove(&resident.tenant);
+        }
+        true
+    }
+}
+
+impl<R> Resident<R> {
+    /// Waits until no other task is executing the run or committing for it.
+    pub(super) async fn lock(self: &Arc<Self>) -> ResidentGuard<R> {
+        let run = Arc::clone(&self.run).lock_owned().await;
+        ResidentGuard { resident: Arc::clone(self), run }
+    }
+
+    /// Takes the answers that have been offered.
+    pub(super) fn take_answers(&self) -> Vec<Answer> {
+        self.answers.lock().as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
+    /// Leaves all answers to the publisher until the run is [kept](Cache::keep) again.
+    pub(super) fn refuse_answers(&self) {
+        *self.answers.lock() = None;
+    }
+}
+
+impl<R> Drop for ResidentGuard<R> {
+    fn drop(&mut self) {
+        let Some(cache) = self.run.is_none().then(|| self.resident.cache.upgrade()).flatten() else { return };
+        let mut state = cache.state.lock();
+        if state.remove(&self.resident) {
+            cache.report(&state);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

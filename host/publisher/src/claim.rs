@@ -1,0 +1,134 @@
+//! RAII guard for a claimed message inside the publisher.
+//!
+//! A claim settles exactly once. The settlement is sent on drop, so early returns, panics and cancelled tasks cannot
+//! lose it. It carries the last result that was set.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use forebay_core::model::destination::DeliveryPolicy;
+use forebay_core::model::ids::MessageId;
+use forebay_core::model::message::AfterAttempt;
+use forebay_core::model::time::Timestamp;
+use forebay_platform::env::Clock;
+use forebay_tenants::Access;
+use tokio::sync::mpsc;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+
+use super::adapter::Adapter;
+use super::message::{ClaimKind, ClaimResult, ClaimedMessage};
+use super::metrics::DestinationMetrics;
+use super::permits::InFlightPermit;
+use super::send_deadline::SendDeadline;
+
+/// Wall and monotonic time diverge by at most `1 / DRIFT_DIVISOR` (500 ppm), the maximum slew rate on Linux.
+const DRIFT_DIVISOR: u32 = 2_000;
+
+/// Adapter, policy and metrics of one destination.
+pub(super) struct Route {
+    pub(super) adapter: Box<dyn Adapter>,
+    pub(super) policy: DeliveryPolicy,
+    pub(super) metrics: DestinationMetrics,
+}
+
+/// Reports the result of a [`ClaimedMessage`] to its shard, which then releases the claim's permits.
+#[derive(Debug)]
+pub struct Settlement {
+    /// Message ID.
+    pub id: MessageId,
+    /// The claim's [`ClaimedMessage::kind`].
+    pub kind: ClaimKind,
+    /// Result of the claim.
+    pub result: ClaimResult,
+    /// The claim's in-flight permit, released on drop.
+    pub permit: Option<InFlightPermit>,
+}
+
+impl Settlement {
+    /// Returns `true` if a direct attempt has completed its step, which leaves the queues as they were.
+    pub fn is_direct_success(&self) -> bool {
+        matches!(self.kind, ClaimKind::Direct { .. })
+            && matches!(self.result, ClaimResult::Outcome { after: AfterAttempt::Published, .. })
+    }
+}
+
+/// A claimed message that has not settled yet.
+pub(super) struct Claim {
+    pub(super) message: ClaimedMessage,
+    pub(super) route: Arc<Route>,
+    /// Base URL and credential, granted just before admission.
+    pub(super) access: Access,
+    /// Deadline for starting to send.
+    pub(super) send_deadline: SendDeadline,
+    /// Monotonic time of the claim.
+    pub(super) claimed_at: Duration,
+    /// What the claim reports when it is dropped.
+    pub(super) result: ClaimResult,
+    pub(super) settlements: mpsc::Sender<Settlement>,
+    /// `None` once the step's successor has taken its place.
+    pub(super) permit: Option<InFlightPermit>,
+    pub(super) _drain_token: TaskTrackerToken,
+}
+
+impl Claim {
+    /// Sets the result that the claim reports if it is dropped.
+    pub(super) fn settle_on_drop(&mut self, result: ClaimResult) {
+        self.result = result;
+    }
+
+    /// Settles the claim with `result`.
+    pub(super) fn settle(mut self, result: ClaimResult) {
+        self.result = result;
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        send_settlement(&self.settlements, &self.message, self.result, self.permit.take());
+    }
+}
+
+/// Sends a settlement to the shard.
+///
+/// The permit travels with it. If it were released earlier, the shard could reuse it for the same destination before
+/// learning that the destination is failing.
+pub(super) fn send_settlement(
+    settlements: &mpsc::Sender<Settlement>,
+    message: &ClaimedMessage,
+    result: ClaimResult,
+    permit: Option<InFlightPermit>,
+) {
+    let settlement = Settlement { id: message.id, kind: message.kind, result, permit };
+    match settlements.try_send(settlement) {
+        // A closed channel means that the shard has stopped. Its next owner recovers the message from SQL.
+        Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => {}
+        Err(mpsc::error::TrySendError::Full(settlement)) => {
+            tracing::error!(message_id = %settlement.id, "settlement channel is full; dropping settlement");
+        }
+    }
+}
+
+/// Upper bound on the current time: a trusted clock reading, advanced by the monotonic clock.
+#[derive(Debug, Clone, Copy)]
+pub struct TimeUpperBound {
+    wall: Timestamp,
+    monotonic: Duration,
+}
+
+impl TimeUpperBound {
+    /// Creates a bound from the upper bound `wall` and the monotonic time at which it was read.
+    pub fn new(wall: Timestamp, monotonic: Duration) -> Self {
+        Self { wall, monotonic }
+    }
+
+    /// Returns the earliest monotonic time at which the wall clock may reach `at`, allowing for drift.
+    pub(super) fn to_monotonic(self, at: Timestamp) -> Duration {
+        let remaining = at.since(self.wall);
+        self.monotonic + (remaining - remaining / DRIFT_DIVISOR)
+    }
+
+    /// Returns the upper bound on the current time.
+    pub(super) fn now(self, clock: &dyn Clock) -> Timestamp {
+        self.wall + clock.monotonic().saturating_sub(self.monotonic)
+    }
+}

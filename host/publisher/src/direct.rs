@@ -1,0 +1,68 @@
+//! Sends the steps whose Publish Admission their run commits (STP-10). The attempt itself is the ordinary one.
+
+use std::sync::Arc;
+
+use forebay_core::model::ids::MessageId;
+use forebay_platform::env;
+use forebay_store::{DirectAttempt, Payload, ShardLease};
+
+use super::batch::Engine;
+use super::claim::{Claim, TimeUpperBound};
+use super::message::ClaimResult;
+
+/// The claims that one shard has made for a run's new steps. Dropping them releases them.
+pub struct ClaimedSteps {
+    pub(super) engine: Arc<Engine>,
+    pub(super) lease: ShardLease,
+    pub(super) latest: TimeUpperBound,
+    pub(super) claims: Vec<Claim>,
+}
+
+/// The right to send one step as soon as its run has committed the [admission](Self::admission).
+///
+/// Drop it only if the result of that commit stays unknown. The shard then recovers the step like any other attempt.
+pub struct StepPermit {
+    engine: Arc<Engine>,
+    lease: ShardLease,
+    latest: TimeUpperBound,
+    claim: Claim,
+    payload: Payload,
+}
+
+impl ClaimedSteps {
+    /// Obtains the credential and the rate limit's capacity for each claim, and releases those that get none.
+    pub fn into_permits(self, payload_of: impl Fn(MessageId) -> Payload) -> Vec<StepPermit> {
+        let Self { engine, lease, latest, claims } = self;
+        // While a tenant is connecting, its steps become messages. Their admission tells them apart.
+        let (granted, _postponed) = engine.refresh_routes(claims, |_| None);
+        let permit = |mut claim: Claim| {
+            claim.settle_on_drop(ClaimResult::Unrecorded);
+            StepPermit { engine: Arc::clone(&engine), lease, latest, payload: payload_of(claim.message.id), claim }
+        };
+        granted.into_iter().map(permit).collect()
+    }
+}
+
+impl StepPermit {
+    /// Returns the entry for [`Finish::admissions`](forebay_store::Finish::admissions).
+    pub fn admission(&self) -> (MessageId, ShardLease) {
+        (self.claim.message.id, self.lease)
+    }
+
+    /// Returns the attempt that this permits.
+    pub fn attempt(&self) -> DirectAttempt {
+        self.claim.message.direct().expect("the claim is that of a step")
+    }
+
+    /// Sends the step if it is among those that are durably `admitted`, and otherwise gives the permit back.
+    pub fn send_if_in(self, admitted: &[MessageId]) {
+        let Self { engine, lease, latest, claim, payload } = self;
+        if !admitted.contains(&claim.message.id) {
+            return claim.settle(ClaimResult::Recalled);
+        }
+        engine.direct_steps.increment(1);
+        engine.admission_wait.record(engine.env.clock.monotonic().saturating_sub(claim.claimed_at).as_secs_f64());
+        let attempt = Arc::clone(&engine).attempt(lease, claim, 1, Some(payload), latest);
+        env::spawn_on(&engine.runtime, "publish attempt", attempt);
+    }
+}

@@ -1,0 +1,325 @@
+//! The publisher: performs Publish Admission, calls the destination and records the Publish Outcome.
+//!
+//! Invariants:
+//! - A destination is called only after the admission is durable, and only while the shard's lease is valid.
+//! - Every admitted attempt gets a recorded outcome, or stays `publishing` until the shard's owner recovers it.
+//! - Every claim settles exactly once.
+//! - Every attempt uses a connection whose address was checked when it was dialled.
+//!
+//! Scheduling, fairness and lane limits belong to the timeline, which acquires a permit for each message before handing
+//! it over. The publisher reports failures and rate limit waits to the timeline, which suspends the lanes.
+
+pub mod blobs;
+pub mod destinations;
+pub mod objects;
+
+mod aborts;
+mod adapter;
+mod admission;
+mod answer;
+mod batch;
+mod claim;
+mod direct;
+mod message;
+mod outcomes;
+mod permits;
+mod routes;
+mod store_retry;
+
+mod attempt;
+mod attempt_result;
+mod download;
+mod http;
+mod request;
+mod send_deadline;
+mod sign;
+mod step;
+mod timer;
+mod upload;
+
+mod metrics;
+mod span;
+
+#[cfg(any(test, feature = "test-util"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;
+
+use std::sync::{Arc, OnceLock};
+
+use ::metrics::{counter, gauge, histogram};
+use aborts::Aborts;
+pub use adapter::check_secret;
+use adapter::{Adapter, HttpDestination};
+use admission::{AdmissionQueue, CLAIM_WAIT_MAX, SizeClass};
+pub use answer::{Answer, Place};
+use batch::Engine;
+use claim::Claim;
+pub use claim::{Settlement, TimeUpperBound};
+pub use direct::{ClaimedSteps, StepPermit};
+use forebay_core::lanes::InFlightLimits;
+use forebay_core::model::destination::{Destination, Destinations};
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_platform::env::{self, Env};
+use forebay_platform::outbound::{self, ClientOptions, Dialer, Guard, PoolLimits};
+use forebay_platform::rate_limited_log::RateLimitedLog;
+use forebay_platform::secrets::Secrets;
+use forebay_store::{ShardId, ShardLease, Store};
+use forebay_tenants::{Access, Tenants};
+use http::HttpAdapter;
+pub use message::{ClaimKind, ClaimResult, ClaimedMessage};
+pub use metrics::describe;
+use outcomes::OutcomeRecorder;
+pub use permits::{InFlightPermit, PermitPool, ShardPermits};
+use routes::Routes;
+pub use send_deadline::SendDeadline;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+use tokio_util::task::TaskTracker;
+
+use crate::blobs::Blobs;
+
+/// Configuration of a [`Publisher`].
+#[derive(Debug, Clone)]
+pub struct PublishOptions {
+    /// Number of messages between claim and outcome that the tenants share, across all shards.
+    pub in_flight_max: usize,
+    /// The same for the total size of their bodies and headers, in bytes.
+    pub in_flight_bytes_max: u64,
+    /// Settings for connections to destinations.
+    pub outbound: ClientOptions,
+    /// Replaces `outbound.allow_networks` for tenants' own destinations, and for the `hosts` of packs.
+    pub tenant_networks: Vec<String>,
+    /// Maximum number of idle connections to tenants' own destinations.
+    pub tenant_connections_max: usize,
+    /// Where large responses go. With `None`, every pack behaves as if its `limits.blob_mib` were 0.
+    pub blobs: Option<Arc<Blobs>>,
+}
+
+/// Current resource usage of the publisher.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PublishLoad {
+    /// Number of open connections to destinations.
+    pub channels: usize,
+    /// Maximum number of connections needed. See [`channels_max`].
+    pub channels_max: usize,
+    /// Number of finished attempts waiting to be recorded.
+    pub outcomes_waiting: usize,
+}
+
+/// Cloneable handle to the publisher.
+#[derive(Clone)]
+pub struct Publisher {
+    engine: Arc<Engine>,
+    permit_pool: PermitPool,
+    http: Arc<HttpAdapter>,
+    /// Has its own guard, and its own connections, which are only checked when they are dialled.
+    tenant_http: Arc<HttpAdapter>,
+    in_flight_max: usize,
+    tenant_connections_max: usize,
+    unsettled: TaskTracker,
+}
+
+impl Publisher {
+    /// Starts a publisher on the current tokio runtime.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an allowed network or the CA file is invalid.
+    pub fn start(
+        options: PublishOptions,
+        destinations: &Destinations,
+        store: Store,
+        secrets: Secrets,
+        tenants: Tenants,
+        env: Env,
+    ) -> Result<Self, String> {
+        Self::with_adapter(options, destinations, store, env, move |http, destination| {
+            Box::new(HttpDestination { http, secrets: secrets.clone(), tenants: tenants.clone(), destination })
+        })
+    }
+
+    fn with_adapter(
+        options: PublishOptions,
+        destinations: &Destinations,
+        store: Store,
+        env: Env,
+        adapter: impl Fn(Arc<HttpAdapter>, Arc<Destination>) -> Box<dyn Adapter> + Send + Sync + 'static,
+    ) -> Result<Self, String> {
+        let ClientOptions { allow_networks, ca_file, deny_addresses, pool, proxy } = &options.outbound;
+        let tls = outbound::client_config("publish.ca_file", ca_file.as_deref())?;
+        let client = |networks: &[String]| -> Result<_, String> {
+            let guard = Guard::new(networks, deny_addresses)?;
+            let dialer = Dialer::new(guard, proxy.clone());
+            Ok(HttpAdapter::new(dialer, tls.clone(), *pool, env.clone()).with_blobs(options.blobs.clone()))
+        };
+        let owned = Arc::new(client(&options.tenant_networks)?.with_connections_max(options.tenant_connections_max));
+        let shared = Arc::new(client(allow_networks)?.with_outside(Arc::clone(&owned)));
+        let http = Arc::clone(&shared);
+        let tenant_http = Arc::clone(&owned);
+        let make_adapter = move |destination: &Arc<Destination>| {
+            adapter(Arc::clone(if destination.name.is_owned() { &owned } else { &shared }), Arc::clone(destination))
+        };
+        let routes = Routes::new(destinations, Box::new(make_adapter));
+        let in_flight_limits = InFlightLimits { messages: options.in_flight_max, bytes: options.in_flight_bytes_max };
+        set_partitions(&store, destinations);
+        Ok(Self {
+            permit_pool: PermitPool::new(in_flight_limits, Arc::clone(&env.clock), gauge!(metrics::IN_FLIGHT)),
+            engine: Arc::new(Engine {
+                aborts: Aborts::new(store.clone()),
+                outcomes: OutcomeRecorder::new(store.clone()),
+                store,
+                env,
+                admission_queues: SizeClass::ALL.map(|_| AdmissionQueue::new()),
+                admission_wait: histogram!(metrics::ADMISSION_WAIT),
+                routes,
+                runs: OnceLock::new(),
+                runtime: Handle::current(),
+                direct_steps: counter!(metrics::DIRECT_STEPS),
+                failure_log: RateLimitedLog::default(),
+            }),
+            http,
+            tenant_http,
+            in_flight_max: in_flight_limits.messages,
+            tenant_connections_max: options.tenant_connections_max,
+            unsettled: TaskTracker::new(),
+        })
+    }
+
+    /// Replaces the set of destinations. Attempts in progress keep their old settings.
+    pub fn set_destinations(&self, destinations: &Destinations) {
+        set_partitions(&self.engine.store, destinations);
+        self.engine.routes.set_destinations(destinations);
+    }
+
+    /// Checks a URL against the address guard, without resolving DNS names.
+    pub fn check(&self, url: &::http::Uri) -> Result<(), String> {
+        self.http.dialer.check(url).map_err(|error| error.explain())
+    }
+
+    /// Like [`Publisher::check`], for a URL that a tenant has chosen.
+    pub fn check_for_tenant(&self, url: &::http::Uri) -> Result<(), String> {
+        self.tenant_http.dialer.check(url).map_err(|error| error.explain())
+    }
+
+    /// Returns a shard's handle for acquiring permits. A shard must have only one handle at a time.
+    pub fn shard_permits(&self, shard: ShardId, weight: u32) -> ShardPermits {
+        self.permit_pool.register(shard, weight)
+    }
+
+    /// Admits and publishes a batch in the background.
+    ///
+    /// Each message settles exactly once on `settlements`, which must have capacity for all of the shard's claims.
+    /// `latest` is the trusted time at which the batch was claimed. No request starts after `send_deadline`.
+    ///
+    /// Messages to an unknown destination settle as [`ClaimResult::Recalled`].
+    pub fn publish(
+        &self,
+        lease: ShardLease,
+        send_deadline: SendDeadline,
+        batch: Vec<(ClaimedMessage, InFlightPermit)>,
+        latest: TimeUpperBound,
+        settlements: mpsc::Sender<Settlement>,
+    ) {
+        let mut claims = SizeClass::ALL.map(|_| Vec::new());
+        for claim in self.open_claims(batch, &send_deadline, &settlements) {
+            claims[SizeClass::of(claim.message.bytes as usize) as usize].push(claim);
+        }
+        for (class, claims) in SizeClass::ALL.into_iter().zip(claims).filter(|(_, claims)| !claims.is_empty()) {
+            self.engine.admission_queues[class as usize].push(lease, latest, claims);
+            env::spawn_on(&self.engine.runtime, "publish batch", Arc::clone(&self.engine).publish(class));
+        }
+    }
+
+    /// Like [`Publisher::publish`], for steps that are not stored yet, and whose run records their admission.
+    pub fn hold_steps(
+        &self,
+        lease: ShardLease,
+        send_deadline: &SendDeadline,
+        steps: Vec<(ClaimedMessage, InFlightPermit)>,
+        latest: TimeUpperBound,
+        settlements: &mpsc::Sender<Settlement>,
+    ) -> ClaimedSteps {
+        let mut claims = self.open_claims(steps, send_deadline, settlements);
+        claims.iter_mut().for_each(|claim| claim.settle_on_drop(ClaimResult::Recalled));
+        ClaimedSteps { engine: Arc::clone(&self.engine), lease, latest, claims }
+    }
+
+    /// Takes over the messages whose destinations are known, and recalls the others.
+    fn open_claims(
+        &self,
+        batch: Vec<(ClaimedMessage, InFlightPermit)>,
+        send_deadline: &SendDeadline,
+        settlements: &mpsc::Sender<Settlement>,
+    ) -> Vec<Claim> {
+        let now = self.engine.env.clock.monotonic();
+        let open = |(message, permit): (ClaimedMessage, InFlightPermit)| {
+            let Some(route) = self.engine.routes.get(&message.destination) else {
+                claim::send_settlement(settlements, &message, ClaimResult::Recalled, Some(permit));
+                return None;
+            };
+            Some(Claim {
+                message,
+                route,
+                access: Access::default(),
+                send_deadline: send_deadline.clone(),
+                claimed_at: now,
+                result: ClaimResult::NotAdmitted,
+                settlements: settlements.clone(),
+                permit: Some(permit),
+                _drain_token: self.unsettled.token(),
+            })
+        };
+        batch.into_iter().filter_map(open).collect()
+    }
+
+    /// Offers each response to a step to `runs` before recording it. That must not block. Only the first call counts.
+    pub fn offer_answers_to(&self, runs: impl Fn(Answer) + Send + Sync + 'static) {
+        _ = self.engine.runs.set(Box::new(runs));
+    }
+
+    /// Recalls the queued claims of `lease` that match `predicate`. Their messages are unchanged and lose no attempt.
+    pub fn recall(&self, lease: ShardLease, predicate: impl Fn(&ClaimedMessage) -> bool) {
+        for queue in &self.engine.admission_queues {
+            queue.recall(lease, |message, _| predicate(message));
+        }
+    }
+
+    /// Recalls the claims of `lease` that have waited too long for admission.
+    pub fn recall_timed_out(&self, lease: ShardLease) {
+        let now = self.engine.env.clock.monotonic();
+        for queue in &self.engine.admission_queues {
+            queue.recall(lease, |_, claimed_at| now.saturating_sub(claimed_at) > CLAIM_WAIT_MAX);
+        }
+    }
+
+    /// Returns the local configuration problem that prevents `tenant` from sending to `destination`, if any.
+    pub fn config_error(&self, tenant: &TenantName, destination: &DestinationName) -> Option<String> {
+        self.engine.routes.get(destination)?.adapter.config_error(tenant)
+    }
+
+    /// Returns the current resource usage.
+    pub fn load(&self) -> PublishLoad {
+        let outcomes_waiting = self.engine.outcomes.pending();
+        // Tenants can fill their pool with connections to former URLs, however few destinations they have now.
+        let channels_max =
+            channels_max(self.in_flight_max, self.engine.routes.shared_count()) + self.tenant_connections_max;
+        let channels = self.http.dialer.channels().open() + self.tenant_http.dialer.channels().open();
+        PublishLoad { channels, channels_max, outcomes_waiting }
+    }
+
+    /// Waits until all claims have settled.
+    pub async fn drain(&self) {
+        self.unsettled.close();
+        self.unsettled.wait().await;
+    }
+}
+
+fn set_partitions(store: &Store, destinations: &Destinations) {
+    store.set_partitions(destinations.shared().map(|destination| (destination.name.clone(), destination.partitions)));
+}
+
+/// Returns the maximum number of outbound connections: one per in-flight message, plus each destination's idle pool.
+pub fn channels_max(in_flight_max: usize, destinations: usize) -> usize {
+    in_flight_max.saturating_add(destinations.saturating_mul(PoolLimits::DEFAULT.idle_connections_max))
+}

@@ -1,0 +1,113 @@
+//! The object store, which holds checkpoints and blobs: a directory or an S3-compatible bucket.
+
+mod client;
+#[cfg(any(test, feature = "test-util"))]
+pub mod fake_s3;
+
+use std::fmt::Display;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forebay_platform::env;
+use forebay_platform::secrets::Secret;
+use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::local::LocalFileSystem;
+use object_store::prefix::PrefixStore;
+use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload};
+use tokio::time::timeout_at;
+
+use self::client::Client;
+
+/// Timeout for the requests of a health check.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A place in an object store.
+#[derive(Debug, Clone)]
+pub enum ObjectLocation {
+    /// A directory, created if missing. Other hosts can use its objects only if it is on shared storage.
+    Directory(PathBuf),
+    /// An S3-compatible bucket.
+    S3(S3Location),
+}
+
+/// Connection settings for an S3-compatible bucket.
+#[derive(Debug, Clone)]
+pub struct S3Location {
+    /// Bucket name.
+    pub bucket: String,
+    /// Object key prefix. May be empty, and may begin or end with a slash.
+    pub prefix: String,
+    /// Bucket region.
+    pub region: String,
+    /// Endpoint URL (`https://host:port`), or `None` for AWS.
+    pub endpoint: Option<String>,
+    /// Access key id.
+    pub access_key_id: String,
+    /// Secret access key.
+    pub secret_access_key: Secret,
+    /// CA certificates to trust in addition to the public roots.
+    pub ca_file: Option<PathBuf>,
+}
+
+impl S3Location {
+    /// Checks that objects can be listed, written and deleted. The error is a message for the operator.
+    pub async fn check(self) -> Result<(), String> {
+        let objects = self.open()?;
+        let probe = "doctor".into();
+        limit(async {
+            objects.list_with_delimiter(None).await.map_err(|error| format!("failed to list: {error}"))?;
+            objects.put(&probe, PutPayload::new()).await.map_err(|error| format!("failed to write: {error}"))?;
+            objects.delete(&probe).await.map_err(|error| format!("failed to delete: {error}"))
+        })
+        .await
+    }
+
+    /// Opens the bucket. The paths of objects are relative to its prefix.
+    pub fn open(&self) -> Result<PrefixStore<AmazonS3>, String> {
+        let secret = std::str::from_utf8(self.secret_access_key.expose());
+        let secret = secret.map_err(|_| "secret access key is not valid UTF-8".to_owned())?;
+        let mut builder = AmazonS3Builder::new()
+            .with_bucket_name(&self.bucket)
+            .with_region(&self.region)
+            .with_access_key_id(&self.access_key_id)
+            .with_secret_access_key(secret)
+            .with_http_connector(Client::new(self.ca_file.as_deref())?);
+        if let Some(endpoint) = &self.endpoint {
+            builder = builder.with_endpoint(endpoint).with_allow_http(endpoint.starts_with("http://"));
+        }
+        Ok(PrefixStore::new(builder.build().map_err(|error| error.to_string())?, self.prefix.as_str()))
+    }
+}
+
+impl ObjectLocation {
+    /// Returns the subdirectory or key prefix `name`.
+    #[must_use]
+    pub fn join(&self, name: &str) -> Self {
+        match self {
+            Self::Directory(path) => Self::Directory(path.join(name)),
+            Self::S3(bucket) => Self::S3(S3Location { prefix: format!("{}/{name}", bucket.prefix), ..bucket.clone() }),
+        }
+    }
+
+    /// Opens the location. The paths of objects are relative to it.
+    pub fn open(&self) -> Result<Arc<dyn ObjectStore>, String> {
+        match self {
+            Self::Directory(path) => {
+                let with_path = |error: &dyn Display| format!("{}: {error}", path.display());
+                std::fs::create_dir_all(path).map_err(|error| with_path(&error))?;
+                let file_system = LocalFileSystem::new_with_prefix(path).map_err(|error| with_path(&error))?;
+                Ok(Arc::new(file_system.with_automatic_cleanup(true).with_fsync(true)))
+            }
+            Self::S3(bucket) => Ok(Arc::new(bucket.open()?)),
+        }
+    }
+}
+
+/// Runs the requests of a health check with a timeout. The error is a message for the operator.
+pub async fn limit<T, E: Display>(operation: impl Future<Output = Result<T, E>>) -> Result<T, String> {
+    match timeout_at(env::deadline(CHECK_TIMEOUT), env::threaded(operation)).await {
+        Ok(result) => result.map_err(|error| error.to_string()),
+        Err(_) => Err(format!("no response within {} s", CHECK_TIMEOUT.as_secs())),
+    }
+}

@@ -1,0 +1,155 @@
+//! Shares the host's [`PermitAllocator`] between shard threads, and wakes shards that should poll it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use forebay_core::lanes::{InFlightLimits, PermitAllocator, StreamId, StreamSpec};
+use forebay_platform::env::Clock;
+use forebay_store::ShardId;
+use metrics::Gauge;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+/// The in-flight permits of a host. Clones share the pool.
+#[derive(Clone)]
+pub struct PermitPool(Arc<Shared>);
+
+struct Shared {
+    state: Mutex<State>,
+    clock: Arc<dyn Clock>,
+    in_flight: Gauge,
+}
+
+struct State {
+    allocator: PermitAllocator<ShardId>,
+    wakers: BTreeMap<ShardId, Arc<Notify>>,
+    /// Whether the shards were woken since the last poll, so that a batch of releases wakes them only once.
+    is_poll_requested: bool,
+}
+
+impl State {
+    fn request_poll(&mut self) {
+        if !std::mem::replace(&mut self.is_poll_requested, true) {
+            self.wakers.values().for_each(|waker| waker.notify_one());
+        }
+    }
+}
+
+impl PermitPool {
+    /// Creates a pool with all permits available. Panics if either limit is zero.
+    pub fn new(limits: InFlightLimits, clock: Arc<dyn Clock>, in_flight: Gauge) -> Self {
+        let state =
+            State { allocator: PermitAllocator::new(limits), wakers: BTreeMap::new(), is_poll_requested: false };
+        Self(Arc::new(Shared { state: Mutex::new(state), clock, in_flight }))
+    }
+
+    /// Registers a shard and returns its handle. A shard must have only one handle at a time.
+    pub fn register(&self, shard: ShardId, weight: u32) -> ShardPermits {
+        let waker = Arc::clone(self.0.state.lock().wakers.entry(shard).or_default());
+        ShardPermits { shared: Arc::clone(&self.0), shard, weight, waker }
+    }
+
+    #[cfg(test)]
+    pub(super) fn in_flight(&self) -> usize {
+        self.0.state.lock().allocator.in_flight()
+    }
+}
+
+/// A shard's handle to the [`PermitPool`].
+pub struct ShardPermits {
+    shared: Arc<Shared>,
+    shard: ShardId,
+    weight: u32,
+    waker: Arc<Notify>,
+}
+
+impl ShardPermits {
+    /// Registers a stream of this shard, or updates its weights.
+    pub fn register(&self, spec: &StreamSpec) -> StreamId {
+        self.shared.state.lock().allocator.register(self.shard, self.weight, spec)
+    }
+
+    /// Frees a stream of this shard, whose id must not be used again.
+    pub fn unregister(&self, spec: &StreamSpec) {
+        self.shared.state.lock().allocator.unregister(self.shard, spec);
+    }
+
+    /// Returns the number of streams that are registered.
+    #[cfg(any(test, feature = "test-util"))]
+    pub fn stream_count(&self) -> usize {
+        self.shared.state.lock().allocator.stream_count()
+    }
+
+    /// Sets the number of permits that the tenants of this shard share.
+    pub fn set_limit(&self, messages: usize) {
+        self.shared.state.lock().allocator.set_shard_limit(self.shard, messages);
+    }
+
+    /// Acquires a permit or queues for one. See [`PermitAllocator::try_acquire`].
+    pub fn try_acquire(&self, stream: StreamId, bytes: u32, backlog: usize) -> Option<InFlightPermit> {
+        let is_acquired = self.shared.state.lock().allocator.try_acquire(stream, bytes, backlog);
+        is_acquired.then(|| {
+            self.shared.in_flight.increment(1);
+            InFlightPermit { shared: Arc::clone(&self.shared), stream, bytes }
+        })
+    }
+
+    /// Drops the requests of the `cancelled` streams, hands out free permits, and returns those that should retry.
+    pub fn poll(&self, cancelled: &[StreamId]) -> Vec<StreamId> {
+        let now = self.shared.clock.monotonic();
+        let mut state = self.shared.state.lock();
+        state.is_poll_requested = false;
+        cancelled.iter().for_each(|stream| state.allocator.cancel(*stream));
+        let ready = state.allocator.poll(self.shard, now);
+        state.allocator.ready_shards().for_each(|shard| state.wakers[&shard].notify_one());
+        ready
+    }
+
+    /// Drops all requests of a shard that has stopped claiming. Acquired permits stay valid.
+    pub fn cancel_waits(&self) {
+        let mut state = self.shared.state.lock();
+        state.allocator.cancel_shard(self.shard);
+        state.request_poll();
+    }
+
+    /// Returns `true` if a tenant waits for permits on this shard.
+    pub fn is_saturated(&self) -> bool {
+        self.shared.state.lock().allocator.is_saturated(self.shard)
+    }
+
+    /// Waits until it is worth calling [`Self::poll`].
+    pub async fn notified(&self) {
+        self.waker.notified().await;
+    }
+}
+
+impl Drop for ShardPermits {
+    fn drop(&mut self) {
+        let mut state = self.shared.state.lock();
+        state.allocator.unregister_shard(self.shard);
+        state.request_poll();
+    }
+}
+
+/// Capacity for one message from claim to outcome. Released on drop.
+pub struct InFlightPermit {
+    shared: Arc<Shared>,
+    stream: StreamId,
+    bytes: u32,
+}
+
+impl std::fmt::Debug for InFlightPermit {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("InFlightPermit").field("bytes", &self.bytes).finish_non_exhaustive()
+    }
+}
+
+impl Drop for InFlightPermit {
+    fn drop(&mut self) {
+        self.shared.in_flight.decrement(1);
+        let mut state = self.shared.state.lock();
+        if state.allocator.release(self.stream, self.bytes) {
+            state.request_poll();
+        }
+    }
+}

@@ -1,0 +1,603 @@
+//! Tracks messages that have been handed to the publisher.
+//!
+//! Claiming acquires a lane permit and an in-flight permit, and moves the message from its queue to the in-flight set.
+//! It is reversible and does not count as an attempt. If no permit is available, the message stays queued and its lane
+//! keeps its turn.
+//!
+//! A claim is *active* until the publisher settles it, regardless of feed updates. It is *unresolved* if it settled
+//! without a known outcome. It is *superseded* once the feed delivers a newer row for the message, in which case its
+//! settlement no longer affects the message's index entry. A [`direct`] claim has no index entry at all.
+
+mod direct;
+
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
+
+use forebay_core::lanes::{AttemptHealth, Offer, Permit, Turn, message_cost};
+use forebay_core::model::ids::MessageId;
+use forebay_core::model::message::{AfterAttempt, MessageEntry, MessageState};
+use forebay_core::model::time::Timestamp;
+use forebay_tenants::Hold;
+
+use super::clock::Interval;
+use super::database::IndexError;
+use super::index::{Index, IndexBatch};
+use super::keys::{ClaimKey, LaneNumber};
+use super::schedule::{self, Choice, Schedule};
+use super::values::{self, Entry};
+use forebay_publisher::{ClaimKind, ClaimResult, ClaimedMessage, InFlightPermit, Settlement, ShardPermits};
+
+/// Tenants' guarantees can overdraw a shard's claim limit. Its claims never exceed this multiple of the limit.
+pub(super) const OVERDRAFT_MAX: usize = 4;
+/// Cap on the backoff that a destination can request.
+const LANE_BACKOFF_MAX: Duration = Duration::from_secs(3_600);
+/// Backoff after `410 Gone`. Long enough for the shard to observe the paused gate.
+const GONE_BACKOFF: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+struct Claim {
+    entry: Entry,
+    /// Epoch of the owner that made the claim.
+    epoch: u64,
+    superseded: bool,
+    /// Claim time. Inherited claims use the message's eligibility time instead.
+    claimed_at: Timestamp,
+    state: ClaimState,
+}
+
+#[derive(Debug)]
+enum ClaimState {
+    /// The publisher has not settled the claim. It has its lane permit, unless the next step has taken its place.
+    Active(Option<Permit>),
+    /// The claim settled without a known outcome.
+    Unresolved,
+}
+
+/// The claim of a step that has no message. It is active for as long as it exists.
+#[derive(Debug)]
+struct DirectClaim {
+    lane: LaneNumber,
+    /// `None` once the run's next step has taken its place.
+    permit: Option<Permit>,
+}
+
+#[derive(Debug)]
+enum NewClaim {
+    Queued(Claim),
+    Direct(DirectClaim),
+}
+
+impl Claim {
+    fn new(entry: Entry, epoch: u64, claimed_at: Timestamp, state: ClaimState) -> Self {
+        Self { entry, epoch, superseded: false, claimed_at, state }
+    }
+
+    fn is_active(&self) -> bool {
+        matches!(self.state, ClaimState::Active(_))
+    }
+}
+
+/// The bounded set of a shard's outstanding claims.
+pub(super) struct Claims {
+    claims: HashMap<ClaimKey, Claim>,
+    direct: HashMap<MessageId, DirectClaim>,
+    /// Number of unresolved claims.
+    unresolved: usize,
+    /// Last key returned by `next_unresolved`.
+    resolve_cursor: Option<ClaimKey>,
+    /// Bound on all claims, including the overdraft.
+    max: usize,
+    /// Number of active claims that the tenants currently share.
+    limit: usize,
+}
+
+/// A claim that has not been committed to the index yet.
+///
+/// It already holds its permits. If the commit fails, they are released when the session ends.
+#[derive(Debug)]
+pub(super) struct PendingClaim {
+    pub message: ClaimedMessage,
+    in_flight_permit: InFlightPermit,
+    claim: NewClaim,
+    /// The time at which the message became eligible.
+    pub eligible_at: Timestamp,
+    /// How long the lane waited for service. Zero except for the first message of a visit.
+    pub service_gap: Duration,
+}
+
+/// Action to take on a message's index entry when its claim finishes.
+#[derive(Debug, Clone, Copy)]
+enum Disposition {
+    /// Remove the entry. If the message is still live, the feed adds it again.
+    Remove,
+    /// Requeue the message, which was not attempted.
+    RequeueAt(Timestamp),
+    /// Requeue the message after a failed attempt.
+    RetryAt(Timestamp),
+    /// Keep the entry only until the message expires.
+    AwaitExpiry,
+    /// The outcome is uncertain and an operator must resolve it.
+    Uncertain,
+}
+
+impl From<AfterAttempt> for Disposition {
+    fn from(after: AfterAttempt) -> Self {
+        match after {
+            AfterAttempt::RetryAt(at) => Disposition::RetryAt(at),
+            AfterAttempt::Uncertain => Disposition::Uncertain,
+            AfterAttempt::Published | AfterAttempt::HandedOff | AfterAttempt::Dead | AfterAttempt::Expired => {
+                Disposition::Remove
+            }
+        }
+    }
+}
+
+/// Shard-level effects of a batch of settlements.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(super) struct SettlementSummary {
+    /// Another host owns the shard.
+    pub fenced: bool,
+    /// The store failed to admit a message.
+    pub admission_failed: bool,
+    /// A message changed after it was claimed, so its row must be reread.
+    pub has_stale: bool,
+    /// A direct attempt may have been left without an outcome.
+    pub has_orphan: bool,
+}
+
+impl Claims {
+    pub(super) fn new(max: usize) -> Self {
+        Self {
+            claims: HashMap::new(),
+            direct: HashMap::new(),
+            unresolved: 0,
+            resolve_cursor: None,
+            max: max * OVERDRAFT_MAX,
+            limit: max,
+        }
+    }
+
+    /// Returns the number of claims that the publisher has not settled yet.
+    pub(super) fn active_count(&self) -> usize {
+        self.len() - self.unresolved
+    }
+
+    /// Returns the number of claims that settled without a known outcome.
+    pub(super) fn unresolved(&self) -> usize {
+        self.unresolved
+    }
+
+    /// Returns the claim time of the oldest unresolved claim.
+    pub(super) fn oldest_unresolved(&self) -> Option<Timestamp> {
+        if self.unresolved == 0 {
+            return None;
+        }
+        self.claims.values().filter(|claim| !claim.is_active()).map(|claim| claim.claimed_at).min()
+    }
+
+    /// Returns the message and the lane of each active claim.
+    pub(super) fn active(&self) -> HashSet<(MessageId, LaneNumber)> {
+        let queued = self.claims.values().filter(|claim| claim.is_active());
+        let direct = self.direct.iter().map(|(id, claim)| (*id, claim.lane));
+        queued.map(|claim| (claim.entry.id, claim.entry.lane)).chain(direct).collect()
+    }
+
+    /// Returns `true` if the step with this ID has a direct claim.
+    pub(super) fn has_direct(&self, id: MessageId) -> bool {
+        self.direct.contains_key(&id)
+    }
+
+    /// Returns `true` if the claim is active or unresolved.
+    pub(super) fn contains(&self, key: &ClaimKey) -> bool {
+        self.claims.contains_key(key)
+    }
+
+    /// Returns the number of active and unresolved claims.
+    pub(super) fn len(&self) -> usize {
+        self.claims.len() + self.direct.len()
+    }
+
+    /// Sets the number of active claims that the tenants share. The permit allocator enforces it.
+    pub(super) fn set_limit(&mut self, limit: usize) {
+        self.limit = limit;
+    }
+
+    /// Returns `true` if another claim fits on top of `pending` uncommitted ones.
+    pub(super) fn has_capacity(&self, pending: usize) -> bool {
+        self.limit > 0 && self.len() + pending < self.max
+    }
+
+    /// Loads the claims that previous owners left in the index, as unresolved. Their lanes must be registered.
+    pub(super) fn inherit(&mut self, index: &mut Index, schedule: &mut Schedule) -> Result<(), IndexError> {
+        let in_flight = index.in_flight()?;
+        let mut batch = index.begin();
+        for (epoch, key) in in_flight {
+            match batch.entry(key.id)? {
+                Some(entry) if entry.claim_key() == key => {
+                    batch.mark_dirty(entry.lane);
+                    self.insert_unresolved(schedule, entry, epoch);
+                }
+                // A superseded claim was never admitted, so there is nothing to resolve.
+                Some(_) | None => batch.delete_claim(epoch, key),
+            }
+        }
+        batch.commit()
+    }
+
+    /// Creates an unresolved claim for a queued or expiring message that turned out to be admitted.
+    ///
+    /// This happens when an admission commits but its response is lost.
+    pub(super) fn adopt_admitted(
+        &mut self,
+        batch: &mut IndexBatch<'_>,
+        schedule: &mut Schedule,
+        entry: &Entry,
+    ) -> Result<(), IndexError> {
+        batch.adopt_admitted(entry)?;
+        self.insert_unresolved(schedule, Entry { state: values::EntryState::Queued, ..*entry }, batch.epoch());
+        Ok(())
+    }
+
+    fn insert_unresolved(&mut self, schedule: &mut Schedule, entry: Entry, epoch: u64) {
+        schedule.inherit(entry.lane);
+        let claim = Claim::new(entry, epoch, entry.eligible_at, ClaimState::Unresolved);
+        self.claims.insert(entry.claim_key(), claim);
+        self.unresolved += 1;
+    }
+
+    /// Applies a feed row idempotently. `lane` is `None` if the message does not belong in a queue.
+    ///
+    /// A row that is `publishing` without a claim becomes an unresolved one, because the feed will not deliver the
+    /// attempt's outcome. A host that has not noticed the loss of its lease reads such rows (TL-13).
+    pub(super) fn apply(
+        &mut self,
+        batch: &mut IndexBatch<'_>,
+        schedule: &mut Schedule,
+        row: &MessageEntry,
+        lane: Option<LaneNumber>,
+    ) -> Result<(), IndexError> {
+        if let Some(existing) = batch.entry(row.id)? {
+            let key = existing.claim_key();
+            let claim = self.claims.get_mut(&key);
+            // A command can reach the feed after the admission that followed it. That attempt's outcome is newer.
+            let is_own_attempt = row.state == MessageState::Publishing && row.generation == existing.generation;
+            if existing.seq > row.seq || (claim.is_some() && (existing.seq == row.seq || is_own_attempt)) {
+                return Ok(());
+            }
+            match claim {
+                Some(claim) if claim.is_active() => {
+                    claim.superseded = true;
+                    batch.delete_entry(row.id);
+                }
+                // The newer row resolves the unresolved claim.
+                Some(_) => self.finish(batch, schedule, key, Disposition::Remove),
+                None => batch.remove(&existing)?,
+            }
+        }
+        if let Some(lane) = lane
+            && let Some(entry) = Entry::from_row(row, lane, &batch.lane(lane).name)
+        {
+            if row.state != MessageState::Publishing {
+                batch.schedule(&entry);
+            } else if !self.contains(&entry.claim_key()) {
+                batch.insert_claimed(&entry);
+                self.insert_unresolved(schedule, entry, batch.epoch());
+            }
+        }
+        Ok(())
+    }
+
+    /// Activates claims that have been committed to the index, and returns their messages for publishing.
+    pub(super) fn activate(&mut self, pending: Vec<PendingClaim>) -> Vec<(ClaimedMessage, InFlightPermit)> {
+        let mut messages = Vec::with_capacity(pending.len());
+        for PendingClaim { message, in_flight_permit, claim, .. } in pending {
+            let is_new = match claim {
+                NewClaim::Queued(claim) => self.claims.insert(claim.entry.claim_key(), claim).is_none(),
+                NewClaim::Direct(claim) => self.direct.insert(message.id, claim).is_none(),
+            };
+            assert!(is_new, "duplicate claim for the same message version");
+            messages.push((message, in_flight_permit));
+        }
+        messages
+    }
+
+    /// Applies settlements from the publisher and releases their lane permits.
+    pub(super) fn settle(
+        &mut self,
+        batch: &mut IndexBatch<'_>,
+        schedule: &mut Schedule,
+        settlements: &[Settlement],
+        now: Timestamp,
+    ) -> SettlementSummary {
+        let mut summary = SettlementSummary::default();
+        for &Settlement { id, kind, result, .. } in settlements {
+            let settled = match kind {
+                ClaimKind::Queued { generation, seq } => {
+                    self.settle_queued(batch, schedule, ClaimKey { id, generation, seq }, (result, now), &mut summary)
+                }
+                ClaimKind::Direct { .. } => self
+                    .direct
+                    .remove(&id)
+                    .inspect(|claim| {
+                        summary.has_orphan |= result == ClaimResult::Unrecorded;
+                        schedule.finish_claim(claim.lane);
+                    })
+                    .map(|claim| (claim.lane, claim.permit)),
+            };
+            let Some((lane, permit)) = settled else {
+                tracing::error!(message_id = %id, "claim settled twice");
+                continue;
+            };
+            if let Some(permit) = permit {
+                schedule.settle(lane, permit, attempt_health(&result), now);
+            }
+            pace_lane(schedule, lane, result, now);
+            batch.mark_dirty(lane);
+        }
+        summary
+    }
+
+    /// Ends the claim of a message, or leaves it unresolved. Returns its lane and its permit, unless it does not exist.
+    fn settle_queued(
+        &mut self,
+        batch: &mut IndexBatch<'_>,
+        schedule: &mut Schedule,
+        key: ClaimKey,
+        (result, now): (ClaimResult, Timestamp),
+        summary: &mut SettlementSummary,
+    ) -> Option<(LaneNumber, Option<Permit>)> {
+        let claim = self.claims.get_mut(&key)?;
+        let Claim { entry, superseded, .. } = *claim;
+        let ClaimState::Active(permit) = std::mem::replace(&mut claim.state, ClaimState::Unresolved) else {
+            return None;
+        };
+        self.unresolved += 1;
+        let disposition = match result {
+            // A newer row has been applied, so there is nothing to resolve.
+            ClaimResult::Unrecorded | ClaimResult::Stale if superseded => Disposition::Remove,
+            // Usually the feed will deliver the new state. But the row may also be `publishing`, if an admission
+            // committed and its response was lost, so the claim has to be resolved against the store.
+            ClaimResult::Unrecorded | ClaimResult::Stale => {
+                summary.has_stale |= result == ClaimResult::Stale;
+                return Some((entry.lane, permit));
+            }
+            ClaimResult::Outcome { after, .. } => Disposition::from(after),
+            ClaimResult::NotAdmitted | ClaimResult::Recalled | ClaimResult::Fenced | ClaimResult::Held(_) => {
+                summary.admission_failed |= result == ClaimResult::NotAdmitted;
+                summary.fenced |= result == ClaimResult::Fenced;
+                Disposition::RequeueAt(entry.eligible_at)
+            }
+            ClaimResult::Postponed => Disposition::RequeueAt(now + Hold::CONNECTING_WAIT),
+            ClaimResult::MaybeExpired => Disposition::AwaitExpiry,
+        };
+        self.finish(batch, schedule, key, disposition);
+        Some((entry.lane, permit))
+    }
+
+    /// Returns up to `rows_max` unresolved claims, round-robin so that stuck claims cannot starve the others.
+    pub(super) fn next_unresolved(&mut self, rows_max: usize) -> Vec<ClaimKey> {
+        let unresolved = self.claims.iter().filter(|(_, claim)| !claim.is_active());
+        let mut keys: Vec<ClaimKey> = unresolved.map(|(key, _)| *key).collect();
+        keys.sort_unstable();
+        let start = keys.partition_point(|key| Some(*key) <= self.resolve_cursor);
+        keys.rotate_left(start);
+        keys.truncate(rows_max);
+        self.resolve_cursor = keys.last().copied();
+        keys
+    }
+
+    /// Finishes unresolved claims according to the current rows of their messages.
+    pub(super) fn resolve(
+        &mut self,
+        batch: &mut IndexBatch<'_>,
+        schedule: &mut Schedule,
+        keys: &[ClaimKey],
+        rows: &[MessageEntry],
+    ) {
+        let rows: HashMap<_, _> = rows.iter().map(|row| (row.id, row)).collect();
+        for key in keys {
+            let Some(claim) = self.claims.get(key) else { continue };
+            let disposition = match rows.get(&key.id) {
+                Some(row) if row.generation == key.generation => match row.state {
+                    // The outcome is still unrecorded. Try again later.
+                    MessageState::Publishing => continue,
+                    MessageState::Scheduled => Disposition::RequeueAt(row.eligible_at),
+                    MessageState::RetryWait => Disposition::RetryAt(row.eligible_at),
+                    MessageState::Uncertain => Disposition::Uncertain,
+                    MessageState::Published
+                    | MessageState::Cancelled
+                    | MessageState::Expired
+                    | MessageState::Dead
+                    | MessageState::HandedOff => Disposition::Remove,
+                },
+                // An operator's retry keeps its place. Hold the lane until the feed delivers it.
+                Some(row) if !claim.superseded && claim.entry.order == Some(row.position) => continue,
+                // Rescheduled or deleted. The feed delivers any new generation.
+                Some(_) | None => Disposition::Remove,
+            };
+            self.finish(batch, schedule, *key, disposition);
+        }
+    }
+
+    /// Removes a claim that is no longer active and, unless it is superseded, applies `disposition` to its message.
+    fn finish(&mut self, batch: &mut IndexBatch<'_>, schedule: &mut Schedule, key: ClaimKey, disposition: Disposition) {
+        let Claim { entry, epoch, superseded, .. } = self.claims.remove(&key).expect("the caller has found the claim");
+        self.unresolved -= 1;
+        schedule.finish_claim(entry.lane);
+        batch.mark_dirty(entry.lane);
+        match disposition {
+            _ if superseded => batch.delete_claim(epoch, key),
+            // An uncertain message blocks its successors in an ordered lane.
+            Disposition::Uncertain if entry.order.is_some() => {
+                batch.requeue(epoch, &entry.as_unresolved(), Timestamp::MAX);
+            }
+            Disposition::Remove | Disposition::Uncertain => batch.finish(epoch, &entry),
+            Disposition::RequeueAt(at) => batch.requeue(epoch, &entry, at),
+            Disposition::RetryAt(at) => batch.requeue(epoch, &Entry { retried: true, ..entry }, at),
+            Disposition::AwaitExpiry => batch.finish_as_expiring(epoch, &entry),
+        }
+    }
+}
+
+/// Applies what the result of a claim says about its lane.
+fn pace_lane(schedule: &mut Schedule, lane: LaneNumber, result: ClaimResult, now: Timestamp) {
+    if let ClaimResult::Held(delay) = result {
+        schedule.back_off(lane, now + delay, now);
+    }
+    if let ClaimResult::Outcome { after, backoff_until, gone, .. } = result {
+        if gone {
+            // Gates change only through the store. If pausing the gate failed, the next attempt triggers it again.
+            schedule.back_off(lane, now + GONE_BACKOFF, now);
+        }
+        if let Some(until) = backoff_until {
+            schedule.back_off(lane, until.min(now + LANE_BACKOFF_MAX), now);
+        }
+        schedule.record_attempt(lane, matches!(after, AfterAttempt::RetryAt(_) | AfterAttempt::Dead), now);
+    }
+}
+
+fn attempt_health(result: &ClaimResult) -> AttemptHealth {
+    match result {
+        ClaimResult::Outcome { health, .. } => *health,
+        ClaimResult::Stale
+        | ClaimResult::Fenced
+        | ClaimResult::MaybeExpired
+        | ClaimResult::NotAdmitted
+        | ClaimResult::Recalled
+        | ClaimResult::Held(_)
+        | ClaimResult::Postponed
+        | ClaimResult::Unrecorded => AttemptHealth::NotCalled,
+    }
+}
+
+/// Reason why a claim turn ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum TurnEnd {
+    /// No lane is serviceable, or the shard has reached its claim limit.
+    Complete,
+    /// The turn's budget ran out with lanes left to serve.
+    Preempted,
+}
+
+/// State of one claim turn.
+pub(super) struct ClaimTurn<'a, 'b> {
+    batch: &'a mut IndexBatch<'b>,
+    pub schedule: &'a mut Schedule,
+    permits: &'a ShardPermits,
+    pub now: Interval,
+    turn: Turn,
+    /// Claims to activate once the batch commits.
+    pub pending: Vec<PendingClaim>,
+}
+
+impl<'a, 'b> ClaimTurn<'a, 'b> {
+    /// Starts a turn that acquires in-flight permits from `permits`.
+    pub(super) fn new(
+        batch: &'a mut IndexBatch<'b>,
+        schedule: &'a mut Schedule,
+        permits: &'a ShardPermits,
+        now: Interval,
+    ) -> Self {
+        Self { batch, schedule, permits, now, turn: schedule::TURN_LIMITS.begin(), pending: Vec::new() }
+    }
+}
+
+impl Claims {
+    /// Claims due messages until permits or the turn's budget run out, or `is_timed_out` returns `true`.
+    pub(super) fn pick(
+        &self,
+        claim_turn: &mut ClaimTurn<'_, '_>,
+        is_timed_out: impl Fn() -> bool,
+    ) -> Result<TurnEnd, IndexError> {
+        claim_turn.permits.set_limit(self.limit);
+        while self.has_capacity(claim_turn.pending.len()) {
+            if let Some(number) = claim_turn.schedule.next(&mut claim_turn.turn) {
+                self.visit(claim_turn, number)?;
+                if is_timed_out() {
+                    claim_turn.turn.end();
+                }
+                continue;
+            }
+            // Poll last, so that lanes that just became ready compete for the permits that were just released.
+            claim_turn.schedule.endpoints.poll_permits(claim_turn.permits);
+            if claim_turn.schedule.is_idle() {
+                break;
+            }
+            if claim_turn.turn.is_over() {
+                return Ok(TurnEnd::Preempted);
+            }
+        }
+        Ok(TurnEnd::Complete)
+    }
+
+    /// Serves a lane until its visit ends.
+    fn visit(&self, claim_turn: &mut ClaimTurn<'_, '_>, current: LaneNumber) -> Result<(), IndexError> {
+        let ClaimTurn { batch, schedule, permits, now, turn, pending } = claim_turn;
+        let mut cursor = batch.cursor(current);
+        batch.mark_dirty(current);
+        while self.has_capacity(pending.len()) {
+            let Some(head) = cursor.head(batch)?.filter(|head| head.eligible_at <= now.earliest) else {
+                schedule.deactivate(current);
+                break;
+            };
+            let (head, pick) = match schedule.choose(batch, head, now.earliest)? {
+                Choice::Send(entry, pick) => (entry, pick),
+                Choice::Searching => {
+                    if schedule.offer(turn, message_cost(0)) == Offer::Accepted {
+                        schedule.charge(turn, message_cost(0));
+                    }
+                    break;
+                }
+                Choice::Wait => break,
+            };
+            let number = head.lane;
+            if !schedule.check_reconciled(number, head.position()) {
+                break;
+            }
+            let may_have_expired = head.expire_at.is_some_and(|expire_at| expire_at <= now.latest);
+            if !may_have_expired && schedule.park_if_blocked(number, now.earliest) {
+                break;
+            }
+            // Charge the minimum cost for skipping an expiring message, so that the turn bounds this work too.
+            let cost = message_cost(if may_have_expired { 0 } else { head.bytes });
+            if schedule.offer(turn, cost) != Offer::Accepted {
+                break;
+            }
+            if may_have_expired {
+                schedule.charge(turn, cost);
+                batch.mark_expiring(&head)?;
+                continue;
+            }
+            let queued = batch.lane(number).pending();
+            let Some((permit, in_flight_permit)) = schedule.claim(&head, pick, queued, permits, turn, now.earliest)
+            else {
+                break;
+            };
+            batch.claim(&head)?;
+            let claim =
+                NewClaim::Queued(Claim::new(head, batch.epoch(), now.earliest, ClaimState::Active(Some(permit))));
+            let service_gap = schedule.record_service(number, now.earliest);
+            let message = claimed_message(batch, &head);
+            pending.push(PendingClaim { message, in_flight_permit, claim, eligible_at: head.eligible_at, service_gap });
+            if schedule.is_parked(number) {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn claimed_message(batch: &IndexBatch<'_>, entry: &Entry) -> ClaimedMessage {
+    let name = &batch.lane(entry.lane).name;
+    ClaimedMessage {
+        id: entry.id,
+        kind: ClaimKind::Queued { generation: entry.generation, seq: entry.seq },
+        tenant: name.tenant.clone(),
+        destination: name.destination.clone(),
+        bytes: entry.bytes,
+        expire_at: entry.expire_at,
+    }
+}
+
+#[cfg(test)]
+mod tests;

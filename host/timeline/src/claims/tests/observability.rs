@@ -1,0 +1,296 @@
+//! Tests for lane, claim and feed metrics.
+
+use forebay_core::lanes::{BlockReason, PressureLevel, Resource, ResourcePressure, WorkClass};
+use metrics_exporter_prometheus::PrometheusBuilder;
+
+use super::*;
+use crate::index::RebuildReason;
+use crate::index_stats::IndexStats;
+use crate::metrics::LaneTotals;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+impl Harness {
+    /// Queues a message whose id and sequence number are derived from `number`.
+    fn emit(&mut self, destination: &str, number: u8, key: Option<&str>) {
+        let destination = destination.parse().unwrap();
+        let row = row(number, u64::from(number), 1, MessageState::Scheduled);
+        self.apply(&[MessageEntry { destination, ordering_key: key.map(str::to_owned), ..row }]);
+    }
+
+    /// Claims up to `limit` messages and returns the count.
+    fn serve(&mut self, limit: usize, at: Timestamp, metrics: &ShardMetrics) -> usize {
+        self.claims.max = self.claims.claims.len() + limit;
+        self.pick_and_observe(at, |pending| metrics.record_claim(pending, at)).len()
+    }
+
+    /// Updates the lane gauges in a single pass.
+    fn report(&self, metrics: &ShardMetrics, blocked: Option<BlockReason>, now: Timestamp) {
+        let mut totals = LaneTotals::default();
+        for (number, lane) in (0..).map(LaneNumber).zip(self.index.lanes()).filter(|(_, lane)| !lane.is_vacant) {
+            totals.add(number, lane, &self.schedule, blocked, now);
+        }
+        metrics.set_lane_totals(totals);
+    }
+
+    fn lane_number(&self, destination: &str) -> LaneNumber {
+        let position = self.index.lanes().iter().position(|lane| lane.name.destination.as_str() == destination);
+        LaneNumber(u32::try_from(position.unwrap()).unwrap())
+    }
+}
+
+/// Returns a harness with one due lane for each lane-level block reason, plus one that is not blocked.
+fn harness_with_blocked_lanes() -> Harness {
+    let ordered = Destination { ordering: Ordering::Exact, ..destination("ordered") };
+    let full = Destination { limits: LaneLimits { messages: 1, bytes: 1 << 20 }, ..destination("full") };
+    let plain = ["closed", "paused", "storm", "busy", "fair"].map(destination);
+    let mut harness = Harness::with_destinations(plain.into_iter().chain([ordered, full]), 64);
+    for number in 1..=10 {
+        harness.emit("storm", number, None);
+    }
+    harness.emit("busy", 11, None);
+    harness.emit("full", 12, None);
+    harness.emit("full", 13, None);
+    harness.emit("ordered", 14, Some("key"));
+    harness.emit("ordered", 15, Some("key"));
+    assert_eq!(harness.claim().len(), 13, "the full and ordered lanes allow one claim each");
+    for number in 1..=10 {
+        let (after, lane_until) = (AfterAttempt::RetryAt(NOW), None);
+        let failed =
+            ClaimResult::Outcome { after, backoff_until: lane_until, health: AttemptHealth::Failed, gone: false };
+        harness.settle(number, 1, failed);
+    }
+    let (after, lane_until) = (AfterAttempt::RetryAt(NOW), Some(NOW + 30 * SECOND));
+    harness.settle(
+        11,
+        1,
+        ClaimResult::Outcome { after, backoff_until: lane_until, health: AttemptHealth::Healthy, gone: false },
+    );
+    harness.emit("nowhere", 16, None);
+    harness.emit("closed", 17, None);
+    harness.emit("paused", 18, None);
+    harness.emit("fair", 19, None);
+    for (destination, gate) in [("closed", Gate::Closed), ("paused", Gate::Paused)] {
+        let number = harness.lane_number(destination);
+        harness.schedule.lane_mut(number).set_gate(gate);
+    }
+    harness
+}
+
+fn render(report: impl FnOnce(&ShardMetrics)) -> String {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    metrics::with_local_recorder(&recorder, || {
+        report(&ShardMetrics::new(ShardId(7)));
+        recorder.handle().render()
+    })
+}
+
+fn assert_has_lines(output: &str, lines: &[String]) {
+    for line in lines {
+        assert!(output.lines().any(|actual| actual == line), "{line}\n{output}");
+    }
+}
+
+fn blocked_lines(counts: &[(&str, u32)]) -> Vec<String> {
+    let line = |(reason, count): &(&str, u32)| {
+        format!("forebay_timeline_due_not_admitted{{shard=\"7\",reason=\"{reason}\"}} {count}")
+    };
+    counts.iter().map(line).collect()
+}
+
+// OBS-1, OBS-4
+#[test]
+fn reports_block_reasons_and_circuit_states() {
+    let harness = harness_with_blocked_lanes();
+    let output = render(|metrics| harness.report(metrics, None, NOW));
+    let lane_reasons = [
+        "lane_closed",
+        "lane_paused",
+        "ordering_head",
+        "capability",
+        "circuit_open",
+        "throttled",
+        "lane_full",
+        "fairness",
+    ];
+    assert_has_lines(&output, &blocked_lines(&lane_reasons.map(|reason| (reason, 1))));
+    let messages = |reason: &str, count: u32| {
+        format!("forebay_timeline_blocked_messages{{shard=\"7\",reason=\"{reason}\"}} {count}")
+    };
+    assert_has_lines(&output, &[messages("circuit_open", 10), messages("lane_closed", 1), messages("recovering", 0)]);
+    let absent_reasons = ["clock_untrusted", "recovering", "capacity", "retry_backoff"];
+    assert_has_lines(&output, &blocked_lines(&absent_reasons.map(|reason| (reason, 0))));
+    let circuits = [("closed", 7), ("open", 1), ("half_open", 0), ("ramping", 0)];
+    let circuits =
+        circuits.map(|(state, count)| format!("forebay_timeline_circuits{{shard=\"7\",state=\"{state}\"}} {count}"));
+    assert_has_lines(&output, &circuits);
+    // Shard-wide reasons are ranked together with lane-level ones.
+    let output = render(|metrics| harness.report(metrics, Some(BlockReason::ClockUntrusted), NOW));
+    let counts =
+        [("lane_closed", 1), ("lane_paused", 1), ("ordering_head", 1), ("clock_untrusted", 5), ("capability", 0)];
+    assert_has_lines(&output, &blocked_lines(&counts));
+    let output = render(|metrics| harness.report(metrics, Some(BlockReason::Capacity), NOW));
+    assert_has_lines(&output, &blocked_lines(&[("capability", 1), ("lane_full", 1), ("capacity", 1), ("fairness", 0)]));
+}
+
+// OBS-1, OBS-4
+#[test]
+fn reports_retry_backoff_and_failure_age() {
+    let mut harness =
+        Harness::with_destinations([Destination { ordering: Ordering::Exact, ..destination("ordered") }], 64);
+    for number in 1..=3 {
+        harness.emit("ordered", number, Some("key"));
+    }
+    assert_eq!(harness.claim().len(), 1);
+    let (after, lane_until) = (AfterAttempt::RetryAt(NOW + 3_600 * SECOND), None);
+    harness.settle(
+        1,
+        1,
+        ClaimResult::Outcome { after, backoff_until: lane_until, health: AttemptHealth::Failed, gone: false },
+    );
+    let output = render(|metrics| harness.report(metrics, None, NOW + 60 * SECOND));
+    assert_has_lines(&output, &blocked_lines(&[("retry_backoff", 1), ("ordering_head", 0), ("fairness", 0)]));
+    let lines = [
+        "forebay_timeline_blocked_messages{shard=\"7\",reason=\"retry_backoff\"} 3",
+        "forebay_timeline_lane_pending{shard=\"7\",tenant=\"acme\",destination=\"ordered\"} 3",
+        "forebay_timeline_lane_pending_bytes{shard=\"7\",tenant=\"acme\",destination=\"ordered\"} 300",
+        "forebay_timeline_lane_in_flight_bytes{shard=\"7\",tenant=\"acme\",destination=\"ordered\"} 0",
+        "forebay_timeline_oldest_retry_seconds{shard=\"7\"} 60",
+    ];
+    assert_has_lines(&output, &lines.map(str::to_owned));
+    let later = NOW + 3_600 * SECOND;
+    let output = render(|metrics| harness.report(metrics, None, later));
+    assert_has_lines(&output, &blocked_lines(&[("retry_backoff", 0), ("fairness", 1)]));
+    harness.claim_at(later);
+    let (after, lane_until) = (AfterAttempt::Published, None);
+    harness.settle(
+        1,
+        1,
+        ClaimResult::Outcome { after, backoff_until: lane_until, health: AttemptHealth::Healthy, gone: false },
+    );
+    let output = render(|metrics| harness.report(metrics, None, later));
+    assert_has_lines(&output, &["forebay_timeline_oldest_retry_seconds{shard=\"7\"} 0".to_owned()]);
+}
+
+// OBS-1, DRR-3
+#[test]
+fn service_gap_excludes_idle_time() {
+    let mut harness = Harness::with_destinations([destination("sink")], 64);
+    harness.emit("sink", 1, None);
+    harness.emit("sink", 2, None);
+    let output = render(|metrics| {
+        harness.schedule.discover(&harness.index, NOW, |delay| metrics.record_discovery(delay));
+        // The second and third turns claim one message each. The fourth finds the lane empty.
+        for (seconds, count) in [(0, 0), (3, 1), (5, 1), (9, 0)] {
+            let limit = usize::from(seconds > 0);
+            assert_eq!(harness.serve(limit, NOW + seconds * SECOND, metrics), count, "after {seconds} s");
+        }
+        // The next gap is measured from reactivation, not from the last service.
+        harness.emit("sink", 3, None);
+        harness.emit("sink", 4, None);
+        assert_eq!(harness.serve(2, NOW + SECOND, metrics), 2);
+    });
+    // The gaps are 3 s, 2 s and 1 s. The fourth message shares a visit with the third and records none.
+    let lines = ["forebay_timeline_service_gap_seconds_sum 6", "forebay_timeline_service_gap_seconds_count 3"];
+    assert_has_lines(&output, &lines.map(str::to_owned));
+}
+
+// OBS-1, WRK-3
+#[test]
+fn reports_pressure_index_stats_and_actor_exits() {
+    let stats = IndexStats { level0_files: 16, memtables: 1, pending_bytes: 7, is_delayed: true, is_stopped: false };
+    let pressure = ResourcePressure::default()
+        .with(Resource::Index, PressureLevel::Tight)
+        .with(Resource::Disk, PressureLevel::Exhausted);
+    let output = render(|metrics| {
+        metrics.set_pressure(&pressure, &stats);
+        metrics.record_exit("panic");
+        metrics.record_exit("panic");
+        metrics.record_exit("fenced");
+    });
+    let lines = [
+        "forebay_timeline_pressure{shard=\"7\",resource=\"disk\"} 2",
+        "forebay_timeline_pressure{shard=\"7\",resource=\"index\"} 1",
+        "forebay_timeline_pressure{shard=\"7\",resource=\"descriptors\"} 0",
+        "forebay_timeline_pressure{shard=\"7\",resource=\"channels\"} 0",
+        "forebay_timeline_pressure{shard=\"7\",resource=\"unrecorded_attempts\"} 0",
+        "forebay_timeline_index_level0_files{shard=\"7\"} 16",
+        "forebay_timeline_index_memtables{shard=\"7\"} 1",
+        "forebay_timeline_index_pending_compaction_bytes{shard=\"7\"} 7",
+        "forebay_timeline_index_writes_stalled{shard=\"7\"} 1",
+        "forebay_timeline_actor_exits_total{shard=\"7\",reason=\"panic\"} 2",
+        "forebay_timeline_actor_exits_total{shard=\"7\",reason=\"fenced\"} 1",
+    ];
+    assert_has_lines(&output, &lines.map(str::to_owned));
+}
+
+// OBS-1
+#[test]
+fn reset_clears_all_shard_gauges() {
+    let harness = harness_with_blocked_lanes();
+    let output = render(|metrics| {
+        metrics.set_applied_lag(42);
+        metrics.set_capacity(true, 3, 9 * SECOND);
+        metrics.set_newest_checkpoint(Some((SECOND, 4_096)));
+        harness.report(metrics, None, NOW);
+        metrics.reset();
+    });
+    assert!(
+        output.contains("forebay_timeline_lane_pending{shard=\"7\",tenant=\"acme\",destination=\"storm\"} 0"),
+        "{output}"
+    );
+    let gauges = output.lines().filter(|line| line.contains("shard=\"7\""));
+    let (ages, others): (Vec<_>, Vec<_>) = gauges.partition(|line| line.contains("checkpoint_age"));
+    assert!(others.len() > 30 && others.iter().all(|line| line.ends_with(" 0")), "{others:?}");
+    assert_eq!(ages, ["forebay_timeline_checkpoint_age_seconds{shard=\"7\"} -1"]);
+}
+
+// OBS-1
+#[test]
+fn records_lateness_discovery_and_service_gap() {
+    let mut harness = Harness::with_destinations([destination("sink")], 1);
+    harness.emit("sink", 1, None);
+    harness.emit("sink", 2, None);
+    let output = render(|metrics| {
+        let claim = |harness: &mut Harness, now| {
+            harness.schedule.discover(&harness.index, now, |delay| metrics.record_discovery(delay));
+            harness.pick_and_observe(now, |pending| metrics.record_claim(pending, now)).len()
+        };
+        // The lane is discovered 3 s after it became ready, and served immediately.
+        assert_eq!(claim(&mut harness, NOW + 3 * SECOND), 1);
+        harness.settle(1, 1, PUBLISHED);
+        // It then waits 5 s for its next visit.
+        assert_eq!(claim(&mut harness, NOW + 8 * SECOND), 1);
+    });
+    let lines = [
+        "forebay_timeline_discovery_seconds_sum 3",
+        "forebay_timeline_lateness_seconds_sum 11",
+        "forebay_timeline_lateness_seconds_count 2",
+        "forebay_timeline_service_gap_seconds_sum 5",
+        "forebay_timeline_service_gap_seconds_count 1",
+    ];
+    assert_has_lines(&output, &lines.map(str::to_owned));
+}
+
+// OBS-1
+#[test]
+fn reports_lag_capacity_rebuilds_and_overruns() {
+    let output = render(|metrics| {
+        metrics.set_applied_lag(42);
+        metrics.set_capacity(true, 3, 9 * SECOND);
+        metrics.record_index_failure(RebuildReason::Corrupt);
+        metrics.record_rebuild(RebuildReason::Missing);
+        metrics.record_rebuild(RebuildReason::Missing);
+        metrics.record_overrun(WorkClass::Gc);
+    });
+    let lines = [
+        "forebay_timeline_applied_lag{shard=\"7\"} 42",
+        "forebay_timeline_at_capacity{shard=\"7\"} 1",
+        "forebay_timeline_unresolved{shard=\"7\"} 3",
+        "forebay_timeline_oldest_unresolved_seconds{shard=\"7\"} 9",
+        "forebay_timeline_rebuilds_total{shard=\"7\",reason=\"corrupt\"} 1",
+        "forebay_timeline_rebuilds_total{shard=\"7\",reason=\"missing\"} 1",
+        "forebay_timeline_turn_overruns_total{shard=\"7\",class=\"gc\"} 1",
+    ];
+    assert_has_lines(&output, &lines.map(str::to_owned));
+}

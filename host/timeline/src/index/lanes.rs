@@ -1,0 +1,163 @@
+//! In-memory state of the lanes in an index.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::LazyLock;
+
+use forebay_core::model::destination_lane::{LaneName, Ordering, OrderingDomain};
+use forebay_core::model::ids::MessageId;
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::time::Timestamp;
+use forebay_core::share::Ledger;
+
+use super::queue::LaneQueue;
+use crate::keys::{ClaimKey, LaneNumber, OverflowKey};
+use crate::values::{Backlog, Entry};
+
+/// Number of per-key lanes that the tenants of a shard share. Further keys go to their endpoint's overflow lane.
+const KEY_LANES_MAX: u64 = 16_384;
+
+/// Name of every released lane. It is vacant, and its number can be reused by any endpoint. No real lane has this name,
+/// because actions have no ordering key.
+pub(crate) static RELEASED: LazyLock<LaneName> = LazyLock::new(|| LaneName {
+    tenant: "released".parse().expect("a valid name"),
+    destination: "timer:released".parse().expect("a valid name"),
+    ordering: OrderingDomain::Key(String::new()),
+});
+
+/// In-memory index state of a lane.
+#[derive(Debug)]
+pub(crate) struct Lane {
+    pub name: LaneName,
+    pub(super) queue: LaneQueue,
+    /// All messages of an overflow lane. Its queue has only the first of each ordering key.
+    pub(super) members: Backlog,
+    /// The lane's key in the ready set.
+    pub(super) ready_at: Option<Timestamp>,
+    /// The backlogs stored in the LANE key. `None` if that key is missing or still has a previous name.
+    pub(super) persisted: Option<[Backlog; 2]>,
+    pub(super) is_dirty: bool,
+    /// Whether the lane number can be reused for another ordering key.
+    pub is_vacant: bool,
+}
+
+impl Lane {
+    pub(super) fn new(name: LaneName) -> Self {
+        let (queue, members) = Default::default();
+        Self { name, queue, members, ready_at: None, persisted: None, is_dirty: false, is_vacant: false }
+    }
+
+    /// Returns the backlogs of the queue and of the members.
+    pub(super) fn backlogs(&self) -> [Backlog; 2] {
+        [self.queue.backlog, self.members]
+    }
+
+    /// Returns the first message of the queue, if it is cached.
+    pub(crate) fn head_id(&self) -> Option<MessageId> {
+        self.queue.head().map(|head| head.id)
+    }
+
+    /// Returns `true` if the head is cached and has been attempted before.
+    pub(crate) fn is_head_retried(&self) -> bool {
+        self.queue.head().is_some_and(|head| head.retried)
+    }
+
+    /// Returns the number of queued messages.
+    pub(crate) fn pending(&self) -> u64 {
+        self.queue.backlog.messages.max(self.members.messages)
+    }
+
+    /// Returns the total size of the queued messages.
+    pub(crate) fn pending_bytes(&self) -> u64 {
+        self.queue.backlog.bytes.max(self.members.bytes)
+    }
+
+    /// Returns `true` if the head's outcome is unknown, which blocks the rest of the queue.
+    pub(crate) fn is_head_unresolved(&self) -> bool {
+        self.eligible_from() == Some(Timestamp::MAX)
+    }
+
+    /// Returns `true` if the head is cached and is waiting for a retry.
+    pub(crate) fn is_head_in_backoff(&self, now: Timestamp) -> bool {
+        let is_in_backoff = |head: &Entry| head.retried && now < head.eligible_at && head.eligible_at < Timestamp::MAX;
+        self.queue.head().is_some_and(is_in_backoff)
+    }
+
+    /// Returns a lower bound on the next eligibility time, or `None` if the queue is empty.
+    pub(crate) fn eligible_from(&self) -> Option<Timestamp> {
+        self.queue.eligible_from()
+    }
+
+    /// Returns `true` for an empty per-key lane with no pending changes.
+    pub(super) fn can_vacate(&self) -> bool {
+        let is_per_key = matches!(self.name.ordering, OrderingDomain::Key(_));
+        is_per_key && !self.is_vacant && self.is_empty()
+    }
+
+    /// Returns `true` if the lane has neither queued messages nor pending changes.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.pending() == 0 && self.ready_at.is_none() && !self.is_dirty
+    }
+}
+
+/// All lanes of a shard, one per tenant, destination and ordering domain.
+#[derive(Debug)]
+pub(super) struct Lanes {
+    /// Per-key lanes by tenant, including vacant ones that have not been released.
+    pub(super) key_lanes: Ledger<TenantName>,
+    pub(super) key_claims: KeyClaims,
+    pub(super) lanes: Vec<Lane>,
+    pub(super) numbers: HashMap<LaneName, LaneNumber>,
+    /// The ready set: lanes ordered by the time of their next visit.
+    pub(super) ready: BTreeSet<(Timestamp, LaneNumber)>,
+    /// Ordering mode of each destination when a message was last enqueued for it.
+    pub(super) orderings: BTreeMap<DestinationName, Ordering>,
+    /// Reusable lane numbers. Unless it is [`RELEASED`], a number is reused only within its tenant and destination.
+    pub(super) vacant: HashMap<(TenantName, DestinationName), Vec<LaneNumber>>,
+}
+
+impl Lanes {
+    pub(super) fn new() -> Self {
+        Self {
+            key_lanes: Ledger::new(KEY_LANES_MAX),
+            key_claims: KeyClaims::default(),
+            lanes: Vec::new(),
+            numbers: HashMap::new(),
+            ready: BTreeSet::new(),
+            orderings: BTreeMap::new(),
+            vacant: HashMap::new(),
+        }
+    }
+
+    pub(super) fn get_mut(&mut self, number: LaneNumber) -> &mut Lane {
+        &mut self.lanes[number]
+    }
+}
+
+/// The claims on members of overflow lanes, including superseded ones.
+#[derive(Debug, Default)]
+pub(super) struct KeyClaims {
+    keys: HashMap<ClaimKey, OverflowKey>,
+    counts: HashMap<OverflowKey, usize>,
+}
+
+impl KeyClaims {
+    pub(super) fn insert(&mut self, claim: ClaimKey, key: OverflowKey) {
+        if self.keys.insert(claim, key).is_none() {
+            *self.counts.entry(key).or_default() += 1;
+        }
+    }
+
+    /// Forgets a claim, and returns its key if it had one.
+    pub(super) fn remove(&mut self, claim: ClaimKey) -> Option<OverflowKey> {
+        let key = self.keys.remove(&claim)?;
+        match self.counts.get_mut(&key) {
+            Some(count @ 2..) => *count -= 1,
+            Some(_) | None => _ = self.counts.remove(&key),
+        }
+        Some(key)
+    }
+
+    pub(super) fn contains(&self, key: OverflowKey) -> bool {
+        self.counts.contains_key(&key)
+    }
+}

@@ -1,0 +1,160 @@
+//! In-memory state of a lane's queue: its length, its start position and a cache of its first entries.
+//!
+//! A RocksDB scan costs as much as several claims, mostly for the seek. Scans therefore read ahead, and the next few
+//! claims are served from the cache.
+//!
+//! Invariant: the cache is a contiguous prefix of the queue.
+
+use std::collections::VecDeque;
+
+use forebay_core::model::time::Timestamp;
+
+use crate::keys::{self, LaneNumber, Position};
+use crate::values::{Backlog, Entry};
+
+/// Maximum number of cached entries per queue.
+pub(super) const CACHED_MAX: usize = 8;
+
+/// In-memory state of a lane's queue.
+#[derive(Debug, Default)]
+pub(super) struct LaneQueue {
+    pub(super) backlog: Backlog,
+    /// `None` until the queue has had an entry. A scan then starts at the lane's first key.
+    pub(super) start: Option<ScanStart>,
+    cache: VecDeque<Entry>,
+    /// Where the last search for untried messages stopped.
+    pub(super) cursors: Option<Box<Cursors>>,
+}
+
+/// Lower bound for scans. All earlier entries are deleted, so seeking here skips their tombstones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ScanStart {
+    position: Position,
+    exclusive: bool,
+    /// Lower bound on the eligibility of the remaining entries. In a serial lane it applies only to the head.
+    eligible_at: Timestamp,
+}
+
+impl ScanStart {
+    /// Returns the first DUE key that can belong to an entry of the queue.
+    pub(super) fn key(&self, lane: LaneNumber) -> Vec<u8> {
+        let key = keys::due(lane, self.position);
+        if self.exclusive { keys::successor(key) } else { key }
+    }
+
+    fn inclusive(entry: &Entry) -> Self {
+        Self { position: entry.position(), exclusive: false, eligible_at: entry.eligible_at }
+    }
+
+    fn exclusive(entry: &Entry) -> Self {
+        // In a serial lane the next entry may have any eligibility time.
+        let eligible_at = if entry.is_serial() { Position::FIRST.at } else { entry.eligible_at };
+        Self { position: entry.position(), exclusive: true, eligible_at }
+    }
+}
+
+impl LaneQueue {
+    /// Creates a queue with `backlog` that starts with `head`.
+    pub(super) fn new(backlog: Backlog, head: Option<Entry>) -> Self {
+        let start = head.as_ref().map(ScanStart::inclusive);
+        Self { backlog, start, cache: head.into_iter().collect(), cursors: None }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.backlog.messages == 0
+    }
+
+    /// Returns a lower bound on the next eligibility time, or `None` if the queue is empty.
+    pub(super) fn eligible_from(&self) -> Option<Timestamp> {
+        match (self.cache.front(), self.start) {
+            (Some(head), _) => Some(head.eligible_at),
+            (None, Some(start)) if !self.is_empty() => Some(start.eligible_at),
+            (None, Some(_) | None) => None,
+        }
+    }
+
+    /// Returns the first entry if it is cached.
+    pub(super) fn head(&self) -> Option<&Entry> {
+        self.cache.front()
+    }
+
+    /// Fills the empty cache with up to [`CACHED_MAX`] entries scanned from the start of the queue.
+    pub(super) fn fill_cache(&mut self, entries: impl IntoIterator<Item = Entry>) {
+        debug_assert!(self.cache.is_empty(), "cache must be empty before it is refilled");
+        self.cache.extend(entries);
+        if let Some(head) = self.cache.front() {
+            self.start = Some(ScanStart::inclusive(head));
+        }
+    }
+
+    /// Records an insertion, caching the entry if the cache stays contiguous.
+    pub(super) fn insert(&mut self, entry: &Entry) {
+        let is_fully_cached = self.cache.len() as u64 == self.backlog.messages;
+        let start = ScanStart::inclusive(entry);
+        self.start = match self.start {
+            Some(previous) if !self.is_empty() => Some(previous.min(start)),
+            Some(_) | None => Some(start),
+        };
+        let index = self.cache.partition_point(|other| other.position() < entry.position());
+        if is_fully_cached || index < self.cache.len() {
+            self.cache.insert(index, *entry);
+            self.cache.truncate(CACHED_MAX);
+        }
+        if let Some(cursors) = self.cursors.as_mut().filter(|_| !entry.retried) {
+            cursors.include(entry.position());
+        }
+        self.backlog.messages += 1;
+        self.backlog.bytes += u64::from(entry.bytes);
+    }
+
+    /// Records a removal. Returns `false` if the queue was already empty.
+    #[must_use]
+    pub(super) fn remove(&mut self, entry: &Entry) -> bool {
+        let Some(len) = self.backlog.messages.checked_sub(1) else { return false };
+        self.backlog.messages = len;
+        self.backlog.bytes = self.backlog.bytes.saturating_sub(u64::from(entry.bytes));
+        let position = entry.position();
+        if let Ok(index) = self.cache.binary_search_by_key(&position, Entry::position) {
+            self.cache.remove(index);
+            if index == 0 {
+                // The head was removed, so scans can start later.
+                self.start = Some(self.cache.front().map_or_else(|| ScanStart::exclusive(entry), ScanStart::inclusive));
+            }
+        } else if self.start.is_some_and(|start| start.position == position) {
+            self.start = Some(ScanStart::exclusive(entry));
+        }
+        true
+    }
+
+    /// Clears the cache, forcing the next read to go to RocksDB.
+    #[cfg(test)]
+    pub(super) fn clear_cache(&mut self) {
+        self.cache.clear();
+    }
+}
+
+/// The positions from which searches for untried messages continue, both inclusive.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Cursors {
+    pub(super) since: Timestamp,
+    /// Moves forwards through what has become due since. `None` at the end of the queue.
+    pub(super) arrivals: Option<Position>,
+    /// Moves backwards through what was due before. `None` at the start of the queue.
+    pub(super) backlog: Option<Position>,
+}
+
+impl Cursors {
+    pub(super) fn new(since: Timestamp) -> Self {
+        let pivot = Some(Position { at: since, ..Position::FIRST });
+        Self { since, arrivals: pivot, backlog: pivot }
+    }
+
+    /// Moves a cursor back if it has passed the position of a new untried entry.
+    fn include(&mut self, position: Position) {
+        if position.at < self.since {
+            self.backlog = self.backlog.max(Some(position));
+        } else {
+            self.arrivals = Some(self.arrivals.map_or(position, |arrivals| arrivals.min(position)));
+        }
+    }
+}

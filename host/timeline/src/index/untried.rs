@@ -1,0 +1,94 @@
+//! Finds the untried messages of a lane, for an endpoint that doubts its backlog (LAN-8).
+//!
+//! Retries and first attempts share one queue. Two cursors move outwards from the time at which the doubt arose, and
+//! no untried message lies between them. Each retry is therefore skipped only once, and a healthy lane pays nothing.
+
+use forebay_core::model::time::Timestamp;
+
+use super::batch::IndexBatch;
+use super::queue::Cursors;
+use crate::database::{IndexError, Scan};
+use crate::keys::{self, ColumnFamily, LaneNumber, Position};
+use crate::values::Entry;
+
+/// Maximum number of entries that one search skips in each direction.
+const SKIPS_MAX: usize = 256;
+
+/// Result of a search for an untried message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Search {
+    Found(Entry),
+    /// The lane has no untried message that is due.
+    Exhausted,
+    /// The search hit its limit. The next one continues where it stopped.
+    Unfinished,
+}
+
+impl IndexBatch<'_> {
+    /// Returns the first untried message that became due between `since` and `now`, or else the last one before that.
+    ///
+    /// The batch must not have enqueued anything. In a serial lane, only the head qualifies.
+    pub(crate) fn untried(
+        &mut self,
+        number: LaneNumber,
+        since: Timestamp,
+        now: Timestamp,
+    ) -> Result<Search, IndexError> {
+        if self.lane(number).name.ordering.is_serial() {
+            let head = self.cursor(number).head(self)?;
+            return Ok(head
+                .filter(|head| !head.retried && head.eligible_at <= now)
+                .map_or(Search::Exhausted, Search::Found));
+        }
+        let queue = &self.lane(number).queue;
+        let Some(start) = queue.start.filter(|_| !queue.is_empty()) else { return Ok(Search::Exhausted) };
+        let mut cursors = queue
+            .cursors
+            .as_deref()
+            .copied()
+            .filter(|cursors| cursors.since == since)
+            .unwrap_or_else(|| Cursors::new(since));
+        // Everything before this key has been dequeued, though perhaps not committed yet.
+        let first = start.key(number);
+        let mut search = Search::Exhausted;
+        if let Some(from) = cursors.arrivals {
+            let from = keys::due(number, from).max(first.clone());
+            let scan = self.database.scan(ColumnFamily::Timeline, &from, keys::due_end(number));
+            (search, cursors.arrivals) = self.skip_retries(number, scan, Scan::advance, now)?;
+        }
+        if search == Search::Exhausted
+            && let Some(from) = cursors.backlog.map(|from| keys::due(number, from)).filter(|from| *from >= first)
+        {
+            let scan = self.database.scan_back(ColumnFamily::Timeline, &from, first);
+            (search, cursors.backlog) = self.skip_retries(number, scan, Scan::retreat, now)?;
+        }
+        self.lanes.get_mut(number).queue.cursors = Some(Box::new(cursors));
+        Ok(search)
+    }
+
+    /// Steps to the next untried entry. Also returns the position at which the scan stopped, unless it ran out.
+    fn skip_retries<'a>(
+        &self,
+        number: LaneNumber,
+        mut scan: Scan<'a>,
+        step: fn(&mut Scan<'a>),
+        now: Timestamp,
+    ) -> Result<(Search, Option<Position>), IndexError> {
+        let mut skips = 0;
+        while let Some(entry) = scan.peek(|key, value| Entry::decode_due(number, keys::decode_due(key)?.id, value))? {
+            let search = if entry.eligible_at > now {
+                Search::Exhausted
+            } else if !entry.retried && !self.dequeued_early.contains(&entry.id) {
+                Search::Found(entry)
+            } else if skips == SKIPS_MAX {
+                Search::Unfinished
+            } else {
+                skips += 1;
+                step(&mut scan);
+                continue;
+            };
+            return Ok((search, Some(entry.position())));
+        }
+        Ok((Search::Exhausted, None))
+    }
+}

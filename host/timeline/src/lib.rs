@@ -1,0 +1,359 @@
+//! Delay Shards, which decide when each message is handed to the publisher.
+//!
+//! Each shard is a single-writer actor with its own RocksDB index. No other crate uses RocksDB.
+//!
+//! ```text
+//!   SQL feed ──pages───> session ──claims──> publisher ──settlements──> session
+//!                          │  ^
+//!                     index│  │schedule: lanes, deficit round robin
+//!                          v  │
+//!                         RocksDB
+//! ```
+//!
+//! Invariants:
+//! - The index is derived from SQL, so deleting it loses nothing. A corrupt index is quarantined and rebuilt.
+//! - An index restored from disk or from a checkpoint catches up with SQL before anything is claimed from it.
+//! - A shard has one owner. Claims are admitted under the owner's lease epoch, so an owner that has lost its lease can
+//!   neither publish nor record outcomes.
+//! - No message is published before it is due, allowing for clock uncertainty.
+//! - Memory use depends on the number of lanes and claims, not on the number of queued messages.
+//!
+//! Message state transitions belong to `model::message`, and calls to destinations belong to `publish`.
+
+mod actor;
+mod actor_resources;
+mod capacity;
+mod checkpoint;
+mod claims;
+mod clock;
+mod context;
+mod database;
+mod evidence;
+mod feed;
+mod frame;
+mod gates;
+mod index;
+mod index_stats;
+mod keys;
+mod lease;
+mod metrics;
+mod placement;
+mod quarantine;
+mod reconcile_progress;
+mod recovery;
+mod renewals;
+mod request;
+mod schedule;
+mod session;
+mod shard;
+mod status;
+mod step_lanes;
+mod values;
+mod watchdog;
+mod watchers;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use actor::PANIC_RESTART_POLICY;
+pub use capacity::ResourceFloors;
+pub use checkpoint::CheckpointOptions;
+pub use context::TimelineOptions;
+use forebay_api::{FaultRecovery, LaneView, ShardFault, ShardView};
+use forebay_core::health::{Finding, Severity};
+use forebay_core::lanes::{BlockReason, PressureLevel, Resource, ResourcePressure, WorkPlan};
+use forebay_core::model::destination::{Destinations, delivery_policy};
+use forebay_core::model::ids::HostId;
+use forebay_core::model::message::MessageEntry;
+use forebay_core::model::names::DestinationName;
+use forebay_core::watchdog::Overdue;
+use forebay_platform::env::{self, Env};
+use forebay_rocksdb_unity as _;
+use forebay_store::{CheckpointRow, ShardId, Store};
+pub use metrics::describe;
+use tokio::sync::{oneshot, watch};
+use tokio_util::sync::CancellationToken;
+pub use watchdog::{ShardRound, ShardWatchdog};
+
+use self::capacity::ResourceMonitor;
+use self::checkpoint::Checkpoints;
+use self::context::{ShardContext, Subscriptions};
+use self::database::{MemoryBudget, OPEN_FILES_MAX, OPEN_FILES_MIN};
+use self::evidence::ServiceEvidence;
+use self::placement::{HostHeartbeat, Placement};
+use self::request::ShardRequest;
+use self::shard::Shard;
+use self::status::ShardStatus;
+pub use self::step_lanes::StepLanes;
+use forebay_publisher::Publisher;
+
+/// Timeout for a request to a session, which may first have to finish an index batch.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Timeout for a checkpoint request. The checkpoint itself continues in the background.
+const CHECKPOINT_REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// A cloneable handle to this host's shard actors.
+#[derive(Clone)]
+pub struct Timeline {
+    shards: Arc<[ShardHandle]>,
+    destinations: watch::Receiver<Arc<Destinations>>,
+    wake: watch::Sender<u64>,
+    evidence: Arc<ServiceEvidence>,
+    pressure: watch::Receiver<ResourcePressure>,
+    lease: Duration,
+    store: Store,
+}
+
+/// Error returned when the timeline fails to start.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct TimelineError(pub String);
+
+/// Result of a checkpoint request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CheckpointOutcome {
+    /// The checkpoint was created and recorded.
+    Created(CheckpointRow),
+    /// The request timed out while the checkpoint was still in progress.
+    InProgress,
+    /// The checkpoint failed with the given error message.
+    Failed(String),
+    /// This host does not own the shard.
+    NotOwner,
+}
+
+struct ShardHandle {
+    status: Arc<ShardStatus>,
+    /// Closed when the shard's thread exits.
+    done: watch::Receiver<()>,
+}
+
+impl Timeline {
+    /// Starts one actor per shard. The actors track `destinations` and run until `stop` is cancelled.
+    ///
+    /// Leases are acquired in the background. A crashed owner's lease has to expire first.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the limits in `options` are inconsistent, the index directory or checkpoint store cannot be opened, or
+    /// a thread cannot be spawned.
+    pub async fn start(
+        options: TimelineOptions,
+        host_id: HostId,
+        destinations: watch::Receiver<Arc<Destinations>>,
+        store: Store,
+        publisher: Publisher,
+        env: Env,
+        stop: CancellationToken,
+    ) -> Result<Self, TimelineError> {
+        let start_error = |error: &dyn std::fmt::Display| {
+            TimelineError(format!("failed to start the timeline in {}: {error}", options.directory.display()))
+        };
+        let work = work_plan(&options, store.shard_count())?;
+        std::fs::create_dir_all(&options.directory).map_err(|error| start_error(&error))?;
+        let memory = Arc::new(MemoryBudget::new(options.memory_bytes));
+        let checkpoints = Checkpoints::open(options.checkpoints.clone(), store.clone(), env.clone());
+        let checkpoints = Arc::new(checkpoints.await.map_err(TimelineError)?);
+        let (wake, wake_rx) = watch::channel(0);
+        let evidence = Arc::new(ServiceEvidence::new(store.clone()));
+        env::spawn("service evidence", Arc::clone(&evidence).run(stop.clone()));
+        let monitor = ResourceMonitor {
+            dir: options.directory.clone(),
+            floors: options.floors,
+            publisher: publisher.clone(),
+            memory: Arc::clone(&memory),
+            evidence: Arc::clone(&evidence),
+        };
+        let subscriptions = Subscriptions {
+            destinations: destinations.clone(),
+            gates: context::watch_gates(&store, options.tenants.clone(), &stop),
+            pressure: monitor.spawn(&stop),
+            feed_poller: context::poll_feeds(&store, options.poll, wake_rx.clone(), &stop),
+            wake: wake_rx.clone(),
+        };
+        let heartbeat = HostHeartbeat {
+            store: store.clone(),
+            env: env.clone(),
+            host_id,
+            ttl: options.lease,
+            renewals: Arc::default(),
+            wake: wake_rx,
+        };
+        let pressure = subscriptions.pressure.clone();
+        if store.is_shared() {
+            env::spawn("shard withdrawal", heartbeat.clone().withdraw_while_exhausted(pressure.clone(), stop.clone()));
+            let store = store.clone();
+            env::spawn("peer poller", stop.clone().run_until_cancelled_owned(async move { store.poll_peers().await }));
+        }
+        let ctx = Arc::new(ShardContext {
+            time: context::time_source(&store, &env, &stop),
+            renewals: Arc::clone(&heartbeat.renewals),
+            placement: Placement::start(heartbeat, &stop),
+            options: options.clone(),
+            host_id,
+            store,
+            publisher,
+            env,
+            memory,
+            checkpoints,
+            evidence: Arc::clone(&evidence),
+            work,
+            stop,
+        });
+        let mut shards = Vec::new();
+        for id in (0..ctx.store.shard_count()).map(ShardId) {
+            let shard = Shard::new(id, Arc::clone(&ctx), subscriptions.clone());
+            let status = Arc::clone(&shard.status);
+            let done = actor::spawn(shard).map_err(|error| start_error(&error))?;
+            shards.push(ShardHandle { status, done });
+        }
+        let store = ctx.store.clone();
+        Ok(Self { shards: shards.into(), destinations, wake, evidence, pressure, lease: options.lease, store })
+    }
+
+    /// Returns the lanes from which runs get permits for their new steps.
+    pub fn step_lanes(&self) -> StepLanes {
+        StepLanes::new(self.shards.iter().map(|shard| Arc::clone(&shard.status)).collect(), self.store.clone())
+    }
+
+    /// Wakes all shards to recheck the feed and the clock.
+    pub fn wake(&self) {
+        self.wake.send_modify(|count| *count = count.wrapping_add(1));
+    }
+
+    /// Returns `true` if every shard has caught up with its feed and is publishing from this host.
+    pub fn is_active(&self) -> bool {
+        self.shards.iter().all(|shard| shard.status.is_active())
+    }
+
+    /// Returns `true` if every shard is active on this host or owned by another host.
+    pub fn all_shards_owned(&self) -> bool {
+        self.shards.iter().all(|shard| shard.status.is_owned())
+    }
+
+    /// Returns `true` if a shard has not been owned since startup, or for longer than a failover should take.
+    pub fn is_stalled(&self) -> bool {
+        self.shards.iter().any(|shard| shard.status.is_stalled())
+    }
+
+    /// Returns `true` if a shard publishes nothing because the clock is not trusted.
+    pub fn is_clock_untrusted(&self) -> bool {
+        self.shards.iter().any(|shard| shard.status.backpressure.lock().1 == Some(BlockReason::ClockUntrusted))
+    }
+
+    /// Returns the stall that the watchdog has found in `shard`, if any.
+    pub fn stall(&self, shard: ShardId) -> Option<Overdue> {
+        self.shards.get(usize::from(shard.0))?.status.stall.lock().clone()
+    }
+
+    /// Names each exhausted resource that stops the claims of a shard (TL-11).
+    ///
+    /// Only a full disk makes the host unready. Load can exhaust the others, and must not take hosts out of service.
+    pub fn backpressure(&self) -> Vec<Finding> {
+        let mut levels = vec![*self.pressure.borrow()];
+        levels.extend(self.shards.iter().map(|shard| shard.status.backpressure.lock().0));
+        let is_exhausted =
+            |resource: &Resource| levels.iter().any(|at| at.level(*resource) == PressureLevel::Exhausted);
+        let describe = |resource| {
+            let (cause, remedy) = match resource {
+                Resource::Disk => ("the disk that holds `timeline/` is full", "free space on it"),
+                Resource::Descriptors => ("the host has run out of file descriptors", "raise `ulimit -n`"),
+                Resource::Channels => ("too many connections to destinations are open", "see `forebay lane show`"),
+                Resource::Index => ("a shard's index cannot keep up with its writes", "check the speed of the disk"),
+                Resource::UnrecordedAttempts => ("too many attempts have no recorded outcome", "check the database"),
+                Resource::ServiceEvidence => ("the records of service gaps cannot be stored", "check the database"),
+            };
+            let severity = if resource == Resource::Disk { Severity::Critical } else { Severity::Failure };
+            Finding::new("backpressure", severity, format_args!("delivery is suspended: {cause}")).with_remedy(remedy)
+        };
+        Resource::ALL.into_iter().filter(is_exhausted).map(describe).collect()
+    }
+
+    /// Returns the latest fault of each shard whose actor has panicked since startup.
+    pub fn faults(&self) -> Vec<ShardFault> {
+        self.shards.iter().filter_map(|shard| shard.status.fault.lock().clone()).collect()
+    }
+
+    /// Returns the faults of shards that are still down and have no other owner.
+    pub fn active_faults(&self) -> Vec<ShardFault> {
+        let down = self.shards.iter().filter(|shard| !shard.status.is_owned());
+        let faults = down.filter_map(|shard| shard.status.fault.lock().clone());
+        faults.filter(|fault| fault.recovery != FaultRecovery::Restarted).collect()
+    }
+
+    /// Returns `true` if this host can deliver to `destination`.
+    pub fn can_deliver_to(&self, destination: &DestinationName) -> bool {
+        delivery_policy(&self.destinations.borrow(), destination).is_some()
+    }
+
+    /// Returns views of the locally owned shards and their lanes.
+    ///
+    /// Shards are queried concurrently. Those that time out are omitted.
+    pub async fn inspect(&self) -> Vec<(ShardView, Vec<LaneView>)> {
+        let responses = self.shards.iter().map(|shard| shard.request(ShardRequest::Inspect));
+        futures_util::future::join_all(responses).await.into_iter().flatten().collect()
+    }
+
+    /// Returns the reason why a queued message would be blocked if it were due.
+    ///
+    /// Returns `None` if this host does not own the shard or the request times out.
+    pub async fn block_reason(&self, shard: ShardId, message: MessageEntry) -> Option<BlockReason> {
+        let shard = self.shards.get(usize::from(shard.0))?;
+        shard.request(|reply| ShardRequest::BlockReason(Box::new(message), reply)).await
+    }
+
+    /// Creates a checkpoint of `shard` immediately.
+    pub async fn checkpoint(&self, shard: ShardId) -> CheckpointOutcome {
+        let Some(shard) = self.shards.get(usize::from(shard.0)) else { return CheckpointOutcome::NotOwner };
+        let Some(session) = shard.status.request_sender() else { return CheckpointOutcome::NotOwner };
+        let (reply, response) = oneshot::channel();
+        if session.try_send(ShardRequest::Checkpoint(reply)).is_err() {
+            return CheckpointOutcome::Failed("shard request queue is full; try again".to_owned());
+        }
+        match tokio::time::timeout_at(env::deadline(CHECKPOINT_REQUEST_TIMEOUT), response).await {
+            Ok(Ok(Ok(row))) => CheckpointOutcome::Created(row),
+            Ok(Ok(Err(error))) => CheckpointOutcome::Failed(error),
+            Ok(Err(_closed)) => CheckpointOutcome::NotOwner,
+            Err(_elapsed) => CheckpointOutcome::InProgress,
+        }
+    }
+
+    /// Waits until every actor has drained its claims, flushed its index and released its lease.
+    pub async fn stopped(&self) {
+        for shard in self.shards.iter() {
+            let mut done = shard.done.clone();
+            while done.changed().await.is_ok() {}
+        }
+        self.evidence.flush().await;
+    }
+}
+
+impl ShardHandle {
+    /// Sends a request to the session. Returns `None` if there is no session, its queue is full or it times out.
+    async fn request<A>(&self, make_request: impl FnOnce(oneshot::Sender<A>) -> ShardRequest) -> Option<A> {
+        let session = self.status.request_sender()?;
+        let (reply, response) = oneshot::channel();
+        session.try_send(make_request(reply)).ok()?;
+        tokio::time::timeout(REQUEST_TIMEOUT, response).await.ok()?.ok()
+    }
+}
+
+/// Builds the per-shard work plan, limiting its queues to one shard's share of the memory budget.
+fn work_plan(options: &TimelineOptions, shards: u16) -> Result<WorkPlan, TimelineError> {
+    session::plan(options.claimed_max, options.memory_bytes / usize::from(shards.max(1))).map_err(|error| {
+        TimelineError(format!(
+            "invalid timeline limits: {error}; lower `publish.in_flight_max` or raise `memory.buffers_mib`"
+        ))
+    })
+}
+
+/// Returns the number of file descriptors to set aside for `shards` shards, including object store connections.
+///
+/// Table files grow with the backlog and not with the number of shards. Beyond this budget, backpressure applies.
+pub fn descriptors_max(shards: u16) -> usize {
+    (usize::from(shards) * OPEN_FILES_MIN).max(OPEN_FILES_MAX.unsigned_abs() as usize) + checkpoint::CONNECTIONS_MAX
+}
+
+#[cfg(test)]
+mod tests;

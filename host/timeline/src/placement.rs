@@ -1,0 +1,227 @@
+//! Writes the heartbeats that renew this host's leases, and determines which shards are assigned to it.
+//!
+//! Hosts that share a database write periodic heartbeats, and each computes the same assignment from the set of live
+//! hosts. A host releases a reassigned shard once its claims have settled. On shutdown it deregisters before draining.
+//! Ownership is enforced by leases, so a stale assignment only causes delay.
+//!
+//! A host that cannot open a shard records a withdrawal, which every host takes into account. A host that has run out
+//! of disk space or file descriptors withdraws from all shards.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forebay_core::lanes::{self, PressureLevel, Resource, ResourcePressure};
+use forebay_core::model::ids::HostId;
+use forebay_platform::env::{self, Env};
+use forebay_store::{Heartbeat, Membership, ShardId, Store};
+use futures_util::future::{join_all, try_join_all};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use crate::renewals::{HeldLease, LeaseState, Renewals};
+use crate::watchers::spawn_watcher;
+
+/// Heartbeat interval, as a fraction of the heartbeat TTL.
+const HEARTBEAT_FRACTION: f64 = 1.0 / 6.0;
+/// The same while the store is quiet. A late renewal then interrupts nothing, so it needs less of a margin.
+const QUIET_FRACTION: f64 = 5.0 / 12.0;
+/// Delay after a failed heartbeat, as a fraction of the heartbeat TTL.
+const RETRY_FRACTION: f64 = 1.0 / 20.0;
+/// After a gap of this fraction of the TTL between its own heartbeats, a host waits as long again before it reassigns.
+const OUTAGE_FRACTION: f64 = 1.0 / 2.0;
+
+/// Interval at which a host that cannot deliver repeats its withdrawals. They last three times as long.
+const WITHDRAWAL_INTERVAL: Duration = Duration::from_secs(3);
+
+/// A cloneable view of the shards assigned to this host.
+#[derive(Clone)]
+pub(super) struct Placement {
+    shards: watch::Receiver<AssignedShards>,
+}
+
+/// `None` until the first assignment is computed.
+type AssignedShards = Option<BTreeSet<ShardId>>;
+
+/// Task that writes this host's heartbeats and recomputes the assignment.
+#[derive(Clone)]
+pub(super) struct HostHeartbeat {
+    pub store: Store,
+    pub env: Env,
+    pub host_id: HostId,
+    pub ttl: Duration,
+    pub renewals: Arc<Renewals>,
+    /// Notified when the clock may have advanced.
+    pub wake: watch::Receiver<u64>,
+}
+
+impl Placement {
+    /// Creates a placement that `heartbeat` keeps up to date until `stop` is cancelled. If the store is not shared,
+    /// every shard is assigned to this host for good.
+    pub(super) fn start(heartbeat: HostHeartbeat, stop: &CancellationToken) -> Self {
+        let is_shared = heartbeat.store.is_shared();
+        let initial = (!is_shared).then(|| (0..heartbeat.store.shard_count()).map(ShardId).collect());
+        let task = move |assignment_tx, stop| heartbeat.clone().run(assignment_tx, stop);
+        Self { shards: spawn_watcher("shard placement", initial, stop, task) }
+    }
+
+    /// Returns `true` if the shard is assigned to this host.
+    pub(super) fn is_local(&self, shard: ShardId) -> bool {
+        self.shards.borrow().as_ref().is_some_and(|shards| shards.contains(&shard))
+    }
+
+    /// Returns `true` once the first assignment has been computed.
+    pub(super) fn is_known(&self) -> bool {
+        self.shards.borrow().is_some()
+    }
+
+    /// Waits until the shard is no longer assigned to this host.
+    pub(super) async fn reassigned(mut self, shard: ShardId) {
+        let is_remote = |shards: &AssignedShards| shards.as_ref().is_none_or(|shards| !shards.contains(&shard));
+        if self.shards.wait_for(is_remote).await.is_err() {
+            // The heartbeat task has exited, so the assignment will never change.
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Waits until the assignment may have changed.
+    pub(super) async fn changed(&mut self) {
+        if self.shards.changed().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+/// Keeps a database outage from moving shards. All heartbeats expire during one, and the first host to return would
+/// otherwise take the shards of the others, and with them their attempts in flight.
+#[derive(Default)]
+struct OutageGrace {
+    last_heartbeat: Option<Duration>,
+    until: Option<Duration>,
+}
+
+impl OutageGrace {
+    /// Records a heartbeat at the monotonic time `now`. Returns `false` while other hosts may still be returning.
+    fn may_reassign(&mut self, now: Duration, period: Duration) -> bool {
+        if self.last_heartbeat.replace(now).is_some_and(|last| now > last + period) {
+            self.until.get_or_insert(now + period);
+        }
+        self.until.take_if(|until| now >= *until);
+        self.until.is_none()
+    }
+}
+
+impl HostHeartbeat {
+    /// Withdraws from all shards for as long as this host lacks a resource that other hosts may have (TL-11).
+    pub(super) async fn withdraw_while_exhausted(
+        self,
+        pressure: watch::Receiver<ResourcePressure>,
+        stop: CancellationToken,
+    ) {
+        let exhausted = || {
+            let pressure = *pressure.borrow();
+            let is_exhausted = |resource: &Resource| pressure.level(*resource) == PressureLevel::Exhausted;
+            [Resource::Disk, Resource::Descriptors].into_iter().find(is_exhausted)
+        };
+        // Two samples in a row are required, so that a brief shortage moves nothing.
+        let mut previous = exhausted();
+        while stop.run_until_cancelled(env::sleep(WITHDRAWAL_INTERVAL)).await.is_some() {
+            let current = exhausted();
+            let Some(resource) = std::mem::replace(&mut previous, current).and(current) else { continue };
+            let withdraw = |shard| {
+                let reason = format!("resource `{resource}` is exhausted");
+                self.store.withdraw(ShardId(shard), self.host_id, 3 * WITHDRAWAL_INTERVAL, reason, self.env.now())
+            };
+            if let Err(error) = try_join_all((0..self.store.shard_count()).map(withdraw)).await {
+                tracing::warn!(%error, "failed to record shard withdrawals");
+            }
+        }
+    }
+
+    /// Runs until `stop` is cancelled and the shards have drained.
+    async fn run(mut self, assignment_tx: watch::Sender<AssignedShards>, stop: CancellationToken) {
+        let mut outage = OutageGrace::default();
+        let mut is_failing = false;
+        loop {
+            let is_leaving = stop.is_cancelled();
+            let requested_at = self.env.clock.monotonic();
+            let (leases, holders) = self.renewals.wanted();
+            let live_for = if is_leaving { Duration::ZERO } else { self.ttl };
+            let host = self.store.is_shared().then_some((self.host_id, live_for));
+            let result = if host.is_none() && leases.is_empty() {
+                Ok(Membership::default())
+            } else {
+                self.store.heartbeat(Heartbeat { host, leases, lease_duration: self.ttl, now: self.env.now() }).await
+            };
+            let was_failing = std::mem::replace(&mut is_failing, result.is_err());
+            let now = self.env.clock.monotonic();
+            let after = |fraction| requested_at + self.ttl.mul_f64(fraction);
+            let (earliest, latest) = match result {
+                Ok(hosts) => {
+                    for (holder, lease) in holders.iter().zip(&hosts.renewed) {
+                        let held = lease.map(|lease| HeldLease::new(lease, self.ttl, requested_at));
+                        holder.send_replace(held.map_or(LeaseState::Lost, LeaseState::Held));
+                    }
+                    if host.is_some() && !is_leaving && outage.may_reassign(now, self.ttl.mul_f64(OUTAGE_FRACTION)) {
+                        self.update_assignment(&hosts, &assignment_tx);
+                    }
+                    // The shards of a host that has died are taken over as soon as their leases end.
+                    let expiry = hosts.next_expiry.map_or(Duration::MAX, |left| now + left + Duration::from_millis(1));
+                    let longest = if outage.until.is_some() { HEARTBEAT_FRACTION } else { QUIET_FRACTION };
+                    (after(HEARTBEAT_FRACTION).min(expiry), after(longest).min(expiry))
+                }
+                Err(error) => {
+                    if !was_failing {
+                        tracing::warn!(%error, "failed to write the heartbeat that renews shard leases");
+                    }
+                    (after(RETRY_FRACTION), after(RETRY_FRACTION))
+                }
+            };
+            loop {
+                let now = self.env.clock.monotonic();
+                tokio::select! {
+                    biased;
+                    _ = join_all(holders.iter().map(watch::Sender::closed)), if is_leaving => return,
+                    () = stop.cancelled(), if !is_leaving => break,
+                    () = self.renewals.heartbeat_now.notified() => break,
+                    () = self.store.pause_between(earliest.saturating_sub(now), latest.saturating_sub(now)) => {}
+                    Ok(()) = self.wake.changed() => {}
+                }
+                if self.env.clock.monotonic() >= earliest {
+                    break;
+                }
+            }
+        }
+    }
+
+    fn update_assignment(&self, hosts: &Membership, assignment_tx: &watch::Sender<AssignedShards>) {
+        let Membership { live, withdrawn, .. } = hosts;
+        let has_withdrawn = |shard, host_id: &HostId| withdrawn.contains(&(ShardId(shard), *host_id));
+        let owners = lanes::assign_shards(self.store.shard_count(), live, has_withdrawn);
+        let local = (0..).map(ShardId).zip(owners).filter(|(_, host_id)| *host_id == Some(self.host_id));
+        let local: BTreeSet<ShardId> = local.map(|(shard, _)| shard).collect();
+        assignment_tx.send_if_modified(|current| {
+            let changed = current.as_ref() != Some(&local);
+            if changed {
+                tracing::info!(host = %self.host_id, shards = local.len(), hosts = live.len(), "shard assignment changed");
+                *current = Some(local);
+            }
+            changed
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // TL-10
+    #[test]
+    fn host_waits_for_the_others_after_its_own_outage() {
+        let mut grace = OutageGrace::default();
+        let mut may_reassign = |second| grace.may_reassign(Duration::from_secs(second), Duration::from_secs(3));
+        assert_eq!([50, 51, 54].map(&mut may_reassign), [true; 3]);
+        assert_eq!([70, 71, 72, 73].map(&mut may_reassign), [false, false, false, true]);
+        assert_eq!([80, 90, 100, 110].map(may_reassign), [false, true, false, true], "slow heartbeats still reassign");
+    }
+}

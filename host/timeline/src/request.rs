@@ -1,0 +1,79 @@
+//! Requests to a locally owned shard from operators, the watchdog and runs, and their responses.
+//!
+//! The session serves a [`ShardRequest`] in a dedicated work class, visiting a limited number of lanes per turn. Each
+//! view is a consistent snapshot, but different views may be taken at different times.
+
+use forebay_api::{LaneView, ShardView};
+use forebay_core::lanes::BlockReason;
+use forebay_core::model::ids::MessageId;
+use forebay_core::model::message::MessageEntry;
+use forebay_store::CheckpointRow;
+use tokio::sync::{mpsc, oneshot};
+
+use forebay_publisher::{ClaimedMessage, ClaimedSteps, Place};
+
+/// Capacity of a session's request channel.
+pub(super) const REQUESTS_MAX: usize = 16;
+/// Number of steps that a run can claim at once. Further ones become messages.
+pub(super) const STEPS_MAX: usize = 256;
+
+/// A request to claim those of a run's new steps that belong to one shard.
+pub(super) struct StepRequest {
+    /// At least one.
+    pub steps: Vec<ClaimedMessage>,
+    /// The run's answered steps, in any shard. There are none if it executes under a claim.
+    pub places: Vec<Place>,
+    /// Dropped if nothing is claimed.
+    pub reply: oneshot::Sender<ClaimedSteps>,
+}
+
+/// A request to a session, with its reply channel.
+#[derive(Debug)]
+pub(super) enum ShardRequest {
+    /// Returns views of the shard and its lanes.
+    Inspect(oneshot::Sender<(ShardView, Vec<LaneView>)>),
+    /// Creates a checkpoint immediately.
+    Checkpoint(CheckpointReply),
+    /// Returns the reason why a queued message would be blocked if it were due.
+    BlockReason(Box<MessageEntry>, oneshot::Sender<BlockReason>),
+    /// Judges messages that are due in SQL, for the watchdog.
+    Audit(Vec<MessageEntry>, oneshot::Sender<Audit>),
+    /// Looks for direct attempts that have lost their claims, for the watchdog.
+    FindOrphans,
+}
+
+/// Reply channel of a checkpoint request.
+pub(super) type CheckpointReply = oneshot::Sender<Result<CheckpointRow, String>>;
+
+/// Request channel of a shard, or `None` if the shard has no session on this host.
+pub(super) type RequestSender = Option<mpsc::Sender<ShardRequest>>;
+
+/// A session's reply to the watchdog.
+#[derive(Debug)]
+pub(super) struct Audit {
+    /// Epoch of the session's lease.
+    pub epoch: u64,
+    /// Sequence number up to which the feed has been applied.
+    pub applied: u64,
+    /// Whether backpressure from the index holds back the feed.
+    pub is_feed_paused: bool,
+    /// The number of claims that the session has made, or `None` while one is outstanding.
+    pub idle_after: Option<u64>,
+    /// One verdict per message, or `None` while the session is catching up or the clock is untrusted.
+    pub verdicts: Option<Vec<Verdict>>,
+}
+
+/// What a session makes of a message that is due or `publishing` in SQL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// The index lacks the message, or contradicts its row.
+    Unknown,
+    /// The message is claimed.
+    Claimed,
+    /// The message has a [`BlockReason`], is postponed, or is about to expire.
+    Blocked,
+    /// The message is in an ordered lane whose head is not due.
+    Behind(MessageId),
+    /// Nothing keeps the message from being claimed.
+    Ready,
+}

@@ -1,0 +1,735 @@
+//! Fair scheduling of a shard's lanes.
+//!
+//! A lane is activated when a forward scan of the ready set reaches it, or when it changes and its ready time has
+//! already passed. It is deactivated when its queue is empty, its head is not due, or the lane itself is blocked.
+//!
+//! All lanes of one tenant and destination share an *endpoint*. A blocked endpoint is parked as a whole, and its
+//! lanes keep their round robin positions. An endpoint is parked while it waits for an in-flight permit, or is
+//! *suspended* by its circuit or by a backoff that the destination requested.
+
+mod doubt;
+mod endpoints;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+pub(super) use doubt::Choice;
+pub(super) use endpoints::EndpointNumber;
+use forebay_core::lanes::{
+    AttemptHealth, BlockReason, Circuit, CircuitPolicy, DestinationLane, Endpoint, MESSAGE_COST_MAX, Offer, Permit,
+    Pick, StreamSpec, Turn, TurnLimits, message_cost,
+};
+use forebay_core::model::destination::{DeliveryPolicy, Destinations, LaneLimits, delivery_policy};
+use forebay_core::model::destination_lane::{Gate, LaneName, Ordering};
+use forebay_core::model::ids::MessageId;
+use forebay_core::model::message::{MESSAGE_BYTES_MAX, MessageEntry};
+use forebay_core::model::tenant::TenantDirectory;
+use forebay_core::model::time::Timestamp;
+
+use self::endpoints::{Endpoints, Key};
+use super::database::IndexError;
+use super::gates::Gates;
+use super::index::{Index, IndexBatch, RELEASED};
+use super::keys::{LaneNumber, Position};
+use super::reconcile_progress::ReconcileProgress;
+use super::values::{Entry, belongs_in_queue};
+use forebay_publisher::{InFlightPermit, ShardPermits};
+
+/// Maximum messages claimed per turn. Short turns keep outcomes and the feed from falling behind.
+pub(super) const TURN_MESSAGES_MAX: u32 = 256;
+/// Cost budget per turn, enough for one message of maximum size.
+pub(super) const TURN_BYTES_MAX: u64 = MESSAGE_COST_MAX;
+/// The same budget in bytes of memory.
+pub(super) const TURN_BYTES: usize = MESSAGE_BYTES_MAX as usize;
+const TURN_VISITS_MAX: u32 = 4_096;
+/// Time budget per turn. Outcomes and the feed are not processed during a turn.
+pub(super) const TURN_TIME_MAX: Duration = Duration::from_millis(10);
+/// Maximum lanes returned by one scan of the ready set.
+const DISCOVERY_BATCH_MAX: usize = 256;
+
+/// Runs wait for a lane only if one of its attempts has succeeded within this time.
+const PROGRESS_GAP_MAX: Duration = Duration::from_millis(250);
+
+/// Base circuit breaker policy for all endpoints.
+const CIRCUIT_POLICY: CircuitPolicy = CircuitPolicy {
+    failures_to_open: 10,
+    open_initial: Duration::from_secs(1),
+    open_max: Duration::from_secs(60),
+    probes_max: 1,
+    successes_to_close: 2,
+    // Overridden by the destination's in-flight limit.
+    ramp_messages: u32::MAX,
+};
+
+/// Limits of a lane whose destination is not known yet.
+const ZERO_LIMITS: LaneLimits = LaneLimits { messages: 0, bytes: 0 };
+
+pub(super) const TURN_LIMITS: TurnLimits =
+    TurnLimits { items_max: TURN_MESSAGES_MAX, cost_max: TURN_BYTES_MAX, visits_max: TURN_VISITS_MAX };
+
+/// Result of scanning the ready set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Discovery {
+    /// The scan hit its limit and more lanes are ready.
+    Partial,
+    /// All ready lanes were found. `next_at` is the next ready time, if any.
+    Complete { next_at: Option<Timestamp> },
+}
+
+/// Scheduling state of a lane.
+struct ScheduledLane {
+    lane: DestinationLane,
+    endpoint: EndpointNumber,
+    is_released: bool,
+    /// Time of activation or last service. `None` while inactive.
+    unserved_since: Option<Timestamp>,
+    /// Start of the current run of failures within this session.
+    failing_since: Option<Timestamp>,
+    /// End of the latest healthy attempt.
+    progressed_at: Option<Timestamp>,
+    /// Whether a run has waited for the lane in vain since it last had room for a step.
+    has_backlog: bool,
+    /// The head that had to wait, while the lane is deferred.
+    deferred_head: Option<MessageId>,
+    /// The tenant whose attempts shaped the circuit and backoff. A new one of the same name starts afresh (TEN-6).
+    tenant_id: Option<u64>,
+}
+
+/// In-memory scheduling state of a shard.
+pub(super) struct Schedule {
+    lanes: Vec<ScheduledLane>,
+    pub endpoints: Endpoints,
+    pub reconciliation: ReconcileProgress,
+    /// Latest gate snapshot, applied to new lanes on registration.
+    gates: Arc<Gates>,
+    tenants: TenantDirectory,
+    /// Revision of `tenants` up to which changes have been queued.
+    revision: u64,
+    /// The deferred lanes of each endpoint, by the position of their heads. Some may have been resumed since.
+    deferred: BTreeMap<EndpointNumber, BTreeSet<(Position, LaneNumber)>>,
+    /// Position up to which the ready set has been scanned.
+    cursor: (Timestamp, LaneNumber),
+}
+
+impl Schedule {
+    /// Creates an empty schedule.
+    pub(super) fn new(tenants: TenantDirectory) -> Self {
+        let start = (Timestamp::from_millis(i64::MIN), LaneNumber(0));
+        Self {
+            lanes: Vec::new(),
+            endpoints: Endpoints::new(),
+            reconciliation: ReconcileProgress::default(),
+            gates: Arc::default(),
+            revision: tenants.revision(),
+            tenants,
+            deferred: BTreeMap::new(),
+            cursor: start,
+        }
+    }
+
+    /// Returns a lane. Panics if it is not registered.
+    pub(super) fn lane(&self, number: LaneNumber) -> &DestinationLane {
+        &self.lanes[number].lane
+    }
+
+    #[cfg(test)]
+    pub(super) fn lane_mut(&mut self, number: LaneNumber) -> &mut DestinationLane {
+        &mut self.lanes[number].lane
+    }
+
+    /// Returns the circuit state of a lane's endpoint.
+    pub(super) fn circuit(&self, number: LaneNumber) -> Circuit {
+        self.endpoints.endpoint(self.lane_endpoint(number)).circuit()
+    }
+
+    /// Returns the end of the backoff of a lane's endpoint, if one is in effect.
+    pub(super) fn throttled_until(&self, number: LaneNumber, now: Timestamp) -> Option<Timestamp> {
+        self.endpoints.endpoint(self.lane_endpoint(number)).throttled_until(now)
+    }
+
+    /// Suspends a lane's endpoint until the given time.
+    pub(super) fn back_off(&mut self, number: LaneNumber, until: Timestamp, now: Timestamp) {
+        let endpoint = self.lane_endpoint(number);
+        self.endpoints.update(endpoint, now, |endpoint| endpoint.back_off(until));
+    }
+
+    /// Returns the highest-priority reason why a lane is blocked at `now`, if any.
+    pub(super) fn block_reason(&self, number: LaneNumber, now: Timestamp) -> Option<BlockReason> {
+        let endpoint = self.lane_endpoint(number);
+        let closed_reason = self.endpoints.is_closed(endpoint).then_some(BlockReason::Recovering);
+        let destination_reason =
+            closed_reason.or(self.endpoints.is_waiting_for_permit(endpoint).then_some(BlockReason::Capacity));
+        let lane_reason = self.lanes[number].lane.block_reason(self.endpoints.endpoint(endpoint), now);
+        [lane_reason, self.lane_block_reason(number), destination_reason].into_iter().flatten().min()
+    }
+
+    /// Like [`Self::block_reason`], but ignores reasons shared with other lanes.
+    fn lane_block_reason(&self, number: LaneNumber) -> Option<BlockReason> {
+        let reconciling = self.reconciliation.is_pending(number).then_some(BlockReason::Recovering);
+        [self.lanes[number].lane.local_block_reason(), reconciling].into_iter().flatten().min()
+    }
+
+    /// Deactivates a blocked lane, requesting reconciliation if it is waiting for that.
+    fn block(&mut self, number: LaneNumber, reason: BlockReason) {
+        self.deactivate(number);
+        if reason == BlockReason::Recovering {
+            self.reconciliation.request(number);
+        }
+    }
+
+    /// Returns `true` if the lane is blocked, after deactivating it or parking its endpoint.
+    pub(super) fn park_if_blocked(&mut self, number: LaneNumber, now: Timestamp) -> bool {
+        if let Some(reason) = self.lane_block_reason(number) {
+            self.block(number, reason);
+            return true;
+        }
+        self.endpoints.update_suspension(self.lane_endpoint(number), now);
+        self.is_parked(number)
+    }
+
+    /// Returns `true` if the lane is reconciled up to `head`. Otherwise deactivates it until it is.
+    pub(super) fn check_reconciled(&mut self, number: LaneNumber, head: Position) -> bool {
+        let is_reconciled = self.reconciliation.check_head(number, head);
+        if !is_reconciled {
+            self.block(number, BlockReason::Recovering);
+        }
+        is_reconciled
+    }
+
+    /// Returns the next lane to visit.
+    pub(super) fn next(&mut self, turn: &mut Turn) -> Option<LaneNumber> {
+        let Key::Lane(number) = self.endpoints.drr.next(turn)? else { unreachable!("only lanes are leaves") };
+        Some(number)
+    }
+
+    /// Checks whether the current lane's deficit and the turn's budget cover `cost`.
+    pub(super) fn offer(&mut self, turn: &mut Turn, cost: u64) -> Offer {
+        self.endpoints.drr.offer(turn, cost)
+    }
+
+    /// Charges `cost` to the current lane after a successful [`Self::offer`].
+    pub(super) fn charge(&mut self, turn: &mut Turn, cost: u64) {
+        self.endpoints.drr.serve(turn, cost);
+    }
+
+    /// Returns `true` if the lane's endpoint is parked.
+    pub(super) fn is_parked(&self, number: LaneNumber) -> bool {
+        self.endpoints.is_parked(self.lane_endpoint(number))
+    }
+
+    /// Returns `true` if every lane is inactive or parked.
+    pub(super) fn is_idle(&self) -> bool {
+        self.endpoints.drr.is_idle()
+    }
+
+    /// Moves the round robin to a position derived from `random`.
+    pub(super) fn randomize_start(&mut self, random: u64) {
+        self.endpoints.drr.randomize_cursor(random);
+    }
+
+    /// Acquires both permits for a message whose lane has `queued` of them, and charges its cost to the current lane.
+    ///
+    /// On failure, deactivates the lane or parks its endpoint.
+    pub(super) fn claim(
+        &mut self,
+        head: &Entry,
+        pick: Pick,
+        queued: u64,
+        permits: &ShardPermits,
+        turn: &mut Turn,
+        now: Timestamp,
+    ) -> Option<(Permit, InFlightPermit)> {
+        let acquired = self.acquire(head.lane, head.bytes, pick, queued, permits, now)?;
+        self.charge(turn, message_cost(head.bytes));
+        self.endpoints.update_suspension(self.lane_endpoint(head.lane), now);
+        Some(acquired)
+    }
+
+    /// Acquires both permits for a step of `bytes` that is in no queue, unless its lane is blocked.
+    pub(super) fn claim_arrival(
+        &mut self,
+        number: LaneNumber,
+        bytes: u32,
+        permits: &ShardPermits,
+        now: Timestamp,
+    ) -> Option<(Permit, InFlightPermit)> {
+        if self.block_reason(number, now).is_some() {
+            return None;
+        }
+        let pick = if self.is_in_doubt(number) { Pick::Arrival } else { Pick::Oldest };
+        let acquired = self.acquire(number, bytes, pick, 1, permits, now)?;
+        self.endpoints.update_suspension(self.lane_endpoint(number), now);
+        Some(acquired)
+    }
+
+    /// Returns `true` if a busy lane is likely to have room soon.
+    pub(super) fn is_worth_waiting_for(&self, number: LaneNumber, now: Timestamp) -> bool {
+        let ScheduledLane { progressed_at, has_backlog, .. } = self.lanes[number];
+        !has_backlog && progressed_at.is_some_and(|at| now < at + PROGRESS_GAP_MAX)
+    }
+
+    /// Records that a run has waited for the lane in vain, or that the lane has had room again.
+    pub(super) fn set_backlog(&mut self, number: LaneNumber, has_backlog: bool) {
+        self.lanes[number].has_backlog = has_backlog;
+    }
+
+    /// Returns `true` if the lane's endpoint doubts its backlog.
+    pub(super) fn is_in_doubt(&self, number: LaneNumber) -> bool {
+        self.endpoints.endpoint(self.lane_endpoint(number)).in_doubt_since().is_some()
+    }
+
+    /// Returns `true` if the circuit limits the attempts of the lane's endpoint, and other messages wait for them.
+    pub(super) fn is_circuit_contended(&self, number: LaneNumber) -> bool {
+        !matches!(self.circuit(number), Circuit::Closed { .. })
+            && self.endpoints.has_active_lanes(self.lane_endpoint(number))
+    }
+
+    /// Returns `true` if a claim turn could achieve something before the next message or endpoint is due.
+    pub(super) fn has_work(&self) -> bool {
+        !self.is_idle() || self.endpoints.has_waiters() || !self.deferred.is_empty()
+    }
+
+    fn acquire(
+        &mut self,
+        number: LaneNumber,
+        bytes: u32,
+        pick: Pick,
+        queued: u64,
+        permits: &ShardPermits,
+        now: Timestamp,
+    ) -> Option<(Permit, InFlightPermit)> {
+        let ScheduledLane { ref mut lane, endpoint, .. } = self.lanes[number];
+        let backlog = lane.available().min(u32::try_from(queued).unwrap_or(u32::MAX)) as usize;
+        let Ok(permit) = lane.claim(self.endpoints.endpoint_mut(endpoint), pick, bytes, now) else {
+            self.deactivate(number);
+            return None;
+        };
+        let Some(in_flight_permit) = self.endpoints.acquire_permit(endpoint, permits, bytes, backlog) else {
+            self.settle(number, permit, AttemptHealth::NotCalled, now);
+            self.finish_claim(number);
+            return None;
+        };
+        Some((permit, in_flight_permit))
+    }
+
+    /// Releases a lane permit and reports the attempt result to the circuit. The message remains claimed.
+    pub(super) fn settle(&mut self, number: LaneNumber, permit: Permit, health: AttemptHealth, now: Timestamp) {
+        let ScheduledLane { lane, endpoint, progressed_at, .. } = &mut self.lanes[number];
+        if health == AttemptHealth::Healthy {
+            *progressed_at = Some(now);
+        }
+        self.endpoints.update(*endpoint, now, |endpoint| lane.release(endpoint, permit, health, now));
+    }
+
+    /// Accounts for a claim made by a previous owner.
+    pub(super) fn inherit(&mut self, number: LaneNumber) {
+        self.lanes[number].lane.inherit_claim();
+    }
+
+    /// Accounts for the end of a claim.
+    pub(super) fn finish_claim(&mut self, number: LaneNumber) {
+        self.lanes[number].lane.resolve_claim();
+    }
+
+    /// Updates the lane's run of failures after an attempt.
+    pub(super) fn record_attempt(&mut self, number: LaneNumber, failed: bool, now: Timestamp) {
+        let since = &mut self.lanes[number].failing_since;
+        *since = if failed { since.or(Some(now)) } else { None };
+        if !failed {
+            // In a serial lane, the next message can be sent now.
+            self.mark_recent(number);
+        }
+    }
+
+    /// Returns the start of the lane's current run of failures.
+    pub(super) fn failing_since(&self, number: LaneNumber) -> Option<Timestamp> {
+        self.lanes[number].failing_since
+    }
+
+    /// Returns `true` if the lane has no claims.
+    pub(super) fn is_idle_lane(&self, number: LaneNumber) -> bool {
+        !self.lanes[number].lane.is_busy()
+    }
+
+    /// Records that a lane was served and returns how long it waited.
+    ///
+    /// The wait starts at the lane's activation, its last service or the end of its endpoint's suspension, whichever is
+    /// latest.
+    pub(super) fn record_service(&mut self, number: LaneNumber, now: Timestamp) -> Duration {
+        let since = self.lanes[number].unserved_since.replace(now);
+        let resumed_at = self.endpoints.resumed_at(self.lane_endpoint(number));
+        since.map_or(Duration::ZERO, |since| now.since(since.max(resumed_at)))
+    }
+
+    /// Removes a lane from the round robin.
+    pub(super) fn deactivate(&mut self, number: LaneNumber) {
+        self.lanes[number].unserved_since = None;
+        self.endpoints.drr.deactivate(Key::Lane(number));
+        self.endpoints.sync_parking(self.lane_endpoint(number));
+    }
+
+    fn activate(&mut self, number: LaneNumber, now: Timestamp) {
+        if self.lanes[number].deferred_head.is_some() {
+            return;
+        }
+        self.lanes[number].unserved_since.get_or_insert(now);
+        self.endpoints.drr.activate(Key::Lane(number));
+        self.endpoints.sync_parking(self.lane_endpoint(number));
+    }
+
+    /// Unparks endpoints whose suspension has ended, and resumes deferred lanes.
+    pub(super) fn wake(&mut self, now: Timestamp) {
+        self.endpoints.wake(now);
+        self.resume_deferred(now);
+    }
+
+    pub(super) fn lane_endpoint(&self, number: LaneNumber) -> EndpointNumber {
+        self.lanes[number].endpoint
+    }
+
+    /// Returns the lane for `row`, creating it if necessary, or `None` if the message does not belong in a queue.
+    pub(super) fn assign_lane(
+        &mut self,
+        batch: &mut IndexBatch<'_>,
+        row: &MessageEntry,
+        destinations: &Destinations,
+    ) -> Option<LaneNumber> {
+        let mode = destinations.ordering_of(&row.destination);
+        let tenant = row.tenant.clone();
+        let destination = row.destination.clone();
+        let ordering = mode.domain(row.ordering_key.as_deref());
+        if !belongs_in_queue(row.state, ordering.is_ordered()) {
+            return None;
+        }
+        let number = self.open_lane(batch, &LaneName { tenant, destination, ordering }, mode, destinations);
+        self.mark_recent(number);
+        Some(number)
+    }
+
+    /// Returns the named lane of a destination with the ordering `mode`, creating and registering it if necessary.
+    pub(super) fn open_lane(
+        &mut self,
+        batch: &mut IndexBatch<'_>,
+        name: &LaneName,
+        mode: Ordering,
+        destinations: &Destinations,
+    ) -> LaneNumber {
+        batch.set_ordering(&name.destination, mode);
+        let number = batch.get_or_create_lane(name);
+        self.register(number, &batch.lane(number).name, destinations);
+        number
+    }
+
+    /// Registers a lane with its limits, weight and gate. Idempotent.
+    ///
+    /// A lane with an unknown destination stays blocked until the destination is defined.
+    pub(super) fn register(&mut self, number: LaneNumber, name: &LaneName, destinations: &Destinations) {
+        match self.lanes.get(number.index()) {
+            Some(state) if state.is_released => _ = self.remove_lane(number),
+            Some(_) => return,
+            None => {}
+        }
+        self.insert_lane(number, name, destinations);
+    }
+
+    /// Returns `true` for a lane of a runtime tenant or an owned destination. Their number is not bounded by the
+    /// configuration, so they get no metric labels, and exist only while they are in use.
+    pub(super) fn is_transient(&self, name: &LaneName) -> bool {
+        name.destination.is_owned() || !self.tenants.is_configured(&name.tenant)
+    }
+
+    /// Releases a lane if it is unused and nothing about it is worth remembering. It must have no expiring entries.
+    pub(super) fn release_if_unused(
+        &mut self,
+        batch: &mut IndexBatch<'_>,
+        number: LaneNumber,
+        destinations: &Destinations,
+        permits: &ShardPermits,
+        now: Timestamp,
+    ) {
+        let state = &self.lanes[number];
+        let lane = batch.lane(number);
+        let is_deleted = self.is_transient(&lane.name) && !self.tenants.serves(&lane.name.tenant);
+        if is_deleted {
+            // The lane will never be served, so nothing else would remove its stale entries.
+            self.reconciliation.request_next(number);
+        }
+        if state.is_released || state.lane.is_busy() || !lane.is_empty() {
+            return;
+        }
+        let is_healthy =
+            matches!(self.circuit(number), Circuit::Closed { .. }) && self.throttled_until(number, now).is_none();
+        let is_disposable = delivery_policy(destinations, &lane.name.destination).is_none()
+            || is_deleted
+            || (is_healthy && self.is_transient(&lane.name));
+        if is_disposable {
+            if let Some(stream) = self.remove_lane(number) {
+                permits.unregister(&stream);
+            }
+            self.reconciliation.mark_complete(number);
+            batch.release(number);
+            self.insert_lane(number, &RELEASED, destinations);
+        }
+    }
+
+    /// See [`Endpoints::remove_lane`].
+    fn remove_lane(&mut self, number: LaneNumber) -> Option<StreamSpec> {
+        let endpoint = self.lane_endpoint(number);
+        self.endpoints.remove_lane(endpoint, number).inspect(|_| _ = self.deferred.remove(&endpoint))
+    }
+
+    fn insert_lane(&mut self, number: LaneNumber, name: &LaneName, destinations: &Destinations) {
+        let policy = delivery_policy(destinations, &name.destination);
+        let mut lane = if name.ordering.is_serial() {
+            DestinationLane::ordered(ZERO_LIMITS)
+        } else {
+            DestinationLane::new(ZERO_LIMITS)
+        };
+        lane.set_limits(policy.map(|policy| policy.limits));
+        // Messages often arrive just ahead of the snapshot with a new tenant's destination.
+        if policy.is_none() && !name.destination.is_owned() {
+            tracing::warn!(destination = %name.destination, "messages are queued for an unknown destination");
+        }
+        let weight = policy.map_or(UNKNOWN_DESTINATION_WEIGHT, |policy| policy.weight);
+        lane.set_gate(effective_gate(&self.gates, &self.tenants, name));
+        let tenant_weight = self.tenants.weight(&name.tenant);
+        let spec = StreamSpec {
+            tenant: name.tenant.clone(),
+            tenant_weight,
+            destination: name.destination.clone(),
+            destination_weight: weight,
+        };
+        let endpoint = self.endpoints.add_lane(number, spec, circuit_policy(policy.as_ref()));
+        let state = ScheduledLane {
+            lane,
+            endpoint,
+            is_released: *name == *RELEASED,
+            unserved_since: None,
+            failing_since: None,
+            progressed_at: None,
+            has_backlog: false,
+            deferred_head: None,
+            tenant_id: self.tenants.id(&name.tenant),
+        };
+        match self.lanes.get_mut(number.index()) {
+            Some(slot) => *slot = state,
+            None => {
+                assert_eq!(self.lanes.len(), number.index(), "lanes must be registered in order");
+                self.lanes.push(state);
+            }
+        }
+    }
+
+    /// Recomputes the ready time and activation of every lane changed by `batch`.
+    pub(super) fn refresh(&mut self, batch: &mut IndexBatch<'_>, now: Timestamp) -> Result<(), IndexError> {
+        batch.update_offers()?;
+        for number in batch.dirty_lanes() {
+            self.lanes[number].deferred_head.take_if(|head| batch.lane(number).head_id() != Some(*head));
+            let blocked = self.lane_block_reason(number);
+            let next = match blocked {
+                // These reasons clear only when the lane changes, not with time.
+                Some(
+                    BlockReason::LaneClosed
+                    | BlockReason::LanePaused
+                    | BlockReason::OrderingHead
+                    | BlockReason::Capability,
+                ) => None,
+                Some(_) | None => batch.lane(number).eligible_from(),
+            };
+            batch.set_ready(number, next);
+            match next {
+                Some(at) if (at, number) <= self.cursor => match blocked {
+                    Some(reason) => self.block(number, reason),
+                    None => self.activate(number, now),
+                },
+                Some(_) | None => self.deactivate(number),
+            }
+        }
+        Ok(())
+    }
+
+    /// Activates lanes whose ready time is at or before `earliest`.
+    pub(super) fn discover(
+        &mut self,
+        index: &Index,
+        earliest: Timestamp,
+        record_delay: impl Fn(Duration),
+    ) -> Discovery {
+        // Rewind if the clock moved backwards, so that lanes are rediscovered when they become due again.
+        self.cursor = self.cursor.min((earliest, LaneNumber(u32::MAX)));
+        let page = index.ready(self.cursor, earliest, DISCOVERY_BATCH_MAX);
+        for (at, number) in &page.items {
+            if self.block_reason(*number, earliest).is_none() {
+                record_delay(earliest.since(*at));
+            }
+            if !index.lane(*number).is_head_retried() {
+                self.mark_recent(*number);
+            }
+            match self.lane_block_reason(*number) {
+                Some(reason) => self.block(*number, reason),
+                None => self.activate(*number, earliest),
+            }
+        }
+        self.cursor = match page.items.last() {
+            Some(last) if page.has_more => *last,
+            Some(_) | None => (earliest, LaneNumber(u32::MAX)),
+        };
+        if page.has_more { Discovery::Partial } else { Discovery::Complete { next_at: page.next_at } }
+    }
+}
+
+/// Returns a lane's gate, which is at least paused while its tenant is not active, or does not use its pack.
+fn effective_gate(gates: &Gates, tenants: &TenantDirectory, name: &LaneName) -> Gate {
+    let is_held = tenants.is_held(&name.tenant) || tenants.holds_timers(&name.tenant, &name.destination);
+    gates.for_lane(name).max(if is_held { Gate::Paused } else { Gate::Open })
+}
+
+/// Placeholder weight for an unknown destination, whose lanes are never served.
+const UNKNOWN_DESTINATION_WEIGHT: u32 = 1;
+
+/// Returns the circuit policy for a destination. The ramp-up ends at the destination's in-flight limit.
+fn circuit_policy(policy: Option<&DeliveryPolicy>) -> CircuitPolicy {
+    let ramp_messages = policy.map_or(CIRCUIT_POLICY.ramp_messages, |policy| policy.limits.messages.max(1));
+    CircuitPolicy { ramp_messages, ..CIRCUIT_POLICY }
+}
+
+/// Changes to destinations, gates and tenants not yet applied to endpoints and their lanes.
+#[derive(Debug, Default)]
+pub(super) struct PendingChanges {
+    /// Endpoints to update. The value is `true` if the URL changed.
+    endpoints: BTreeMap<EndpointNumber, bool>,
+    /// Partially updated endpoint, and the offset of its next lane.
+    cursor: Option<(EndpointNumber, usize)>,
+}
+
+impl PendingChanges {
+    pub(super) fn is_empty(&self) -> bool {
+        self.endpoints.is_empty() && self.cursor.is_none()
+    }
+
+    fn extend(&mut self, endpoints: impl Iterator<Item = EndpointNumber>) {
+        endpoints.for_each(|endpoint| _ = self.endpoints.entry(endpoint).or_default());
+    }
+}
+
+/// Applies destination and gate changes to a running schedule.
+///
+/// In-flight messages keep counting against the new limits. Removing a destination stops new claims, and adding it back
+/// resumes them. Messages never move between lanes here: a change that requires that triggers an index rebuild.
+impl Schedule {
+    /// In-memory equivalent of [`Index::has_ordering_conflict`].
+    pub(super) fn has_ordering_conflict(&self, index: &Index, destinations: &Destinations) -> bool {
+        let has_messages = |number| index.lane(number).pending() > 0 || !self.is_idle_lane(number);
+        index.changed_orderings(destinations).any(|(destination, previous_ordering)| {
+            let mut lanes = self.endpoints.of_destination(destination).flat_map(|number| self.endpoints.lanes(number));
+            lanes.any(|number| *previous_ordering == Ordering::None || has_messages(*number))
+        })
+    }
+
+    /// Adds the endpoints of all destinations that differ between `previous` and `destinations` to `changes`.
+    pub(super) fn queue_changes(
+        &self,
+        changes: &mut PendingChanges,
+        previous: &Destinations,
+        destinations: &Destinations,
+    ) {
+        for destination in destinations.changed_since(previous) {
+            let new = destinations.get(destination);
+            let old = previous.get(destination);
+            let url_changed = new.map(|destination| &destination.url) != old.map(|destination| &destination.url);
+            for endpoint in self.endpoints.of_destination(destination) {
+                *changes.endpoints.entry(endpoint).or_default() |= url_changed;
+            }
+        }
+    }
+
+    /// Applies limits, gates, weights and policies to up to `updates_max` endpoints and lanes. Returns how many.
+    pub(super) fn apply_changes(
+        &mut self,
+        batch: &mut IndexBatch<'_>,
+        changes: &mut PendingChanges,
+        destinations: &Destinations,
+        updates_max: usize,
+        now: Timestamp,
+    ) -> usize {
+        let mut updates = 0;
+        while updates < updates_max {
+            // Between two turns, the feed can reuse released lanes, which shrinks or removes their endpoint.
+            let (endpoint, from) = match changes.cursor.take() {
+                Some((endpoint, from)) if from >= self.endpoints.lanes(endpoint).len() => continue,
+                Some(cursor) => cursor,
+                None => {
+                    let Some((endpoint, url_changed)) = changes.endpoints.pop_first() else { break };
+                    if self.endpoints.lanes(endpoint).is_empty() {
+                        continue;
+                    }
+                    self.update_endpoint(endpoint, url_changed, destinations, now);
+                    updates += 1;
+                    (endpoint, 0)
+                }
+            };
+            let limits =
+                delivery_policy(destinations, self.endpoints.destination(endpoint)).map(|policy| policy.limits);
+            let lanes = self.endpoints.lanes(endpoint);
+            let end = lanes.len().min(from + (updates_max - updates));
+            let mut is_newly_gated = false;
+            let mut is_new_tenant = false;
+            for &number in &lanes[from..end] {
+                let ScheduledLane { lane, tenant_id, failing_since, .. } = &mut self.lanes[number];
+                let name = &batch.lane(number).name;
+                let gate = effective_gate(&self.gates, &self.tenants, name);
+                let id = self.tenants.id(&name.tenant);
+                if std::mem::replace(tenant_id, id) != id {
+                    (is_new_tenant, *failing_since) = (true, None);
+                }
+                is_newly_gated |= lane.gate() == Gate::Open && gate != Gate::Open;
+                lane.set_gate(gate);
+                lane.set_limits(limits);
+                batch.mark_dirty(number);
+            }
+            updates += end - from;
+            changes.cursor = (end < lanes.len()).then_some((endpoint, end));
+            if is_newly_gated {
+                self.endpoints.request_recall(endpoint);
+            }
+            if is_new_tenant {
+                self.endpoints.update(endpoint, now, Endpoint::reset);
+            }
+        }
+        updates
+    }
+
+    fn update_endpoint(
+        &mut self,
+        endpoint: EndpointNumber,
+        url_changed: bool,
+        destinations: &Destinations,
+        now: Timestamp,
+    ) {
+        let policy = delivery_policy(destinations, self.endpoints.destination(endpoint));
+        if policy.is_none() {
+            self.endpoints.request_recall(endpoint);
+        }
+        self.endpoints.update(endpoint, now, |endpoint| {
+            endpoint.set_policy(circuit_policy(policy.as_ref()));
+            if url_changed {
+                endpoint.reset();
+            }
+        });
+        let weight = policy.map_or(UNKNOWN_DESTINATION_WEIGHT, |policy| policy.weight);
+        self.endpoints.set_weights(endpoint, &self.tenants, weight);
+    }
+
+    /// Replaces the gate snapshot, and adds the endpoints whose gates or tenants have changed to `changes`.
+    pub(super) fn set_gates(&mut self, changes: &mut PendingChanges, gates: Arc<Gates>) {
+        if !Arc::ptr_eq(&gates, &self.gates) {
+            changes.extend(gates.changed_since(&self.gates).flat_map(|name| self.endpoints.of_destination(name)));
+        }
+        match self.tenants.catch_up(&mut self.revision) {
+            Some(changed) => changes.extend(changed.iter().flat_map(|name| self.endpoints.of_tenant(name))),
+            None => changes.extend(self.endpoints.all()),
+        }
+        self.gates = gates;
+    }
+}

@@ -1,0 +1,138 @@
+//! Chooses the messages of an endpoint that doubts its backlog, so that poison does not delay good ones (LAN-8).
+//!
+//! The round robin still decides when the endpoint is served, but an untried message of any of its lanes may take the
+//! place of the current lane's head. A serial lane whose head has to wait is *deferred*: it leaves the round robin
+//! until there is room again or its head changes, so that thousands of poisoned keys cost nothing per turn.
+
+use forebay_core::lanes::Pick;
+use forebay_core::model::time::Timestamp;
+
+use super::Schedule;
+use crate::database::IndexError;
+use crate::index::{IndexBatch, Search};
+use crate::keys::{LaneNumber, Position};
+use crate::values::Entry;
+
+/// Number of lanes per endpoint that are remembered as having received a message lately.
+const RECENT_LANES_MAX: usize = 1_024;
+
+/// What to do in a visit to a lane whose head is due.
+pub(crate) enum Choice {
+    /// Try to claim this message, which may be in another lane of the endpoint.
+    Send(Entry, Pick),
+    /// Choose again, at the cost of one message.
+    Searching,
+    /// The lane has left the round robin, or its endpoint is parked.
+    Wait,
+}
+
+impl Schedule {
+    /// Chooses what to send in place of `head`, which is the due head of the current lane.
+    pub(crate) fn choose(
+        &mut self,
+        batch: &mut IndexBatch<'_>,
+        head: Entry,
+        now: Timestamp,
+    ) -> Result<Choice, IndexError> {
+        let endpoint = self.lane_endpoint(head.lane);
+        let state = self.endpoints.endpoint(endpoint);
+        let Some(since) = state.in_doubt_since() else { return Ok(Choice::Send(head, Pick::Oldest)) };
+        let prefers_newest = state.prefers_newest();
+        if self.park_if_blocked(head.lane, now) {
+            return Ok(Choice::Wait);
+        }
+        let has_room = |schedule: &Self, pick| schedule.endpoints.endpoint(endpoint).room(pick, now) > 0;
+        let head_pick = if !head.retried && head.eligible_at >= since { Pick::Arrival } else { Pick::Oldest };
+        let oldest_deferred = self.deferred.get(&endpoint).and_then(|lanes| lanes.first());
+        let is_next = !head.is_serial() || oldest_deferred.is_none_or(|(oldest, _)| due_position(&head) <= *oldest);
+        // A lane whose retry comes due rejoins the round robin at its front, ahead of lanes with older messages.
+        if head.is_serial()
+            && head.retried
+            && !prefers_newest
+            && let Search::Found(untried) = self.untried(batch, head.lane, since, now)?
+            && untried.eligible_at < head.eligible_at
+        {
+            return Ok(self.defer(&head));
+        }
+        let can_send_head = has_room(self, head_pick) && (is_next || head_pick == Pick::Arrival);
+        if !can_send_head || (head_pick == Pick::Oldest && prefers_newest) {
+            match self.untried(batch, head.lane, since, now)? {
+                Search::Found(entry) => {
+                    let pick = if entry.eligible_at >= since { Pick::Arrival } else { Pick::Newest };
+                    if has_room(self, pick) {
+                        return Ok(Choice::Send(entry, pick));
+                    }
+                }
+                Search::Unfinished => return Ok(Choice::Searching),
+                Search::Exhausted => {}
+            }
+        }
+        if can_send_head {
+            return Ok(Choice::Send(head, head_pick));
+        }
+        Ok(self.defer(&head))
+    }
+
+    /// Takes the lane of `head` out of the round robin.
+    fn defer(&mut self, head: &Entry) -> Choice {
+        self.deactivate(head.lane);
+        if head.is_serial() {
+            self.lanes[head.lane].deferred_head = Some(head.id);
+            let endpoint = self.lane_endpoint(head.lane);
+            self.deferred.entry(endpoint).or_default().insert((due_position(head), head.lane));
+        }
+        Choice::Wait
+    }
+
+    /// Searches the recent lanes of `current`'s endpoint, latest first, and then `current` itself.
+    fn untried(
+        &mut self,
+        batch: &mut IndexBatch<'_>,
+        current: LaneNumber,
+        since: Timestamp,
+        now: Timestamp,
+    ) -> Result<Search, IndexError> {
+        let endpoint = self.lane_endpoint(current);
+        while let Some(&number) = self.endpoints.recent_lanes(endpoint).back() {
+            // The number may have been reused.
+            if self.lane_endpoint(number) == endpoint && self.lane_block_reason(number).is_none() {
+                match batch.untried(number, since, now)? {
+                    Search::Exhausted => {}
+                    search => return Ok(search),
+                }
+            }
+            self.endpoints.recent_lanes(endpoint).pop_back();
+        }
+        batch.untried(current, since, now)
+    }
+
+    /// Notes that a lane probably has a new message to send.
+    pub(super) fn mark_recent(&mut self, number: LaneNumber) {
+        let recent = self.endpoints.recent_lanes(self.lanes[number].endpoint);
+        if recent.back() != Some(&number) {
+            if recent.len() == RECENT_LANES_MAX {
+                recent.pop_front();
+            }
+            recent.push_back(number);
+        }
+    }
+
+    /// Returns as many deferred lanes to the round robin as their endpoints have room for.
+    pub(super) fn resume_deferred(&mut self, now: Timestamp) {
+        let mut resumed = Vec::new();
+        self.deferred.retain(|endpoint, lanes| {
+            let room = |pick| self.endpoints.endpoint(*endpoint).room(pick, now) as usize;
+            // One lane is enough for arrivals, which take the place of its head.
+            let count = room(Pick::Oldest).max(room(Pick::Newest)).max(room(Pick::Arrival).min(1));
+            let is_deferred = |number: &LaneNumber| self.lanes[*number].deferred_head.take().is_some();
+            resumed.extend(std::iter::from_fn(|| Some(lanes.pop_first()?.1)).filter(is_deferred).take(count));
+            !lanes.is_empty()
+        });
+        resumed.into_iter().for_each(|number| self.activate(number, now));
+    }
+}
+
+/// Orders the heads of different lanes by due time.
+fn due_position(head: &Entry) -> Position {
+    Position { at: head.eligible_at, order: head.seq, id: head.id }
+}

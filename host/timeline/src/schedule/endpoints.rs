@@ -1,0 +1,355 @@
+//! Scheduling state per endpoint (one destination for one tenant), and the shard's round robin.
+//!
+//! Invariant: an endpoint is parked if and only if it is suspended, its destination is closed, or it is waiting for an
+//! in-flight permit.
+
+use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
+
+use forebay_core::lanes::{Circuit, CircuitPolicy, Drr, DrrStart, Endpoint, MESSAGE_DRR_OPTIONS, StreamId, StreamSpec};
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::tenant::TenantDirectory;
+use forebay_core::model::time::Timestamp;
+use slab::Slab;
+
+use crate::keys::LaneNumber;
+use forebay_publisher::{InFlightPermit, ShardPermits};
+
+/// Number of idle endpoints that may keep their streams. Each takes memory in the permit allocator.
+const IDLE_STREAMS_MAX: usize = 128;
+
+/// Shard-local endpoint identifier.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct EndpointNumber(usize);
+
+/// The levels of a shard's round robin, from the top down.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum Key {
+    Tenant(usize),
+    Endpoint(EndpointNumber),
+    Lane(LaneNumber),
+}
+
+/// State shared by the lanes of one tenant and destination.
+struct ScheduledEndpoint {
+    endpoint: Endpoint,
+    spec: StreamSpec,
+    /// `None` until the current `spec` is registered with the permit allocator.
+    stream: Option<StreamId>,
+    /// The stream, while it may have requests or grants in the allocator.
+    requested: Option<StreamId>,
+    is_waiting_for_permit: bool,
+    /// Whether the circuit or a requested backoff prevents further claims.
+    is_suspended: bool,
+    /// End of the last suspension.
+    resumed_at: Timestamp,
+    lanes: Vec<LaneNumber>,
+    /// Lanes that have lately received a message, latest last.
+    recent_lanes: VecDeque<LaneNumber>,
+}
+
+/// All endpoints of a shard.
+pub(crate) struct Endpoints {
+    pub(super) drr: Drr<Key>,
+    endpoints: Slab<ScheduledEndpoint>,
+    tenants: HashMap<TenantName, usize>,
+    next_tenant: usize,
+    numbers: HashMap<(usize, DestinationName), EndpointNumber>,
+    by_tenant: BTreeSet<(usize, EndpointNumber)>,
+    by_destination: BTreeSet<(DestinationName, EndpointNumber)>,
+    /// Endpoints that have a stream, but neither requests nor active lanes.
+    idle: BTreeSet<EndpointNumber>,
+    /// Destinations for which claiming has stopped for the rest of the session.
+    closed: HashSet<DestinationName>,
+    /// Endpoints that may have requests or grants in the allocator.
+    requesters: HashMap<StreamId, EndpointNumber>,
+    /// Requesters that have nothing to send any more. The next poll cancels their requests.
+    withdrawn: BTreeSet<StreamId>,
+    /// Suspended endpoints, ordered by resume time.
+    resume_times: BTreeSet<(Timestamp, EndpointNumber)>,
+    /// Endpoints that became blocked since the last `take_pending_recalls`.
+    pending_recalls: Vec<EndpointNumber>,
+}
+
+impl Endpoints {
+    pub(super) fn new() -> Self {
+        Self {
+            drr: Drr::new(MESSAGE_DRR_OPTIONS, DrrStart::FirstPass),
+            endpoints: Slab::new(),
+            tenants: HashMap::new(),
+            next_tenant: 0,
+            numbers: HashMap::new(),
+            by_tenant: BTreeSet::new(),
+            by_destination: BTreeSet::new(),
+            idle: BTreeSet::new(),
+            closed: HashSet::new(),
+            requesters: HashMap::new(),
+            withdrawn: BTreeSet::new(),
+            resume_times: BTreeSet::new(),
+            pending_recalls: Vec::new(),
+        }
+    }
+
+    /// Adds a lane to its endpoint, creating the endpoint if necessary.
+    pub(super) fn add_lane(&mut self, lane: LaneNumber, spec: StreamSpec, policy: CircuitPolicy) -> EndpointNumber {
+        let next = EndpointNumber(self.endpoints.vacant_key());
+        self.next_tenant += 1;
+        let tenant = *self.tenants.entry(spec.tenant.clone()).or_insert(self.next_tenant);
+        let number = *self.numbers.entry((tenant, spec.destination.clone())).or_insert(next);
+        self.drr.insert(&[
+            (Key::Tenant(tenant), spec.tenant_weight),
+            (Key::Endpoint(number), spec.destination_weight),
+            (Key::Lane(lane), 1),
+        ]);
+        if number == next {
+            self.by_tenant.insert((tenant, number));
+            self.by_destination.insert((spec.destination.clone(), number));
+            self.endpoints.insert(ScheduledEndpoint {
+                endpoint: Endpoint::new(policy),
+                spec,
+                stream: None,
+                requested: None,
+                is_waiting_for_permit: false,
+                is_suspended: false,
+                resumed_at: Timestamp::from_millis(i64::MIN),
+                lanes: Vec::new(),
+                recent_lanes: VecDeque::new(),
+            });
+        }
+        self.endpoints[number.0].lanes.push(lane);
+        number
+    }
+
+    /// Removes an idle lane. If it was the last one, also removes its endpoint and returns the stream to unregister.
+    pub(super) fn remove_lane(&mut self, number: EndpointNumber, lane: LaneNumber) -> Option<StreamSpec> {
+        self.drr.remove(Key::Lane(lane));
+        let lanes = &mut self.endpoints[number.0].lanes;
+        lanes.swap_remove(lanes.iter().rposition(|other| *other == lane).expect("the lane belongs to the endpoint"));
+        if !lanes.is_empty() {
+            return None;
+        }
+        let ScheduledEndpoint { spec, requested, .. } = self.endpoints.remove(number.0);
+        if let Some(stream) = requested {
+            self.requesters.remove(&stream);
+            self.withdrawn.remove(&stream);
+        }
+        self.resume_times.retain(|(_, other)| *other != number);
+        self.pending_recalls.retain(|other| *other != number);
+        let tenant = self.tenants[&spec.tenant];
+        self.numbers.remove(&(tenant, spec.destination.clone()));
+        if !self.drr.contains(Key::Tenant(tenant)) {
+            self.tenants.remove(&spec.tenant);
+        }
+        self.by_tenant.remove(&(tenant, number));
+        self.by_destination.remove(&(spec.destination.clone(), number));
+        self.idle.remove(&number);
+        Some(spec)
+    }
+
+    pub(super) fn set_weights(&mut self, number: EndpointNumber, tenants: &TenantDirectory, destination_weight: u32) {
+        let ScheduledEndpoint { spec, stream, .. } = &mut self.endpoints[number.0];
+        (spec.tenant_weight, spec.destination_weight) = (tenants.weight(&spec.tenant), destination_weight);
+        *stream = None;
+        self.drr.set_weight(Key::Tenant(self.tenants[&spec.tenant]), spec.tenant_weight);
+        self.drr.set_weight(Key::Endpoint(number), destination_weight);
+    }
+
+    /// Returns an endpoint's lanes, or none if it has been removed.
+    pub(super) fn lanes(&self, number: EndpointNumber) -> &[LaneNumber] {
+        self.endpoints.get(number.0).map_or(&[], |state| &state.lanes)
+    }
+
+    pub(super) fn recent_lanes(&mut self, number: EndpointNumber) -> &mut VecDeque<LaneNumber> {
+        &mut self.endpoints[number.0].recent_lanes
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = EndpointNumber> {
+        self.endpoints.iter().map(|(number, _)| EndpointNumber(number))
+    }
+
+    pub(super) fn of_destination(&self, destination: &DestinationName) -> impl Iterator<Item = EndpointNumber> {
+        look_up(&self.by_destination, destination.clone())
+    }
+
+    pub(super) fn of_tenant(&self, tenant: &TenantName) -> impl Iterator<Item = EndpointNumber> {
+        self.tenants.get(tenant).into_iter().flat_map(|key| look_up(&self.by_tenant, *key))
+    }
+
+    pub(super) fn endpoint(&self, number: EndpointNumber) -> &Endpoint {
+        &self.endpoints[number.0].endpoint
+    }
+
+    /// Mutates an endpoint and updates its suspension state.
+    pub(super) fn update(&mut self, number: EndpointNumber, now: Timestamp, update: impl FnOnce(&mut Endpoint)) {
+        update(&mut self.endpoints[number.0].endpoint);
+        self.update_suspension(number, now);
+    }
+
+    /// The caller must follow up with [`Self::update_suspension`].
+    pub(super) fn endpoint_mut(&mut self, number: EndpointNumber) -> &mut Endpoint {
+        &mut self.endpoints[number.0].endpoint
+    }
+
+    /// Acquires an in-flight permit, or parks the endpoint until one is granted.
+    ///
+    /// `lane_backlog` is the number of messages that the current lane could send.
+    pub(super) fn acquire_permit(
+        &mut self,
+        number: EndpointNumber,
+        permits: &ShardPermits,
+        bytes: u32,
+        lane_backlog: usize,
+    ) -> Option<InFlightPermit> {
+        let state = &mut self.endpoints[number.0];
+        let stream = *state.stream.get_or_insert_with(|| permits.register(&state.spec));
+        let backlog = lane_backlog.max(self.drr.active_children(Key::Endpoint(number)));
+        let permit = permits.try_acquire(stream, bytes, backlog);
+        if permit.is_none() {
+            (state.requested, state.is_waiting_for_permit) = (Some(stream), true);
+            self.requesters.insert(stream, number);
+            self.sync_parking(number);
+        }
+        permit
+    }
+
+    /// Frees requests and streams that are no longer needed, and unparks endpoints that were granted permits.
+    pub(crate) fn poll_permits(&mut self, permits: &ShardPermits) {
+        if self.idle.len() > IDLE_STREAMS_MAX {
+            for number in std::mem::take(&mut self.idle) {
+                self.endpoints[number.0].stream = None;
+                permits.unregister(&self.endpoints[number.0].spec);
+            }
+        }
+        if self.requesters.is_empty() {
+            return;
+        }
+        let withdrawn = Vec::from_iter(std::mem::take(&mut self.withdrawn));
+        for stream in &withdrawn {
+            let number = self.requesters.remove(stream).expect("only requesters withdraw");
+            let state = &mut self.endpoints[number.0];
+            (state.requested, state.is_waiting_for_permit) = (None, false);
+            self.sync_parking(number);
+        }
+        for stream in permits.poll(&withdrawn) {
+            if let Some(&number) = self.requesters.get(&stream) {
+                self.endpoints[number.0].is_waiting_for_permit = false;
+                self.sync_parking(number);
+            }
+        }
+    }
+
+    pub(super) fn destination(&self, number: EndpointNumber) -> &DestinationName {
+        &self.endpoints[number.0].spec.destination
+    }
+
+    /// Returns the end of the endpoint's last suspension.
+    pub(super) fn resumed_at(&self, number: EndpointNumber) -> Timestamp {
+        self.endpoints[number.0].resumed_at
+    }
+
+    pub(super) fn has_active_lanes(&self, number: EndpointNumber) -> bool {
+        self.drr.active_children(Key::Endpoint(number)) > 0
+    }
+
+    pub(super) fn is_waiting_for_permit(&self, number: EndpointNumber) -> bool {
+        self.endpoints[number.0].is_waiting_for_permit
+    }
+
+    /// Recomputes whether the endpoint is suspended, and parks or unparks it accordingly.
+    pub(super) fn update_suspension(&mut self, number: EndpointNumber, now: Timestamp) {
+        let state = &mut self.endpoints[number.0];
+        let is_suspended = state.endpoint.available(now) == 0;
+        let was_suspended = std::mem::replace(&mut state.is_suspended, is_suspended);
+        if is_suspended {
+            if let Some(resume_at) = state.endpoint.reopens_at(now) {
+                self.resume_times.insert((resume_at, number));
+            }
+            let is_backing_off = matches!(state.endpoint.circuit(), Circuit::Open { .. })
+                || state.endpoint.throttled_until(now).is_some();
+            if !was_suspended && is_backing_off {
+                self.pending_recalls.push(number);
+            }
+        } else if was_suspended {
+            state.resumed_at = now;
+        }
+        if is_suspended != was_suspended {
+            self.sync_parking(number);
+        }
+    }
+
+    /// Marks the endpoint's claims for recall, after its gate was shut or its destination was removed.
+    pub(super) fn request_recall(&mut self, number: EndpointNumber) {
+        self.pending_recalls.push(number);
+    }
+
+    /// Returns `true` if any endpoint has requested in-flight permits.
+    pub(crate) fn has_waiters(&self) -> bool {
+        !self.requesters.is_empty()
+    }
+
+    /// Returns the earliest time at which a suspended endpoint resumes.
+    pub(crate) fn next_resume_at(&self) -> Option<Timestamp> {
+        self.resume_times.first().map(|(resume_at, _)| *resume_at)
+    }
+
+    /// Unparks endpoints whose suspension has ended.
+    pub(super) fn wake(&mut self, now: Timestamp) {
+        while let Some((resume_at, number)) = self.resume_times.first().copied()
+            && resume_at <= now
+        {
+            self.resume_times.remove(&(resume_at, number));
+            self.update_suspension(number, now);
+        }
+    }
+
+    /// Returns `true` if [`Self::close`] was called for the endpoint's destination.
+    pub(super) fn is_closed(&self, number: EndpointNumber) -> bool {
+        self.closed.contains(self.destination(number))
+    }
+
+    /// Stops claiming for a destination for the rest of the session.
+    pub(crate) fn close(&mut self, destination: &DestinationName) {
+        for number in Vec::from_iter(self.of_destination(destination)) {
+            self.closed.insert(destination.clone());
+            self.sync_parking(number);
+        }
+    }
+
+    /// Returns the endpoints that became blocked since the last call, whose claims should be recalled.
+    pub(crate) fn take_pending_recalls(&mut self) -> Vec<(TenantName, DestinationName)> {
+        let mut pending_recalls = std::mem::take(&mut self.pending_recalls);
+        pending_recalls.sort_unstable();
+        pending_recalls.dedup();
+        let name = |number: EndpointNumber| {
+            let StreamSpec { tenant, destination, .. } = &self.endpoints[number.0].spec;
+            (tenant.clone(), destination.clone())
+        };
+        pending_recalls.into_iter().map(name).collect()
+    }
+
+    pub(super) fn is_parked(&self, number: EndpointNumber) -> bool {
+        let state = &self.endpoints[number.0];
+        state.is_waiting_for_permit || state.is_suspended || self.is_closed(number)
+    }
+
+    /// Parks or unparks the endpoint to match its state, and tracks whether it still needs permits.
+    pub(super) fn sync_parking(&mut self, number: EndpointNumber) {
+        let key = Key::Endpoint(number);
+        let state = &self.endpoints[number.0];
+        self.drr.set_parked(key, self.is_parked(number));
+        if state.requested.is_some() || self.drr.active_children(key) > 0 {
+            self.idle.remove(&number);
+        } else if state.stream.is_some() {
+            self.idle.insert(number);
+        }
+        let Some(stream) = state.requested else { return };
+        if state.is_suspended || self.is_closed(number) || self.drr.active_children(key) == 0 {
+            self.withdrawn.insert(stream);
+        } else {
+            self.withdrawn.remove(&stream);
+        }
+    }
+}
+
+fn look_up<K: Ord + Clone>(index: &BTreeSet<(K, EndpointNumber)>, key: K) -> impl Iterator<Item = EndpointNumber> {
+    index.range((key.clone(), EndpointNumber(0))..=(key, EndpointNumber(usize::MAX))).map(|(_, number)| *number)
+}

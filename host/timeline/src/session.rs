@@ -1,0 +1,677 @@
+//! The event loop for one period of shard ownership.
+//!
+//! A session is the only writer of the shard's index. Each [`Session::tick`] checks the lease and the clock, then runs
+//! one bounded turn of the next work class, such as outcomes, the feed, expiry, claiming or operator requests. When no
+//! class has work, the session sleeps until it is notified or the next message is due.
+//!
+//! Each kind of work is a component that owns its timers and cursors. Components do not call each other or the
+//! session, which lends them the [`Queues`] for one turn at a time.
+//!
+//! Invariants:
+//! - Nothing is claimed while the clock is untrusted or the lease deadline has passed. Commands are still applied.
+//! - A claim is written to the index before it reaches the publisher. An outcome is recorded in SQL before it reaches
+//!   the index. The exception is a direct claim, which the index never sees (see `claims::direct`).
+//! - Settlements and configuration changes that have arrived are applied before a new step is claimed.
+
+mod audit;
+mod backpressure;
+mod catch_up;
+mod checkpointer;
+mod claim;
+mod config;
+mod end;
+mod expiry;
+mod inbox;
+mod queues;
+mod reconcile;
+mod resolve;
+mod session_lease;
+mod steps;
+mod sweep;
+mod time;
+mod view;
+mod work;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+pub(super) use checkpointer::Checkpointer;
+pub(super) use config::LiveConfig;
+pub(super) use end::SessionEnd;
+use forebay_api::{RestoredFrom, ShardPressure, ShardView, WorkWait};
+use forebay_core::lanes::{Amount, BlockReason, ResourcePressure, WorkClass, WorkScheduler};
+use forebay_core::model::message::MessageEntry;
+use forebay_core::model::names::{DestinationName, TenantName};
+use forebay_core::model::time::Timestamp;
+use forebay_platform::env;
+use forebay_store::ShardLease;
+pub(super) use inbox::Inbox;
+pub(super) use session_lease::SessionLease;
+#[cfg(test)]
+pub(super) use steps::HANDOVERS_MAX;
+use tokio_util::sync::CancellationToken;
+pub(super) use work::plan;
+
+use self::backpressure::Backpressure;
+use self::catch_up::CatchUp;
+use self::claim::Claimer;
+use self::expiry::Expirer;
+use self::queues::Queues;
+use self::reconcile::Reconciler;
+use self::resolve::Resolver;
+use self::sweep::Sweep;
+use self::view::{Inspection, QUERY_BATCH_MAX, TotalsScan};
+use self::work::record_bytes;
+use super::clock::{ClockUntrusted, Interval, TrustedClock};
+use super::context::ShardContext;
+use super::database::IndexError;
+use super::index::Index;
+use super::metrics::ShardMetrics;
+use super::recovery;
+use super::request::{Audit, REQUESTS_MAX, STEPS_MAX, ShardRequest};
+use super::status::{Repair, ShardStatus};
+use forebay_publisher::{ClaimedMessage, Settlement};
+
+/// Attempt duration after which a destination counts as slow.
+const SLOW_AFTER: Duration = Duration::from_millis(500);
+/// Maximum wait for claims to settle at the end of a session. The next owner recovers the rest.
+pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// Shorter drain timeout after losing the lease, when the store may reject outcomes anyway.
+const FENCED_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// An opened index and its source.
+pub(super) struct RestoredIndex {
+    pub index: Index,
+    pub source: RestoredFrom,
+}
+
+/// Action to take after a tick.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum NextAction {
+    /// Tick again immediately.
+    Tick,
+    /// Sleep for at most this long.
+    Wait(Duration),
+}
+
+/// The parts of a shard that outlive its sessions.
+pub(super) struct SessionDeps<'s> {
+    pub ctx: &'s ShardContext,
+    pub status: &'s ShardStatus,
+    pub metrics: &'s ShardMetrics,
+}
+
+/// Coordinates a shard's components while this host owns it.
+pub(super) struct Session<'s> {
+    ctx: &'s ShardContext,
+    status: &'s ShardStatus,
+    metrics: &'s ShardMetrics,
+
+    // Inputs.
+    lease: SessionLease,
+    config: LiveConfig,
+    inbox: Inbox,
+    clock: TrustedClock,
+
+    queues: Queues,
+    /// Chooses the next work class.
+    work: WorkScheduler,
+    catch_up: CatchUp,
+    backpressure: Backpressure,
+    /// Reason why the entire shard is blocked, if any.
+    blocked: Option<BlockReason>,
+    /// Number of claims made so far.
+    claimed: u64,
+
+    // Components that take turns.
+    claimer: Claimer<'s>,
+    expirer: Expirer<'s>,
+    resolver: Resolver<'s>,
+    reconciler: Reconciler<'s>,
+    sweep: Sweep,
+    checkpointer: Checkpointer,
+    inspection: Inspection,
+    totals: TotalsScan,
+}
+
+impl<'s> Session<'s> {
+    /// Creates a session and loads the index's lanes and claims. Call [`Self::recover`] before running it.
+    pub(super) fn new(
+        SessionDeps { ctx, status, metrics }: SessionDeps<'s>,
+        lease: SessionLease,
+        config: LiveConfig,
+        restored: RestoredIndex,
+        checkpointer: Checkpointer,
+        inbox: Inbox,
+    ) -> Result<Self, IndexError> {
+        let mut clock =
+            TrustedClock::new(Arc::clone(&ctx.env.clock), ctx.time.clone(), ctx.options.clock_uncertainty_max);
+        let queues = Queues::load(restored.index, &ctx.options, config.destinations(), clock.estimate())?;
+        let claimer = Claimer::new(lease.lease().shard, ctx, metrics, inbox.settlement_tx.clone());
+        Ok(Self {
+            ctx,
+            status,
+            metrics,
+            lease,
+            config,
+            inbox,
+            clock,
+            queues,
+            work: WorkScheduler::new(ctx.work),
+            catch_up: CatchUp::new(restored.source),
+            backpressure: Backpressure::default(),
+            blocked: Some(BlockReason::Recovering),
+            claimed: 0,
+            claimer,
+            expirer: Expirer::new(&ctx.store, metrics),
+            resolver: Resolver::new(&ctx.store),
+            reconciler: Reconciler::new(&ctx.store),
+            sweep: Sweep::default(),
+            checkpointer,
+            inspection: Inspection::default(),
+            totals: TotalsScan::default(),
+        })
+    }
+
+    /// Recovers the attempts that a previous owner left in flight, then writes this owner's epoch to the index.
+    ///
+    /// If the index `may_be_stale`, also schedules lazy reconciliation of its queues.
+    pub(super) async fn recover(&mut self, may_be_stale: bool) -> Result<(), SessionEnd> {
+        let lease = self.lease.lease();
+        if may_be_stale {
+            self.reconciler.start(&mut self.queues, &self.ctx.env).await?;
+        }
+        let mut cursor = None;
+        loop {
+            let rows = self.ctx.store.publishing_entries(lease.shard, cursor, recovery::ROWS_MAX).await?;
+            let Some(last) = rows.last() else { break };
+            cursor = Some(last.id);
+            tracing::info!(
+                shard = lease.shard.0,
+                messages = rows.len(),
+                "recovering attempts without a recorded outcome"
+            );
+            let now = self.trusted_time().await?;
+            let store = &self.ctx.store;
+            let destinations = self.config.destinations();
+            let rows = recovery::recover_attempts(store, lease, destinations, rows, now).await?;
+            self.queues.apply(&rows, None, destinations, self.clock.estimate())?;
+        }
+        while self.queues.claims.unresolved() > 0 {
+            let unresolved_before = self.queues.claims.unresolved();
+            let now = self.trusted_time().await?;
+            self.resolver.resolve(&mut self.queues, self.config.destinations(), &mut self.clock, lease, now).await?;
+            if self.queues.claims.unresolved() == unresolved_before {
+                break;
+            }
+        }
+        Ok(self.queues.index.set_epoch(lease.epoch)?)
+    }
+
+    /// Waits until the clock is trusted, which is required for recovering a previous owner's attempts.
+    async fn trusted_time(&mut self) -> Result<Interval, SessionEnd> {
+        loop {
+            if let Ok(time) = self.clock.read() {
+                return Ok(time);
+            }
+            self.lease.current()?;
+            tokio::select! {
+                Ok(()) = self.config.woken() => {}
+                () = env::sleep(self.ctx.options.poll) => {}
+            }
+        }
+    }
+
+    /// Runs until stopped or failed, then drains outstanding claims.
+    pub(super) async fn run(mut self, stop: &CancellationToken) -> SessionEnd {
+        let end = loop {
+            if stop.is_cancelled() {
+                break SessionEnd::Stopped;
+            }
+            match self.tick().await {
+                Ok(next) => self.wait(next, stop).await,
+                // Watchers also exit on shutdown, which is not a failure.
+                Err(SessionEnd::TaskExited) if stop.is_cancelled() => break SessionEnd::Stopped,
+                Err(end) => break end,
+            }
+        };
+        let end = match end {
+            SessionEnd::Stopped | SessionEnd::OrderingChanged => self.wind_down(end).await,
+            // Stop ticking. In particular, no feed page may be applied after one was skipped.
+            SessionEnd::Trimmed
+            | SessionEnd::Fenced
+            | SessionEnd::Index(_)
+            | SessionEnd::Store(_)
+            | SessionEnd::TaskExited => end,
+        };
+        self.status.set_active(false);
+        *self.status.backpressure.lock() = (ResourcePressure::default(), None);
+        self.drain(end).await
+    }
+
+    async fn tick(&mut self) -> Result<NextAction, SessionEnd> {
+        let held = self.lease.current()?;
+        if !self.lease.is_renewing() || self.inbox.pages.is_closed() || !self.config.is_live() {
+            return Err(SessionEnd::TaskExited);
+        }
+        let monotonic = self.clock.monotonic();
+        let time = self.clock.read();
+        if self.clock.was_set_back() {
+            // This session's circuits and backoffs end at the clock's former times (TL-12).
+            self.status.request_repair(Repair::Restart);
+        }
+        let is_lease_valid = self.clock.monotonic() < held.deadline;
+        self.backpressure.update(self.config.host_pressure(), &self.queues, self.ctx.options.claimed_max, monotonic)?;
+        self.status.set_active(self.catch_up.is_done && time.is_ok() && is_lease_valid);
+        // Claim only after loading the gates and the entire feed: a later feed row may hold a message that is ordered
+        // before those already applied.
+        let now = time.ok().filter(|_| is_lease_valid && self.is_up_to_date());
+        if let Some(now) = now {
+            self.claimer.timer.wake_if_due(now.earliest);
+            self.expirer.timer.wake_if_due(now.earliest);
+        }
+        let next = match (self.next_class(now.is_some()), time) {
+            (Some(class), _) => {
+                self.run_turn(class, held.lease, now).await?;
+                NextAction::Tick
+            }
+            (None, Err(ClockUntrusted::Stabilizing { until })) => NextAction::Wait(until.saturating_sub(monotonic)),
+            (None, Ok(time)) if now.is_some() => NextAction::Wait(self.idle_timeout(time.earliest)),
+            (None, Ok(_) | Err(ClockUntrusted::Uncertain)) => NextAction::Wait(self.ctx.options.poll),
+        };
+        self.blocked = match time {
+            Err(_) => Some(BlockReason::ClockUntrusted),
+            Ok(_) if !(is_lease_valid && self.is_up_to_date()) => Some(BlockReason::Recovering),
+            Ok(_) if self.claimer.is_at_capacity(&self.queues.claims, &self.backpressure.pressure, monotonic) => {
+                Some(BlockReason::Capacity)
+            }
+            Ok(_) => None,
+        };
+        Ok(next)
+    }
+
+    /// Returns `true` once the feed has caught up and all lanes have their gates.
+    fn is_up_to_date(&self) -> bool {
+        self.catch_up.is_done && self.config.gates_loaded
+    }
+
+    /// Returns the next class that has work. Claiming, expiry and sweeping run only if `may_publish` is set.
+    fn next_class(&mut self, may_publish: bool) -> Option<WorkClass> {
+        let monotonic = self.clock.monotonic();
+        let needs_store =
+            self.resolver.is_due(&self.queues.claims, &self.clock) || self.reconciler.is_due(&self.queues, monotonic);
+        let control = self.config.has_changes() || needs_store;
+        let outcomes = self.inbox.has_settlements() || !self.inbox.steps.is_empty();
+        // During catch-up the feed is the only source of writes, so RocksDB's own throttling is sufficient.
+        let can_apply_feed = !self.catch_up.is_done || self.backpressure.pressure.index_accepts_new();
+        let feed = !self.inbox.pages.is_empty() && can_apply_feed;
+        let expiry = may_publish && self.expirer.timer.is_ready(monotonic);
+        let due = may_publish && self.claimer.timer.is_ready(monotonic);
+        let query = !self.inbox.requests.is_empty() || self.inspection.is_requested() || self.totals.is_due(monotonic);
+        let lease = self.lease.has_changed();
+        // Pending configuration changes refer to lanes and endpoints by number.
+        let gc = may_publish && !self.config.has_changes() && self.sweep.is_due(&self.queues.index, monotonic);
+        let batches = self.queues.index.database().batches_written();
+        let has_disk = self.backpressure.has_disk_for_checkpoints();
+        let checkpoint = self.checkpointer.is_done()
+            || (self.catch_up.is_done && self.checkpointer.should_start(batches, monotonic, has_disk));
+        self.work.next(|class| match class {
+            WorkClass::LeaseFence => lease,
+            WorkClass::Gc => gc,
+            WorkClass::OutcomeAndControl => outcomes || control,
+            WorkClass::SourceApply => feed,
+            WorkClass::Expiry => expiry,
+            WorkClass::DueScheduler => due,
+            WorkClass::Query => query,
+            WorkClass::Checkpoint => checkpoint,
+        })
+    }
+
+    /// Runs one turn of `class`. `now` must be `Some` for claiming, expiry and sweeping.
+    ///
+    /// A renewal or a feed page can make messages claimable or expirable. A control turn knows whether it has.
+    async fn run_turn(&mut self, class: WorkClass, lease: ShardLease, now: Option<Interval>) -> Result<(), SessionEnd> {
+        let started_at = self.clock.monotonic();
+        let amount = |records| Amount::from_records(records, record_bytes(class));
+        let processed = match (class, now) {
+            (WorkClass::LeaseFence, _) => {
+                // Every tick already checks the lease, so the renewal only needs to be acknowledged.
+                self.lease.mark_seen();
+                self.wake_timers();
+                amount(1)
+            }
+            (WorkClass::Gc, Some(now)) => {
+                let destinations = self.config.destinations();
+                let permits = &self.claimer.permits;
+                amount(self.sweep.turn(&mut self.queues, destinations, permits, now, started_at)?)
+            }
+            (WorkClass::OutcomeAndControl, _) => amount(self.control_turn(lease, now).await?),
+            (WorkClass::SourceApply, _) => {
+                self.wake_timers();
+                self.apply_next_page()?
+            }
+            (WorkClass::Expiry, Some(now)) => {
+                amount(self.expirer.turn(&mut self.queues, self.config.destinations(), &self.clock, lease, now).await?)
+            }
+            (WorkClass::DueScheduler, Some(now)) => {
+                let deadline = self.lease.deadline(lease, &self.ctx.env.clock);
+                self.claimer.turn(&mut self.queues, &self.backpressure.pressure, lease, deadline, now)?
+            }
+            (WorkClass::Query, _) => amount(self.query_turn()?),
+            (WorkClass::Checkpoint, _) => {
+                self.checkpointer.turn(lease, self.queues.index.database(), self.metrics, started_at).await;
+                amount(1)
+            }
+            (WorkClass::Expiry | WorkClass::DueScheduler | WorkClass::Gc, None) => {
+                unreachable!("expiry, claiming and sweeping require a trusted time")
+            }
+        };
+        if class == WorkClass::DueScheduler {
+            self.claimed += processed.records as u64;
+        }
+        let is_within_budget = self.work.record_turn(class, processed);
+        let elapsed = self.clock.monotonic().saturating_sub(started_at);
+        if !is_within_budget || elapsed > self.ctx.work.share(class).turn_time {
+            self.metrics.record_overrun(class);
+        }
+        Ok(())
+    }
+
+    /// Applies settlements and configuration changes and claims new steps, then resolves claims and reconciles queues if
+    /// due.
+    async fn control_turn(&mut self, lease: ShardLease, now: Option<Interval>) -> Result<usize, SessionEnd> {
+        // A run that arrives later waits for the next turn, and thus for the settlements that arrived before it.
+        let runs = self.inbox.steps.len();
+        let mut records = self.apply_settlements()?;
+        if self.config.has_changes() {
+            records += self.config.turn(&mut self.queues, self.clock.estimate())?;
+            self.recall_blocked();
+            self.wake_timers();
+        }
+        records += self.claim_steps(runs, lease, now)?;
+        if self.queues.schedule.has_work() {
+            self.claimer.timer.wake_now();
+        }
+        if self.resolver.is_due(&self.queues.claims, &self.clock) {
+            records += self.resolver.turn(&mut self.queues, self.config.destinations(), &mut self.clock, lease).await?;
+            self.wake_timers();
+        }
+        if self.reconciler.is_due(&self.queues, self.clock.monotonic()) {
+            records += self.reconciler.turn(&mut self.queues, self.config.destinations(), &mut self.clock).await?;
+            self.wake_timers();
+        }
+        Ok(records)
+    }
+
+    /// Answers up to `runs` of those that wait for their new steps to be claimed, and returns the number of steps.
+    ///
+    /// All are refused unless `now` is set.
+    fn claim_steps(&mut self, runs: usize, lease: ShardLease, now: Option<Interval>) -> Result<usize, IndexError> {
+        let mut arrived = Vec::new();
+        let mut records = 0;
+        while arrived.len() < runs
+            && records < STEPS_MAX
+            && let Some(request) = self.inbox.steps.take()
+        {
+            records += request.steps.len();
+            arrived.push(request);
+        }
+        let now = now.filter(|_| !self.config.has_changes() && !self.claimer.timer.is_deferred(self.clock.monotonic()));
+        if let Some(now) = now.filter(|_| !arrived.is_empty() || !self.claimer.held_runs.is_empty()) {
+            let lease = (lease, &self.lease.deadline(lease, &self.ctx.env.clock));
+            let destinations = self.config.destinations();
+            let pressure = &self.backpressure.pressure;
+            self.claimed +=
+                self.claimer.claim_steps(&mut self.queues, arrived, destinations, pressure, lease, now)? as u64;
+        }
+        Ok(records)
+    }
+
+    fn apply_settlements(&mut self) -> Result<usize, SessionEnd> {
+        let settlements = self.inbox.take_settlements();
+        if settlements.is_empty() {
+            return Ok(0);
+        }
+        let now = self.clock.estimate();
+        let summary =
+            self.queues.update(now, |batch, schedule, claims| Ok(claims.settle(batch, schedule, &settlements, now)))?;
+        self.recall_blocked();
+        if !settlements.iter().all(Settlement::is_direct_success) {
+            self.wake_timers();
+        }
+        if summary.has_stale {
+            // Resolve immediately. The message was probably cancelled and should not delay its successors.
+            self.resolver.wake();
+        }
+        if summary.has_orphan {
+            self.resolver.find_orphans();
+        }
+        self.claimer.record_settlements(&summary, self.clock.monotonic());
+        if summary.fenced { Err(SessionEnd::Fenced) } else { Ok(settlements.len()) }
+    }
+
+    /// Recalls the claims of newly blocked endpoints, unless admission has started.
+    fn recall_blocked(&mut self) {
+        let endpoints = self.queues.schedule.endpoints.take_pending_recalls();
+        if !endpoints.is_empty() {
+            let belongs_to = |message: &ClaimedMessage, (tenant, destination): &(TenantName, DestinationName)| {
+                message.destination == *destination && message.tenant == *tenant
+            };
+            self.ctx
+                .publisher
+                .recall(self.lease.lease(), |message| endpoints.iter().any(|endpoint| belongs_to(message, endpoint)));
+        }
+    }
+
+    /// Applies the next feed page and returns its size.
+    fn apply_next_page(&mut self) -> Result<Amount, SessionEnd> {
+        let Some(page) = self.inbox.pages.take() else { return Ok(Amount::default()) };
+        if page.has_gap {
+            return Err(SessionEnd::Trimmed);
+        }
+        let amount = Amount { records: page.rows.len(), bytes: page.bytes() };
+        self.metrics.set_applied_lag(page.lag + page.unsequenced);
+        self.catch_up.record_page(&page);
+        self.queues.apply(&page.rows, Some(page.through), self.config.destinations(), self.clock.estimate())?;
+        Ok(amount)
+    }
+
+    /// Handles new requests and advances the reports. Returns the number of requests and lanes processed.
+    fn query_turn(&mut self) -> Result<usize, IndexError> {
+        let lease = self.lease.lease();
+        let now = self.clock.estimate();
+        let monotonic = self.clock.monotonic();
+        let mut processed = self.handle_requests(now)?;
+        processed += self.inspection.advance(&self.queues, lease.shard, self.blocked, now, QUERY_BATCH_MAX - processed);
+        if self.inspection.is_complete {
+            self.inspection.reply(&self.shard_view());
+        }
+        let (visited, totals) =
+            self.totals.advance(&self.queues, self.blocked, now, monotonic, QUERY_BATCH_MAX - processed);
+        if let Some(totals) = totals {
+            self.ctx.publisher.recall_timed_out(lease);
+            self.metrics.set_lane_totals(totals);
+            self.update_shard_gauges(now);
+        }
+        Ok(processed + visited)
+    }
+
+    fn handle_requests(&mut self, now: Timestamp) -> Result<usize, IndexError> {
+        let mut handled = 0;
+        while handled < REQUESTS_MAX
+            && let Some(request) = self.inbox.requests.take()
+        {
+            handled += 1;
+            // Send errors are ignored because the caller may have timed out.
+            match request {
+                ShardRequest::Inspect(reply) if !self.inspection.has_started() => self.inspection.request(reply),
+                // An inspection is already in progress. Wait for the next one, so that no view predates the request.
+                ShardRequest::Inspect(reply) => {
+                    self.inbox.requests.put_back(ShardRequest::Inspect(reply));
+                    break;
+                }
+                ShardRequest::Checkpoint(reply) => self.checkpointer.request(reply),
+                ShardRequest::BlockReason(message, reply) => {
+                    let _ = reply.send(view::block_reason(&mut self.queues, &message, self.blocked, now)?);
+                }
+                ShardRequest::Audit(rows, reply) => _ = reply.send(self.audit(&rows, now)?),
+                ShardRequest::FindOrphans => self.resolver.find_orphans(),
+            }
+        }
+        Ok(handled)
+    }
+
+    fn audit(&mut self, rows: &[MessageEntry], now: Timestamp) -> Result<Audit, IndexError> {
+        let is_serving = matches!(self.blocked, None | Some(BlockReason::Capacity));
+        let verdicts = rows.iter().map(|row| audit::verdict(&mut self.queues, row, self.blocked, now));
+        let verdicts = if is_serving { Some(verdicts.collect::<Result<_, _>>()?) } else { None };
+        Ok(Audit {
+            epoch: self.lease.lease().epoch,
+            applied: self.queues.index.applied(),
+            is_feed_paused: self.catch_up.is_done && !self.backpressure.pressure.index_accepts_new(),
+            idle_after: (self.queues.claims.len() == 0).then_some(self.claimed),
+            verdicts,
+        })
+    }
+
+    fn update_shard_gauges(&self, now: Timestamp) {
+        let oldest = self.queues.claims.oldest_unresolved().map_or(Duration::ZERO, |since| now.since(since));
+        let metrics = self.metrics;
+        metrics.set_clock_untrusted(self.blocked == Some(BlockReason::ClockUntrusted));
+        metrics.set_capacity(self.blocked == Some(BlockReason::Capacity), self.queues.claims.unresolved(), oldest);
+        *self.status.backpressure.lock() = (self.backpressure.pressure, self.blocked);
+        metrics.set_pressure(&self.backpressure.pressure, &self.backpressure.stats);
+        let newest = self.checkpointer.newest.as_ref();
+        metrics.set_newest_checkpoint(newest.map(|row| (self.ctx.env.now().since(row.created_at), row.bytes)));
+    }
+
+    fn shard_view(&self) -> ShardView {
+        let lanes = self.queues.index.lanes();
+        ShardView {
+            shard: self.lease.lease().shard,
+            applied: self.queues.index.applied(),
+            lag: self.catch_up.lag,
+            pending: lanes.iter().map(|lane| lane.pending()).sum(),
+            in_flight: self.queues.claims.len() as u64,
+            lanes: lanes.iter().filter(|lane| !lane.is_vacant).count() as u64,
+            blocked_by: self.blocked,
+            pressure: self
+                .backpressure
+                .pressure
+                .constrained()
+                .map(|(resource, level)| ShardPressure { resource, level })
+                .collect(),
+            restored_from: self.catch_up.restored_from,
+            rows_read: self.catch_up.rows_read + self.reconciler.rows_read,
+            waits: WorkClass::ALL
+                .map(|class| WorkWait {
+                    class,
+                    longest: self.work.longest_wait(class),
+                    bound: self.work.plan().wait_bound(class),
+                })
+                .into(),
+        }
+    }
+
+    /// Schedules immediate claim and expiry turns.
+    fn wake_timers(&mut self) {
+        self.claimer.timer.wake_now();
+        self.expirer.timer.wake_now();
+    }
+
+    /// Returns the time until the next timer fires, or the poll interval if none is set.
+    fn idle_timeout(&self, earliest: Timestamp) -> Duration {
+        let monotonic = self.clock.monotonic();
+        let delays = [&self.claimer.timer, &self.expirer.timer].map(|timer| timer.ready_in(earliest, monotonic));
+        delays.into_iter().flatten().min().unwrap_or(self.ctx.options.poll)
+    }
+
+    async fn wait(&mut self, next: NextAction, stop: &CancellationToken) {
+        let NextAction::Wait(delay) = next else {
+            // Let other tasks on the runtime deliver work to the session.
+            return tokio::task::yield_now().await;
+        };
+        let delay = delay.min(self.ctx.options.poll);
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => {}
+            () = self.lease.changed() => {}
+            () = self.inbox.recv_any() => {
+                // A run's steps usually leave the queues as they are, and then need no turn for claiming or expiry.
+                if self.inbox.has_settlements() || !self.inbox.steps.is_empty() {
+                    return;
+                }
+            }
+            () = self.config.changed() => {}
+            () = self.claimer.permit_released() => {}
+            () = env::sleep(delay) => {}
+        }
+        self.wake_timers();
+    }
+
+    /// Keeps running until no slow attempts remain. Returns `end`, unless another failure occurs in the meantime.
+    ///
+    /// Claiming stops for slow destinations and continues for the others, so a slow one delays only its own lanes.
+    async fn wind_down(&mut self, end: SessionEnd) -> SessionEnd {
+        let stop = &self.ctx.stop;
+        let deadline = env::deadline(DRAIN_TIMEOUT);
+        let mut slow_deadline = env::deadline(SLOW_AFTER);
+        let mut active = self.queues.claims.active();
+        loop {
+            active = &active & &self.queues.claims.active();
+            if active.is_empty() || env::has_passed(deadline) || stop.is_cancelled() {
+                return end;
+            }
+            if env::has_passed(slow_deadline) {
+                for (_, lane) in &active {
+                    self.queues.schedule.endpoints.close(&self.queues.index.lane(*lane).name.destination);
+                }
+                (active, slow_deadline) = (self.queues.claims.active(), env::deadline(SLOW_AFTER));
+            }
+            match self.tick().await {
+                Ok(next) => self.wait(next, stop).await,
+                // The index is about to be rebuilt or handed over anyway.
+                Err(SessionEnd::OrderingChanged) => {}
+                Err(SessionEnd::TaskExited) => return end,
+                Err(other) => return other,
+            }
+        }
+    }
+
+    /// Waits for outstanding claims to settle, so that the next owner does not have to recover them.
+    async fn drain(mut self, mut end: SessionEnd) -> SessionEnd {
+        // Leave claims that have not started admission to the next owner.
+        self.ctx.publisher.recall(self.lease.lease(), |_| true);
+        self.inbox.steps.close();
+        self.claimer.cancel_waits();
+        let deadline = env::sleep(if matches!(end, SessionEnd::Fenced) { FENCED_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT });
+        tokio::pin!(deadline);
+        let mut remaining = self.queues.claims.active_count();
+        while remaining > 0 {
+            let received = tokio::select! {
+                received = self.inbox.recv_settlements() => received,
+                () = &mut deadline => break,
+                // No outcome can be recorded any more.
+                () = self.ctx.store.rewound() => break,
+            };
+            remaining = remaining.saturating_sub(received);
+            if matches!(end, SessionEnd::Index(_)) {
+                self.inbox.drop_settlements();
+            } else if let Err(SessionEnd::Index(error)) = self.apply_settlements() {
+                end = SessionEnd::Index(error);
+            } else {
+                remaining = self.queues.claims.active_count();
+            }
+        }
+        if remaining > 0 {
+            tracing::warn!(messages = remaining, "shard drain timed out with messages in flight");
+        }
+        self.checkpointer.shutdown().await;
+        if matches!(end, SessionEnd::Stopped)
+            && let Err(error) = self.queues.close()
+        {
+            tracing::warn!(%error, "failed to flush shard index; the WAL will be replayed on open");
+        }
+        end
+    }
+}

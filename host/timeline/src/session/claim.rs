@@ -1,0 +1,188 @@
+//! The claim turn, which claims due messages and hands them to the publisher.
+
+use std::time::Duration;
+
+use forebay_core::lanes::{Amount, POLL_INTERVAL, ResourcePressure, WorkClass};
+use forebay_core::model::destination::Destinations;
+use forebay_core::model::retry::Backoff;
+use forebay_store::{ShardId, ShardLease};
+use tokio::sync::mpsc;
+
+use super::queues::Queues;
+use super::steps::HeldRuns;
+use super::time::WorkTimer;
+use crate::claims::{ClaimTurn, Claims, SettlementSummary, TurnEnd};
+use crate::clock::Interval;
+use crate::context::ShardContext;
+use crate::database::IndexError;
+use crate::metrics::ShardMetrics;
+use crate::request::StepRequest;
+use crate::schedule::Discovery;
+use forebay_publisher::{SendDeadline, Settlement, ShardPermits, TimeUpperBound};
+
+/// Estimated memory per claim, including publisher state but not the message body.
+pub(super) const CLAIM_BYTES: usize = 1_024;
+
+/// Bounds of the claim backoff after the store fails to admit a message.
+const ADMISSION_BACKOFF: Duration = Duration::from_millis(50);
+const ADMISSION_BACKOFF_MAX: Duration = Duration::from_secs(2);
+
+/// Decides when and how much to claim.
+pub(super) struct Claimer<'s> {
+    ctx: &'s ShardContext,
+    metrics: &'s ShardMetrics,
+    settlement_tx: mpsc::Sender<Settlement>,
+    pub(super) permits: ShardPermits,
+    pub(super) held_runs: HeldRuns,
+    /// Whether the last turn left requests for in-flight permits.
+    has_waiters: bool,
+    /// Schedules the next turn. Deferred while admissions fail.
+    pub(super) timer: WorkTimer,
+    admission_backoff: Backoff,
+    /// Whether a turn has run with active lanes.
+    has_claimed: bool,
+}
+
+impl<'s> Claimer<'s> {
+    pub(super) fn new(
+        shard: ShardId,
+        ctx: &'s ShardContext,
+        metrics: &'s ShardMetrics,
+        settlement_tx: mpsc::Sender<Settlement>,
+    ) -> Self {
+        Self {
+            ctx,
+            metrics,
+            settlement_tx,
+            permits: ctx.publisher.shard_permits(shard, ctx.options.shard_weights.get(&shard).copied().unwrap_or(1)),
+            held_runs: HeldRuns::default(),
+            has_waiters: false,
+            timer: WorkTimer::new(),
+            admission_backoff: Backoff::new(ADMISSION_BACKOFF, ADMISSION_BACKOFF_MAX),
+            has_claimed: false,
+        }
+    }
+
+    /// Claims due messages and returns their count and total size.
+    pub(super) fn turn(
+        &mut self,
+        queues: &mut Queues,
+        pressure: &ResourcePressure,
+        lease: ShardLease,
+        lease_deadline: SendDeadline,
+        now: Interval,
+    ) -> Result<Amount, IndexError> {
+        self.activate_due_lanes(queues, now);
+        queues.claims.set_limit(self.limit(&queues.claims, pressure));
+        if queues.schedule.is_idle() && !queues.schedule.endpoints.has_waiters() {
+            return Ok(Amount::default());
+        }
+        let ctx = self.ctx;
+        let metrics = self.metrics;
+        if !std::mem::replace(&mut self.has_claimed, true) {
+            // Start at a random lane, so that frequent ownership changes do not favor the same lanes.
+            queues.schedule.randomize_start(u64::from(ctx.env.id_entropy()[0]));
+        }
+        let clock = &*ctx.env.clock;
+        let deadline = clock.monotonic() + ctx.work.share(WorkClass::DueScheduler).turn_time;
+        let is_timed_out = || clock.monotonic() >= deadline;
+        let (end, pending) = queues.update(now.earliest, |batch, schedule, claims| {
+            let mut turn = ClaimTurn::new(batch, schedule, &self.permits, now);
+            let end = claims.pick(&mut turn, is_timed_out)?;
+            Ok((end, turn.pending))
+        })?;
+        if end == TurnEnd::Preempted {
+            self.timer.wake_now();
+        }
+        self.has_waiters = queues.schedule.endpoints.has_waiters();
+        if self.has_waiters {
+            // Releases notify the shard, but cancelled requests and expired grants are only detected by polling.
+            self.timer.wake_by(now.earliest + POLL_INTERVAL);
+        }
+        let bytes = pending.iter().map(|pending| pending.message.bytes as usize).sum();
+        let claimed = Amount { records: pending.len(), bytes };
+        if claimed.records > 0 {
+            pending.iter().for_each(|pending| metrics.record_claim(pending, now.earliest));
+            ctx.evidence.record(lease.shard, &pending, now.earliest);
+            let messages = queues.claims.activate(pending);
+            let latest = TimeUpperBound::new(now.latest, now.at);
+            ctx.publisher.publish(lease, lease_deadline, messages, latest, self.settlement_tx.clone());
+        }
+        Ok(claimed)
+    }
+
+    /// Answers the runs that have just `arrived` and those whose wait is over. Returns the number of claims.
+    pub(super) fn claim_steps(
+        &mut self,
+        queues: &mut Queues,
+        arrived: Vec<StepRequest>,
+        destinations: &Destinations,
+        pressure: &ResourcePressure,
+        (lease, lease_deadline): (ShardLease, &SendDeadline),
+        now: Interval,
+    ) -> Result<usize, IndexError> {
+        let ShardContext { publisher, evidence, .. } = self.ctx;
+        queues.claims.set_limit(self.limit(&queues.claims, pressure));
+        let (replies, mut pending) = queues.update(now.earliest, |batch, schedule, claims| {
+            let mut turn = ClaimTurn::new(batch, schedule, &self.permits, now);
+            let replies = self.held_runs.serve(&mut turn, claims, destinations, arrived);
+            Ok((replies, turn.pending))
+        })?;
+        let claimed = pending.len();
+        pending.iter().for_each(|pending| self.metrics.record_claim(pending, now.earliest));
+        evidence.record(lease.shard, &pending, now.earliest);
+        let latest = TimeUpperBound::new(now.latest, now.at);
+        for (reply, count) in replies {
+            let steps = queues.claims.activate(pending.drain(..count).collect());
+            // If the run has stopped waiting, the claims are dropped, which releases them.
+            _ = reply.send(publisher.hold_steps(lease, lease_deadline, steps, latest, &self.settlement_tx));
+        }
+        Ok(claimed)
+    }
+
+    /// Activates the lanes that are due at `now` and schedules the next claim turn.
+    fn activate_due_lanes(&mut self, queues: &mut Queues, now: Interval) {
+        let discovery =
+            queues.schedule.discover(&queues.index, now.earliest, |delay| self.metrics.record_discovery(delay));
+        queues.schedule.wake(now.earliest);
+        match discovery {
+            Discovery::Partial => self.timer.wake_now(),
+            Discovery::Complete { next_at } => {
+                self.timer.wake_at([next_at, queues.schedule.endpoints.next_resume_at()].into_iter().flatten().min());
+            }
+        }
+    }
+
+    /// Backs off while the store fails to admit messages.
+    pub(super) fn record_settlements(&mut self, summary: &SettlementSummary, monotonic: Duration) {
+        if summary.admission_failed {
+            self.timer.defer(monotonic + self.admission_backoff.next_delay());
+        } else {
+            self.admission_backoff.reset();
+        }
+    }
+
+    /// Waits until a permit may be available. Never completes if no message needs one.
+    pub(super) async fn permit_released(&self) {
+        if self.has_waiters { self.permits.notified().await } else { std::future::pending().await }
+    }
+
+    /// Leaves the permit wait queues, so that other shards do not wait for this one, and refuses the held runs.
+    pub(super) fn cancel_waits(&mut self) {
+        self.held_runs = HeldRuns::default();
+        self.permits.cancel_waits();
+    }
+
+    /// Returns `true` if the shard, the host or the store cannot accept another claim.
+    pub(super) fn is_at_capacity(&self, claims: &Claims, pressure: &ResourcePressure, monotonic: Duration) -> bool {
+        let can_claim = claims.has_capacity(0) && self.limit(claims, pressure) > 0;
+        !can_claim || (self.has_waiters && self.permits.is_saturated()) || self.timer.is_deferred(monotonic)
+    }
+
+    /// Returns the number of active claims that the work plan and backpressure allow.
+    fn limit(&self, claims: &Claims, pressure: &ResourcePressure) -> usize {
+        let unresolved = Amount::from_records(claims.unresolved(), CLAIM_BYTES);
+        let available = self.ctx.work.available(WorkClass::DueScheduler, unresolved);
+        available.records.min(available.bytes / CLAIM_BYTES).min(pressure.claims_max(self.ctx.options.claimed_max))
+    }
+}

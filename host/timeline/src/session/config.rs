@@ -1,0 +1,117 @@
+//! Applies gate and destination changes during a session.
+
+use std::sync::Arc;
+
+use forebay_core::lanes::ResourcePressure;
+use forebay_core::model::destination::Destinations;
+use forebay_core::model::time::Timestamp;
+use tokio::sync::watch;
+
+use super::end::SessionEnd;
+use super::queues::Queues;
+use crate::context::Subscriptions;
+use crate::schedule::PendingChanges;
+
+/// Maximum number of lanes reconfigured per turn.
+pub(super) const RECONFIGURE_BATCH_MAX: usize = 1_024;
+
+/// A session's view of gates and destinations, and its progress in applying changes.
+pub(crate) struct LiveConfig {
+    /// Current destinations. Changes still listed in `changes` have not reached their lanes yet.
+    destinations: Arc<Destinations>,
+    changes: PendingChanges,
+    subscriptions: Subscriptions,
+    /// Whether gates have been applied to all lanes at least once.
+    pub(super) gates_loaded: bool,
+    /// Whether the first gate snapshot has arrived.
+    has_gates: bool,
+}
+
+impl LiveConfig {
+    /// Starts with the current destinations and no gates.
+    pub(crate) fn new(mut subscriptions: Subscriptions) -> Self {
+        let destinations = Arc::clone(&subscriptions.destinations.borrow_and_update());
+        // The session must also apply a snapshot that was published before it started.
+        subscriptions.gates.mark_changed();
+        Self { destinations, changes: PendingChanges::default(), subscriptions, gates_loaded: false, has_gates: false }
+    }
+
+    /// Returns `true` if gate or destination changes are waiting to be applied.
+    pub(super) fn has_changes(&self) -> bool {
+        let Subscriptions { gates, destinations, .. } = &self.subscriptions;
+        !self.changes.is_empty() || gates.has_changed().unwrap_or(false) || destinations.has_changed().unwrap_or(false)
+    }
+
+    pub(crate) fn destinations(&self) -> &Destinations {
+        &self.destinations
+    }
+
+    pub(super) fn host_pressure(&self) -> ResourcePressure {
+        *self.subscriptions.pressure.borrow()
+    }
+
+    /// Returns `true` while all watchers are running. Their values must not be used afterwards.
+    pub(super) fn is_live(&self) -> bool {
+        let Subscriptions { gates, pressure, feed_poller, .. } = &self.subscriptions;
+        gates.has_changed().is_ok() && pressure.has_changed().is_ok() && feed_poller.has_changed().is_ok()
+    }
+
+    /// Waits for a wakeup or for a gate or destination change. Changes remain marked as unseen.
+    pub(super) async fn changed(&mut self) {
+        let Subscriptions { wake, gates, destinations, .. } = &mut self.subscriptions;
+        tokio::select! {
+            biased;
+            Ok(()) = wake.changed() => {}
+            Ok(()) = gates.changed() => gates.mark_changed(),
+            Ok(()) = destinations.changed() => destinations.mark_changed(),
+            else => std::future::pending().await,
+        }
+    }
+
+    /// Waits for a wakeup only.
+    pub(super) async fn woken(&mut self) -> Result<(), watch::error::RecvError> {
+        self.subscriptions.wake.changed().await
+    }
+
+    /// Applies changes to the next batch of endpoints and lanes, and returns the number updated.
+    ///
+    /// # Errors
+    ///
+    /// [`SessionEnd::OrderingChanged`] if indexed messages now belong in different lanes. The next session rebuilds the
+    /// index.
+    pub(super) fn turn(&mut self, queues: &mut Queues, now: Timestamp) -> Result<usize, SessionEnd> {
+        let LiveConfig { subscriptions, destinations, changes, .. } = self;
+        if subscriptions.gates.has_changed().unwrap_or(false)
+            && let Some(gates) = subscriptions.gates.borrow_and_update().clone()
+        {
+            queues.schedule.set_gates(changes, gates);
+            self.has_gates = true;
+        }
+        if subscriptions.destinations.has_changed().unwrap_or(false) {
+            let mut latest = Arc::clone(&subscriptions.destinations.borrow_and_update());
+            let has_conflict = queues.schedule.has_ordering_conflict(&queues.index, &latest);
+            if has_conflict {
+                // For the rest of the session, keep the old ordering of the affected destinations and stop claiming for
+                // them.
+                let mut pinned = Destinations::clone(&latest);
+                let changed = queues.index.changed_orderings(&latest);
+                let changed: Vec<_> = changed.map(|(name, ordering)| (name.clone(), *ordering)).collect();
+                for (destination, previous_ordering) in changed {
+                    pinned.override_ordering(&destination, previous_ordering);
+                    queues.schedule.endpoints.close(&destination);
+                }
+                latest = Arc::new(pinned);
+            }
+            queues.schedule.queue_changes(changes, destinations, &latest);
+            *destinations = latest;
+            if has_conflict {
+                return Err(SessionEnd::OrderingChanged);
+            }
+        }
+        let updates = queues.update(now, |batch, schedule, _| {
+            Ok(schedule.apply_changes(batch, &mut self.changes, &self.destinations, RECONFIGURE_BATCH_MAX, now))
+        })?;
+        self.gates_loaded |= self.has_gates && self.changes.is_empty();
+        Ok(updates)
+    }
+}

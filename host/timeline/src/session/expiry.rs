@@ -1,0 +1,117 @@
+//! Expires messages, first in the store and then in the index.
+//!
+//! The store rejects an expiry if the message has changed or the lease is lost. A rejection alone must not remove the
+//! entry, because a later session may reuse this index. The row is reread and the index updated to match.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use forebay_core::model::destination::Destinations;
+use forebay_core::model::ids::MessageId;
+use forebay_core::model::message::{MessageEntry, MessageState};
+use forebay_store::{AdmissionRequest, ShardLease, Store, StoreError};
+
+use super::queues::Queues;
+use super::time::{RETRY_DELAY, WorkTimer, with_timeout};
+use crate::clock::{Interval, TrustedClock};
+use crate::database::IndexError;
+use crate::keys::ColumnFamily;
+use crate::metrics::ShardMetrics;
+use crate::values::Entry;
+
+pub(super) const EXPIRY_BATCH_MAX: usize = 256;
+
+/// Schedules and runs expiry turns.
+pub(super) struct Expirer<'s> {
+    store: &'s Store,
+    metrics: &'s ShardMetrics,
+    pub(super) timer: WorkTimer,
+}
+
+impl<'s> Expirer<'s> {
+    pub(super) fn new(store: &'s Store, metrics: &'s ShardMetrics) -> Self {
+        Self { store, metrics, timer: WorkTimer::new() }
+    }
+
+    /// Expires one batch of messages and returns the number processed.
+    pub(super) async fn turn(
+        &mut self,
+        queues: &mut Queues,
+        destinations: &Destinations,
+        clock: &TrustedClock,
+        lease: ShardLease,
+        now: Interval,
+    ) -> Result<usize, IndexError> {
+        if self.store.tenants().is_on_hold() {
+            self.schedule_retry(clock.monotonic());
+            return Ok(0);
+        }
+        let page = queues.index.expiring(now.earliest, EXPIRY_BATCH_MAX)?;
+        if page.has_more {
+            self.timer.wake_now();
+        } else {
+            self.timer.wake_at(page.next_at);
+        }
+        if page.items.is_empty() {
+            return Ok(0);
+        }
+        let mut entries = Vec::with_capacity(page.items.len());
+        for (_, id) in page.items {
+            let entry = queues.index.entry(id)?;
+            entries.push(entry.ok_or(IndexError::Corrupt { family: ColumnFamily::Id })?);
+        }
+        let request = self.expire_in_store(lease, &entries, now);
+        let rejected = match with_timeout(request).await {
+            Ok(rejected) => rejected,
+            Err(error) => {
+                tracing::warn!(%error, "failed to expire messages");
+                self.schedule_retry(clock.monotonic());
+                return Ok(0);
+            }
+        };
+        queues.update(now.earliest, |batch, schedule, claims| {
+            for entry in &entries {
+                let is_unchanged = |row: &&MessageEntry| (row.seq, row.generation) == (entry.seq, entry.generation);
+                match rejected.get(&entry.id).filter(is_unchanged) {
+                    Some(row) if matches!(row.state, MessageState::Scheduled | MessageState::RetryWait) => {
+                        self.schedule_retry(clock.monotonic());
+                    }
+                    // The message was admitted, but the admission response was lost.
+                    Some(row) if row.state == MessageState::Publishing => {
+                        claims.adopt_admitted(batch, schedule, entry)?;
+                    }
+                    // In an ordered lane, the message blocks its successors.
+                    Some(row) if row.state == MessageState::Uncertain => {
+                        let lane = schedule.assign_lane(batch, row, destinations);
+                        claims.apply(batch, schedule, row, lane)?;
+                    }
+                    // The message is terminal, or has changed and will arrive through the feed.
+                    Some(_) | None => batch.remove(entry)?,
+                }
+            }
+            Ok(entries.len())
+        })
+    }
+
+    /// Expires `entries` in the store and returns the rows of those that it rejected.
+    async fn expire_in_store(
+        &self,
+        lease: ShardLease,
+        entries: &[Entry],
+        now: Interval,
+    ) -> Result<HashMap<MessageId, MessageEntry>, StoreError> {
+        let request = |entry: &Entry| AdmissionRequest { id: entry.id, generation: entry.generation };
+        let store = self.store;
+        let expired = store.expire(lease, entries.iter().map(request).collect(), now.earliest).await?;
+        self.metrics.record_expired(expired.iter().filter(|expired| **expired).count() as u64);
+        let rejected = entries.iter().zip(&expired).filter(|(_, expired)| !**expired);
+        let rejected: Vec<MessageId> = rejected.map(|(entry, _)| entry.id).collect();
+        let rows = if rejected.is_empty() { Vec::new() } else { store.witnessed_entries(&rejected).await? };
+        Ok(rows.into_iter().map(|row| (row.id, row)).collect())
+    }
+
+    fn schedule_retry(&mut self, monotonic: Duration) {
+        self.timer.wake_now();
+        self.timer.defer(monotonic + RETRY_DELAY);
+    }
+}

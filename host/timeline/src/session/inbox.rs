@@ -1,0 +1,158 @@
+//! A session's input channels: feed pages, operator requests, claim settlements and new steps.
+
+use tokio::sync::mpsc;
+
+use crate::claims::OVERDRAFT_MAX;
+use crate::feed::{PAGES_MAX, Page};
+use crate::request::{REQUESTS_MAX, ShardRequest, StepRequest};
+use forebay_publisher::Settlement;
+
+/// Maximum number of settlements applied per turn.
+pub(super) const SETTLEMENTS_MAX: usize = 256;
+/// Number of runs that can wait for their steps to be claimed. The steps of further ones queue.
+const STEP_REQUESTS_MAX: usize = 1_024;
+
+/// A channel whose next item can be awaited without being taken.
+pub(super) struct Peekable<T> {
+    receiver: mpsc::Receiver<T>,
+    front: Option<T>,
+}
+
+impl<T> Peekable<T> {
+    fn new(receiver: mpsc::Receiver<T>) -> Self {
+        Self { receiver, front: None }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        usize::from(self.front.is_some()) + self.receiver.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.front.is_none() && self.receiver.is_empty()
+    }
+
+    /// Returns `true` once all senders are gone.
+    pub(super) fn is_closed(&self) -> bool {
+        self.receiver.is_closed()
+    }
+
+    /// Returns the next item without waiting.
+    pub(super) fn take(&mut self) -> Option<T> {
+        self.front.take().or_else(|| self.receiver.try_recv().ok())
+    }
+
+    /// Returns the item that was just taken to the front of the queue.
+    pub(super) fn put_back(&mut self, item: T) {
+        self.front = Some(item);
+    }
+
+    /// Drops the items that are waiting, and refuses all later ones.
+    pub(super) fn close(&mut self) {
+        self.receiver.close();
+        while self.take().is_some() {}
+    }
+
+    /// Waits for an item and buffers it. Returns `None` at once if one is buffered already, or if none can arrive.
+    async fn fill(&mut self) -> Option<()> {
+        if self.front.is_some() {
+            return None;
+        }
+        self.front = Some(self.receiver.recv().await?);
+        Some(())
+    }
+}
+
+/// Input channels of a session. Items received while waiting are buffered until a turn takes them.
+pub(crate) struct Inbox {
+    pub(super) pages: Peekable<Page>,
+    pub(super) requests: Peekable<ShardRequest>,
+    /// One item per run that waits for its steps to be claimed.
+    pub(super) steps: Peekable<StepRequest>,
+    pub step_tx: mpsc::Sender<StepRequest>,
+    settlement_rx: mpsc::Receiver<Settlement>,
+    /// Cloned for each claim. Also keeps the channel open.
+    pub settlement_tx: mpsc::Sender<Settlement>,
+    settlements: Vec<Settlement>,
+}
+
+impl Inbox {
+    /// Creates an inbox and the senders for its pages and requests.
+    ///
+    /// The settlement channel has a slot for every possible claim, so the publisher never blocks on it.
+    pub(crate) fn new(claimed_max: usize) -> (Self, mpsc::Sender<Page>, mpsc::Sender<ShardRequest>) {
+        let (page_tx, page_rx) = mpsc::channel(PAGES_MAX);
+        let (request_tx, request_rx) = mpsc::channel(REQUESTS_MAX);
+        let (settlement_tx, settlement_rx) = mpsc::channel(claimed_max * OVERDRAFT_MAX);
+        let (step_tx, step_rx) = mpsc::channel(STEP_REQUESTS_MAX);
+        let inbox = Self {
+            pages: Peekable::new(page_rx),
+            requests: Peekable::new(request_rx),
+            steps: Peekable::new(step_rx),
+            step_tx,
+            settlement_rx,
+            settlement_tx,
+            settlements: Vec::new(),
+        };
+        (inbox, page_tx, request_tx)
+    }
+
+    pub(super) fn has_settlements(&self) -> bool {
+        !self.settlements.is_empty() || !self.settlement_rx.is_empty()
+    }
+
+    /// Returns the available settlements, up to the per-turn limit.
+    pub(super) fn take_settlements(&mut self) -> Vec<Settlement> {
+        while self.settlements.len() < SETTLEMENTS_MAX {
+            let Ok(settlement) = self.settlement_rx.try_recv() else { break };
+            self.settlements.push(settlement);
+        }
+        std::mem::take(&mut self.settlements)
+    }
+
+    /// Waits for any input and buffers it. Except for settlements, at most one of each kind is buffered.
+    pub(super) async fn recv_any(&mut self) {
+        tokio::select! {
+            biased;
+            _ = self.settlement_rx.recv_many(&mut self.settlements, SETTLEMENTS_MAX) => {}
+            Some(()) = self.steps.fill() => {}
+            Some(()) = self.pages.fill() => {}
+            Some(()) = self.requests.fill() => {}
+        }
+    }
+
+    /// Waits until settlements are buffered, and returns their number. [`Self::recv_any`] may have buffered the last one.
+    pub(super) async fn recv_settlements(&mut self) -> usize {
+        if self.settlements.is_empty() {
+            self.settlement_rx.recv_many(&mut self.settlements, SETTLEMENTS_MAX).await;
+        }
+        self.settlements.len()
+    }
+
+    /// Discards the buffered settlements. Used after the index has failed.
+    pub(super) fn drop_settlements(&mut self) {
+        self.settlements.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use forebay_core::model::ids::MessageId;
+    use futures_util::FutureExt;
+
+    use super::*;
+    use forebay_publisher::{ClaimKind, ClaimResult};
+
+    #[tokio::test]
+    async fn drain_sees_a_settlement_that_is_already_buffered() {
+        let (mut inbox, _pages, _requests) = Inbox::new(1);
+        let (id, result) = (MessageId::from_bytes([0; 16]), ClaimResult::Recalled);
+        assert!(
+            inbox
+                .settlement_tx
+                .try_send(Settlement { id, kind: ClaimKind::Queued { generation: 1, seq: 1 }, result, permit: None })
+                .is_ok()
+        );
+        inbox.recv_any().await;
+        assert_eq!(inbox.recv_settlements().now_or_never(), Some(1));
+    }
+}

@@ -1,0 +1,129 @@
+//! The message state that all of a session's components work on.
+
+use std::collections::HashSet;
+
+use forebay_core::model::destination::Destinations;
+use forebay_core::model::message::MessageEntry;
+use forebay_core::model::time::Timestamp;
+use forebay_store::UNSEQUENCED;
+
+use crate::claims::Claims;
+use crate::clock::Interval;
+use crate::context::TimelineOptions;
+use crate::database::IndexError;
+use crate::index::{Index, IndexBatch, VACATE_THRESHOLD};
+use crate::keys::LaneNumber;
+use crate::schedule::Schedule;
+use forebay_publisher::ShardPermits;
+
+/// A shard's queued and claimed messages, and the schedule derived from them.
+///
+/// Messages must change only through [`Self::update`], which keeps the three consistent.
+pub(super) struct Queues {
+    pub index: Index,
+    pub schedule: Schedule,
+    pub claims: Claims,
+}
+
+impl Queues {
+    /// Loads the lanes of `index` and the claims that previous owners left in it.
+    pub(super) fn load(
+        index: Index,
+        options: &TimelineOptions,
+        destinations: &Destinations,
+        now: Timestamp,
+    ) -> Result<Self, IndexError> {
+        let schedule = Schedule::new(options.tenants.clone());
+        let numbers = index.lane_numbers();
+        let mut queues = Self { index, schedule, claims: Claims::new(options.claimed_max) };
+        for &number in &numbers {
+            queues.schedule.register(number, &queues.index.lane(number).name, destinations);
+        }
+        queues.claims.inherit(&mut queues.index, &mut queues.schedule)?;
+        queues.update(now, |batch, _, _| {
+            numbers.into_iter().for_each(|number| batch.mark_dirty(number));
+            Ok(())
+        })?;
+        Ok(queues)
+    }
+
+    /// Runs `change` in an index batch, reschedules the affected lanes and commits.
+    pub(super) fn update<T>(
+        &mut self,
+        now: Timestamp,
+        change: impl FnOnce(&mut IndexBatch<'_>, &mut Schedule, &mut Claims) -> Result<T, IndexError>,
+    ) -> Result<T, IndexError> {
+        let mut batch = self.index.begin();
+        let value = change(&mut batch, &mut self.schedule, &mut self.claims)?;
+        self.schedule.refresh(&mut batch, now)?;
+        batch.commit()?;
+        Ok(value)
+    }
+
+    /// Applies message rows in one batch. `through` is the new feed position, or `None` for rows read by id.
+    pub(super) fn apply(
+        &mut self,
+        rows: &[MessageEntry],
+        through: Option<u64>,
+        destinations: &Destinations,
+        now: Timestamp,
+    ) -> Result<(), IndexError> {
+        self.update(now, |batch, schedule, claims| {
+            // Such a row was read by id. Its entry would look newer than the one that the feed is going to deliver.
+            for row in rows.iter().filter(|row| row.seq != UNSEQUENCED) {
+                let lane = schedule.assign_lane(batch, row, destinations);
+                claims.apply(batch, schedule, row, lane)?;
+                // The flow that saw the rate limit may have run on another host. An operator's reschedule is no throttle.
+                if let Some(lane) = lane
+                    && row.generation == 1
+                    && row.step.is_some_and(|step| step.throttles_lane)
+                {
+                    schedule.back_off(lane, row.due_at, now);
+                }
+            }
+            if let Some(through) = through {
+                batch.set_applied(through);
+            }
+            Ok(())
+        })
+    }
+
+    /// Releases the unused lanes among up to `lanes_max` starting at `from`. See [`Schedule::release_if_unused`].
+    pub(super) fn release(
+        &mut self,
+        from: LaneNumber,
+        lanes_max: usize,
+        destinations: &Destinations,
+        permits: &ShardPermits,
+        now: Interval,
+    ) -> Result<(), IndexError> {
+        // Expiring entries have left their queues, but still refer to their lanes.
+        let expiring = self.index.expiring(now.latest, lanes_max)?;
+        let mut referenced = HashSet::new();
+        if expiring.has_more {
+            return Ok(());
+        }
+        for (_, id) in expiring.items {
+            referenced.extend(self.index.entry(id)?.map(|entry| entry.lane));
+        }
+        let numbers = self.index.lane_numbers_from(from).take(lanes_max).filter(|number| !referenced.contains(number));
+        self.update(now.earliest, |batch, schedule, _| {
+            numbers.for_each(|number| schedule.release_if_unused(batch, number, destinations, permits, now.earliest));
+            Ok(())
+        })
+    }
+
+    /// Vacates idle lanes. See [`Index::vacate`].
+    pub(super) fn vacate(&mut self, from: LaneNumber, lanes_max: usize) -> Result<(usize, LaneNumber), IndexError> {
+        let is_crowded = self.index.lanes().len() > VACATE_THRESHOLD;
+        self.index.vacate(from, lanes_max, |number| is_crowded && self.schedule.is_idle_lane(number))
+    }
+
+    /// Flushes the index and marks it clean if it is fully reconciled.
+    ///
+    /// Outstanding claims stay in the index for the next owner to resolve.
+    pub(super) fn close(&self) -> Result<(), IndexError> {
+        self.index.database().flush()?;
+        if self.schedule.reconciliation.is_complete() { self.index.mark_clean() } else { Ok(()) }
+    }
+}

@@ -1,0 +1,199 @@
+//! Reports on lanes and messages, for operators and gauges. Those that cover all lanes may span several turns.
+
+use std::time::Duration;
+
+use forebay_api::{LaneView, ShardView};
+use forebay_core::lanes::{BlockReason, Circuit};
+use forebay_core::model::destination_lane::OrderingDomain;
+use forebay_core::model::message::{MessageEntry, MessageState};
+use forebay_core::model::time::Timestamp;
+use forebay_store::ShardId;
+use tokio::sync::oneshot;
+
+use super::queues::Queues;
+use crate::database::IndexError;
+use crate::index::{Index, Lane};
+use crate::keys::LaneNumber;
+use crate::metrics::LaneTotals;
+use crate::schedule::Schedule;
+
+/// Interval between gauge updates.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum number of requests and lanes processed per turn.
+pub(super) const QUERY_BATCH_MAX: usize = 1_024;
+
+/// Collects a view of every lane for the waiting requests.
+#[derive(Default)]
+pub(super) struct Inspection {
+    waiters: Vec<oneshot::Sender<(ShardView, Vec<LaneView>)>>,
+    views: Vec<LaneView>,
+    /// Next lane to visit.
+    cursor: LaneNumber,
+    pub(super) is_complete: bool,
+}
+
+impl Inspection {
+    pub(super) fn request(&mut self, reply: oneshot::Sender<(ShardView, Vec<LaneView>)>) {
+        self.waiters.push(reply);
+    }
+
+    pub(super) fn is_requested(&self) -> bool {
+        !self.waiters.is_empty()
+    }
+
+    pub(super) fn has_started(&self) -> bool {
+        self.cursor != LaneNumber(0)
+    }
+
+    /// Inspects up to `lanes_max` more lanes if a request is waiting. Returns the number visited.
+    pub(super) fn advance(
+        &mut self,
+        queues: &Queues,
+        shard: ShardId,
+        blocked: Option<BlockReason>,
+        now: Timestamp,
+        lanes_max: usize,
+    ) -> usize {
+        if !self.is_requested() {
+            return 0;
+        }
+        let (visited, next) = visit_lanes(&queues.index, self.cursor, lanes_max, |number, lane| {
+            self.views.push(lane_view(&queues.schedule, shard, number, lane, blocked, now));
+        });
+        self.cursor = next.unwrap_or_default();
+        self.is_complete = next.is_none();
+        visited
+    }
+
+    /// Replies to all waiting requests and resets the inspection.
+    pub(super) fn reply(&mut self, shard: &ShardView) {
+        let Self { waiters, views, .. } = std::mem::take(self);
+        for reply in waiters {
+            // The caller may have timed out.
+            let _ = reply.send((shard.clone(), views.clone()));
+        }
+    }
+}
+
+/// Periodically sums all lanes for the gauges.
+#[derive(Default)]
+pub(super) struct TotalsScan {
+    partial: LaneTotals,
+    /// Next lane to visit.
+    cursor: LaneNumber,
+    /// Monotonic time at which a scan is due. Advances only when one completes.
+    due_at: Duration,
+}
+
+impl TotalsScan {
+    pub(super) fn is_due(&self, monotonic: Duration) -> bool {
+        monotonic >= self.due_at
+    }
+
+    /// Adds up to `lanes_max` more lanes if due. Returns the number visited, and the totals after the last lane.
+    pub(super) fn advance(
+        &mut self,
+        queues: &Queues,
+        blocked: Option<BlockReason>,
+        now: Timestamp,
+        monotonic: Duration,
+        lanes_max: usize,
+    ) -> (usize, Option<LaneTotals>) {
+        if !self.is_due(monotonic) {
+            return (0, None);
+        }
+        let (visited, next) = visit_lanes(&queues.index, self.cursor, lanes_max, |number, lane| {
+            self.partial.add(number, lane, &queues.schedule, blocked, now);
+        });
+        self.cursor = next.unwrap_or_default();
+        if next.is_some() {
+            return (visited, None);
+        }
+        self.due_at = monotonic + REPORT_INTERVAL;
+        (visited, Some(std::mem::take(&mut self.partial)))
+    }
+}
+
+/// Visits up to `lanes_max` lanes starting at `from`, calling `visit` for those that are not vacant.
+///
+/// Returns the number of lanes visited and the lane to resume from, if any.
+fn visit_lanes(
+    index: &Index,
+    from: LaneNumber,
+    lanes_max: usize,
+    mut visit: impl FnMut(LaneNumber, &Lane),
+) -> (usize, Option<LaneNumber>) {
+    let mut visited = 0;
+    for number in index.lane_numbers_from(from) {
+        if visited == lanes_max {
+            return (visited, Some(number));
+        }
+        visited += 1;
+        let lane = index.lane(number);
+        if !lane.is_vacant {
+            visit(number, lane);
+        }
+    }
+    (visited, None)
+}
+
+fn lane_view(
+    schedule: &Schedule,
+    shard: ShardId,
+    number: LaneNumber,
+    lane: &Lane,
+    blocked: Option<BlockReason>,
+    now: Timestamp,
+) -> LaneView {
+    let state = schedule.lane(number);
+    let circuit = schedule.circuit(number);
+    let head_reason = lane.is_head_unresolved().then_some(BlockReason::OrderingHead);
+    LaneView {
+        lane: lane.name.to_string(),
+        tenant: lane.name.tenant.clone(),
+        destination: lane.name.destination.clone(),
+        ordered: lane.name.ordering != OrderingDomain::Unordered,
+        shard,
+        gate: state.gate(),
+        circuit: circuit.as_str().to_owned(),
+        circuit_until: match circuit {
+            Circuit::Open { until, .. } => Some(until),
+            Circuit::Closed { .. } | Circuit::HalfOpen { .. } | Circuit::Ramping { .. } => None,
+        },
+        throttled_until: schedule.throttled_until(number, now),
+        pending: lane.pending(),
+        pending_bytes: lane.pending_bytes(),
+        in_flight_messages: state.in_flight_messages(),
+        in_flight_bytes: state.in_flight_bytes(),
+        eligible_from: lane.eligible_from().filter(|_| !lane.is_head_unresolved()),
+        blocked_by: [schedule.block_reason(number, now), head_reason, blocked].into_iter().flatten().min(),
+    }
+}
+
+/// Returns the highest-priority reason why `message` is blocked. `blocked` applies to the entire shard.
+pub(super) fn block_reason(
+    queues: &mut Queues,
+    message: &MessageEntry,
+    blocked: Option<BlockReason>,
+    now: Timestamp,
+) -> Result<BlockReason, IndexError> {
+    let Some(entry) = queues.index.entry(message.id)? else {
+        // The message has not arrived through the feed yet.
+        return Ok(blocked.unwrap_or(BlockReason::Recovering));
+    };
+    if queues.claims.contains(&entry.claim_key()) {
+        // A claimed message is waiting for admission or resolution, not for its lane.
+        return Ok(blocked.unwrap_or(BlockReason::Capacity));
+    }
+    let lane_reason = queues.schedule.block_reason(entry.lane, now);
+    let is_behind_head = queues.index.head_id(&entry)? != Some(message.id);
+    let is_in_backoff = message.state == MessageState::RetryWait && message.eligible_at > now;
+    let reasons = [
+        lane_reason,
+        is_behind_head.then_some(BlockReason::OrderingHead),
+        blocked,
+        is_in_backoff.then_some(BlockReason::RetryBackoff),
+    ];
+    Ok(reasons.into_iter().flatten().min().unwrap_or(BlockReason::Fairness))
+}

@@ -1,0 +1,97 @@
+//! Lets a run ask the lanes of this host's shards for permits, before it stores its new steps (STP-10).
+//!
+//! This is the caller's side. The sessions decide, in `session::steps`.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forebay_core::model::ids::WorkItemId;
+use forebay_core::model::message::NewMessage;
+use forebay_core::model::names::TenantName;
+use forebay_platform::env;
+use forebay_store::{Payload, ShardId, Store};
+use tokio::sync::oneshot;
+use tokio::time::timeout_at;
+
+use super::request::{STEPS_MAX, StepRequest};
+use super::status::ShardStatus;
+use forebay_publisher::{Answer, ClaimKind, ClaimedMessage, StepPermit};
+
+/// The longest time for which a busy lane holds back a run.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// The Destination Lanes of the shards that are active on this host. Clones share state.
+#[derive(Clone)]
+pub struct StepLanes {
+    pub(super) shards: Arc<[Arc<ShardStatus>]>,
+    pub(super) store: Store,
+    pub(super) wait_max: Duration,
+}
+
+impl StepLanes {
+    pub(super) fn new(shards: Arc<[Arc<ShardStatus>]>, store: Store) -> Self {
+        Self { shards, store, wait_max: WAIT_MAX }
+    }
+
+    /// Returns permits for those of a run's new `steps` that their lanes admit at once. The others become messages.
+    ///
+    /// The steps may take over the permits of `answers`. A run that has none may be held back by a busy lane.
+    pub async fn acquire(
+        &self,
+        tenant: &TenantName,
+        run: WorkItemId,
+        steps: &[NewMessage],
+        answers: &[Answer],
+    ) -> Vec<StepPermit> {
+        let ask = |(shard, steps): (ShardId, Vec<ClaimedMessage>)| {
+            let places = answers.iter().filter_map(|answer| answer.place.clone()).collect();
+            let (reply, response) = oneshot::channel();
+            let session = self.shards.get(usize::from(shard.0))?.step_sender()?;
+            session.try_send(StepRequest { steps, places, reply }).ok()?;
+            Some(response)
+        };
+        let responses: Vec<_> = self.candidates(tenant, run, steps).into_iter().filter_map(ask).collect();
+        let payload_of = |id| {
+            let message = steps.iter().find(|message| message.id == id).expect("only these steps were asked for");
+            Payload::of_new(tenant, run, message)
+        };
+        let deadline = env::deadline(self.wait_max);
+        let mut permits = Vec::new();
+        for response in responses {
+            match timeout_at(deadline, response).await {
+                Ok(claimed) => permits.extend(claimed.into_iter().flat_map(|claimed| claimed.into_permits(payload_of))),
+                Err(_) => tracing::trace!("a run has waited for its lane in vain"),
+            }
+        }
+        permits
+    }
+
+    /// Groups the requests that are due at once by shard. A timer always goes through the timeline.
+    fn candidates(
+        &self,
+        tenant: &TenantName,
+        run: WorkItemId,
+        steps: &[NewMessage],
+    ) -> BTreeMap<ShardId, Vec<ClaimedMessage>> {
+        let steps = steps.iter().filter_map(|message| Some((message, message.step.as_ref()?.tag)));
+        // The lane will back off once the feed delivers such a step, and the steps next to it must not be faster.
+        let throttling = steps.clone().filter(|(_, tag)| tag.throttles_lane);
+        let throttled: Vec<_> = throttling.map(|(message, _)| &message.destination).collect();
+        let due = steps.filter(|(message, tag)| {
+            !tag.is_timer && message.due_after == Some(Duration::ZERO) && !throttled.contains(&&message.destination)
+        });
+        let mut shards = BTreeMap::<_, Vec<_>>::new();
+        for (message, tag) in due.take(STEPS_MAX) {
+            shards.entry(self.store.shard_of_new(tenant, message)).or_default().push(ClaimedMessage {
+                id: message.id,
+                kind: ClaimKind::Direct { run, number: tag.number },
+                tenant: tenant.clone(),
+                destination: message.destination.clone(),
+                bytes: u32::try_from(message.bytes()).unwrap_or(u32::MAX),
+                expire_at: message.expire_at,
+            });
+        }
+        shards
+    }
+}
