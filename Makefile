@@ -176,5 +176,5 @@ engine: ## Rebuild the JavaScript engine that `forebay pack build` embeds, from 
 .PHONY: demo-pack
 demo-pack: NAMES := checkout
 demo-pack: packs ## Rebuild the pack that `forebay demo` embeds, from guest-examples/checkout
-	cp $(PACKS)/checkout.fpk host/cli/src/demo/checkout.fpk
-	sha256sum < guest-examples/checkout/src/lib.rs | cut -d ' ' -f 1 > host/cli/src/demo/checkout.source.sha256
+	cp $(PACKS)/checkout.fpk host/authoring/src/demo/checkout.fpk
+	sha256sum < guest-examples/checkout/src/lib.rs | cut -d ' ' -f 1 > host/authoring/src/demo/checkout.source.sha256

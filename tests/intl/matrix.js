@@ -2,7 +2,7 @@
 // `make campaign NAME=intl`.
 //
 // Usage: node matrix.js RUNTIME_DIRECTORY [CASES_PER_SUBJECT [LOCALE,... [SUBJECT,...]]]
-// The directory is a copy of host/wasm/src/build/javascript with its packages installed. The runtime runs in V8 here,
+// The directory is a copy of sdk/runtime with its packages installed. The runtime runs in V8 here,
 // which is fast enough for many cases; tests/packs/ts-oracle covers it in the sandbox. A case may be refused with an
 // error that names the pack. Any other difference fails the run.
 

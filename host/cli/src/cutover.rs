@@ -11,7 +11,7 @@ use super::choice::one_of;
 use super::client::{Client, HostArguments};
 use super::exit::CliError;
 use super::output::{Table, sanitize};
-use super::time::parse_delay_ms;
+use forebay_authoring::duration::parse_delay_ms;
 
 const HELP: &str = "\
 A legacy worker is a program that polls an inbox table. Without a step, the command shows the mode, who owns how many \

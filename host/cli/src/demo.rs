@@ -1,10 +1,9 @@
 //! `forebay demo`: a guided tour with a real host, which is killed twice.
 //!
 //! The demo needs nothing but this binary. It embeds the `checkout` example, runs a [`host`] as a child process, and
-//! plays the shop that sends [`webhooks`] and the [`apis`] that the connector calls. Each part of the [`tour`] checks
+//! plays the shop that sends [`webhooks`] and the [`apis`](forebay_authoring::demo::apis) that the connector calls. Each part of the [`tour`] checks
 //! what it prints, and fails if the host behaves differently.
 
-mod apis;
 mod host;
 mod tour;
 mod webhooks;
@@ -21,9 +20,6 @@ use super::exit::CliError;
 use super::output::print;
 use super::serve::ShutdownSignals;
 
-/// The built `checkout` example. `make demo-pack` rebuilds it.
-const PACK: &[u8] = include_bytes!("demo/checkout.fpk");
-const SOURCE: &str = include_str!("../../../guest-examples/checkout/src/lib.rs");
 /// The tour takes seconds, so this only ends one that is stuck.
 const TIMEOUT: Duration = Duration::from_secs(180);
 
@@ -106,22 +102,5 @@ fn program() -> String {
     match std::env::args_os().next() {
         Some(program) if !is_installed => program.to_string_lossy().into_owned(),
         _ => "forebay".to_owned(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use data_encoding::HEXLOWER;
-    use forebay_wasm::PackFile;
-    use ring::digest::{SHA256, digest};
-
-    use super::*;
-
-    #[test]
-    fn embedded_pack_was_built_from_the_example() {
-        let manifest = include_str!("../../../guest-examples/checkout/pack.toml");
-        assert_eq!(PackFile::parse(PACK).unwrap().manifest_text, manifest, "run `make demo-pack`");
-        let source = HEXLOWER.encode(digest(&SHA256, SOURCE.as_bytes()).as_ref());
-        assert_eq!(include_str!("demo/checkout.source.sha256").trim(), source, "run `make demo-pack`");
     }
 }

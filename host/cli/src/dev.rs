@@ -1,19 +1,13 @@
 //! `forebay dev`: a watch loop for pack development, with an in-process host.
 //!
 //! Saving a file rebuilds and activates the pack, resends the last fixture and prints what its runs do. If the build fails,
-//! the previous generation stays active. [`state`] makes the decisions; this module runs the event loop and performs
+//! the previous generation stays active. [`DevState`] makes the decisions; this module runs the event loop and performs
 //! the I/O.
 
 mod build;
 mod deliver;
 mod destinations;
 mod follow;
-mod keypair;
-pub(super) mod server;
-pub(super) mod setup;
-pub(super) mod sign;
-mod state;
-mod watcher;
 
 use std::io;
 use std::net::SocketAddr;
@@ -37,14 +31,15 @@ use self::build::{ActivePack, BuildOutcome, Builder, deactivate_all_but};
 use self::deliver::FixtureSender;
 use self::destinations::{DestinationArguments, DevDestinations};
 use self::follow::Follower;
-use self::server::LocalServer;
-use self::state::{Action, DevState, FixtureName, PackIndex};
-use self::watcher::Watcher;
 use super::client::Client;
 use super::exit::CliError;
-use super::fixture;
 use super::output::{print, sanitize_multiline};
 use super::serve::ShutdownSignals;
+use forebay_authoring::dev::server::LocalServer;
+use forebay_authoring::dev::setup;
+use forebay_authoring::dev::state::{Action, DevState, FixtureName, PackIndex};
+use forebay_authoring::dev::watcher::Watcher;
+use forebay_authoring::fixture;
 
 const HELP: &str = "\
 Runs an in-process host, and activates each pack again whenever one of its files is saved. Type errors are printed \

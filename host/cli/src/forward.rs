@@ -18,10 +18,10 @@ use http::Uri;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
-use super::dev::setup::create_private_dir;
 use super::exit::CliError;
 use super::output::print;
 use super::serve::{self, LocationArguments};
+use forebay_authoring::dev::setup::create_private_dir;
 
 const SECRET_ENV_VAR: &str = "FOREBAY_FORWARD_SECRET";
 const FILE_HEADER: &str =

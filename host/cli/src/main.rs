@@ -19,7 +19,6 @@ mod dev;
 mod doctor;
 mod event;
 mod exit;
-mod fixture;
 mod forward;
 mod help;
 mod input;

@@ -18,7 +18,7 @@ use super::output::{
     NONE, Table, display_or, format_fields, format_generation, format_headers_and_body, optional, plural,
 };
 use super::search::{self, MessageFilter};
-use super::time::parse_delay_ms;
+use forebay_authoring::duration::parse_delay_ms;
 
 pub(super) const HELP: &str = "\
 Examples:

@@ -13,8 +13,8 @@ use http::StatusCode;
 use super::client::{Query, api_error};
 use super::exit::CliError;
 use super::output::{Table, format_fields, sanitize_multiline};
-use super::time::parse_delay_ms;
 use super::{Cli, run};
+use forebay_authoring::duration::parse_delay_ms;
 
 fn parse(line: &str) -> Result<Cli, String> {
     Cli::try_parse_from(line.split_whitespace()).map_err(|error| error.to_string())

@@ -13,7 +13,7 @@ use super::client::{Client, HostArguments, Query};
 use super::exit::CliError;
 use super::output::{Table, display_or, format_fields, join, sanitize};
 use super::search;
-use super::time::parse_delay_ms;
+use forebay_authoring::duration::parse_delay_ms;
 
 pub(super) const HELP: &str = "\
 Examples:

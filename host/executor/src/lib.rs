@@ -35,7 +35,6 @@ mod input;
 mod journal;
 mod leases;
 mod loader;
-pub mod memory_host;
 mod metrics;
 mod occupancy;
 mod outcome;
@@ -70,7 +69,9 @@ use forebay_core::model::work_item::WorkType;
 pub use heartbeat::{WorkLeaseRenewer, WorkRenewalResult};
 pub use journal::StoredJournal;
 pub use metrics::DrainProgress;
-pub use reads::{CallOutcome, DestinationTransport, ReadCallError, ReadTransport, ReaderCall, SuspectedCause};
+pub use reads::{
+    CallOutcome, DestinationTransport, ReadCallError, ReadTransport, ReaderCall, SuspectedCause, read_all,
+};
 pub use report::{FlowTrace, StepResult, TracedStep, result_to_json};
 pub use rerun::{Commit, Ending, PUBLIC_URL, Rerun, RunInput};
 pub use residents::ResidencyOptions;

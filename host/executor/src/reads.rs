@@ -23,7 +23,8 @@ mod transport;
 
 use metrics::{describe_counter, describe_histogram};
 
-pub(super) use self::batcher::{BatchTicket, EventReads, ReadBatcher, read_all};
+pub use self::batcher::read_all;
+pub(super) use self::batcher::{BatchTicket, EventReads, ReadBatcher};
 pub use self::bisect::SuspectedCause;
 pub use self::destination::DestinationTransport;
 pub(super) use self::group::BatchReader;

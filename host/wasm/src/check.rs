@@ -82,7 +82,7 @@ pub(super) fn check_declared<'a>(
 }
 
 /// Returns `log` for `forebay:connector/log@0.1.0`.
-pub(super) fn short_name(interface: &str) -> &str {
+pub fn short_name(interface: &str) -> &str {
     interface.split(['/', '@']).nth(1).unwrap_or(interface)
 }
 

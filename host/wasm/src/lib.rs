@@ -1,4 +1,4 @@
-//! Builds, validates and runs packs as WebAssembly components. No other crate uses wasmtime.
+//! Validates and runs packs as WebAssembly components. No other crate uses wasmtime.
 //!
 //! Invariants:
 //! - Every call runs in a fresh instance with size limits, and with a fuel limit and a deadline between
@@ -7,7 +7,6 @@
 //! - The same event, state, journal and generation always produce the same output.
 
 mod blobs;
-mod build;
 mod call;
 mod check;
 mod codecs;
@@ -32,11 +31,10 @@ mod output;
 mod package;
 mod random;
 mod reads;
+mod report;
 mod response;
 mod run;
 mod step_state;
-#[cfg(any(test, feature = "test-util"))]
-pub mod testing;
 #[cfg(test)]
 mod tests;
 mod ticker;
@@ -57,11 +55,7 @@ use forebay_core::model::queue::QueueClass;
 use forebay_core::model::time::{Due, Timestamp};
 
 pub use self::blobs::BlobSource;
-pub use self::build::{
-    BuildChecks, BuiltPack, Bundler, PackBuildOptions, PackReport, TYPESCRIPT_SDK, build_pack, build_unit_tests,
-    check_pack_file, check_types, read_pack_file, rebuild_pack,
-};
-pub use self::check::ComponentInterfaces;
+pub use self::check::{ComponentInterfaces, short_name};
 #[doc(hidden)]
 pub use self::codecs::{decode_text, is_plain_json};
 pub use self::compile::{CompileLimits, compiler_entry_point};
@@ -72,11 +66,15 @@ pub use self::digest::ignored_digest;
 pub use self::forward::FORWARD_BYTES_MAX;
 pub use self::generation::{GuestHost, GuestUsage, LoadedGeneration};
 pub use self::log_buffer::LogBuffer;
-pub use self::manifest::{MANIFEST_SCHEMA, PRESETS, latest_tick, next_tick, parse_manifest, verify_names};
+pub use self::manifest::{
+    BuildRule, MANIFEST_SCHEMA, ManifestWithBuild, Module, PRESETS, latest_tick, next_tick, parse_manifest,
+    parse_with_build, verify_names,
+};
 pub use self::operation::describe_operation;
-pub use self::package::PACK_BYTES_MAX;
+pub use self::package::{PACK_BYTES_MAX, read_pack_file};
 pub use self::random::RandomSeed;
 pub use self::reads::{DecodedRecords, ReadContext, ReadRequest, replay_reads};
+pub use self::report::{PackReport, check_interfaces, check_own_component, check_pack_file, componentize};
 pub use self::run::{Command, Instance, JournalSource, Outcome, Run, Segment, SegmentEnd};
 pub use self::waiting::{WaitingCalls, WaitingGuard};
 

@@ -218,30 +218,41 @@ section! {
 
 /// A manifest together with its `[build]` section, which only `forebay pack build` needs.
 #[derive(Debug)]
-pub(super) struct ManifestWithBuild {
-    pub(super) manifest: Manifest,
-    pub(super) build: BuildRule,
+pub struct ManifestWithBuild {
+    /// What a host needs.
+    pub manifest: Manifest,
+    /// How the component is made.
+    pub build: BuildRule,
 }
 
 /// Build method of a pack. Paths are relative to the manifest.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum BuildRule {
-    /// Build the crate in this directory with cargo.
-    Rust { path: PathBuf },
+pub enum BuildRule {
+    /// Build a crate with cargo.
+    Rust {
+        /// The directory of the crate.
+        path: PathBuf,
+    },
     /// Bundle this TypeScript or JavaScript module with an engine.
     JavaScript(Module),
     /// The pack has no component.
     BuiltIn,
-    /// Use this WebAssembly file.
-    Prebuilt { path: PathBuf },
+    /// Use a component or core module that another tool has built.
+    Prebuilt {
+        /// The WebAssembly file.
+        path: PathBuf,
+    },
 }
 
 /// The main module of a TypeScript or JavaScript pack.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Module {
-    pub(super) path: PathBuf,
-    pub(super) locales: Vec<String>,
-    pub(super) check_types: bool,
+pub struct Module {
+    /// The source file.
+    pub path: PathBuf,
+    /// The locales whose data the pack's `Intl` includes.
+    pub locales: Vec<String>,
+    /// Whether the build runs TypeScript's compiler to check the types.
+    pub check_types: bool,
 }
 
 /// Parses and validates a manifest.
@@ -254,7 +265,7 @@ pub fn parse_manifest(text: &str) -> Result<Manifest, LoadError> {
 }
 
 /// Parses a manifest, including its `[build]` section.
-pub(super) fn parse_with_build(text: &str) -> Result<ManifestWithBuild, LoadError> {
+pub fn parse_with_build(text: &str) -> Result<ManifestWithBuild, LoadError> {
     if text.len() > MANIFEST_BYTES_MAX {
         return Err(LoadError(format!("pack.toml is too large: {} bytes (maximum {MANIFEST_BYTES_MAX})", text.len())));
     }

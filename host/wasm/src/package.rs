@@ -3,6 +3,7 @@
 //! Encoding is reproducible. Parsing uses bounded memory regardless of the sizes that the archive declares.
 
 use std::io::{self, Read};
+use std::path::Path;
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
@@ -30,6 +31,20 @@ const WINDOW_LOG_MAX: u32 = 24;
 const COMPRESSION_LEVEL: i32 = 3;
 
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
+
+/// Reads a pack file, rejecting it up front if it exceeds [`PACK_BYTES_MAX`].
+pub fn read_pack_file(file: &Path) -> Result<Vec<u8>, LoadError> {
+    let io_error = |error: std::io::Error| LoadError(error.to_string());
+    let reader = std::fs::File::open(file).map_err(io_error)?;
+    let size = reader.metadata().map_err(io_error)?.len();
+    if size > PACK_BYTES_MAX as u64 {
+        return Err(too_large(size));
+    }
+    let mut bytes = Vec::new();
+    // Bound the read as well: the reported size may be wrong, or the file may have grown.
+    reader.take(PACK_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(io_error)?;
+    if bytes.len() > PACK_BYTES_MAX { Err(too_large(bytes.len() as u64)) } else { Ok(bytes) }
+}
 
 impl PackFile {
     /// Parses an `.fpk` file and verifies its digests.
@@ -122,7 +137,7 @@ fn check_file_type(bytes: &[u8]) -> Result<(), LoadError> {
 }
 
 /// Returns the error for a file that exceeds [`PACK_BYTES_MAX`].
-pub(super) fn too_large(bytes: u64) -> LoadError {
+fn too_large(bytes: u64) -> LoadError {
     LoadError(format!(
         "pack file is too large: {bytes} bytes (maximum {PACK_BYTES_MAX}). Fetch large data with a reader instead of \
          embedding it in the component"

@@ -23,13 +23,18 @@ use forebay_core::model::ids::{EventId, ReceiptId};
 use forebay_core::model::journal::{Cursor, Origin};
 use forebay_core::model::reading::Reading;
 use forebay_platform::env::Env;
+use forebay_testkit::paths::target_directory;
 use parking_lot::Mutex;
 
 use super::*;
-use crate::testing::{example, target_directory};
 
 /// A timeout that no healthy call reaches, even on a slow machine.
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Returns an example or test pack. `forebay-authoring` links another copy of this crate, so only bytes can pass.
+fn example(name: &str) -> PackFile {
+    PackFile::parse(&std::fs::read(forebay_authoring::testing::pack(name)).unwrap()).unwrap()
+}
 
 struct TestEngine {
     host: GuestHost,

@@ -12,6 +12,7 @@ pub mod hostile;
 pub mod http;
 pub mod moto;
 pub mod optional;
+pub mod paths;
 pub mod process;
 pub mod providers;
 pub mod proxy;

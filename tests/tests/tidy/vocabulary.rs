@@ -22,7 +22,7 @@ const EXEMPT: [&str; 6] = [
     "tests/tests/tidy/vocabulary.rs",
     "host/admin/console/js/dom.js",
     "host/store/src/tests/measure.rs",
-    "host/wasm/src/build/javascript/",
+    "sdk/runtime/",
     "host/wasm/src/check.rs",
 ];
 

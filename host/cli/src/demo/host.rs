@@ -21,10 +21,10 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::sync::oneshot;
 
-use super::{PACK, apis};
 use crate::client::Client;
 use crate::exit::CliError;
 use crate::output::print;
+use forebay_authoring::demo::{PACK, apis};
 
 const PACK_FILE: &str = "checkout.fpk";
 const SECRETS_DIR: &str = "secrets";

@@ -13,11 +13,11 @@ use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use http::StatusCode;
 use serde_json::Value;
 
-use super::SOURCE;
-use super::apis::{Apis, CHARGES, Call, RECEIPTS, SHIPMENTS};
 use super::host::Host;
 use super::webhooks::Sender;
 use crate::output::{Table, plural, print};
+use forebay_authoring::demo::SOURCE;
+use forebay_authoring::demo::apis::{Apis, CHARGES, Call, RECEIPTS, SHIPMENTS};
 
 /// The order whose run is followed step by step.
 const ORDER: u64 = 1_000;

@@ -13,10 +13,10 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::PACK;
 use crate::client::http_client;
-use crate::dev::{setup, sign};
-use crate::fixture::Fixture;
+use forebay_authoring::demo::PACK;
+use forebay_authoring::dev::{setup, sign};
+use forebay_authoring::fixture::Fixture;
 
 /// The wait before a webhook is sent again to a busy host.
 const RETRY_DELAY: Duration = Duration::from_millis(200);

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use forebay_api as api;
+use forebay_authoring::build::{BuildChecks, BuiltPack, Bundler, PackBuildOptions, check_types, rebuild_pack};
 use forebay_core::model::names::PackName;
 use forebay_core::model::pack::{GenerationNumber, Manifest};
 use forebay_platform::env::{self, Env};
-use forebay_wasm::{BuildChecks, BuiltPack, Bundler, PackBuildOptions, check_types, rebuild_pack};
 use tokio::sync::Mutex;
 
 use super::print_line;

@@ -13,9 +13,9 @@ use forebay_tenants::Credentials;
 use forebay_wasm::PackFile;
 use serde::Serialize;
 
-use super::sign;
 use crate::client::{Client, Query, http_client};
-use crate::fixture::{self, EntryKind, Fixture, FixtureFile, scenario};
+use forebay_authoring::dev::sign;
+use forebay_authoring::fixture::{self, EntryKind, Fixture, FixtureFile, scenario};
 
 /// Maximum number of body characters to print.
 const BODY_CHARS_MAX: usize = 400;

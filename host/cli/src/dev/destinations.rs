@@ -13,9 +13,9 @@ use forebay_tenants::ApiPreset;
 use serde_json::{Value, json};
 
 use super::print_line;
-use super::setup::TENANT;
 use crate::client::Client;
 use crate::exit::CliError;
+use forebay_authoring::dev::setup::TENANT;
 
 /// The flags that override the local receiver.
 #[derive(Debug, Default, Args)]

@@ -11,7 +11,7 @@ use crate::client::{Client, HostArguments, Query};
 use crate::exit::CliError;
 use crate::input::read;
 use crate::output::{NONE, Table};
-use crate::time::parse_delay_ms;
+use forebay_authoring::duration::parse_delay_ms;
 
 const HELP: &str = r#"Examples:
   forebay message send --to crm --body '{"order":7}' --in 2h --idempotency-key order-7

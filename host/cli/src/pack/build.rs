@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 use forebay_api::DeclaredDestination;
-use forebay_wasm::{BuildChecks, PackBuildOptions, PackReport, build_pack, check_pack_file};
+use forebay_authoring::build::{BuildChecks, PackBuildOptions, build_pack};
+use forebay_wasm::{PackReport, check_pack_file};
 use serde::Serialize;
 
 use super::format_destination;

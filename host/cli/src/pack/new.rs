@@ -8,8 +8,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
+use forebay_authoring::build::TYPESCRIPT_SDK;
 use forebay_core::model::names::PackName;
-use forebay_wasm::TYPESCRIPT_SDK;
 use serde::Serialize;
 
 use crate::exit::CliError;

@@ -5,15 +5,16 @@ use std::path::Path;
 
 use anyhow::Context;
 use clap::Args;
-use forebay_wasm::{BuildChecks, PackFile, build_pack, build_unit_tests};
+use forebay_authoring::build::{BuildChecks, build_pack, build_unit_tests};
+use forebay_wasm::PackFile;
 use serde::Serialize;
 
 use super::build::BuildArguments;
 use super::diff::diff;
 use super::unit_tests::{self, TestResult};
 use crate::exit::CliError;
-use crate::fixture::{self, EXPECTED_SUFFIX, scenario};
 use crate::output::{print_as, sanitize_multiline};
+use forebay_authoring::fixture::{self, EXPECTED_SUFFIX, scenario};
 
 pub(super) const HELP: &str = "\
 A fixture is a pair of files in the pack's fixtures/ directory. NAME.request.json describes a webhook request:

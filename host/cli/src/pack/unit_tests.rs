@@ -7,7 +7,7 @@ use forebay_wasm::PackFile;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::fixture::scenario::{self, LoadedPack};
+use forebay_authoring::fixture::scenario::{self, LoadedPack};
 
 #[derive(Serialize)]
 pub(super) struct TestResult {

@@ -16,7 +16,7 @@ use crate::exit::CliError;
 use crate::input::read;
 use crate::output::sanitize;
 use crate::search::EventFilter;
-use crate::time::parse_delay_ms;
+use forebay_authoring::duration::parse_delay_ms;
 
 /// Time for which one request waits. Proxies commonly give up after a minute.
 const POLL: Duration = Duration::from_secs(25);

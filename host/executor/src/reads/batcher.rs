@@ -137,7 +137,7 @@ impl Drop for BatchTicket {
 }
 
 /// Performs the reads of `events` as one batch and returns one result per event, in order.
-pub(crate) async fn read_all(
+pub async fn read_all(
     flow: &Arc<dyn Flow>,
     generation: GenerationNumber,
     settings: Option<Arc<Settings>>,

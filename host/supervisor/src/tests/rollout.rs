@@ -3,11 +3,11 @@
 use bytes::Bytes;
 use forebay_admission::RouteTable;
 use forebay_api::Activation;
+use forebay_authoring::testing::example;
 use forebay_core::model::names::PackName;
 use forebay_executor::service::WorkItemService;
 use forebay_store::testing::Fixture;
 use forebay_store::{EnqueueOutcome, NewEvent, Webhook};
-use forebay_wasm::testing::example;
 
 use super::*;
 use crate::{InstalledPack, RolloutError};
@@ -41,7 +41,7 @@ impl TestHost {
     async fn start_with(fixture: Fixture, packs: Vec<PackFile>) -> Self {
         fixture.store.activate(&pack(), None, None, fixture.now()).await.unwrap();
         let guests = GuestOptions {
-            cache_dir: forebay_wasm::testing::shared_cache(),
+            cache_dir: forebay_authoring::testing::shared_cache(),
             instances_max: 4,
             parked_max: 0,
             turns_max: 2,

@@ -5,6 +5,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use forebay_authoring::build::{BuildChecks, PackBuildOptions, build_pack};
+use forebay_authoring::testing::install_packages;
 use forebay_testkit::optional;
 
 use super::steps::TestFlow;
@@ -17,13 +19,6 @@ fn output_of(command: &mut Command) -> Vec<u8> {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
     output.stdout
-}
-
-fn install_packages(dir: &Path) {
-    let modified = |name: &str| fs::metadata(dir.join(name)).and_then(|metadata| metadata.modified()).ok();
-    if modified("node_modules/.package-lock.json") < modified("package-lock.json") {
-        output_of(Command::new("npm").args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"]).current_dir(dir));
-    }
 }
 
 fn run_in_node(dir: &Path) -> BTreeMap<String, Results> {
@@ -43,6 +38,7 @@ fn build(dir: &Path) -> (Result<PackFile, LoadError>, String) {
     };
     let mut log = String::new();
     let built = build_pack(options, &mut |line| log.extend([line, "\n"]));
+    let built = built.map_err(|error| LoadError(error.0));
     (built.map(|built| PackFile::parse(&fs::read(built.file).unwrap()).unwrap()), log)
 }
 

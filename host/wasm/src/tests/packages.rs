@@ -128,7 +128,7 @@ async fn pack_check_errors_suggest_a_fix() {
         (complete[..complete.len() / 2].to_vec(), "the pack file is corrupt", "Copy or rebuild it"),
         (b"PK\x03\x04and so on".to_vec(), "it is a zip file", "`forebay pack build DIR`"),
     ] {
-        let text = crate::build::check_pack(&file).await.unwrap_err().to_string();
+        let text = crate::report::check_pack(&file).await.unwrap_err().to_string();
         assert!(text.contains(problem) && text.contains(fix), "{text}");
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use forebay_authoring::build::{BuildChecks, PackBuildOptions, build_pack};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::step::{StepError, StepErrorKind};
 use forebay_testkit::optional;

@@ -24,7 +24,7 @@ use crate::fixture::Fixture;
 const STANDARD_WEBHOOKS_PREFIX: &str = "whsec_";
 
 /// Makes the fixture's dedup key unique using the current time.
-pub(super) fn refresh_dedup_key(fixture: &mut Fixture<'_>, now: Timestamp) -> anyhow::Result<()> {
+pub fn refresh_dedup_key(fixture: &mut Fixture<'_>, now: Timestamp) -> anyhow::Result<()> {
     fixture.route.dedup_key.as_ref().map_or(Ok(()), |rule| refresh(fixture, rule, now))
 }
 
@@ -82,13 +82,7 @@ fn events<'b>(body: &'b mut Value, route: &Route) -> Vec<&'b mut Value> {
 ///
 /// `uri` is the full public URL of the route and `secret` is the secret's value. The `secrets` directory is used to
 /// locate private keys.
-pub(crate) fn sign(
-    fixture: &mut Fixture<'_>,
-    uri: &str,
-    secrets: &Path,
-    secret: &str,
-    now: Timestamp,
-) -> anyhow::Result<()> {
+pub fn sign(fixture: &mut Fixture<'_>, uri: &str, secrets: &Path, secret: &str, now: Timestamp) -> anyhow::Result<()> {
     match &fixture.route.verification {
         Verification::Plain => Ok(()),
         Verification::SharedToken { header, .. } => {
@@ -192,7 +186,7 @@ fn signature_header(scheme: &SignatureScheme, signature: &[u8], time: &str) -> S
 }
 
 /// Returns the first non-empty line of a secret file.
-pub(crate) fn first_secret(text: &str) -> anyhow::Result<&str> {
+pub fn first_secret(text: &str) -> anyhow::Result<&str> {
     text.lines().map(str::trim).find(|line| !line.is_empty()).context("secret file is empty")
 }
 

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::LoadError;
+use forebay_wasm::LoadError;
 
 /// Compilation target for guests. It has no WASI.
 pub(super) const TARGET: &str = "wasm32-unknown-unknown";

@@ -1,7 +1,7 @@
 //! Pack fixtures: sample webhooks and scenarios stored next to the manifest.
 
 mod blobs;
-pub(super) mod scenario;
+pub mod scenario;
 mod stubs;
 #[cfg(test)]
 mod tests;
@@ -22,11 +22,11 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use serde::de::IgnoredAny;
 
 /// Name of the fixtures directory within a pack.
-pub(super) const DIR: &str = "fixtures";
+pub const DIR: &str = "fixtures";
 /// File name suffix of a request.
-pub(super) const REQUEST_SUFFIX: &str = ".request.json";
+pub const REQUEST_SUFFIX: &str = ".request.json";
 /// File name suffix of an expected result.
-pub(super) const EXPECTED_SUFFIX: &str = ".expected.json";
+pub const EXPECTED_SUFFIX: &str = ".expected.json";
 /// Maximum number of fixtures per pack.
 const FIXTURES_MAX: usize = 1_000;
 /// Maximum size of a fixture file.
@@ -34,40 +34,49 @@ const FIXTURE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// An unsigned webhook request.
 #[derive(Debug)]
-pub(super) struct Fixture<'m> {
+pub struct Fixture<'m> {
     /// Target route.
-    pub(super) route: &'m Route,
+    pub route: &'m Route,
     /// Query, without its `?`.
-    pub(super) query: String,
+    pub query: String,
     /// Request headers.
-    pub(super) headers: HeaderMap,
+    pub headers: HeaderMap,
     /// Request body, exactly as written in the file.
-    pub(super) body: Bytes,
+    pub body: Bytes,
 }
 
 /// Contents of `NAME.request.json`.
-pub(super) struct FixtureFile {
-    pub(super) scenario: Scenario,
+pub struct FixtureFile {
+    /// The entries, and what they share.
+    pub scenario: Scenario,
     /// Whether the file consists of a single entry.
-    pub(super) is_short_form: bool,
+    pub is_short_form: bool,
 }
 
 /// What an entry of a scenario does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum EntryKind<'e> {
+pub enum EntryKind<'e> {
+    /// Sends a webhook.
     Webhook,
     /// A timer or a stored event, which bypass intake.
     Injected,
+    /// Moves the clock by this duration.
     Advance(&'e str),
+    /// Fires the schedule of this name.
     Schedule(&'e str),
+    /// Starts the flow of this name.
     Flow(&'e str),
+    /// Sends the signal of this name.
     Signal(&'e str),
+    /// Requests the callback URL with this number.
     Callback(usize),
+    /// Cancels the run with this number.
     Cancel(usize),
 }
 
 impl<'e> EntryKind<'e> {
-    pub(super) fn of(entry: &'e Entry) -> anyhow::Result<Self> {
+    /// Classifies `entry`. Fails if it is of several kinds.
+    pub fn of(entry: &'e Entry) -> anyhow::Result<Self> {
         let kinds = [
             (entry.timer.is_some() || entry.stored.is_some()).then_some(Self::Injected),
             entry.advance.as_deref().map(Self::Advance),
@@ -94,7 +103,7 @@ impl<'e> EntryKind<'e> {
 }
 
 /// Returns the sorted names of the fixtures in `dir`. Fails if there are none.
-pub(super) fn names(dir: &Path) -> anyhow::Result<Vec<String>> {
+pub fn names(dir: &Path) -> anyhow::Result<Vec<String>> {
     let entries = fs::read_dir(dir)
         .with_context(|| format!("{}: expected a directory of NAME{REQUEST_SUFFIX} fixtures", dir.display()))?;
     let mut names = Vec::new();
@@ -111,13 +120,13 @@ pub(super) fn names(dir: &Path) -> anyhow::Result<Vec<String>> {
 }
 
 /// Loads the fixture `name`.
-pub(super) fn read(dir: &Path, name: &str) -> anyhow::Result<FixtureFile> {
+pub fn read(dir: &Path, name: &str) -> anyhow::Result<FixtureFile> {
     let file = dir.join(format!("{name}{REQUEST_SUFFIX}"));
     parse(&read_text(&file)?).with_context(|| file.display().to_string())
 }
 
 /// Reads a fixture file, enforcing the size limit.
-pub(super) fn read_text(file: &Path) -> anyhow::Result<String> {
+pub fn read_text(file: &Path) -> anyhow::Result<String> {
     let bytes = fs::metadata(file).with_context(|| file.display().to_string())?.len();
     if bytes > FIXTURE_BYTES_MAX {
         bail!("{} has {bytes} bytes (limit: {FIXTURE_BYTES_MAX})", file.display());
@@ -137,7 +146,7 @@ fn parse(text: &str) -> anyhow::Result<FixtureFile> {
 }
 
 /// Returns the request that an entry sends to intake, or `None` if it is not a webhook.
-pub(super) fn webhook<'m>(entry: &Entry, manifest: &'m Manifest) -> anyhow::Result<Option<Fixture<'m>>> {
+pub fn webhook<'m>(entry: &Entry, manifest: &'m Manifest) -> anyhow::Result<Option<Fixture<'m>>> {
     if !matches!(EntryKind::of(entry)?, EntryKind::Webhook) {
         return Ok(None);
     }

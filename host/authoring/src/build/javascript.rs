@@ -16,14 +16,14 @@ use wit_component::ComponentEncoder;
 
 use super::canonicalize;
 use super::npm::{Tools, access_error, write_files};
-use crate::manifest::Module;
-use crate::{LoadError, check};
+use forebay_wasm::Module;
+use forebay_wasm::{LoadError, short_name};
 
 const TOOLS: Tools = Tools {
     directory: "javascript",
     description: "esbuild and the runtime's libraries",
-    package: include_str!("javascript/package.json"),
-    lock: include_str!("javascript/package-lock.json"),
+    package: include_str!("../../../../sdk/runtime/package.json"),
+    lock: include_str!("../../../../sdk/runtime/package-lock.json"),
 };
 
 /// The build script, the engine and the runtime that it bundles.
@@ -187,7 +187,7 @@ fn componentize(module: &[u8], declared: &BTreeSet<&str>) -> anyhow::Result<Vec<
             Payload::ImportSection(section) => {
                 for import in section.into_imports() {
                     let Import { module: interface, name, ty: TypeRef::Func(index) } = import? else { continue };
-                    if !declared.contains(check::short_name(interface)) {
+                    if !declared.contains(short_name(interface)) {
                         undeclared.entry(interface).or_default().push((name, types[index as usize].clone()));
                     }
                 }
@@ -227,7 +227,7 @@ mod tests {
     #[test]
     fn description_says_what_needs_run() {
         let needed_by = |keys: &str| {
-            let manifest = crate::parse_manifest(&format!("name = 'p'\nversion = '1'\n{keys}")).unwrap();
+            let manifest = forebay_wasm::parse_manifest(&format!("name = 'p'\nversion = '1'\n{keys}")).unwrap();
             describe_manifest(&manifest)["runNeededBy"].as_str().map(str::to_owned)
         };
         assert_eq!(needed_by("routes = [{ path = 'a', verify = 'plain' }]").unwrap(), "the route `a`");

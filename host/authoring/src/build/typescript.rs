@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use super::TYPESCRIPT_SDK;
 use super::npm::{Tools, access_error, write_files};
-use crate::LoadError;
+use forebay_wasm::LoadError;
 
 const TOOLS: Tools = Tools {
     directory: "typescript",
@@ -161,7 +161,7 @@ mod tests {
     use forebay_testkit::optional;
 
     use super::*;
-    use crate::testing::target_directory;
+    use forebay_testkit::paths::target_directory;
 
     const MODULE: &str = r#"import { connector } from "forebay-sdk";
 import { createHmac } from "node:crypto";

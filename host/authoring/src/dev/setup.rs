@@ -13,10 +13,10 @@ use forebay_platform::env::Env;
 use super::keypair;
 
 /// The tenant in the generated configuration.
-pub(crate) const TENANT: &str = "default";
+pub const TENANT: &str = "default";
 
 /// Creates the data directory if it is missing, and keeps a new one out of Git. Returns its canonical path.
-pub(super) fn create_data_dir(dir: &Path) -> io::Result<PathBuf> {
+pub fn create_data_dir(dir: &Path) -> io::Result<PathBuf> {
     if !dir.exists() {
         create_private_dir(dir)?;
         std::fs::write(dir.join(".gitignore"), "*\n")?;
@@ -24,12 +24,12 @@ pub(super) fn create_data_dir(dir: &Path) -> io::Result<PathBuf> {
     dir.canonicalize()
 }
 
-pub(crate) fn create_private_dir(dir: &Path) -> io::Result<()> {
+pub fn create_private_dir(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)
 }
 
 /// Generates any missing secrets for the pack's routes.
-pub(crate) fn generate_secrets(manifest: &Manifest, dir: &Path, env: &Env) -> io::Result<()> {
+pub fn generate_secrets(manifest: &Manifest, dir: &Path, env: &Env) -> io::Result<()> {
     let route_secrets = manifest.routes.iter().flat_map(|route| {
         let signing_secret = route.verification.secret().map(|name| (name.to_string(), Some(&route.verification)));
         let token =

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 fn main() -> io::Result<()> {
-    embed("src/build/javascript", "scripts.rs", "include_bytes")?;
+    embed("../../sdk/runtime", "scripts.rs", "include_bytes")?;
     embed("../../sdk/typescript/src", "sdk.rs", "include_str")
 }
 

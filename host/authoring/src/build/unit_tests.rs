@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use super::javascript::{Bundler, Job};
 use super::npm::access_error;
 use super::{PackBuildOptions, TARGET_DIRECTORY_NAME};
-use crate::manifest::{self, BuildRule, ManifestWithBuild};
-use crate::{LoadError, PackFile};
+use forebay_wasm::{BuildRule, ManifestWithBuild, parse_with_build};
+use forebay_wasm::{LoadError, PackFile};
 
 /// A test runs whole flows in one call, so the limits only have to stop one that has run away.
 const MANIFEST: &str = r#"
@@ -27,7 +27,7 @@ pub fn build_unit_tests(
     options: PackBuildOptions<'_>,
     progress: &mut dyn FnMut(&str),
 ) -> Result<Option<PackFile>, LoadError> {
-    let ManifestWithBuild { manifest, build } = manifest::parse_with_build(&options.read_manifest()?)?;
+    let ManifestWithBuild { manifest, build } = parse_with_build(&options.read_manifest()?)?;
     let BuildRule::JavaScript(module) = build else { return Ok(None) };
     let mut files = Vec::new();
     find(options.dir, Path::new(""), &mut files).map_err(access_error(options.dir))?;

@@ -22,7 +22,7 @@ use forebay_wasm::{Outcome, RunOutcome};
 use sha2::{Digest, Sha256};
 
 use super::{Answer, Lane, MemoryHost, RunIndex, Scheduled, StepKey, StepResponder, Stub, TIMER, UNPLACED};
-use crate::{Ending, RunInput};
+use forebay_executor::{Ending, RunInput};
 
 /// The signals and waits of a host.
 #[derive(Default)]
@@ -58,7 +58,13 @@ impl Signals {
 
 impl MemoryHost {
     /// Adds a signal. An empty `content_type` is omitted.
-    pub fn signal(&mut self, address: &SignalAddress, mut headers: Vec<Header>, content_type: &str, body: Bytes) {
+    pub(crate) fn signal(
+        &mut self,
+        address: &SignalAddress,
+        mut headers: Vec<Header>,
+        content_type: &str,
+        body: Bytes,
+    ) {
         if !content_type.is_empty() && headers.iter().all(|header| header.name != "content-type") {
             headers.push(Header { name: "content-type".to_owned(), value: content_type.to_owned().into() });
         }
@@ -71,17 +77,17 @@ impl MemoryHost {
     }
 
     /// Returns each signal so far, and whether a run has consumed it.
-    pub fn signals(&self) -> impl ExactSizeIterator<Item = (&SignalAddress, bool)> {
+    pub(crate) fn signals(&self) -> impl ExactSizeIterator<Item = (&SignalAddress, bool)> {
         self.signals.all.iter().map(|signal| (&signal.address, signal.is_consumed))
     }
 
     /// Returns the addresses of the callback URLs that runs have created so far.
-    pub fn callbacks(&self) -> &[SignalAddress] {
+    pub(crate) fn callbacks(&self) -> &[SignalAddress] {
         &self.signals.callbacks
     }
 
     /// Cancels a run and its children. Returns `false` if it has already ended.
-    pub fn cancel(&mut self, index: RunIndex, mode: CancelMode) -> bool {
+    pub(crate) fn cancel(&mut self, index: RunIndex, mode: CancelMode) -> bool {
         let index = std::iter::successors(Some(index), |run| self.runs[*run].family.successor).last().unwrap_or(index);
         let run = &mut self.runs[index];
         if run.has_ended() {

@@ -33,16 +33,16 @@ struct Snapshot(BTreeMap<PathBuf, FileStamp>);
 
 /// Changes between two snapshots.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Changes {
+pub struct Changes {
     /// Whether a source file of the pack was saved.
-    pub(super) source: bool,
+    pub source: bool,
     /// Names of saved fixtures.
-    pub(super) fixtures: Vec<String>,
+    pub fixtures: Vec<String>,
 }
 
 /// Polls one pack directory for changes.
 #[derive(Debug)]
-pub(super) struct Watcher {
+pub struct Watcher {
     dir: PathBuf,
     /// Further files to watch, wherever they are. Paths within the directory are relative to it.
     extra_files: BTreeSet<PathBuf>,
@@ -54,7 +54,7 @@ pub(super) struct Watcher {
 
 impl Watcher {
     /// Starts watching `dir`. Existing files are not reported as changes.
-    pub(super) fn new(dir: &Path) -> io::Result<Self> {
+    pub fn new(dir: &Path) -> io::Result<Self> {
         let extra_files = INSTALLATION_MARKERS.map(PathBuf::from).into();
         let empty = Snapshot::default();
         let mut watcher =
@@ -65,7 +65,7 @@ impl Watcher {
     }
 
     /// Stops watching the directory with this canonical path.
-    pub(super) fn ignore(&mut self, dir: &Path) {
+    pub fn ignore(&mut self, dir: &Path) {
         self.ignored = Some(dir.to_owned());
         for snapshot in [&mut self.reported, &mut self.last] {
             snapshot.0.retain(|path, _| !self.dir.join(path).starts_with(dir));
@@ -75,7 +75,7 @@ impl Watcher {
     /// Also watches these absolute paths from now on, such as imported files outside the directory.
     ///
     /// One that has changed since `read_at` is reported, because the build may have read its earlier contents.
-    pub(super) fn add(&mut self, files: Vec<PathBuf>, read_at: Timestamp) {
+    pub fn add(&mut self, files: Vec<PathBuf>, read_at: Timestamp) {
         for file in files {
             let path = file.strip_prefix(&self.dir).unwrap_or(&file);
             let is_scanned = file.starts_with(&self.dir) && path.iter().all(|part| is_watched(&part.to_string_lossy()));
@@ -91,7 +91,7 @@ impl Watcher {
     }
 
     /// Rescans the directory. Changes are only reported once two consecutive scans agree.
-    pub(super) fn poll(&mut self) -> io::Result<Changes> {
+    pub fn poll(&mut self) -> io::Result<Changes> {
         let snapshot = self.scan()?;
         let settled = snapshot == self.last;
         self.last = snapshot;

@@ -14,7 +14,7 @@ use forebay_wasm::{Outcome, RunOutcome};
 
 use super::effects::find_stub;
 use super::{Lane, MemoryHost, RunIndex, RunReport, StepKey};
-use crate::{Commit, Ending, FlowTrace, Rerun, TracedStep};
+use forebay_executor::{Commit, Ending, FlowTrace, Rerun, TracedStep};
 
 /// A WorkItem and its journal.
 pub(super) struct HostedRun {

@@ -1,4 +1,4 @@
-//! Implementation of `forebay pack build` and `forebay pack check`.
+//! Implementation of `forebay pack build`.
 //!
 //! Cargo compiles a Rust pack to a wasm32-unknown-unknown core module, which `wit-component` wraps in-process.
 //! TypeScript packs are built with Node.js. The host's load-time checks run before the pack file is written.
@@ -19,7 +19,10 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use forebay_core::model::hash::fnv1a;
-use forebay_core::model::pack::Manifest;
+use forebay_wasm::{
+    BuildRule, LoadError, ManifestWithBuild, PackFile, PackReport, check_interfaces, check_own_component, componentize,
+    parse_with_build,
+};
 use sha2::{Digest, Sha256};
 
 use self::javascript::Job;
@@ -27,14 +30,6 @@ pub use self::javascript::{Bundler, TYPESCRIPT_SDK};
 use self::toolchain::{TARGET, Toolchain};
 use self::typescript::TypeCheck;
 pub use self::unit_tests::build_unit_tests;
-use super::check::ComponentInterfaces;
-use super::compile::{self, Code, CompileLimits};
-use super::engine::{self, Threads};
-use super::generation::link_and_validate;
-use super::manifest::{self, BuildRule, ManifestWithBuild};
-use super::outline::Outline;
-use super::package::{PACK_BYTES_MAX, too_large};
-use super::{GenerationError, LoadError, PackFile, check};
 
 /// Size of the guest's stack in linear memory.
 ///
@@ -121,21 +116,6 @@ pub struct BuiltPack {
     pub report: PackReport,
 }
 
-/// Summary of a pack's contents and capabilities.
-#[derive(Debug)]
-pub struct PackReport {
-    /// Parsed manifest.
-    pub manifest: Arc<Manifest>,
-    /// The component's imports and exports.
-    pub interfaces: ComponentInterfaces,
-    /// The component's size, in bytes.
-    pub component_bytes: usize,
-    /// The pack file's size, in bytes.
-    pub file_bytes: usize,
-    /// SHA-256 of the pack file.
-    pub digest: [u8; 32],
-}
-
 /// Builds a pack and writes its file. `progress` receives status messages and compiler output, line by line.
 pub fn build_pack(options: PackBuildOptions<'_>, progress: &mut dyn FnMut(&str)) -> Result<BuiltPack, LoadError> {
     rebuild_pack(options, &mut Bundler::default(), progress)
@@ -145,7 +125,7 @@ pub fn build_pack(options: PackBuildOptions<'_>, progress: &mut dyn FnMut(&str))
 ///
 /// Returns whether the types are correct.
 pub fn check_types(options: PackBuildOptions<'_>, progress: &mut dyn FnMut(&str)) -> Result<bool, LoadError> {
-    let ManifestWithBuild { manifest, build: rule } = manifest::parse_with_build(&options.read_manifest()?)?;
+    let ManifestWithBuild { manifest, build: rule } = parse_with_build(&options.read_manifest()?)?;
     match rule {
         BuildRule::JavaScript(module) if module.check_types => {
             let job = Job::new(&manifest, options.dir, &module, &[])?;
@@ -164,7 +144,7 @@ pub fn rebuild_pack(
     progress: &mut dyn FnMut(&str),
 ) -> Result<BuiltPack, LoadError> {
     let manifest_text = options.read_manifest()?;
-    let ManifestWithBuild { manifest, build: rule } = manifest::parse_with_build(&manifest_text)?;
+    let ManifestWithBuild { manifest, build: rule } = parse_with_build(&manifest_text)?;
     progress(&format!("compiling {} {}", manifest.name, manifest.version));
     let cache_dir = matches!(rule, BuildRule::JavaScript(_)).then(|| options.cache_dir());
     let component = match rule {
@@ -184,10 +164,9 @@ pub fn rebuild_pack(
     };
     progress("checking the component");
     let manifest = Arc::new(manifest);
-    let interfaces = interfaces(&manifest, &component)?;
+    let interfaces = check_interfaces(&manifest, &component)?;
     if options.checks == BuildChecks::All && manifest.forward.is_none() {
-        // The author's own code needs no limits.
-        instantiate(&manifest, &compile::compile_here(&component, cache_dir.as_deref(), Threads::PerCore)?)?;
+        check_own_component(&manifest, &component, cache_dir.as_deref())?;
     }
     let bytes = PackFile::encode(&manifest_text, &component)?;
     let file = match options.output {
@@ -229,59 +208,6 @@ fn write_atomically(file: &Path, bytes: &[u8]) -> std::io::Result<()> {
     temp_file.as_file().set_permissions(std::fs::Permissions::from_mode(0o644))?;
     temp_file.persist(file)?;
     Ok(())
-}
-
-/// Runs the load-time checks of a host with default limits on a pack file. Oversized files are not read.
-pub async fn check_pack_file(file: &Path) -> Result<PackReport, GenerationError> {
-    check_pack(&read_pack_file(file)?).await
-}
-
-/// Reads a pack file, rejecting it up front if it exceeds [`PACK_BYTES_MAX`].
-pub fn read_pack_file(file: &Path) -> Result<Vec<u8>, LoadError> {
-    let io_error = |error: std::io::Error| LoadError(error.to_string());
-    let reader = std::fs::File::open(file).map_err(io_error)?;
-    let size = reader.metadata().map_err(io_error)?.len();
-    if size > PACK_BYTES_MAX as u64 {
-        return Err(too_large(size));
-    }
-    let mut bytes = Vec::new();
-    // Bound the read as well: the reported size may be wrong, or the file may have grown.
-    reader.take(PACK_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(io_error)?;
-    if bytes.len() > PACK_BYTES_MAX { Err(too_large(bytes.len() as u64)) } else { Ok(bytes) }
-}
-
-/// Runs the host's load-time checks on the contents of a pack file.
-pub(super) async fn check_pack(bytes: &[u8]) -> Result<PackReport, GenerationError> {
-    let pack = PackFile::parse(bytes)?;
-    let manifest = Arc::new(pack.manifest);
-    if manifest.forward.is_none() {
-        // This comes first, because the file may be anybody's. What has passed it is safe to parse in this process.
-        let engine = engine::without_pool(Threads::One, None)?;
-        instantiate(
-            &manifest,
-            &compile::compile(&engine, pack.component.clone(), CompileLimits::DEFAULT, None).await?,
-        )?;
-    }
-    Ok(PackReport {
-        interfaces: interfaces(&manifest, &pack.component)?,
-        component_bytes: pack.component.len(),
-        file_bytes: bytes.len(),
-        digest: pack.digest,
-        manifest,
-    })
-}
-
-fn interfaces(manifest: &Manifest, component: &[u8]) -> Result<ComponentInterfaces, LoadError> {
-    if manifest.forward.is_some() {
-        Ok(ComponentInterfaces::default())
-    } else {
-        check::check(component, &manifest.imports)
-    }
-}
-
-fn instantiate(manifest: &Arc<Manifest>, code: &Code) -> Result<(), LoadError> {
-    let engine = engine::without_pool(Threads::One, None)?;
-    link_and_validate(&engine, manifest, &code.load(&engine)?).map(drop)
 }
 
 /// Makes `getrandom`, which has no source on this target, call the function that the SDK's `getrandom` feature defines.
@@ -371,20 +297,6 @@ fn find_module(cargo_output: &[u8], crate_manifest: &Path) -> Result<PathBuf, Lo
             "cargo produced no WebAssembly module for {}: add `crate-type = [\"cdylib\"]` to its `[lib]`",
             crate_manifest.display()
         ))
-    })
-}
-
-fn componentize(core: &[u8]) -> Result<Vec<u8>, LoadError> {
-    let encoded =
-        wit_component::ComponentEncoder::default().module(core).and_then(|encoder| encoder.validate(true).encode());
-    encoded.map_err(|error| {
-        let error = format!("{error:#}");
-        let origin = Outline::read(core).origin;
-        LoadError(if error.contains("`wasi") {
-            format!("the module imports WASI, which guests do not have: {error}. {}", origin.wasi_advice())
-        } else {
-            format!("failed to componentize the module: {error}. {}", origin.export_advice())
-        })
     })
 }
 

@@ -15,18 +15,20 @@
 //! - Fixtures are only sent to packs that have an active generation.
 
 /// Index into the list of watched packs.
-pub(super) type PackIndex = usize;
+pub type PackIndex = usize;
 
 /// Identifies a fixture within a pack.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct FixtureName {
-    pub(super) pack: PackIndex,
-    pub(super) name: String,
+pub struct FixtureName {
+    /// The pack that has the fixture.
+    pub pack: PackIndex,
+    /// The name of its file, without the suffix.
+    pub name: String,
 }
 
 /// An action for the caller to perform.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub enum Action {
     /// Build and install the pack.
     Build(PackIndex),
     /// Send the fixture.
@@ -51,7 +53,7 @@ struct PackState {
 
 /// The dev loop's state machine.
 #[derive(Debug)]
-pub(super) struct DevState {
+pub struct DevState {
     packs: Vec<PackState>,
     /// The most recently selected fixture, resent after each build of its pack.
     last_fixture: Option<FixtureName>,
@@ -59,22 +61,22 @@ pub(super) struct DevState {
 
 impl DevState {
     /// Creates the state for `packs` packs. `first` is sent after its pack's initial build.
-    pub(super) fn new(packs: usize, first: Option<FixtureName>) -> Self {
+    pub fn new(packs: usize, first: Option<FixtureName>) -> Self {
         Self { packs: vec![PackState::default(); packs], last_fixture: first }
     }
 
     /// Starts the initial build of every pack.
-    pub(super) fn start(&mut self) -> Vec<Action> {
+    pub fn start(&mut self) -> Vec<Action> {
         (0..self.packs.len()).flat_map(|pack| self.build(pack)).collect()
     }
 
     /// Returns `true` if one of the pack's builds has been activated.
-    pub(super) fn is_active(&self, pack: PackIndex) -> bool {
+    pub fn is_active(&self, pack: PackIndex) -> bool {
         self.packs[pack].active
     }
 
     /// Handles the saving of a fixture's request file.
-    pub(super) fn fixture_saved(&mut self, fixture: FixtureName) -> Vec<Action> {
+    pub fn fixture_saved(&mut self, fixture: FixtureName) -> Vec<Action> {
         self.last_fixture = Some(fixture.clone());
         let PackState { building, active, .. } = self.packs[fixture.pack];
         // If a build is running, the fixture is sent when it finishes.
@@ -82,7 +84,7 @@ impl DevState {
     }
 
     /// Handles a build that has succeeded and was activated.
-    pub(super) fn activated(&mut self, pack: PackIndex) -> Vec<Action> {
+    pub fn activated(&mut self, pack: PackIndex) -> Vec<Action> {
         self.packs[pack].active = true;
         let rebuild = self.finish_build(pack);
         if !rebuild.is_empty() {
@@ -92,7 +94,7 @@ impl DevState {
     }
 
     /// Asks for a build, as when a source file of the pack was saved.
-    pub(super) fn build(&mut self, index: PackIndex) -> Vec<Action> {
+    pub fn build(&mut self, index: PackIndex) -> Vec<Action> {
         let pack = &mut self.packs[index];
         if pack.building {
             pack.dirty = true;
@@ -103,14 +105,14 @@ impl DevState {
     }
 
     /// Ends a build. This is all that happens if it or its installation has failed.
-    pub(super) fn finish_build(&mut self, index: PackIndex) -> Vec<Action> {
+    pub fn finish_build(&mut self, index: PackIndex) -> Vec<Action> {
         let pack = &mut self.packs[index];
         pack.building = false;
         if std::mem::take(&mut pack.dirty) { self.build(index) } else { Vec::new() }
     }
 
     /// Handles a line that the user has entered, given the fixtures that are available now.
-    pub(super) fn handle_input(&mut self, line: &str, fixtures: &[FixtureName]) -> Vec<Action> {
+    pub fn handle_input(&mut self, line: &str, fixtures: &[FixtureName]) -> Vec<Action> {
         let line = line.trim();
         let number = |line: &str| line.parse::<usize>().ok().and_then(|number| fixtures.get(number.checked_sub(1)?));
         let selected = match line {

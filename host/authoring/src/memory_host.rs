@@ -32,11 +32,11 @@ use forebay_wasm::{Deadline, LoadedGeneration, LogBuffer};
 
 use self::effects::Signals;
 use self::run::HostedRun;
-use super::reads::read_all;
-use super::{Flow, FlowTrace, ReadTransport, Rerun, RunInput};
+use forebay_executor::read_all;
+use forebay_executor::{Flow, FlowTrace, ReadTransport, Rerun, RunInput};
 
 /// The position of a run among those of its host, in the order of their creation.
-pub type RunIndex = usize;
+pub(crate) type RunIndex = usize;
 
 /// A run and the number of one of its steps.
 type StepKey = (RunIndex, u32);
@@ -49,30 +49,30 @@ const TIMER: u32 = u32::MAX;
 
 /// The end of a step that lies ahead.
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub(crate) struct Answer {
     /// The outcome.
-    pub outcome: StepOutcome,
+    pub(crate) outcome: StepOutcome,
     /// Time at which it arrives.
-    pub at: Timestamp,
+    pub(crate) at: Timestamp,
     /// How a real run received it. The order of the positions can differ from that of the times.
-    pub reception: Option<Reception>,
+    pub(crate) reception: Option<Reception>,
 }
 
 /// Takes the place of what a step does.
 #[derive(Debug, Clone, Default)]
-pub struct Stub {
+pub(crate) struct Stub {
     /// The times at which the attempts of a request begin, except for the first.
-    pub retries: Vec<Timestamp>,
+    pub(crate) retries: Vec<Timestamp>,
     /// `None` if the step never ends.
-    pub answer: Option<Answer>,
+    pub(crate) answer: Option<Answer>,
 }
 
 /// Takes a step and the time at which it begins. Without a stub, a request is held, and any other step is simulated.
-pub type StepResponder = Box<dyn Fn(&Operation, Timestamp) -> Option<Stub> + Send + Sync>;
+pub(crate) type StepResponder = Box<dyn Fn(&Operation, Timestamp) -> Option<Stub> + Send + Sync>;
 
 /// What happened when the clock moved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fired {
+pub(crate) enum Fired {
     /// A step ended.
     Step,
     /// A named timer started a run.
@@ -80,15 +80,15 @@ pub enum Fired {
 }
 
 /// What a run has done by the end of its scenario.
-pub struct RunReport {
+pub(crate) struct RunReport {
     /// What it started from.
-    pub input: RunInput,
+    pub(crate) input: RunInput,
     /// Time at which it was created.
-    pub created_at: Timestamp,
+    pub(crate) created_at: Timestamp,
     /// Its steps and outcome.
-    pub trace: FlowTrace,
+    pub(crate) trace: FlowTrace,
     /// Describes how a replay of the flow differed, if it did.
-    pub replay_difference: Option<String>,
+    pub(crate) replay_difference: Option<String>,
 }
 
 /// Runs that execute one at a time.
@@ -113,11 +113,11 @@ enum Scheduled {
 }
 
 /// The runs, signals, state, timers and clock of one scenario.
-pub struct MemoryHost {
+pub(crate) struct MemoryHost {
     /// The simulated time.
-    pub now: Timestamp,
+    pub(crate) now: Timestamp,
     /// Readings that runs created from now on use instead of calling the readers.
-    pub reads: Option<RecordedReads>,
+    pub(crate) reads: Option<RecordedReads>,
     flow: Arc<LoadedGeneration>,
     settings: Option<Arc<Settings>>,
     transport: Arc<dyn ReadTransport>,
@@ -125,7 +125,7 @@ pub struct MemoryHost {
     /// State by source key.
     states: BTreeMap<String, Record>,
     /// The other records, by key.
-    pub records: BTreeMap<String, Record>,
+    pub(crate) records: BTreeMap<String, Record>,
     /// Pending timers, in firing order.
     timers: Vec<(Timestamp, TimerKey, RunInput)>,
     /// Timers that have fired, and whose runs have not begun. They can still be cancelled.
@@ -148,12 +148,12 @@ pub struct MemoryHost {
 
 impl MemoryHost {
     /// Number of waiting guests that stay in memory. Other runs are resumed by a replay.
-    pub const PARKED_MAX: u32 = 16;
+    pub(crate) const PARKED_MAX: u32 = 16;
     /// Number of successors after which no further one starts.
-    pub const SUCCESSORS_MAX: u32 = 1_000;
+    pub(crate) const SUCCESSORS_MAX: u32 = 1_000;
 
     /// Creates a host with the given setting overrides and initial states.
-    pub fn new(
+    pub(crate) fn new(
         flow: Arc<LoadedGeneration>,
         settings: Settings,
         states: BTreeMap<String, Bytes>,
@@ -187,32 +187,32 @@ impl MemoryHost {
     }
 
     /// Returns the number of runs so far, which is the index of the next one.
-    pub fn run_count(&self) -> usize {
+    pub(crate) fn run_count(&self) -> usize {
         self.runs.len()
     }
 
     /// Returns `true` if every run has ended.
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.runs.iter().all(HostedRun::has_ended)
     }
 
     /// Returns `true` if runs have asked for more than [`Self::SUCCESSORS_MAX`] successors.
-    pub fn is_endless(&self) -> bool {
+    pub(crate) fn is_endless(&self) -> bool {
         self.continuations > Self::SUCCESSORS_MAX
     }
 
     /// Returns a request that is outstanding for lack of a stub, if there is one.
-    pub fn unstubbed_request(&self) -> Option<&Operation> {
+    pub(crate) fn unstubbed_request(&self) -> Option<&Operation> {
         self.runs.iter().find_map(|run| Some(&run.journal[*run.unstubbed.first()? as usize].operation))
     }
 
     /// Makes the timer of the next run that is created fire at this position and time. That run must be a playback.
-    pub fn record_timer(&mut self, position: u32, at: Timestamp) {
+    pub(crate) fn record_timer(&mut self, position: u32, at: Timestamp) {
         self.agenda.insert((position, at, (self.runs.len(), TIMER)), Scheduled::Fire);
     }
 
     /// Creates a run for each input. They share one batch of reads, unless one might depend on another's state.
-    pub async fn submit(&mut self, inputs: Vec<RunInput>) {
+    pub(crate) async fn submit(&mut self, inputs: Vec<RunInput>) {
         let runs = Vec::from_iter(inputs.into_iter().map(|input| self.create(input)));
         if self.flow.manifest().state.is_none() {
             self.read(&runs).await;
@@ -222,7 +222,7 @@ impl MemoryHost {
     /// Executes runs until none can go on without time passing.
     ///
     /// A run goes as far as it can before the next one begins, so that stubs are used in a predictable order.
-    pub async fn settle(&mut self) {
+    pub(crate) async fn settle(&mut self) {
         loop {
             if let Some(run) = self.woken.pop_first() {
                 self.execute(run).await;
@@ -234,7 +234,7 @@ impl MemoryHost {
     }
 
     /// Moves the clock to the next step or named timer that is due by `until`, and settles.
-    pub async fn fire_next(&mut self, until: Timestamp) -> Option<Fired> {
+    pub(crate) async fn fire_next(&mut self, until: Timestamp) -> Option<Fired> {
         let timer = self.timers.first().map(|(due_at, ..)| *due_at).filter(|due_at| *due_at <= until);
         let fired = if self.end_next_step(timer.unwrap_or(until)) {
             Fired::Step
@@ -250,7 +250,7 @@ impl MemoryHost {
     }
 
     /// Lets time pass until every run has ended or would wait forever. Named timers do not fire.
-    pub async fn run_out(&mut self) {
+    pub(crate) async fn run_out(&mut self) {
         while let Some(((_, at, step), scheduled)) = self.agenda.pop_first() {
             if !matches!(scheduled, Scheduled::Expiry(_)) {
                 self.carry_out(step, scheduled, at);
@@ -260,7 +260,7 @@ impl MemoryHost {
     }
 
     /// Describes each run.
-    pub fn into_reports(self) -> Vec<RunReport> {
+    pub(crate) fn into_reports(self) -> Vec<RunReport> {
         self.runs.into_iter().map(HostedRun::into_report).collect()
     }
 

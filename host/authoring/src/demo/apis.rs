@@ -13,27 +13,36 @@ use serde_json::{Value, json};
 use crate::dev::server::LocalServer;
 
 /// The connector's destinations. Each is served under its name.
-pub(super) const NAMES: [&str; 3] = ["payments", "warehouse", "mail"];
-pub(super) const CHARGES: &str = "/payments/charges";
-pub(super) const SHIPMENTS: &str = "/warehouse/shipments";
-pub(super) const RECEIPTS: &str = "/mail/receipts";
+pub const NAMES: [&str; 3] = ["payments", "warehouse", "mail"];
+/// Path at which the connector charges a card.
+pub const CHARGES: &str = "/payments/charges";
+/// Path at which it orders a shipment.
+pub const SHIPMENTS: &str = "/warehouse/shipments";
+/// Path at which it sends a receipt.
+pub const RECEIPTS: &str = "/mail/receipts";
 
 /// A request of the connector, and the answer to it.
 #[derive(Debug, Clone)]
-pub(super) struct Call {
-    pub(super) path: String,
-    pub(super) idempotency_key: Option<String>,
-    pub(super) request: Value,
-    pub(super) response: Value,
+pub struct Call {
+    /// Path of the request.
+    pub path: String,
+    /// Value of its `Idempotency-Key` header.
+    pub idempotency_key: Option<String>,
+    /// Its body.
+    pub request: Value,
+    /// The body of the answer.
+    pub response: Value,
 }
 
-pub(super) struct Apis {
+/// One server that plays all of the APIs.
+pub struct Apis {
     server: LocalServer,
     calls: Arc<Mutex<Vec<Call>>>,
 }
 
 impl Apis {
-    pub(super) async fn start() -> io::Result<Self> {
+    /// Starts the server on a free port.
+    pub async fn start() -> io::Result<Self> {
         let calls = Arc::new(Mutex::new(Vec::new()));
         let recorded = Arc::clone(&calls);
         let server = LocalServer::start(move |uri: Uri, headers: HeaderMap, Json(request): Json<Value>| {
@@ -50,12 +59,13 @@ impl Apis {
         Ok(Self { server: server.await?, calls })
     }
 
-    pub(super) fn address(&self) -> SocketAddr {
+    /// Returns the address on which it listens.
+    pub fn address(&self) -> SocketAddr {
         self.server.address
     }
 
     /// Returns the requests since the last call, in order of arrival.
-    pub(super) fn take_calls(&self) -> Vec<Call> {
+    pub fn take_calls(&self) -> Vec<Call> {
         std::mem::take(&mut self.calls.lock())
     }
 }

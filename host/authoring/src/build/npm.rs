@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 use tempfile::TempDir;
 
 use super::run_command;
-use crate::LoadError;
+use forebay_wasm::LoadError;
 
 /// Marker file containing the digest of the installed lock file.
 const INSTALL_MARKER: &str = ".installed";

@@ -13,14 +13,15 @@ use tokio_util::task::AbortOnDropHandle;
 const BODY_BYTES_MAX: usize = 32 * 1_024 * 1_024;
 
 /// A running server. Stops listening when dropped.
-pub(crate) struct LocalServer {
-    pub(crate) address: SocketAddr,
+pub struct LocalServer {
+    /// The address on which it listens.
+    pub address: SocketAddr,
     _task: AbortOnDropHandle<io::Result<()>>,
 }
 
 impl LocalServer {
     /// Listens on an ephemeral port and passes every request to `handler`.
-    pub(crate) async fn start<T: 'static>(handler: impl Handler<T, ()>) -> io::Result<Self> {
+    pub async fn start<T: 'static>(handler: impl Handler<T, ()>) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
         let router = Router::new().fallback(handler).layer(DefaultBodyLimit::max(BODY_BYTES_MAX));

@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use super::run_command;
 use super::toolchain::{TARGET, Toolchain};
-use crate::LoadError;
+use forebay_wasm::LoadError;
 
 /// The part of `cargo metadata` that locates the sources.
 #[derive(Deserialize)]

@@ -1,0 +1,8 @@
+//! The parts of `forebay dev`: watching files, deciding what to do next, and standing in for senders and destinations.
+
+mod keypair;
+pub mod server;
+pub mod setup;
+pub mod sign;
+pub mod state;
+pub mod watcher;

@@ -1,0 +1,104 @@
+//! Builds the example and test packs when a test first needs them.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::SystemTime;
+
+use forebay_testkit::paths::{root, target_directory};
+use forebay_wasm::PackFile;
+
+use crate::build::{BuildChecks, PackBuildOptions, build_pack};
+
+/// What every pack is built from besides its own directory, relative to the repository root.
+const SOURCES: [&str; 3] = ["wit", "host/authoring/src/build", "host/authoring/src/build.rs"];
+const RUST_SOURCES: [&str; 3] = ["sdk/rust", "guest-examples/Cargo.toml", "guest-examples/Cargo.lock"];
+const TYPESCRIPT_SOURCES: [&str; 2] = ["sdk/typescript/src", "sdk/runtime"];
+
+/// Returns the file of a pack in `guest-examples` or `tests/packs`, after building it if it is older than its sources.
+///
+/// # Panics
+///
+/// Panics if the build fails.
+pub fn pack(name: &str) -> PathBuf {
+    let dir = source_directory(name);
+    let packs = target_directory().join("test-packs");
+    let file = packs.join(name).with_extension("fpk");
+    fs::create_dir_all(&packs).expect("failed to create the directory of the packs");
+    // Tests in other threads and processes wait here while one of them builds.
+    let lock = File::create(file.with_extension("lock")).expect("failed to create the pack's lock file");
+    lock.lock().expect("failed to lock the pack");
+
+    let language_sources = if dir.join("Cargo.toml").exists() {
+        &RUST_SOURCES[..]
+    } else {
+        install_packages(&dir);
+        &TYPESCRIPT_SOURCES[..]
+    };
+    let sources = SOURCES.iter().chain(language_sources).map(|source| root().join(source)).chain([dir.clone()]);
+    let changed_at = sources.map(|source| last_modified(&source)).max();
+    if modified(&file) < changed_at {
+        let tools = target_directory().join("guests");
+        let options = PackBuildOptions {
+            dir: &dir,
+            output: Some(&file),
+            target_directory: Some(&tools),
+            checks: BuildChecks::Types,
+        };
+        let mut output = String::new();
+        if let Err(error) = build_pack(options, &mut |line| output.extend([line, "\n"])) {
+            panic!("failed to build the pack `{name}`: {error}\n{output}");
+        }
+    }
+    file
+}
+
+/// Like [`pack`], but returns the contents.
+pub fn example(name: &str) -> PackFile {
+    PackFile::parse(&fs::read(pack(name)).expect("failed to read the pack")).expect("the pack is invalid")
+}
+
+/// Returns a compilation cache for tests to share, because compiling a pack takes seconds in a debug build.
+pub fn shared_cache() -> PathBuf {
+    target_directory().join("compiled-packs")
+}
+
+/// Installs the npm packages that the lock file in `dir` lists, unless there is none or they are up to date.
+pub fn install_packages(dir: &Path) {
+    if modified(&dir.join("node_modules/.package-lock.json")) >= modified(&dir.join("package-lock.json")) {
+        return;
+    }
+    let mut npm = Command::new("npm");
+    npm.args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"]).current_dir(dir);
+    let output = npm.output().expect("failed to run npm");
+    assert!(output.status.success(), "{npm:?}: {}", String::from_utf8_lossy(&output.stderr));
+}
+
+fn source_directory(name: &str) -> PathBuf {
+    let candidates = ["tests/packs", "guest-examples"].map(|parent| root().join(parent).join(name));
+    let found = candidates.into_iter().find(|dir| dir.join("pack.toml").exists());
+    found.unwrap_or_else(|| panic!("there is no pack `{name}`"))
+}
+
+/// Returns `None`, which is earlier than any time, if the file does not exist.
+fn modified(file: &Path) -> Option<SystemTime> {
+    fs::metadata(file).and_then(|metadata| metadata.modified()).ok()
+}
+
+/// Returns the latest modification time of a file or in a directory tree, ignoring what builds put there.
+fn last_modified(path: &Path) -> SystemTime {
+    if !path.is_dir() {
+        return modified(path).unwrap_or(SystemTime::UNIX_EPOCH);
+    }
+    let mut latest = SystemTime::UNIX_EPOCH;
+    for entry in fs::read_dir(path).expect("failed to list a pack's sources") {
+        let entry = entry.expect("failed to list a pack's sources");
+        let name = entry.file_name();
+        let name = name.to_string_lossy();
+        let is_output = name.starts_with("target") || name == "node_modules" || name.ends_with(".fpk");
+        if !is_output {
+            latest = latest.max(last_modified(&entry.path()));
+        }
+    }
+    latest
+}
