@@ -78,7 +78,7 @@ test check test-all campaign:
 	  $(addprefix --part=,$(PART) $(if $(filter campaign,$@),$(NAME))) $(addprefix --jobs=,$(JOBS)) --filter='$(ONLY)'
 
 .PHONY: tidy
-tidy: ## Check the documents, the contract's tests and the ceilings on the project's size
+tidy: ## Check the documents, the contract's tests and the recorded releases
 	@.ci/setup debug
 	cargo test --locked --workspace --test tidy -- --quiet --nocapture
 

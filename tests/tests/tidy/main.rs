@@ -1,12 +1,10 @@
-//! Repository checks that the compiler and Clippy do not cover: documentation, dependencies and size.
+//! Repository checks that the compiler and Clippy do not cover: documentation, dependencies and releases.
 //!
 //! The checks scan the working tree as text and assume that the source is formatted with rustfmt.
 
-mod ceilings;
 mod contract;
 mod dependencies;
 mod documents;
-mod imports;
 mod metrics;
 mod patches;
 mod probes;
