@@ -7,7 +7,7 @@
 //!   them, whatever resembles a misplaced secret is redacted too.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::sync::Arc;
 
 use axum::extract::Query;
 use forebay_api::{AuditEntry, BATCH_IDS_MAX};
@@ -15,6 +15,7 @@ use forebay_core::model::ids::AuditId;
 use forebay_core::model::names::TenantName;
 use forebay_core::model::redact::quotable;
 use forebay_core::model::storage::QuotaLevel;
+use forebay_platform::listener::Connection;
 use forebay_store::{RowId, Store, StoreError};
 use http::StatusCode;
 use http::request::Parts;
@@ -52,7 +53,11 @@ impl<'a> Audit<'a> {
             id: AuditId::new(at, deps.env.id_entropy()),
             at,
             actor: caller.name.clone(),
-            address: parts.extensions.get::<SocketAddr>().map(|peer| peer.ip().to_string()).unwrap_or_default(),
+            address: parts
+                .extensions
+                .get::<Arc<Connection>>()
+                .map(|connection| connection.peer().ip().to_string())
+                .unwrap_or_default(),
             operation: operation.id.to_owned(),
             path: parts.uri.path().to_owned(),
             tenant: caller.tenant.clone(),

@@ -33,7 +33,6 @@ mod error_codes;
 mod extract;
 mod handlers;
 mod intake_routes;
-mod listener;
 mod openapi;
 mod operation;
 mod redact;
@@ -45,13 +44,14 @@ mod throttle;
 mod waits;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::Extension;
 use axum::handler::Handler;
 use axum::{Router, middleware};
 pub use console::url as console_url;
 pub use deps::{AdminDeps, Services, Stage};
-use forebay_platform::listener::{ConnectionMetrics, Listener};
+use forebay_platform::listener::{ConnectionMetrics, Listener, ServeOptions};
 use forebay_platform::secrets::Secret;
 pub use intake_routes::{IntakeRoutes, connection_base};
 use operation::Class;
@@ -82,9 +82,21 @@ pub fn openapi() -> serde_json::Value {
 
 /// Serves the admin API until `stop` is cancelled, then completes in-flight requests and returns.
 pub async fn serve(listener: Listener, options: AdminOptions, deps: AdminDeps, stop: CancellationToken) {
-    let connections_max = options.connections_max;
-    let handler = Arc::new(listener::RouterHandler(router(options, deps)));
-    forebay_platform::listener::serve(listener, handler, connections_max, ConnectionMetrics::noop(), stop).await;
+    let serve_options = serve_options(options.connections_max);
+    forebay_platform::listener::serve(listener, router(options, deps), serve_options, stop).await;
+}
+
+/// The listener's own limit covers anonymous connections, including those of health probes, and evicts the oldest to
+/// make room. `access` transfers a connection to a quota once it is authenticated, so neither kind starves the other.
+fn serve_options(connections_max: usize) -> ServeOptions {
+    ServeOptions {
+        connections_max,
+        // A client that gives up on a slow request, such as a preview, stops its work.
+        half_close: false,
+        eviction_grace: Some(Duration::from_millis(20)),
+        eviction_notice: Box::new(Vec::new),
+        metrics: ConnectionMetrics::noop(),
+    }
 }
 
 /// Returns the most file descriptors that [`serve`] uses with the given [`AdminOptions::connections_max`].

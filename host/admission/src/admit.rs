@@ -7,19 +7,21 @@
 
 mod callback;
 mod distribute;
+mod router;
 
 use std::borrow::Borrow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::{Body, HttpBody};
 use bytes::Bytes;
 use forebay_core::model::handshake::Handshake;
 use forebay_core::model::names::{SecretName, TenantName};
 use forebay_core::model::pack::{AckResponse, Manifest};
-use forebay_core::model::signal::CALLBACK_PATH;
+use forebay_core::model::signal::CallbackToken;
 use forebay_core::model::step::StepResponse;
 use forebay_platform::env::{self, Env};
-use forebay_platform::listener::{self, Connection, Handler, Listener};
+use forebay_platform::listener::{self, Connection, Listener, ServeOptions};
 use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_platform::secrets::{Secret, Secrets};
 use forebay_platform::trace::{self, Span, SpanKind};
@@ -29,7 +31,6 @@ use http::header::EXPECT;
 use http::request::Parts;
 use http::{Method, Request, Response, Uri};
 use http_body_util::Full;
-use hyper::body::{Body, Incoming};
 use metrics::gauge;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
@@ -80,6 +81,15 @@ pub(super) struct Intake {
     secret_log: RateLimitedLog,
 }
 
+/// What the path of a request names.
+enum Target {
+    /// An active route.
+    Route(Arc<RouteEntry>),
+    /// A callback URL, with its token if that is well-formed.
+    Callback(Option<CallbackToken>),
+    Unknown,
+}
+
 /// Result of admitting a request.
 enum Outcome {
     /// The webhook is durable, and its route says how to respond.
@@ -121,8 +131,15 @@ impl Intake {
     /// those still incomplete after `body_grace`, get a `503`. Callers that still wait for a flow then get the fallback.
     pub(super) async fn serve(self: Arc<Self>, listener: Listener, body_grace: Duration, stop: CancellationToken) {
         let drained = CancellationToken::new();
-        let metrics = self.metrics.connections.clone();
-        let server = listener::serve(listener, self.clone(), self.options.connections_max, metrics, drained.clone());
+        let entropy = Arc::clone(&self.env.entropy);
+        let options = ServeOptions {
+            connections_max: self.options.connections_max,
+            half_close: true,
+            eviction_grace: None,
+            eviction_notice: Box::new(move || response::eviction_notice(&*entropy)),
+            metrics: self.metrics.connections.clone(),
+        };
+        let server = listener::serve(listener, router::new(Arc::clone(&self)), options, drained.clone());
         let drain = async {
             stop.cancelled().await;
             self.drain(body_grace).await;
@@ -147,24 +164,60 @@ impl Intake {
         self.env.clock.monotonic()
     }
 
+    /// Admits a webhook or a callback, and returns its response.
+    async fn handle(&self, target: Target, request: Request<Body>, connection: &Connection) -> Response<Full<Bytes>> {
+        let started = self.env.clock.monotonic();
+        let (parts, mut body) = request.into_parts();
+        let expects_continue = parts.headers.contains_key(EXPECT);
+        // Register before `admit` checks, so that a concurrent drain cannot miss this request.
+        let _unfinished = self.unfinished.token();
+        let outcome = self.admit(target, &parts, &mut body, connection, started).await;
+        self.metrics.record_duration(self.monotonic().saturating_sub(started));
+        match outcome {
+            Ok(Outcome::Accepted(accepted, entry)) => {
+                let response = self.acknowledge(&accepted, &entry, connection, started).await;
+                self.metrics.record_accepted(accepted.dedup, response.status());
+                response
+            }
+            Ok(Outcome::Answered(response)) => response,
+            Err(rejection) => {
+                // A client that is waiting for `100 Continue` has no body in transit to discard.
+                if !expects_continue {
+                    discard_rest(body);
+                }
+                self.metrics.record_rejection(rejection);
+                self.rejections.record(rejection, &parts, &self.routes, self.env.now());
+                response::rejected(rejection, &*self.env.entropy)
+            }
+        }
+    }
+
+    /// Responds to a browser's request for a link. It is no webhook, but shutdown waits for it too.
+    async fn serve_link(&self, page: LinkPage<'_>, body: Body) -> Response<Full<Bytes>> {
+        let _unfinished = self.unfinished.token();
+        discard_rest(body);
+        self.apps.credentials().serve_link(page).await.map(Full::new)
+    }
+
     async fn admit(
         &self,
+        target: Target,
         parts: &Parts,
-        body: &mut Incoming,
+        body: &mut Body,
         connection: &Connection,
         started: Duration,
     ) -> Result<Outcome, Rejection> {
         if self.unfinished.is_closed() {
             return Err(Rejection::Stopping);
         }
-        let entry = self.routes.find(parts.uri.path());
-        // A proxy may leave the path of `public_url` in front.
-        if entry.is_none()
-            && let Some((_, token)) = parts.uri.path().rsplit_once(CALLBACK_PATH)
-        {
-            let token = token.parse().map_err(|_| Rejection::CallbackUnknown)?;
-            return Box::pin(self.admit_callback(token, parts, body, connection, started)).await;
-        }
+        let entry = match target {
+            Target::Route(entry) => Some(entry),
+            Target::Callback(token) => {
+                let token = token.ok_or(Rejection::CallbackUnknown)?;
+                return Box::pin(self.admit_callback(token, parts, body, connection, started)).await;
+            }
+            Target::Unknown => None,
+        };
         if let Some(entry) = &entry {
             if entry.tenant.as_ref().is_some_and(|tenant| self.options.tenants.is_disabled(tenant)) {
                 return Err(Rejection::TenantDisabled);
@@ -298,7 +351,7 @@ impl Intake {
     /// Reads the whole body, failing at the deadline, on eviction or when the shutdown grace period ends.
     async fn receive(
         &self,
-        body: &mut Incoming,
+        body: &mut Body,
         bytes_max: usize,
         tenant: Option<&TenantName>,
         connection: &Connection,
@@ -460,47 +513,6 @@ impl Intake {
     }
 }
 
-impl Handler for Intake {
-    const HALF_CLOSE: bool = true;
-
-    type Body = Full<Bytes>;
-
-    async fn handle(&self, request: Request<Incoming>, connection: &Arc<Connection>) -> Response<Full<Bytes>> {
-        let started = self.env.clock.monotonic();
-        let (parts, mut body) = request.into_parts();
-        let expects_continue = parts.headers.contains_key(EXPECT);
-        // Register before `admit` checks, so that a concurrent drain cannot miss this request.
-        let _unfinished = self.unfinished.token();
-        if let Some(page) = LinkPage::parse(&parts).filter(|_| !self.unfinished.is_closed()) {
-            discard_rest(body);
-            return Box::pin(self.apps.credentials().serve_link(page)).await.map(Full::new);
-        }
-        let outcome = self.admit(&parts, &mut body, connection, started).await;
-        self.metrics.record_duration(self.monotonic().saturating_sub(started));
-        match outcome {
-            Ok(Outcome::Accepted(accepted, entry)) => {
-                let response = self.acknowledge(&accepted, &entry, connection, started).await;
-                self.metrics.record_accepted(accepted.dedup, response.status());
-                response
-            }
-            Ok(Outcome::Answered(response)) => response,
-            Err(rejection) => {
-                // A client that is waiting for `100 Continue` has no body in transit to discard.
-                if !expects_continue {
-                    discard_rest(body);
-                }
-                self.metrics.record_rejection(rejection);
-                self.rejections.record(rejection, &parts, &self.routes, self.env.now());
-                response::rejected(rejection, &*self.env.entropy)
-            }
-        }
-    }
-
-    fn eviction_notice(&self) -> Vec<u8> {
-        response::eviction_notice(&*self.env.entropy)
-    }
-}
-
 fn conclude_span(span: &mut Span, result: &Result<Accepted, Rejection>) {
     match result {
         Ok(Accepted { receipt_id, events, dedup, .. }) => {
@@ -513,7 +525,7 @@ fn conclude_span(span: &mut Span, result: &Result<Accepted, Rejection>) {
 }
 
 /// Discards the rest of a rejected body in the background, so that the client can go on to read the response.
-fn discard_rest(body: Incoming) {
+fn discard_rest(body: Body) {
     if !body.is_end_stream() {
         drop(env::spawn("intake discard", body::discard(body)));
     }

@@ -5,10 +5,10 @@
 //!   `Content-Length` alone reserves nothing.
 //! - An incomplete body is an error and is never returned truncated.
 
+use axum::body::HttpBody;
 use bytes::Bytes;
 use forebay_platform::env;
 use http_body_util::BodyExt;
-use hyper::body::Body;
 use tokio::time::timeout_at;
 
 use super::response::Rejection;
@@ -26,7 +26,7 @@ const DISCARD_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 /// Has no timeout of its own, so the caller must apply the deadline.
 pub(super) async fn collect<B>(body: &mut B, bytes_max: usize, upload: &mut Upload) -> Result<Bytes, Rejection>
 where
-    B: Body<Data = Bytes> + Unpin,
+    B: HttpBody<Data = Bytes> + Unpin,
 {
     let content_length = body.size_hint().exact().map(|bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
     if content_length > Some(bytes_max) {
@@ -57,7 +57,7 @@ where
 /// Discards the rest of a rejected body, within the size and time limits.
 pub(super) async fn discard<B>(mut body: B)
 where
-    B: Body<Data = Bytes> + Unpin,
+    B: HttpBody<Data = Bytes> + Unpin,
 {
     let read = async {
         let mut remaining = DISCARD_BYTES_MAX;
@@ -75,7 +75,7 @@ where
 /// Returns the next data frame, skipping trailers, or `None` at the end of the body.
 pub(super) async fn next_chunk<B>(body: &mut B) -> Result<Option<Bytes>, Rejection>
 where
-    B: Body<Data = Bytes> + Unpin,
+    B: HttpBody<Data = Bytes> + Unpin,
 {
     while let Some(frame) = body.frame().await {
         if let Ok(data) = frame.map_err(|_| Rejection::Truncated)?.into_data() {

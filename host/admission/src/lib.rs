@@ -3,7 +3,7 @@
 //! No guest code runs on this path, so responses take milliseconds even while a pack is compiling.
 //!
 //! ```text
-//! listener ► admit ──► routes     look up the pack and generation, or 404
+//! router ──► admit ──► routes     look up the pack and generation, or 404
 //!                      handshake  respond to a provider's URL verification
 //!                      body       read the raw bytes within the upload pool, or 413, 408, 400, 503
 //!                      validate ─► verify   check the signature over the raw bytes, or 401

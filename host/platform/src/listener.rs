@@ -9,7 +9,7 @@ use metrics::{describe_counter, describe_gauge};
 
 pub use self::certificate::Certificate;
 pub use self::connections::{Connection, UNAUTHENTICATED_REQUESTS_MAX};
-pub use self::server::{ConnectionMetrics, HEAD_BYTES_MAX, HEADER_READ_TIMEOUT, Handler, descriptors, serve};
+pub use self::server::{ConnectionMetrics, HEAD_BYTES_MAX, HEADER_READ_TIMEOUT, ServeOptions, descriptors, serve};
 pub use self::socket::Listener;
 
 const HANDSHAKE_FAILURES: &str = "forebay_tls_handshake_failures_total";

@@ -7,15 +7,15 @@ use std::time::Duration;
 use axum::Router;
 use axum::routing::get;
 use forebay_platform::env;
-use forebay_platform::listener::{self, ConnectionMetrics};
+use forebay_platform::listener;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
 use super::super::Stage;
 use super::super::endpoint::REQUESTS_MAX;
-use super::super::listener::RouterHandler;
 use super::{CONNECTIONS_MAX, TestServer, format_response};
+use crate::serve_options;
 
 const TOKEN: &str = "a-token-of-20-letters";
 /// Longer than a probe takes, but shorter than any server timeout that could unblock a stuck probe.
@@ -88,8 +88,8 @@ async fn burst_of_complete_requests_is_answered() {
         clients.push(connect(address, "GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").await);
     }
     let stop = CancellationToken::new();
-    let handler = Arc::new(RouterHandler(Router::new().fallback(async || "")));
-    let server = listener::serve(socket.into(), handler, 4, ConnectionMetrics::noop(), stop.clone());
+    let router = Router::new().fallback(async || "");
+    let server = listener::serve(socket.into(), router, serve_options(4), stop.clone());
     let server_task = env::spawn("admin", server);
     for mut client in clients {
         let mut response = String::new();
@@ -107,8 +107,7 @@ async fn anonymous_client_that_stops_reading_is_evicted() {
     let stop = CancellationToken::new();
     // The response must exceed the socket's send buffer.
     let router = Router::new().route("/large", get(async || vec![b'x'; 64 << 20])).fallback(async || "");
-    let server =
-        listener::serve(socket.into(), Arc::new(RouterHandler(router)), 4, ConnectionMetrics::noop(), stop.clone());
+    let server = listener::serve(socket.into(), router, serve_options(4), stop.clone());
     let server_task = env::spawn("admin", server);
     let mut idle = Vec::new();
     for _ in 0..2 * listener::descriptors(4) {

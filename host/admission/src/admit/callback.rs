@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use axum::body::Body;
 use forebay_core::model::signal::CallbackToken;
 use forebay_core::model::work_item::WorkState;
 use forebay_platform::env;
@@ -14,7 +15,6 @@ use forebay_platform::listener::Connection;
 use forebay_store::Callback;
 use http::Method;
 use http::request::Parts;
-use hyper::body::Incoming;
 use tokio::time::timeout_at;
 
 use super::{Intake, Outcome};
@@ -29,7 +29,7 @@ impl Intake {
         &self,
         token: CallbackToken,
         parts: &Parts,
-        body: &mut Incoming,
+        body: &mut Body,
         connection: &Connection,
         started: Duration,
     ) -> Result<Outcome, Rejection> {

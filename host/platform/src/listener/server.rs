@@ -2,13 +2,12 @@
 //!
 //! Invariants:
 //! - A new connection is always served. At the limit, an old one is evicted (ADM-8).
-//! - On eviction, a request that is being handled gets its normal response, and any other client is sent the handler's
+//! - On eviction, a request that is being handled gets its normal response, and any other client is sent the listener's
 //!   notice (ADM-2). Eviction never waits for the peer.
 //! - Every wait on a peer has a timeout: slow headers, idle connections and unread responses. Handlers limit the time
 //!   that they take themselves, including the time for reading a body.
 
 use std::convert::Infallible;
-use std::error::Error;
 use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
@@ -16,10 +15,11 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use axum::Router;
 use futures_util::FutureExt;
 use http::header::CONNECTION;
-use http::{HeaderValue, Request, Response};
-use hyper::body::{Body, Incoming};
+use http::{HeaderValue, Request};
+use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -29,6 +29,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tower::ServiceExt;
 
 use super::connections::{Connection, Connections};
 use super::socket::{Listener, Stream};
@@ -53,33 +54,23 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay after an accept error, such as file descriptor exhaustion.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
-/// Responds to the requests of a listener.
-pub trait Handler: Send + Sync + 'static {
-    /// Whether a client may shut down its write side after a request and still read the response. If not, the end of
-    /// the stream counts as a disconnect, which cancels [`handle`](Self::handle).
-    const HALF_CLOSE: bool;
+/// Time for which a client may leave a response unread. One that keeps reading gets longer.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How a listener treats its connections.
+pub struct ServeOptions {
+    /// Maximum number of open connections.
+    pub connections_max: usize,
+    /// Whether a client may shut down its write side after a request and still read the response. If not, the end of
+    /// the stream counts as a disconnect, which cancels the handler.
+    pub half_close: bool,
     /// Time for which a new connection outlasts its eviction, so that a request that has already arrived is read. It
     /// lets a listener with a low limit answer a burst, but slows the eviction of a flood.
-    const EVICTION_GRACE: Option<Duration> = None;
-
-    /// Time for which a client may leave a response unread. One that keeps reading gets longer.
-    const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-
-    /// The body of a response.
-    type Body: Body<Data: Send, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static;
-
-    /// Handles one request, within a time limit of its own.
-    fn handle(
-        &self,
-        request: Request<Incoming>,
-        connection: &Arc<Connection>,
-    ) -> impl Future<Output = Response<Self::Body>> + Send;
-
+    pub eviction_grace: Option<Duration>,
     /// Returns the raw response for a connection that is evicted between requests.
-    fn eviction_notice(&self) -> Vec<u8> {
-        Vec::new()
-    }
+    pub eviction_notice: Box<dyn Fn() -> Vec<u8> + Send + Sync>,
+    /// Where the connections are counted.
+    pub metrics: ConnectionMetrics,
 }
 
 /// The metrics of one listener.
@@ -106,23 +97,20 @@ pub fn descriptors(connections_max: usize) -> usize {
 }
 
 /// Serves until `stop` is cancelled, then completes the requests in flight and closes all connections.
-pub async fn serve<H: Handler>(
-    listener: Listener,
-    handler: Arc<H>,
-    connections_max: usize,
-    metrics: ConnectionMetrics,
-    stop: CancellationToken,
-) {
-    let descriptors = Arc::new(Semaphore::new(descriptors(connections_max)));
-    let connections = Connections::new(connections_max, metrics.open, metrics.evicted);
-    let server = Arc::new(Server { handler, malformed: metrics.malformed, stop: stop.clone() });
+///
+/// Each request has its `Arc<Connection>` as an extension. The router's handlers must limit their own time.
+pub async fn serve(listener: Listener, router: Router, options: ServeOptions, stop: CancellationToken) {
+    let descriptors = Arc::new(Semaphore::new(descriptors(options.connections_max)));
+    let ConnectionMetrics { open, evicted, .. } = options.metrics.clone();
+    let connections = Connections::new(options.connections_max, open, evicted);
+    let server = Arc::new(Server { router, options, stop: stop.clone() });
     let tasks = TaskTracker::new();
     let started_at = env::instant();
     let accept_log = RateLimitedLog::default();
     let accept = async {
         loop {
             let descriptor = descriptors.clone().acquire_owned().await.expect("the semaphore is never closed");
-            match listener.accept(H::WRITE_TIMEOUT).await {
+            match listener.accept(WRITE_TIMEOUT).await {
                 Ok((stream, peer)) => {
                     let task = server.clone().serve_connection(stream, connections.insert(peer, descriptor));
                     drop(env::spawn("connection", tasks.track_future(task)));
@@ -155,18 +143,18 @@ fn is_connection_error(error: &io::Error) -> bool {
 }
 
 /// The state that the tasks of all connections share.
-struct Server<H> {
-    handler: Arc<H>,
-    malformed: Counter,
+struct Server {
+    router: Router,
+    options: ServeOptions,
     stop: CancellationToken,
 }
 
-impl<H: Handler> Server<H> {
+impl Server {
     async fn serve_connection(self: Arc<Self>, mut stream: Stream, connection: Arc<Connection>) {
         match self.serve_requests(&mut stream, &connection).await {
             // A request may be on its way. The write fails if the peer has stopped reading or is in its TLS handshake.
-            None => drop(stream.write(&self.handler.eviction_notice()).now_or_never()),
-            Some(Err(error)) if error.is_parse() => self.malformed.increment(1),
+            None => drop(stream.write(&(self.options.eviction_notice)()).now_or_never()),
+            Some(Err(error)) if error.is_parse() => self.options.metrics.malformed.increment(1),
             // Other errors are ordinary client behavior: disconnects and timeouts.
             Some(_) => {}
         }
@@ -174,9 +162,10 @@ impl<H: Handler> Server<H> {
 
     /// Serves HTTP until the connection ends. Returns `None` if it was evicted with no request to respond to.
     async fn serve_requests(&self, stream: &mut Stream, connection: &Arc<Connection>) -> Option<hyper::Result<()>> {
-        let service = service_fn(move |request| async move {
+        let service = service_fn(move |mut request: Request<Incoming>| async move {
             connection.begin_request();
-            let mut response = self.handler.handle(request, connection).await;
+            request.extensions_mut().insert(Arc::clone(connection));
+            let Ok(mut response) = self.router.clone().oneshot(request).await;
             if !connection.end_request() {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
@@ -186,10 +175,10 @@ impl<H: Handler> Server<H> {
             .timer(TokioTimer::new())
             .header_read_timeout(HEADER_READ_TIMEOUT)
             .max_buf_size(HEAD_BYTES_MAX)
-            .half_close(H::HALF_CLOSE)
+            .half_close(self.options.half_close)
             .serve_connection(TokioIo::new(stream), service);
         let mut http = pin!(http);
-        let grace_ends_at = H::EVICTION_GRACE.map(env::deadline);
+        let grace_ends_at = self.options.eviction_grace.map(env::deadline);
         let evicted = async {
             connection.evicted().await;
             if let Some(deadline) = grace_ends_at {
