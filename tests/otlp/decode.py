@@ -17,6 +17,7 @@ spans = [
         "parent": span.parent_span_id.hex(),
         "start": span.start_time_unix_nano,
         "end": span.end_time_unix_nano,
+        "events": len(span.events),
         "failed": span.status.code == span.status.STATUS_CODE_ERROR,
         **{
             attribute.key: getattr(attribute.value, attribute.value.WhichOneof("value"))

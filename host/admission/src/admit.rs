@@ -24,7 +24,7 @@ use forebay_platform::env::{self, Env};
 use forebay_platform::listener::{self, Connection, Listener, ServeOptions};
 use forebay_platform::rate_limited_log::RateLimitedLog;
 use forebay_platform::secrets::{Secret, Secrets};
-use forebay_platform::trace::{self, Span, SpanKind};
+use forebay_platform::trace::{self, Operation};
 use forebay_store::{EnqueueOutcome, Store, StoreError, Webhook};
 use forebay_tenants::LinkPage;
 use http::header::EXPECT;
@@ -36,6 +36,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tracing::field::{Empty, display};
 
 use super::answers::{Answers, Fallback};
 use super::apps::Apps;
@@ -275,7 +276,7 @@ impl Intake {
         &self,
         webhook: Webhook,
         body_bytes: usize,
-        mut span: Span,
+        span: Operation,
         deadline: Instant,
     ) -> Result<Accepted, Rejection> {
         let permit =
@@ -287,12 +288,12 @@ impl Intake {
         &self,
         webhook: Webhook,
         permit: impl Borrow<RequestPermit> + Send + 'static,
-        mut span: Span,
+        mut span: Operation,
         deadline: Instant,
     ) -> Result<Accepted, Rejection> {
-        let _stage = span.begin("store", SpanKind::Internal);
+        span.begin_stage("store");
         let result = self.enqueue(Webhook { trace: span.context(), ..webhook }, permit, deadline).await;
-        conclude_span(&mut span, &result);
+        conclude_span(&span, &result);
         result
     }
 
@@ -336,16 +337,21 @@ impl Intake {
     }
 
     /// Opens the span of a verified request. Other requests get none, so that strangers cannot flood the collector.
-    fn start_span(&self, parts: &Parts, webhook: &Webhook, started: Duration, received: Duration) -> Span {
-        let parent = trace::extract(&parts.headers);
-        let verified = self.monotonic();
-        let mut span = Span::entry("intake", SpanKind::Server, parent, verified.saturating_sub(started));
-        span.set("forebay.tenant", &webhook.tenant);
-        span.set("forebay.pack", &webhook.pack);
-        span.set("forebay.route", &webhook.route);
-        span.stage("receive", received.saturating_sub(started));
-        span.stage("verify", verified.saturating_sub(received));
-        span
+    fn start_span(&self, parts: &Parts, webhook: &Webhook, started: Duration, received: Duration) -> Operation {
+        let span = tracing::debug_span!(
+            parent: None,
+            "intake",
+            otel.kind = "server",
+            forebay.tenant = %webhook.tenant,
+            forebay.pack = %webhook.pack,
+            forebay.route = %webhook.route,
+            forebay.receive_ms = trace::millis(received.saturating_sub(started)),
+            forebay.verify_ms = trace::millis(self.monotonic().saturating_sub(received)),
+            forebay.outcome = Empty,
+            forebay.receipt.id = Empty,
+            forebay.events = Empty,
+        );
+        Operation::entry(span, trace::extract(&parts.headers))
     }
 
     /// Reads the whole body, failing at the deadline, on eviction or when the shutdown grace period ends.
@@ -513,14 +519,15 @@ impl Intake {
     }
 }
 
-fn conclude_span(span: &mut Span, result: &Result<Accepted, Rejection>) {
+fn conclude_span(operation: &Operation, result: &Result<Accepted, Rejection>) {
     match result {
         Ok(Accepted { receipt_id, events, dedup, .. }) => {
-            span.set("forebay.outcome", <&str>::from(dedup));
-            span.set("forebay.receipt.id", receipt_id);
-            span.set_number("forebay.events", events.len());
+            let span = operation.span();
+            span.record("forebay.outcome", <&str>::from(dedup));
+            span.record("forebay.receipt.id", display(receipt_id));
+            span.record("forebay.events", events.len() as i64);
         }
-        Err(rejection) => span.fail(rejection.reason()),
+        Err(rejection) => operation.fail(rejection.reason()),
     }
 }
 

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use clap::Args;
 use forebay_platform::env::Env;
 use forebay_server::telemetry;
-use forebay_server::telemetry::traces::TraceExport;
 use forebay_server::{App, Config, FlagOverride, LaunchOptions, RunningApp, Sources, StartError};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -74,9 +73,8 @@ pub(super) async fn serve(
     launch: LaunchOptions,
     started: impl FnOnce(&RunningApp),
 ) -> Result<(), CliError> {
-    telemetry::init_logging(&config.log);
+    let traces = telemetry::init(&config.log);
     let timeout = config.shutdown.timeout;
-    let traces = TraceExport::start();
     let mut signals = ShutdownSignals::listen()?;
     let running = tokio::select! {
         result = App::start(config, launch) => result.map_err(|error| match error {

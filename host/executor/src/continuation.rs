@@ -18,12 +18,13 @@ use forebay_platform::env::Env;
 use forebay_publisher::Answer;
 use forebay_store::Disposition;
 use futures_util::FutureExt;
+use tracing::{Instrument, Span};
 
 use super::durable::Execution;
 use super::finish::{RecordResult, Recorder};
 use super::input::Input;
 use super::journal::StoredJournal;
-use super::metrics::{StageTimes, Tally};
+use super::metrics::Tally;
 use super::residents::{Cache, ResidencyOptions, Resident, ResidentGuard, RunSize};
 use super::runner::{Entry, Executed, FlowRunner, Warrant};
 use super::span;
@@ -108,7 +109,17 @@ pub(super) fn journal_update(disposition: &Disposition) -> Option<JournalUpdate>
 
 /// Executes `resident` with the answers that have been offered to it, and commits what follows from them.
 pub(super) async fn run(runner: &FlowRunner, recorder: &Recorder, resident: Arc<Resident<LiveRun>>) {
-    let mut guard = resident.lock().await;
+    let guard = resident.lock().await;
+    let span = guard.run.as_ref().map_or_else(Span::none, |run| runner.log_span(&run.item));
+    run_locked(runner, recorder, &resident, guard).instrument(span).await;
+}
+
+async fn run_locked(
+    runner: &FlowRunner,
+    recorder: &Recorder,
+    resident: &Resident<LiveRun>,
+    mut guard: ResidentGuard<LiveRun>,
+) {
     let mut answers = resident.take_answers();
     let Some(run) = guard.run.as_mut().filter(|run| !run.is_ahead) else { return };
     let cursor = run.execution.cursor_mut();
@@ -131,8 +142,8 @@ pub(super) async fn run(runner: &FlowRunner, recorder: &Recorder, resident: Arc<
     }
     let Some(LiveRun { item, mut input, execution, .. }) = guard.run.take() else { return };
     let execution = runner.execute(Warrant::Answers(slot), &item, &mut input, Entry::Resident(Box::new(execution)));
-    let executed = hold_while_brief(execution, &mut answers, &resident).await;
-    let Some(Executed { disposition, policy, times, mut span, execution }) = executed else { return };
+    let executed = hold_while_brief(execution, &mut answers, resident).await;
+    let Some(Executed { disposition, policy, span, execution, .. }) = executed else { return };
 
     let can_commit = !answers.is_empty()
         && match disposition {
@@ -148,7 +159,6 @@ pub(super) async fn run(runner: &FlowRunner, recorder: &Recorder, resident: Arc<
     run.take_if(|run| !runner.deps.residents.keep(run, env.now(), || &guard));
     let update = run.as_ref().and_then(|_| journal_update(&disposition));
     let tally = Tally::from(&disposition);
-    let finish_start = env.clock.monotonic();
     let result =
         if can_commit { recorder.record_answered(&item, disposition, answers).await } else { RecordResult::LeaseLost };
     match result {
@@ -165,10 +175,10 @@ pub(super) async fn run(runner: &FlowRunner, recorder: &Recorder, resident: Arc<
         RecordResult::Abandoned => run = None,
         _ => {
             tracing::trace!("a run is ahead of its journal");
-            span.set("forebay.discarded", true);
+            span::discard(&span);
         }
     }
-    span::end(span, &StageTimes { finish: env.clock.monotonic().saturating_sub(finish_start), ..times });
+    drop(span);
     *guard.run = run;
 }
 

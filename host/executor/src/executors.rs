@@ -31,6 +31,7 @@ use parking_lot::RwLock;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+use tracing::{Instrument, Span};
 
 use super::catalog::Generations;
 use super::continuation::{self, LiveRun, Residents, journal_update};
@@ -251,7 +252,12 @@ impl Executors {
         for row in rows {
             match (row.item.journal_bytes > 0).then(|| residents.0.get(row.item.id)).flatten() {
                 Some(resident) => {
-                    drop(env::spawn_on(runtime, "executor", Arc::clone(&self.shared).resume(row, resident)))
+                    let span = self.shared.runner.log_span(&row.item);
+                    drop(env::spawn_on(
+                        runtime,
+                        "executor",
+                        Arc::clone(&self.shared).resume(row, resident).instrument(span),
+                    ));
                 }
                 None => to_load.push(row),
             }
@@ -392,7 +398,9 @@ impl Shared {
     async fn load(self: &Arc<Self>, rows: Vec<ClaimedRow>) {
         let mut batches = vec![rows];
         while let Some(mut rows) = batches.pop().filter(|rows| !rows.is_empty()) {
-            match self.inputs.load(&items(&rows)).await {
+            // A corrupt row ends up in a batch of its own, where the error names it.
+            let span = if let [row] = &rows[..] { self.runner.log_span(&row.item) } else { Span::none() };
+            match self.inputs.load(&items(&rows)).instrument(span).await {
                 Ok(inputs) => self.execute_all(rows, inputs),
                 Err(LoadError::Unavailable) => self.release_rows(rows).await,
                 Err(LoadError::Corrupt) if rows.len() > 1 => {
@@ -426,7 +434,9 @@ impl Shared {
         let runtime = &self.deps.runtime;
         let tickets = ReadBatcher::tickets(&self.batch_reader, runtime, rows.len());
         for ((row, input), ticket) in rows.into_iter().zip(tickets) {
-            drop(env::spawn_on(runtime, "executor", Arc::clone(self).execute(row, input, Entry::Start(ticket), None)));
+            let span = self.runner.log_span(&row.item);
+            let execution = Arc::clone(self).execute(row, input, Entry::Start(ticket), None);
+            drop(env::spawn_on(runtime, "executor", execution.instrument(span)));
         }
     }
 
@@ -463,7 +473,11 @@ impl Shared {
     /// Releases rows that were not executed.
     async fn release_rows(&self, rows: Vec<ClaimedRow>) {
         self.metrics.released.increment(rows.len() as u64);
-        join_all(rows.into_iter().map(|row| self.record(row, Disposition::Release, FailedHeadPolicy::DEFAULT))).await;
+        let releases = rows.into_iter().map(|row| {
+            let span = self.runner.log_span(&row.item);
+            self.record(row, Disposition::Release, FailedHeadPolicy::DEFAULT).instrument(span)
+        });
+        join_all(releases).await;
     }
 
     /// Records a host failure, in the background, for a row whose input could not be loaded.
@@ -476,7 +490,8 @@ impl Shared {
         let disposition = outcome::failure_disposition(failure, &row.item, failed_head, retry, now);
         let shared = Arc::clone(self);
         env::spawn_on(&self.deps.runtime, "executor", async move {
-            shared.record(row, disposition, failed_head).await;
+            let span = shared.runner.log_span(&row.item);
+            shared.record(row, disposition, failed_head).instrument(span).await;
         });
     }
 
@@ -508,17 +523,18 @@ impl Shared {
         let update = run.as_ref().and_then(|_| journal_update(&disposition));
         let kept = run.zip(guard);
         self.metrics.record_outcome(&disposition);
-        let mut stages = vec![(row.item.event_id, times, span)];
+        let mut stages = vec![(row.item.event_id, times, span, Span::current())];
         while let Some((item, mut input)) = row.streak.next(&disposition, self.monotonic().saturating_sub(started))
             && self.fresh_rows_max() > 0
         {
             let entry = Entry::Start(ReadBatcher::tickets(&self.batch_reader, &self.deps.runtime, 1).remove(0));
-            let execution =
-                timeout(FOLLOWER_TIME_MAX, self.runner.execute(Warrant::Claim(&row), &item, &mut input, entry)).await;
+            let log_span = self.runner.log_span(&item);
+            let execution = self.runner.execute(Warrant::Claim(&row), &item, &mut input, entry);
+            let execution = timeout(FOLLOWER_TIME_MAX, execution.instrument(log_span.clone())).await;
             let Ok(Some(Executed { disposition: result, times, span, .. })) = execution else { break };
-            tracing::trace!("a streak has executed a follower");
+            tracing::trace!(parent: &log_span, "a streak has executed a follower");
             row.streak.results.push((item.id, result));
-            stages.push((item.event_id, times, span));
+            stages.push((item.event_id, times, span, log_span));
         }
         self.streaks.end(&mut row.streak);
         let finish_start = self.monotonic();
@@ -538,15 +554,14 @@ impl Shared {
             self.record(row, disposition, policy.failed_head).await.1
         };
         let finish = self.monotonic().saturating_sub(finish_start);
-        for (position, (event_id, times, mut span)) in stages.into_iter().enumerate() {
+        for (position, (event_id, times, span, log_span)) in stages.into_iter().enumerate() {
             let times = StageTimes { finish, ..times };
             if position == 0 || position < recorded {
-                self.metrics.record_stages(event_id, &times, self.deps.options.stage_timing);
+                log_span.in_scope(|| self.metrics.record_stages(event_id, &times, self.deps.options.stage_timing));
             }
             if position >= recorded {
-                span.set("forebay.discarded", true);
+                span::discard(&span);
             }
-            span::end(span, &times);
         }
     }
 

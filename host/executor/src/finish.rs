@@ -150,7 +150,7 @@ impl Recorder {
                 Err(_) if !maybe_committed && lease.is_none() => return RecordResult::LeaseLost,
                 Err(StoreError::Unstorable(reason)) => return RecordResult::Unstorable(reason),
                 Err(StoreError::Rejected(reason) | StoreError::InvalidState(reason)) => {
-                    tracing::error!(run = %item.id, %reason, "failed to record outcome");
+                    tracing::error!(%reason, "failed to record outcome");
                     return RecordResult::Abandoned;
                 }
                 Err(StoreError::Unknown(_) | StoreError::Busy { .. } | StoreError::Unavailable(_)) => {}
@@ -161,7 +161,7 @@ impl Recorder {
                 break;
             }
         }
-        tracing::warn!(run = %item.id, "gave up recording outcome; the run will be reclaimed");
+        tracing::warn!("gave up recording outcome; the run will be reclaimed");
         RecordResult::Abandoned
     }
 

@@ -182,7 +182,6 @@ impl ExecutorMetrics {
         }
         if log {
             tracing::debug!(
-                pack = %self.pack,
                 %event,
                 queued = ?times.queued.unwrap_or_default(),
                 claim = ?times.claim,

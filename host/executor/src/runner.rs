@@ -11,7 +11,7 @@ use forebay_core::model::message::NewMessage;
 use forebay_core::model::pack::{Coalescing, GuestLimits};
 use forebay_core::model::reading::{Reading, RequestedRead};
 use forebay_core::model::work_item::{ClaimedWorkItem, WorkType};
-use forebay_platform::trace::Span;
+use forebay_platform::trace::{Operation, run_span};
 use forebay_store::Disposition;
 use forebay_tenants::Settings;
 use forebay_wasm::{Deadline, LogBuffer, RandomSeed, RunOutcome};
@@ -19,6 +19,7 @@ use futures_util::FutureExt;
 use futures_util::future::OptionFuture;
 use tokio_util::sync::CancellationToken;
 
+use super::ExecutorDeps;
 use super::durable::{Execution, HostContext, Start, final_input, seen_input};
 use super::flow::Flow;
 use super::input::Input;
@@ -30,7 +31,7 @@ use super::occupancy::{Occupancy, OccupiedSlot};
 use super::outcome::{self, OutputKeys, RouteLanePolicy};
 use super::reads::{BatchTicket, EventReads};
 use super::row::ClaimedRow;
-use super::{ExecutorDeps, span};
+use super::span::{self, Timing};
 
 type LoadedFlow = (Arc<dyn Flow>, RouteLanePolicy);
 /// What to record or the failure of the attempt, and the execution unless it was interrupted.
@@ -69,7 +70,7 @@ pub(super) struct Executed {
     pub(super) disposition: Disposition,
     pub(super) policy: RouteLanePolicy,
     pub(super) times: StageTimes,
-    pub(super) span: Span,
+    pub(super) span: Operation,
     /// The guest, unless it was interrupted or did not start.
     pub(super) execution: Option<Execution>,
 }
@@ -86,13 +87,13 @@ impl FlowRunner {
         let row = if let Warrant::Claim(row) = warrant { Some(row) } else { None };
         let queued_at = input.action.as_ref().map_or(input.event.received_at, |action| action.due_at);
         let is_first = item.attempt == 1 && item.journal_bytes == 0 && !item.replay;
-        let mut times = row.map_or_else(StageTimes::default, |ClaimedRow { claim, .. }| StageTimes {
+        let times = row.map_or_else(StageTimes::default, |ClaimedRow { claim, .. }| StageTimes {
             queued: is_first.then(|| claim.sent_at.since(queued_at)),
             claim: claim.completed.saturating_sub(claim.sent),
             load: self.monotonic().saturating_sub(claim.completed),
             ..StageTimes::default()
         });
-        let mut span = span::start(item, &input.event, &times);
+        let mut timing = span::start(item, &input.event, times);
         let mut log = LogBuffer::default();
         let ((outcome, execution), policy) = match self.flow_for(item, &input.event) {
             Err(failure) => ((Err(failure), None), RouteLanePolicy::DEFAULT),
@@ -106,7 +107,7 @@ impl FlowRunner {
                     Entry::Start(_) => LogBuffer::new(flow.manifest()),
                     Entry::Resident(execution) => execution.log.clone(),
                 };
-                let flow_run = self.run_flow(&flow, item, input, (warrant, entry), &log, &mut times);
+                let flow_run = self.run_flow(&flow, item, input, (warrant, entry), &log, &mut timing);
                 (self.isolate(item, row.map(|row| &row.lease), flow_run).await?, policy)
             }
         };
@@ -124,8 +125,14 @@ impl FlowRunner {
         }
         let usage = execution.as_ref().map(|execution| execution.run().usage).filter(|usage| usage.fuel > 0);
         disposition.set_diagnostics(execution.as_ref().map(|execution| execution.began_at), log.lines(), usage);
+        let Timing { times, operation: mut span } = timing;
         span::conclude(&mut span, &mut disposition);
         Some(Executed { disposition, policy, times, span, execution })
+    }
+
+    /// Opens the span whose IDs the log lines about `item` carry.
+    pub(super) fn log_span(&self, item: &ClaimedWorkItem) -> tracing::Span {
+        run_span(item.id, Some((&item.tenant, &self.deps.pack)))
     }
 
     /// Waits for a slot in which `item` may execute.
@@ -208,7 +215,7 @@ impl FlowRunner {
             Ok(Err(failure)) => failure,
             Err(_) => {
                 // The panic message may contain payload data, so it is left to the panic hook and not stored.
-                tracing::error!(pack = %self.deps.pack, run = %item.id, "host panicked during execution");
+                tracing::error!("host panicked during execution");
                 self.metrics.slot_restarts.increment(1);
                 Failure::new(FailureClass::Host, "host panicked while executing this event")
             }
@@ -224,28 +231,31 @@ impl FlowRunner {
         input: &mut Input,
         (warrant, entry): (Warrant<'_>, Entry),
         log: &LogBuffer,
-        times: &mut StageTimes,
+        timing: &mut Timing,
     ) -> Result<Concluded, Failure> {
         let wait_start = self.monotonic();
         let (slot, has_claim) = match warrant {
             Warrant::Claim(_) => (self.occupy(item).await, true),
             Warrant::Answers(slot) => (slot, false),
         };
-        times.load += self.monotonic().saturating_sub(wait_start);
+        timing.times.load += self.monotonic().saturating_sub(wait_start);
         let mut execution = match entry {
             Entry::Start(ticket) => {
                 let seed = self.seed(item, input).await?;
                 let settings = self.settings(&input.event)?;
                 let start =
                     Start::new(item, input, Arc::clone(flow), seed, settings, log.clone(), self.deps.env.now())?;
-                self.start(&slot, start, item, input, ticket, times).await?
+                self.start(&slot, start, item, input, ticket, timing).await?
             }
-            Entry::Resident(execution) => *execution,
+            Entry::Resident(execution) => {
+                timing.operation.begin_stage("run");
+                *execution
+            }
         };
         let run_start = self.monotonic();
         let journal = StoredJournal::new(self.deps.service.repository.clone(), item.id);
         execution.advance(&slot, &journal, &|| self.deps.env.now()).await;
-        times.run += self.monotonic().saturating_sub(run_start);
+        timing.times.run += self.monotonic().saturating_sub(run_start);
         // A retry reads the stored outcome.
         if !has_claim && matches!(execution.run().outcome(), Some(Ok(RunOutcome::RetryStep { .. }))) {
             return Ok((Ok(Disposition::Release), Some(execution)));
@@ -271,7 +281,7 @@ impl FlowRunner {
         item: &ClaimedWorkItem,
         input: &mut Input,
         ticket: BatchTicket,
-        times: &mut StageTimes,
+        timing: &mut Timing,
     ) -> Result<Execution, Failure> {
         let flow = &Arc::clone(&start.flow);
         let limit = flow.manifest().limits.deadline.min(self.deps.options.deadline_max);
@@ -283,18 +293,24 @@ impl FlowRunner {
                 self.metrics.resumed_by_replay.increment(1);
                 std::mem::take(&mut input.journal.readings)
             } else {
+                timing.operation.begin_stage("prepare");
                 let reads = start.prepare(slot, item, input, deadline.clone()).await;
                 let prepared_at = self.monotonic();
-                times.prepare = prepared_at.saturating_sub(prepare_start);
-                let readings = self.read(flow, item, &input.event, ticket, reads?, deadline.clone()).await;
-                times.read =
+                timing.times.prepare = prepared_at.saturating_sub(prepare_start);
+                let reads = reads?;
+                if !reads.is_empty() {
+                    timing.operation.begin_stage("read");
+                }
+                let readings = self.read(flow, item, &input.event, ticket, reads, deadline.clone()).await;
+                timing.times.read =
                     (!readings.as_ref().is_ok_and(Vec::is_empty)).then(|| self.monotonic().saturating_sub(prepared_at));
                 readings?
             };
             let run_start = self.monotonic();
+            timing.operation.begin_stage("run");
             let limits = GuestLimits { deadline: limit, ..flow.manifest().limits };
             let execution = start.run(slot, item, input, readings, deadline.clone(), limits).await;
-            times.run = self.monotonic().saturating_sub(run_start);
+            timing.times.run = self.monotonic().saturating_sub(run_start);
             Ok(execution)
         };
         deadline.timeout(DEADLINE_GRACE, execution).await.unwrap_or_else(|| {

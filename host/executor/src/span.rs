@@ -1,6 +1,5 @@
 //! The span of one execution, from its claim until its outcome is durable.
 
-use forebay_core::model::work_item::Conclusion;
 use std::collections::BTreeMap;
 
 use forebay_core::model::event::Event;
@@ -8,26 +7,44 @@ use forebay_core::model::journal::{Effect, JournalUpdate, Step};
 use forebay_core::model::message::NewMessage;
 use forebay_core::model::step::StepKind;
 use forebay_core::model::trace::TraceContext;
-use forebay_core::model::work_item::ClaimedWorkItem;
-use forebay_platform::trace::{Span, SpanKind};
+use forebay_core::model::work_item::{ClaimedWorkItem, Conclusion};
+use forebay_platform::trace::{Operation, millis};
 use forebay_store::Disposition;
+use tracing::field::Empty;
 
 use super::metrics::StageTimes;
 
-/// Continues the Event's trace, once the input is loaded.
-pub(super) fn start(item: &ClaimedWorkItem, event: &Event, times: &StageTimes) -> Span {
-    let mut span = Span::child("execute", SpanKind::Consumer, event.trace, times.claim + times.load);
-    span.set("forebay.tenant", &event.tenant);
-    span.set("forebay.pack", &event.pack);
-    span.set("forebay.event.id", event.id);
-    span.set("forebay.run.id", item.id);
-    span.set_number("forebay.generation", item.generation.0);
-    span.set_number("forebay.attempt", item.attempt);
-    span
+/// What is measured of one execution: the durations for the metrics, and the span for the trace.
+pub(super) struct Timing {
+    pub(super) times: StageTimes,
+    pub(super) operation: Operation,
 }
 
-/// Records the outcome, and makes the span the parent of the emitted messages and steps.
-pub(super) fn conclude(span: &mut Span, disposition: &mut Disposition) {
+/// Continues the Event's trace, once the input is loaded. What came before is in the span's fields.
+pub(super) fn start(item: &ClaimedWorkItem, event: &Event, times: StageTimes) -> Timing {
+    let operation = Operation::resume(event.trace, || {
+        tracing::debug_span!(
+            parent: None,
+            "execute",
+            otel.kind = "consumer",
+            forebay.tenant = %event.tenant,
+            forebay.pack = %event.pack,
+            forebay.event.id = %event.id,
+            forebay.run.id = %item.id,
+            forebay.generation = i64::from(item.generation.0),
+            forebay.attempt = i64::from(item.attempt),
+            forebay.queue_ms = times.queued.map(millis),
+            forebay.claim_ms = millis(times.claim),
+            forebay.load_ms = millis(times.load),
+            forebay.outcome = Empty,
+            forebay.discarded = Empty,
+        )
+    });
+    Timing { times, operation }
+}
+
+/// Records the outcome, makes the span the parent of the emitted messages and steps, and begins the `finish` stage.
+pub(super) fn conclude(span: &mut Operation, disposition: &mut Disposition) {
     let outcome = match disposition {
         Disposition::Done { .. } => match disposition.conclusion() {
             Conclusion::Ignored => "ignored",
@@ -39,7 +56,8 @@ pub(super) fn conclude(span: &mut Span, disposition: &mut Disposition) {
         Disposition::Dead { .. } => "failed",
         Disposition::Release => "released",
     };
-    span.set("forebay.outcome", outcome);
+    span.span().record("forebay.outcome", outcome);
+    span.begin_stage("finish");
     match disposition {
         Disposition::Done { messages, changes, .. } => {
             adopt(span, messages, changes.as_mut().and_then(|changes| changes.journal.as_mut()));
@@ -54,7 +72,7 @@ pub(super) fn conclude(span: &mut Span, disposition: &mut Disposition) {
 ///
 /// A request has the spans of its attempts. Any other step gets one here, which marks its beginning. Its child run, its
 /// signal or its timer continues from there.
-fn adopt(span: &Span, messages: &mut [NewMessage], update: Option<&mut JournalUpdate>) {
+fn adopt(span: &Operation, messages: &mut [NewMessage], update: Option<&mut JournalUpdate>) {
     messages.iter_mut().for_each(|message| message.trace = span.context());
     let Some(JournalUpdate { steps, effects, .. }) = update.filter(|_| span.context().is_some()) else { return };
     let mut by_number = BTreeMap::new();
@@ -79,28 +97,25 @@ fn adopt(span: &Span, messages: &mut [NewMessage], update: Option<&mut JournalUp
 }
 
 /// Records the beginning of a step. The name of a signal may be built from a payload, so it is left out like its key.
-fn mark(parent: &Span, step: &Step) -> Option<TraceContext> {
+fn mark(parent: &Operation, step: &Step) -> Option<TraceContext> {
     let kind = step.operation.kind();
     let starts_work = kind.is_child() || kind == StepKind::Signal;
-    let mut span = parent.begin(kind.as_str(), if starts_work { SpanKind::Producer } else { SpanKind::Internal });
-    span.set_number("forebay.step", step.number);
-    if let Some(due) = step.operation.due() {
-        span.set_number("forebay.due_in_ms", due.at(step.started_at).since(step.started_at).as_millis());
-    }
-    if kind.is_child() {
-        span.set("forebay.flow", step.operation.target());
-    }
-    span.context()
+    let due_in = step.operation.due().map(|due| due.at(step.started_at).since(step.started_at));
+    let marker = Operation::resume(parent.context(), || {
+        tracing::debug_span!(
+            parent: None,
+            "step",
+            otel.name = kind.as_str(),
+            otel.kind = if starts_work { "producer" } else { "internal" },
+            forebay.step = i64::from(step.number),
+            forebay.due_in_ms = due_in.map(|due_in| i64::try_from(due_in.as_millis()).unwrap_or(i64::MAX)),
+            forebay.flow = kind.is_child().then(|| tracing::field::display(step.operation.target())),
+        )
+    });
+    marker.context()
 }
 
-/// Adds a child for each stage that ran, and ends the span.
-pub(super) fn end(mut span: Span, times: &StageTimes) {
-    let StageTimes { queued: _, claim, load, prepare, read, run, finish } = *times;
-    let read = read.unwrap_or_default();
-    for (name, duration) in [("claim", claim), ("load", load), ("prepare", prepare), ("read", read), ("run", run)] {
-        if !duration.is_zero() {
-            span.stage(name, duration);
-        }
-    }
-    drop(Span::child("finish", SpanKind::Internal, span.context(), finish));
+/// Notes that the outcome of an execution was not stored.
+pub(super) fn discard(operation: &Operation) {
+    operation.span().record("forebay.discarded", true);
 }

@@ -1,33 +1,74 @@
-//! Spans of distributed traces.
+//! The host's `tracing` spans, and how their context travels.
 //!
-//! Work passes between tasks, processes and hosts through the store, so there is no ambient current span. Each span is
-//! given its parent's [`TraceContext`], which is stored with the Event or message.
+//! The level of a span says what it is for:
 //!
-//! A span that is not recorded does not allocate or read the clock, and passes its parent's context on unchanged.
+//! | Level | Spans | Used by |
+//! |---|---|---|
+//! | `info` | [`run_span`] and [`message_span`] | The log, where every line inside one carries its IDs |
+//! | `debug` | Each [`Operation`] and its stages | `tracing-opentelemetry`, which exports them |
+//! | `trace` | The uses of limited resources | The simulation, which checks the limits |
 //!
-//! Invariant: attributes are the host's own IDs, configured names, numbers and fixed words (A13). Log lines and error
-//! messages are never attached, because a guest can put payload data in them.
+//! Work passes between tasks, processes and hosts through the store. The parent of an operation is therefore not the
+//! current span, but the [`TraceContext`] that is stored with its Event or message.
+//!
+//! Invariant: fields are the host's own IDs, configured names, numbers and fixed words (A13). Events are never
+//! exported, because a guest can put payload data in a log line or an error message.
 
-use std::fmt::Display;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
+use forebay_core::model::ids::{MessageId, WorkItemId};
+use forebay_core::model::names::{DestinationName, PackName, TenantName};
 use forebay_core::model::trace::TraceContext;
 use http::{HeaderMap, HeaderName, HeaderValue};
-use opentelemetry::global::{BoxedSpan, BoxedTracer};
-pub use opentelemetry::trace::SpanKind;
-use opentelemetry::trace::{Span as _, SpanBuilder, SpanContext, Status, TraceContextExt, TraceState};
-use opentelemetry::{Context, KeyValue, SpanId, TraceFlags, TraceId};
+use opentelemetry::trace::{SpanContext, Status, TraceContextExt, TraceState};
+use opentelemetry::{Context, SpanId, TraceFlags, TraceId};
+use tracing::field::display;
+use tracing::{Level, Metadata, Span};
+use tracing_opentelemetry::OpenTelemetrySpanExt;
 
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
-static TRACER: OnceLock<BoxedTracer> = OnceLock::new();
 static PROPAGATES: AtomicBool = AtomicBool::new(true);
 
-/// Starts recording spans. Only the first call in a process has an effect.
-pub fn install(tracer: BoxedTracer) {
-    TRACER.get_or_init(|| tracer);
+/// Opens the span in which a run is executed or changed. The owner is omitted only where it is not known.
+pub fn run_span(run: WorkItemId, owner: Option<(&TenantName, &PackName)>) -> Span {
+    let (tenant, pack) = owner.unzip();
+    tracing::info_span!(parent: None, "run", %run, tenant = tenant.map(display), pack = pack.map(display))
+}
+
+/// Opens the span in which a message or a step's request is sent or changed. `run` is the run that has caused it. The
+/// lane is omitted only where it is not known.
+pub fn message_span(id: MessageId, lane: Option<(&TenantName, &DestinationName)>, run: Option<WorkItemId>) -> Span {
+    let (tenant, destination) = lane.unzip();
+    tracing::info_span!(
+        parent: None,
+        "message",
+        message_id = %id,
+        tenant = tenant.map(display),
+        destination = destination.map(display),
+        run = run.map(display),
+    )
+}
+
+/// Returns `true` for the spans whose fields belong in log lines.
+pub fn is_logged(metadata: &Metadata<'_>) -> bool {
+    is_own_span(metadata, Level::INFO)
+}
+
+/// Returns `true` for the spans that belong in distributed traces.
+pub fn is_exported(metadata: &Metadata<'_>) -> bool {
+    is_own_span(metadata, Level::DEBUG)
+}
+
+/// The spans of libraries are left out, because nobody has checked their fields for provider data.
+fn is_own_span(metadata: &Metadata<'_>, level: Level) -> bool {
+    metadata.is_span() && *metadata.level() == level && metadata.target().starts_with("forebay")
+}
+
+/// Converts a duration for a field whose name ends in `_ms`.
+pub fn millis(duration: Duration) -> f64 {
+    duration.as_secs_f64() * 1_000.0
 }
 
 /// Turns [`extract`] and [`inject`] off for this process.
@@ -38,110 +79,91 @@ pub fn disable_propagation() {
 /// Returns the caller's context, if the request has exactly one `traceparent` header and it is valid.
 pub fn extract(headers: &HeaderMap) -> Option<TraceContext> {
     let mut values = headers.get_all(TRACEPARENT).iter();
-    let value = values.next().filter(|_| values.next().is_none() && PROPAGATES.load(Ordering::Relaxed))?;
+    let value = values.next()?;
+    if values.next().is_some() || !PROPAGATES.load(Ordering::Relaxed) {
+        return None;
+    }
     TraceContext::parse(value.to_str().ok()?)
 }
 
 /// Adds a `traceparent` header, unless the request already has one.
 pub fn inject(context: Option<TraceContext>, headers: &mut HeaderMap) {
-    if let Some(context) = context.filter(|_| PROPAGATES.load(Ordering::Relaxed)) {
+    if let Some(context) = context
+        && PROPAGATES.load(Ordering::Relaxed)
+    {
         let value = HeaderValue::try_from(context.to_string()).expect("a trace context is printable ASCII");
         headers.entry(TRACEPARENT).or_insert(value);
     }
 }
 
-/// An operation in a trace. Ends when it is dropped.
-pub struct Span {
+/// A span at `debug` level that is part of a distributed trace, with its current stage. Both end when this is dropped.
+///
+/// Neither is ever entered: `tracing-opentelemetry` would end a span at its last exit instead.
+pub struct Operation {
+    stage: Span,
+    span: Span,
     context: Option<TraceContext>,
-    recording: Option<Recording>,
 }
 
-struct Recording {
-    span: BoxedSpan,
-    /// Start of the next [`Span::stage`].
-    next_stage: SystemTime,
-}
-
-impl Span {
-    /// Opens a span where work enters the host, `elapsed` after it began. The sampler decides whether it is recorded.
-    /// Without a `parent`, it starts a new trace.
-    pub fn entry(name: &'static str, kind: SpanKind, parent: Option<TraceContext>, elapsed: Duration) -> Self {
-        #[expect(clippy::disallowed_methods, reason = "must match the clock with which the SDK ends spans")]
-        let start = || SystemTime::now() - elapsed;
-        Self::start(name, kind, parent, start)
+impl Operation {
+    /// Starts `span` where work enters the host. Without a `parent`, it begins a new trace. The sampler decides whether
+    /// it is recorded.
+    pub fn entry(span: Span, parent: Option<TraceContext>) -> Self {
+        if let Some(parent) = parent {
+            // This fails only if spans are not exported.
+            let _ = span.set_parent(to_opentelemetry(parent));
+        }
+        // A host that exports nothing passes the caller's context on (OBS-6).
+        let context = context_of(&span).or(parent);
+        Self { stage: Span::none(), span, context }
     }
 
-    /// Like [`Span::entry`], but only records the span if `parent` was sampled.
-    pub fn child(name: &'static str, kind: SpanKind, parent: Option<TraceContext>, elapsed: Duration) -> Self {
+    /// Continues the trace of stored work. `open` is called only if that trace is sampled, so that no trace lacks its root.
+    pub fn resume(parent: Option<TraceContext>, open: impl FnOnce() -> Span) -> Self {
         if parent.is_some_and(|parent| parent.sampled) {
-            Self::entry(name, kind, parent, elapsed)
+            Self::entry(open(), parent)
         } else {
-            Self { context: parent, recording: None }
+            Self { stage: Span::none(), span: Span::none(), context: parent }
         }
     }
 
-    fn start(name: &'static str, kind: SpanKind, parent: Option<TraceContext>, at: impl Fn() -> SystemTime) -> Self {
-        let Some(tracer) = TRACER.get() else { return Self { context: parent, recording: None } };
-        let parent = parent.map(|parent| to_sdk(parent, &kind)).unwrap_or_default();
-        let start = at();
-        let builder = SpanBuilder::from_name(name).with_kind(kind).with_start_time(start);
-        let span = builder.start_with_context(tracer, &parent);
-        let context = from_sdk(span.span_context());
-        Self { context, recording: span.is_recording().then_some(Recording { span, next_stage: start }) }
+    /// Returns the span, in which fields can be recorded.
+    pub fn span(&self) -> &Span {
+        &self.span
     }
 
-    /// Returns the context to store with the work that this span causes.
+    /// Returns the context to store with the work that this operation causes.
     pub fn context(&self) -> Option<TraceContext> {
         self.context
     }
 
-    /// Records a finished child span that began where the previous one ended, or at the start of this span.
-    pub fn stage(&mut self, name: &'static str, duration: Duration) {
-        let Some(Recording { next_stage, .. }) = &mut self.recording else { return };
-        let stage = Self::start(name, SpanKind::Internal, self.context, || *next_stage);
-        *next_stage += duration;
-        if let Some(mut stage) = stage.recording {
-            stage.span.end_with_timestamp(*next_stage);
-        }
-    }
-
-    /// Opens a child span that begins now.
-    pub fn begin(&self, name: &'static str, kind: SpanKind) -> Self {
-        Self::child(name, kind, self.context, Duration::ZERO)
-    }
-
-    /// Sets a string attribute. `value` is only formatted if the span is recorded.
-    pub fn set(&mut self, key: &'static str, value: impl Display) {
-        if let Some(Recording { span, .. }) = &mut self.recording {
-            span.set_attribute(KeyValue::new(key, value.to_string()));
-        }
-    }
-
-    /// Sets an integer attribute.
-    pub fn set_number(&mut self, key: &'static str, value: impl TryInto<i64>) {
-        if let Some(Recording { span, .. }) = &mut self.recording {
-            span.set_attribute(KeyValue::new(key, value.try_into().unwrap_or(i64::MAX)));
+    /// Ends the current stage, and begins the next as a child of the span.
+    pub fn begin_stage(&mut self, name: &'static str) {
+        // The child of a disabled span would be the root of a new trace.
+        if !self.span.is_disabled() {
+            self.stage = tracing::debug_span!(parent: &self.span, "stage", otel.name = name);
         }
     }
 
     /// Marks the operation as failed.
-    pub fn fail(&mut self, error_type: &'static str) {
-        if let Some(Recording { span, .. }) = &mut self.recording {
-            span.set_attribute(KeyValue::new("error.type", error_type));
-            span.set_status(Status::error(error_type));
-        }
+    pub fn fail(&self, error_type: &'static str) {
+        self.span.set_attribute("error.type", error_type);
+        self.span.set_status(Status::error(error_type));
     }
 }
 
-fn to_sdk(TraceContext { trace_id, span_id, sampled }: TraceContext, child: &SpanKind) -> Context {
+fn to_opentelemetry(TraceContext { trace_id, span_id, sampled }: TraceContext) -> Context {
     let trace_id = TraceId::from_bytes(trace_id);
     let span_id = SpanId::from_bytes(span_id);
     let flags = TraceFlags::default().with_sampled(sampled);
-    let is_remote = matches!(child, SpanKind::Server | SpanKind::Consumer);
+    let is_remote = true;
     Context::new().with_remote_span_context(SpanContext::new(trace_id, span_id, flags, is_remote, TraceState::NONE))
 }
 
-fn from_sdk(context: &SpanContext) -> Option<TraceContext> {
+fn context_of(span: &Span) -> Option<TraceContext> {
+    let context = span.context();
+    let span = context.span();
+    let context = span.span_context();
     let trace_id = context.trace_id().to_bytes();
     let span_id = context.span_id().to_bytes();
     context.is_valid().then_some(TraceContext { trace_id, span_id, sampled: context.is_sampled() })

@@ -34,6 +34,7 @@ use forebay_tenants::{Hold, HoldReason};
 use futures_util::future::{join, join_all};
 use metrics::{Counter, Histogram};
 use tokio::runtime::Handle;
+use tracing::Instrument;
 
 use super::aborts::Aborts;
 use super::admission::{AdmissionBatch, AdmissionQueue, SizeClass};
@@ -246,7 +247,8 @@ impl Engine {
                 && entry.state == MessageState::Publishing
                 && entry.generation == request.generation
             {
-                tracing::trace!("an unconfirmed commit had admitted the message");
+                let span = forebay_platform::trace::message_span(request.id, None, None);
+                tracing::trace!(parent: &span, "an unconfirmed commit had admitted the message");
                 *admission = Admission::Admitted { attempt: entry.attempt };
             }
         }
@@ -278,9 +280,25 @@ impl Engine {
         lease: ShardLease,
         claim: Claim,
         attempt: u32,
-        mut payload: Option<Payload>,
+        payload: Option<Payload>,
         latest: TimeUpperBound,
     ) {
+        let span = claim.message.log_span(payload.as_ref().and_then(|payload| payload.work_item_id));
+        // Outcomes are written in batches, so what that logs is not about this message alone.
+        if let Some(finished) = self.send(lease, claim, attempt, payload, latest).instrument(span).await {
+            self.outcomes.record(finished).await;
+        }
+    }
+
+    /// Makes one attempt. Returns what is to be recorded, or `None` if the step's run has recorded it.
+    async fn send(
+        &self,
+        lease: ShardLease,
+        claim: Claim,
+        attempt: u32,
+        mut payload: Option<Payload>,
+        latest: TimeUpperBound,
+    ) -> Option<FinishedAttempt> {
         let started_at = self.env.clock.monotonic();
         let mut span =
             AttemptSpan::start(&claim.message, payload.as_mut(), started_at.saturating_sub(claim.claimed_at));
@@ -347,7 +365,7 @@ impl Engine {
             && !is_aborted
             && self.failure_log.should_log(started_at + elapsed)
         {
-            tracing::warn!(%tenant, %destination, message_id = %id, attempt, %error, "delivery attempt failed");
+            tracing::warn!(attempt, %error, "delivery attempt failed");
         }
         span.conclude(&outcome, &record);
         let mut finished =
@@ -357,9 +375,10 @@ impl Engine {
             && finished.record.response().is_some()
             && answer::offer(runs, run, number, &mut finished).await
         {
-            return finished.settle();
+            finished.settle();
+            return None;
         }
-        self.outcomes.record(finished).await;
+        Some(finished)
     }
 
     /// Pauses the tenant's lanes to a destination that returned 410, until an operator resumes them.
@@ -368,7 +387,7 @@ impl Engine {
     async fn pause(&self, lease: ShardLease, message: &ClaimedMessage) {
         let tenant = &message.tenant;
         let destination = &message.destination;
-        tracing::error!(%tenant, %destination, "destination returned 410 Gone; pausing its lanes");
+        tracing::error!("destination returned 410 Gone; pausing its lanes");
         let change = GateChange {
             destination: destination.clone(),
             tenant: Some(tenant.clone()),

@@ -102,8 +102,8 @@ pub(super) fn send_settlement(
     match settlements.try_send(settlement) {
         // A closed channel means that the shard has stopped. Its next owner recovers the message from SQL.
         Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => {}
-        Err(mpsc::error::TrySendError::Full(settlement)) => {
-            tracing::error!(message_id = %settlement.id, "settlement channel is full; dropping settlement");
+        Err(mpsc::error::TrySendError::Full(_)) => {
+            tracing::error!(parent: &message.log_span(None), "settlement channel is full; dropping settlement");
         }
     }
 }

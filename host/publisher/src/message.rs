@@ -46,6 +46,11 @@ pub enum ClaimKind {
 }
 
 impl ClaimedMessage {
+    /// Opens the span whose IDs the log lines about this message carry. `run` is the run that has caused it, if known.
+    pub(super) fn log_span(&self, run: Option<WorkItemId>) -> tracing::Span {
+        forebay_platform::trace::message_span(self.id, Some((&self.tenant, &self.destination)), run)
+    }
+
     /// Returns the generation that was claimed. A step that becomes a message has the first.
     pub(super) fn generation(&self) -> u32 {
         match self.kind {

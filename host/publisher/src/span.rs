@@ -1,53 +1,64 @@
-//! The spans of one attempt, from the message's claim until its outcome is durable.
+//! The spans of one attempt, from its Publish Admission until its outcome is durable.
 
 use std::time::Duration;
 
 use forebay_core::model::message::Outcome;
-use forebay_platform::trace::{Span, SpanKind};
+use forebay_platform::trace::{Operation, millis};
 use forebay_store::{OutcomeRecord, Payload};
+use tracing::field::Empty;
 
 use super::message::ClaimedMessage;
 
-/// The `publish` span and its current stage. Both end when this is dropped.
+/// The `publish` span, and its `request` until that has ended. Both end when this is dropped.
 pub(super) struct AttemptSpan {
-    stage: Span,
-    attempt: Span,
+    request: Option<Operation>,
+    attempt: Operation,
 }
 
 impl AttemptSpan {
-    /// Continues the message's trace after its `admission`, and points the payload's context at the `request` stage.
+    /// Continues the message's trace after its `admission`, and points the payload's context at the `request`.
     pub(super) fn start(message: &ClaimedMessage, payload: Option<&mut Payload>, admission: Duration) -> Self {
         let parent = payload.as_ref().and_then(|payload| payload.trace);
-        let mut attempt = Span::child("publish", SpanKind::Consumer, parent, admission);
-        attempt.set("forebay.tenant", &message.tenant);
-        attempt.set("forebay.destination", &message.destination);
-        attempt.set("forebay.message.id", message.id);
-        attempt.stage("admit", admission);
-        let stage = attempt.begin("request", SpanKind::Client);
+        let step = payload.as_ref().and_then(|payload| payload.step.as_ref());
+        let attempt = Operation::resume(parent, || {
+            tracing::debug_span!(
+                parent: None,
+                "publish",
+                otel.kind = "consumer",
+                forebay.tenant = %message.tenant,
+                forebay.destination = %message.destination,
+                forebay.message.id = %message.id,
+                forebay.step = step.map(|step| i64::from(step.tag.number)),
+                forebay.admit_ms = millis(admission),
+                forebay.attempt = Empty,
+                forebay.outcome = Empty,
+            )
+        });
+        let request = Operation::resume(
+            attempt.context(),
+            || tracing::debug_span!(parent: None, "request", otel.kind = "client", http.response.status_code = Empty),
+        );
         if let Some(payload) = payload {
-            payload.trace = stage.context();
-            if let Some(step) = &payload.step {
-                attempt.set_number("forebay.step", step.tag.number);
-            }
+            payload.trace = request.context();
         }
-        Self { stage, attempt }
+        Self { request: Some(request), attempt }
     }
 
-    /// Ends the `request` stage and begins the `record` stage.
+    /// Ends the `request` and begins the `record` stage.
     pub(super) fn conclude(&mut self, outcome: &Outcome, record: &OutcomeRecord) {
-        self.attempt.set_number("forebay.attempt", record.attempt);
-        self.attempt.set("forebay.outcome", record.after.state().as_str());
-        if let Some(status) = record.status {
-            self.stage.set_number("http.response.status_code", status);
-        }
-        for span in [&mut self.stage, &mut self.attempt] {
+        let Some(request) = self.request.take() else { return };
+        request.span().record("http.response.status_code", record.status.map(i64::from));
+        self.attempt.span().record("forebay.attempt", i64::from(record.attempt));
+        self.attempt.span().record("forebay.outcome", record.after.state().as_str());
+        for operation in [&request, &self.attempt] {
             match outcome {
                 Outcome::Published | Outcome::HandedOff => {}
-                Outcome::Retriable { .. } => span.fail("retriable"),
-                Outcome::Permanent => span.fail("permanent"),
-                Outcome::Unknown => span.fail("uncertain"),
+                Outcome::Retriable { .. } => operation.fail("retriable"),
+                Outcome::Permanent => operation.fail("permanent"),
+                Outcome::Unknown => operation.fail("uncertain"),
             }
         }
-        self.stage = self.attempt.begin("record", SpanKind::Internal);
+        drop(request);
+        self.attempt.begin_stage("record");
     }
 }

@@ -16,7 +16,7 @@ use forebay_core::model::storage::QuotaLevel;
 use forebay_core::model::tenant::{TenantDirectory, TenantState};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
-use forebay_platform::trace::{Span, SpanKind};
+use forebay_platform::trace::Operation;
 use forebay_store::{RecordedTick, ScheduleId, ScheduleStatus, Store, StoreError, Webhook};
 use forebay_wasm::latest_tick;
 use futures_util::future::try_join_all;
@@ -160,10 +160,15 @@ impl ScheduleRunner {
 
     fn webhook(&self, tick: &Tick) -> Webhook {
         let ScheduleId { tenant, pack, name } = tick.schedule.clone();
-        let mut span = Span::entry("schedule", SpanKind::Producer, None, Duration::ZERO);
-        span.set("forebay.tenant", &tenant);
-        span.set("forebay.pack", &pack);
-        span.set("forebay.route", &name);
+        let span = tracing::debug_span!(
+            parent: None,
+            "schedule",
+            otel.kind = "producer",
+            forebay.tenant = %tenant,
+            forebay.pack = %pack,
+            forebay.route = %name,
+        );
+        let span = Operation::entry(span, None);
         let recipient = Recipient { tenant, pack, generation: tick.generation };
         Webhook { trace: span.context(), ..recipient.tick(name, tick.at, &self.env) }
     }

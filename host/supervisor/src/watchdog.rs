@@ -223,7 +223,8 @@ impl Watchdog {
         {
             self.stuck.pop();
             if is_resumed {
-                tracing::error!(run = %id, "resumed a run that was waiting for steps that had finished");
+                let span = forebay_platform::trace::run_span(id, None);
+                tracing::error!(parent: &span, "resumed a run that was waiting for steps that had finished");
                 counter!(REPAIRS, "stage" => Stage::Steps.as_str()).increment(1);
             }
         }

@@ -325,7 +325,8 @@ impl Claims {
                     .map(|claim| (claim.lane, claim.permit)),
             };
             let Some((lane, permit)) = settled else {
-                tracing::error!(message_id = %id, "claim settled twice");
+                let span = forebay_platform::trace::message_span(id, None, None);
+                tracing::error!(parent: &span, "claim settled twice");
                 continue;
             };
             if let Some(permit) = permit {

@@ -7,6 +7,7 @@ macro_rules! each_schema {
     };
 }
 
+mod logs;
 mod operational_events;
 mod prometheus;
 mod traces;

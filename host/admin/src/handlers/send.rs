@@ -23,7 +23,7 @@ use forebay_core::model::names::{DestinationName, MessageType, TenantName};
 use forebay_core::model::time::Timestamp;
 use forebay_platform::env::{self, Env};
 use forebay_platform::offload::INLINE_BYTES_MAX;
-use forebay_platform::trace::{self, Span, SpanKind};
+use forebay_platform::trace;
 use forebay_store::{SendItem, SendKey, SendOutcome, SendRequest};
 use forebay_tenants::Access;
 use http::{HeaderMap, StatusCode, header};
@@ -123,9 +123,9 @@ async fn accept(
     let (mut request, permit) = receive(deps, caller, &tenant, headers, body, parse).await?;
     require_bindings(&services, caller, &mut request)?;
     let mut span = start_span(deps, &tenant, headers, started);
-    span.set_number("forebay.messages", request.rows());
+    span.span().record("forebay.messages", request.rows() as i64);
     request.items.iter_mut().flat_map(|item| &mut item.messages).for_each(|message| message.trace = span.context());
-    let _stage = span.begin("store", SpanKind::Internal);
+    span.begin_stage("store");
     let outcome = services.sends.store(request, permit).await.map_err(ApiError::from);
     outcome.and_then(to_response).inspect_err(|error| span.fail(error.code().name))
 }
@@ -184,12 +184,23 @@ fn require_bindings(services: &Services, caller: &Caller, request: &mut SendRequ
 }
 
 /// Opens the span of a request that has been received, which began at the monotonic time `started`.
-pub(super) fn start_span(deps: &AdminDeps, tenant: &TenantName, headers: &HeaderMap, started: Duration) -> Span {
-    let elapsed = deps.env.clock.monotonic().saturating_sub(started);
-    let mut span = Span::entry("send", SpanKind::Server, trace::extract(headers), elapsed);
-    span.set("forebay.tenant", tenant);
-    span.stage("receive", elapsed);
-    span
+pub(super) fn start_span(
+    deps: &AdminDeps,
+    tenant: &TenantName,
+    headers: &HeaderMap,
+    started: Duration,
+) -> trace::Operation {
+    let span = tracing::debug_span!(
+        parent: None,
+        "send",
+        otel.kind = "server",
+        forebay.tenant = %tenant,
+        forebay.receive_ms = trace::millis(deps.env.clock.monotonic().saturating_sub(started)),
+        forebay.messages = tracing::field::Empty,
+        forebay.pack = tracing::field::Empty,
+        forebay.route = tracing::field::Empty,
+    );
+    trace::Operation::entry(span, trace::extract(headers))
 }
 
 fn to_response(outcome: SendOutcome) -> Result<api::SendResponse, ApiError> {

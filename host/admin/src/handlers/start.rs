@@ -18,7 +18,6 @@ use forebay_core::model::names::{PackName, RouteName, TenantName};
 use forebay_core::model::pack::Manifest;
 use forebay_core::model::signal::{CALLBACK_SIGNAL, SignalAddress};
 use forebay_platform::env::Env;
-use forebay_platform::trace::SpanKind;
 use forebay_store::{EnqueueOutcome, RowId, Webhook};
 use http::{HeaderMap, StatusCode};
 use serde::de::DeserializeOwned;
@@ -157,9 +156,9 @@ async fn store(
     let run = webhook.events[0].work_item_id;
 
     let mut span = send::start_span(deps, &tenant, headers, started);
-    span.set("forebay.pack", &pack);
-    span.set("forebay.route", &route);
-    let _stage = span.begin("store", SpanKind::Internal);
+    span.span().record("forebay.pack", pack.as_str());
+    span.span().record("forebay.route", route.as_str());
+    span.begin_stage("store");
     let stored = match services.sends.enqueue(Webhook { trace: span.context(), ..webhook }, permit).await {
         Ok(EnqueueOutcome::Stored { events, .. }) => Ok((events[0], Some(run))),
         Ok(EnqueueOutcome::Duplicate { events, .. }) => Ok((events[0], None)),

@@ -12,13 +12,14 @@ use forebay_platform::{outbound, trace};
 use http::Uri;
 use metrics::{counter, describe_counter};
 use opentelemetry::KeyValue;
-use opentelemetry::global::BoxedTracer;
 use opentelemetry::trace::TracerProvider;
 use opentelemetry_otlp::WithHttpConfig;
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::resource::{EnvResourceDetector, TelemetryResourceDetector};
 use opentelemetry_sdk::trace::{BatchConfigBuilder, BatchSpanProcessor, SdkTracerProvider, SpanData, SpanExporter};
+use tracing_subscriber::filter::{LevelFilter, filter_fn};
+use tracing_subscriber::{Layer, Registry};
 
 const EXPORTED: &str = "forebay_spans_exported_total";
 
@@ -33,15 +34,12 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct TraceExport(SdkTracerProvider);
 
 impl TraceExport {
-    /// Starts recording and exporting spans, if an endpoint is configured.
-    ///
-    /// Invalid settings are logged and turn export off. They do not prevent startup, because platforms inject `OTEL_*`
-    /// variables into every process.
-    pub fn start() -> Option<Self> {
+    /// Starts the export thread, if an endpoint is configured. Fails if an `OTEL_*` variable is invalid.
+    pub(super) fn start() -> Result<Option<Self>, String> {
         if Variable::get("OTEL_PROPAGATORS").is_some_and(|names| !names.value.contains("tracecontext")) {
             trace::disable_propagation();
         }
-        let inner = exporter().inspect_err(|error| tracing::error!(%error, "traces are not exported")).ok()??;
+        let Some(inner) = exporter()? else { return Ok(None) };
         let mut batching = BatchConfigBuilder::default();
         if Variable::get("OTEL_BSP_MAX_QUEUE_SIZE").is_none() {
             batching = batching.with_max_queue_size(QUEUE_SPANS_MAX);
@@ -49,9 +47,21 @@ impl TraceExport {
         let exporter = MonitoredExporter { inner, is_failing: AtomicBool::new(false) };
         let processor = BatchSpanProcessor::builder(exporter).with_batch_config(batching.build()).build();
         let provider = SdkTracerProvider::builder().with_resource(resource()).with_span_processor(processor).build();
-        trace::install(BoxedTracer::new(Box::new(provider.tracer("forebay"))));
-        tracing::info!("exporting traces over OTLP");
-        Some(Self(provider))
+        Ok(Some(Self(provider)))
+    }
+
+    /// Returns the layer that passes spans to the export. It sees no events (A13).
+    pub(super) fn layer(&self) -> Box<dyn Layer<Registry> + Send + Sync> {
+        tracing_opentelemetry::layer()
+            .with_tracer(self.0.tracer("forebay"))
+            // Parents are always given explicitly, and the spans are never entered.
+            .with_context_activation(false)
+            .with_tracked_inactivity(false)
+            .with_location(false)
+            .with_target(false)
+            .with_threads(false)
+            .with_filter(filter_fn(trace::is_exported).with_max_level_hint(LevelFilter::DEBUG))
+            .boxed()
     }
 
     /// Exports the queued spans and stops. Gives up after two seconds, or after `timeout` if that is shorter.

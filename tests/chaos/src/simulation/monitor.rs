@@ -187,7 +187,8 @@ impl Monitor {
 
 impl Subscriber for Monitor {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        metadata.target().starts_with("forebay")
+        // The other spans are for logs and traces.
+        metadata.target().starts_with("forebay") && (!metadata.is_span() || SPANS.contains(&metadata.name()))
     }
 
     fn new_span(&self, span: &Attributes<'_>) -> Id {

@@ -89,11 +89,9 @@ async fn one_trace_covers_a_flow_that_another_process_finishes() -> anyhow::Resu
     let spans = decode(&python, &collector).await?;
     assert!(spans.iter().all(|span| span["trace"] == TRACE && span["start"].as_u64() <= span["end"].as_u64()));
     let mut expected = BTreeSet::new();
-    for (parent, stages) in [
-        ("intake", "receive verify store"),
-        ("intake/execute", "claim load prepare run finish"),
-        ("intake/execute/publish", "admit request record"),
-    ] {
+    for (parent, stages) in
+        [("intake", "store"), ("intake/execute", "prepare run finish"), ("intake/execute/publish", "request record")]
+    {
         expected.extend(stages.split(' ').map(|stage| format!("{parent}/{stage}")).chain([parent.to_owned()]));
     }
     assert_eq!(spans.iter().map(|span| path(&spans, span)).collect::<BTreeSet<_>>(), expected);
@@ -108,6 +106,40 @@ async fn one_trace_covers_a_flow_that_another_process_finishes() -> anyhow::Resu
     for request in received {
         let header = |span: &&Value| format!("00-{TRACE}-{}-01", span["id"].as_str().unwrap());
         assert!(requests.iter().any(|span| request.headers["traceparent"] == header(span)), "{request:?}");
+    }
+    Ok(())
+}
+
+// OBS-3, OBS-5
+#[tokio::test(flavor = "multi_thread")]
+async fn spans_of_five_steps_are_nested_and_hold_no_events() -> anyhow::Result<()> {
+    let Some(python) = tool("otlp/bin/python") else { return Ok(()) };
+    let (collector, mut host) = (Sink::start().await?, Harness::prepare(&["scripted"], "").await?);
+    // Every event of the host is then inside some span.
+    export_to(&mut host, &collector, &[("FOREBAY_LOG_LEVEL", "trace")]);
+    host.restart().await?;
+    let step = json!({"call": {"to": "sink", "path": format!("/{PRIVATE}")}});
+    post_traced(host.deployment.host.intake, ROUTE, SAMPLED, &json!({"key": PRIVATE, "ops": vec![step; 5]})).await?;
+    host.settle_all().await?;
+    host.stop().await?;
+
+    let spans = decode(&python, &collector).await?;
+    assert!(spans.iter().all(|span| span["trace"] == TRACE && span["events"] == 0), "{spans:?}");
+    let requests = named(&spans, "request");
+    assert_eq!(Vec::from_iter(requests.iter().map(|span| path(&spans, span))), ["intake/execute/publish/request"; 5]);
+    assert_eq!(
+        Vec::from_iter(named(&spans, "publish").iter().map(|span| span["forebay.step"].as_u64())),
+        [0, 1, 2, 3, 4].map(Some)
+    );
+    assert!(named(&spans, "execute")[0]["forebay.queue_ms"].is_f64());
+    for stage in spans
+        .iter()
+        .filter(|span| ["store", "run", "finish", "request", "record"].iter().any(|name| span["name"] == *name))
+    {
+        let parent = spans.iter().find(|parent| parent["id"] == stage["parent"]).context("a stage has no parent")?;
+        let is_inside =
+            parent["start"].as_u64() <= stage["start"].as_u64() && stage["end"].as_u64() <= parent["end"].as_u64();
+        assert!(is_inside, "{stage} is not within {parent}");
     }
     Ok(())
 }
