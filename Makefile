@@ -25,11 +25,6 @@ export SCHEMATHESIS ?= $(CARGO_TARGET_DIR)/schemathesis/bin/schemathesis
 # With TESTS=all, a test fails instead of being skipped when a program that it needs is missing.
 export TESTS ?=
 
-# host/rocksdb-unity supports only Linux.
-ifneq ($(shell uname),Linux)
-export ROCKSDB_COMPILE ?= 1
-endif
-
 PREFIX ?= $(HOME)/.local
 export MINUTES ?= 10
 # These are taken only from the command line, because they could mean something else in the environment.

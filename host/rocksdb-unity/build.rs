@@ -1,12 +1,14 @@
 //! Provides the RocksDB library in less time than `librocksdb-sys` takes to compile it.
 //!
 //! `librocksdb-sys` skips its own build when `ROCKSDB_LIB_DIR` is set, so `.cargo/config.toml` defaults that variable
-//! to a placeholder, and this script supplies the library in one of two ways:
+//! to a placeholder, and this script supplies the library in one of three ways:
 //!
 //! - A debug build uses the shared library in `rocksdb/lib` of the target directory, if that has the same version as
 //!   the sources. `.ci/setup` installs it there.
 //! - Otherwise the sources are compiled as a few large translation units, because most of the time for their 350 files
 //!   goes into the same headers and templates. A release build is therefore always self-contained.
+//! - Both of those need Linux. Elsewhere this script runs the build of `librocksdb-sys` after all, because Cargo cannot
+//!   set a variable for only some platforms.
 //!
 //! Set `ROCKSDB_LIB_DIR` to a real directory to link your own RocksDB, or `ROCKSDB_COMPILE=1` to use the build of
 //! `librocksdb-sys`. This script then does nothing.
@@ -14,6 +16,7 @@
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::{env, fs};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
@@ -46,19 +49,53 @@ fn main() -> Result<()> {
     if upstream_build || env::var("ROCKSDB_LIB_DIR").as_deref() != Ok(PLACEHOLDER) {
         return Ok(());
     }
-    if env::var("CARGO_CFG_TARGET_OS")? != "linux" {
-        return Err("the unity build of RocksDB supports only Linux; set ROCKSDB_COMPILE=1".into());
-    }
 
     let sys_dir = PathBuf::from(env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR")?);
     let out_dir = PathBuf::from(env::var("OUT_DIR")?);
     // The linker would prefer the import library of an earlier run to a new archive.
     fs::remove_dir_all(&out_dir)?;
     fs::create_dir(&out_dir)?;
+    if env::var("CARGO_CFG_TARGET_OS")? != "linux" {
+        return run_stock_build(&sys_dir);
+    }
     match find_prebuilt(&sys_dir, &out_dir)? {
         Some(library) => link_prebuilt(&library, &sys_dir, &out_dir),
         None => compile(&sys_dir, &out_dir),
     }
+}
+
+/// Runs the build script of `librocksdb-sys` again, this time to compile the library, and passes on how to link that.
+fn run_stock_build(sys_dir: &Path) -> Result<()> {
+    let mut command = Command::new(find_stock_script(sys_dir)?);
+    command.current_dir(sys_dir).env("CARGO_MANIFEST_DIR", sys_dir).env("ROCKSDB_COMPILE", "1");
+    let output = command.stderr(Stdio::inherit()).output()?;
+    let directives = String::from_utf8(output.stdout)?;
+    if !output.status.success() {
+        return Err(format!("the build of librocksdb-sys failed ({}):\n{directives}", output.status).into());
+    }
+    // Its `rerun-if-changed` paths do not exist in this package, and would repeat the build every time.
+    for directive in directives.lines().filter(|line| line.starts_with("cargo:rustc-link-")) {
+        println!("{directive}");
+    }
+    Ok(())
+}
+
+/// Cargo has compiled that script before this one runs, in a directory beside this one's.
+fn find_stock_script(sys_dir: &Path) -> Result<PathBuf> {
+    let own_script = env::current_exe()?;
+    let scripts = own_script.ancestors().nth(2).ok_or("the build script is not in a build directory")?;
+    let source = sys_dir.join("build.rs").display().to_string().replace(' ', "\\ ");
+    for entry in fs::read_dir(scripts)? {
+        let directory = entry?.path();
+        let name = directory.file_name().unwrap_or_default().to_string_lossy();
+        let Some(hash) = name.strip_prefix("librocksdb-sys-") else { continue };
+        // The list of its inputs tells it from the scripts of other versions.
+        let inputs = fs::read_to_string(directory.join(format!("build_script_build-{hash}.d"))).unwrap_or_default();
+        if inputs.contains(&source) {
+            return Ok(directory.join(own_script.file_name().unwrap_or_default()));
+        }
+    }
+    Err(format!("the build script of librocksdb-sys is not in {}; set ROCKSDB_COMPILE=1", scripts.display()).into())
 }
 
 /// Returns the shared library to use instead of the sources, if there is one.
