@@ -11,18 +11,7 @@ override CARGO_TARGET_DIR := $(abspath $(CARGO_TARGET_DIR))
 # All packs share one target directory, so their dependencies are compiled once.
 export FOREBAY_GUEST_TARGET_DIR ?= $(CARGO_TARGET_DIR)/guests
 
-# .ci/setup installs Gitea here unless it is on the PATH.
-GITEA ?= $(shell command -v gitea || echo $(CARGO_TARGET_DIR)/gitea/bin/gitea)
-export GITEA := $(GITEA)
-
-# .ci/setup installs MySQL here. The `mysqld` on the PATH is usually MariaDB.
-export MYSQLD ?= $(CARGO_TARGET_DIR)/mysql/bin/mysqld
-
-# .ci/setup installs these in Python environments.
-export MOTO_SERVER ?= $(CARGO_TARGET_DIR)/api-servers/moto/bin/moto_server
-export SCHEMATHESIS ?= $(CARGO_TARGET_DIR)/schemathesis/bin/schemathesis
-
-# With TESTS=all, a test fails instead of being skipped when a program that it needs is missing.
+# With TESTS=all, a missing program is an error, instead of a reason to skip its tests.
 export TESTS ?=
 
 PREFIX ?= $(HOME)/.local
@@ -30,17 +19,21 @@ export MINUTES ?= 10
 # These are taken only from the command line, because they could mean something else in the environment.
 NAME :=
 NAMES :=
-PART :=
 ONLY :=
-JOBS :=
+export JOBS :=
 
 FOREBAY := $(CARGO_TARGET_DIR)/debug/forebay
 PACKS := $(CARGO_TARGET_DIR)/packs
-TEST_RUN := $(CARGO_TARGET_DIR)/test-run
 SITE := $(CARGO_TARGET_DIR)/site
 
 # $(call has,PROGRAM) succeeds if the program is installed. Otherwise it says what is skipped, unless TESTS forbids that.
 has = { command -v $(1) >/dev/null || { echo "*** SKIPPED: $(1) is not installed"; [ "$$TESTS" != all ] || exit 1; false; }; }
+
+# $(call provides,GROUP) does the same for a group of .ci/setup, after trying to install it.
+provides = { .ci/setup $(1); .ci/setup --check $(1) || { echo "*** SKIPPED: $@, which needs $(1)"; [ "$$TESTS" != all ] || exit 1; false; }; }
+
+# Each step has the machine to itself.
+.NOTPARALLEL:
 
 .PHONY: help
 help:
@@ -59,18 +52,62 @@ build: ## Build a debug binary
 	@.ci/setup debug
 	cargo build --locked --workspace --bin forebay --examples
 
-# tests/plan.toml says what the tiers and the campaigns consist of.
-.PHONY: test check test-all campaign
+# The tiers are the profiles of .config/nextest.toml. With ONLY, they run nothing but the matching tests.
+FILTER = $(if $(ONLY),'test(~$(ONLY))')
+
+.PHONY: test
 test: ## Run the tests that need no database server or browser (ONLY=TEXT selects tests by name)
-check: ## Run what CI runs: also the lints, PostgreSQL, MariaDB, the console and the tutorial
-test-all: ## Run every test (PART=NAME,.. runs only these parts)
-test check test-all campaign:
-	@.ci/setup debug packs node
-	@mkdir -p $(TEST_RUN)
-	cargo build --locked --workspace --tests --bin forebay --bin forebay-test-runner \
-	  --message-format json-render-diagnostics > $(TEST_RUN)/binaries.json
-	@$(CARGO_TARGET_DIR)/debug/forebay-test-runner $@ --binaries $(TEST_RUN)/binaries.json \
-	  $(addprefix --part=,$(PART) $(if $(filter campaign,$@),$(NAME))) $(addprefix --jobs=,$(JOBS)) --filter='$(ONLY)'
+	@.ci/test default $(FILTER)
+	@$(if $(ONLY),,$(MAKE) test-sdk)
+
+.PHONY: check
+check: ## Run what CI runs: also the lints, PostgreSQL, MariaDB, the console, the tutorial and the built files
+	@.ci/test check $(FILTER)
+	@$(if $(ONLY),,$(MAKE) $(CHECKS))
+
+.PHONY: test-all
+test-all: ## Run every test
+	@.ci/test all $(FILTER)
+	@$(if $(ONLY),,$(MAKE) $(CHECKS) test-residency test-faults test-packages rustdoc)
+
+CHECKS := test-sdk test-tutorial check-binaries lint docs doctests
+
+.PHONY: test-sdk
+test-sdk: build ## Test the Rust and TypeScript SDKs
+	cd guest-examples && cargo test --locked --workspace --quiet --target-dir $(FOREBAY_GUEST_TARGET_DIR)
+	@if $(call provides,node); then sdk/typescript/test/run; fi
+
+# For the level of optimization, see `forebay` in tests/src/programs.rs.
+.PHONY: test-tutorial
+test-tutorial: build ## Follow the tutorial and the guides as a reader would, and compile all examples in the docs
+	@if $(call provides,packs node tutorial programs); then \
+	  CARGO_PROFILE_RELEASE_OPT_LEVEL=1 node --test --test-reporter spec tests/docs/docs.test.js; fi
+
+.PHONY: test-residency
+test-residency: ## Repeat the flow suites with runs that are replayed after every wait, and after half of them
+	@RESIDENCY=never .ci/test residency
+	@RESIDENCY=random .ci/test residency
+
+# One engine at a time, because two cores cannot keep up with more unoptimized hosts.
+.PHONY: test-faults
+test-faults: ENGINES ?= sqlite mariadb patroni mariadb-replication galera
+test-faults: ## Inject each kind of fault of the chaos campaign at least once (ENGINES='postgres patroni')
+	@.ci/setup debug packs node postgres mariadb galera patroni
+	@tests/chaos/run build
+	@for engine in $(ENGINES); do ENGINES=$$engine tests/chaos/run short; done
+
+.PHONY: test-packages
+test-packages: dist ## Follow the tutorial with the packages of a release build, without Rust
+	@.ci/setup registry
+	tests/dist/run $(CARGO_TARGET_DIR)/dist
+
+.PHONY: doctests
+doctests:
+	cargo test --locked --workspace --doc --quiet
+
+.PHONY: rustdoc
+rustdoc:
+	RUSTDOCFLAGS='--deny warnings' cargo doc --locked --workspace --no-deps --document-private-items
 
 .PHONY: tidy
 tidy: ## Check the documents, the contract's tests and the recorded releases
@@ -116,11 +153,13 @@ install: release ## Install a release binary into PREFIX/bin (PREFIX=~/.local)
 ### Long runs
 
 .PHONY: simulate
-simulate: NAMES := ledger lookup
-simulate: packs ## Run a host in a deterministic simulation: one seed (SEED=..), or many on all cores (MINUTES=10)
+simulate: ## Run a host in a deterministic simulation: one seed (SEED=..), or many on all cores (MINUTES=10)
+	@.ci/setup debug packs
 	@tests/chaos/run simulate
 
+.PHONY: campaign
 campaign: ## Search for rare faults for a given time (NAME=chaos MINUTES=10; without NAME, list the campaigns)
+	@tests/campaign $(NAME)
 
 .PHONY: bench
 bench: ## Run the benchmarks (NAME=peers, edit-loop or old-snapshot runs those instead; see tests/bench/run)
@@ -128,9 +167,9 @@ bench: ## Run the benchmarks (NAME=peers, edit-loop or old-snapshot runs those i
 
 .PHONY: test-database
 test-database: export TEST_DATABASE_URL = $(value URL)
-test-database: $(if $(value URL),packs) ## Run the database suites against your own server (URL=..)
+test-database: ## Run the database suites against your own server (URL=..)
 	@[ -n "$$TEST_DATABASE_URL" ] || { echo "usage: make test-database URL=postgres://user:password@host/database" >&2; exit 2; }
-	cargo test --locked --workspace --tests --features external-database --no-fail-fast -- --test-threads=2 ::on_external
+	@JOBS=$${JOBS:-2} .ci/test long 'test(/::on_external$$/)'
 
 ### Releases and built files
 
@@ -154,12 +193,12 @@ advisories: ## Check the dependencies against RustSec's database, which this dow
 
 .PHONY: freeze
 freeze: export MYSQLDUMP ?= $(CARGO_TARGET_DIR)/mysql-client/bin/mysqldump
-freeze: packs ## Record this version's interfaces, packs and databases in tests/releases
-	@.ci/setup postgres mariadb mysql freeze
+freeze: ## Record this version's interfaces, packs and databases in tests/releases
+	@.ci/setup debug packs node postgres mariadb mysql freeze
 	FREEZE=1 cargo test --locked --workspace --test it releases::record::
 
 .PHONY: packs
-packs: build ## Build the example and test packs in target/packs (NAMES='hello ts-hello' builds only these)
+packs: build ## Build example or test packs in target/packs (NAMES='hello ts-hello')
 	@.ci/setup packs node
 	@.ci/build-packs $(NAMES)
 

@@ -1,5 +1,5 @@
 // Checks the documentation's examples, and that each check notices a planted error.
-// `make check PART=tutorial` runs this.
+// `make test-tutorial` runs this.
 
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";

@@ -1,6 +1,6 @@
 //! Headless Chromium with a fresh profile, driven through WebDriver.
 //!
-//! Browser tests are skipped if `chromedriver` is not installed (see [`Browser::start`]).
+//! Browser tests need the group `browser` of `.ci/setup`.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -9,7 +9,7 @@ use anyhow::Context;
 use fantoccini::actions::{InputSource, KeyAction, KeyActions};
 use fantoccini::wd::{Capabilities, WebDriverCompatibleCommand};
 use fantoccini::{Client, ClientBuilder, Locator};
-use forebay_testkit::optional;
+use forebay_testkit::needs;
 use forebay_testkit::process::free_address;
 use http::Method;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -50,13 +50,10 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts a browser. Reports the test as skipped and returns `None` if `chromedriver` is not installed.
-    pub async fn start() -> anyhow::Result<Option<Self>> {
-        optional::assert_needed("browser");
-        let Some(program) = find_driver() else {
-            optional::skip_test("chromedriver is not installed (apt-get install chromium-driver)");
-            return Ok(None);
-        };
+    /// Starts a browser.
+    pub async fn start() -> anyhow::Result<Self> {
+        needs::declared("browser");
+        let program = find_driver().context("chromedriver is not installed: run `.ci/setup browser`")?;
         let driver = free_address()?;
         let profile = tempfile::Builder::new().prefix("forebay-browser-").tempdir()?;
         let mut command = Command::new(program);
@@ -75,7 +72,7 @@ impl Browser {
         browser.open("about:blank").await?;
         browser.take_requests().await?;
         browser.take_errors().await?;
-        Ok(Some(browser))
+        Ok(browser)
     }
 
     /// Closes the session gracefully.

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::process::Stdio;
 
-use forebay_testkit::optional;
+use forebay_testkit::needs;
 use forebay_testkit::process::free_address;
 use tempfile::TempDir;
 use tokio::net::TcpStream;
@@ -20,8 +20,8 @@ pub struct Nginx {
 }
 
 impl Nginx {
-    /// Serves `upstream` under `prefix`. Reports the test as skipped and returns `None` if nginx is not installed.
-    pub async fn start(prefix: &str, upstream: SocketAddr) -> anyhow::Result<Option<Self>> {
+    /// Serves `upstream` under `prefix`.
+    pub async fn start(prefix: &str, upstream: SocketAddr) -> anyhow::Result<Self> {
         let (dir, address) = (tempfile::tempdir()?, free_address()?);
         let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
             .map(|name| format!("{name}_temp_path {name};"))
@@ -30,16 +30,10 @@ impl Nginx {
         let config =
             format!("daemon off; master_process off; pid pid; events {{}} http {{ access_log off; {paths} {server} }}");
         std::fs::write(dir.path().join("nginx.conf"), config)?;
-        let spawn = |program| {
-            let mut command = Command::new(program);
-            command.arg("-p").arg(dir.path()).args(["-c", "nginx.conf", "-e", "stderr"]);
-            command.stdin(Stdio::null()).kill_on_drop(true).spawn().ok()
-        };
-        let Some(process) = ["nginx", "/usr/sbin/nginx"].into_iter().find_map(spawn) else {
-            optional::skip_test("nginx is not installed (apt-get install nginx-light)");
-            return Ok(None);
-        };
+        let mut command = Command::new(needs::program("browser", "nginx")?);
+        command.arg("-p").arg(dir.path()).args(["-c", "nginx.conf", "-e", "stderr"]);
+        let process = command.stdin(Stdio::null()).kill_on_drop(true).spawn()?;
         wait::until("nginx listens", async || Ok(TcpStream::connect(address).await.is_ok()), |is_up| *is_up).await?;
-        Ok(Some(Self { url: format!("http://{address}{prefix}/"), _process: process, _dir: dir }))
+        Ok(Self { url: format!("http://{address}{prefix}/"), _process: process, _dir: dir })
     }
 }

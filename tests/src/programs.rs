@@ -3,20 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use forebay_testkit::optional::skip_test;
+use forebay_testkit::needs;
 use tokio::process::Command;
 
 use crate::paths;
 
-/// Looks for a program on the `PATH`, and among those that `.ci/setup` installs. Reports a skipped test if it is missing.
-pub fn find(name: &str) -> Option<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let directories = std::env::split_paths(&path).chain([paths::target_dir().join("deploy-tools/bin")]);
-    let program = directories.map(|directory| directory.join(name)).find(|program| program.is_file());
-    if program.is_none() {
-        skip_test(&format!("{name} is not installed"));
-    }
-    program
+/// Finds a program of the group `deployment`, which `.ci/setup` may have installed in the target directory.
+pub fn deployment_tool(name: &str) -> anyhow::Result<PathBuf> {
+    needs::program("deployment", name).or_else(|_| needs::file("deployment", Path::new("deploy-tools/bin").join(name)))
 }
 
 /// Returns a command that runs `forebay` in `dir`, to work on the example packs or on a new one.
@@ -26,7 +20,7 @@ pub fn find(name: &str) -> Option<PathBuf> {
 /// one kind follows a test of the other, because only their `--remap-path-prefix` flags differ.
 pub fn forebay(dir: &Path, args: &[&str]) -> std::process::Command {
     let mut command = std::process::Command::new(paths::binary());
-    command.args(args).current_dir(dir).env("FOREBAY_GUEST_TARGET_DIR", paths::target_dir().join("guests"));
+    command.args(args).current_dir(dir).env("FOREBAY_GUEST_TARGET_DIR", paths::target_directory().join("guests"));
     if !args.iter().any(|argument| Path::new(argument).starts_with(paths::root().join("guest-examples"))) {
         command.env("CARGO_PROFILE_RELEASE_OPT_LEVEL", "1");
     }

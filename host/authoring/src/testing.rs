@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
 
+use forebay_testkit::needs;
 use forebay_testkit::paths::{root, target_directory};
 use forebay_wasm::PackFile;
 
@@ -19,12 +20,11 @@ const TYPESCRIPT_SOURCES: [&str; 2] = ["sdk/typescript/src", "sdk/runtime"];
 ///
 /// # Panics
 ///
-/// Panics if the build fails.
+/// Panics if the build fails. A test that uses a TypeScript pack [`needs`] `node`.
 pub fn pack(name: &str) -> PathBuf {
     let dir = source_directory(name);
-    let packs = target_directory().join("test-packs");
-    let file = packs.join(name).with_extension("fpk");
-    fs::create_dir_all(&packs).expect("failed to create the directory of the packs");
+    let file = pack_path(name);
+    fs::create_dir_all(file.with_file_name("")).expect("failed to create the directory of the packs");
     // Tests in other threads and processes wait here while one of them builds.
     let lock = File::create(file.with_extension("lock")).expect("failed to create the pack's lock file");
     lock.lock().expect("failed to lock the pack");
@@ -32,6 +32,7 @@ pub fn pack(name: &str) -> PathBuf {
     let language_sources = if dir.join("Cargo.toml").exists() {
         &RUST_SOURCES[..]
     } else {
+        needs::declared("node");
         install_packages(&dir);
         &TYPESCRIPT_SOURCES[..]
     };
@@ -51,6 +52,11 @@ pub fn pack(name: &str) -> PathBuf {
         }
     }
     file
+}
+
+/// Returns where [`pack`] puts a pack, without building it.
+pub fn pack_path(name: &str) -> PathBuf {
+    target_directory().join("test-packs").join(name).with_extension("fpk")
 }
 
 /// Like [`pack`], but returns the contents.

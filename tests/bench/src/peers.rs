@@ -302,21 +302,18 @@ fn is_in_memory(dir: &Path) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use forebay_testkit::optional::skip_test;
+    use forebay_testkit::needs;
 
     use super::*;
 
     #[tokio::test]
+    #[ignore = "needs node"]
     async fn measures_and_verifies_forebay_without_the_peers() -> anyhow::Result<()> {
-        if std::process::Command::new("node").arg("--version").output().is_err() {
-            skip_test("Node.js is not installed");
-            return Ok(());
-        }
-        let test_binary = std::env::current_exe()?;
-        let profile_dir = test_binary.ancestors().nth(2).context("the test is not in a target directory")?;
+needs::declared("node");
+        let pack = forebay_authoring::testing::pack("steps");
         let args = Arguments {
-            packs: profile_dir.with_file_name("packs"),
-            binary: Some(profile_dir.join("forebay")),
+            packs: pack.with_file_name(""),
+            binary: Some(forebay_testkit::paths::profile_directory().join("forebay")),
             baseline: None,
             rows: vec!["five-steps".to_owned(), "idle".to_owned()],
             systems: vec![System::Rust],

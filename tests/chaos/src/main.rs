@@ -30,7 +30,6 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Parser, ValueEnum};
 use forebay_platform::env;
-use forebay_testkit::optional::skip_test;
 use futures_util::future::try_join_all;
 
 use crate::check::Checker;
@@ -142,7 +141,8 @@ async fn run_all(mut options: RunOptions, mut script: Script) -> anyhow::Result<
     }
     ensure!(options.engines.iter().all(|engine| possible.contains(engine)), "this command runs only on {possible:?}");
     for engine in options.engines.extract_if(.., |engine| !engine.is_installed()) {
-        skip_test(&format!("the programs for {engine:?} are not installed"));
+        ensure!(std::env::var_os("TESTS").is_none_or(|tests| tests != "all"), "the programs for {engine:?} are not installed");
+eprintln!("*** SKIPPED: the programs for {engine:?} are not installed");
     }
     ensure!(!options.engines.is_empty(), "no engine can be tested");
     // Two cores can keep up with only one group at a time. Under load, Galera's nodes need most of both.

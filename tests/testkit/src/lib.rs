@@ -11,7 +11,7 @@ pub mod github;
 pub mod hostile;
 pub mod http;
 pub mod moto;
-pub mod optional;
+pub mod needs;
 pub mod paths;
 pub mod process;
 pub mod providers;

@@ -1,7 +1,6 @@
 //! Runs `moto_server`, a third-party implementation of AWS's APIs, for the duration of one test.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 
 use crate::http::Connection;
-use crate::optional;
+use crate::needs;
 use crate::process::free_address;
 
 /// Allows for a cold start of the Python interpreter.
@@ -26,13 +25,9 @@ pub struct Server {
 }
 
 impl Server {
-    /// Starts a server and creates `bucket`. Returns `None` if moto is not installed and the test may be skipped.
-    pub async fn start(bucket: &str) -> anyhow::Result<Option<Self>> {
-        optional::assert_needed("s3");
-        let Some(program) = find_program() else {
-            optional::skip_test("moto_server not found: install Python and run `.ci/setup s3`, or set MOTO_SERVER");
-            return Ok(None);
-        };
+    /// Starts a server and creates `bucket`.
+    pub async fn start(bucket: &str) -> anyhow::Result<Self> {
+        let program = needs::configurable_program("s3", "MOTO_SERVER", "api-servers/moto/bin/moto_server")?;
         let address = free_address()?;
         let mut command = Command::new(program);
         command.args(["-H", "127.0.0.1", "-p", &address.port().to_string()]);
@@ -40,7 +35,7 @@ impl Server {
         let mut server = Self { process, address };
         server.wait_until_listening().await?;
         server.call("s3", "PUT", &format!("/{bucket}"), "").await?;
-        Ok(Some(server))
+        Ok(server)
     }
 
     /// Returns the URL of all services.
@@ -82,10 +77,4 @@ impl Server {
         }
         Ok(())
     }
-}
-
-fn find_program() -> Option<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let on_path = std::env::split_paths(&path).map(|directory| directory.join("moto_server"));
-    std::env::var_os("MOTO_SERVER").map(PathBuf::from).into_iter().chain(on_path).find(|program| program.is_file())
 }

@@ -192,6 +192,7 @@ async fn bindings_are_removed_with_their_destination() -> anyhow::Result<()> {
 
 // ACC-3
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs postgres"]
 async fn message_survives_a_shard_owner_that_has_not_seen_its_binding() -> anyhow::Result<()> {
     let settings = format!("[database]\nurl = '{}'\n[store]\nshards = 1\n", Backend::Postgres.create_database());
     let hosts = [start(&[], &settings).await?, start(&[], &settings).await?];

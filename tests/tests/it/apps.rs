@@ -108,7 +108,7 @@ impl Application {
     pub(crate) async fn start(host: &Host, app: &str) -> anyhow::Result<Self> {
         let address = free_address_on(3)?;
         let origin = format!("http://{address}");
-        let mut command = Command::new("node");
+        let mut command = Command::new(forebay_testkit::needs::program("node", "node")?);
         command.arg(paths::root().join("guest-examples/crm-app/app.mjs")).env("ORIGIN", &origin).env("APP", app);
         command.env("FOREBAY", format!("http://{}", host.harness.deployment.host.admin));
         command.env("FOREBAY_TOKEN", host.cli("token create application --role connect", "").await?);

@@ -6,10 +6,11 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use forebay_testkit::needs;
 use forebay_testkit::deployment::TENANT;
 use forebay_testkit::http::post;
 use forebay_tests::harness::{Harness, event_ids};
-use forebay_tests::programs::{find, run};
+use forebay_tests::programs::{run};
 use forebay_tests::{paths, wait};
 use serde_json::{Value, json};
 use sqlx::sqlite::{SqliteConnectOptions, SqliteConnection};
@@ -188,8 +189,9 @@ async fn restore_replaces_a_lost_or_corrupt_database() -> anyhow::Result<()> {
 
 // BAK-2
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs programs"]
 async fn killed_restore_leaves_the_old_or_the_new_store() -> anyhow::Result<()> {
-    let Some(strace) = find("strace") else { return Ok(()) };
+    let strace = needs::program("programs", "strace")?;
     let (mut harness, original, backup) = host_ahead_of_backup().await?;
     harness.kill().await?;
     let mut outcomes = Vec::new();

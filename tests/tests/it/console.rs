@@ -95,8 +95,9 @@ async fn wait_for_message(harness: &Harness, state: &str) -> anyhow::Result<Valu
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
 async fn overview_links_to_rejections() -> anyhow::Result<()> {
-    let Some(browser) = Browser::start().await? else { return Ok(()) };
+    let browser = Browser::start().await?;
     let harness = Harness::start(&["github"]).await?;
     harness.deliver(&Webhook::signed(b"wrong", "one", "ping", "{}")).await?;
     browser.open(&console_url(&harness)).await?;
@@ -109,8 +110,9 @@ async fn overview_links_to_rejections() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
 async fn operator_redrives_message_and_pauses_lane() -> anyhow::Result<()> {
-    let Some(browser) = Browser::start().await? else { return Ok(()) };
+    let browser = Browser::start().await?;
     let mut harness = Harness::start(&["github"]).await?;
     browser.open(&console_url(&harness)).await?;
     browser.wait_for_text("Nothing needs attention").await?;
@@ -188,8 +190,9 @@ async fn operator_redrives_message_and_pauses_lane() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
 async fn untrusted_content_is_escaped_in_every_view() -> anyhow::Result<()> {
-    let Some(browser) = Browser::start().await? else { return Ok(()) };
+    let browser = Browser::start().await?;
     let mut harness = Harness::start(&["hostile"]).await?;
     let commands = [
         ("noted", json!({"do": "note", "text": XSS_PAYLOAD})),
@@ -264,8 +267,9 @@ async fn untrusted_content_is_escaped_in_every_view() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
 async fn token_login_keyboard_contrast_and_phone_layout() -> anyhow::Result<()> {
-    let Some(browser) = Browser::start().await? else { return Ok(()) };
+    let browser = Browser::start().await?;
     let mut harness = Harness::start_with(&["github"], &format!("[admin]\ntoken = \"{TOKEN}\"\n")).await?;
     let opened = json!({
         "action": "opened", "repository": {"full_name": "octo/api"}, "sender": {"login": "octocat"},
@@ -336,6 +340,7 @@ async fn token_login_keyboard_contrast_and_phone_layout() -> anyhow::Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
 async fn history_survives_restarts_and_selected_events_are_replayed() -> anyhow::Result<()> {
     let mut harness = Harness::start(&["github"]).await?;
     for round in 0..2 {
@@ -357,7 +362,7 @@ async fn history_survives_restarts_and_selected_events_are_replayed() -> anyhow:
         assert_eq!(history["items"].as_array().map(Vec::len), Some(intervals));
     }
 
-    let Some(browser) = Browser::start().await? else { return Ok(()) };
+    let browser = Browser::start().await?;
     browser.open(&console_url(&harness)).await?;
     browser.wait_for_text("2 failed attempts").await?;
     assert_eq!(browser.run("return document.querySelectorAll('.chart .bars').length").await?, 3);
@@ -378,10 +383,11 @@ async fn history_survives_restarts_and_selected_events_are_replayed() -> anyhow:
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
 async fn tenant_is_managed_behind_a_path_prefix_and_sees_only_its_own() -> anyhow::Result<()> {
-    let Some(browser) = Browser::start().await? else { return Ok(()) };
+    let browser = Browser::start().await?;
     let harness = Harness::start_with(&["github"], &format!("[admin]\ntoken = \"{TOKEN}\"\n")).await?;
-    let Some(proxy) = Nginx::start("/ops/forebay", harness.deployment.host.admin).await? else { return Ok(()) };
+    let proxy = Nginx::start("/ops/forebay", harness.deployment.host.admin).await?;
     harness.deliver(&signed("other", "push", push_body(1, 2_000))).await?;
     browser.open(&proxy.url).await?;
     sign_in(&browser, TOKEN).await?;
@@ -439,8 +445,9 @@ async fn tenant_is_managed_behind_a_path_prefix_and_sees_only_its_own() -> anyho
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
 async fn failed_run_is_found_from_a_chart_and_replayed() -> anyhow::Result<()> {
-    let Some(browser) = Browser::start().await? else { return Ok(()) };
+    let browser = Browser::start().await?;
     let harness = Harness::start(&["github"]).await?;
     harness.deliver(&signed("bad", "push", r#"{"id":820982911946154508}"#)).await?;
     harness.settle().await?;
@@ -483,8 +490,9 @@ async fn rows(browser: &Browser, table: &str) -> anyhow::Result<Vec<Vec<String>>
 
 // OBS-13
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
 async fn failures_are_found_by_flow_among_a_thousand_runs() -> anyhow::Result<()> {
-    let Some(browser) = Browser::start().await? else { return Ok(()) };
+    let browser = Browser::start().await?;
     let harness = Harness::start(&["github", "hostile"]).await?;
     let deliver = async |number: u32| {
         let id = number.to_string();

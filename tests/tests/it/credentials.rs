@@ -11,7 +11,7 @@ use anyhow::{Context, ensure};
 use forebay_platform::outbound::testing::{Sink, SinkResponse};
 use forebay_testkit::database::{DatabaseServer, Product};
 use forebay_testkit::http::{get, post};
-use forebay_testkit::optional::skip_test;
+use forebay_testkit::needs;
 use forebay_testkit::process::free_address;
 use forebay_tests::harness::{Harness, event_ids};
 use forebay_tests::{paths, wait};
@@ -74,14 +74,9 @@ struct Provider {
 }
 
 impl Provider {
-    async fn start() -> anyhow::Result<Option<Self>> {
-        let dir = paths::root().join("tests/oauth-provider");
-        let probe =
-            Command::new("node").args(["-e", "require.resolve('oidc-provider')"]).current_dir(&dir).output().await;
-        if !probe.is_ok_and(|output| output.status.success()) {
-            skip_test("oidc-provider is not installed: install Node.js and run `.ci/setup oauth`");
-            return Ok(None);
-        }
+    async fn start() -> anyhow::Result<Self> {
+let dir = paths::root().join("tests/oauth-provider");
+needs::file("oauth", dir.join("node_modules"))?;
         let (address, intake) = (free_address()?, free_address()?);
         let redirect_uri = format!("http://{intake}/connect/demo.api/callback");
         let mut command = Command::new("node");
@@ -89,7 +84,7 @@ impl Provider {
         let process = command.stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true).spawn()?;
         let provider = Self { address, intake, _process: process };
         wait::until("the provider starts", async || provider.stats().await, |_| true).await?;
-        Ok(Some(provider))
+        Ok(provider)
     }
 
     async fn stats(&self) -> anyhow::Result<Value> {
@@ -113,8 +108,9 @@ impl Provider {
 
 // CRD-5, CRD-6, CRD-8, OBS-7
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs mariadb node oauth"]
 async fn rotating_grant_survives_two_hosts_and_200_flows() -> anyhow::Result<()> {
-    let Some(provider) = Provider::start().await? else { return Ok(()) };
+    let provider = Provider::start().await?;
     let (server, issuer) = (DatabaseServer::start(Product::MariaDb)?, format!("http://{}", provider.address));
     // The rate limit stretches the flows over several token lifetimes.
     let settings = format!(

@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use forebay_platform::env;
 use forebay_testkit::database::{self, Backend};
-use forebay_testkit::optional::skip_test;
+use forebay_testkit::needs;
 use forebay_testkit::{apply, http, server_engines};
 use forebay_tests::admin::count;
 use forebay_tests::harness::{Harness, seed};
@@ -25,7 +25,7 @@ use tokio::process::{Child, Command};
 use crate::cli::{forebay, json as cli_json};
 
 const STATUS: &str = "/api/v1/packs/hostile/cutover";
-const WORKER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/legacy/worker.py");
+const WORKER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/legacy/worker.py");
 const BATCH_EVENTS: usize = 10;
 /// Outlasts a legacy lease.
 const PAUSE: Duration = Duration::from_millis(1_200);
@@ -176,11 +176,10 @@ async fn send_batches(intake: SocketAddr, batches: Range<usize>) -> anyhow::Resu
 // OWN-2, OWN-3, OWN-5, OWN-8, OWN-10, STA-2
 #[apply(server_engines)]
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs legacy_worker"]
 async fn each_event_is_finalized_by_one_side_under_faults() -> anyhow::Result<()> {
-    let Some(python) = find_python() else {
-        skip_test("Python with psycopg2 and PyMySQL is not installed");
-        return Ok(());
-    };
+needs::declared("legacy_worker");
+let python = find_python().context("psycopg2 or PyMySQL is not installed: run `.ci/setup legacy_worker`")?;
     let events: usize = std::env::var("FOREBAY_CUTOVER_EVENTS").map_or(Ok(700), |text| text.parse())?;
     let (batches, seed) = (events.div_ceil(BATCH_EVENTS), seed());
     println!("FOREBAY_SEED={seed}");

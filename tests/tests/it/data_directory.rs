@@ -4,7 +4,7 @@ use std::os::unix::fs::{MetadataExt, chown};
 use std::path::Path;
 use std::process::Command;
 
-use forebay_testkit::optional::skip_test;
+use forebay_testkit::needs;
 use forebay_tests::harness::Harness;
 use forebay_tests::{paths, wait};
 use sqlx::{Connection, SqliteConnection};
@@ -35,16 +35,15 @@ async fn doctor_leaves_no_lock_file_and_startup_names_an_unusable_one() -> anyho
 
 // SQL-10
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
 async fn commands_of_root_leave_only_files_of_the_directorys_owner() -> anyhow::Result<()> {
     let mut harness = Harness::start(&[]).await?;
     harness.stop().await?;
     let (data, backup) = (harness.deployment.path().join("owned"), harness.deployment.path().join("backup"));
     std::fs::create_dir(&data)?;
     std::fs::copy(harness.deployment.host.data.join("forebay.sqlite"), data.join("forebay.sqlite"))?;
-    if [data.join("forebay.sqlite"), data.clone()].iter().any(|path| chown(path, Some(NOBODY), None).is_err()) {
-        skip_test("only root can give files to another user");
-        return Ok(());
-    }
+needs::declared("root");
+for path in [&data.join("forebay.sqlite"), &data] { chown(path, Some(NOBODY), None)?; }
     let backup = backup.to_str().unwrap();
     for arguments in
         [&["doctor"][..], &["migrate"], &["shard", "resize", "3"], &["backup", backup], &["restore", backup]]

@@ -11,9 +11,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use forebay_testkit::database::{Backend, Product};
 use forebay_testkit::github;
-use forebay_testkit::optional::skip_test;
 use forebay_testkit::process::free_address;
-use forebay_tests::programs::{find, run};
+use forebay_tests::programs::{deployment_tool, run};
 use forebay_tests::{paths, tls, wait};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -133,13 +132,6 @@ impl Sandbox {
     }
 }
 
-fn postgres_url() -> Option<String> {
-    if !Product::Postgres.is_installed() {
-        skip_test("PostgreSQL is not installed");
-        return None;
-    }
-    Some(Backend::Postgres.create_database())
-}
 
 #[tokio::test]
 async fn host_starts_with_the_image_defaults() -> anyhow::Result<()> {
@@ -154,8 +146,9 @@ async fn host_starts_with_the_image_defaults() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs deployment programs"]
 async fn host_starts_from_the_unit_with_all_example_settings() -> anyhow::Result<()> {
-    let Some(analyze) = find("systemd-analyze") else { return Ok(()) };
+    let analyze = deployment_tool("systemd-analyze")?;
     let mut sandbox = Sandbox::new()?;
     let unit = fs::read_to_string(artifact("systemd/forebay.service"))?;
     let verified = Command::new(analyze).arg("verify").arg(sandbox.write("forebay.service", &unit)?).output().await?;
@@ -176,8 +169,10 @@ async fn host_starts_from_the_unit_with_all_example_settings() -> anyhow::Result
 }
 
 #[tokio::test]
+#[ignore = "needs deployment postgres programs"]
 async fn host_starts_from_the_compose_file() -> anyhow::Result<()> {
-    let (Some(compose), Some(database)) = (find("docker-compose"), postgres_url()) else { return Ok(()) };
+    let compose = deployment_tool("docker-compose")?;
+let database = Backend::Postgres.create_database();
     let mut config = Command::new(compose);
     config.current_dir(artifact("")).args(["--env-file", "/dev/null", "config", "--format", "json"]);
     assert!(run(&mut config).await.is_err(), "passwords must have no defaults");
@@ -254,17 +249,19 @@ async fn start_pod(helm: &Path, values: &str, database: &str, scheme: &str) -> a
 }
 
 #[tokio::test]
+#[ignore = "needs deployment postgres programs"]
 async fn host_starts_from_the_chart() -> anyhow::Result<()> {
-    let Some(helm) = find("helm") else { return Ok(()) };
+    let helm = deployment_tool("helm")?;
     start_pod(&helm, "ci/minimal-values.yaml", "", "http").await?;
-    let Some(database) = postgres_url() else { return Ok(()) };
+    let database = Backend::Postgres.create_database();
     start_pod(&helm, "ci/cluster-values.yaml", &database, "https").await?.assert_accepts_webhook_over_tls().await
 }
 
 // BLB-8
 #[tokio::test]
+#[ignore = "needs deployment"]
 async fn chart_needs_a_shared_object_store_for_several_hosts() -> anyhow::Result<()> {
-    let Some(helm) = find("helm") else { return Ok(()) };
+    let helm = deployment_tool("helm")?;
     let render = async |values: &str| {
         let values = format!("image.repository=forebay,sharedDatabase=true,{values}");
         run(Command::new(&helm).arg("template").arg(artifact("helm")).args(["--set", &values])).await
@@ -286,8 +283,9 @@ async fn chart_needs_a_shared_object_store_for_several_hosts() -> anyhow::Result
 }
 
 #[tokio::test]
+#[ignore = "needs deployment"]
 async fn chart_rejects_invalid_values() {
-    let Some(helm) = find("helm") else { return };
+    let helm = deployment_tool("helm").unwrap();
     for (value, reason) in
         [("replicas=2", "sharedDatabase"), ("replicaCount=2", "not allowed"), ("replicas=1", "image")]
     {

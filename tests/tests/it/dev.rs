@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use forebay_testkit::needs;
 use forebay_testkit::deployment::{Deployment, LOOPBACK_ALLOWED, destination};
 use forebay_testkit::http::{Connection, post};
 use forebay_testkit::process::free_address;
@@ -154,10 +155,9 @@ fn is_running(pid: u32) -> bool {
 
 // GST-6
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs node"]
 async fn typescript_edits_reuse_the_build_process_which_ends_with_the_host() -> anyhow::Result<()> {
-    if !crate::pack_new::has_typescript() {
-        return Ok(());
-    }
+needs::declared("node");
     let temporary = tempfile::tempdir()?;
     let dir = temporary.path();
     forebay(dir, &["pack", "new", "orders"]);
@@ -171,7 +171,7 @@ async fn typescript_edits_reuse_the_build_process_which_ends_with_the_host() -> 
     replace_in_file(&source, "`hello, ${subject}`", "`${word}, ${subject}`");
     // Compiling the engine's functions is the slow part, and other tests have done it.
     std::fs::create_dir_all(dir.join("orders/.forebay/cache"))?;
-    for file in std::fs::read_dir(paths::target_dir().join("guests/compiled")).into_iter().flatten().flatten() {
+    for file in std::fs::read_dir(paths::target_directory().join("guests/compiled")).into_iter().flatten().flatten() {
         if file.path().extension().is_some_and(|extension| extension == "functions") {
             std::fs::copy(file.path(), dir.join("orders/.forebay/cache").join(file.file_name()))?;
         }
@@ -300,7 +300,7 @@ async fn dev_signs_requests_and_mocks_destinations() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn dev_serves_reads_from_fixtures() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let hubspot = Path::new(env!("CARGO_MANIFEST_DIR")).join("../guest-examples/hubspot").canonicalize()?;
+    let hubspot = paths::root().join("guest-examples/hubspot").canonicalize()?;
     let mut session = Session::start_with_pack(&hubspot, dir.path(), &["--send", "contacts"])?;
     session.wait_for_output("ada@example.com", 1).await?;
     session.send_line("throttled").await?;

@@ -7,7 +7,6 @@ use std::process::Stdio;
 
 use anyhow::{Context, ensure};
 use forebay_testkit::deployment::destination;
-use forebay_testkit::optional::skip_test;
 use forebay_testkit::process::free_address;
 use forebay_tests::harness::{DESTINATION_SETTINGS, Harness};
 use forebay_tests::paths;
@@ -18,41 +17,41 @@ const PACK: &str = "ts-programs";
 /// The server holds many requests at once, and neither a full lane nor a deadline may interfere with that.
 const API_SETTINGS: &str = "in_flight_messages = 256\ndeadline_ms = 300_000";
 
-/// Returns the command for a script, or `None` if the test is skipped.
-fn script(name: &str) -> Option<Command> {
-    if paths::built_pack(PACK).is_none() {
-        skip_test("the TypeScript packs are not built");
-        return None;
-    }
+/// Returns the command for a script.
+fn script(name: &str) -> Command {
+paths::pack(PACK);
     let mut command = Command::new("node");
     command.arg(paths::root().join("tests/packs").join(PACK).join("compare").join(name)).kill_on_drop(true);
-    Some(command)
+    command
 }
 
 // SLP-2, STP-12, STP-15
 #[tokio::test]
+#[ignore = "needs node"]
 async fn fixtures_agree_with_node() -> anyhow::Result<()> {
-    let Some(mut script) = script("fixtures.js") else { return Ok(()) };
+    let mut script = script("fixtures.js");
     let dir = tempfile::tempdir()?;
-    script.arg(paths::binary()).arg(dir.path()).env("FOREBAY_GUEST_TARGET_DIR", paths::target_dir().join("guests"));
+    script.arg(paths::binary()).arg(dir.path()).env("FOREBAY_GUEST_TARGET_DIR", paths::target_directory().join("guests"));
     ensure!(script.status().await?.success(), "programs differ");
     Ok(())
 }
 
 // SLP-2, STP-12, STP-15
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs node"]
 async fn host_agrees_with_node() -> anyhow::Result<()> {
     compare_on_host("calm", 0).await
 }
 
 // SLP-2, STP-5, STP-11, STP-12, STP-15
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs node"]
 async fn host_agrees_with_node_despite_faults() -> anyhow::Result<()> {
     compare_on_host("faults", 100).await
 }
 
 async fn compare_on_host(mode: &str, replay_percent: u8) -> anyhow::Result<()> {
-    let Some(mut script) = script("host.js") else { return Ok(()) };
+    let mut script = script("host.js");
     let server = free_address()?;
     let settings = destination("api", server, &format!("{DESTINATION_SETTINGS}\n{API_SETTINGS}"));
     let mut harness = Harness::prepare(&[PACK], &settings).await?;

@@ -1,4 +1,4 @@
-//! The archive and the npm packages of `make dist`. `make test-all PART=packages` goes further, with a release build
+//! The archive and the npm packages of `make dist`. `make test-packages` goes further, with a release build
 //! and a registry.
 
 use std::fs;
@@ -7,8 +7,9 @@ use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::Context;
+use forebay_testkit::needs;
 use forebay_tests::paths;
-use forebay_tests::programs::{find, run};
+use forebay_tests::programs::{run};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
@@ -46,8 +47,10 @@ async fn compile_stand_in(dir: &Path, flags: &str) -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "needs node"]
 async fn binary_that_other_systems_cannot_run_is_refused() -> anyhow::Result<()> {
-    let (Some(_), dir) = (find("node"), tempfile::tempdir()?) else { return Ok(()) };
+    needs::program("node", "node")?;
+let dir = tempfile::tempdir()?;
     compile_stand_in(dir.path(), "").await?;
     assert_fails(dir.path(), "GLIBC_MAX=2.1 package stand-in dist", "but GLIBC_MAX is 2.1").await;
     compile_stand_in(dir.path(), "-Wl,--no-as-needed -lstdc++").await?;
@@ -57,8 +60,10 @@ async fn binary_that_other_systems_cannot_run_is_refused() -> anyhow::Result<()>
 
 /// One test covers all packages, because building them takes several seconds.
 #[tokio::test]
+#[ignore = "needs node programs"]
 async fn packages_are_reproducible_and_work() -> anyhow::Result<()> {
-    let (Some(_), dir) = (find("npm"), tempfile::tempdir()?) else { return Ok(()) };
+    needs::program("node", "npm")?;
+let dir = tempfile::tempdir()?;
     let dir = dir.path();
     compile_stand_in(dir, "").await?;
     bash(dir, "package stand-in dist; umask 077; package stand-in again; diff --recursive dist again").await?;
@@ -90,7 +95,7 @@ async fn check_archive(dir: &Path) -> anyhow::Result<()> {
     let fish = "source share/fish/vendor_completions.d/forebay.fish; complete --do-complete 'forebay rest'";
     let zsh = "fpath=(share/zsh/site-functions); autoload +X _forebay && functions _forebay";
     for (name, script) in [("bash", bash), ("fish", fish), ("zsh", zsh)] {
-        let Some(shell) = find(name) else { continue };
+        let shell = needs::program("programs", name)?;
         assert!(run(Command::new(shell).args(["-c", script]).current_dir(dir)).await?.contains("restore"), "{name}");
     }
     Ok(())

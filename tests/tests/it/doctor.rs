@@ -78,10 +78,9 @@ pub(crate) async fn assert_replication(url: &str, severity: &str, text: &str) ->
 
 // RDY-8
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs postgres"]
 async fn replication_of_postgres_is_described() -> anyhow::Result<()> {
-    let Some(mut cluster) = Cluster::start_or_skip(Topology::Postgres(Replication::Asynchronous))? else {
-        return Ok(());
-    };
+    let mut cluster = Cluster::start(Topology::Postgres(Replication::Asynchronous))?;
     let url = cluster.url();
     assert_replication(&url, "warning", "asynchronous (1 connected, seeing their lag needs the role").await?;
     let host = Harness::start_with(&[], &format!("[database]\nurl = '{url}'\n[store]\nshards = 2")).await?;
@@ -98,10 +97,9 @@ async fn replication_of_postgres_is_described() -> anyhow::Result<()> {
 
 // RDY-8
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs mariadb"]
 async fn replication_of_mariadb_is_described() -> anyhow::Result<()> {
-    let Some(mut cluster) = Cluster::start_or_skip(Topology::MariaDb(Replication::Asynchronous))? else {
-        return Ok(());
-    };
+    let mut cluster = Cluster::start(Topology::MariaDb(Replication::Asynchronous))?;
     let url = cluster.url();
     assert_replication(&url, "warning", "all replicas are asynchronous").await?;
     cluster.set_replication(Replication::Synchronous)?;
@@ -112,11 +110,8 @@ async fn replication_of_mariadb_is_described() -> anyhow::Result<()> {
 
 // RDY-8
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs mysql"]
 async fn replication_of_mysql_is_unknown_without_a_privilege() -> anyhow::Result<()> {
-    if !Product::MySql.is_installed() {
-        forebay_testkit::optional::skip_test("MySQL is not installed");
-        return Ok(());
-    }
     let server = DatabaseServer::start(Product::MySql)?;
     let url = server.create_database()?;
     assert_replication(&url, "warning", "privileges do not show").await?;

@@ -8,7 +8,6 @@ use anyhow::Context;
 use forebay_testkit::database::cluster::{Cluster, Replication, Topology};
 use forebay_testkit::database::{self, PgBouncer, Product};
 use forebay_testkit::deployment::destination;
-use forebay_testkit::optional::skip_test;
 use forebay_testkit::sink::Sink;
 use forebay_tests::harness::{DESTINATION_SETTINGS, Harness};
 use forebay_tests::wait;
@@ -73,8 +72,9 @@ async fn wait_until_unused(cluster: &Cluster, node: usize) -> anyhow::Result<()>
 
 // SQL-4
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs mariadb"]
 async fn privileged_host_leaves_a_read_only_mariadb() -> anyhow::Result<()> {
-    let Some(mut cluster) = Cluster::start_or_skip(MARIADB)? else { return Ok(()) };
+    let mut cluster = Cluster::start(MARIADB)?;
     cluster.server(0).execute("GRANT ALL ON *.* TO forebay")?;
     let host = start(&cluster.url()).await?;
     send(&host, 0..5).await?;
@@ -86,8 +86,9 @@ async fn privileged_host_leaves_a_read_only_mariadb() -> anyhow::Result<()> {
 
 // SQL-4
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs postgres"]
 async fn idle_host_leaves_a_primary_that_stays_writable() -> anyhow::Result<()> {
-    let Some(mut cluster) = Cluster::start_or_skip(POSTGRES)? else { return Ok(()) };
+    let mut cluster = Cluster::start(POSTGRES)?;
     let host = start(&cluster.url()).await?;
     send(&host, 0..5).await?;
     host.settle().await?;
@@ -101,12 +102,9 @@ async fn idle_host_leaves_a_primary_that_stays_writable() -> anyhow::Result<()> 
 
 // SQL-4: the pooler keeps its connections to the former primary, and offers them to any client.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs pgbouncer postgres"]
 async fn host_follows_a_switchover_behind_a_pooler() -> anyhow::Result<()> {
-    if !PgBouncer::is_installed() {
-        skip_test("PgBouncer is not installed");
-        return Ok(());
-    }
-    let Some(mut cluster) = Cluster::start_or_skip(POSTGRES)? else { return Ok(()) };
+    let mut cluster = Cluster::start(POSTGRES)?;
     let pooler = PgBouncer::start_through(cluster.server(0), cluster.proxy().address())?;
     let host = start(&database::with_address(&cluster.url(), pooler.address())).await?;
     send(&host, 0..5).await?;
@@ -117,8 +115,9 @@ async fn host_follows_a_switchover_behind_a_pooler() -> anyhow::Result<()> {
 
 // SQL-4, SQL-5
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs postgres"]
 async fn host_list_skips_a_hanging_server_and_a_standby() -> anyhow::Result<()> {
-    let Some(mut cluster) = Cluster::start_or_skip(POSTGRES)? else { return Ok(()) };
+    let mut cluster = Cluster::start(POSTGRES)?;
     let hanging = TcpListener::bind("127.0.0.1:0")?;
     let (primary, standby) = (cluster.server(0).address(), cluster.server(1).address());
     let hosts = format!("{},localhost:{},{primary}", hanging.local_addr()?, standby.port());
@@ -141,7 +140,7 @@ async fn host_list_skips_a_hanging_server_and_a_standby() -> anyhow::Result<()> 
 
 /// Starts hosts on different nodes, then kills the writer node.
 async fn hosts_share_one_writer_node(topology: Topology) -> anyhow::Result<()> {
-    let Some(mut cluster) = Cluster::start_or_skip(topology)? else { return Ok(()) };
+    let mut cluster = Cluster::start(topology)?;
     let first = start(&cluster.multi_host_url()).await?;
     send(&first, 0..5).await?;
 
@@ -169,23 +168,26 @@ async fn hosts_share_one_writer_node(topology: Topology) -> anyhow::Result<()> {
 
 // SQL-6
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs galera mariadb"]
 async fn galera_has_one_writer_node_and_survives_its_loss() -> anyhow::Result<()> {
     hosts_share_one_writer_node(Topology::Galera).await
 }
 
 // SQL-6
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs mysql"]
 async fn multi_primary_group_has_one_writer_node_and_survives_its_loss() -> anyhow::Result<()> {
     hosts_share_one_writer_node(Topology::MultiPrimaryGroupReplication).await
 }
 
 // SQL-6
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs mysql"]
 async fn host_follows_the_elections_of_a_single_primary_group() -> anyhow::Result<()> {
     if !is_long_run() {
         return Ok(());
     }
-    let Some(mut cluster) = Cluster::start_or_skip(Topology::GroupReplication)? else { return Ok(()) };
+    let mut cluster = Cluster::start(Topology::GroupReplication)?;
     let host = start(&cluster.multi_host_url()).await?;
     send(&host, 0..5).await?;
     cluster.switch_over()?;
@@ -202,11 +204,12 @@ async fn host_follows_the_elections_of_a_single_primary_group() -> anyhow::Resul
 
 // SQL-4, SQL-6
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs galera mariadb"]
 async fn host_follows_a_proxy_to_another_writable_galera_node() -> anyhow::Result<()> {
     if !is_long_run() {
         return Ok(());
     }
-    let Some(mut cluster) = Cluster::start_or_skip(Topology::Galera)? else { return Ok(()) };
+    let mut cluster = Cluster::start(Topology::Galera)?;
     let host = start(&cluster.url()).await?;
     send(&host, 0..5).await?;
     cluster.promote(1)?;

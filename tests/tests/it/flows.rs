@@ -521,8 +521,9 @@ async fn new_cadence_does_not_fire_a_past_tick() -> anyhow::Result<()> {
 
 // STP-8
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
 async fn console_shows_what_a_flow_waits_for() -> anyhow::Result<()> {
-    let Some(browser) = Browser::start().await? else { return Ok(()) };
+    let browser = Browser::start().await?;
     let env = TestEnv::start("").await?;
     env.forebay("lane set sink paused").await?;
     let event = env.send("k", json!([call("/ok"), call("/huge"), {"call": {"to": "sink", "path": "/held"}}])).await?;

@@ -1,4 +1,4 @@
-//! Webhooks and API calls with a real Gitea. `GITEA` names the binary; the default is `gitea` on the `PATH`.
+//! Webhooks and API calls with a real Gitea. `GITEA` may name the binary.
 
 mod clients;
 mod connect;
@@ -14,7 +14,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use forebay_platform::env;
 use forebay_testkit::deployment::{GITHUB_SECRET, TENANT, destination};
 use forebay_testkit::http::{Connection, get};
-use forebay_testkit::optional::skip_test;
+use forebay_testkit::needs;
 use forebay_testkit::process::free_address;
 use forebay_testkit::proxy::Proxy;
 use forebay_testkit::sink::Sink;
@@ -40,15 +40,10 @@ struct Gitea {
 }
 
 impl Gitea {
-    /// Starts the server. Reports the test as skipped and returns `None` if Gitea is not installed.
-    async fn start() -> anyhow::Result<Option<Self>> {
-        let binary = std::env::var_os("GITEA").unwrap_or_else(|| "gitea".into());
-        if Command::new(&binary).arg("--version").output().await.is_err() {
-            skip_test(
-                "Gitea is not installed: set GITEA to its binary, or install micromamba and run `.ci/setup vendors`",
-            );
-            return Ok(None);
-        }
+    /// Starts the server.
+    async fn start() -> anyhow::Result<Self> {
+        let binary = needs::configurable_program("vendors", "GITEA", "gitea/bin/gitea")
+.or_else(|_| needs::program("vendors", "gitea"))?;
         let (dir, address) = (TempDir::new()?, free_address()?);
         let (config, log) = (dir.path().join("app.ini"), dir.path().join("gitea.log"));
         // CI containers often run as root.
@@ -79,7 +74,7 @@ impl Gitea {
         wait::until("Gitea is ready", async || get(address, "/api/healthz").await, |reply| reply.status.is_success())
             .await
             .with_context(|| fs::read_to_string(&log).unwrap_or_default())?;
-        Ok(Some(Self { address, _process: process, _dir: dir }))
+        Ok(Self { address, _process: process, _dir: dir })
     }
 
     async fn create(&self, path: &str, body: Value) -> anyhow::Result<Value> {
@@ -124,8 +119,9 @@ fn add_pack(harness: &mut Harness, name: &str, edit: impl FnOnce(String) -> Stri
 
 // ADM-7
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs node vendors"]
 async fn json_and_form_hooks_are_stored() -> anyhow::Result<()> {
-    let Some(gitea) = Gitea::start().await? else { return Ok(()) };
+    let gitea = Gitea::start().await?;
     let mut harness = Harness::prepare(&[], "").await?;
     add_pack(&mut harness, "github", |text| text + "[[routes]]\npath = 'gitea'\nverify = 'gitea'\nsecret = 'github'")?;
     harness.restart().await?;
@@ -203,8 +199,9 @@ async fn wait_for_webhook(harness: &Harness, commit: &str) -> anyhow::Result<()>
 /// Opens `FOREBAY_PULL_REQUESTS` pull requests (default 2) and pushes to each, killing the host after every webhook.
 // STP-4, STT-1, TMR-3
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs node vendors"]
 async fn bot_and_poller_survive_kills() -> anyhow::Result<()> {
-    let Some(gitea) = Gitea::start().await? else { return Ok(()) };
+    let gitea = Gitea::start().await?;
     let pulls: usize = std::env::var("FOREBAY_PULL_REQUESTS").map_or(Ok(2), |count| count.parse())?;
     let seed = seed();
     println!("FOREBAY_SEED={seed}");

@@ -22,6 +22,7 @@ fn cost(server: &DatabaseServer) -> anyhow::Result<(usize, usize)> {
 
 // WRK-4
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs postgres"]
 async fn idle_host_writes_only_its_heartbeat() -> anyhow::Result<()> {
     let server = DatabaseServer::start(Product::Postgres)?;
     let url = server.create_database()?;

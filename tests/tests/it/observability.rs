@@ -19,7 +19,7 @@ use std::sync::Arc;
 use anyhow::{Context, ensure};
 use forebay_testkit::database::Backend;
 use forebay_testkit::http::post;
-use forebay_testkit::optional::skip_test;
+use forebay_testkit::needs;
 use forebay_tests::harness::{Harness, event_ids};
 use forebay_tests::paths;
 use serde_json::{Value, json};
@@ -28,14 +28,9 @@ use tokio::process::Command;
 
 const ROUTE: &str = "/in/demo/ordered";
 
-/// Returns a program that `.ci/setup monitoring` installs, or reports the test as skipped.
-fn tool(name: &str) -> Option<PathBuf> {
-    let path = paths::binary().ancestors().nth(2)?.join("monitoring").join(name);
-    if !path.exists() {
-        skip_test(&format!("{} is missing: run `.ci/setup monitoring`", path.display()));
-        return None;
-    }
-    Some(path)
+/// Returns a program that `.ci/setup monitoring` installs.
+fn tool(name: &str) -> anyhow::Result<PathBuf> {
+    needs::file("monitoring", format!("monitoring/{name}"))
 }
 
 /// Runs a program that must succeed, and returns its output.

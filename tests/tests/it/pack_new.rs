@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Output;
 
-use forebay_testkit::optional;
+use forebay_testkit::needs;
 use forebay_tests::harness::{Harness, event_ids, signed};
 use forebay_tests::{paths, programs, wait};
 use serde_json::Value;
@@ -52,20 +52,10 @@ async fn new_pack_passes_tests_and_serves_event() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns whether TypeScript packs can be built, and reports a skipped test if not.
-pub(crate) fn has_typescript() -> bool {
-    let is_built = paths::built_pack("ts-hello").is_some();
-    if !is_built {
-        optional::skip_test("the TypeScript example pack is not built (install Node.js and run `make packs`)");
-    }
-    is_built
-}
-
 #[test]
+#[ignore = "needs node"]
 fn new_typescript_pack_passes_its_tests() -> anyhow::Result<()> {
-    if !has_typescript() {
-        return Ok(());
-    }
+needs::declared("node");
     let dir = tempfile::tempdir()?;
     let output = forebay(dir.path(), &["pack", "new", "orders"]);
     assert!(output.status.success(), "{output:?}");
@@ -145,15 +135,16 @@ fn rust_examples_pass_their_fixtures() -> anyhow::Result<()> {
 const VENDORS_EXAMPLE: &str = "refund-bot";
 
 #[test]
+#[ignore = "needs node"]
 fn vendors_clients_run_unmodified() -> anyhow::Result<()> {
-    if has_typescript() { test_example(VENDORS_EXAMPLE) } else { Ok(()) }
+    needs::declared("node");
+test_example(VENDORS_EXAMPLE)
 }
 
 #[test]
+#[ignore = "needs node"]
 fn other_typescript_examples_pass_their_fixtures() -> anyhow::Result<()> {
-    if !has_typescript() {
-        return Ok(());
-    }
+needs::declared("node");
     examples_with("src/pack.ts")?.iter().filter(|name| *name != VENDORS_EXAMPLE).try_for_each(|name| test_example(name))
 }
 

@@ -125,6 +125,7 @@ fn migrate(url: &str) -> Command {
 
 // SQL-3
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs postgres"]
 async fn logins_agree_with_psql() -> anyhow::Result<()> {
     let mut comparison = Comparison::start().await?;
     let socket = comparison.server.ca_file().parent().map(Path::to_owned).context("no directory")?;

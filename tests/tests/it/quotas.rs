@@ -133,6 +133,7 @@ async fn tenant_far_over_its_quota_can_cancel_messages_and_revoke_tokens() -> Re
 
 // TEN-10
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs postgres"]
 async fn disabled_tenant_is_refused_everywhere_and_loses_nothing() -> Result<()> {
     let url = Backend::Postgres.create_database();
     let settings = format!("[database]\nurl = '{url}'\n[store]\nshards = 1\n");

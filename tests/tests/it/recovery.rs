@@ -111,8 +111,9 @@ async fn messages_are_cancelled_and_redriven_by_filter() -> anyhow::Result<()> {
 
 // RPL-4
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
 async fn console_counts_matches_before_replaying() -> anyhow::Result<()> {
-    let Some(browser) = Browser::start().await? else { return Ok(()) };
+    let browser = Browser::start().await?;
     let harness = Harness::start(&["hostile"]).await?;
     deliver(&harness, 4, json!({"do": "reject", "reason": "bug"})).await?;
     browser.open(&format!("http://{}/console/#/events?status=failed", harness.deployment.host.admin)).await?;

@@ -15,10 +15,10 @@ use forebay_testkit::apply;
 use forebay_testkit::database::cluster::{Cluster, Replication, Topology};
 use forebay_testkit::database::{self, Backend, DatabaseServer, Product};
 use forebay_testkit::deployment::destination;
-use forebay_testkit::optional::skip_test;
+use forebay_testkit::needs;
 use forebay_testkit::sink::Sink;
 use forebay_tests::harness::Harness;
-use forebay_tests::programs::{find, run};
+use forebay_tests::programs::{run};
 use forebay_tests::{paths, wait};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -162,7 +162,7 @@ async fn set_crm(host: &Harness, path: &str) -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn running_and_frozen_hosts_survive_the_promotion_of_a_lagging_replica() -> anyhow::Result<()> {
     let topology = if Backend::current() == Backend::Postgres { Topology::Postgres } else { Topology::MariaDb };
-    let Some(mut cluster) = Cluster::start_or_skip(topology(Replication::Asynchronous))? else { return Ok(()) };
+    let mut cluster = Cluster::start(topology(Replication::Asynchronous))?;
     let (sink, url) = (Arc::new(Sink::start().await?), cluster.url());
     let mut running = start(&sink, Some(&url)).await?;
     store_survivor(&running).await?;
@@ -269,10 +269,9 @@ async fn running_host_survives_a_dump_that_is_loaded_into_the_same_database() ->
         let arguments = format!("--no-defaults -h127.0.0.1 -P{port} -u{user} -p{password} {}", &url.path()[1..]);
         ("mariadb-dump", "mariadb", arguments.split(' ').map(str::to_owned).collect())
     };
-    let (Some(dump_program), Some(load_program)) = (find(dump), find(load)) else {
-        skip_test(&format!("{dump} or {load} is not installed"));
-        return Ok(());
-    };
+let group = if dump == "pg_dump" { "postgres" } else { "mariadb" };
+let dump_program = needs::program(group, dump)?;
+let load_program = needs::program(group, load)?;
     let (dump_options, load_options): (&[&str], &[&str]) = match dump {
         "pg_dump" => (&["--clean"], &["--set=ON_ERROR_STOP=1"]),
         _ => (&["--single-transaction", "--hex-blob"], &[]),

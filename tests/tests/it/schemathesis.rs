@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use forebay_testkit::optional::skip_test;
+use forebay_testkit::needs;
 use forebay_tests::harness::{Harness, signed};
 use forebay_tests::{cases, paths};
 use serde_json::json;
@@ -13,11 +13,9 @@ const TOKEN: &str = "token-for-schemathesis";
 const SHORT_FORM: &str = "--phases coverage,fuzzing --max-examples 5 --no-shrink --seed 1";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs schemathesis"]
 async fn api_conforms_to_its_openapi_document() -> anyhow::Result<()> {
-    let Some(program) = std::env::var_os("SCHEMATHESIS").map(PathBuf::from).filter(|path| path.exists()) else {
-        skip_test("Schemathesis is not installed: set SCHEMATHESIS to its executable, or run `.ci/setup schemathesis`");
-        return Ok(());
-    };
+let program = needs::configurable_program("schemathesis", "SCHEMATHESIS", "schemathesis/bin/schemathesis")?;
     // Schemathesis takes IDs from the lists, and so gets to check real responses.
     let mut harness = Harness::start(&["github", "hostile"]).await?;
     for case in cases::github() {

@@ -192,6 +192,7 @@ async fn own_destination_reaches_nothing_of_the_operator() -> Result<()> {
 
 // TEN-1, TEN-5
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs postgres"]
 async fn other_hosts_follow_a_tenant() -> Result<()> {
     let url = Backend::Postgres.create_database();
     let settings = format!("[database]\nurl = '{url}'\n[store]\nshards = 2\n");

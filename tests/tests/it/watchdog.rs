@@ -88,6 +88,7 @@ async fn unrecorded_ticks_and_unreclaimed_leases_are_overdue() -> anyhow::Result
 
 // OBS-9
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs postgres"]
 async fn reads_that_miss_a_commit_are_overdue() -> anyhow::Result<()> {
     let url = Backend::Postgres.create_database();
     let host = Harness::start_with(&[], &format!("[database]\nurl = '{url}'\n[store]\nshards = 1\n")).await?;

@@ -158,7 +158,7 @@ fn project(pack_dir: &Path, entry: &Path) -> Value {
 #[cfg(test)]
 mod tests {
     use expect_test::expect;
-    use forebay_testkit::optional;
+    use forebay_testkit::needs;
 
     use super::*;
     use forebay_testkit::paths::target_directory;
@@ -209,12 +209,9 @@ export default connector({
 
     // GST-11
     #[test]
+    #[ignore = "needs node"]
     fn types_describe_the_sandbox_and_follow_the_packs_options() {
-        if !target_directory().join("packs/ts-hello.fpk").exists() {
-            return optional::skip_test(
-                "the TypeScript example pack is not built (install Node.js and run `make packs`)",
-            );
-        }
+needs::declared("node");
         expect![[r#"
             src/pack.ts(4,24): error TS2307: Cannot find module '@/answer' or its corresponding type declarations.
             src/pack.ts(10,15): error TS2345: Argument of type 'string' is not assignable to parameter of type 'Due'.

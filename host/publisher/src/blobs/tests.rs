@@ -118,10 +118,10 @@ async fn life_cycle_in_a_bucket() {
 
 // BLB-1, BLB-2
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs s3"]
 async fn life_cycle_in_moto() {
-    if let Some(moto) = forebay_testkit::moto::Server::start(fake_s3::BUCKET).await.unwrap() {
+    let moto = forebay_testkit::moto::Server::start(fake_s3::BUCKET).await.unwrap();
         check_life_cycle(Some(moto.endpoint())).await;
-    }
 }
 
 // MOV-1

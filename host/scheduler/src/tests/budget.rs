@@ -49,6 +49,7 @@ const SHARED_BUDGET_DENIAL: Tick = Tick::Denied(Reason::BudgetShared);
 
 // PRS-2
 #[tokio::test]
+#[ignore = "needs mariadb"]
 async fn two_hosts_share_and_fill_one_budget() {
     let [mut first, mut second] = Host::pair().await;
     first.harness.enqueue(["event"; 3]).await;
@@ -66,6 +67,7 @@ async fn two_hosts_share_and_fill_one_budget() {
 
 // PRS-2
 #[tokio::test]
+#[ignore = "needs mariadb"]
 async fn concurrent_claims_never_exceed_the_budget() {
     let [mut first, mut second] = Host::pair().await;
     first.harness.enqueue(["event"; 100]).await;
@@ -82,6 +84,7 @@ async fn concurrent_claims_never_exceed_the_budget() {
 
 // PRS-2, CLM-5
 #[tokio::test]
+#[ignore = "needs mariadb"]
 async fn dead_host_rows_are_reclaimed_despite_full_budget() {
     let [mut dead, mut survivor] = Host::pair().await;
     dead.harness.enqueue(["event"; 20]).await;

@@ -4,6 +4,7 @@ use super::*;
 
 // SCH-3
 #[tokio::test]
+#[ignore = "needs mariadb"]
 async fn remote_enqueue_is_detected_before_poll_interval() {
     let harness = Harness::on_server().await;
     let peer = harness.peer().await;

@@ -24,8 +24,9 @@ async fn insert(session: &mut Session, transaction: i64) -> Result<(), CommitErr
 
 // SQL-2, SQL-6: one test, because starting a cluster is expensive.
 #[tokio::test]
+#[ignore = "needs galera mariadb"]
 async fn galera_commits_whole_transactions_and_only_on_the_writer_node() {
-    let Some(cluster) = Cluster::start_or_skip(Topology::Galera).unwrap() else { return };
+    let cluster = Cluster::start(Topology::Galera).unwrap();
     let timeouts = options(&TempDir::new().unwrap()).timeouts;
     let server = Server::open(&cluster.node_url(0).parse().unwrap(), timeouts).await.unwrap();
     cluster.query(0, "CREATE TABLE t (id BIGINT, n BIGINT, PRIMARY KEY (id, n))").unwrap();

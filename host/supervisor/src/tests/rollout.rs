@@ -273,6 +273,7 @@ async fn drain_requires_target_with_same_routes() {
 
 // GST-6, MAT-2
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs mariadb"]
 async fn activation_propagates_to_all_hosts() {
     let fixture = Fixture::on_server().await;
     let second_fixture = fixture.peer(0).await;

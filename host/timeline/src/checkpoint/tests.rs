@@ -361,10 +361,10 @@ async fn s3_multipart_upload_and_cleanup() {
 
 // TL-2
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs s3"]
 async fn moto_multipart_upload_and_cleanup() {
-    if let Some(moto) = forebay_testkit::moto::Server::start(fake_s3::BUCKET).await.unwrap() {
+    let moto = forebay_testkit::moto::Server::start(fake_s3::BUCKET).await.unwrap();
         check_upload_and_cleanup(moto.endpoint()).await;
-    }
 }
 
 async fn check_upload_and_cleanup(endpoint: String) {

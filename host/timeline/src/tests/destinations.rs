@@ -267,6 +267,7 @@ async fn unrelated_ordering_change_does_not_force_a_rebuild() {
 
 // LAN-6, TL-7
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs mariadb"]
 async fn destination_changes_reach_every_host() {
     let mut harness = Harness::with_fixture(Fixture::on_server().await).await;
     let mut peer = Harness::with_fixture(harness.fixture.peer(0).await).await;

@@ -114,6 +114,7 @@ async fn repeated_panics_disable_the_shard() {
 
 // TL-7
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs mariadb"]
 async fn repeated_panics_move_shard_to_another_host() {
     let mut harness = Harness::with_fixture(Fixture::on_server().await).await;
     let mut peer = Harness::with_fixture(harness.fixture.peer(0).await).await;

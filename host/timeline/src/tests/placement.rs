@@ -41,6 +41,7 @@ pub(super) async fn wait_for_placement(harness: &Harness, hosts: [&TestHost; 2],
 
 // TL-7
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs mariadb"]
 async fn shards_are_balanced_and_move_on_shutdown() {
     let mut harness = Harness::with_fixture(Fixture::on_server().await).await;
     let mut peer = Harness::with_fixture(harness.fixture.peer(0).await).await;
@@ -72,6 +73,7 @@ async fn shards_are_balanced_and_move_on_shutdown() {
 
 // TL-7
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs mariadb"]
 async fn dead_hosts_shards_move_after_lease_expiry() {
     let harness = Harness::with_fixture(Fixture::on_server().await).await;
     let peer = Harness::with_fixture(harness.fixture.peer(0).await).await;
@@ -88,6 +90,7 @@ async fn dead_hosts_shards_move_after_lease_expiry() {
 
 // TL-7
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs mariadb"]
 async fn host_withdraws_from_shard_it_cannot_open() {
     let mut harness = Harness::with_fixture(Fixture::on_server().await).await;
     let mut peer = Harness::with_fixture(harness.fixture.peer(0).await).await;
@@ -130,6 +133,7 @@ async fn host_withdraws_from_shard_it_cannot_open() {
 
 // TL-11
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs mariadb"]
 async fn host_that_cannot_deliver_hands_over_its_shards() {
     let mut harness = Harness::with_fixture(Fixture::on_server().await).await;
     let peer = Harness::with_fixture(harness.fixture.peer(0).await).await;

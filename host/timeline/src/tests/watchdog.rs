@@ -119,6 +119,7 @@ async fn head_that_exists_only_in_the_index_is_dropped() {
 
 // OBS-9
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs mariadb"]
 async fn message_that_lost_its_outbox_row_is_sequenced() {
     let mut watched = Watched::start(Harness::with_fixture(Fixture::on_server().await).await).await;
     let id = watched.harness.emit_one("ok", START + HOUR).await;
@@ -150,6 +151,7 @@ async fn shard_without_an_owner_is_a_stall() {
 
 // OBS-9
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs mariadb"]
 async fn outbox_that_cannot_be_drained_is_a_stall() {
     let mut watched = Watched::start(Harness::with_fixture(Fixture::on_server().await).await).await;
     watched.harness.emit_one("ok", START + HOUR).await;

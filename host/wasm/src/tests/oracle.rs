@@ -7,7 +7,7 @@ use std::process::Command;
 
 use forebay_authoring::build::{BuildChecks, PackBuildOptions, build_pack};
 use forebay_authoring::testing::install_packages;
-use forebay_testkit::optional;
+use forebay_testkit::needs;
 
 use super::steps::TestFlow;
 use super::*;
@@ -50,10 +50,9 @@ async fn run_in_pack(generation: &LoadedGeneration, subject: &str) -> Results {
 
 // GST-9
 #[tokio::test]
+#[ignore = "needs node"]
 async fn packs_compute_what_node_computes() {
-    if !target_directory().join("packs/ts-hello.fpk").exists() {
-        return optional::skip_test("the TypeScript example pack is not built (install Node.js and run `make packs`)");
-    }
+needs::declared("node");
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/packs/ts-oracle");
     install_packages(&dir);
     let (pack, log) = build(&dir);
@@ -76,10 +75,9 @@ async fn packs_compute_what_node_computes() {
 
 // GST-9
 #[test]
+#[ignore = "needs node"]
 fn unavailable_node_module_fails_the_build() {
-    if !target_directory().join("packs/ts-hello.fpk").exists() {
-        return optional::skip_test("the TypeScript example pack is not built (install Node.js and run `make packs`)");
-    }
+needs::declared("node");
     let directory = tempfile::tempdir().unwrap();
     let manifest = include_str!("../../../../tests/packs/ts-oracle/pack.toml");
     fs::create_dir(directory.path().join("src")).unwrap();

@@ -5,7 +5,6 @@ use std::fs;
 use forebay_authoring::build::{BuildChecks, PackBuildOptions, build_pack};
 use forebay_core::model::ids::MessageId;
 use forebay_core::model::step::{StepError, StepErrorKind};
-use forebay_testkit::optional;
 
 use super::steps::TestFlow;
 use super::*;
@@ -48,6 +47,7 @@ async fn note(flow: &TestFlow<'_>) -> String {
 
 // GST-1, GST-2, GST-3, GST-4, GST-5, GST-9, GST-7, GST-8, SLP-2, STP-12, STP-13
 #[tokio::test]
+#[ignore = "needs node"]
 async fn typescript_pack_has_the_whole_guest_interface() {
     let Ok(hello) = fs::read(target_directory().join("packs/ts-hello.fpk")) else {
         return optional::skip_test("the TypeScript example pack is not built (install Node.js and run `make packs`)");

@@ -2,20 +2,26 @@
 
 use std::path::PathBuf;
 
-/// Returns Cargo's target directory. Test executables are in `TARGET/PROFILE/deps`.
-fn target() -> PathBuf {
-    let executable = std::env::current_exe().expect("the executable has a path");
-    executable.ancestors().nth(3).expect("the executable is in a target directory").to_owned()
+use forebay_authoring::testing;
+use forebay_testkit::paths::target_directory;
+
+const PACKS: [&str; 2] = ["ledger", "lookup"];
+
+/// Builds the packs, unless they are up to date.
+pub(super) fn build_packs() {
+    for name in PACKS {
+        testing::pack(name);
+    }
 }
 
-/// Returns the files of `ledger` and `lookup`, which `make packs` builds.
+/// Returns the files of the packs.
 pub(super) fn packs() -> [PathBuf; 2] {
-    ["ledger.fpk", "lookup.fpk"].map(|name| target().join("packs").join(name))
+    PACKS.map(testing::pack_path)
 }
 
 /// Returns the directory in which each seed gets one of its own.
 pub(super) fn output() -> PathBuf {
-    target().join("simulation")
+    target_directory().join("simulation")
 }
 
 /// Returns the compilation cache. No other test uses it, because an eviction would change what a seed does.

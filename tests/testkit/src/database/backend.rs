@@ -8,7 +8,6 @@ use std::sync::LazyLock;
 
 use super::shared::SharedServer;
 use super::{PgBouncer, Product, block_on, with_address};
-use crate::optional::skip_test;
 
 thread_local! {
     static CURRENT: Cell<Backend> = const { Cell::new(Backend::Sqlite) };
@@ -19,9 +18,8 @@ thread_local! {
 static MARIADB: LazyLock<SharedServer> = LazyLock::new(|| start(Product::MariaDb));
 static MYSQL: LazyLock<SharedServer> = LazyLock::new(|| start(Product::MySql));
 static POSTGRES: LazyLock<SharedServer> = LazyLock::new(|| start(Product::Postgres));
-static PGBOUNCER: LazyLock<PgBouncer> = LazyLock::new(|| {
-    PgBouncer::start(POSTGRES.server.as_ref().expect("the server is local")).expect("failed to start PgBouncer")
-});
+static PGBOUNCER: LazyLock<PgBouncer> =
+    LazyLock::new(|| PgBouncer::start_for(&POSTGRES.url("postgres")).expect("failed to start PgBouncer"));
 static EXTERNAL: LazyLock<SharedServer> = LazyLock::new(|| {
     SharedServer::external(std::env::var("TEST_DATABASE_URL").expect("run this test with `make test-database URL=..`"))
 });
@@ -30,7 +28,7 @@ fn start(product: Product) -> SharedServer {
     SharedServer::start(product).expect("failed to start the database server")
 }
 
-/// The database that a test runs on. Servers start on first use and stop when the process exits.
+/// The database that a test runs on. Servers start on first use, and stop when the test run ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Backend {
     /// The embedded database.
@@ -45,7 +43,7 @@ pub enum Backend {
     Postgres,
     /// PostgreSQL behind PgBouncer in transaction pooling mode.
     PgBouncer,
-    /// The server at `TEST_DATABASE_URL`. Its tests exist only with their crate's `external-database` feature.
+    /// The server at `TEST_DATABASE_URL`.
     External,
 }
 
@@ -72,16 +70,13 @@ impl Backend {
 
     /// Like [`Backend::create_database`], with the contents that `migrate` creates at the URL that it is given.
     ///
-    /// The result is cached, so all calls in a process must pass the same function.
+    /// The result is cached, so all calls in a test run must pass the same function.
     pub fn create_migrated(self, migrate: impl AsyncFn(&str) -> anyhow::Result<()> + Sync) -> String {
         self.lease(self.server().create_migrated(&|url| block_on(async || migrate(url).await)))
     }
 
     /// Runs `test` on this backend.
     pub fn run(self, test: fn()) {
-        if !self.product().is_none_or(Product::is_installed) || self == Self::PgBouncer && !PgBouncer::is_installed() {
-            return skip_test(&format!("the server for {self:?} is not installed"));
-        }
         CURRENT.set(self);
         let result = std::panic::catch_unwind(test);
         CURRENT.set(Self::Sqlite);
@@ -121,7 +116,7 @@ macro_rules! all_engines {
     ($($test:tt)*) => {
         $crate::on_backends! {
             [on_sqlite Sqlite, on_mariadb MariaDb, on_mysql MySql, on_tidb Tidb, on_postgres Postgres,
-             on_pgbouncer PgBouncer, #[cfg(feature = "external-database")] on_external External] $($test)*
+             on_pgbouncer PgBouncer, on_external External] $($test)*
         }
     };
 }
@@ -132,7 +127,7 @@ macro_rules! server_engines {
     ($($test:tt)*) => {
         $crate::on_backends! {
             [on_mariadb MariaDb, on_mysql MySql, on_postgres Postgres, on_pgbouncer PgBouncer,
-             #[cfg(feature = "external-database")] on_external External] $($test)*
+             on_external External] $($test)*
         }
     };
 }
@@ -151,27 +146,43 @@ macro_rules! on_backends {
     ($backends:tt #[tokio::test] $($test:tt)*) => {
         $crate::on_backends! { $backends #[tokio::test(flavor = "current_thread")] $($test)* }
     };
-    ($backends:tt #[tokio::test $runtime:tt] async fn $name:ident() -> $result:ty $body:block) => {
+    ($backends:tt #[tokio::test $runtime:tt] $(#[ignore = $reason:literal])?
+     async fn $name:ident() -> $result:ty $body:block) => {
         $crate::on_backends! {
-            $backends #[tokio::test $runtime] async fn $name() {
+            $backends #[tokio::test $runtime] $(#[ignore = $reason])? async fn $name() {
                 async fn fallible() -> $result $body
                 fallible().await.unwrap();
             }
         }
     };
-    ([$($(#[$attribute:meta])* $test:ident $backend:ident),*] #[tokio::test $runtime:tt]
-     async fn $name:ident() { $($body:tt)* }) => {
+    ($backends:tt #[tokio::test $runtime:tt] $(#[ignore = $reason:literal])? async fn $name:ident() { $($body:tt)* }) => {
         #[tokio::main $runtime]
         async fn $name() { $($body)* }
 
+        $crate::on_backends! { @module $backends $name [$($reason)?] }
+    };
+    (@module [$($test:ident $backend:ident),*] $name:ident $reason:tt) => {
         mod $name {
-            $(
-                #[test]
-                $(#[$attribute])*
-                fn $test() {
-                    $crate::database::Backend::$backend.run(super::$name);
-                }
-            )*
+            $($crate::backend_test! { $test $backend $name $reason })*
+        }
+    };
+}
+
+/// Defines the test of one backend. It is ignored for the reason in brackets, or else if the backend needs a server.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! backend_test {
+    ($test:ident MariaDb $name:ident []) => { $crate::backend_test! { $test MariaDb $name ["needs mariadb"] } };
+    ($test:ident MySql $name:ident []) => { $crate::backend_test! { $test MySql $name ["needs mysql"] } };
+    ($test:ident Tidb $name:ident []) => { $crate::backend_test! { $test Tidb $name ["needs mysql"] } };
+    ($test:ident Postgres $name:ident []) => { $crate::backend_test! { $test Postgres $name ["needs postgres"] } };
+    ($test:ident PgBouncer $name:ident []) => { $crate::backend_test! { $test PgBouncer $name ["needs postgres pgbouncer"] } };
+    ($test:ident External $name:ident []) => { $crate::backend_test! { $test External $name ["needs TEST_DATABASE_URL"] } };
+    ($test:ident $backend:ident $name:ident [$($reason:literal)?]) => {
+        #[test]
+        $(#[ignore = $reason])?
+        fn $test() {
+            $crate::database::Backend::$backend.run(super::$name);
         }
     };
 }
@@ -182,7 +193,7 @@ macro_rules! server_dialects {
     ($($test:tt)*) => {
         $crate::on_backends! {
             [on_mariadb MariaDb, on_mysql MySql, on_tidb Tidb, on_postgres Postgres, on_pgbouncer PgBouncer,
-             #[cfg(feature = "external-database")] on_external External] $($test)*
+             on_external External] $($test)*
         }
     };
 }

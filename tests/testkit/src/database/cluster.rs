@@ -6,9 +6,7 @@
 //! ```no_run
 //! # use forebay_testkit::database::cluster::{Cluster, Replication, Topology};
 //! # fn test() -> anyhow::Result<()> {
-//! let Some(mut cluster) = Cluster::start_or_skip(Topology::Postgres(Replication::Asynchronous))? else {
-//!     return Ok(());
-//! };
+//! let mut cluster = Cluster::start(Topology::Postgres(Replication::Asynchronous))?;
 //! // Start a host on `cluster.url()`. What it commits now survives.
 //! cluster.cut_replication()?;
 //! // What it commits now is lost.
@@ -30,7 +28,6 @@ use anyhow::{Context, ensure};
 
 use super::daemon::wait_until;
 use super::{DatabaseServer, Product, ServerOptions};
-use crate::optional::skip_test;
 use crate::proxy::Proxy;
 
 const DATABASE: &str = "forebay_0";
@@ -144,15 +141,6 @@ impl Cluster {
         cluster.nodes[0].server.create_database()?;
         cluster.nodes().skip(1).try_for_each(|node| cluster.rejoin(node))?;
         Ok(cluster)
-    }
-
-    /// Like [`Cluster::start`], but reports the test as skipped and returns `None` if a program is missing.
-    pub fn start_or_skip(topology: Topology) -> anyhow::Result<Option<Self>> {
-        if !topology.is_installed() {
-            skip_test(&format!("the programs for {topology:?} are not installed"));
-            return Ok(None);
-        }
-        Self::start(topology).map(Some)
     }
 
     /// Returns the topology.

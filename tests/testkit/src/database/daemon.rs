@@ -28,6 +28,9 @@ const STOP_SCRIPT: &str = r#"signal=$1; shift; "$@" & read -r _; kill -s "$signa
 /// Retries once, because the server may still have been writing.
 const REMOVE_SCRIPT: &str = r#"read -r _; rm -rf "$1" || { sleep 5; rm -rf "$1"; }"#;
 
+/// Its stdout and stderr are the stdin of two guards, which therefore stay open while the given process lives.
+const KEEP_SCRIPT: &str = r#"while kill -s 0 "$1" 2>/dev/null; do sleep 0.5; done"#;
+
 /// A guard shell. Dropping it waits for the cleanup.
 pub(super) struct Guard(Child);
 
@@ -50,7 +53,7 @@ pub(super) struct Home {
     /// Additional environment variables of the server.
     pub(super) env: Vec<(&'static str, String)>,
     user: Option<u32>,
-    _cleanup: Guard,
+    cleanup: Guard,
 }
 
 impl Home {
@@ -60,7 +63,7 @@ impl Home {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o700))?;
         let mut remove = Command::new("sh");
         let cleanup = Guard::spawn(remove.args(["-c", REMOVE_SCRIPT, "sh"]).arg(&path).stderr(Stdio::null()))?;
-        Ok(Self { path, env: Vec::new(), user: None, _cleanup: cleanup })
+        Ok(Self { path, env: Vec::new(), user: None, cleanup })
     }
 
     /// Like [`Home::new`], for a server that refuses to run as root.
@@ -68,6 +71,19 @@ impl Home {
         let home = Self { user: rustix::process::geteuid().is_root().then_some(NOBODY), ..Self::new(parent)? };
         std::os::unix::fs::chown(&home.path, home.user, home.user)?;
         Ok(home)
+    }
+
+    /// Makes this directory and its `server` last as long as the process `owner`, instead of this one.
+    pub(super) fn hand_over(self, mut server: Guard, owner: Pid) -> anyhow::Result<()> {
+        let mut cleanup = self.cleanup;
+        let mut keeper = Command::new("sh");
+        keeper.args(["-c", KEEP_SCRIPT, "sh", &owner.to_string()]).stdin(Stdio::null()).process_group(0);
+        keeper.stdout(server.0.stdin.take().context("the server has no guard")?);
+        keeper.stderr(cleanup.0.stdin.take().context("the directory has no guard")?);
+        keeper.spawn()?;
+        // Dropping the guards would wait for their cleanup.
+        std::mem::forget((server, cleanup));
+        Ok(())
     }
 
     /// Creates another directory of the same user, next to this one.

@@ -11,7 +11,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::daemon::{Guard, Home, fast_temp_dir, find_binary, wait_until};
-use crate::optional;
+use crate::needs;
 use crate::process::free_address;
 
 pub(super) const USER: &str = "forebay";
@@ -25,7 +25,7 @@ pub(super) const SCRAM_VERIFIER: &str = "SCRAM-SHA-256$2:Zm9yZWJheS10ZXN0LWtpdA=
 pub enum Product {
     /// MariaDB.
     MariaDb,
-    /// MySQL. The environment variable `MYSQLD` names its binary, because MariaDB also installs a `mysqld`.
+    /// MySQL. It is not looked for on the `PATH`, because MariaDB also installs a `mysqld`. `MYSQLD` may name it.
     MySql,
     /// PostgreSQL.
     Postgres,
@@ -39,10 +39,10 @@ impl Product {
 
     pub(super) fn binary(self) -> anyhow::Result<PathBuf> {
         let group = format!("{self:?}").to_lowercase();
-        optional::assert_needed(&group);
+        needs::declared(&group);
         let binary = match self {
             Self::MariaDb => find_binary("mariadbd"),
-            Self::MySql => std::env::var_os("MYSQLD").map(PathBuf::from).filter(|path| path.is_file()),
+            Self::MySql => return needs::configurable_program("mysql", "MYSQLD", "mysql/bin/mysqld"),
             // Its other programs are next to the file that a link leads to.
             Self::Postgres => find_binary("postgres").and_then(|path| path.canonicalize().ok()),
         };
@@ -94,6 +94,12 @@ impl DatabaseServer {
             _ => format!("CREATE USER {USER} IDENTIFIED BY '{PASSWORD}'; GRANT ALL ON `forebay%`.* TO {USER}"),
         })?;
         Ok(server)
+    }
+
+    /// Leaves the server running after this process has ended, until the process `owner` ends.
+    pub(super) fn hand_over(self, owner: Pid) -> anyhow::Result<()> {
+        let process = self.process.context("the server is not running")?;
+        self.home.hand_over(process, owner)
     }
 
     /// Returns the TCP address.

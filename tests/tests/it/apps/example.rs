@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use anyhow::{Context, ensure};
 use forebay_testkit::http::{get, post};
-use forebay_testkit::optional::skip_test;
+use forebay_testkit::needs;
 use forebay_tests::browser::Browser;
 use forebay_tests::{paths, wait};
 use serde_json::{Value, json};
@@ -20,11 +20,6 @@ struct Crm {
 }
 
 impl Crm {
-    async fn is_installed() -> bool {
-        let mut probe = Command::new("node");
-        probe.args(["-e", "require.resolve('oidc-provider')"]).current_dir(paths::root().join("tests/oauth-provider"));
-        probe.output().await.is_ok_and(|output| output.status.success())
-    }
 
     async fn start(host: &Host) -> anyhow::Result<Self> {
         let address = free_address_on(2)?;
@@ -82,12 +77,9 @@ struct Example {
 }
 
 impl Example {
-    async fn start() -> anyhow::Result<Option<Self>> {
-        if paths::built_pack("crm-app").is_none() || !Crm::is_installed().await {
-            skip_test("the example or oidc-provider is missing: install Node.js and run `make check`");
-            return Ok(None);
-        }
-        let Some(browser) = Browser::start().await? else { return Ok(None) };
+    async fn start() -> anyhow::Result<Self> {
+needs::file("oauth", paths::root().join("tests/oauth-provider/node_modules"))?;
+        let browser = Browser::start().await?;
         let host = Host::start(&["crm-app"]).await?;
         let (crm, application) = (Crm::start(&host).await?, Application::start(&host, "crm").await?);
         let (issuer, origin) = (format!("http://{}", crm.address), &application.origin);
@@ -98,7 +90,7 @@ impl Example {
         );
         host.cli(&app, "first-client-secret").await?;
         host.cli(&format!("destination set crm url={issuer}/api credential=crm retry_initial_ms=50"), "").await?;
-        Ok(Some(Self { browser, application, crm, host }))
+        Ok(Self { browser, application, crm, host })
     }
 
     /// Opens the application's page as a customer who is not signed in to the CRM.
@@ -153,8 +145,9 @@ fn application_has_fewer_than_40_lines() -> anyhow::Result<()> {
 
 // APP-1, APP-3, APP-6, APP-10, APP-15, APP-17, APP-19
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser node oauth"]
 async fn customers_connect_share_one_url_and_disconnect() -> anyhow::Result<()> {
-    let Some(mut example) = Example::start().await? else { return Ok(()) };
+    let mut example = Example::start().await?;
     example.connect_successfully("one", "ada@initech").await?;
     example.connect_successfully("two", "bob@hooli").await?;
     example.browser.screenshot("application").await?;

@@ -45,8 +45,9 @@ fn sqs(action: &str, body: &Value) -> Value {
 
 // CRD-16
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs s3"]
 async fn moto_accepts_steps_blobs_and_messages() -> anyhow::Result<()> {
-    let Some(moto) = moto::Server::start("files").await? else { return Ok(()) };
+    let moto = moto::Server::start("files").await?;
     let (id, secret) = moto.require_signatures().await?;
     let host = start_host(&["scripted"]).await?;
     let key = |service: &str, secret: &str| {

@@ -1,6 +1,7 @@
 //! The JWTs that the host signs, verified by `jose` and `oidc-provider`, and installation tokens against a stub.
 
 use forebay_core::model::url;
+use forebay_testkit::needs;
 use forebay_testkit::http::{Connection, HttpResponse};
 use http::Request;
 
@@ -16,13 +17,9 @@ struct Setup {
 }
 
 impl Setup {
-    async fn start() -> anyhow::Result<Option<Self>> {
-        let dir = paths::root().join("tests/oauth-provider");
-        let probe = Command::new("node").args(["-e", "require.resolve('jose')"]).current_dir(&dir).output().await;
-        if !probe.is_ok_and(|output| output.status.success()) {
-            skip_test("oidc-provider is not installed: install Node.js and run `.ci/setup oauth`");
-            return Ok(None);
-        }
+    async fn start() -> anyhow::Result<Self> {
+let dir = paths::root().join("tests/oauth-provider");
+needs::file("oauth", dir.join("node_modules"))?;
         let address = free_address()?;
         let issuer = format!("http://{address}");
         let mut command = Command::new("node");
@@ -35,7 +32,7 @@ impl Setup {
         host.allow_loopback_for_tenants();
         host.restart().await?;
         let keys = wait::until("the provider starts", async || get(address, "/keys").await?.json(), |_| true).await?;
-        Ok(Some(Self { host, issuer, keys, _server: server }))
+        Ok(Self { host, issuer, keys, _server: server })
     }
 
     async fn admin(&self, method: &str, path: &str, body: Value) -> anyhow::Result<Value> {
@@ -61,8 +58,9 @@ impl Setup {
 
 // CRD-14, CRD-15
 #[tokio::test]
+#[ignore = "needs node oauth"]
 async fn signed_jwts_are_accepted_by_independent_libraries() -> anyhow::Result<()> {
-    let Some(setup) = Setup::start().await? else { return Ok(()) };
+    let setup = Setup::start().await?;
     check_bearer_grant(&setup).await?;
     check_client_assertion(&setup).await?;
     check_installations(&setup).await

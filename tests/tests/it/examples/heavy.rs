@@ -6,7 +6,6 @@ use std::fmt::Write as _;
 use anyhow::Context;
 use bytes::Bytes;
 use forebay_testkit::deployment::{TENANT, destination};
-use forebay_testkit::optional::skip_test;
 use forebay_testkit::receiver::{Latch, ReceivedRequest, Receiver, Reply};
 use forebay_tests::harness::{DESTINATION_SETTINGS, Harness};
 use forebay_tests::{paths, wait};
@@ -32,11 +31,7 @@ impl Scenario {
     async fn run(
         self,
         respond: impl Fn(&ReceivedRequest) -> Reply + Send + Sync + 'static,
-    ) -> anyhow::Result<Option<(Value, Vec<ReceivedRequest>)>> {
-        if paths::built_pack(self.pack).is_none() {
-            skip_test("the TypeScript packs are not built");
-            return Ok(None);
-        }
+    ) -> anyhow::Result<(Value, Vec<ReceivedRequest>)> {
         let (sender, mut requests) = watch::channel(Vec::new());
         let server = Receiver::start(move |request| {
             let reply = respond(&request);
@@ -64,7 +59,7 @@ impl Scenario {
         let repeat = requests.remove(self.interrupted + 1);
         let identity = |request: &ReceivedRequest| (request.headers["idempotency-key"].clone(), request.body.clone());
         assert_eq!(identity(&repeat), identity(&requests[self.interrupted]));
-        Ok(Some((run["result"].take(), requests)))
+        Ok((run["result"].take(), requests))
     }
 }
 
@@ -106,6 +101,7 @@ fn turn(deltas: impl IntoIterator<Item = Value>, finish_reason: &str) -> Reply {
 
 // GST-2, GST-7, STP-4
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs node"]
 async fn agent_streams_and_calls_tools_across_a_kill() -> anyhow::Result<()> {
     const CHUNKS: usize = 4_000;
     let call = |name: &str| {
@@ -126,7 +122,7 @@ async fn agent_streams_and_calls_tools_across_a_kill() -> anyhow::Result<()> {
     };
     let input = json!({"question": "Where is order 7?"});
     let scenario = Scenario { pack: "agent", flow: "support", input, destinations: ["openai", "shop"], interrupted: 3 };
-    let Some((result, requests)) = scenario.run(respond).await? else { return Ok(()) };
+    let (result, requests) = scenario.run(respond).await?;
     assert!(result["answer"] == "sorry 😀 ".repeat(CHUNKS), "{result}");
     let model = "/openai/chat/completions";
     let paths = Vec::from_iter(requests.iter().map(|request| &request.path));
@@ -136,6 +132,7 @@ async fn agent_streams_and_calls_tools_across_a_kill() -> anyhow::Result<()> {
 
 // GST-2, GST-3, STP-4
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs node"]
 async fn csv_of_20_mb_is_imported_across_a_kill() -> anyhow::Result<()> {
     const ROWS: usize = 200_000;
     // Chunks end within quotes and within characters.
@@ -153,7 +150,7 @@ async fn csv_of_20_mb_is_imported_across_a_kill() -> anyhow::Result<()> {
     let input = json!({"path": "/contacts.csv"});
     let scenario =
         Scenario { pack: "csv-import", flow: "contacts", input, destinations: ["files", "crm"], interrupted: 200 };
-    let Some((result, requests)) = scenario.run(respond).await? else { return Ok(()) };
+    let (result, requests) = scenario.run(respond).await?;
     assert_eq!(result, json!({"imported": ROWS}));
 
     let mut ids = 0..ROWS;
@@ -171,12 +168,11 @@ async fn csv_of_20_mb_is_imported_across_a_kill() -> anyhow::Result<()> {
 
 // REC-1, CHD-4, GST-2, STP-4
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs node"]
 async fn sync_of_100_000_contacts_survives_kills() -> anyhow::Result<()> {
     const CONTACTS: usize = 100_000;
     const EDITS: usize = 3_000;
-    let Some(mut sync) = ContactSync::start(CONTACTS, |apis| apis.edits_after_round = EDITS).await? else {
-        return Ok(());
-    };
+    let mut sync = ContactSync::start(CONTACTS, |apis| apis.edits_after_round = EDITS).await?;
     // The first round makes about 4,700 requests, and the second one begins with about 50 for the changes.
     for _ in 0..4 {
         sync.kill_after(500..1_000).await?;

@@ -16,7 +16,6 @@ use forebay_platform::env::Env;
 use forebay_testkit::database::Backend;
 use forebay_testkit::deployment::{TENANT, destination};
 use forebay_testkit::http::{Connection, HttpResponse};
-use forebay_testkit::optional::skip_test;
 use forebay_testkit::providers::{Provider, twilio_signature};
 use forebay_tests::admin::AdminClient;
 use forebay_tests::harness::{DESTINATION_SETTINGS, Harness, seed};
@@ -45,6 +44,7 @@ const KILLS_DEFAULT: u32 = 4;
 forebay_testkit::on_backends! {
     [on_sqlite Sqlite, on_postgres Postgres]
     #[tokio::test(flavor = "multi_thread")]
+    #[ignore = "needs node"]
     async fn examples_finish_despite_kills() -> anyhow::Result<()> {
         run_with_kills().await
     }
@@ -52,13 +52,7 @@ forebay_testkit::on_backends! {
 
 async fn run_with_kills() -> anyhow::Result<()> {
     let kills = std::env::var("FOREBAY_EXAMPLE_KILLS").map_or(Ok(KILLS_DEFAULT), |text| text.parse())?;
-    let has_typescript = TYPESCRIPT_EXAMPLES.iter().all(|(pack, _)| paths::built_pack(pack).is_some());
-    let mut examples = RUST_EXAMPLES.to_vec();
-    if has_typescript {
-        examples.extend(TYPESCRIPT_EXAMPLES);
-    } else {
-        skip_test("the TypeScript packs are not built");
-    }
+    let examples = [&RUST_EXAMPLES[..], &TYPESCRIPT_EXAMPLES].concat();
     let services = Services::start().await?;
     let mut hosts = start_hosts(&examples, services.address()).await?;
     let addresses = hosts.iter().map(|host| (host.deployment.host.intake, host.admin())).collect();
@@ -67,7 +61,7 @@ async fn run_with_kills() -> anyhow::Result<()> {
     let is_killing = Cell::new(true);
     let rounds = async {
         for round in (0..).take_while(|_| is_killing.get()) {
-            scenarios::run_all(&client, round, has_typescript).await?;
+            scenarios::run_all(&client, round).await?;
         }
         Ok(())
     };

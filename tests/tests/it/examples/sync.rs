@@ -9,7 +9,6 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use forebay_platform::env;
 use forebay_testkit::deployment::{TENANT, destination};
-use forebay_testkit::optional::skip_test;
 use forebay_testkit::receiver::{Latch, ReceivedRequest, Receiver, Reply};
 use forebay_tests::harness::{DESTINATION_SETTINGS, Harness, seed};
 use forebay_tests::{paths, wait};
@@ -57,11 +56,8 @@ pub(super) struct ContactSync {
 
 impl ContactSync {
     /// Starts a host, or returns `None` if the pack is not built.
-    pub(super) async fn start(people: usize, prepare: impl FnOnce(&mut Apis)) -> anyhow::Result<Option<Self>> {
-        let Some(path) = paths::built_pack("contact-sync") else {
-            skip_test("the TypeScript packs are not built");
-            return Ok(None);
-        };
+    pub(super) async fn start(people: usize, prepare: impl FnOnce(&mut Apis)) -> anyhow::Result<Self> {
+let path = paths::pack("contact-sync");
         let seed = seed();
         println!("FOREBAY_SEED={seed}");
         let mut rng = StdRng::seed_from_u64(seed);
@@ -81,7 +77,7 @@ impl ContactSync {
         std::fs::write(&path, PackFile::encode(&manifest, &pack.component)?)?;
         harness.deployment.host.packs.push(path);
         harness.restart().await?;
-        Ok(Some(Self { harness, state, rng, _server: server }))
+        Ok(Self { harness, state, rng, _server: server })
     }
 
     fn apis(&self) -> MappedMutexGuard<'_, Apis> {
@@ -153,8 +149,9 @@ impl ContactSync {
 
 // REC-1, CHD-4, TMR-3, STP-4
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs node"]
 async fn contacts_converge_despite_kills_edits_and_a_failed_run() -> anyhow::Result<()> {
-    let Some(mut sync) = ContactSync::start(330, |apis| apis.fails_next_crm_write = true).await? else { return Ok(()) };
+    let mut sync = ContactSync::start(330, |apis| apis.fails_next_crm_write = true).await?;
     // The first round ends with a run that has created contacts and not recorded them. The second one finds them.
     for _ in 0..4 {
         sync.kill_after(1..5).await?;

@@ -9,7 +9,6 @@ use forebay_core::model::time::Timestamp;
 use forebay_platform::env::Env;
 use forebay_testkit::database::Backend;
 use forebay_testkit::deployment::{LOOPBACK_ALLOWED, TENANT, destination};
-use forebay_testkit::optional::skip_test;
 use forebay_testkit::proxy::Proxy;
 use forebay_testkit::receiver::{Latch, ReceivedRequest, Receiver, Reply};
 use forebay_testkit::residency::Residency;
@@ -189,15 +188,11 @@ impl Case {
 
 // STP-7, STP-11, STP-12
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs node"]
 async fn journals_are_the_same_in_every_mode_and_language() -> anyhow::Result<()> {
     let mut env = TestEnv::prepare("[settings]\nvalue = ''", "").await?;
-    let mut packs = vec![("scripted", "ordered")];
-    if let Some(pack) = paths::built_pack("ts-scripted") {
-        env.harness.deployment.host.packs.push(pack);
-        packs.push(("ts-scripted", "ts-ordered"));
-    } else {
-        skip_test("the TypeScript packs are not built");
-    }
+    env.harness.deployment.host.packs.push(paths::pack("ts-scripted"));
+    let packs = [("scripted", "ordered"), ("ts-scripted", "ts-ordered")];
     let mut reference = None;
     for mode in [Residency::Always, Residency::Never, Residency::Random] {
         mode.apply(&mut env.harness.deployment.host);

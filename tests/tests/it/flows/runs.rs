@@ -16,7 +16,6 @@ use forebay_platform::env::Env;
 use forebay_testkit::database::Backend;
 use forebay_testkit::deployment::TENANT;
 use forebay_testkit::http::{self, HttpResponse};
-use forebay_testkit::optional::skip_test;
 use forebay_testkit::{apply, local_servers};
 use forebay_tests::harness::{Harness, event_ids};
 use forebay_tests::{paths, wait};
@@ -106,18 +105,14 @@ impl Host {
         Self::launch(TestEnv::prepare(&[LIMITS, ROUTES].concat(), "").await?, "scripted").await
     }
 
-    /// Returns `None` if the test must be skipped.
-    async fn start_typescript() -> anyhow::Result<Option<Self>> {
-        let Some(file) = paths::built_pack("ts-scripted") else {
-            skip_test("the TypeScript packs are not built");
-            return Ok(None);
-        };
+    async fn start_typescript() -> anyhow::Result<Self> {
+let file = paths::pack("ts-scripted");
         let pack = PackFile::parse(&std::fs::read(file)?)?;
         let manifest =
             pack.manifest_text.replace("ts-ordered", "ordered").replace(r#"["api"]"#, "['api', 'sink']") + ROUTES;
         let env = TestEnv::prepare("", "").await?;
         std::fs::write(&env.harness.deployment.host.packs[0], PackFile::encode(&manifest, &pack.component)?)?;
-        Self::launch(env, "ts-scripted").await.map(Some)
+        Self::launch(env, "ts-scripted").await
     }
 
     async fn launch(mut env: TestEnv, pack: &'static str) -> anyhow::Result<Self> {
@@ -251,8 +246,9 @@ async fn waiting_runs_survive_a_kill() -> anyhow::Result<()> {
 
 // SLP-1, SIG-1, SIG-3, SIG-4, CHD-1, ANS-1, CAN-1, CAN-3, GST-9
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs node"]
 async fn typescript_flows_wait_start_answer_and_compensate() -> anyhow::Result<()> {
-    let Some(host) = Host::start_typescript().await? else { return Ok(()) };
+    let host = Host::start_typescript().await?;
     tokio::try_join!(host.check_each_feature(), half_of_a_surrogate_pair_survives(&host)).map(drop)
 }
 

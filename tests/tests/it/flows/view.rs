@@ -196,8 +196,9 @@ async fn resource_is_the_same_on_servers() -> anyhow::Result<()> {
 
 // RUN-3
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
 async fn console_folds_a_long_run_and_follows_it_to_its_end() -> anyhow::Result<()> {
-    let Some(browser) = Browser::start().await? else { return Ok(()) };
+    let browser = Browser::start().await?;
     let env = TestEnv::start_long("").await?;
     let ops = json!([
         repeat(298, &call("/page/{index}/ok")),
@@ -239,8 +240,9 @@ async fn console_folds_a_long_run_and_follows_it_to_its_end() -> anyhow::Result<
 
 // RUN-3, REC-1, CHD-4, CAN-1, STP-7
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
 async fn console_shows_refusals_successors_and_records() -> anyhow::Result<()> {
-    let Some(browser) = Browser::start().await? else { return Ok(()) };
+    let browser = Browser::start().await?;
     let env = TestEnv::start("").await?;
     let [continued, cancelled] = eventful_runs(&env).await?;
     env.open(&browser, &continued).await?;

@@ -11,7 +11,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use forebay_platform::env;
 use forebay_testkit::deployment::TENANT;
 use forebay_testkit::http::{Connection, get};
-use forebay_testkit::optional::skip_test;
+use forebay_testkit::needs;
 use forebay_testkit::process::free_address;
 use forebay_testkit::proxy::Proxy;
 use forebay_testkit::sink::Sink;
@@ -43,18 +43,12 @@ struct Servers {
 }
 
 impl Servers {
-    /// Reports the test as skipped and returns `None` if something is not installed.
-    async fn start() -> anyhow::Result<Option<Self>> {
-        let (scripts, tools) = (paths::root().join("tests/api-servers"), paths::target_dir().join("api-servers"));
+    async fn start() -> anyhow::Result<Self> {
+        let (scripts, tools) = (paths::root().join("tests/api-servers"), paths::target_directory().join("api-servers"));
         let (python, description) = (tools.join("localstripe/bin/python"), tools.join("openai.com.json"));
         let files = [tools.join("localstripe/bin/localstripe"), description.clone(), scripts.join("node_modules")];
-        if !files.iter().all(|file| file.exists()) || PACKS.iter().any(|pack| paths::built_pack(pack).is_none()) {
-            skip_test(
-                "the API servers or their packs are missing: install Node.js and Python, and run `make test-all`",
-            );
-            return Ok(None);
-        }
-        let Some(gitea) = Gitea::start().await? else { return Ok(None) };
+for file in files { needs::file("vendors", file)?; }
+        let gitea = Gitea::start().await?;
         let (stripe, openai) = (free_address()?, free_address()?);
         let mut commands = [Command::new(python), Command::new("node")];
         commands[0].arg(scripts.join("localstripe_server.py")).arg(stripe.port().to_string());
@@ -66,7 +60,7 @@ impl Servers {
             wait::until("the API server is ready", async || stats(address).await, |_| true).await?;
         }
         servers.gitea.create("user/repos", json!({ "name": "demo", "auto_init": true, "private": true })).await?;
-        Ok(Some(servers))
+        Ok(servers)
     }
 
     async fn start_host(&self) -> anyhow::Result<Harness> {
@@ -119,8 +113,9 @@ async fn run(admin: &AdminClient, flow: &str, input: Value) -> anyhow::Result<Va
 
 // STP-4, URL-1, RND-1, BLB-1
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs node vendors"]
 async fn vendors_clients_work_and_survive_kills() -> anyhow::Result<()> {
-    let Some(servers) = Servers::start().await? else { return Ok(()) };
+    let servers = Servers::start().await?;
     let mut harness = servers.start_host().await?;
     use_each_feature(&servers, &harness.admin()).await?;
     refund_across_a_lost_response(&servers, &mut harness).await?;

@@ -1,6 +1,7 @@
 //! The example's application with Gitea as the provider: consent, a connect flow, one URL and disconnecting.
 
 use anyhow::Context;
+use forebay_testkit::needs;
 use forebay_tests::user_agent::UserAgent;
 use forebay_tests::{programs, wait};
 use serde_json::{Value, json};
@@ -29,9 +30,10 @@ async fn register(gitea: &Gitea, host: &Host, application: &Application) -> anyh
 
 // APP-1, APP-10, APP-15
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs node vendors"]
 async fn customer_connects_through_gitea() -> anyhow::Result<()> {
-    let Some(_node) = programs::find("node") else { return Ok(()) };
-    let Some(gitea) = Gitea::start().await? else { return Ok(()) };
+    needs::program("node", "node")?;
+    let gitea = Gitea::start().await?;
     let host = Host::start(&["gitea-app"]).await?;
     let application = Application::start(&host, "gitea").await?;
     register(&gitea, &host, &application).await?;

@@ -13,11 +13,12 @@ const DASHBOARD: &str = include_str!("../../../../host/deploy/monitoring/dashboa
 
 // OBS-8
 #[tokio::test]
+#[ignore = "needs monitoring"]
 async fn every_alert_rule_passes_its_test() -> anyhow::Result<()> {
     for name in RULES.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
         assert!(RULE_TESTS.contains(&format!("alertname: {name}\n")), "{name} has no test");
     }
-    let Some(promtool) = tool("usr/bin/promtool") else { return Ok(()) };
+    let promtool = tool("usr/bin/promtool")?;
     let directory = paths::root().join("host/deploy/monitoring");
     for arguments in [["check", "rules", "alerts.yml"], ["test", "rules", "alerts.test.yml"]] {
         run(Command::new(&promtool).args(arguments).current_dir(&directory), b"").await?;
@@ -45,8 +46,10 @@ fn dashboard_queries() -> anyhow::Result<Vec<String>> {
 
 // OBS-1, OBS-8
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs monitoring"]
 async fn alerts_and_dashboard_find_their_metrics() -> anyhow::Result<()> {
-    let Some((prometheus, promtool)) = tool("usr/bin/prometheus").zip(tool("usr/bin/promtool")) else { return Ok(()) };
+    let prometheus = tool("usr/bin/prometheus")?;
+let promtool = tool("usr/bin/promtool")?;
     let mut host = Harness::prepare(&["scripted"], "").await?;
     let (intake, admin, address) = (host.deployment.host.intake, host.deployment.host.admin, free_address()?);
     let [cert, key] = ["localhost.pem", "localhost.key"].map(|name| json!(ca_file().with_file_name(name)));

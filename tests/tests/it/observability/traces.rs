@@ -63,8 +63,9 @@ fn named<'a>(spans: &'a [Value], name: &str) -> Vec<&'a Value> {
 // OBS-3, OBS-5, OBS-6
 #[apply(each_schema)]
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs monitoring"]
 async fn one_trace_covers_a_flow_that_another_process_finishes() -> anyhow::Result<()> {
-    let Some(python) = tool("otlp/bin/python") else { return Ok(()) };
+    let python = tool("otlp/bin/python")?;
     let (collector, mut hosts) = (Sink::start().await?, prepare_hosts("").await?);
     let first = &mut hosts[0];
     export_to(first, &collector, &[("OTEL_SERVICE_NAME", "first")]);
@@ -112,8 +113,9 @@ async fn one_trace_covers_a_flow_that_another_process_finishes() -> anyhow::Resu
 
 // OBS-3, OBS-5
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs monitoring"]
 async fn spans_of_five_steps_are_nested_and_hold_no_events() -> anyhow::Result<()> {
-    let Some(python) = tool("otlp/bin/python") else { return Ok(()) };
+    let python = tool("otlp/bin/python")?;
     let (collector, mut host) = (Sink::start().await?, Harness::prepare(&["scripted"], "").await?);
     // Every event of the host is then inside some span.
     export_to(&mut host, &collector, &[("FOREBAY_LOG_LEVEL", "trace")]);
@@ -146,8 +148,9 @@ async fn spans_of_five_steps_are_nested_and_hold_no_events() -> anyhow::Result<(
 
 // OBS-5, OBS-6
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs monitoring"]
 async fn children_and_waits_are_part_of_the_trace() -> anyhow::Result<()> {
-    let Some(python) = tool("otlp/bin/python") else { return Ok(()) };
+    let python = tool("otlp/bin/python")?;
     let (collector, mut host) = (Sink::start().await?, Harness::prepare(&["scripted"], "").await?);
     export_to(&mut host, &collector, &[]);
     host.restart().await?;
@@ -169,8 +172,9 @@ async fn children_and_waits_are_part_of_the_trace() -> anyhow::Result<()> {
 
 // OBS-5, OBS-6
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs monitoring"]
 async fn send_api_exports_whole_sampled_traces_over_https() -> anyhow::Result<()> {
-    let Some(python) = tool("otlp/bin/python") else { return Ok(()) };
+    let python = tool("otlp/bin/python")?;
     let (collector, mut host) = (Sink::start().await?, Harness::prepare(&[], "").await?);
     let proxy = TlsProxy::start(collector.address()).await?;
     let (url, ca_file) = (format!("https://{}/custom", proxy.address), ca_file());

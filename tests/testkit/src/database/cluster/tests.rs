@@ -11,7 +11,7 @@ fn ids(url: &str) -> anyhow::Result<String> {
 
 /// Moves the primary of an asynchronous pair twice, and checks which commits each move keeps.
 fn moves_primary(topology: Topology) -> anyhow::Result<()> {
-    let Some(mut cluster) = Cluster::start_or_skip(topology)? else { return Ok(()) };
+    let mut cluster = Cluster::start(topology)?;
     let url = cluster.url();
     execute(&url, "CREATE TABLE t (id INT PRIMARY KEY)")?;
     insert(&url, 1)?;
@@ -33,18 +33,21 @@ fn moves_primary(topology: Topology) -> anyhow::Result<()> {
 }
 
 #[test]
+#[ignore = "needs postgres"]
 fn postgres_loses_only_commits_after_the_cut() -> anyhow::Result<()> {
     moves_primary(Topology::Postgres(Replication::Asynchronous))
 }
 
 #[test]
+#[ignore = "needs mariadb"]
 fn mariadb_loses_only_commits_after_the_cut() -> anyhow::Result<()> {
     moves_primary(Topology::MariaDb(Replication::Asynchronous))
 }
 
 #[test]
+#[ignore = "needs mariadb postgres"]
 fn restore_returns_to_the_snapshot() -> anyhow::Result<()> {
-    for product in [Product::Postgres, Product::MariaDb].into_iter().filter(|product| product.is_installed()) {
+    for product in [Product::Postgres, Product::MariaDb] {
         let mut server = DatabaseServer::start(product)?;
         let url = server.create_database()?;
         execute(&url, "CREATE TABLE t (id INT PRIMARY KEY)")?;

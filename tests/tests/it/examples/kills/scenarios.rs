@@ -13,11 +13,10 @@ const CARDS: &str = "/slack/chat.postMessage";
 const PAYOUTS: &str = "/payments/payouts";
 
 /// Runs all scenarios concurrently. No name that a round uses is part of another.
-pub(super) async fn run_all(client: &Client<'_>, round: u32, has_typescript: bool) -> anyhow::Result<()> {
+pub(super) async fn run_all(client: &Client<'_>, round: u32) -> anyhow::Result<()> {
     let name = |case: &str| format!("r{round}-{case}");
     client.services.begin_round(round);
     let typescript = async {
-        if has_typescript {
             tokio::try_join!(
                 expense_is_rejected_at_once(client, name("rejected")),
                 expense_is_approved_after(client, name("approved"), 1),
@@ -26,7 +25,6 @@ pub(super) async fn run_all(client: &Client<'_>, round: u32, has_typescript: boo
                 call_is_connected_and_logged(client, name("known")),
                 unknown_caller_gets_the_front_desk(client, name("stranger")),
             )?;
-        }
         Ok(())
     };
     tokio::try_join!(

@@ -87,11 +87,10 @@ async fn hosts_without_a_shared_location_say_so_and_lose_no_copy() -> anyhow::Re
 
 // BLB-2, BLB-8, RDY-5
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs postgres s3"]
 async fn moto_holds_the_blobs_of_three_hosts_through_a_failover() -> anyhow::Result<()> {
-    let Some(moto) = moto::Server::start("objects").await? else { return Ok(()) };
-    let Some(mut cluster) = Cluster::start_or_skip(Topology::Postgres(Replication::Synchronous))? else {
-        return Ok(());
-    };
+    let moto = moto::Server::start("objects").await?;
+    let mut cluster = Cluster::start(Topology::Postgres(Replication::Synchronous))?;
     let api = FileApi::start().await?;
     let database = cluster.url();
     let endpoint = moto.endpoint();

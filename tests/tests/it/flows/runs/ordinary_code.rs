@@ -27,8 +27,9 @@ async fn rust_code_decides() -> anyhow::Result<()> {
 
 // SLP-2, STP-5, STP-7, STP-15, CAN-1, GST-5, CHD-4, SIG-1, REC-1
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs node"]
 async fn typescript_code_decides() -> anyhow::Result<()> {
-    let Some(mut host) = Host::start_typescript().await? else { return Ok(()) };
+    let mut host = Host::start_typescript().await?;
     check_each_rule(&mut host).await
 }
 

@@ -146,8 +146,9 @@ async fn resending_the_reported_interval_applies_every_effect_once() -> anyhow::
 
 // REW-7, REW-8
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs browser"]
 async fn console_shows_a_restored_disk_until_it_is_acknowledged() -> anyhow::Result<()> {
-    let Some(browser) = Browser::start().await? else { return Ok(()) };
+    let browser = Browser::start().await?;
     let mut host = Host::start().await?;
     Provider::default().order(&host, 0..2).await?;
     host.env.harness.kill().await?;
