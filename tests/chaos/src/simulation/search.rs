@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use forebay_platform::env;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
@@ -20,8 +21,10 @@ use crate::within;
 
 /// The variable that makes the test binary simulate a [`Job`] instead of running the test that it was asked for.
 const JOB_VARIABLE: &str = "SIMULATION_JOB";
-/// Real time after which a seed counts as hanging.
-const TIMEOUT: Duration = Duration::from_secs(200);
+/// CPU time after which a seed counts as looping. Unlike real time, it does not depend on the machine's load.
+const CPU_SECONDS_MAX: u64 = 200;
+/// Real time after which a seed counts as blocked. A seed needs far less even with a tenth of a core.
+const TIMEOUT: Duration = Duration::from_secs(10 * CPU_SECONDS_MAX);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Serialize, Deserialize)]
@@ -35,6 +38,9 @@ struct Job {
 pub(super) fn serve_job() {
     if let Ok(job) = std::env::var(JOB_VARIABLE) {
         let Job { seed, mode, dir } = serde_json::from_str(&job).expect("the job is valid");
+        // The process ends with SIGXCPU, which its parent reports.
+        let limit = Rlimit { current: Some(CPU_SECONDS_MAX), maximum: getrlimit(Resource::Cpu).maximum };
+        setrlimit(Resource::Cpu, limit).expect("failed to limit the CPU time");
         super::script::run(seed, mode, &dir);
     }
 }
